@@ -1,9 +1,12 @@
 //! Wall-clock time and randomness. No other module reads either from the system.
 
-use forge_event::Timestamp;
+use forge_event::{DurationMs, Timestamp};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
-use tokio::time::Instant;
+
+/// Two clocks agree if they differ by no more than this.
+pub const SKEW_MAX: DurationMs = DurationMs(2_000);
 
 type Now = dyn Fn() -> Timestamp + Send + Sync;
 type Fill = dyn Fn(&mut [u8]) + Send + Sync;
@@ -25,15 +28,15 @@ type Fill = dyn Fn(&mut [u8]) + Send + Sync;
 pub struct Clock {
     now: Arc<Now>,
     fill: Arc<Fill>,
+    /// See [`Clock::follow_majority`].
+    correction_ms: Arc<AtomicI64>,
 }
 
 impl Clock {
-    /// Reads the system time once and advances it with the monotonic clock, so it never jumps.
+    /// Returns the system's wall clock, which can jump in either direction.
     pub fn system() -> Clock {
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64);
-        let started = Instant::now();
-        let now = move || Timestamp(wall + started.elapsed().as_millis() as u64);
-        Clock { now: Arc::new(now), fill: Arc::new(|bytes| rand::Rng::fill_bytes(&mut rand::rng(), bytes)) }
+        let now = || Timestamp(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64));
+        Clock::supplied(Arc::new(now), Arc::new(|bytes| rand::Rng::fill_bytes(&mut rand::rng(), bytes)))
     }
 
     /// Returns a clock frozen at `at`.
@@ -42,11 +45,30 @@ impl Clock {
     }
 
     pub fn supplied(now: Arc<Now>, fill: Arc<Fill>) -> Clock {
-        Clock { now, fill }
+        Clock { now, fill, correction_ms: Arc::default() }
     }
 
+    /// Returns the cluster's date, which is this machine's unless most voters disagree.
     pub fn now(&self) -> Timestamp {
+        Timestamp(self.uncorrected().0.saturating_add_signed(self.correction_ms.load(Ordering::Relaxed)))
+    }
+
+    /// Returns this machine's own date.
+    pub fn uncorrected(&self) -> Timestamp {
         (self.now)()
+    }
+
+    /// Adopts the median of the voters' clocks, given how far the others are ahead, so that one wrong clock changes no date.
+    ///
+    /// In a tie the earlier date wins, because it deletes nothing.
+    pub(crate) fn follow_majority(&self, mut ahead_ms: Vec<i64>) {
+        ahead_ms.push(0);
+        ahead_ms.sort_unstable();
+        let median_ms = ahead_ms[(ahead_ms.len() - 1) / 2];
+        let correction_ms = if median_ms.unsigned_abs() > SKEW_MAX.0 { median_ms } else { 0 };
+        if self.correction_ms.swap(correction_ms, Ordering::Relaxed) == 0 && correction_ms != 0 {
+            tracing::warn!(correction_ms, "this node's clock disagrees with the other nodes'; using theirs");
+        }
     }
 
     pub fn random<const N: usize>(&self) -> [u8; N] {
@@ -60,4 +82,18 @@ impl Clock {
 pub fn changed_at(file: &std::fs::Metadata) -> Timestamp {
     let changed = file.modified().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     Timestamp(changed.map_or(0, |at| at.as_millis() as u64))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_wrong_clock_among_three_changes_no_date() {
+        let clock = Clock::stopped(Timestamp(100_000));
+        for (others, date) in [(vec![50_000, 10], 100_000), (vec![-50_000, -50_010], 50_000), (vec![50_000], 100_000)] {
+            clock.follow_majority(others);
+            assert_eq!(clock.now(), Timestamp(date));
+        }
+    }
 }

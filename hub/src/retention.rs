@@ -52,8 +52,11 @@ async fn delete_expired(hub: &Hub) -> io::Result<usize> {
         return Ok(0);
     }
     let world = hub.read(World::clone);
-    let now = hub.clock().now().max(world.at);
+    let now = world.cluster.timeline().confirmed(hub.clock().now().max(world.at));
     let cutoff = |project| {
+        if world.tenants.project(project).is_none() {
+            return Some((project, Timestamp(u64::MAX)));
+        }
         let cutoff = Timestamp(now.0.checked_sub(world.retention_of(project)?.0)?);
         // Nothing expires during the first period after a restore or recovery.
         world.has_expired(project, cutoff, now).then_some((project, cutoff))

@@ -1,4 +1,8 @@
-//! The hub's own nodes, the current leader, and deadlines that survive a change of leader.
+//! The hub's own nodes, the current leader, its clocks and its outages.
+
+mod timeline;
+
+pub use timeline::{CONFIRMATION_TIME, Deadline, Timeline};
 
 use crate::collections::CowMap;
 use crate::digest::impl_root;
@@ -16,19 +20,29 @@ const INCARNATION_MAX: EventIndex = EventIndex(1 << 52);
 /// How long a step with a bug is skipped before it is tried again.
 pub const SUSPENSION: DurationMs = DurationMs(60_000);
 
-/// The position and log time of the event being applied.
-#[derive(Clone, Copy, Debug)]
+/// The position and the time of the event being applied.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Now {
     pub index: EventIndex,
     pub at: Timestamp,
+    pub elapsed: Elapsed,
+    pub lease: Deadline,
 }
 
-/// A deadline that does not run while the cluster has no leader.
-///
-/// Each new leader extends all such deadlines by the length of the outage. They are stored net of all extensions so far,
-/// which makes extending a million leases a single addition. [`Cluster::time_of`] converts one to log time.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
-pub struct Deadline(pub(crate) u64);
+impl Now {
+    pub fn clocks(self) -> Clocks {
+        Clocks { at: self.at, elapsed: self.elapsed }
+    }
+}
+
+/// A fault of the cluster's storage that has not ended.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct StorageOutage {
+    pub fault: StorageFault,
+    /// The `storage.changed` event with which the outage began, and its time.
+    pub started: EventIndex,
+    pub since: Elapsed,
+}
 
 /// A hub node.
 #[derive(Clone, Serialize, Deserialize, Debug)]
@@ -58,7 +72,6 @@ pub struct Leader {
     pub term: Term,
     /// Its `leader.started` event.
     pub started: EventIndex,
-    pub started_at: Timestamp,
 }
 
 /// The end of the pruned part of the log. All zeros if nothing has been pruned.
@@ -87,18 +100,21 @@ pub struct Cluster {
     leader: Option<Leader>,
     recovered_at: Timestamp,
     incarnation: EventIndex,
-    /// Sum of all extensions of [`Deadline`]s.
-    extension_ms: u64,
+    timeline: Timeline,
+    storage_outage: Option<StorageOutage>,
+    /// When the latest outage of any kind ended.
+    last_outage_end: Now,
     /// The last event covered by a `state.rooted` event.
     rooted_upto: EventIndex,
     last_fault: Option<RecordedFault>,
     /// When each step's latest suspension ends.
-    suspensions: BTreeMap<Step, Timestamp>,
+    suspensions: BTreeMap<Step, Elapsed>,
 }
 
 impl_root!(Cluster {
     nodes, invites;
-    pruned, leader, recovered_at, incarnation, extension_ms, rooted_upto, last_fault, suspensions
+    pruned, leader, recovered_at, incarnation, timeline, storage_outage, last_outage_end,
+    rooted_upto, last_fault, suspensions
 });
 
 impl Cluster {
@@ -165,11 +181,12 @@ impl Cluster {
 
     /// Returns the decision steps that are skipped at log time `at`.
     pub fn suspended_steps(&self, at: Timestamp) -> impl Iterator<Item = Step> {
-        self.suspensions.iter().filter(move |(_, until)| at < **until).map(|(step, _)| *step)
+        let elapsed = self.timeline.now().elapsed_at(at);
+        self.suspensions.iter().filter(move |(_, until)| elapsed < **until).map(|(step, _)| *step)
     }
 
-    pub(crate) fn record_fault(&mut self, fault: &RulesFaulted, Now { index, at }: Now) {
-        self.suspensions.extend(fault.steps.iter().map(|step| (*step, at.after(SUSPENSION))));
+    pub(crate) fn record_fault(&mut self, fault: &RulesFaulted, Now { index, at, elapsed, .. }: Now) {
+        self.suspensions.extend(fault.steps.iter().map(|step| (*step, elapsed.after(SUSPENSION))));
         self.last_fault = Some(RecordedFault { index, at, fault: fault.clone() });
     }
 
@@ -186,12 +203,48 @@ impl Cluster {
 
     /// Returns the log time at which a deadline passes, unless another outage extends it.
     pub fn time_of(&self, deadline: Deadline) -> Timestamp {
-        Timestamp(deadline.0.saturating_add(self.extension_ms))
+        self.timeline.time_of(deadline)
     }
 
     /// Returns the deadline that passes at `at`.
     pub(crate) fn deadline(&self, at: Timestamp) -> Deadline {
-        Deadline(at.0.saturating_sub(self.extension_ms))
+        self.timeline.deadline(at)
+    }
+
+    pub fn timeline(&self) -> &Timeline {
+        &self.timeline
+    }
+
+    pub(crate) fn timeline_mut(&mut self) -> &mut Timeline {
+        &mut self.timeline
+    }
+
+    pub fn storage_outage(&self) -> Option<StorageOutage> {
+        self.storage_outage
+    }
+
+    pub fn storage_fault(&self) -> Option<StorageFault> {
+        self.storage_outage.map(|outage| outage.fault)
+    }
+
+    /// Returns whether the disks have room for the events of new work.
+    pub(crate) fn accepts_work(&self) -> bool {
+        self.storage_fault() != Some(StorageFault::LogFull)
+    }
+
+    pub(crate) fn set_storage_fault(&mut self, fault: Option<StorageFault>, now: Now) {
+        self.storage_outage = fault.map(|fault| match self.storage_outage {
+            Some(outage) => StorageOutage { fault, ..outage },
+            None => StorageOutage { fault, started: now.index, since: now.elapsed },
+        });
+    }
+
+    pub(crate) fn last_outage_end(&self) -> Now {
+        self.last_outage_end
+    }
+
+    pub(crate) fn end_outage(&mut self, now: Now) {
+        self.last_outage_end = now;
     }
 
     pub(crate) fn rooted_upto(&self) -> EventIndex {
@@ -208,6 +261,11 @@ impl Cluster {
             Event::LeaderStarted(LeaderStarted { node, .. })
             | Event::NodeMoved(NodeMoved { node, .. })
             | Event::NodeLost(NodeLost { node, .. }) => self.require_member(*node).map(drop),
+            // A leader that has been removed goes on until it has handed over.
+            Event::LeaderResumed(_) | Event::ClockRead(_) => Ok(()),
+            Event::StorageChanged(e) => {
+                ensure(e.fault != self.storage_fault(), || Rejection::internal("the storage has not changed"))
+            }
             Event::NodeInvited(e) => ensure(!self.invites.contains(&e.token_digest) && e.expires_at > at, || {
                 Rejection::internal("an invite needs a new token and an expiry in the future")
             }),
@@ -258,11 +316,20 @@ impl Cluster {
     }
 
     /// Applies an event about the cluster.
-    pub(crate) fn apply(&mut self, event: &Event, Now { index, at }: Now) {
+    pub(crate) fn apply(&mut self, event: &Event, now: Now) {
+        let index = now.index;
         match event {
+            Event::ClockRead(_) => {}
+            Event::LeaderResumed(_) => {
+                self.timeline.skip_outage();
+                self.end_outage(now);
+            }
             Event::LeaderStarted(e) => {
-                self.leader = Some(Leader { node: e.node, term: e.term, started: index, started_at: at });
-                self.extension_ms += e.extend_ms;
+                if self.leader.is_some() {
+                    self.timeline.skip_outage();
+                    self.end_outage(now);
+                }
+                self.leader = Some(Leader { node: e.node, term: e.term, started: index });
                 self.mark_reachable(e.node);
             }
             Event::NodeInvited(e) => {

@@ -50,7 +50,7 @@ pub fn first_batch(
     let facts = vec![
         NodeAdmitted { node, invite: None, addresses: genesis.addresses.clone(), public_key: genesis.public_key }
             .into(),
-        LeaderStarted { node, term: 1, wall: at, extend_ms: 0 }.into(),
+        LeaderStarted { node, term: 1 }.into(),
         prices(adapters).into(),
         ProjectCreated { name: DEFAULT_PROJECT.into(), quota: None, weight: 100 }.into(),
         KeyCreated {
@@ -63,5 +63,5 @@ pub fn first_batch(
         }
         .into(),
     ];
-    World::default().derive_batch(at, salt, facts, adapters)
+    World::default().derive_batch(Clocks::steady(at), salt, facts, adapters)
 }

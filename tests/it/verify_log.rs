@@ -276,8 +276,8 @@ async fn out_of_order_batches_and_unknown_rules_versions_are_rejected() {
     let (header, mut later) = batches(&log);
     later[4].rules_version = RulesVersion(RULES_VERSION.0 + 1);
     assert_eq!(code(&forged(header, later)), ("unsupported-format", 5));
-    // Timestamps in the log must not decrease.
+    // The elapsed time must not decrease.
     let (header, mut earlier) = batches(&log);
-    earlier[5].at = Timestamp(earlier[4].at.0 - 1);
+    earlier[5].elapsed.0 = earlier[4].elapsed.0 - 1;
     assert_eq!(code(&forged(header, earlier)), ("chain", 6));
 }

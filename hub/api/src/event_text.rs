@@ -106,6 +106,14 @@ fn details(data: EventData) -> Option<String> {
             format!("Cluster recovered from {node} at {wall}; the log continues at event {incarnation}")
         }
         SegmentArchived { node, first, last, .. } => format!("Events {first} to {last} archived on {node}"),
+        LeaderResumed { node } => format!("Leader {node} resumed after a stall"),
+        ClockRead { node } => format!("Leader {node} recorded the time"),
+        LeasesPaused { missing } => format!("Most agents lost at once, {missing} of them with work; leases paused"),
+        LeasesResumed { missing: 0 } => "Agents returned; leases resumed".into(),
+        LeasesResumed { missing } => format!("Leases resumed without {missing} of the lost agents"),
+        StorageChanged { fault: Some(fault) } => format!("Storage fault: {fault}"),
+        StorageChanged { fault: None } => "Storage recovered".into(),
+        BlobsClaimed { digests } => format!("Blobs claimed for a new job: {}", digests.len()),
         RulesFaulted { node, message, .. } => format!("Bug in the rules on {node}: {message}"),
         LogPruned { first, last, .. } => format!("Events {first} to {last} exported and pruned"),
         StateRooted { upto, .. } => format!("State digest recorded at event {upto}"),

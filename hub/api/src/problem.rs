@@ -237,6 +237,7 @@ impl From<Rejection> for Problem {
             Rejection::Forbidden { .. } => Problem::new(Code::Forbidden, detail),
             Rejection::KeyNotLive(_) => Problem::new(Code::Unauthenticated, detail),
             Rejection::EnrolmentSpent => Problem::new(Code::EnrolmentSpent, detail),
+            Rejection::DiskFull => Problem::new(Code::StorageDegraded, detail),
             Rejection::TokenUnknown => Problem::new(Code::TokenUnknown, detail),
             Rejection::QuorumAtRisk { .. } => Problem::new(Code::QuorumAtRisk, detail),
             // Only commands from agents and nodes are rejected this way, so reaching this from REST is a bug.
@@ -245,7 +246,6 @@ impl From<Rejection> for Problem {
             | Rejection::TooManyUnsigned { .. }
             | Rejection::BadSignature { .. }
             | Rejection::EffectNotCurrent(_)
-            | Rejection::TimeGoesBack
             | Rejection::Internal { .. } => Problem::new(Code::Internal, Code::Internal.example()),
         }
     }
@@ -260,9 +260,7 @@ impl From<CommandError> for Problem {
             CommandError::NotAccepting(NotAccepting::Draining) => {
                 Problem::new(Code::Draining, "the node is shutting down; try another node")
             }
-            CommandError::NotAccepting(NotAccepting::StorageDegraded) => {
-                Problem::new(Code::StorageDegraded, "the node is low on disk space and only serves reads")
-            }
+            CommandError::NotAccepting(NotAccepting::StorageDegraded) => Rejection::DiskFull.into(),
             CommandError::Unknown => Problem::new(Code::OutcomeUnknown, Code::OutcomeUnknown.example()),
             CommandError::Internal => Problem::new(Code::Internal, Code::Internal.example()),
         }

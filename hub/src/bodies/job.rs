@@ -189,6 +189,9 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
     if job.accepts_tasks() && job.hold.is_some() && job.folded_count == job.shard_count {
         return Some(reason(Reason::AwaitingTasks, "Open for more tasks"));
     }
+    if let Some(outage) = Explainer(world).outage_of(id, job) {
+        return Some(reason(outage.reason, outage.text));
+    }
     if job.state != JobState::Queued {
         return None;
     }

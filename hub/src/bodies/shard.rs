@@ -46,7 +46,7 @@ pub fn shard(
         () if job.state.is_final() => ShardState::Closed,
         // An accepted result counts only once the agent has signed it.
         () if live.is_some() || accepted.is_some() => ShardState::Running,
-        () if retry.is_some_and(|r| r.ready_at > world.at) => ShardState::Backoff,
+        () if retry.is_some_and(|r| r.ready_at > world.elapsed()) => ShardState::Backoff,
         () => ShardState::Queued,
     };
     let last = own().next().filter(|_| done);

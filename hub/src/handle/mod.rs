@@ -8,7 +8,7 @@ mod queues;
 pub mod retired;
 mod rules_health;
 
-pub use blob_health::{BlobHealth, settled_voters};
+pub use blob_health::{BlobHealth, DiskState, settled_voters};
 pub(crate) use queues::Forward;
 pub use queues::{CommandResult, Forwarder, LinkReply, ReplyTo, Request};
 pub use rules_health::{HaltFlag, rules_health};

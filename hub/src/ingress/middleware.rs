@@ -22,7 +22,8 @@ use tokio::time::Instant;
 
 const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(75);
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
+/// A transfer that stalls ends much sooner. This is enough for the largest blob at 32 KiB per second.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(25 * 86_400);
 /// Grace period after the deadline, during which a handler can still report the outcome itself.
 const DEADLINE_GRACE: Duration = Duration::from_millis(500);
 /// Delay before a 429 response. Without it, clients that ignore `Retry-After` would retry in a tight loop.
@@ -180,6 +181,17 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     let mut response = finish(response, &rest, &id, &method, &path, browser.as_ref());
     if wants_nodes && caller.key.is_some() {
         response::set_header(response.headers_mut(), response::NODES, &rest.node_urls().join(","));
+    }
+    if method == Method::POST
+        && path.starts_with("/v1/jobs")
+        && caller.key.is_some()
+        && let Some(warning) = rest.peers.disk_warning()
+    {
+        response::set_header(
+            response.headers_mut(),
+            axum::http::HeaderName::from_static(forge_api::blob::WARNING_HEADER),
+            &warning,
+        );
     }
     if let Some(remaining) = caller.remaining {
         remaining.write(response.headers_mut());

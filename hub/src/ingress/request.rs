@@ -449,9 +449,9 @@ impl ApiRequest {
     pub fn earlier_commit(&self, body: &Value) -> Result<Option<EventIndex>, ApiError> {
         let origin = self.origin(body)?;
         let Some(idempotency) = origin.idempotency else { return Ok(None) };
-        let first = self
-            .hub()
-            .read(|w| w.tenants.prior_request(w.tenants.idempotency_scope(origin.key), idempotency, w.at).copied());
+        let first = self.hub().read(|w| {
+            w.tenants.prior_request(w.tenants.idempotency_scope(origin.key), idempotency, w.elapsed()).copied()
+        });
         match first {
             Some(first) if first.request != origin.request => {
                 Err(Rejection::IdempotencyKeyReuse { first: first.index }.into())

@@ -96,6 +96,9 @@ pub struct NodeFile {
 pub struct Testing {
     /// Events per archive segment. It must be the same on all nodes, from their first start.
     pub segment_events: std::num::NonZeroU64,
+    /// Log entries between two snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_entries: Option<std::num::NonZeroU64>,
 }
 
 fn is_default<T: Default + PartialEq>(table: &T) -> bool {

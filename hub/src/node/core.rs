@@ -1,10 +1,10 @@
 //! The core of a node: the subsystems that also run under the simulator.
 
-use crate::budget::{Budget, WorkMemory};
+use crate::budget::{Budget, Crashes, WorkMemory};
 use crate::clock::Clock;
 use crate::cluster::peers::{self, Peers};
 use crate::cluster::upkeep;
-use crate::dispatcher::{CheckCrashes, Dispatcher, RestAccess};
+use crate::dispatcher::{Dispatcher, RestAccess};
 use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
 use crate::planner::Planner;
@@ -32,7 +32,9 @@ pub struct NodeResources {
     pub bucket: Option<Bucket>,
     pub rest: Option<RestAccess>,
     pub work_memory: WorkMemory,
-    pub check_crashes: CheckCrashes,
+    /// Replaces the default number of log entries between snapshots.
+    pub snapshot_entries: Option<std::num::NonZeroU64>,
+    pub crashes: Crashes,
     /// Replaces the built-in adapters in the sequencer, so that tests and the simulator can make the rules panic.
     pub sequencer_adapters: Option<&'static dyn forge_projections::Adapters>,
 }
@@ -82,25 +84,17 @@ pub fn start(parts: CoreParts) -> Core {
         halt: hub.halt_flag(),
         metrics: metrics.clone(),
         requests: waiting,
-        transport: transport.clone(),
         stop: stop.clone(),
     };
     tasks.spawn(sequencer::run(driven));
     let blobs = BlobStore::new(hub.clone(), identity, transport.clone(), resources.blobs, resources.bucket);
-    let budget = Budget::new(resources.work_memory);
-    let dispatcher = Dispatcher::new(
-        hub.clone(),
-        blobs.clone(),
-        budget.clone(),
-        resources.check_crashes,
-        metrics.clone(),
-        resources.rest,
-    );
+    let budget = Budget::new(resources.work_memory).with_crashes(resources.crashes);
+    let dispatcher = Dispatcher::new(hub.clone(), blobs.clone(), budget.clone(), metrics.clone(), resources.rest);
     let peers = Peers::new(hub.clone(), transport, resources.log_dir);
     let sessions = dispatcher.sessions().clone();
     let peers = peers.with_agent_logs(move |agent, request| sessions.read_log(agent, request));
     tasks.spawn(run_until(stop.clone(), Planner::new(hub.clone(), blobs.clone(), budget.clone()).run()));
-    tasks.spawn(run_until(stop.clone(), upkeep::run(peers.clone(), metrics)));
+    tasks.spawn(run_until(stop.clone(), upkeep::run(peers.clone(), metrics, resources.snapshot_entries)));
     tasks.spawn(run_until(stop.clone(), crate::retention::run(hub.clone())));
     let (joining, joiners) = mpsc::channel(LINKS_MAX);
     let (blob_sender, blob_links) = mpsc::channel(LINKS_MAX);

@@ -21,12 +21,13 @@ use self::config::{ConfigError, Listen, NodeFile, TlsConfig};
 use self::core::{CoreParts, NodeResources, run_until};
 use self::data_dir::{DataDirError, IDENTITY_FILE, LOG_DIR, RecoveryAdvice};
 use self::log_thread::LogThread;
+use crate::budget::{Crashes, RUNNING_DIR};
 use crate::clock::Clock;
 use crate::cluster::directory::{NodeDirectory, SeedNode};
 use crate::cluster::join::{self, JoinSecrets};
 use crate::cluster::peers::Refusal;
 use crate::cluster::{removal, upkeep};
-use crate::dispatcher::{AgentListener, CHECKS_DIR, CheckCrashes, RestAccess, Tunnels};
+use crate::dispatcher::{AgentListener, RestAccess, Tunnels};
 use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
 use crate::handle::retired::RetiredJobs;
@@ -85,8 +86,8 @@ pub enum NodeError {
     Certificate(#[from] CertificateError),
     #[error("failed to open the blob directory")]
     Blobs(#[source] io::Error),
-    #[error("failed to open the `{CHECKS_DIR}` directory")]
-    Checks(#[source] io::Error),
+    #[error("failed to open the `{RUNNING_DIR}` directory")]
+    Crashes(#[source] io::Error),
     #[error("cannot use object store bucket {bucket}")]
     Store { bucket: String, source: StoreError },
     #[error("recovery of {0} was interrupted; run `forge hub recover --data {0}` again")]
@@ -404,7 +405,8 @@ async fn open(
     }
     resources.log_dir = Some(dir.join(LOG_DIR));
     resources.blobs = Some(BlobDir::open(dir.join(blobs::DIR)).map_err(NodeError::Blobs)?);
-    resources.check_crashes = CheckCrashes::open(dir.join(CHECKS_DIR)).map_err(NodeError::Checks)?;
+    resources.snapshot_entries = file.testing.and_then(|testing| testing.snapshot_entries);
+    resources.crashes = Crashes::open(dir.join(RUNNING_DIR)).map_err(NodeError::Crashes)?;
     resources.work_memory = file.limits.work_memory_bytes.unwrap_or_default();
     let parts = CoreParts {
         node,

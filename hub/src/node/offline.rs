@@ -96,7 +96,7 @@ impl OfflineLog {
     ///
     /// Log time stands still, so no deadline passes before the next leader has extended it.
     pub async fn commit(&self, mut world: World, facts: Vec<Fact>) -> Result<EventIndex, OfflineError> {
-        let derived = world.derive_batch(world.at, Clock::system().random(), facts, &Registry);
+        let derived = world.derive_batch(world.clocks(), Clock::system().random(), facts, &Registry);
         let batch = derived.map_err(OfflineError::Rejected)?;
         let term = self.log.role().borrow().term;
         match timeout(STEP_TIMEOUT, self.log.append(term, world.finish_batch(&batch))).await {

@@ -1,53 +1,94 @@
-//! Log time within one term. It tracks the leader's clock and slews gradually to correct any offset. Pure.
+//! The two clocks that a leader writes into its batches, and the moments at which the log must hear of them. Pure.
 
-use forge_event::{DurationMs, Timestamp};
+use crate::clock::SKEW_MAX;
+use forge_event::{Clocks, DurationMs, Elapsed, Timestamp};
+use std::time::Duration;
+use tokio::time::Instant;
 
-/// Two clocks agree if they differ by no more than this.
-pub const SKEW_MAX: DurationMs = DurationMs(2_000);
-/// Slewing gains or loses 1 ms per this many milliseconds.
-const SLEW: u64 = 10;
+/// How often a leader reads the clocks, even if it has nothing to do.
+pub const READ_INTERVAL: Duration = Duration::from_secs(1);
+/// A leader has stalled if it could not read the clocks, or commit a batch, for this long.
+pub const STALL_MIN: Duration = Duration::from_secs(3);
+/// Between two leaders, only the date shows how much time has passed. A gap of up to this is taken for an election or a
+/// restart, and counts as elapsed. A longer one is a jump of the date, which has to be confirmed.
+const GAP_MAX: DurationMs = DurationMs(300_000);
+/// Bounds of the time between two batches while timers are running. It doubles after each outage, so that the log has at
+/// least half of the time that a leader has worked, however soon that leader fails.
+const TICK_MIN: DurationMs = DurationMs(1_000);
+const TICK_MAX: DurationMs = DurationMs(120_000);
 
-/// Converts wall time to log time.
+/// Why a batch has to be written, even an otherwise empty one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Notice {
+    Stalled,
+    /// The date has jumped, or timers have been running for a while.
+    TimeChanged,
+}
+
+/// The clocks of one term. The date keeps in step with the elapsed time, except for the jumps that it gives notice of.
+#[derive(Clone, Copy, Debug)]
 pub struct LogClock {
-    /// Log time and wall time at the start of the term.
-    log: Timestamp,
-    wall: Timestamp,
-    /// The offset to correct.
-    gap: DurationMs,
-    /// Whether wall time was behind log time.
-    behind: bool,
+    /// The start of the term on both monotonic clocks.
+    origin: (Instant, Elapsed),
+    now: Clocks,
+    read_at: Instant,
+    has_stalled: bool,
+    /// When the last outage ended, and when the last batch was written.
+    working_since: Elapsed,
+    written: Elapsed,
 }
 
 impl LogClock {
-    /// Starts a term at wall time `wall` on a log whose last timestamp is `last`. Log time jumps forward to wall time
-    /// if the gap is small or a quorum has `agreed` with this clock.
-    pub fn start(last: Timestamp, wall: Timestamp, agreed: bool) -> LogClock {
-        let ahead = wall.since(last);
-        let behind = last.since(wall);
-        if behind == DurationMs(0) && (agreed || ahead <= SKEW_MAX) {
-            return LogClock { log: wall, wall, gap: DurationMs(0), behind: false };
+    /// Starts a term on a log whose last batch has the clocks `last`.
+    pub fn start(last: Clocks, instant: Instant, wall: Timestamp) -> LogClock {
+        let gap = wall.since(last.at);
+        let is_jump = gap > GAP_MAX || last.at.since(wall) > SKEW_MAX;
+        let now = if is_jump { Clocks { at: wall, ..last } } else { last.after(gap) };
+        let elapsed = now.elapsed;
+        LogClock {
+            origin: (instant, elapsed),
+            now,
+            read_at: instant,
+            has_stalled: false,
+            working_since: elapsed,
+            written: elapsed,
         }
-        LogClock { log: last, wall, gap: ahead.max(behind), behind: behind > DurationMs(0) }
     }
 
-    /// Returns whether the gap is large enough to require checking the other nodes' clocks.
-    pub fn needs_agreement(last: Timestamp, wall: Timestamp) -> bool {
-        wall.since(last) > SKEW_MAX
+    /// Returns the clocks as they were last read.
+    pub fn now(&self) -> Clocks {
+        self.now
     }
 
-    /// Returns the log time at wall time `wall`.
-    ///
-    /// Invariant: monotonic in `wall`.
-    pub fn at(&self, wall: Timestamp) -> Timestamp {
-        let elapsed = wall.since(self.wall).0;
-        let slewed = (elapsed / SLEW).min(self.gap.0);
-        self.log.after(DurationMs(if self.behind { elapsed - slewed } else { elapsed + slewed }))
+    /// Reads the clocks for a new batch. A notice has to become that batch's first fact.
+    pub fn read(&mut self, instant: Instant, wall: Timestamp, has_timers: impl FnOnce() -> bool) -> Option<Notice> {
+        self.keep_awake(instant);
+        let (started, elapsed) = self.origin;
+        let elapsed = elapsed.after(DurationMs((instant - started).as_millis() as u64));
+        let expected = self.now.date_of(elapsed);
+        let has_jumped = wall.0.abs_diff(expected.0) > SKEW_MAX.0;
+        self.now = Clocks { at: if has_jumped { wall } else { expected }, elapsed };
+        if std::mem::take(&mut self.has_stalled) {
+            self.working_since = elapsed;
+            return Some(Notice::Stalled);
+        }
+        let tick = self.written.since(self.working_since).clamp(TICK_MIN, TICK_MAX);
+        (has_jumped || elapsed.since(self.written) >= tick && has_timers()).then_some(Notice::TimeChanged)
     }
 
-    /// Returns whether log time starts out more than [`SKEW_MAX`] away from wall time.
-    pub fn is_slewing(&self) -> bool {
-        self.gap > SKEW_MAX
+    /// Notes that the leader is running, although it needs no new reading.
+    pub fn keep_awake(&mut self, instant: Instant) {
+        self.has_stalled |= instant - std::mem::replace(&mut self.read_at, instant) >= STALL_MIN;
+    }
+
+    /// Notes that a batch with the current clocks has been appended.
+    pub fn appended(&mut self) {
+        self.written = self.now.elapsed;
+    }
+
+    /// Notes how long a batch took to commit. Until then, no agent could have its leases renewed.
+    pub fn committed(&mut self, took: Duration) {
+        self.has_stalled |= took >= STALL_MIN;
     }
 }
 
@@ -55,37 +96,41 @@ impl LogClock {
 mod tests {
     use super::*;
 
-    const HOUR: u64 = 3_600_000;
-    const LAST: Timestamp = Timestamp(HOUR);
+    const DAY_MS: u64 = 86_400_000;
+    const LAST: Clocks = Clocks::steady(Timestamp(10 * DAY_MS));
 
-    fn later(ms: u64) -> Timestamp {
-        LAST.after(DurationMs(ms))
+    #[test]
+    fn only_a_short_gap_between_leaders_counts_as_elapsed() {
+        let start = |wall| LogClock::start(LAST, Instant::now(), Timestamp(wall)).now();
+        assert_eq!(start(10 * DAY_MS + 45_000), LAST.after(DurationMs(45_000)));
+        assert_eq!(start(10 * DAY_MS - 1_500), LAST);
+        for wall in [13 * DAY_MS, 7 * DAY_MS] {
+            assert_eq!(start(wall), Clocks { at: Timestamp(wall), ..LAST });
+        }
     }
 
     #[test]
-    fn log_time_jumps_if_the_gap_is_short_or_agreed() {
-        let short = LogClock::start(LAST, later(2_000), false);
-        assert_eq!((short.at(later(2_000)), short.at(later(2_700))), (later(2_000), later(2_700)));
-        let agreed = LogClock::start(LAST, later(8 * HOUR), true);
-        assert_eq!(agreed.at(later(8 * HOUR)), later(8 * HOUR));
-        assert!(!agreed.is_slewing());
+    fn date_follows_a_jump_at_once_and_elapsed_time_does_not() {
+        for wall in [13 * DAY_MS, 7 * DAY_MS].map(Timestamp) {
+            let started = Instant::now();
+            let mut clock = LogClock::start(LAST, started, LAST.at);
+            assert_eq!(clock.read(started + READ_INTERVAL, wall, || false), Some(Notice::TimeChanged));
+            assert_eq!(clock.now(), Clocks { at: wall, elapsed: LAST.elapsed.after(DurationMs(1_000)) });
+        }
     }
 
     #[test]
-    fn unconfirmed_clock_speeds_up_log_time_by_ten_percent() {
-        let wild = LogClock::start(LAST, later(720 * HOUR), false);
-        assert!(wild.is_slewing());
-        assert_eq!(wild.at(later(720 * HOUR)), LAST);
-        assert_eq!(wild.at(later(720 * HOUR + 10_000)), later(11_000));
-    }
-
-    #[test]
-    fn a_slow_clock_never_stops_log_time() {
-        let slow = LogClock::start(LAST, Timestamp(0), true);
-        assert_eq!(slow.at(Timestamp(10_000)), later(9_000));
-        // The two converge once wall time has caught up.
-        let wall = Timestamp(10 * HOUR + 10_000);
-        assert_eq!(slow.at(wall), wall);
-        assert!((0..100_000).step_by(7).all(|ms| slow.at(Timestamp(ms)) <= slow.at(Timestamp(ms + 7))));
+    fn ticks_thin_out_and_start_again_after_a_stall() {
+        let started = Instant::now();
+        let mut clock = LogClock::start(LAST, started, LAST.at);
+        let mut notices = Vec::new();
+        for second in (1..=10).chain(55..=58) {
+            let wall = LAST.at.after(DurationMs(second * 1_000));
+            if let Some(notice) = clock.read(started + Duration::from_secs(second), wall, || true) {
+                clock.appended();
+                notices.push((second, notice == Notice::Stalled));
+            }
+        }
+        assert_eq!(notices, [1, 2, 4, 8, 55, 56, 57].map(|second| (second, second == 55)));
     }
 }

@@ -70,7 +70,7 @@ pub struct Machine<T> {
     in_flight: VecDeque<Vec<Waiter<T>>>,
     responses: Vec<(T, CommandResult)>,
     /// `decide` need not be called before this time.
-    decide_after: Timestamp,
+    decide_after: Elapsed,
     /// Set when `head` can no longer be trusted, because an append failed.
     broken: bool,
 }
@@ -83,7 +83,7 @@ impl<T> Machine<T> {
             open: None,
             in_flight: VecDeque::new(),
             responses: Vec::new(),
-            decide_after: Timestamp(0),
+            decide_after: Elapsed(0),
             broken: false,
         }
     }
@@ -91,6 +91,11 @@ impl<T> Machine<T> {
     /// Returns the speculative state.
     pub fn head(&self) -> &World {
         &self.head
+    }
+
+    /// Returns whether a batch has begun, which fixes its time.
+    pub fn is_open(&self) -> bool {
+        self.open.is_some()
     }
 
     pub fn is_broken(&self) -> bool {
@@ -117,7 +122,7 @@ impl<T> Machine<T> {
         if self.broken || self.open.is_some() || !self.in_flight.is_empty() {
             return None;
         }
-        self.head.next_decision_time().map(|at| at.max(self.decide_after))
+        self.head.next_decision_time().map(|at| at.max(self.head.clocks().date_of(self.decide_after)))
     }
 
     /// Submits a command. A rejection is reported immediately, and success once the batch is committed.
@@ -125,7 +130,7 @@ impl<T> Machine<T> {
         &mut self,
         command: Command,
         token: T,
-        now: Timestamp,
+        now: Clocks,
         salt: impl FnOnce() -> [u8; 32],
         adapters: &dyn Adapters,
     ) {
@@ -169,14 +174,14 @@ impl<T> Machine<T> {
         self.open.as_ref().map_or(self.head.at, |o| o.at)
     }
 
-    fn open(&mut self, now: Timestamp, salt: impl FnOnce() -> [u8; 32]) {
+    fn open(&mut self, now: Clocks, salt: impl FnOnce() -> [u8; 32]) {
         if self.open.is_some() {
             return;
         }
         let expected = self.head.head;
-        let at = now.max(self.head.at);
+        let at = now.at;
         let salt = salt();
-        self.head.begin_batch(at, salt);
+        self.head.begin_batch(now, salt);
         self.open = Some(OpenBatch {
             expected,
             at,
@@ -210,7 +215,7 @@ impl<T> Machine<T> {
     fn find_earlier_response(&self, fact: &Fact, at: Timestamp) -> Option<Result<Committed, Rejection>> {
         let by = fact.origin?;
         let project = self.head.tenants.idempotency_scope(by.key);
-        let first = self.head.tenants.prior_request(project, by.idempotency?, at)?;
+        let first = self.head.tenants.prior_request(project, by.idempotency?, self.head.elapsed())?;
         let same = first.request == by.request;
         Some(if same {
             Ok(Committed { index: first.index, at, replayed: true, recorded: Vec::new() })
@@ -252,7 +257,7 @@ impl<T> Machine<T> {
     /// Closes the open batch and encodes it. Returns `None` if it should wait for more commands or there is nothing to write.
     pub fn close_batch(
         &mut self,
-        now: Timestamp,
+        now: Clocks,
         salt: impl FnOnce() -> [u8; 32],
         adapters: &dyn Adapters,
     ) -> Option<Vec<u8>> {
@@ -260,7 +265,7 @@ impl<T> Machine<T> {
             return None;
         }
         if self.open.is_none() {
-            self.wake_at().filter(|at| *at <= now)?;
+            self.wake_at().filter(|at| *at <= now.at)?;
             self.open(now, salt);
         }
         let bytes = self.batch().bytes;
@@ -271,7 +276,7 @@ impl<T> Machine<T> {
         let decisions = self.head.decide(adapters);
         let open = self.open.take()?;
         if open.facts.is_empty() && decisions.is_empty() {
-            self.decide_after = now.after(DECIDE_PAUSE);
+            self.decide_after = now.elapsed.after(DECIDE_PAUSE);
             // Any remaining requests concern results that were recorded earlier. They complete once nothing is in
             // flight.
             let mut waiters = open.waiters;
@@ -289,7 +294,8 @@ impl<T> Machine<T> {
         for one in delivered {
             waiters.extend(self.delivery_responses(one, index, at));
         }
-        let batch = EventBatch { expected, at, salt, rules_version: RULES_VERSION, facts, decisions };
+        let elapsed = self.head.elapsed();
+        let batch = EventBatch { expected, at, elapsed, salt, rules_version: RULES_VERSION, facts, decisions };
         let frame = self.head.finish_batch(&batch);
         self.in_flight.push_back(waiters);
         Some(frame)

@@ -1,18 +1,16 @@
 //! The sequencer's task: connects the state machine to the command queue and the log.
 
 use super::guard::Guard;
-use super::log_clock::{LogClock, SKEW_MAX};
+use super::log_clock::{LogClock, Notice, READ_INTERVAL};
 use crate::clock::Clock;
-use crate::cluster::peers::request_node_info;
 use crate::handle::committed::CommittedWorld;
 use crate::handle::{CommandResult, HaltFlag, ReplyTo, Request};
 use crate::telemetry::metrics::Metrics;
-use forge_event::{LeaderStarted, NodeId, Term, Timestamp};
+use forge_event::{ClockRead, Clocks, Event, Fact, LeaderResumed, LeaderStarted, NodeId, Term};
 use forge_log::{AppendRejection, Appended, Log};
-use forge_network::Transport;
 use forge_projections::{Adapters, Command, CommandError, NotAccepting, World};
 use futures::StreamExt;
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,8 +29,6 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Back-off bounds for a leader whose appends are being rejected.
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_millis(160);
-/// Timeout for a new leader to read the other nodes' clocks.
-const CLOCK_CHECK_TIMEOUT: Duration = forge_network::round_trips(1);
 
 /// How long a leader waits before it tries again after a bug that it could not contain.
 const HALT_PAUSE: Duration = Duration::from_secs(5);
@@ -46,8 +42,7 @@ pub struct Sequencer {
     pub adapters: &'static dyn Adapters,
     pub metrics: Arc<Metrics>,
     pub requests: mpsc::Receiver<Request>,
-    /// Used to read the other nodes' clocks.
-    pub transport: Arc<dyn Transport>,
+
     pub halt: HaltFlag,
     pub stop: CancellationToken,
 }
@@ -98,7 +93,7 @@ pub async fn run(mut sequencer: Sequencer) {
                 changed = role.changed() => if changed.is_err() { return },
                 changed = degraded.changed() => if changed.is_err() { return },
                 request = sequencer.requests.recv() => match request {
-                    Some(request) => request.reply.send(Err(CommandError::NotAccepting(NotAccepting::StorageDegraded))),
+                    Some(request) => refuse_on_full_disk(&sequencer, request),
                     None => return,
                 },
             },
@@ -146,22 +141,30 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
         tokio::time::sleep(Duration::from_millis(5)).await;
         return;
     }
-    let time = start_log_clock(sequencer, world.at).await;
-    let term_start = term_start(sequencer, &world, &time, term);
+    let time = &mut LogClock::start(world.clocks(), Instant::now(), sequencer.clock.now());
+    let node = sequencer.node;
+    // A node that has been removed only leads until it has handed over.
+    let is_member = world.cluster.members().any(|(member, _)| member == node);
+    let first = if is_member { LeaderStarted { node, term }.into() } else { LeaderResumed { node }.into() };
     let mut machine = Guard::new(world, sequencer.adapters);
     let mut appends = Appends::new();
-    submit(sequencer, &mut machine, &time, term_start);
+    record(sequencer, &mut machine, time, first);
+    let mut readings = tokio::time::interval(READ_INTERVAL);
+    readings.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     // Once an append has failed, only the outcomes of the others are left to wait for.
     while !machine.is_broken() {
-        let now = || time.at(sequencer.clock.now());
         let salt = || sequencer.clock.random();
-        while let Some(frame) = machine.close_batch(now(), salt) {
+        loop {
+            let now = read_clocks(sequencer, &mut machine, time);
+            let Some(frame) = machine.close_batch(now, salt) else { break };
+            time.appended();
             append(sequencer, &mut appends, term, frame);
         }
-        let wake = machine.wake_at().map(|at| Duration::from_millis(at.since(now()).0));
+        let now = time.now();
+        let wake = machine.wake_at().map(|at| Duration::from_millis(at.since(now.at).0));
         if let Some(panic) = machine.due_panic() {
             let committed = sequencer.committed.read(World::clone);
-            let Some((containment, frame)) = machine.recover(committed, sequencer.node, now(), salt) else {
+            let Some((containment, frame)) = machine.recover(committed, sequencer.node, now, salt) else {
                 return halt(sequencer, machine, &panic).await;
             };
             let jobs = Vec::from_iter(containment.jobs.iter().map(ToString::to_string)).join(",");
@@ -173,19 +176,23 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
         send_responses(sequencer, machine.take_responses());
         tokio::select! { biased;
             () = sequencer.stop.cancelled() => break,
-            Some(outcome) = appends.next() => handle_outcome(sequencer, &mut machine, outcome, stall),
+            Some(outcome) = appends.next() => {
+                time.committed(outcome.1);
+                handle_outcome(sequencer, &mut machine, outcome, stall);
+            }
             request = sequencer.requests.recv(), if machine.has_room() => {
                 let Some(request) = request else { break };
-                submit(sequencer, &mut machine, &time, request);
+                submit(sequencer, &mut machine, time, request);
                 for _ in 1..COMMANDS_BATCH_MAX {
                     if !machine.has_room() { break }
                     match sequencer.requests.try_recv() {
-                        Ok(request) => submit(sequencer, &mut machine, &time, request),
+                        Ok(request) => submit(sequencer, &mut machine, time, request),
                         Err(_) => break,
                     }
                 }
             }
             () = tokio::time::sleep(wake.unwrap_or_default()), if wake.is_some() => {}
+            _ = readings.tick() => {}
             _ = role.wait_for(|r| r.leads().is_none() || r.term != term), if appends.is_empty() => break,
             _ = degraded.wait_for(|degraded| *degraded), if appends.is_empty() => break,
         }
@@ -214,53 +221,60 @@ async fn halt(sequencer: &mut Sequencer, machine: Guard<ReplyTo>, panic: &str) {
     }
 }
 
-/// Starts the log clock for this term. If the local clock is far ahead of the log, a quorum must confirm it.
-async fn start_log_clock(sequencer: &Sequencer, last: Timestamp) -> LogClock {
-    let asks = LogClock::needs_agreement(last, sequencer.clock.now());
-    let agreed = if asks { clocks_agree(sequencer).await } else { Some(false) };
-    let time = LogClock::start(last, sequencer.clock.now(), agreed == Some(true));
-    if time.is_slewing() && agreed == Some(false) {
-        let node = sequencer.node;
-        let wall = sequencer.clock.now();
-        warn!(%node, %wall, log = %last, "leader's clock disagrees with the majority; slewing log time");
-    }
-    time
-}
-
-/// Returns whether a majority of the voters' clocks agree with this node's, or `None` if too few responded.
-async fn clocks_agree(sequencer: &Sequencer) -> Option<bool> {
-    let voters = sequencer.log.status().members.into_iter().filter(|m| m.voter).map(|m| m.node);
-    let voters: Vec<NodeId> = voters.collect();
-    let requests = voters.iter().map(async |voter| {
-        if *voter == sequencer.node {
-            return Some(true);
+/// Returns the time of the open batch, or else of a new one, which it begins if the log has to hear of that time.
+fn read_clocks(sequencer: &Sequencer, machine: &mut Guard<ReplyTo>, time: &mut LogClock) -> Clocks {
+    let Some(head) = machine.between_batches() else {
+        time.keep_awake(Instant::now());
+        return time.now();
+    };
+    let node = sequencer.node;
+    let before = time.now();
+    match time.read(Instant::now(), sequencer.clock.now(), || head.has_running_timers()) {
+        Some(Notice::Stalled) => {
+            info!("leader has resumed after a stall, which counts against no lease");
+            record(sequencer, machine, time, LeaderResumed { node }.into());
         }
-        let status = tokio::time::timeout(
-            CLOCK_CHECK_TIMEOUT,
-            request_node_info(&sequencer.transport, &sequencer.clock, *voter),
-        )
-        .await;
-        status.ok()?.ok().map(|seen| seen.clock_ahead_ms.unsigned_abs() <= SKEW_MAX.0)
-    });
-    let responses: Vec<bool> = join_all(requests).await.into_iter().flatten().collect();
-    let majority = voters.len() / 2 + 1;
-    // The in-memory log used in tests has no members.
-    let agree = voters.is_empty() || responses.iter().filter(|agrees| **agrees).count() >= majority;
-    (agree || responses.len() >= majority).then_some(agree)
+        Some(Notice::TimeChanged) => record(sequencer, machine, time, ClockRead { node }.into()),
+        None => {}
+    }
+    if time.now().offset_ms() != before.offset_ms() {
+        warn!(from = %before.at, to = %time.now().at, "the date has jumped");
+    }
+    time.now()
 }
 
-/// Returns the term's first fact, which names the new leader and extends all deadlines.
-fn term_start(sequencer: &Sequencer, world: &World, time: &LogClock, term: Term) -> Request {
-    let wall = sequencer.clock.now();
-    let extend_ms = world.deadline_extension(time.at(wall)).0;
+/// Submits a fact of the sequencer's own.
+fn record(sequencer: &Sequencer, machine: &mut Guard<ReplyTo>, time: &LogClock, fact: Fact) {
     let (response, _) = oneshot::channel();
-    let fact = LeaderStarted { node: sequencer.node, term, wall, extend_ms };
-    Request { command: Command::Fact(fact.into()), reply: ReplyTo::Channel(response) }
+    machine.submit(Command::Fact(fact), ReplyTo::Channel(response), time.now(), || sequencer.clock.random());
 }
 
-fn submit(sequencer: &Sequencer, machine: &mut Guard<ReplyTo>, time: &LogClock, request: Request) {
+/// Answers a command while the disk is full. One that leads to free space gets room from the reserve, and is sent again.
+fn refuse_on_full_disk(sequencer: &Sequencer, Request { command, reply }: Request) {
+    use Event::*;
+    if let Command::Fact(Fact { event, .. }) = &command
+        && let JobDeleted(_)
+        | BlobDeleted(_)
+        | ProjectDeleted(_)
+        | JobCancelRequested(_)
+        | TasksCancelRequested(_)
+        | ProjectRetentionSet(_)
+        | RetentionChanged(_)
+        | LogPruned(_) = event
+    {
+        sequencer.log.make_room();
+    }
+    let is_full = *sequencer.log.storage_degraded().borrow();
+    reply.send(Err(if is_full {
+        CommandError::NotAccepting(NotAccepting::StorageDegraded)
+    } else {
+        CommandError::NoLeader
+    }));
+}
+
+fn submit(sequencer: &Sequencer, machine: &mut Guard<ReplyTo>, time: &mut LogClock, request: Request) {
     let salt = || sequencer.clock.random();
-    let now = time.at(sequencer.clock.now());
+    let now = read_clocks(sequencer, machine, time);
     machine.submit(request.command, request.reply, now, salt);
 }
 

@@ -5,6 +5,7 @@ use crate::digest::Digest;
 use crate::event::Event;
 use crate::id::{EventIndex, KeyId};
 use crate::time::Timestamp;
+use crate::{Clocks, Elapsed};
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -41,8 +42,10 @@ impl<E: Into<Event>> From<E> for Fact {
 pub struct EventBatch {
     /// The chain head that this batch extends. If the log's head differs, every node ignores the batch.
     pub expected: Head,
-    /// Log time, which never decreases.
+    /// The date, which follows the wall clock.
     pub at: Timestamp,
+    /// The monotonic clock, which never decreases.
+    pub elapsed: Elapsed,
     /// Randomness from the leader, used to draw spot checks.
     pub salt: [u8; 32],
     pub rules_version: RulesVersion,
@@ -51,6 +54,10 @@ pub struct EventBatch {
 }
 
 impl EventBatch {
+    pub fn clocks(&self) -> Clocks {
+        Clocks { at: self.at, elapsed: self.elapsed }
+    }
+
     /// Number of indices that the batch occupies: one per event, plus those that a recovery skips.
     pub fn len(&self) -> u64 {
         match self.facts.first().map(|fact| &fact.event) {

@@ -20,10 +20,6 @@ pub struct Addresses {
 pub struct LeaderStarted {
     pub node: NodeId,
     pub term: Term,
-    /// The leader's wall-clock time.
-    pub wall: Timestamp,
-    /// Extension of every lease deadline: the leaderless period plus up to 10 s for agents to reconnect.
-    pub extend_ms: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]

@@ -123,7 +123,10 @@ fn write_payload(
     mut payload: Vec<u8>,
     mut write_event: impl FnMut(&Event, &mut Vec<u8>),
 ) -> Vec<u8> {
-    append(&(batch.expected, batch.at, batch.salt, batch.rules_version, batch.facts.len()), &mut payload);
+    append(
+        &(batch.expected, batch.at, batch.elapsed, batch.salt, batch.rules_version, batch.facts.len()),
+        &mut payload,
+    );
     for fact in &batch.facts {
         append(&fact.origin, &mut payload);
         write_event(&fact.event, &mut payload);

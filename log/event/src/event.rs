@@ -180,6 +180,12 @@ events! {
     TasksReused Fact "tasks.reused" boxed (job),
     SearchesLimited Fact(ClusterAdmin) "searches.limited",
     RulesFaulted Fact "rules.faulted" boxed,
+    LeaderResumed Fact "leader.resumed",
+    ClockRead Fact "clock.read",
+    LeasesPaused Decision "leases.paused",
+    LeasesResumed Decision "leases.resumed",
+    StorageChanged Fact "storage.changed",
+    BlobsClaimed Fact(Blobs) "blobs.claimed",
 }
 
 impl Event {

@@ -104,7 +104,7 @@ failure_codes! {
     "Work on the hub" {
         BadInput = "bad-input": "The files of an earlier job cannot be used",
         DigestMismatch = "digest-mismatch": "A result does not match its digest",
-        EffectCrashed = "effect-crashed": "A node died twice during the work",
+        EffectCrashed = "effect-crashed": "A node died repeatedly during the work",
         EffectPanicked = "effect-panicked": "The work hit a bug in the hub",
         EffectTimeout = "effect-timeout": "The work exceeded the hub's time limit",
         HubMemoryExceeded = "hub-memory-exceeded": "The work exceeds a node's memory budget",

@@ -7,11 +7,12 @@
 //! Encode an [`EventBatch`], advance the hash chain, and decode the batch again:
 //!
 //! ```
-//! use forge_event::{EventBatch, Head, ProviderCreated, RulesVersion, Timestamp, codec};
+//! use forge_event::{Elapsed, EventBatch, Head, ProviderCreated, RulesVersion, Timestamp, codec};
 //!
 //! let batch = EventBatch {
 //!     expected: Head::default(),
 //!     at: Timestamp(0),
+//!     elapsed: Elapsed(0),
 //!     salt: [0; 32],
 //!     rules_version: RulesVersion(1),
 //!     facts: vec![ProviderCreated { name: "acme".into() }.into()],
@@ -44,6 +45,7 @@ mod jobs;
 mod json;
 mod ledger;
 pub mod limits;
+mod outages;
 mod resources;
 mod results;
 mod rule_faults;
@@ -71,6 +73,7 @@ pub use id::*;
 pub use job_limits::{JobLimit, LimitUnit, Limits};
 pub use jobs::*;
 pub use ledger::*;
+pub use outages::*;
 pub use resources::Resources;
 pub use results::*;
 pub use rule_faults::{RulesFaulted, Step};
@@ -78,7 +81,7 @@ pub use runs::{Run, Runs};
 pub use scheduler::*;
 pub use tasks::*;
 pub use tenants::*;
-pub use time::{DurationMs, Timestamp};
+pub use time::{Clocks, DurationMs, Elapsed, Timestamp};
 pub use trust::*;
 pub use unit::{Credits, Rate};
 pub use verification::{VerificationChanged, VerificationSetting};

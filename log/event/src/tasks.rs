@@ -29,6 +29,8 @@ pub struct AttemptStatus {
     pub ran: DurationMs,
     /// Set once the agent has decided to start only this many tasks of a batch. The others are queued again.
     pub batch_size: Option<u32>,
+    /// How many bytes of files the agent has transferred so far. All of its attempts share one link, and so one count.
+    pub transferred_bytes: u64,
 }
 
 /// Attempts have entered another phase, or have shortened their batch. Short attempts end before they are observed.

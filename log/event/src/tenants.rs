@@ -146,3 +146,10 @@ pub struct BlobDeleted {
     pub project: ProjectId,
     pub digest: Digest,
 }
+
+/// A client will use these blobs in its next job instead of uploading them again. Each counts as an implicit upload.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct BlobsClaimed {
+    pub project: ProjectId,
+    pub digests: Vec<Digest>,
+}

@@ -1,9 +1,11 @@
-//! Log time, the only clock that the replicated state depends on.
+//! The two clocks that the log records: the date and the elapsed time. The replicated state depends on no others.
 
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// A point in log time, in milliseconds since the Unix epoch. Displayed as RFC 3339 in UTC.
+/// A date, in milliseconds since the Unix epoch. Displayed as RFC 3339 in UTC.
+///
+/// Dates follow the wall clock, so they can jump in either direction. Timers use [`Elapsed`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Default, Debug)]
 pub struct Timestamp(pub u64);
 
@@ -20,6 +22,71 @@ impl Timestamp {
     /// Returns the time elapsed since `earlier`, or zero if `earlier` is in the future.
     pub fn since(self, earlier: Timestamp) -> DurationMs {
         DurationMs(self.0.saturating_sub(earlier.0))
+    }
+}
+
+/// A reading of the cluster's monotonic clock, in milliseconds. The clock starts at the date of the first batch.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default, Debug)]
+pub struct Elapsed(pub u64);
+
+impl Elapsed {
+    /// Adds `span`, saturating on overflow.
+    pub fn after(self, span: DurationMs) -> Elapsed {
+        Elapsed(self.0.saturating_add(span.0))
+    }
+
+    /// Returns the time since `earlier`, or zero if `earlier` is in the future.
+    pub fn since(self, earlier: Elapsed) -> DurationMs {
+        DurationMs(self.0.saturating_sub(earlier.0))
+    }
+}
+
+/// Both clocks at one moment.
+///
+/// # Examples
+/// ```
+/// use forge_event::{Clocks, DurationMs, Timestamp};
+///
+/// let before = Clocks::steady(Timestamp(9_000));
+/// let timer = before.elapsed.after(DurationMs(500));
+/// let set_back = Clocks { at: Timestamp(1_000), ..before };
+/// assert_eq!(set_back.date_of(timer), Timestamp(1_500));
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Default, Debug)]
+pub struct Clocks {
+    pub at: Timestamp,
+    pub elapsed: Elapsed,
+}
+
+impl Clocks {
+    /// Returns the clocks of a cluster whose date has never jumped.
+    pub const fn steady(at: Timestamp) -> Clocks {
+        Clocks { at, elapsed: Elapsed(at.0) }
+    }
+
+    /// Advances both clocks.
+    pub fn after(self, span: DurationMs) -> Clocks {
+        Clocks { at: self.at.after(span), elapsed: self.elapsed.after(span) }
+    }
+
+    /// Returns the sum of all jumps of the date so far, in milliseconds.
+    pub fn offset_ms(self) -> i64 {
+        self.at.0.wrapping_sub(self.elapsed.0).cast_signed()
+    }
+
+    /// Returns the date at a reading of the monotonic clock, unless the date jumps again.
+    pub fn date_of(self, elapsed: Elapsed) -> Timestamp {
+        Timestamp(elapsed.0.saturating_add_signed(self.offset_ms()))
+    }
+
+    /// The inverse of [`Clocks::date_of`].
+    pub fn elapsed_at(self, at: Timestamp) -> Elapsed {
+        Elapsed(at.0.saturating_sub_signed(self.offset_ms()))
+    }
+
+    /// Returns the most time that can have passed since `earlier`. Only the date shows a long downtime.
+    pub fn longest_since(self, earlier: Clocks) -> DurationMs {
+        self.elapsed.since(earlier.elapsed).max(self.at.since(earlier.at))
     }
 }
 

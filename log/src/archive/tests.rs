@@ -17,7 +17,15 @@ fn batches(count: u64) -> Vec<ReadBatch> {
         let at = Timestamp(salt);
         let salt = [salt as u8; 32];
         let rules_version = RulesVersion(1);
-        let batch = EventBatch { expected: head, at, salt, rules_version, facts: vec![fact; 2], decisions: Vec::new() };
+        let batch = EventBatch {
+            expected: head,
+            at,
+            elapsed: forge_event::Elapsed(at.0),
+            salt,
+            rules_version,
+            facts: vec![fact; 2],
+            decisions: Vec::new(),
+        };
         let frame = encode_batch(&batch);
         head = head.after(&frame, 2);
         let (batch, spans, _) = decode_with_spans(&frame).expect("decode");

@@ -106,6 +106,7 @@ pub fn batch(expected: Head, count: usize, bytes: usize, salt: u8) -> EventBatch
     EventBatch {
         expected,
         at: Timestamp(1_700_000_000_000 + expected.batches),
+        elapsed: forge_event::Elapsed(1_700_000_000_000 + expected.batches),
         salt: [salt; 32],
         rules_version: RulesVersion(1),
         facts: vec![fact; count],

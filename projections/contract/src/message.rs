@@ -109,7 +109,7 @@ pub fn of_effect(effect: EffectId, failure: &EffectFailure) -> String {
         }
         TimedOut(limit) => format!("{work} timed out after {} s", limit.0 / 1000),
         Panicked => format!("{work} failed with an internal error in the hub, possibly triggered by the job's input"),
-        Crashed => format!("{work} was started twice and never finished; the job's input may crash the hub"),
+        Crashed => format!("{work} was running each time that a node died; the job's input may crash the hub"),
         Overloaded => format!("{work} could not start, because too much of the project's work was waiting"),
         JobUnreadable => format!("{work} failed, because the node cannot read the job"),
         DependencyDeleted(id) => format!("dependency {id} was deleted as this job was submitted"),

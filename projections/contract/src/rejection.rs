@@ -85,9 +85,9 @@ pub enum Rejection {
     /// The effect has been restarted or completed, or its job has finished.
     #[error("effect {0} is not current")]
     EffectNotCurrent(EffectId),
-    /// Log time would go backwards.
-    #[error("log time cannot go backwards")]
-    TimeGoesBack,
+    /// The space that is left is kept for deletions.
+    #[error("the hub's disk is full; see `forge blob usage`, and delete jobs or free other space")]
+    DiskFull,
     /// The change would lose the quorum.
     #[error("{detail}")]
     QuorumAtRisk { detail: String },

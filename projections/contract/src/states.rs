@@ -90,6 +90,10 @@ named! {
         BehindOtherProjects = "behind-other-projects",
         /// Other jobs of the same project are ahead in the queue.
         BehindOtherJobs = "behind-other-jobs",
+        /// The hub's disk is full or failing, or its object store is unavailable.
+        WaitingForStorage = "waiting-for-storage",
+        /// The hub has lost touch with most of its agents, which keep their work while it waits for them.
+        WaitingForAgents = "waiting-for-agents",
         /// The job is paused.
         Paused = "paused",
         /// The next event batch will assign the shard.

@@ -112,6 +112,7 @@ impl Jobs {
             allows_speculation: policy.allows_speculation,
             execution: Execution::new(policy, e.is_open),
             created_at: now.at,
+            created_elapsed: now.elapsed,
             prices,
             expected_accumulator_bytes: adapter
                 .reducer()
@@ -119,10 +120,8 @@ impl Jobs {
             ..Job::default()
         };
         self.loads.get_or_default(e.project).replace(ProjectLoad::default(), ProjectLoad::of(&job));
-        if let Some(deadline) = job.deadline() {
-            self.deadlines.insert((deadline, id), ());
-        }
         self.jobs.insert(id, job);
+        self.set_deadline_indexed(id, true);
         self.by_project.insert((e.project, id), ());
         self.dependencies.add(id, &e.after);
         self.index_first_effect(id);
@@ -190,7 +189,8 @@ impl Jobs {
 
     fn set_deadline_indexed(&mut self, id: JobId, is_indexed: bool) {
         if let Some(deadline) = self[id].deadline() {
-            self.deadlines.set_member((deadline, id), is_indexed);
+            self.deadlines.set_member((deadline.elapsed, id), is_indexed);
+            self.deadline_dates.set_member((deadline.at, id), is_indexed);
         }
     }
 

@@ -9,7 +9,7 @@ use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::{JobLimit, *};
+use forge_event::{Clocks, Elapsed, JobLimit, *};
 use serde::{Deserialize, Serialize};
 
 pub use forge_contract::states::JobState;
@@ -115,6 +115,7 @@ pub struct Job {
     pub execution: Execution,
     pub allows_speculation: bool,
     pub created_at: Timestamp,
+    pub created_elapsed: Elapsed,
     /// The job's last event, which may come after its end.
     pub updated: EventIndex,
     pub updated_at: Timestamp,
@@ -405,8 +406,15 @@ impl Job {
         self.stages.last().map_or(0, |stage| stage.shard_cost_ns)
     }
 
-    pub(super) fn deadline(&self) -> Option<Timestamp> {
-        self.submitted.limits.deadline_ms().map(|ms| self.created_at.after(DurationMs(ms)))
+    /// Returns when the job fails unless it has finished, by both clocks.
+    pub(crate) fn deadline(&self) -> Option<Clocks> {
+        let created = Clocks { at: self.created_at, elapsed: self.created_elapsed };
+        self.submitted.limits.deadline_ms().map(|ms| created.after(DurationMs(ms)))
+    }
+
+    /// Returns how long the job stays open for more tasks without a sign of its client.
+    pub fn idle_timeout(&self) -> Option<DurationMs> {
+        self.submitted.limits.get(JobLimit::IdleTimeout).map(DurationMs)
     }
 
     /// Returns the adapter of a job that is open.

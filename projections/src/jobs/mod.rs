@@ -18,15 +18,13 @@ pub use rows::{EndedAttempt, RowOutcome, TaskRow};
 pub(crate) use task_times::ROUND_TRIPS;
 pub use task_times::TaskTimes;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Timeline};
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use core::ops::Index;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
-/// An effect that has been started this many times without an outcome is not started again.
-pub(crate) const EFFECT_TRIES_MAX: u8 = 2;
 /// How long after its end a job retires, unless an operator has changed that.
 const RETIRE_AFTER: DurationMs = DurationMs(600_000);
 /// While more jobs than this are waiting to retire, the oldest ones retire early.
@@ -70,7 +68,9 @@ pub struct Jobs {
     fundable: CowMap<ProjectId, ()>,
     /// Projects that cannot, and whose daily limit resets at midnight.
     awaiting_midnight: CowMap<ProjectId, ()>,
-    deadlines: CowMap<(Timestamp, JobId), ()>,
+    /// The deadlines of open jobs in elapsed time, and as dates.
+    deadlines: CowMap<(Elapsed, JobId), ()>,
+    deadline_dates: CowMap<(Timestamp, JobId), ()>,
     dependencies: Dependencies,
     /// Finished jobs that no event can change any more, by the time at which they ended.
     settled: CowMap<(Timestamp, JobId), ()>,
@@ -84,7 +84,8 @@ pub struct Jobs {
     retired_max: Option<JobId>,
 }
 
-impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, capped, fundable, awaiting_midnight, deadlines, dependencies, settled, with_failed_tasks; row_count, retire_after, retired_max });
+impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, capped, fundable, awaiting_midnight, deadlines, deadline_dates,
+    dependencies, settled, with_failed_tasks; row_count, retire_after, retired_max });
 
 impl Index<JobId> for Jobs {
     type Output = Job;
@@ -130,6 +131,10 @@ impl Jobs {
         self.settled.keys().copied()
     }
 
+    pub fn settled_count(&self) -> u64 {
+        self.settled.len()
+    }
+
     /// Returns whether a job is one of [`Jobs::settled`].
     pub fn is_settled(&self, id: JobId) -> bool {
         self.get(id).and_then(|job| job.ended_at).is_some_and(|at| self.settled.contains(&(at, id)))
@@ -138,7 +143,10 @@ impl Jobs {
     /// Returns the job that retires next, and when.
     pub(crate) fn next_retirement(&self) -> Option<(Timestamp, JobId)> {
         let (ended_at, id) = *self.settled.first_key()?;
-        Some((if self.settled.len() > SETTLED_JOBS_MAX { ended_at } else { ended_at.after(self.retire_after()) }, id))
+        Some((
+            if self.settled.len() > SETTLED_JOBS_MAX { Timestamp(0) } else { ended_at.after(self.retire_after()) },
+            id,
+        ))
     }
 
     /// Returns the number of jobs that have not retired.
@@ -192,7 +200,7 @@ impl Jobs {
         let Some(running) = job.running else { return Some((effect, 1)) };
         // An effect dies with the leader that started it.
         let was_interrupted = cluster.leader().is_some_and(|leader| running.started < leader.started);
-        (was_interrupted && running.try_number < EFFECT_TRIES_MAX).then_some((effect, running.try_number + 1))
+        was_interrupted.then_some((effect, running.try_number.wrapping_add(1)))
     }
 
     /// Returns whether a job's current stage is waiting for credits or accumulator memory.
@@ -224,8 +232,12 @@ impl Jobs {
         self.with_failed_tasks.get(&id).copied()
     }
 
-    /// Returns the earliest deadline of any open job.
-    pub(crate) fn next_deadline(&self) -> Option<(Timestamp, JobId)> {
-        self.deadlines.first_key().copied()
+    /// Returns the open job that misses its deadline next, and when.
+    ///
+    /// A deadline runs on elapsed time. That leaves out a long downtime, so the confirmed date can reach it first.
+    pub(crate) fn next_deadline(&self, timeline: &Timeline) -> Option<(Timestamp, JobId)> {
+        let by_elapsed = self.deadlines.first_key().map(|(due, job)| (timeline.now().date_of(*due), *job));
+        let by_date = self.deadline_dates.first_key().map(|(due, job)| (timeline.confirmation_of(*due), *job));
+        by_elapsed.min(by_date)
     }
 }

@@ -161,7 +161,7 @@ impl Ledger {
     }
 
     /// Removes releasable earnings from an agent's holdback, and returns the last event that added to them.
-    pub(crate) fn release_holdback(&mut self, agent: AgentId, confirmations: u64, at: Timestamp) -> Option<EventIndex> {
+    pub(crate) fn release_holdback(&mut self, agent: AgentId, confirmations: u64, at: Elapsed) -> Option<EventIndex> {
         self.holdback.release(agent, confirmations, at)
     }
 

@@ -21,7 +21,7 @@ const TRANCHE_TIME: DurationMs = DurationMs(86_400_000);
 struct Tranche {
     /// The agent's independent confirmations when the tranche opened, plus its spot checks that were under way.
     confirmations: u64,
-    opened: Timestamp,
+    opened: Elapsed,
     /// The event that signed its last result.
     last: EventIndex,
     /// By the project that paid.
@@ -29,11 +29,11 @@ struct Tranche {
 }
 
 impl Tranche {
-    fn expiry(&self) -> Timestamp {
+    fn expiry(&self) -> Elapsed {
         self.opened.after(TRANCHE_TIME).after(TRANCHE_TIME)
     }
 
-    fn is_releasable(&self, confirmations: u64, at: Timestamp) -> bool {
+    fn is_releasable(&self, confirmations: u64, at: Elapsed) -> bool {
         confirmations >= self.confirmations + CONFIRMATIONS_MIN || at >= self.expiry()
     }
 }
@@ -43,7 +43,7 @@ pub(crate) struct Holdback {
     /// Oldest first, and never empty.
     tranches: CowMap<AgentId, Vec<Tranche>>,
     /// Agents by the expiry of their oldest tranche, except frozen ones.
-    expiries: CowMap<(Timestamp, AgentId), ()>,
+    expiries: CowMap<(Elapsed, AgentId), ()>,
 }
 
 impl_root!(Holdback { tranches, expiries });
@@ -63,17 +63,17 @@ impl Holdback {
     }
 
     /// Returns the amount that can be released now, or `None` if no tranche can.
-    pub fn releasable(&self, agent: AgentId, confirmations: u64, at: Timestamp) -> Option<Credits> {
+    pub fn releasable(&self, agent: AgentId, confirmations: u64, at: Elapsed) -> Option<Credits> {
         let releasable = self.of(agent).iter().take_while(|tranche| tranche.is_releasable(confirmations, at));
         releasable.flat_map(|tranche| tranche.amounts.values().copied()).reduce(|sum, amount| Credits(sum.0 + amount.0))
     }
 
     /// Returns the agents whose oldest tranche has expired.
-    pub fn expired(&self, at: Timestamp) -> impl Iterator<Item = AgentId> {
+    pub fn expired(&self, at: Elapsed) -> impl Iterator<Item = AgentId> {
         self.expiries.keys().map_while(move |(expiry, agent)| (*expiry <= at).then_some(*agent))
     }
 
-    pub fn next_expiry(&self) -> Option<Timestamp> {
+    pub fn next_expiry(&self) -> Option<Elapsed> {
         self.expiries.first_key().map(|(expiry, _)| *expiry)
     }
 
@@ -89,9 +89,10 @@ impl Holdback {
         let tranches = self.tranches.get_or_default(agent);
         let is_first = tranches.is_empty();
         // `confirmations` drops when a spot check ends without one. That opens no tranche, which keeps the list short.
-        let is_open = |last: &Tranche| last.confirmations >= confirmations && now.at < last.opened.after(TRANCHE_TIME);
+        let is_open =
+            |last: &Tranche| last.confirmations >= confirmations && now.elapsed < last.opened.after(TRANCHE_TIME);
         if !tranches.last().is_some_and(is_open) {
-            tranches.push(Tranche { confirmations, opened: now.at, last: now.index, amounts: BTreeMap::new() });
+            tranches.push(Tranche { confirmations, opened: now.elapsed, last: now.index, amounts: BTreeMap::new() });
         }
         let tranche = tranches.last_mut().expect("a tranche is open");
         tranche.amounts.entry(project).or_default().0 += amount.0;
@@ -109,7 +110,7 @@ impl Holdback {
     }
 
     /// Removes the releasable tranches, and returns the last event that added to them.
-    pub(super) fn release(&mut self, agent: AgentId, confirmations: u64, at: Timestamp) -> Option<EventIndex> {
+    pub(super) fn release(&mut self, agent: AgentId, confirmations: u64, at: Elapsed) -> Option<EventIndex> {
         let mut tranches = self.remove(agent);
         let count = tranches.iter().take_while(|tranche| tranche.is_releasable(confirmations, at)).count();
         let last = tranches.drain(..count).map(|tranche| tranche.last).max();

@@ -169,12 +169,12 @@ impl<'a> Verifier<'a> {
 
     fn batch(&mut self, step: &ArchivedBatch<'_>) -> Result<(), BatchFault> {
         let batch = &step.batch;
-        if batch.at < self.report.world.at {
-            return Err((FaultCode::Chain, None, "log time goes backwards".into()));
+        if batch.elapsed < self.report.world.elapsed() {
+            return Err((FaultCode::Chain, None, "the elapsed time goes backwards".into()));
         }
         check_compatible(batch, self.adapters)
             .map_err(|error| (FaultCode::UnsupportedFormat, None, error.to_string()))?;
-        self.report.world.begin_batch(batch.at, batch.salt);
+        self.report.world.begin_batch(batch.clocks(), batch.salt);
         let read = batch.facts.iter().zip(step.spans.events(step.frame));
         for ((index, _), (fact, bytes)) in batch.events().zip(read) {
             let admitted = self.report.world.admit(fact, batch.at, self.adapters);

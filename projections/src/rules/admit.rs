@@ -7,13 +7,17 @@ use crate::world::World;
 use forge_event::*;
 
 pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Adapters) -> Admitted {
-    ensure(at >= world.at, || Rejection::TimeGoesBack)?;
-    world.tenants.authorise(fact, at, &world.agents)?;
+    world.tenants.authorise(fact, Clocks { at, elapsed: world.clocks().elapsed_at(at) }, &world.agents)?;
     let event = &fact.event;
     let by = fact.origin.as_ref();
     let not_removed = |agent| ensure(!world.verification.trust().is_removed(agent), || Rejection::AgentUnknown);
     match event {
+        Event::JobSubmitted(_) | Event::TasksAdded(_) if !world.cluster.accepts_work() => Err(Rejection::DiskFull),
+
         Event::LeaderStarted(_)
+        | Event::LeaderResumed(_)
+        | Event::ClockRead(_)
+        | Event::StorageChanged(_)
         | Event::NodeInvited(_)
         | Event::NodeAdmitted(_)
         | Event::NodeMoved(_)
@@ -37,6 +41,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         }
         Event::ProjectRetentionSet(e) => world.tenants.admit(fact).and_then(|()| deletion::check_period(e.period)),
         Event::ProjectConsentSet(e) => super::consent::admit(world, by, e),
+        Event::BlobsClaimed(e) => super::blobs::admit_claim(world, by, e),
         Event::BlobDeleted(e) => deletion::admit_blob(world, by, e, at),
         Event::JobDeleted(e) => deletion::admit_job(world, by, e, at),
         Event::ProjectDeleted(e) => deletion::admit_project(world, e, at),

@@ -14,11 +14,12 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::NodeInvited(_) | Event::NodeAdmitted(_) | Event::NodeMoved(_) | Event::SegmentArchived(_) => {
             world.cluster.apply(event, now);
         }
-        Event::LogPruned(_) => world.cluster.apply(event, now),
-        Event::LeaderStarted(_) => {
+        Event::LogPruned(_) | Event::LeaderStarted(_) | Event::LeaderResumed(_) | Event::ClockRead(_) => {
             world.cluster.apply(event, now);
-            jobs::apply::fail_crashing_effects(world);
         }
+        Event::LeasesPaused(_) => super::outages::paused(world),
+        Event::LeasesResumed(_) => super::outages::resumed(world),
+        Event::StorageChanged(e) => super::outages::storage_changed(world, e),
         Event::NodeRemoved(NodeRemoved { node }) | Event::NodeLost(NodeLost { node, .. }) => {
             world.cluster.apply(event, now);
             agents::disconnect_all(world, *node);
@@ -40,6 +41,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         }
         Event::BlobRecorded(e) => super::blobs::recorded(world, e),
         Event::ProjectRetentionSet(_) => world.tenants.apply(event, now.index),
+        Event::BlobsClaimed(e) => world.tenants.blobs_mut().claim(e.project, &e.digests, now.at),
         Event::BlobDeleted(e) => world.tenants.blobs_mut().delete_upload(e.project, e.digest),
         Event::JobDeleted(e) => super::deletion::job_deleted(world, e),
         Event::ProjectConsentSet(e) => super::consent::set(world, e),

@@ -1,7 +1,7 @@
 //! The order of the decision steps. Each decision is applied at once, so later steps see its effects.
 
 use super::verification::{assign, recall, spot_checks, trust, verdicts};
-use super::{agents, jobs, metering, payments, results, scheduling, tasks};
+use super::{agents, jobs, metering, outages, payments, results, scheduling, tasks};
 use crate::adapter::Adapters;
 use crate::random::Random;
 use crate::tenants::next_midnight;
@@ -86,7 +86,7 @@ impl Decider<'_> {
 
     /// Returns whether the batch may assign more shards.
     pub fn may_assign(&mut self) -> bool {
-        !self.defer_if(self.assignable == 0) && !self.is_full()
+        self.world.cluster.accepts_work() && !self.defer_if(self.assignable == 0) && !self.is_full()
     }
 }
 
@@ -121,6 +121,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     jobs::decide::failures(d);
 
     // Clean up what has timed out or lost its purpose.
+    outages::pause_or_resume(d);
     d.step(Step::JobDeadlines, jobs::decide::missed_deadlines);
     d.step(Step::SignatureDeadlines, results::decide::void_unsigned);
     d.step(Step::LeaseExpiry, scheduling::revoke::overdue_leases);
@@ -194,17 +195,21 @@ pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
         scheduler.speculation().next_straggler(cluster.deadline(*at)),
         world.aggregation.chains().deadlines().next().map(|(deadline, _)| deadline),
     ];
-    let times = [
+    let timers = [
         scheduler.next_backoff_end(),
         scheduler.exclusions().next_readmission().map(|(until, ..)| until),
-        jobs.next_deadline().map(|(deadline, _)| deadline),
+        world.verification.spot_checks().next_ready(world.elapsed()),
+        world.ledger.holdback().next_expiry(),
+    ];
+    let dates = [
+        jobs.next_deadline(cluster.timeline()).map(|(deadline, _)| deadline),
         jobs.next_retirement().map(|(due, _)| due),
         jobs.projects_awaiting_midnight().next().map(|_| next_midnight(*at)),
-        world.verification.spot_checks().next_ready(*at),
-        world.ledger.holdback().next_expiry(),
         agents::next_expiry(world),
+        outages::pause_end(world),
         world.batch.wait_ends_at,
     ];
-    let deadlines = deadlines.into_iter().flatten().map(|deadline| cluster.time_of(deadline));
-    deadlines.chain(times.into_iter().flatten()).min().map(|next| next.max(*at))
+    let deadlines = deadlines.into_iter().flatten().filter_map(|deadline| cluster.timeline().passes_at(deadline));
+    let timers = timers.into_iter().flatten().map(|timer| world.clocks().date_of(timer));
+    deadlines.chain(timers).chain(dates.into_iter().flatten()).min().map(|next| next.max(*at))
 }

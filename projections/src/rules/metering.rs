@@ -22,7 +22,8 @@ fn credible_time(world: &World, agent: AgentId, lease: LeaseId, claimed: Duratio
     let (limit, tasks) = job.time_limit(lease.shard).zip(job.tasks()).expect("the job is metered");
     let metering = tasks.policy.metering;
     let batch_size = world.scheduler.work(lease.job).map_or(1, |work| work.batch_of(lease.shard).count());
-    claimed.min(world.at.since(grant.assigned_at)).min(DurationMs(limit.0 * batch_size + metering.grace_period.0))
+    let held = world.clocks().longest_since(grant.assigned_at);
+    claimed.min(held).min(DurationMs(limit.0 * batch_size + metering.grace_period.0))
 }
 
 /// Notes that leases which are about to end have to be paid for in this batch, and returns their credible times.
@@ -42,7 +43,8 @@ fn bill(
         .zip(&times)
         .map(|(task, time)| time.0 * u64::from(job.demand(task).resources().cores))
         .fold(0, u64::saturating_add);
-    let core_ms = world.scheduler.workers_mut().take_core_time(agent, core_ms, world.at);
+    let now = world.clocks();
+    let core_ms = world.scheduler.workers_mut().take_core_time(agent, core_ms, now);
     let total = world.ledger.price_of(job).expect("an admitted job has a price").of_core_ms(core_ms.into());
     if total > 0 || purpose == Purpose::Result {
         let rate = Rate { num: u64::try_from(total).unwrap_or(u64::MAX), den: count };
@@ -78,9 +80,8 @@ pub(super) fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec
     let link = world.scheduler.workers()[end.agent].link;
     let uses_network = link.delay_ms() > 0 || link.download_bytes_per_s > 0;
     let grant = end.leases().next().and_then(|lease| world.scheduler.leases().find(end.agent, lease));
-    let held = grant
-        .filter(|grant| uses_network && grant.reserved != Resources::NONE)
-        .map(|grant| world.at.since(grant.assigned_at));
+    let held =
+        grant.filter(|grant| uses_network && grant.reserved != Resources::NONE).map(|grant| grant.age(world.elapsed()));
     world.jobs.time_tasks(end.job, |known| {
         for (time, parts) in times.into_iter().zip(outcomes) {
             held.into_iter().for_each(|held| known.add_overhead(DurationMs(held.0.saturating_sub(time.0))));

@@ -19,6 +19,7 @@ mod deletion;
 mod faults;
 mod jobs;
 mod metering;
+mod outages;
 mod payments;
 mod results;
 mod scheduling;
@@ -132,7 +133,7 @@ impl World {
         let RecordedBatch { batch, frame, head, spans } = recorded;
         assert!(batch.expected == self.head, "a batch must follow the head that it expects");
         check_compatible(batch, adapters)?;
-        self.begin_batch(batch.at, batch.salt);
+        self.begin_batch(batch.clocks(), batch.salt);
         let mut encoded = spans.map(|spans| spans.events(frame));
         let facts = batch.facts.iter().map(|fact| (fact.origin.as_ref(), &fact.event));
         for (by, event) in facts.chain(batch.decisions.iter().map(|event| (None, event))) {
@@ -150,29 +151,31 @@ impl World {
     /// The first rejection. The state must then be discarded.
     pub fn derive_batch(
         &mut self,
-        at: Timestamp,
+        now: Clocks,
         salt: [u8; 32],
         facts: Vec<Fact>,
         adapters: &dyn Adapters,
     ) -> Result<EventBatch, Rejection> {
-        self.begin_batch(at, salt);
+        let Clocks { at, elapsed } = now;
+        self.begin_batch(now, salt);
         for fact in &facts {
             self.admit(fact, at, adapters)?;
             self.apply(fact.origin.as_ref(), &fact.event, adapters);
         }
         let decisions = self.decide(adapters);
-        Ok(EventBatch { expected: self.head, at, salt, rules_version: RULES_VERSION, facts, decisions })
+        Ok(EventBatch { expected: self.head, at, elapsed, salt, rules_version: RULES_VERSION, facts, decisions })
     }
 
     /// Begins a batch. `salt` seeds its random choices, and must be unpredictable to agents.
     ///
     /// # Panics
-    /// If log time would go backwards.
-    pub fn begin_batch(&mut self, at: Timestamp, salt: [u8; 32]) {
-        assert!(at >= self.at, "log time must not go backwards");
-        let is_new_day = at >= next_midnight(core::mem::replace(&mut self.at, at));
+    /// If the elapsed time would go backwards.
+    pub fn begin_batch(&mut self, now: Clocks, salt: [u8; 32]) {
+        let is_new_day = next_midnight(now.at) != next_midnight(self.at);
+        self.cluster.timeline_mut().advance(now);
+        self.at = now.at;
         self.batch.begin(salt, EventIndex(self.head.events));
-        self.scheduler.end_backoffs(&self.jobs, at);
+        self.scheduler.end_backoffs(&self.jobs, now.elapsed);
         if is_new_day {
             for project in self.jobs.projects_awaiting_midnight().collect::<Vec<_>>() {
                 jobs::funding::refresh(self, project);
@@ -245,6 +248,7 @@ impl World {
             self.genesis = Digest::of(frame);
         }
         self.head = head;
+        self.cluster.timeline_mut().end_batch();
         self.batch.end();
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
         | Event::CreditRefunded(CreditRefunded { job, amount, .. }) => unspend(world, *job, *amount),
         Event::CreditPosted(e) => {
             let confirmations = world.verification.trust()[e.agent].independent_count;
-            world.batch.because(world.ledger.release_holdback(e.agent, confirmations, now.at));
+            world.batch.because(world.ledger.release_holdback(e.agent, confirmations, now.elapsed));
             world.batch.because(world.batch.trust_cause.filter(|_| e.reason == PostReason::Verified));
         }
         Event::CreditForfeited(e) => {
@@ -263,7 +263,7 @@ pub(super) fn forfeit_holdback(d: &mut Decider<'_>) {
 pub(super) fn release_holdback(d: &mut Decider<'_>) {
     let release = |d: &mut Decider<'_>, agent, reason| {
         let reputation = &d.world.verification.trust()[agent];
-        let amount = d.world.ledger.holdback().releasable(agent, reputation.independent_count, d.world.at);
+        let amount = d.world.ledger.holdback().releasable(agent, reputation.independent_count, d.world.elapsed());
         if let Some(amount) = amount.filter(|_| !reputation.is_holdback_frozen()) {
             d.emit(CreditPosted { agent, provider: d.world.agents[agent].provider, amount, reason });
         }
@@ -271,7 +271,8 @@ pub(super) fn release_holdback(d: &mut Decider<'_>) {
     for agent in core::mem::take(&mut d.world.batch.confirmed) {
         release(d, agent, PostReason::Verified);
     }
-    for agent in d.world.ledger.holdback().expired(d.world.at).take(EXPIRED_AGENTS_MAX).collect::<BTreeSet<_>>() {
+    for agent in d.world.ledger.holdback().expired(d.world.elapsed()).take(EXPIRED_AGENTS_MAX).collect::<BTreeSet<_>>()
+    {
         if d.is_full() {
             return;
         }

@@ -24,6 +24,8 @@ pub struct Observed {
     /// How long the program had run by `at`.
     pub(crate) ran: DurationMs,
     pub(crate) at: Deadline,
+    /// See [`AttemptStatus::transferred_bytes`](forge_event::AttemptStatus::transferred_bytes).
+    pub(crate) transferred_bytes: u64,
 }
 
 impl Observed {
@@ -65,7 +67,7 @@ impl Meter {
 pub(crate) struct Interrupted {
     pub record: Arc<EndedAttempt>,
     pub assigned: EventIndex,
-    pub assigned_at: Timestamp,
+    pub assigned_at: Clocks,
 }
 
 type Key = (JobId, (ShardIndex, AttemptNumber));

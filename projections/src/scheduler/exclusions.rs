@@ -1,8 +1,9 @@
 //! Agents that keep failing a job's tasks, and their exclusion from that job.
 
+use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
-use forge_event::{AgentExcluded, AgentId, AgentReadmitted, DurationMs, EventIndex, JobId, Timestamp};
+use forge_event::{AgentExcluded, AgentId, AgentReadmitted, DurationMs, Elapsed, EventIndex, JobId};
 use serde::{Deserialize, Serialize};
 
 /// An agent is *failing* a job after this many failed attempts in a row.
@@ -18,14 +19,14 @@ struct Streak {
     failure_count: u32,
     exclusion_count: u32,
     /// The `job.agent_excluded` event and the end of the exclusion, while the agent is excluded.
-    excluded: Option<(EventIndex, Timestamp)>,
+    excluded: Option<(EventIndex, Elapsed)>,
 }
 
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Exclusions {
     streaks: CowMap<(JobId, AgentId), Streak>,
     /// The exclusions by the time at which they end.
-    readmissions: CowMap<(Timestamp, JobId, AgentId), ()>,
+    readmissions: CowMap<(Elapsed, JobId, AgentId), ()>,
 }
 
 impl_root!(Exclusions { streaks, readmissions });
@@ -43,7 +44,7 @@ impl Exclusions {
     }
 
     /// Returns the exclusion that ends first.
-    pub fn next_readmission(&self) -> Option<(Timestamp, JobId, AgentId)> {
+    pub fn next_readmission(&self) -> Option<(Elapsed, JobId, AgentId)> {
         self.readmissions.first_key().copied()
     }
 
@@ -61,12 +62,13 @@ impl Exclusions {
         }
     }
 
-    /// Starts the exclusion that the event at `index` has decided.
-    pub fn exclude(&mut self, e: &AgentExcluded, index: EventIndex) {
+    /// Starts the exclusion that the current event has decided.
+    pub fn exclude(&mut self, e: &AgentExcluded, now: Now) {
+        let until = now.clocks().elapsed_at(e.until);
         let streak = self.streaks.get_or_default((e.job, e.agent));
         streak.exclusion_count += 1;
-        streak.excluded = Some((index, e.until));
-        self.readmissions.insert((e.until, e.job, e.agent), ());
+        streak.excluded = Some((now.index, until));
+        self.readmissions.insert((until, e.job, e.agent), ());
     }
 
     /// Ends an exclusion, and returns the event that started it.

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub struct Grant {
     /// The `shard.assigned` event.
     pub assigned: EventIndex,
-    pub assigned_at: Timestamp,
+    pub assigned_at: Clocks,
     pub job: JobId,
     pub attempt: AttemptNumber,
     /// The number under which users see the attempt.
@@ -40,6 +40,11 @@ pub struct Grant {
 }
 
 impl Grant {
+    /// Returns the time since the assignment.
+    pub fn age(&self, now: Elapsed) -> DurationMs {
+        now.since(self.assigned_at.elapsed)
+    }
+
     pub fn leases(&self) -> impl Iterator<Item = LeaseId> + '_ {
         self.shards.iter().map(|shard| LeaseId { job: self.job, shard, attempt: self.attempt })
     }
@@ -55,9 +60,9 @@ pub(super) struct Released {
     pub is_work: bool,
     pub are_tasks: bool,
     /// When the last affected grant was made, and how many leases were competing for the agent's slots then.
-    pub grant: (Timestamp, u32),
+    pub grant: (Elapsed, u32),
     /// The same time and count for the last grant that has no leases left.
-    pub finished_grant: Option<(Timestamp, u32)>,
+    pub finished_grant: Option<(Elapsed, u32)>,
 }
 
 /// All live leases.

@@ -83,7 +83,7 @@ impl Scheduler {
         let are_tasks = job.has_tasks();
         self.workers.update(e.agent, |worker| {
             if are_tasks && restored.is_none() {
-                worker.drop_idle_time(now.at);
+                worker.drop_idle_time(now.clocks());
             }
             worker.take_leases(e.job, count, reserved, are_tasks);
         });
@@ -92,12 +92,12 @@ impl Scheduler {
                 // An early renewal is how the hub learns that prefetched tasks occupy their cores.
                 true => cluster
                     .deadline(now.at.after(job.task_times().patience(self.workers[e.agent].link)))
-                    .min(halfway(cluster, now.at, terms.first_term())),
-                false => halfway(cluster, now.at, terms.first_term()),
+                    .min(halfway(cluster, now.at, terms.first_term(cluster))),
+                false => halfway(cluster, now.at, terms.first_term(cluster)),
             };
         let grant = Grant {
             assigned: now.index,
-            assigned_at: restored.map_or(now.at, |attempt| attempt.assigned_at),
+            assigned_at: restored.map_or(now.clocks(), |attempt| attempt.assigned_at),
             job: e.job,
             attempt: e.attempt,
             number: self.history(e.job, first).attempt_number(e.attempt),
@@ -181,20 +181,20 @@ impl Scheduler {
         let all = only.is_none().then(|| self.leases.of_job(id));
         for (agent, grant) in newest.into_iter().chain(all.into_iter().flatten()) {
             if grant.role.is_work() && grant.shards.iter().any(|shard| work.may_speculate(shard, grant.attempt)) {
-                let since = cluster.deadline(self.straggler_time(job, agent, grant));
+                let since = cluster.deadline(cluster.timeline().now().date_of(self.straggler_time(job, agent, grant)));
                 self.speculation.watch(agent, grant, since);
             }
         }
     }
 
     /// Returns the time from which other agents get a grant's shards as well.
-    fn straggler_time(&self, job: &Job, agent: AgentId, grant: &Grant) -> Timestamp {
+    fn straggler_time(&self, job: &Job, agent: AgentId, grant: &Grant) -> Elapsed {
         if let Some(limit) = job.time_limit(grant.shards.0[0].first) {
             // Until some tasks have finished, nothing but the time limit says what is slow.
             let (factor, min_ms) = STRAGGLER_AFTER;
             let usual_ms = job.task_times().typical().0.max(job.turnaround_ms());
             let ms = if job.task_times().are_known() { usual_ms * factor } else { limit.0 / 2 };
-            return grant.assigned_at.after(DurationMs(ms.max(min_ms)));
+            return grant.assigned_at.elapsed.after(DurationMs(ms.max(min_ms)));
         }
         let worker = &self.workers[agent];
         let cost_ns = job.stage_of(grant.shards.0[0].first).map_or(0, |stage| stage.shard_cost_ns);
@@ -204,12 +204,15 @@ impl Scheduler {
             let waves = if is_prefetched { grant.held.div_ceil(worker.slots().unwrap_or(1)) } else { 1 };
             (modelled_ms.saturating_mul(waves.into()), EARLY_STRAGGLER_AFTER)
         } else if worker.has_been_slow() {
-            return grant.assigned_at;
+            return grant.assigned_at.elapsed;
         } else {
             // The median may stem from an earlier stage with much shorter shards.
             (if is_prefetched { 0 } else { modelled_ms }, STRAGGLER_AFTER)
         };
-        grant.assigned_at.after(DurationMs(expected_ms.max(job.turnaround_ms()).saturating_mul(factor).max(min_ms)))
+        grant
+            .assigned_at
+            .elapsed
+            .after(DurationMs(expected_ms.max(job.turnaround_ms()).saturating_mul(factor).max(min_ms)))
     }
 
     /// Removes leases from the table, and reports the events that granted them.
@@ -222,7 +225,8 @@ impl Scheduler {
             released.is_work = grant.role.is_work();
             released.are_tasks = grant.are_tasks;
             // A shard with a reservation does not wait for the others.
-            released.grant = (grant.assigned_at, if grant.reserved == Resources::NONE { grant.held } else { 1 });
+            released.grant =
+                (grant.assigned_at.elapsed, if grant.reserved == Resources::NONE { grant.held } else { 1 });
             granted_by(grant.assigned);
             if grant.shards.is_empty() {
                 released.finished_grant = Some(released.grant);
@@ -281,7 +285,7 @@ impl Scheduler {
                 sample.add_to(&mut self.timing, key, acceptance.now.index);
             }
         }
-        let turnaround_ms = acceptance.now.at.since(released.grant.0).0;
+        let turnaround_ms = acceptance.now.elapsed.since(released.grant.0).0;
         self.free(end, &released, |worker| {
             slowdown.into_iter().for_each(|percent| worker.record_slowdown(percent));
             let task_time = job.task_times().are_short().then(|| job.task_times().typical());
@@ -305,10 +309,10 @@ impl Scheduler {
     }
 
     /// Measures how long an agent has spent on a grant. Returns `None` if that says little about the agent.
-    fn sample(&self, end: LeaseEnd<'_>, job: &Job, (assigned_at, held): (Timestamp, u32), now: Now) -> Option<Sample> {
+    fn sample(&self, end: LeaseEnd<'_>, job: &Job, (assigned_at, held): (Elapsed, u32), now: Now) -> Option<Sample> {
         let shard_cost_ns = job.stage_of(end.shards.0.last()?.last)?.shard_cost_ns;
         let slots = self.workers[end.agent].slots()?;
-        Some(Sample { turnaround_ms: now.at.since(assigned_at).0, held, slots, shard_cost_ns })
+        Some(Sample { turnaround_ms: now.elapsed.since(assigned_at).0, held, slots, shard_cost_ns })
             .filter(|sample| sample.is_useful() && !job.has_tasks())
     }
 
@@ -343,7 +347,8 @@ impl Scheduler {
                 Some((agent, attempt)) => {
                     let grant =
                         self.leases.find(agent, LeaseId { attempt, ..lease }).expect("a running attempt has a lease");
-                    let since = cluster.deadline(self.straggler_time(job, agent, grant));
+                    let since =
+                        cluster.deadline(cluster.timeline().now().date_of(self.straggler_time(job, agent, grant)));
                     self.speculation.watch(agent, grant, since);
                 }
             }

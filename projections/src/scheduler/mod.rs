@@ -49,7 +49,7 @@ use crate::digest::impl_root;
 use crate::jobs::{Job, Jobs};
 use alloc::vec::Vec;
 use exclusions::Exclusions;
-use forge_event::{AgentId, EventIndex, JobId, ProjectId, Run, Runs, ShardIndex, Timestamp};
+use forge_event::{AgentId, Elapsed, EventIndex, JobId, ProjectId, Run, Runs, ShardIndex};
 use placement::Locality;
 use queue::Queue;
 use serde::{Deserialize, Serialize};
@@ -62,7 +62,7 @@ pub struct Scheduler {
     work: CowMap<JobId, JobWork>,
     queue: Queue,
     /// The jobs that have shards in backoff, by the time at which the first backoff ends.
-    backoffs: CowMap<(Timestamp, JobId), ()>,
+    backoffs: CowMap<(Elapsed, JobId), ()>,
     /// The jobs that have tasks in the state [`ShardState::Rerunning`].
     rerunning: CowMap<JobId, ()>,
     /// The requests to cancel tasks that have not been carried out yet.
@@ -157,8 +157,13 @@ impl Scheduler {
         self.rerunning.first_key().copied()
     }
 
+    /// Returns whether any admitted job is open.
+    pub fn has_jobs(&self) -> bool {
+        !self.work.is_empty()
+    }
+
     /// Returns when the next backoff ends.
-    pub(crate) fn next_backoff_end(&self) -> Option<Timestamp> {
+    pub(crate) fn next_backoff_end(&self) -> Option<Elapsed> {
         self.backoffs.first_key().map(|(at, _)| *at)
     }
 
@@ -258,7 +263,7 @@ impl Scheduler {
     /// Queues the shards whose backoff is over at `now`.
     ///
     /// Backoffs end one by one in their own order, so the state does not depend on when or how often this is called.
-    pub(crate) fn end_backoffs(&mut self, jobs: &Jobs, now: Timestamp) {
+    pub(crate) fn end_backoffs(&mut self, jobs: &Jobs, now: Elapsed) {
         while let Some(&(at, id)) = self.backoffs.first_key().filter(|(at, _)| *at <= now) {
             let job = &jobs[id];
             self.update(id, job, |work| work.end_backoff(job, at));

@@ -109,13 +109,15 @@ impl Scheduler {
 
     /// Returns how long an agent is expected to take to download what it lacks of a shard's inputs.
     pub(crate) fn download_us(&self, job: &Job, shard: ShardIndex, agent: AgentId) -> u64 {
+        self.workers[agent].link.download_us(self.lacking_bytes(job, shard, agent))
+    }
+
+    /// Returns the size of those of a shard's inputs that an agent is not known to have.
+    pub(super) fn lacking_bytes(&self, job: &Job, shard: ShardIndex, agent: AgentId) -> u64 {
         let Some(stage) = job.stage_of(shard) else { return 0 };
         let lacking =
             stage.needs.inputs.shared().iter().filter(|(input, _)| !self.locality.holders.contains(&(*input, agent)));
-        let bytes = lacking
-            .map(|(_, bytes)| *bytes)
-            .fold(stage.needs.inputs.own_bytes(stage.local(shard)), u64::saturating_add);
-        self.workers[agent].link.download_us(bytes)
+        lacking.map(|(_, bytes)| *bytes).fold(stage.needs.inputs.own_bytes(stage.local(shard)), u64::saturating_add)
     }
 
     /// Records that an agent has all that it needs for a task.

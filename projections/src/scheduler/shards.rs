@@ -39,7 +39,7 @@ use crate::jobs::Job;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, AttemptNumber, DurationMs, EventIndex, RequeueReason, Resources, Run, ShardIndex, ShardRequeued, Timestamp,
+    AgentId, AttemptNumber, DurationMs, Elapsed, EventIndex, RequeueReason, Resources, Run, ShardIndex, ShardRequeued,
 };
 use serde::{Deserialize, Serialize};
 
@@ -97,9 +97,9 @@ pub struct Wait {
     /// The `shard.requeued` event.
     pub origin: EventIndex,
     /// When the next attempt may start.
-    pub ready_at: Timestamp,
+    pub ready_at: Elapsed,
     /// When the agents that have failed the shard may get it again.
-    pub avoids_until: Timestamp,
+    pub avoids_until: Elapsed,
 }
 
 #[derive(Clone, Serialize, Deserialize, Debug)]
@@ -112,9 +112,9 @@ struct Record {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
 enum Awaited {
     Requeue,
-    Time(Timestamp),
+    Time(Elapsed),
     /// An agent, since this time.
-    Agent(Part, Timestamp),
+    Agent(Part, Elapsed),
 }
 
 /// The shards of an unfinished, admitted job.
@@ -284,7 +284,7 @@ impl JobWork {
                 state => panic!("shard {shard} cannot be requeued while it is {state:?}"),
             }
             self.edit(job, shard, |Record { state, history }| {
-                let ready_at = now.at.after(history.add(agent, e.attempt, e.reason));
+                let ready_at = now.elapsed.after(history.add(agent, e.attempt, e.reason));
                 if e.reason == RequeueReason::Crashed {
                     history.add_crash(agent, job.has_tasks());
                 }
@@ -292,13 +292,13 @@ impl JobWork {
                 let avoids_agents = !failed_by.is_empty() && has_alternative(failed_by);
                 let avoids_until = if avoids_agents { ready_at.after(AVOID_TIME) } else { ready_at };
                 let wait = Wait { origin: now.index, ready_at, avoids_until };
-                *state = if ready_at > now.at { ShardState::Backoff(wait) } else { ShardState::Queued(wait) };
+                *state = if ready_at > now.elapsed { ShardState::Backoff(wait) } else { ShardState::Queued(wait) };
             });
         }
     }
 
     /// `Backoff` → `Queued`, for the shards whose backoff ends at this time.
-    pub(super) fn end_backoff(&mut self, job: &Job, at: Timestamp) {
+    pub(super) fn end_backoff(&mut self, job: &Job, at: Elapsed) {
         let shards: Vec<ShardIndex> = self.waiting.of(Awaited::Time(at)).map(|(shard, _)| *shard).collect();
         for shard in shards {
             let wait = self.wait(shard).expect("the index lists only waiting shards");

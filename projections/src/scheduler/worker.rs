@@ -48,7 +48,7 @@ pub struct Worker {
     pub accepted_count: u64,
     pub failed_count: u64,
     /// When it has said that it will shut down.
-    pub leaves_at: Option<Timestamp>,
+    pub leaves_at: Option<Elapsed>,
     pub(super) core_time: CoreTime,
     /// The last event that ended a lease or started a session, which is the cause of the next assignment.
     pub freed_by: EventIndex,
@@ -182,7 +182,7 @@ impl Worker {
         (u8::try_from(delay).unwrap_or(u8::MAX), penalty, id)
     }
 
-    pub(super) fn drop_idle_time(&mut self, at: Timestamp) {
+    pub(super) fn drop_idle_time(&mut self, at: Clocks) {
         if self.task_leases == 0 {
             self.core_time = CoreTime::empty(at);
         }

@@ -243,7 +243,9 @@ impl Workers {
         }
     }
 
-    pub(super) fn connect(&mut self, e: &AgentJoined, Now { index, at }: Now) {
+    pub(super) fn connect(&mut self, e: &AgentJoined, now: Now) {
+        let index = now.index;
+        let at = now.clocks();
         self.disconnect(e.agent);
         let provider = self[e.agent].provider;
         let class = self.classes.acquire(AgentClass::of(&e.capabilities, provider));
@@ -256,7 +258,7 @@ impl Workers {
             worker.is_draining = false;
             worker.freed_by = index;
             worker.core_time.take(0, worker.capacity.cores, at);
-            worker.leaves_at = e.capabilities.time_left.map(|left| at.after(left));
+            worker.leaves_at = e.capabilities.time_left.map(|left| now.elapsed.after(left));
             worker.capacity = e.capabilities.resources(e.slots);
             worker.offers_commands = !e.capabilities.commands.projects.is_empty();
             worker.window = worker.window.max(worker.window_min());
@@ -274,7 +276,7 @@ impl Workers {
     }
 
     /// Returns as much of the core time that an agent claims as it can have had.
-    pub(crate) fn take_core_time(&mut self, id: AgentId, core_ms: u64, at: Timestamp) -> u64 {
+    pub(crate) fn take_core_time(&mut self, id: AgentId, core_ms: u64, at: Clocks) -> u64 {
         let worker = self.workers.get_mut(&id).expect("every enrolled agent has a worker");
         worker.core_time.take(core_ms, worker.capacity.cores, at)
     }

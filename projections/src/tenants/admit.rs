@@ -7,7 +7,7 @@ use forge_event::*;
 
 impl Tenants {
     /// Checks that the API key behind a fact may cause it, and that its idempotency key is unused.
-    pub(crate) fn authorise(&self, fact: &Fact, at: Timestamp, agents: &Agents) -> Admitted {
+    pub(crate) fn authorise(&self, fact: &Fact, now: Clocks, agents: &Agents) -> Admitted {
         let scope = match &fact.event {
             // The hub itself records a job's intermediate blobs.
             Event::BlobRecorded(e) if e.job.is_some() => None,
@@ -16,6 +16,8 @@ impl Tenants {
             Event::KeyCreated(e) if fact.origin.is_none() && e.scopes.contains(&Scope::ClusterAdmin) => None,
             // It also deletes what has expired.
             Event::BlobDeleted(_) | Event::JobDeleted(_) if fact.origin.is_none() => None,
+            // The hub closes a job whose client has vanished.
+            Event::JobChanged(e) if fact.origin.is_none() && e.changes == [JobChange::Closed] => None,
             Event::ProjectRetentionSet(_) | Event::ProjectConsentSet(_)
                 if self.key_of(fact).is_some_and(|key| key.has(Scope::ClusterAdmin)) =>
             {
@@ -25,7 +27,7 @@ impl Tenants {
         };
         let by = fact.origin.unwrap_or_default();
         if let Some(id) = by.key {
-            let key = self.key(id).filter(|key| key.is_live(at)).ok_or(Rejection::KeyNotLive(id))?;
+            let key = self.key(id).filter(|key| key.is_live(now.at)).ok_or(Rejection::KeyNotLive(id))?;
             let scope = scope.ok_or_else(|| Rejection::internal("a request cannot cause this fact"))?;
             match key.provider {
                 Some(provider) => provider_keys::authorise(provider, &fact.event, scope, agents)?,
@@ -38,11 +40,11 @@ impl Tenants {
         }
         let Some(idempotency) = by.idempotency else { return Ok(()) };
         let scope = self.idempotency_scope(by.key);
-        if let Some(prior) = self.prior_request(scope, idempotency, at) {
+        if let Some(prior) = self.prior_request(scope, idempotency, now.elapsed) {
             return Err(Rejection::IdempotencyKeyReuse { first: prior.index });
         }
         let count = self.request_counts.get(&scope).copied().unwrap_or(0);
-        ensure(count < IDEMPOTENCY_COUNT_MAX || self.expired_request(scope, at).is_some(), || {
+        ensure(count < IDEMPOTENCY_COUNT_MAX || self.expired_request(scope, now.elapsed).is_some(), || {
             Rejection::IdempotencyFull
         })
     }

@@ -69,7 +69,7 @@ pub struct PriorRequest {
     pub request: Option<Digest>,
     /// The event that the request produced.
     pub index: EventIndex,
-    pub expires_at: Timestamp,
+    pub expires_at: Elapsed,
 }
 
 /// All projects and API keys.
@@ -82,9 +82,9 @@ pub struct Tenants {
     /// Keyed by [`Tenants::idempotency_scope`] and the digest of the idempotency key.
     requests: CowMap<(ProjectId, Digest), PriorRequest>,
     request_counts: CowMap<ProjectId, u64>,
-    request_expiries: CowMap<(Timestamp, ProjectId, Digest), ()>,
+    request_expiries: CowMap<(Elapsed, ProjectId, Digest), ()>,
     /// The same keys, with each project's in order of expiry.
-    project_request_expiries: CowMap<(ProjectId, (Timestamp, Digest)), ()>,
+    project_request_expiries: CowMap<(ProjectId, (Elapsed, Digest)), ()>,
     blobs: Blobs,
     cluster_retention: Option<DurationMs>,
 }
@@ -167,7 +167,7 @@ impl Tenants {
     }
 
     /// Returns the request that was committed with this idempotency key, unless the key has expired.
-    pub fn prior_request(&self, scope: ProjectId, idempotency: Digest, at: Timestamp) -> Option<&PriorRequest> {
+    pub fn prior_request(&self, scope: ProjectId, idempotency: Digest, at: Elapsed) -> Option<&PriorRequest> {
         self.requests.get(&(scope, idempotency)).filter(|prior| at < prior.expires_at)
     }
 
@@ -237,16 +237,17 @@ impl Tenants {
         let Some(idempotency) = by.idempotency else { return };
         // Each new key evicts up to two expired ones, so no single event pays for a full sweep.
         for _ in 0..2 {
-            if let Some((_, scope, key)) = self.request_expiries.first_key().copied().filter(|(end, ..)| *end <= now.at)
+            if let Some((_, scope, key)) =
+                self.request_expiries.first_key().copied().filter(|(end, ..)| *end <= now.elapsed)
             {
                 self.forget(scope, key);
             }
         }
         let scope = self.idempotency_scope(by.key);
-        let expires_at = now.at.after(IDEMPOTENCY_MS);
+        let expires_at = now.elapsed.after(IDEMPOTENCY_MS);
         self.forget(scope, idempotency);
         // A project at its limit is admitted on the strength of this key, which the sweep may not have reached yet.
-        if let Some(expired) = self.expired_request(scope, now.at) {
+        if let Some(expired) = self.expired_request(scope, now.elapsed) {
             self.forget(scope, expired);
         }
         self.project_request_expiries.insert((scope, (expires_at, idempotency)), ());
@@ -256,7 +257,7 @@ impl Tenants {
     }
 
     /// Returns a project's oldest idempotency key if it has expired. Its place can then go to a new key.
-    fn expired_request(&self, scope: ProjectId, at: Timestamp) -> Option<Digest> {
+    fn expired_request(&self, scope: ProjectId, at: Elapsed) -> Option<Digest> {
         let ((expires_at, idempotency), ()) = self.project_request_expiries.of(scope).next()?;
         (*expires_at <= at).then_some(*idempotency)
     }
@@ -302,8 +303,8 @@ mod tests {
     fn submit(tenants: &mut Tenants, key: KeyId, idempotency: u8, at_ms: u64) -> Admitted {
         let by = RequestOrigin { key: Some(key), idempotency: Some(Digest::of(&[idempotency])), request: None };
         let fact = Fact { origin: Some(by), event: JobSubmitted::default().into() };
-        tenants.authorise(&fact, Timestamp(at_ms), &Default::default())?;
-        tenants.remember(&by, Now { index: EventIndex(100), at: Timestamp(at_ms) });
+        tenants.authorise(&fact, Clocks::steady(Timestamp(at_ms)), &Default::default())?;
+        tenants.remember(&by, Now { index: EventIndex(100), elapsed: Elapsed(at_ms), ..Now::default() });
         Ok(())
     }
 

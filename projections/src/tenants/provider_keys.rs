@@ -57,7 +57,7 @@ mod tests {
         let mut agents = Agents::default();
         for number in 0..TOKENS_MAX {
             assert_eq!(authorise(full, &token(full, number), Scope::AgentsAdmin, &agents), Ok(()));
-            let now = crate::cluster::Now { index: EventIndex(number.into()), at: Timestamp(0) };
+            let now = crate::cluster::Now { index: EventIndex(number.into()), ..Default::default() };
             agents.apply(&token(full, number), now);
         }
         let rejected = authorise(full, &token(full, TOKENS_MAX), Scope::AgentsAdmin, &agents);

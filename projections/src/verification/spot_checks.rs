@@ -64,7 +64,7 @@ pub struct SpotCheck {
     /// the check is required.
     pub asked: Vec<AgentId>,
     /// When it can be assigned, or `None` while an agent is working on it.
-    pub ready_at: Option<Timestamp>,
+    pub ready_at: Option<Elapsed>,
     /// The event that last made it ready.
     pub origin: EventIndex,
     /// Whether it should go to an anchor if one is available.
@@ -110,7 +110,7 @@ pub struct SpotChecks {
     /// The number of each agent's results in `open`.
     open_counts: CowMap<AgentId, u32>,
     /// The open checks that no agent is working on, by the time at which they are ready.
-    waiting: CowMap<(Timestamp, JobId, ShardIndex), ()>,
+    waiting: CowMap<(Elapsed, JobId, ShardIndex), ()>,
     /// Results that a single agent confirmed, by that witness and in the order of confirmation.
     witnessed: CowMap<(JobId, AgentId), CowMap<u64, Candidate>>,
     /// Results that later work reads, until an outsider confirms them or they are doubted. Each also has an entry in
@@ -153,13 +153,13 @@ impl SpotChecks {
     }
 
     /// Returns a [sample](CowMap::sample) of the checks that are ready to be assigned, and whether it leaves any out.
-    pub(crate) fn ready(&self, at: Timestamp, count: usize, random: Random) -> (Vec<(JobId, ShardIndex)>, bool) {
+    pub(crate) fn ready(&self, at: Elapsed, count: usize, random: Random) -> (Vec<(JobId, ShardIndex)>, bool) {
         let (sample, is_partial) = self.waiting.sample(&(at, JobId(u64::MAX), 0), count, random);
         (sample.into_iter().map(|((_, job, shard), ())| (job, shard)).collect(), is_partial)
     }
 
     /// Returns the next time after `at` at which a check becomes ready.
-    pub(crate) fn next_ready(&self, at: Timestamp) -> Option<Timestamp> {
+    pub(crate) fn next_ready(&self, at: Elapsed) -> Option<Elapsed> {
         self.waiting.range_from(&(at.after(DurationMs(1)), JobId(0), 0)).next().map(|((at, ..), ())| *at)
     }
 
@@ -218,10 +218,10 @@ impl SpotChecks {
         now: Now,
     ) -> Option<&SpotCheck> {
         let check = Arc::make_mut(self.open.get_mut(&(job, shard)).filter(|check| check.attempt == attempt)?);
-        if let Some(old) = check.ready_at.replace(now.at.after(delay)) {
+        if let Some(old) = check.ready_at.replace(now.elapsed.after(delay)) {
             self.waiting.remove(&(old, job, shard));
         }
-        self.waiting.insert((now.at.after(delay), job, shard), ());
+        self.waiting.insert((now.elapsed.after(delay), job, shard), ());
         check.origin = now.index;
         Some(check)
     }

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 /// # Examples
 /// A leader derives a batch from facts, and a follower that folds the batch reaches the same state:
 /// ```
-/// use forge_event::{ProviderCreated, Timestamp};
+/// use forge_event::{Clocks, ProviderCreated, Timestamp};
 /// use forge_projections::{RecordedBatch, World};
 /// # use forge_projections::adapter::{Adapter, Adapters};
 /// # struct NoAdapters;
@@ -42,7 +42,7 @@ use serde::{Deserialize, Serialize};
 /// let mut leader = World::default();
 /// let mut follower = World::default();
 /// let facts = vec![ProviderCreated { name: "acme".into() }.into()];
-/// let batch = leader.derive_batch(Timestamp(1_000), [7; 32], facts, &NoAdapters)?;
+/// let batch = leader.derive_batch(Clocks::steady(Timestamp(1_000)), [7; 32], facts, &NoAdapters)?;
 /// let frame = leader.finish_batch(&batch);
 ///
 /// follower.fold(RecordedBatch::new(&batch, &frame), &NoAdapters)?;
@@ -53,7 +53,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct World {
     pub head: Head,
-    /// The log time of the last batch.
+    /// The date of the last batch.
     pub at: Timestamp,
     /// The digest of the first batch's frame, which identifies the cluster.
     pub genesis: Digest,
@@ -110,7 +110,22 @@ impl World {
         }
     }
 
+    /// Returns both clocks of the last batch.
+    pub fn clocks(&self) -> Clocks {
+        self.cluster.timeline().now()
+    }
+
+    /// Returns the elapsed time of the last batch.
+    pub fn elapsed(&self) -> Elapsed {
+        self.clocks().elapsed
+    }
+
+    /// Returns the date by which things expire for good.
+    pub fn confirmed_date(&self) -> Timestamp {
+        self.cluster.timeline().confirmed(self.at)
+    }
+
     pub(crate) fn now(&self) -> Now {
-        Now { index: self.batch.index, at: self.at }
+        Now { index: self.batch.index, at: self.at, elapsed: self.elapsed(), lease: self.cluster.deadline(self.at) }
     }
 }

@@ -5,7 +5,7 @@ use crate::adapter::{Adapters, Consent};
 use crate::agents::AgentState;
 use crate::demand::{ConsentNeeded, Demand};
 use crate::jobs::BoundStage;
-use crate::scheduler::{GRACE_MIN, TimingProfileKey};
+use crate::scheduler::TimingProfileKey;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -53,14 +53,9 @@ pub fn job_of(index: EventIndex, event: &Event) -> Option<JobId> {
 }
 
 impl World {
-    /// Returns how much a leader that starts at log time `at` extends all deadlines: by the time since the last event, and
-    /// by a grace period in which agents reconnect.
-    ///
-    /// What is left of the previous leader's grace period counts towards this one. Otherwise each election in a series
-    /// would put off the end of a dead agent's leases even further.
-    pub fn deadline_extension(&self, at: Timestamp) -> DurationMs {
-        let used = self.cluster.leader().map_or(GRACE_MIN, |leader| self.at.since(leader.started_at));
-        DurationMs(at.since(self.at).0 + used.min(GRACE_MIN).0)
+    /// Returns whether a lease or a job's deadline is running, so that it matters how long a leader has been at work.
+    pub fn has_running_timers(&self) -> bool {
+        self.scheduler.leases().next_deadline().is_some() || self.jobs.next_deadline(self.cluster.timeline()).is_some()
     }
 
     /// Returns the project that the event at `index` belongs to, given any later state that has the event's job.
@@ -80,6 +75,7 @@ impl World {
             Event::JobSubmitted(e) => Some(e.project),
             Event::BlobRecorded(e) => Some(e.project),
             Event::BlobDeleted(e) => Some(e.project),
+            Event::BlobsClaimed(e) => Some(e.project),
             Event::JobDeleted(e) => Some(e.project),
             Event::ProjectRetentionSet(e) => Some(e.project),
             Event::ProjectConsentSet(e) => Some(e.project),

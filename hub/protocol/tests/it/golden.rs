@@ -54,6 +54,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
                 load_permille: 250,
                 shards: vec![(lease(), 125)],
                 attempts: vec![AttemptStatus {
+                    transferred_bytes: 4096,
                     lease: lease(),
                     phase: Phase::Running,
                     ran: DurationMs(1500),

@@ -3,7 +3,8 @@
 use super::tables::BUCKET_IDS;
 use super::*;
 use forge_event::{
-    ClusterRecovered, EventBatch, EventIndex, JobSubmitted, NodeId, ProjectId, ReusedRange, RowOrigin, Run, Timestamp,
+    ClusterRecovered, Elapsed, EventBatch, EventIndex, JobSubmitted, NodeId, ProjectId, ReusedRange, RowOrigin, Run,
+    Timestamp,
 };
 use forge_projections::jobs::{Job, JobState};
 use forge_projections::{RULES_VERSION, RecordedBatch};
@@ -217,8 +218,15 @@ fn recovery_removes_the_jobs_that_retired_in_the_lost_events() {
     let recovered = ClusterRecovered { node: NodeId(1), wall: Timestamp(1), incarnation: EventIndex(100) };
     let facts = vec![recovered.into()];
     let rules_version = RULES_VERSION;
-    let batch =
-        EventBatch { expected: before, at: Timestamp(1), salt: [0; 32], rules_version, facts, decisions: vec![] };
+    let batch = EventBatch {
+        expected: before,
+        at: Timestamp(1),
+        elapsed: Elapsed(1),
+        salt: [0; 32],
+        rules_version,
+        facts,
+        decisions: vec![],
+    };
     let frame = forge_event::codec::encode_batch(&batch);
     world.fold(RecordedBatch::new(&batch, &frame), &forge_adapters::Registry).expect("fold");
     jobs.record(before, &world).expect("record");

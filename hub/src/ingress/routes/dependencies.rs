@@ -92,7 +92,7 @@ pub async fn read_submission(request: &ApiRequest, project: ProjectId, body: &Va
     let uploader = request.has_scope(Scope::Blobs).then_some(request.key);
     let runtime = tokio::runtime::Handle::current();
     let resolve_all = move |meter: &Meter| -> Result<Vec<(String, Digest)>, Problem> {
-        let view = View::new(&store, runtime.clone(), meter.stop(), project, None);
+        let view = View::new(&store, runtime.clone(), meter, project, None);
         let blobs = meter.watch(&view);
         let resolver = Resolver { hub: &hub, project, view: &view, blobs: &blobs, uploader };
         let mut digests = Vec::new();

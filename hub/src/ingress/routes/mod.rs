@@ -7,6 +7,7 @@ mod backup;
 mod blob_download;
 mod blob_request;
 mod blob_upload;
+mod blob_usage;
 mod blobs;
 mod cluster;
 mod convergence;
@@ -82,6 +83,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(jobs::show, job_changes::change, job_deletion::delete))
         .routes(routes!(job_changes::cancel))
         .routes(routes!(job_changes::close))
+        .routes(routes!(job_changes::keep_alive))
         .routes(routes!(tasks::changes::cancel))
         .routes(routes!(job_changes::pause))
         .routes(routes!(job_changes::resume))
@@ -133,6 +135,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(verification::show, verification::change))
         .routes(routes!(blobs::exists))
         .routes(routes!(blobs::sign))
+        .routes(routes!(blob_usage::show))
         .routes(routes!(blob_upload::create, blobs::list))
         .routes(routes!(blob_upload::put, blob_download::get, blobs::delete))
         .routes(routes!(blob_download::block_hashes))

@@ -100,7 +100,7 @@ pub(super) async fn with_adapter<T: Send + 'static>(
     let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
     let runtime = tokio::runtime::Handle::current();
     let work = move |meter: &Meter| {
-        let view = View::new(&store, runtime.clone(), meter.stop(), fact.project, holder);
+        let view = View::new(&store, runtime.clone(), meter, fact.project, holder);
         let dry_run = DryRun::new(&view);
         let blobs: &dyn Blobs = if holder.is_some() { &view } else { &dry_run };
         call(adapter, &fact, &meter.watch(blobs))

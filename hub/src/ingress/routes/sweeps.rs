@@ -52,7 +52,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let pinned = view.clone();
     let runtime = tokio::runtime::Handle::current();
     let build = move |meter: &Meter| {
-        let blobs = BlobView::new(&store, runtime.clone(), meter.stop(), project, None);
+        let blobs = BlobView::new(&store, runtime.clone(), meter, project, None);
         let built = hub.retired().scan(|retired| table(&id, project, &pinned, retired, &meter.watch(&blobs)));
         built.map_err(retired_problem)?
     };

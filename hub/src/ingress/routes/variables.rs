@@ -83,7 +83,7 @@ async fn with_view<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     let store = request.rest.blobs.clone();
     let runtime = Handle::current();
-    let work = move |meter: &Meter| call(View::new(&store, runtime.clone(), meter.stop(), project, None));
+    let work = move |meter: &Meter| call(View::new(&store, runtime.clone(), meter, project, None));
     Ok(work::run(request, Some(project), work)
         .await?
         .map_err(|fault| super::dependencies::failure("/spec/env", fault))?)

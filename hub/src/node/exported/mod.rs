@@ -60,7 +60,7 @@ pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, S
         expires_at: None,
         digest,
     };
-    world.begin_batch(world.at, [0; 32]);
+    world.begin_batch(world.clocks(), [0; 32]);
     world.apply(None, &own.into(), &Registry);
     let transport: Arc<dyn Transport> = Arc::new(NoPeers);
     let (forwarder, _) = peers::forwarder(transport.clone(), log.role());

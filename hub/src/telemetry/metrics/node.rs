@@ -59,7 +59,7 @@ impl<'a> NodeState<'a> {
     }
 
     fn add_files(&self, all: &mut Readings) {
-        let BlobHealth { missing_count, missing_bytes, lost_count, ref error, .. } = self.blobs;
+        let BlobHealth { missing_count, missing_bytes, lost_count, .. } = self.blobs;
         all.add(
             "forge_blobs_missing",
             "Number of blobs that this node has yet to copy from its peers",
@@ -68,7 +68,7 @@ impl<'a> NodeState<'a> {
         all.add("forge_blobs_missing_bytes", "Size of the blobs that this node has yet to copy", missing_bytes as f64);
         all.add("forge_blobs_lost", "Number of blobs of which no node has an intact copy", lost_count as f64);
         let help = "1 if this node cannot store or read blobs, or its records of finished jobs are damaged";
-        all.add("forge_files_degraded", help, f64::from(error.is_some() || self.has_damaged_records));
+        all.add("forge_files_degraded", help, f64::from(self.blobs.problem().is_some() || self.has_damaged_records));
     }
 
     fn add_log(&self, all: &mut Readings) {

@@ -116,7 +116,7 @@ impl Node {
         let mut world = World::default();
         for committed in self.log.batches() {
             let batch = &committed.batch;
-            let derived = world.derive_batch(batch.at, batch.salt, batch.facts.clone(), &Registry);
+            let derived = world.derive_batch(batch.clocks(), batch.salt, batch.facts.clone(), &Registry);
             assert_eq!(derived.as_ref(), Ok(batch));
             world.finish_batch(batch);
         }

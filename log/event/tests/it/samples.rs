@@ -81,7 +81,7 @@ pub fn events() -> Vec<Event> {
     let node = NodeId(2);
     let share = |num| Rate { num, den: 100 };
     let mut events: Vec<Event> = vec![
-        LeaderStarted { node, term: 7, wall: Timestamp(1_795_428_843_221), extend_ms: 10_400 }.into(),
+        LeaderStarted { node, term: 7 }.into(),
         NodeInvited { token_digest: digest(1), expires_at: Timestamp(1_795_428_900_000) }.into(),
         NodeAdmitted { node, invite: Some(EventIndex(12)), addresses: addresses(), public_key: [3; 32] }.into(),
         NodeMoved { node, addresses: addresses() }.into(),
@@ -246,6 +246,12 @@ pub fn events() -> Vec<Event> {
         }
         .into(),
         SearchesLimited { limit: 2 }.into(),
+        LeaderResumed { node }.into(),
+        ClockRead { node }.into(),
+        LeasesPaused { missing: 3 }.into(),
+        LeasesResumed { missing: 1 }.into(),
+        StorageChanged { fault: Some(StorageFault::DiskFull) }.into(),
+        BlobsClaimed { project: ProjectId(7), digests: vec![Digest([7; 32])] }.into(),
         TasksCancelRequested { job, tasks: Runs::span(2, 4) }.into(),
         TasksReused {
             job,
@@ -266,6 +272,7 @@ pub fn events() -> Vec<Event> {
             agent,
             epoch: 1,
             attempts: vec![AttemptStatus {
+                transferred_bytes: 4096,
                 lease: LeaseId { job, shard: 17, attempt: 1 },
                 phase: Phase::Running,
                 ran: DurationMs(1500),
@@ -416,6 +423,7 @@ pub fn batch() -> EventBatch {
     EventBatch {
         expected: Head { batches: 300, events: 70_000, digest: digest(1) },
         at: Timestamp(1_795_428_843_221),
+        elapsed: forge_event::Elapsed(1_795_428_843_221),
         salt: [5; 32],
         rules_version: RulesVersion(1),
         facts: facts.into_iter().enumerate().map(|(n, event)| Fact { origin: by(n), event }).collect(),

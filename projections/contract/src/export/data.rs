@@ -92,7 +92,12 @@ macro_rules! event_data {
 }
 
 event_data! { |e, cx|
-    LeaderStarted "leader.started" { node: String, term: Term, wall: String, extend_ms: u64 }
+    LeaderStarted "leader.started" { node: String, term: Term }
+    LeaderResumed "leader.resumed" { node: String }
+    ClockRead "clock.read" { node: String }
+    LeasesPaused "leases.paused" { missing: u64 }
+    LeasesResumed "leases.resumed" { missing: u64 }
+    StorageChanged "storage.changed" { fault: Option<String> = e.fault.map(|fault| fault.name().into()) }
     NodeInvited "node.invited" { token_digest: Digest, expires_at: String }
     NodeAdmitted "node.admitted" {
         node: String, invite: Option<EventIndex>, addresses: Addresses, public_key: String,
@@ -138,6 +143,7 @@ event_data! { |e, cx|
     BlobRecorded "blob.recorded" {
         digest: Digest, bytes: u64, job: Option<String>, name: Option<String>, media_type: Option<String>,
     }
+    BlobsClaimed "blobs.claimed" { digests: Vec<Digest> }
     BlobDeleted "blob.deleted" { digest: Digest }
 
     ProviderCreated "provider.created" { name: String }
@@ -443,7 +449,7 @@ impl<T, S: Export<T>> Export<Vec<T>> for Vec<S> {
     }
 }
 
-fn attempt_status(AttemptStatus { lease, phase, ran, batch_size }: &AttemptStatus) -> Value {
+fn attempt_status(AttemptStatus { lease, phase, ran, batch_size, .. }: &AttemptStatus) -> Value {
     serde_json::json!({"lease": lease.to_string(), "phase": phase, "ran_ms": ran.0, "batch_size": batch_size})
 }
 

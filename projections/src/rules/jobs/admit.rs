@@ -286,6 +286,8 @@ pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Ti
     let job = open_job(world, by, e.job, "change the job")?;
     let is_sorted = !e.changes.is_empty() && e.changes.is_sorted_by(|a, b| a.order() < b.order());
     ensure(is_sorted, || Rejection::internal("changes must be sorted and unique"))?;
+    let may_time_out = job.accepts_tasks() && job.idle_timeout().is_some();
+    ensure(by.is_some() || may_time_out, || Rejection::internal("the hub closes only jobs with an idle timeout"))?;
     let mut label_count = job.submitted.labels.len();
     for change in &e.changes {
         match change {

@@ -2,7 +2,7 @@
 
 use super::funding;
 use crate::adapter::{Adapters, Inputs, Plan, Reliance, TaskNeeds};
-use crate::jobs::{EFFECT_TRIES_MAX, JobState, Progress, Stage};
+use crate::jobs::{JobState, Progress, Stage};
 use crate::verification::{ordered_checks_percent, quoted_checks_percent};
 use crate::world::{PendingFailure, World};
 use alloc::collections::BTreeSet;
@@ -27,16 +27,6 @@ pub fn changed(world: &mut World, e: &JobChanged) {
         world.jobs.conclude_tasks(e.job, world.batch.index);
     }
     world.scheduler.update_job(e.job, &world.jobs[e.job], &world.cluster);
-}
-
-/// Fails the jobs whose effect has now died with two leaders, because its input may crash every leader.
-pub fn fail_crashing_effects(world: &mut World) {
-    for (_, job) in world.jobs.with_effects_from(Default::default()) {
-        if let Some(running) = world.jobs[job].running.filter(|running| running.try_number >= EFFECT_TRIES_MAX) {
-            let failure = Failure::Effect(running.effect, EffectFailure::Crashed);
-            world.batch.pending_failures.push(PendingFailure { job, failure, cause: running.started });
-        }
-    }
 }
 
 pub fn effect_failed(world: &mut World, e: &EffectFailed) {

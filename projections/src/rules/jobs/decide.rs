@@ -51,7 +51,8 @@ pub fn failures(d: &mut Decider<'_>) {
 
 /// Fails the jobs whose deadline has passed.
 pub fn missed_deadlines(d: &mut Decider<'_>) {
-    while let Some((_, job)) = d.world.jobs.next_deadline().filter(|(deadline, _)| *deadline <= d.world.at)
+    while let Some((_, job)) =
+        d.world.jobs.next_deadline(d.world.cluster.timeline()).filter(|(deadline, _)| *deadline <= d.world.at)
         && !d.is_full()
     {
         d.working_on(job);

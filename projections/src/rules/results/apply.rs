@@ -17,7 +17,7 @@ use forge_event::*;
 pub fn received(world: &mut World, e: &ResultReceived) {
     // An agent that is cut off between delivering a long shard and signing it has as much time as it had before.
     let first = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
-    let grace = world.scheduler.leases().find(e.agent, first).map(|grant| grant.grace(world.at));
+    let grace = world.scheduler.leases().find(e.agent, first).map(|grant| grant.grace(&world.cluster, world.at));
     let wait = grace.unwrap_or(SIGNATURE_WAIT).max(SIGNATURE_WAIT);
     let deadline = world.cluster.deadline(world.at.after(wait));
     let now = world.now();

@@ -35,7 +35,7 @@ pub(super) fn assign_batches(
     if role == Role::Work {
         reserve_for(d, job, shards.count());
     }
-    let deadline = d.world.at.after(terms(d.world, job, agent, &shards, role).first_term());
+    let deadline = d.world.at.after(terms(d.world, job, agent, &shards, role).first_term(&d.world.cluster));
     let epoch = d.world.agents[agent].epoch;
     d.emit(ShardAssigned { job, agent, epoch, shards, attempt, role, deadline, batch_size });
 }
@@ -102,7 +102,7 @@ pub(super) fn place(
     let has_builds = has_builds(d, id, demand);
     let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent) && has_builds(agent);
     let stays_for =
-        |agent, time| world.scheduler.workers()[agent].leaves_at.is_none_or(|at| world.at.after(time) <= at);
+        |agent, time| world.scheduler.workers()[agent].leaves_at.is_none_or(|at| world.elapsed().after(time) <= at);
     let best_staying = |time| {
         world.scheduler.best_agent((id, job, shard), demand, |agent| {
             is_usable(agent) && (stays_for(agent, time) || passed_over.replace(passed_over.get() + 1) > leavers_max)

@@ -16,7 +16,7 @@ use crate::scheduler::{Part, Passed, Place, Position, Room, Shape};
 use alloc::collections::{BTreeMap, BinaryHeap};
 use alloc::vec::Vec;
 use core::cmp::Reverse;
-use forge_event::{AgentId, AttemptNumber, JobId, Resources, Role, Runs, ShardIndex, Timestamp};
+use forge_event::{AgentId, AttemptNumber, Elapsed, JobId, Resources, Role, Runs, ShardIndex};
 
 /// Maximum number of batches in one event, which lists each of them.
 const BATCHES_MAX: u64 = 256;
@@ -148,7 +148,7 @@ fn offer_untouched(d: &Decider<'_>, lane: &Lane, id: JobId, count_max: u64) -> O
     let Some((agent, room)) = place(d, (id, first), demand, |_| true) else {
         let agents =
             agents_to_withhold(d, demand, work.untouched().shard_count(), &lane.blocked, has_builds(d, id, demand));
-        let resume_at = run.last.checked_add(1).map(|next| (Timestamp::default(), next));
+        let resume_at = run.last.checked_add(1).map(|next| (Elapsed::default(), next));
         return Offer::Withhold { agents, size: demand.resources(), resume_at };
     };
 
@@ -215,8 +215,8 @@ fn may_retry(d: &Decider<'_>, id: JobId, shard: ShardIndex, demand: &Demand) -> 
     let has_alternative = setbacks.stallers().any(is_staller)
         && candidates(world, id, shard).any(|agent| !is_staller(agent) && is_witness(agent));
     move |agent| {
-        if world.at < avoids_until && setbacks.failed_by.contains(&agent) {
-            d.wake_at(avoids_until);
+        if world.elapsed() < avoids_until && setbacks.failed_by.contains(&agent) {
+            d.wake_at(world.clocks().date_of(avoids_until));
             return false;
         }
         is_witness(agent) && !(has_alternative && is_staller(agent))

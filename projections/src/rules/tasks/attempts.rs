@@ -74,7 +74,7 @@ pub fn abandon_crashing(d: &mut Decider<'_>) {
 /// Ends the exclusions whose time is up. One more failure starts the next.
 pub fn readmit_due(d: &mut Decider<'_>) {
     while let Some((until, job, agent)) = d.world.scheduler.exclusions().next_readmission()
-        && until <= d.world.at
+        && until <= d.world.elapsed()
         && !d.is_full()
     {
         d.emit(AgentReadmitted { job, agent });
@@ -95,7 +95,8 @@ pub fn abandoned(world: &mut World, e: &ShardAbandoned) {
 pub fn excluded(world: &mut World, e: &AgentExcluded) {
     world.batch.because(world.batch.requeued.map(|(_, ended)| ended));
     world.jobs.set_excluded(e.job, e.agent, true);
-    world.scheduler.exclusions_mut().exclude(e, world.batch.index);
+    let now = world.now();
+    world.scheduler.exclusions_mut().exclude(e, now);
     world.scheduler.refresh_queue(e.job, &world.jobs[e.job]);
 }
 

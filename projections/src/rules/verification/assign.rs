@@ -55,8 +55,9 @@ enum Checker {
 
 /// Assigns waiting spot checks, and abandons those that no agent can carry out.
 pub fn assign_spot_checks(d: &mut Decider<'_>) {
-    let ready =
-        d.sample(CHECKS_SEEN_MAX, |count, random| d.world.verification.spot_checks().ready(d.world.at, count, random));
+    let ready = d.sample(CHECKS_SEEN_MAX, |count, random| {
+        d.world.verification.spot_checks().ready(d.world.elapsed(), count, random)
+    });
     let mut busy_jobs = BTreeSet::new();
     let mut pending = Pending::default();
     for &(job, shard) in &ready {

@@ -40,7 +40,7 @@ pub fn available<'w>(
 ) -> impl Iterator<Item = (AgentId, Option<Timestamp>)> {
     world.agents.iter().filter_map(move |(id, agent)| {
         let absent_since = match (agent.session, &agent.drain) {
-            (Some(_), drain) => drain.as_ref().map(|drain| drain.at),
+            (Some(_), drain) => drain.as_ref().map(|drain| world.cluster.time_of(drain.since)),
             (None, _) => Some(world.cluster.time_of(agent.lost.filter(|lost| lost.index.0 > job.0)?.since)),
         };
         let until = absent_since.map(|since| since.after(ABSENCE_MAX));

@@ -34,7 +34,8 @@ pub fn open_chosen(d: &mut Decider<'_>) {
 pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
     let has_other_work = world.scheduler.work(e.job).is_some_and(|work| work.untouched().shard_count() > 0);
     let can_wait = has_other_work && world.verification.trust()[e.agent].trust_level == TrustLevel::Trusted;
-    let ready_at = if can_wait { Timestamp((world.at.0 / INTERVAL_MS + 1) * INTERVAL_MS) } else { world.at };
+    let now = world.elapsed();
+    let ready_at = if can_wait { Elapsed((now.0 / INTERVAL_MS + 1) * INTERVAL_MS) } else { now };
     let mut random = world.batch.random();
     let anchor_percent = world.verification.setting(VerificationSetting::AnchorPercent);
     for shard in e.shards.iter() {

@@ -7,7 +7,7 @@ use crate::jobs::Job;
 use crate::scheduler::queue::{Part, Room, Smallest};
 use alloc::borrow::Cow;
 use core::ops::RangeInclusive;
-use forge_event::{AttemptNumber, Digest, DurationMs, Resources, Run, ShardIndex, Timestamp};
+use forge_event::{AttemptNumber, Digest, DurationMs, Elapsed, Resources, Run, ShardIndex};
 
 /// A job with this many requeued shards starts no untouched ones, which bounds the number of its records.
 const REQUEUED_SHARDS_MAX: u64 = 16_384;
@@ -15,7 +15,7 @@ const REQUEUED_SHARDS_MAX: u64 = 16_384;
 const RACING_AGENTS_MAX: usize = 3;
 
 /// A shard's position within its part of the job: the time at which it became ready if it is a retry, and its index.
-pub(crate) type Position = (Timestamp, ShardIndex);
+pub(crate) type Position = (Elapsed, ShardIndex);
 
 impl JobWork {
     /// Returns whether a shard has an accepted result or needs none.
@@ -83,9 +83,9 @@ impl JobWork {
 
     /// Returns the requeued shards: first those that are `Queued`, and then those in `Backoff`.
     pub fn requeued(&self) -> impl Iterator<Item = ShardIndex> {
-        let boundary = (Awaited::Time(Timestamp(u64::MAX)), ShardIndex::MAX);
+        let boundary = (Awaited::Time(Elapsed(u64::MAX)), ShardIndex::MAX);
         let queued = self.waiting.range_from(&boundary);
-        let from_first_backoff = self.waiting.range_from(&(Awaited::Time(Timestamp(0)), 0));
+        let from_first_backoff = self.waiting.range_from(&(Awaited::Time(Elapsed(0)), 0));
         let in_backoff = from_first_backoff.take_while(move |(key, _)| **key < boundary);
         queued.chain(in_backoff).map(|((_, shard), _)| *shard)
     }
@@ -114,8 +114,8 @@ impl JobWork {
     }
 
     /// Returns when the first backoff ends.
-    pub(crate) fn next_backoff_end(&self) -> Option<Timestamp> {
-        match self.waiting.range_from(&(Awaited::Time(Timestamp(0)), 0)).next()? {
+    pub(crate) fn next_backoff_end(&self) -> Option<Elapsed> {
+        match self.waiting.range_from(&(Awaited::Time(Elapsed(0)), 0)).next()? {
             ((Awaited::Time(at), _), _) => Some(*at),
             _ => None,
         }
@@ -127,7 +127,7 @@ impl JobWork {
             ((Awaited::Agent(part, _), shard), _) => Some((*part, *shard)),
             _ => None,
         };
-        let never = Timestamp(u64::MAX);
+        let never = Elapsed(u64::MAX);
         let first = part_after(Awaited::Time(never));
         let retries = core::iter::successors(first, move |(part, _)| part_after(Awaited::Agent(*part, never)));
         let untouched = self.untouched.first().filter(|_| !self.is_backlogged());
@@ -156,5 +156,5 @@ impl JobWork {
 }
 
 fn keys_of(part: Part, (ready_at, shard): Position) -> RangeInclusive<(Awaited, ShardIndex)> {
-    (Awaited::Agent(part, ready_at), shard)..=(Awaited::Agent(part, Timestamp(u64::MAX)), ShardIndex::MAX)
+    (Awaited::Agent(part, ready_at), shard)..=(Awaited::Agent(part, Elapsed(u64::MAX)), ShardIndex::MAX)
 }

@@ -3,6 +3,7 @@
 #![allow(dead_code)]
 
 mod books;
+pub mod cluster;
 pub mod fake;
 mod rows;
 
@@ -23,6 +24,8 @@ pub struct Hub {
     pub leader: World,
     pub follower: World,
     pub now: Timestamp,
+    /// The sum of all jumps of `now`.
+    jumped_ms: i64,
     pub frames: Vec<u8>,
     /// The events of the most recent batch.
     pub exported: Vec<Exported>,
@@ -39,6 +42,7 @@ impl Hub {
             leader: World::default(),
             follower: World::default(),
             now: START,
+            jumped_ms: 0,
             frames: Vec::new(),
             exported: Vec::new(),
             key: KeyId(5),
@@ -62,7 +66,7 @@ impl Hub {
         };
         let genesis: Vec<Fact> = vec![
             node(1).into(),
-            LeaderStarted { node: NodeId(1), term: 1, wall: START, extend_ms: 0 }.into(),
+            LeaderStarted { node: NodeId(1), term: 1 }.into(),
             prices.into(),
             ProjectCreated { name: "default".into(), quota: None, weight: 1 }.into(),
             KeyCreated {
@@ -77,6 +81,17 @@ impl Hub {
         ];
         hub.batch(genesis).expect("the genesis batch should be admitted");
         hub
+    }
+
+    pub fn clocks(&self) -> Clocks {
+        Clocks { at: self.now, elapsed: Elapsed(self.now.0.strict_sub_signed(self.jumped_ms)) }
+    }
+
+    /// Sets the date without any time passing.
+    pub fn jump(&mut self, ms: i64) {
+        self.jumped_ms += ms;
+        self.now.0 = self.now.0.strict_add_signed(ms);
+        self.batch(vec![ClockRead { node: NodeId(1) }.into()]).unwrap();
     }
 
     pub fn origin(&self) -> Option<RequestOrigin> {
@@ -95,7 +110,7 @@ impl Hub {
     pub fn batch(&mut self, facts: Vec<Fact>) -> Result<EventIndex, Rejection> {
         let before = self.leader.clone();
         let salt = Digest::of(&self.batches.to_le_bytes()).0;
-        let batch = match self.leader.derive_batch(self.now, salt, facts, &ADAPTERS) {
+        let batch = match self.leader.derive_batch(self.clocks(), salt, facts, &ADAPTERS) {
             Ok(batch) => batch,
             Err(rejection) => {
                 self.leader = before;
@@ -138,7 +153,7 @@ impl Hub {
     /// Commits a batch of only those facts that are admitted, renumbering result positions to match.
     pub fn batch_of_admitted(&mut self, facts: Vec<Fact>) {
         let mut trial = self.leader.clone();
-        trial.begin_batch(self.now, [0; 32]);
+        trial.begin_batch(self.clocks(), [0; 32]);
         let mut admitted = Vec::new();
         for mut fact in facts {
             if let Event::ResultReceived(e) = &mut fact.event {

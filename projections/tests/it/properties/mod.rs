@@ -214,11 +214,11 @@ impl Driver {
                 vec![self.hub.api_fact(CreditsIssued { project, amount, reference: String::new() })]
             }
             Action::NodeLost => vec![NodeLost { node: NodeId(1), term: self.term }.into()],
-            Action::Leader(extend_ms) => {
+            Action::Leader(outage_ms) => {
                 self.term += 1;
                 let node = NodeId(1);
-                let extend_ms = u64::from(extend_ms);
-                vec![LeaderStarted { node, term: self.term, wall: self.hub.now, extend_ms }.into()]
+                self.hub.now.0 += u64::from(outage_ms);
+                vec![LeaderStarted { node, term: self.term }.into()]
             }
             Action::Price(num) => {
                 let old = self.hub.leader.ledger.prices().unwrap().clone();

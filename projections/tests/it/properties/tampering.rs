@@ -88,7 +88,7 @@ fn jobs_of_a_superseded_adapter_version_are_reported_without_a_panic() {
     let (job, _) = old.jobs.iter().next().unwrap();
     let (agent, _) = old.agents.iter().next().unwrap();
     let late = hub.received(agent, job, 1, Runs::one(0), fake::good(1));
-    let batch = old.derive_batch(hub.now, [0; 32], vec![late], &Upgraded).unwrap();
+    let batch = old.derive_batch(hub.clocks(), [0; 32], vec![late], &Upgraded).unwrap();
     assert_eq!(batch.decisions.iter().map(Event::name).collect::<Vec<_>>(), ["result.rejected"]);
 }
 

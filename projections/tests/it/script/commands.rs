@@ -197,11 +197,8 @@ impl Runner {
             }
             [node, "leads"] => {
                 let term = self.hub.leader.cluster.leader().map_or(0, |leader| leader.term) + 1;
-                let extend_ms = command.options.get("extend").map_or(0, |time| match &**time {
-                    "auto" => self.hub.leader.deadline_extension(self.hub.now).0,
-                    time => milliseconds(time),
-                });
-                LeaderStarted { node: node.parse().unwrap(), term, wall: self.hub.now, extend_ms }.into()
+
+                LeaderStarted { node: node.parse().unwrap(), term }.into()
             }
             [agent, ..] if self.agents.contains_key(agent) => self.agent_fact(self.agents[agent], command),
             _ => panic!("unknown command or name: {}", command.words.join(" ")),
@@ -241,7 +238,7 @@ impl Runner {
                 let attempts = self
                     .leases(what, attempt)
                     .into_iter()
-                    .map(|lease| AttemptStatus { lease, phase, ran, batch_size: None })
+                    .map(|lease| AttemptStatus { lease, phase, ran, batch_size: None, transferred_bytes: 0 })
                     .collect();
                 AttemptsObserved { agent, epoch, attempts }.into()
             }

@@ -173,7 +173,7 @@ impl Runner {
             },
             ["key", key] => {
                 let project = world.tenants.idempotency_scope(Some(self.hub.key));
-                match world.tenants.prior_request(project, Digest::of(key.as_bytes()), self.hub.now) {
+                match world.tenants.prior_request(project, Digest::of(key.as_bytes()), self.hub.clocks().elapsed) {
                     Some(first) => format!("key {key} was used at {}", first.index),
                     None => format!("key {key} is unknown"),
                 }

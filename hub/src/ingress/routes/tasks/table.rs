@@ -104,7 +104,7 @@ impl TaskTable {
         let project = self.job.project();
         let runtime = tokio::runtime::Handle::current();
         let work = move |meter: &Meter| {
-            let view = BlobView::new(&store, runtime.clone(), meter.stop(), project, None);
+            let view = BlobView::new(&store, runtime.clone(), meter, project, None);
             let blobs = meter.watch(&view);
             let scan = |reader: &Reader| {
                 let plans = self.tasks.as_ref().map(|tasks| TaskPlans::new(self.id, &self.job, tasks, reader));

@@ -1,0 +1,125 @@
+//! What the rules derive from the log's two clocks: the lease clock and the confirmed date.
+//!
+//! | Time | Is | Governs |
+//! |---|---|---|
+//! | date | the wall clock | what users see, and whether a key or a token works |
+//! | confirmed date | the date, without a jump forward that has not held yet | deleting what has expired |
+//! | elapsed time | monotonic | backoffs, deadlines of jobs, holdback, idempotency keys |
+//! | lease clock | elapsed time, without the hub's outages | leases, signatures, metering, absences of agents |
+
+use forge_event::{Clocks, DurationMs, Elapsed, Timestamp};
+use serde::{Deserialize, Serialize};
+
+/// How long a new date has to hold before anything expires for good because of it.
+pub const CONFIRMATION_TIME: DurationMs = DurationMs(3_600_000);
+/// The most that a [reprieve](Timeline::reprieve) sets the lease clock back.
+const REPRIEVE_MS_MAX: u64 = 10_000;
+
+/// A reading of the lease clock, which does not run while the hub is in trouble.
+///
+/// Extending a million leases by the length of an outage is thus a single addition.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
+pub struct Deadline(pub(crate) u64);
+
+/// The clocks of the current batch, and how the derived times relate to them.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
+pub struct Timeline {
+    now: Clocks,
+    /// The elapsed time of the last finished batch.
+    recorded: Elapsed,
+    /// How far the lease clock is behind the elapsed time.
+    stopped_ms: u64,
+    is_paused: bool,
+    /// The lease clock right after the last reprieve.
+    reprieved: Deadline,
+    /// The [offset](Clocks::offset_ms) of the confirmed date until `confirms_at`. It never exceeds that of the date.
+    confirmed_offset_ms: i64,
+    confirms_at: Elapsed,
+}
+
+impl Timeline {
+    pub fn now(&self) -> Clocks {
+        self.now
+    }
+
+    /// Returns the lease clock at a date, unless there is another outage or jump before then.
+    pub(crate) fn deadline(&self, at: Timestamp) -> Deadline {
+        Deadline(self.now.elapsed_at(at).0.saturating_sub(self.stopped_ms))
+    }
+
+    /// The inverse of [`Timeline::deadline`].
+    pub(crate) fn time_of(&self, deadline: Deadline) -> Timestamp {
+        self.now.date_of(Elapsed(deadline.0.saturating_add(self.stopped_ms)))
+    }
+
+    /// Like [`Timeline::time_of`], but returns `None` if a pause keeps the deadline from passing.
+    pub(crate) fn passes_at(&self, deadline: Deadline) -> Option<Timestamp> {
+        Some(self.time_of(deadline)).filter(|at| !self.is_paused || *at <= self.now.at)
+    }
+
+    /// Returns the confirmed date at the date `at`.
+    pub fn confirmed(&self, at: Timestamp) -> Timestamp {
+        let elapsed = self.now.elapsed_at(at);
+        if elapsed >= self.confirms_at {
+            return at;
+        }
+        Timestamp(elapsed.0.saturating_add_signed(self.confirmed_offset_ms))
+    }
+
+    /// Returns the date at which the confirmed date reaches `expiry`.
+    pub fn confirmation_of(&self, expiry: Timestamp) -> Timestamp {
+        let by_old_date = Elapsed(expiry.0.saturating_sub_signed(self.confirmed_offset_ms));
+        self.now.date_of(by_old_date.min(self.confirms_at)).max(expiry)
+    }
+
+    /// Moves on to the clocks of a new batch.
+    ///
+    /// A leader discards a batch that stays empty, so without a jump, two steps have the same outcome as one.
+    pub(crate) fn advance(&mut self, now: Clocks) {
+        assert!(now.elapsed >= self.now.elapsed, "the elapsed time must not go backwards");
+        if now.offset_ms() != self.now.offset_ms() {
+            if now.elapsed >= self.confirms_at {
+                self.confirmed_offset_ms = self.now.offset_ms();
+            }
+            // What is dated while the clock is behind must not expire as soon as that has been corrected.
+            self.confirmed_offset_ms = self.confirmed_offset_ms.min(now.offset_ms());
+            self.confirms_at = now.elapsed.after(CONFIRMATION_TIME);
+        }
+        if self.is_paused {
+            self.stopped_ms += now.elapsed.since(self.now.elapsed).0;
+        }
+        self.now = now;
+    }
+
+    pub(crate) fn end_batch(&mut self) {
+        self.recorded = self.now.elapsed;
+    }
+
+    /// Takes the time since the last batch off the lease clock, because the cluster may have had no leader since.
+    pub(crate) fn skip_outage(&mut self) {
+        if !self.is_paused {
+            self.stopped_ms += self.now.elapsed.since(self.recorded).0;
+            self.reprieve();
+        }
+        self.recorded = self.now.elapsed;
+    }
+
+    pub(crate) fn pause(&mut self) {
+        self.reprieve();
+        self.is_paused = true;
+    }
+
+    pub(crate) fn resume(&mut self) {
+        self.is_paused = false;
+    }
+
+    /// Sets the lease clock back, for the time that it takes to notice an outage and to reconnect.
+    ///
+    /// This undoes at most half of what has run since the last reprieve, so the leases of a dead agent end however often
+    /// the leader stalls.
+    fn reprieve(&mut self) {
+        let run_ms = self.deadline(self.now.at).0.saturating_sub(self.reprieved.0);
+        self.stopped_ms += (run_ms / 2).min(REPRIEVE_MS_MAX);
+        self.reprieved = self.deadline(self.now.at);
+    }
+}
