@@ -5,6 +5,7 @@
 
 mod absences;
 mod enrolments;
+mod losses;
 
 pub(crate) use absences::Kept;
 pub use enrolments::{Enrolment, EnrolmentState, Enrolments};
@@ -23,6 +24,7 @@ use forge_event::*;
 use serde::{Deserialize, Serialize};
 
 pub use forge_contract::states::AgentState;
+pub use losses::Losses;
 
 /// A reusable token enrols no more agents while its provider has this many, so that a leaked one cannot fill the memory.
 pub const PROVIDER_AGENTS_MAX: u32 = 100_000;
@@ -45,6 +47,8 @@ pub struct Drain {
     /// The `agent.drained` event.
     pub index: EventIndex,
     pub at: Timestamp,
+    /// The same moment on the lease clock.
+    pub since: Deadline,
     pub reason: Option<String>,
     /// Whether a provider key set it. Otherwise only an operator can replace or lift it.
     pub is_by_provider: bool,
@@ -99,6 +103,7 @@ pub struct Agents {
     /// The number of each provider's entries in `agents`.
     agent_counts: CowMap<ProviderId, u32>,
     absences: Absences,
+    losses: Losses,
     agents: CowMap<AgentId, Arc<Agent>>,
     by_key: CowMap<[u8; 32], AgentId>,
     sessions: CowMap<(NodeId, AgentId), ()>,
@@ -106,7 +111,7 @@ pub struct Agents {
     anchors: CowMap<AgentId, ()>,
 }
 
-impl_root!(Agents { providers, enrolments, agent_counts, absences, agents, by_key, sessions, anchors });
+impl_root!(Agents { providers, enrolments, agent_counts, absences, losses, agents, by_key, sessions, anchors });
 
 impl Index<AgentId> for Agents {
     type Output = Agent;
@@ -173,6 +178,18 @@ impl Agents {
 
     pub fn enrolments(&self) -> &Enrolments {
         &self.enrolments
+    }
+
+    pub fn connected_count(&self) -> u64 {
+        self.sessions.len()
+    }
+
+    pub fn losses(&self) -> &Losses {
+        &self.losses
+    }
+
+    pub(crate) fn losses_mut(&mut self) -> &mut Losses {
+        &mut self.losses
     }
 
     pub(crate) fn absences(&self) -> &Absences {
@@ -275,7 +292,8 @@ impl Agents {
 
     /// Applies an event about providers, enrolment or sessions. Sessions end through [`Agents::disconnect`], and
     /// drains start through [`Agents::drain`].
-    pub(crate) fn apply(&mut self, event: &Event, Now { index, at }: Now) {
+    pub(crate) fn apply(&mut self, event: &Event, now: Now) {
+        let Now { index, at, .. } = now;
         match event {
             Event::ProviderCreated(e) => drop(self.providers.insert(ProviderId::from_event(index), e.clone())),
             Event::EnrolmentCreated(e) => self.enrolments.create(index, e),
@@ -296,6 +314,8 @@ impl Agents {
             }
             Event::AgentJoined(e) => {
                 self.end_session(e.agent);
+                self.end_loss(e.agent);
+                self.losses.note_connection(now);
                 let agent = self.agent_mut(e.agent);
                 agent.epoch = e.epoch;
                 let draining = agent.drain.is_some();
@@ -318,8 +338,8 @@ impl Agents {
         }
     }
 
-    pub(crate) fn drain(&mut self, e: &AgentDrained, is_by_provider: bool, Now { index, at }: Now) {
-        self.set_drain(e.agent, Some(Drain { index, at, reason: e.reason.clone(), is_by_provider }));
+    pub(crate) fn drain(&mut self, e: &AgentDrained, is_by_provider: bool, Now { index, at, lease, .. }: Now) {
+        self.set_drain(e.agent, Some(Drain { index, at, since: lease, reason: e.reason.clone(), is_by_provider }));
     }
 
     pub(crate) fn disconnect(&mut self, id: AgentId, lost: Lost) {
@@ -329,6 +349,7 @@ impl Agents {
 
     /// Removes an agent that is offline and not an anchor.
     pub(crate) fn forget(&mut self, id: AgentId) {
+        self.end_loss(id);
         let agent = self.agents.remove(&id).expect("only enrolled agents are forgotten");
         self.by_key.remove(&agent.public_key);
         self.absences.set(id, None);
@@ -341,6 +362,12 @@ impl Agents {
             session.draining = session.is_shutting_down || drain.is_some();
         }
         agent.drain = drain;
+    }
+
+    fn end_loss(&mut self, id: AgentId) {
+        if let Some(lost) = self[id].lost {
+            self.losses.remove(id, lost.index);
+        }
     }
 
     fn end_session(&mut self, id: AgentId) {

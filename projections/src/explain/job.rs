@@ -39,6 +39,9 @@ impl Explainer<'_> {
         if let Some(ended) = job.ended {
             return self.why_finished(id, job, ended);
         }
+        if let Some(outage) = self.outage_of(id, job) {
+            return Why::new(outage.reason, outage.since, outage.text);
+        }
         if job.state == JobState::Verifying {
             return self.why_verifying(id, sees_agents);
         }

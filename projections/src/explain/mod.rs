@@ -6,6 +6,7 @@
 mod agent;
 mod funnel;
 mod job;
+mod outage;
 pub mod reuse;
 mod shard;
 mod suggestions;
@@ -13,6 +14,7 @@ mod waiting;
 
 pub use forge_contract::message;
 pub use forge_contract::states::{Reason, Verdict};
+pub use outage::Outage;
 pub use waiting::{JOB_WAITING_REASONS, WaitingReasons};
 
 use crate::jobs::Job;

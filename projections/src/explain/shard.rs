@@ -143,9 +143,9 @@ impl Explainer<'_> {
         let demand = work.demand(job, id.shard);
         // If no agent has room, nothing is logged when a wait ends, so the log's clock may stand still before that.
         let has_room = retry.is_some() && self.funnel(&demand, &[], false).stop.is_none();
-        if let Some(retry) = retry.filter(|wait| has_room && wait.ready_at > self.at) {
+        if let Some(retry) = retry.filter(|wait| has_room && wait.ready_at > self.elapsed()) {
             let history = work.history(id.shard);
-            let left = time_left(self.at, retry.ready_at);
+            let left = time_left(self.at, self.clocks().date_of(retry.ready_at));
             let outcome = if job.has_tasks() { "did not succeed" } else { "produced no result" };
             let headline = match history.attempt_number(history.last_attempt) {
                 0 => format!("An agent handed the task back unstarted; it can be assigned again in {left}"),
@@ -173,7 +173,7 @@ impl Explainer<'_> {
                 None => (Reason::NoMatchingAgent, format!("No connected agent matches {by}{available}")),
             },
             Some(Reason::AvoidingAgents) => {
-                let until = retry.map_or(self.at, |r| r.avoids_until);
+                let until = retry.map_or(self.at, |wait| self.clocks().date_of(wait.avoids_until));
                 let left = time_left(self.at, until);
                 (
                     Reason::AvoidingAgents,
@@ -232,7 +232,7 @@ impl Explainer<'_> {
     /// Returns the agents that a waiting shard is avoiding now.
     pub(super) fn avoided<'w>(&self, work: &'w JobWork, shard: ShardIndex) -> &'w [AgentId] {
         match work.wait(shard) {
-            Some(wait) if self.at < wait.avoids_until => &work.history(shard).setbacks.failed_by,
+            Some(wait) if self.elapsed() < wait.avoids_until => &work.history(shard).setbacks.failed_by,
             _ => &[],
         }
     }

@@ -28,7 +28,9 @@ struct Supply {
 }
 
 /// Every reason that [`WaitingReasons::of`] can return.
-pub const JOB_WAITING_REASONS: [Reason; 17] = [
+pub const JOB_WAITING_REASONS: [Reason; 19] = [
+    Reason::WaitingForStorage,
+    Reason::WaitingForAgents,
     Reason::Planning,
     Reason::WaitingForDependencies,
     Reason::WaitingForCredits,
@@ -59,6 +61,9 @@ impl WaitingReasons<'_> {
     /// Returns `None` if the job has finished or has no pending shards.
     pub fn of(&mut self, id: JobId, job: &Job) -> Option<Reason> {
         let world = self.world;
+        if let Some(outage) = world.outage_of(id, job) {
+            return Some(outage.reason);
+        }
         if job.ended.is_some() || job.state == JobState::Verifying {
             return None;
         }
@@ -93,7 +98,7 @@ impl WaitingReasons<'_> {
 
         let supply =
             *self.supplies.entry(required.clone()).or_insert_with(|| Supply::of(&world.funnel(required, &[], false)));
-        if supply.stop.is_none() && retry.is_some_and(|wait| wait.ready_at > world.at) {
+        if supply.stop.is_none() && retry.is_some_and(|wait| wait.ready_at > world.elapsed()) {
             return Some(Reason::BackingOff);
         }
         let avoid = world.avoided(work, shard);

@@ -38,9 +38,19 @@ pub(super) fn availability_changed(world: &mut World, id: AgentId) {
 
 /// Ends an agent's session. If it `may_return`, it keeps its leases for a grace period.
 pub(super) fn disconnect(world: &mut World, id: AgentId, may_return: bool) {
-    world.agents.disconnect(id, Lost { index: world.batch.index, since: world.cluster.deadline(world.at) });
+    let lost = Lost { index: world.batch.index, since: world.now().lease };
+    world.agents.disconnect(id, lost);
+    if may_return {
+        let has_work = has_work(world, id);
+        world.agents.losses_mut().add(id, lost, has_work);
+    }
     world.scheduler.disconnect(id, may_return, &world.cluster, world.at);
     restart_absence(world, id);
+}
+
+/// Returns whether an agent has leases, or accepted results that it has yet to sign.
+fn has_work(world: &World, id: AgentId) -> bool {
+    !world.scheduler.leases().of(id).is_empty() || world.aggregation.chains()[id].accepted().next().is_some()
 }
 
 pub(super) fn disconnect_all(world: &mut World, node: NodeId) {
@@ -70,8 +80,10 @@ pub(super) fn job_finished(world: &mut World, job: JobId) {
 
 /// Returns when [`forget_expired`] next has something to do.
 pub(super) fn next_expiry(world: &World) -> Option<Timestamp> {
-    let agent = world.agents.absences().next_to_forget().map(|(deadline, _)| world.cluster.time_of(deadline));
-    agent.into_iter().chain(world.agents.enrolments().next_to_forget().map(|(at, _)| at)).min()
+    let timeline = world.cluster.timeline();
+    let agent = world.agents.absences().next_to_forget().and_then(|(deadline, _)| timeline.passes_at(deadline));
+    let token = world.agents.enrolments().next_to_forget().map(|(at, _)| timeline.confirmation_of(at));
+    agent.into_iter().chain(token).min()
 }
 
 /// Forgets tokens that no longer work and agents that are long gone. What is left over is still due, so it wakes the
@@ -79,7 +91,9 @@ pub(super) fn next_expiry(world: &World) -> Option<Timestamp> {
 pub(super) fn forget_expired(d: &mut Decider<'_>) {
     for _ in 0..FORGOTTEN_MAX {
         match d.world.agents.enrolments().next_to_forget() {
-            Some((at, enrolment)) if at <= d.world.at && !d.is_full() => d.emit(EnrolmentForgotten { enrolment }),
+            Some((at, enrolment)) if at <= d.world.confirmed_date() && !d.is_full() => {
+                d.emit(EnrolmentForgotten { enrolment })
+            }
             _ => break,
         }
     }
@@ -87,11 +101,10 @@ pub(super) fn forget_expired(d: &mut Decider<'_>) {
         let world = &*d.world;
         let due = world.agents.absences().next_to_forget().filter(|(at, _)| world.cluster.time_of(*at) <= world.at);
         let Some((_, agent)) = due else { break };
-        // These are long overdue, and remain only if the clock has jumped and earlier steps have a backlog.
-        let has_work = !world.scheduler.leases().of(agent).is_empty()
-            || world.aggregation.chains()[agent].accepted().next().is_some();
+        // Its work is long overdue, and remains only if earlier steps have a backlog.
+        let has_work = has_work(world, agent);
         let provider = world.agents[agent].provider;
-        let held = world.ledger.holdback().releasable(agent, 0, world.at);
+        let held = world.ledger.holdback().releasable(agent, 0, world.elapsed());
         if has_work || d.is_full() {
             break;
         }

@@ -3,6 +3,7 @@
 use super::assign::{assign, place, startable_count};
 use super::revoke;
 use crate::rules::decide::Decider;
+use crate::rules::outages;
 use forge_event::{AgentId, AttemptLimit, LeaseId, RevokeReason, Role, Runs};
 
 /// One batch considers this many unstarted attempts of the oldest jobs, and as many others.
@@ -44,6 +45,7 @@ fn better_agent(d: &Decider<'_>, lease: LeaseId, holder: AgentId) -> Option<Agen
         || history.setbacks.is_suspect()
         // A disconnected agent may have started the task without being able to report that.
         || d.world.agents[holder].session.is_none()
+ || outages::may_have_held_up(d, grant)
     {
         return None;
     }
@@ -52,7 +54,7 @@ fn better_agent(d: &Decider<'_>, lease: LeaseId, holder: AgentId) -> Option<Agen
     let is_idle =
         |agent| agent != holder && workers[agent].is_idle_for(&demand) && !history.setbacks.failed_by.contains(&agent);
     let (target, _) = place(d, (id, shard), &demand, is_idle)?;
-    let elapsed_us = d.world.at.since(grant.assigned_at).0.saturating_mul(1000);
+    let elapsed_us = grant.age(d.world.elapsed()).0.saturating_mul(1000);
     // An overdue download is assumed to take as long again, so an agent gains little by overstating its bandwidth.
     let download_us = scheduler.download_us(job, shard, holder);
     let remaining_us = download_us.abs_diff(elapsed_us);

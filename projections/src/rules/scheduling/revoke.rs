@@ -40,7 +40,9 @@ pub fn lost_races(d: &mut Decider<'_>) {
 /// against the shard, unless the attempt has used up its allowance anyway.
 pub fn overdue_leases(d: &mut Decider<'_>) {
     end_leases(d, |world, budget| {
-        let is_lost = |agent, grant: &Grant| world.agents[agent].session.is_none() && grant.deadline < grant.limit;
+        let is_lost = |agent, grant: &Grant| {
+            world.agents[agent].session.is_none() && grant.deadline < grant.effective_limit(&world.cluster)
+        };
         let overdue = world.scheduler.leases().expired(world.cluster.deadline(world.at));
         let reason = |agent, grant: &Grant| {
             let withdrawn = grant.withdrawn.map(|_| RevokeReason::Disallowed);

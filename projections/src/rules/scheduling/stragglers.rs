@@ -2,6 +2,7 @@
 
 use super::assign::{assign, even_share, place};
 use crate::rules::decide::Decider;
+use crate::rules::outages;
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -58,6 +59,10 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
     let grants =
         d.sample(STRAGGLERS_SEEN_MAX, |count, random| d.world.scheduler.speculation().stragglers(now, count, random));
     for (assigned, holder) in grants {
+        let grant = d.world.scheduler.leases().granted(holder, assigned);
+        if grant.is_some_and(|grant| outages::may_have_held_up(d, grant)) {
+            continue;
+        }
         for Stragglers { job, shards, excluded, last_attempt } in stragglers(d.world, holder, assigned) {
             d.working_on(job);
             let demand = d.world.jobs[job].demand(shards[0]).into_owned();

@@ -1,0 +1,60 @@
+//! Events about the hub's own trouble: stalls, lost contact with the agents, and storage that is full or away.
+
+use crate::{NodeId, named};
+use serde::{Deserialize, Serialize};
+
+/// The leader is working again after a stall. As after an election, the time since the last batch counts against no lease.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct LeaderResumed {
+    pub node: NodeId,
+}
+
+/// The leader had nothing else to record the clocks with, although the date has jumped or timers are running.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ClockRead {
+    pub node: NodeId,
+}
+
+/// The hub has lost most of its agents at once, which is probably its own fault. No lease runs out until they resume.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct LeasesPaused {
+    /// The number of lost agents that have work.
+    pub missing: u64,
+}
+
+/// The agents are back, or have had their time to return.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct LeasesResumed {
+    /// The number of agents with work that are still lost.
+    pub missing: u64,
+}
+
+named! {
+    /// Why the cluster cannot store or serve files, in ascending order of severity.
+    pub enum StorageFault {
+        StoreUnavailable = "store-unavailable",
+        DiskFailing = "disk-failing",
+        /// There is no room for files.
+        DiskFull = "disk-full",
+        /// The little space that is left is kept for deletions, so no work is accepted or started.
+        LogFull = "log-full",
+    }
+}
+
+impl StorageFault {
+    /// Describes the fault to a user whose job waits for it to end.
+    pub fn describe(self) -> &'static str {
+        match self {
+            StorageFault::StoreUnavailable => "The hub's object store is unavailable; work that needs files waits",
+            StorageFault::DiskFailing => "The hub's disk is failing; work that needs files waits",
+            StorageFault::DiskFull => "The hub's disk is full; outputs wait on their agents until space is freed",
+            StorageFault::LogFull => "The hub's disk is full; no work starts until space is freed",
+        }
+    }
+}
+
+/// A fault of the cluster's storage has begun, changed or ended. No attempt uses up its allowance during one.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct StorageChanged {
+    pub fault: Option<StorageFault>,
+}

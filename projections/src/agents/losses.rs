@@ -1,0 +1,115 @@
+//! Tells the loss of most agents at once, which is probably the hub's fault, from agents that fail on their own.
+//!
+//! Source: the node lifecycle controller of Kubernetes, which stops evicting pods while most nodes are unreachable.
+
+use super::Lost;
+use crate::cluster::{Deadline, Now};
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use forge_event::{AgentId, DurationMs, Elapsed, EventIndex};
+use serde::{Deserialize, Serialize};
+
+/// Agents count as lost at once if that happens within this time.
+const WINDOW_MS: u64 = 10_000;
+/// How long a pause lasts after an agent has connected, which shows that the hub can be reached.
+const RETURN_TIME: DurationMs = DurationMs(15_000);
+/// How long a pause lasts at most while some agents stay connected, and could take over.
+const PARTIAL_PAUSE_MAX: DurationMs = DurationMs(300_000);
+/// How long a pause lasts at most while no agent is connected.
+const PAUSE_MAX: DurationMs = DurationMs(7 * 86_400_000);
+/// While some agents stay connected, leases run for this long between two pauses. Otherwise a provider with many agents
+/// could keep them paused.
+const COOLDOWN_MS: u64 = 30_000;
+
+/// A pause of the lease clock.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+struct Pause {
+    started: Now,
+    /// When an agent first connected during the pause.
+    first_return: Option<Now>,
+}
+
+/// The agents that were lost a moment ago on the lease clock, and have not returned.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Losses {
+    /// When each agent was lost and whether it had work, by the event that lost it.
+    recent: CowMap<(EventIndex, AgentId), (Deadline, bool)>,
+    missing_count: u64,
+    pause: Option<Pause>,
+    cooldown_until: Deadline,
+}
+
+impl_root!(Losses { recent; missing_count, pause, cooldown_until });
+
+impl Losses {
+    /// Returns how many of the agents had work.
+    pub fn missing_count(&self) -> u64 {
+        self.missing_count
+    }
+
+    /// Returns the `leases.paused` event, if leases are paused.
+    pub fn paused_by(&self) -> Option<EventIndex> {
+        self.pause.map(|pause| pause.started.index)
+    }
+
+    /// Returns the latest event that lost one of the agents.
+    pub(crate) fn latest(&self) -> Option<EventIndex> {
+        self.recent.last().map(|((index, _), _)| *index)
+    }
+
+    /// Returns whether leases have to be paused.
+    pub(crate) fn calls_for_pause(&self, connected_count: u64, now: Deadline) -> bool {
+        let is_fresh = self.recent.last().is_some_and(|(_, (since, _))| now.0 < since.0 + WINDOW_MS);
+        let is_allowed = connected_count == 0 || now >= self.cooldown_until;
+        self.pause.is_none() && is_fresh && is_allowed && self.missing_count > 0 && self.recent.len() > connected_count
+    }
+
+    /// Returns when the pause ends, if there is one.
+    pub(crate) fn pause_end(&self, connected_count: u64) -> Option<Elapsed> {
+        let Pause { started, first_return } = self.pause?;
+        Some(match first_return {
+            _ if self.missing_count == 0 => started.elapsed,
+            Some(first_return) => first_return.elapsed.after(RETURN_TIME),
+            None if connected_count > 0 => started.elapsed.after(PARTIAL_PAUSE_MAX),
+            None => started.elapsed.after(PAUSE_MAX),
+        })
+    }
+
+    pub(crate) fn add(&mut self, agent: AgentId, lost: Lost, has_work: bool) {
+        self.remove_while(|_, since| since.0 + WINDOW_MS <= lost.since.0);
+        self.recent.insert((lost.index, agent), (lost.since, has_work));
+        self.missing_count += u64::from(has_work);
+    }
+
+    pub(super) fn remove(&mut self, agent: AgentId, lost_by: EventIndex) {
+        if let Some((_, had_work)) = self.recent.remove(&(lost_by, agent)) {
+            self.missing_count -= u64::from(had_work);
+        }
+    }
+
+    pub(super) fn note_connection(&mut self, now: Now) {
+        if let Some(pause) = &mut self.pause {
+            pause.first_return.get_or_insert(now);
+        }
+    }
+
+    pub(crate) fn pause(&mut self, now: Now) {
+        self.pause = Some(Pause { started: now, first_return: None });
+    }
+
+    /// Ends the pause, and stops waiting for the agents that have had their time. Later losses can start another one.
+    pub(crate) fn resume(&mut self, now: Now) {
+        let pause = self.pause.take().expect("only paused leases are resumed");
+        let reachable_since = pause.first_return.unwrap_or(now).index;
+        self.remove_while(|lost_by, _| lost_by < reachable_since);
+        self.cooldown_until = Deadline(now.lease.0 + COOLDOWN_MS);
+    }
+
+    fn remove_while(&mut self, is_old: impl Fn(EventIndex, Deadline) -> bool) {
+        while let Some(&(lost_by, agent)) = self.recent.first_key()
+            && self.recent.get(&(lost_by, agent)).is_some_and(|(since, _)| is_old(lost_by, *since))
+        {
+            self.remove(agent, lost_by);
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! The hub's own trouble as the reason why a job waits.
+
+use super::{Explainer, Reason};
+use crate::jobs::Job;
+use forge_event::{EventIndex, JobId};
+
+/// Trouble of the hub that holds up work.
+#[derive(Clone, Copy, Debug)]
+pub struct Outage {
+    pub reason: Reason,
+    pub since: EventIndex,
+    pub text: &'static str,
+}
+
+impl Explainer<'_> {
+    /// Returns the outage of the hub's storage, if there is one.
+    pub fn storage_outage(&self) -> Option<Outage> {
+        let outage = self.cluster.storage_outage()?;
+        Some(Outage { reason: Reason::WaitingForStorage, since: outage.started, text: outage.fault.describe() })
+    }
+
+    /// Returns the loss of most agents, while leases are paused because of it.
+    pub fn network_outage(&self) -> Option<Outage> {
+        let text = "The hub has lost touch with most agents; they keep their work while it waits for them to return";
+        Some(Outage { reason: Reason::WaitingForAgents, since: self.agents.losses().paused_by()?, text })
+    }
+
+    /// Returns the outage that a job may be waiting for, unless the job would be waiting anyway.
+    pub fn outage_of(&self, id: JobId, job: &Job) -> Option<Outage> {
+        let is_idle = job.accepts_tasks() && job.hold.is_some() && job.folded_count == job.shard_count;
+        let is_blocked = job.paused.is_some() || job.is_awaiting_dependencies() || self.jobs.is_unfunded(id);
+        if job.ended.is_some() || is_idle || is_blocked {
+            return None;
+        }
+        let mut holders = self.scheduler.leases().of_job(id).map(|(agent, _)| &self.agents[agent]);
+        let network = self.network_outage().filter(|_| holders.any(|agent| agent.session.is_none()));
+        network.or(self.storage_outage())
+    }
+}
