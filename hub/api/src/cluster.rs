@@ -147,6 +147,8 @@ pub struct Cluster {
     pub incomplete: bool,
     pub storage_degraded: bool,
     pub rules: RulesHealth,
+    /// What holds up jobs or soon will, such as a full disk, with one sentence for each.
+    pub warnings: Vec<String>,
     /// Damage on the node that served the request; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<Damage>,

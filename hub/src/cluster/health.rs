@@ -12,7 +12,7 @@ pub fn member_state(health: Health, info: Option<&NodeInfo>, status: &Status) ->
         (_, Some(info)) if info.is_repairing => MemberState::Repairing,
         (_, Some(info)) if info.is_storage_degraded || info.is_halted => MemberState::Stalled,
         (Health::Stalled, _) => MemberState::Stalled,
-        (_, Some(info)) if info.blobs.error.is_some() || info.damaged_records.is_some() => MemberState::Degraded,
+        (_, Some(info)) if info.blobs.problem().is_some() || info.damaged_records.is_some() => MemberState::Degraded,
         (Health::Lagging, _) => MemberState::Lagging,
         (Health::Unknown, _) | (_, None) => MemberState::Unknown,
         (Health::Healthy, Some(info)) if info.blobs.is_complete(status) => MemberState::Healthy,

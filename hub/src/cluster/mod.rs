@@ -3,8 +3,10 @@
 pub(crate) mod directory;
 pub mod genesis;
 pub mod health;
+mod idle_jobs;
 pub mod join;
 pub mod peers;
 pub(crate) mod removal;
+mod storage_faults;
 pub mod upkeep;
 pub(crate) mod voters;

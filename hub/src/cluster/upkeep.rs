@@ -1,6 +1,6 @@
 //! Periodic cluster maintenance.
 //!
-//! The leader reconciles Raft membership, reports lost nodes, and steps down if its disk is full. Every node reports
+//! The leader reconciles Raft membership, and reports lost nodes and storage faults. Every node reports
 //! archived segments, takes snapshots, and purges log entries that a quorum has archived.
 
 use super::peers::Peers;
@@ -12,6 +12,7 @@ use forge_log::{Health, Log, PeerStatus, Status};
 use forge_projections::Command;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -24,32 +25,19 @@ const NODE_LOST_MS: u64 = 3_000;
 const LEAVER_LOST_MS: u64 = 30_000;
 /// Number of applied entries between snapshots.
 const SNAPSHOT_ENTRIES: u64 = 50_000;
-/// Free disk space required of the next leader. Well above the threshold at which writes are rejected.
-const FREE_BYTES_MIN: u64 = 256 << 20;
+
 /// Retry interval for transferring leadership away from a node that cannot accept writes.
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub async fn run(peers: Peers, metrics: Arc<Metrics>) {
-    tokio::join!(maintain(&peers, &metrics), step_down_when_disk_full(&peers), peers.poll_nodes());
-}
-
-/// Transfers leadership to a voter with free disk space, so that the cluster keeps accepting writes.
-async fn step_down_when_disk_full(peers: &Peers) {
-    let hub = &peers.hub;
-    let mut degraded = hub.log().storage_degraded();
-    // An error means the log has shut down.
-    while degraded.wait_for(|degraded| *degraded).await.is_ok() {
-        let free = |node| peers.statuses().of(node).and_then(|seen| seen.info.disk_free_bytes);
-        if hub.is_leader()
-            && let Some(next) = voters::successor(&hub.log().status(), |node| free(node) >= Some(FREE_BYTES_MIN))
-        {
-            match hub.log().transfer(next).await {
-                Ok(()) => warn!(to = %next, "leader is low on disk space; transferring leadership"),
-                Err(error) => debug!(to = %next, %error, "leadership transfer failed; will retry"),
-            }
-        }
-        tokio::time::sleep(TRANSFER_RETRY_DELAY).await;
-    }
+/// Runs until it is dropped. `snapshot_entries` replaces the default interval between snapshots.
+pub async fn run(peers: Peers, metrics: Arc<Metrics>, snapshot_entries: Option<NonZeroU64>) {
+    let snapshot_entries = snapshot_entries.map_or(SNAPSHOT_ENTRIES, NonZeroU64::get);
+    tokio::join!(
+        maintain(&peers, &metrics, snapshot_entries),
+        super::storage_faults::run(&peers),
+        super::idle_jobs::run(&peers),
+        peers.poll_nodes()
+    );
 }
 
 /// Passes leadership on to another voter whenever this node has it. For a node that cannot accept writes yet.
@@ -68,7 +56,7 @@ pub async fn decline_leadership(log: &dyn Log) -> Infallible {
     std::future::pending().await
 }
 
-async fn maintain(peers: &Peers, metrics: &Metrics) {
+async fn maintain(peers: &Peers, metrics: &Metrics, snapshot_entries: u64) {
     let hub = &peers.hub;
     // Events replayed after a restart are not counted.
     let mut counted = hub.read(|w| w.head);
@@ -79,7 +67,7 @@ async fn maintain(peers: &Peers, metrics: &Metrics) {
         let status = hub.log().status();
         update_metrics(hub, metrics, &mut counted);
         report_segments(hub, &status).await;
-        snapshot_and_purge(hub, &status).await;
+        snapshot_and_purge(hub, &status, snapshot_entries).await;
         if hub.is_leader() {
             log_silent_nodes(peers, &status, &mut silent);
             log_stalled_nodes(&status, &mut stalled);
@@ -237,9 +225,9 @@ async fn report_segments(hub: &Hub, status: &Status) {
     }
 }
 
-async fn snapshot_and_purge(hub: &Hub, status: &Status) {
+async fn snapshot_and_purge(hub: &Hub, status: &Status, snapshot_entries: u64) {
     let since = status.applied.unwrap_or(0).saturating_sub(status.snapshot.unwrap_or(0));
-    if since >= SNAPSHOT_ENTRIES
+    if since >= snapshot_entries
         && let Err(error) = hub.log().snapshot().await
     {
         debug!(%error, "failed to take snapshot");

@@ -23,9 +23,27 @@ pub struct BlobHealth {
     pub lost_count: u64,
     /// Why the node cannot store or read its files.
     pub error: Option<String>,
+    pub disk: DiskState,
+    /// Why the node cannot use the object store.
+    pub store_error: Option<String>,
+}
+
+/// How much room a node's disk has for files.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub enum DiskState {
+    #[default]
+    Ample,
+    Low,
+    Full,
 }
 
 impl BlobHealth {
+    /// Returns why the node cannot store or serve files, whatever the cause.
+    pub fn problem(&self) -> Option<String> {
+        let full = (self.disk == DiskState::Full).then(|| "its disk is full".into());
+        full.or(self.error.clone()).or(self.store_error.clone())
+    }
+
     /// Returns whether the node had every blob when it last checked.
     pub fn is_synced(&self) -> bool {
         self.voters.is_some() && self.missing_count == 0 && self.error.is_none()

@@ -177,7 +177,7 @@ async fn status(session: &Session, local: bool) -> CommandResult {
         ));
     }
     output::list(format, &cluster, &cluster.members, MEMBERS);
-    if let Some(problem) = cluster.rules.problem().filter(|_| format.is_table()) {
+    for problem in cluster.rules.problem().iter().chain(&cluster.warnings).filter(|_| format.is_table()) {
         output::out(&format!("⚠ {problem}\n"));
     }
     for member in cluster.members.iter().filter(|_| format.is_table()) {

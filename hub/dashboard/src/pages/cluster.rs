@@ -60,6 +60,9 @@ pub async fn show(session: Session) -> PageResult {
         @if let Some(problem) = cluster.rules.problem() {
             section #rules { h2 { "Internal error" } p { (problem) } }
         }
+        @if !cluster.warnings.is_empty() {
+            section #warnings { h2 { "Warnings" } @for warning in &cluster.warnings { p { (warning) "." } } }
+        }
         section #nodes {
             h2 { "Nodes" }
             @if cluster.leader.is_none() {

@@ -18,15 +18,14 @@ use forge_api::job::{Job, JobState, JobSummary};
 use forge_api::ledger::Payout;
 use forge_api::overview::waiting;
 use forge_api::project::Project;
-use forge_api::readable::{bytes, counted, credits, grouped, rounded_to};
+use forge_api::readable::{counted, credits, grouped, rounded_to};
 use forge_api::{Problem, page};
 use forge_event::{Scope, Timestamp};
 use maud::{Markup, html};
 
 const DAY_MS: u64 = 86_400_000;
 const MINUTE_MS: u64 = 60_000;
-/// A node with less free disk space is reported as an issue.
-const DISK_FREE_BYTES_MIN: u64 = 5 << 30;
+
 /// A project with fewer available credits is reported as an issue.
 const CREDITS_MIN: f64 = 1.0;
 /// Maximum number of unschedulable jobs to report.
@@ -198,13 +197,9 @@ fn cluster_issues(cluster: &Cluster) -> Vec<Issue> {
         let detail = format!("Node {} {what}. The cluster can tolerate {tolerated}.", member.id);
         issues.push(issue("error", title, detail, "/cluster"));
     }
-    for member in &cluster.members {
-        if let Some(free) = member.disk_free.filter(|free| *free < DISK_FREE_BYTES_MIN).map(bytes) {
-            let detail =
-                format!("Node {} has {free} free. It stops accepting writes when its disk is full.", member.id);
-            issues.push(issue("warn", "Low disk space", detail, "/cluster"));
-        }
-    }
+    issues.extend(
+        cluster.warnings.iter().map(|warning| issue("warn", "Hub warning", format!("{warning}."), "/cluster#warnings")),
+    );
     if let Some(damage) = &cluster.damage {
         let ranges = counted(damage.events.len() as u64, "log range");
         let detail = format!("Node {} cannot read {ranges}, and is looking for replicas.", cluster.node);

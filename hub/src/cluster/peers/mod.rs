@@ -92,7 +92,8 @@ impl Peers {
             },
             version: env!("CARGO_PKG_VERSION").into(),
             disk_free_bytes: self.log_dir.clone().and_then(|dir| RealFiles::new(dir).free_bytes().ok()),
-            wall: self.hub.clock().now(),
+            wall: self.hub.clock().uncorrected(),
+            kept_alive: self.statuses.kept_alive(),
             round_trips: self.statuses.round_trips(),
         }
     }

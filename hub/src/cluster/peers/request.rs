@@ -85,6 +85,8 @@ pub struct NodeInfo {
     pub disk_free_bytes: Option<u64>,
     /// Its wall-clock time when it responded.
     pub wall: Timestamp,
+    /// The open jobs whose clients have just sent the node a keepalive.
+    pub kept_alive: Vec<forge_event::JobId>,
     /// Its round-trip time to each of the other nodes.
     pub round_trips: std::collections::BTreeMap<NodeId, Duration>,
 }
@@ -175,7 +177,7 @@ pub async fn request_node_info(
     clock: &Clock,
     node: NodeId,
 ) -> Result<NodeStatus, NoResponse> {
-    let sent = clock.now();
+    let sent = clock.uncorrected();
     let (reply, rtt) = request(transport, node, PeerRequest::NodeInfo).await?;
     let PeerResponse::NodeInfo(info) = reply else { return Err(NoResponse { may_have_arrived: true }) };
     let here = sent.0.saturating_add(rtt.as_millis() as u64 / 2);

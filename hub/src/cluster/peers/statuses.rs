@@ -5,7 +5,7 @@ use super::request::{
 };
 use super::{Peers, RunId};
 use crate::handle::Hub;
-use forge_event::{NodeId, Term};
+use forge_event::{JobId, NodeId, Term};
 use forge_projections::World;
 use futures::future::join_all;
 use std::collections::BTreeMap;
@@ -37,6 +37,8 @@ struct State {
     stopped: BTreeMap<NodeId, RunId>,
     /// Processes whose log this node has checked as the leader, and in which term.
     verified: BTreeMap<NodeId, (RunId, Term)>,
+    /// When the clients of open jobs last sent this node a keepalive.
+    keepalives: BTreeMap<JobId, Instant>,
 }
 
 impl PeerStatuses {
@@ -72,6 +74,18 @@ impl PeerStatuses {
         self.state().stopped.contains_key(&node)
     }
 
+    /// Notes that the client of an open job is still there. The leader learns of that with its next poll.
+    pub fn keep_alive(&self, job: JobId) {
+        self.state().keepalives.insert(job, Instant::now());
+    }
+
+    /// Returns the jobs with a recent keepalive, and forgets the others.
+    pub(super) fn kept_alive(&self) -> Vec<JobId> {
+        let mut state = self.state();
+        state.keepalives.retain(|_, at| at.elapsed() <= 3 * POLL_INTERVAL);
+        state.keepalives.keys().copied().collect()
+    }
+
     pub(super) fn mark_stopped(&self, node: NodeId, run: RunId) {
         self.state().stopped.insert(node, run);
     }
@@ -96,6 +110,9 @@ impl Peers {
             self.refresh().await;
             // A promotion or a removal may be waiting for the next report.
             let status = self.hub.log().status();
+            let voters = status.members.iter().filter(|member| member.voter);
+            let ahead_ms = voters.filter_map(|voter| Some(self.statuses.of(voter.node)?.clock_ahead_ms));
+            self.hub.clock().follow_majority(ahead_ms.collect());
             let is_complete = |node| self.blob_health(node).is_some_and(|health| health.is_complete(&status));
             let is_steady = status.members.len() > 1 && status.members.iter().all(|member| is_complete(member.node));
             sleep(if is_steady { POLL_INTERVAL } else { POLL_INTERVAL / 5 }).await;

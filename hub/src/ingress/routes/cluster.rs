@@ -19,7 +19,8 @@ use forge_event::Digest;
 use forge_event::*;
 use forge_log::{Health, Status};
 use forge_projections::World;
-use forge_projections::cluster::Node;
+use forge_projections::cluster::{CONFIRMATION_TIME, Node};
+use forge_projections::explain::Explainer;
 use forge_protocol::token::TokenKind;
 use futures::future::join_all;
 use serde_json::Value;
@@ -74,8 +75,23 @@ fn cluster(request: &ApiRequest, world: &World, seen: &[MemberStatus]) -> Cluste
         incomplete: status.incomplete,
         storage_degraded: status.storage_degraded,
         rules: crate::handle::rules_health(world, hub.clock().now(), is_halted),
+        warnings: warnings(&request.rest, world),
         damage: damage(&request.rest, world, &status),
     }
+}
+
+fn warnings(rest: &RestState, world: &World) -> Vec<String> {
+    let outages = [Explainer(world).storage_outage(), Explainer(world).network_outage()];
+    let mut warnings = Vec::from_iter(outages.into_iter().flatten().map(|outage| outage.text.to_owned()));
+    warnings.extend(rest.peers.disk_warning());
+    let now = rest.hub.clock().now();
+    let timeline = world.cluster.timeline();
+    // After a shorter jump, nothing is kept for long enough to be worth a warning.
+    if now.since(timeline.confirmed(now)) > CONFIRMATION_TIME {
+        let until = timeline.confirmation_of(now);
+        warnings.push(format!("The date has jumped ahead or the hub was down; retention catches up at {until}"));
+    }
+    warnings
 }
 
 fn damage(rest: &RestState, world: &World, status: &Status) -> Option<Damage> {
@@ -163,7 +179,7 @@ impl View<'_> {
                 missing: blobs.missing_count,
                 missing_bytes: blobs.missing_bytes,
                 blocked: blobs.blocked_count,
-                error: blobs.error.clone().or_else(|| damaged_records.clone()),
+                error: blobs.problem().or_else(|| damaged_records.clone()),
             }),
         }
     }

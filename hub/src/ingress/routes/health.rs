@@ -34,10 +34,12 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
     let status = hub.log().status();
     let behind = status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
     let leader = hub.working_leader();
+    // A leader with a full disk has found no better node, and deletions must still reach it.
+    let has_room = !status.storage_degraded || hub.is_leader();
     let mut checks = vec![
         ("leader", leader.is_some()),
         ("caught_up", behind < LAG_ENTRIES_MAX && !status.repairing),
-        ("storage", !status.storage_degraded && hub.blob_health().error.is_none()),
+        ("storage", has_room && hub.blob_health().error.is_none()),
         ("not_halted", !hub.is_halted()),
         ("not_draining", !rest.shutdown.is_cancelled()),
     ];

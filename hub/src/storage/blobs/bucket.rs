@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::sync::Semaphore;
@@ -34,11 +35,12 @@ pub(super) const PART_BYTES: usize = 8 << 20;
 /// Maximum number of concurrent parts per upload, and of concurrent uploads.
 const CONCURRENT_PARTS_MAX: usize = 4;
 const CONCURRENT_UPLOADS_MAX: usize = 8;
-/// Timeouts for a request without a body (shorter than the REST deadline) and for one part.
+/// Timeout for a request without a body, which is shorter than the REST deadline.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-const PART_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout for a whole upload.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(1800);
+/// How often a part that has not been acknowledged asks whether the store still responds, since its progress is hidden.
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(15);
+/// How long one part may take even so. That is 2 KiB per second.
+const PART_TIMEOUT: Duration = Duration::from_secs(4096);
 /// A download is aborted after receiving no data for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of retries of a failed request, and their total time budget.
@@ -127,6 +129,8 @@ pub struct Bucket {
     signer: Option<Arc<dyn Signer>>,
     pub(super) root: Path,
     sending: Arc<Semaphore>,
+    /// Whether the store has failed its last [`Bucket::check_blobs`].
+    pub(super) is_suspect: Arc<AtomicBool>,
     /// Size limit of the node's local cache.
     pub cache_bytes: u64,
     name: Arc<str>,
@@ -153,8 +157,8 @@ impl Bucket {
         let backoff =
             BackoffConfig { init_backoff: Duration::from_millis(100), max_backoff: Duration::from_secs(2), base: 2.0 };
         let retry = RetryConfig { backoff, max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT };
-        // Downloads can be long, so use a per-read timeout instead of an overall one.
-        let options = ClientOptions::new().with_timeout_disabled().with_read_timeout(READ_TIMEOUT);
+        // Each request has a timeout of ours. The client's read timeout would also end an upload that is only slow.
+        let options = ClientOptions::new().with_timeout_disabled();
         let mut builder = AmazonS3Builder::from_env()
             .with_client_options(options)
             .with_retry(retry)
@@ -185,6 +189,7 @@ impl Bucket {
             signer,
             root,
             sending: Arc::new(Semaphore::new(CONCURRENT_UPLOADS_MAX)),
+            is_suspect: Arc::default(),
             cache_bytes,
             name: name.into(),
         }
@@ -205,11 +210,52 @@ impl Bucket {
     /// # Errors
     /// [`StoreError`].
     pub async fn check(&self, node: &str) -> Result<(), StoreError> {
-        let probe = self.root.clone().join("probe").join(node);
-        within(REQUEST_TIMEOUT, self.store.put(&probe, "forge".into())).await?;
+        self.probe(node).await?;
         let mut listing = self.store.list(Some(&self.root));
-        within(REQUEST_TIMEOUT, async { listing.next().await.transpose() }).await?;
-        within(REQUEST_TIMEOUT, async { self.store.get(&probe).await?.bytes().await }).await.map(drop)
+        within(REQUEST_TIMEOUT, async { listing.next().await.transpose() }).await.map(drop)
+    }
+
+    /// Writes a small object and reads it back.
+    pub(super) async fn probe(&self, node: &str) -> Result<(), StoreError> {
+        self.round_trip(&self.root.clone().join("probe").join(node), b"forge").await
+    }
+
+    /// Stores random `contents` like a blob and reads them back. Only a store that can do that has really lost another blob.
+    pub(super) async fn check_blobs(&self, contents: [u8; 32]) -> Result<(), StoreError> {
+        let key = self.key(&Digest::of(&contents));
+        let checked = self.round_trip(&key, &contents).await;
+        self.is_suspect.store(checked.is_err(), Ordering::Relaxed);
+        // If this fails, the sweeper deletes the object.
+        let _ = within(REQUEST_TIMEOUT, self.store.delete(&key)).await;
+        checked
+    }
+
+    async fn round_trip(&self, key: &Path, contents: &[u8]) -> Result<(), StoreError> {
+        within(REQUEST_TIMEOUT, self.store.put(key, contents.to_vec().into())).await?;
+        let read = within(REQUEST_TIMEOUT, async { self.store.get(key).await?.bytes().await }).await?;
+        if read == contents { Ok(()) } else { Err(StoreError::Damaged) }
+    }
+
+    /// Waits for a part of an upload for as long as the store answers other requests.
+    async fn while_responsive<T>(
+        &self,
+        request: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<T, StoreError> {
+        let unresponsive = async {
+            let key = self.root.clone().join("clock");
+            loop {
+                tokio::time::sleep(LIVENESS_INTERVAL).await;
+                match within(READ_TIMEOUT, self.store.head(&key)).await {
+                    Ok(_) | Err(StoreError::Missing) => {}
+                    Err(error) => return error,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            outcome = within(PART_TIMEOUT, request) => outcome,
+            error = unresponsive => Err(error),
+        }
     }
 
     pub(super) fn key(&self, digest: &Digest) -> Path {
@@ -257,7 +303,7 @@ impl Bucket {
     /// [`StoreError`]. The store never holds a partial blob.
     pub async fn put(&self, dir: &Arc<BlobDir>, digest: Digest) -> Result<(), StoreError> {
         for _ in 0..PUTS_MAX {
-            timeout(UPLOAD_TIMEOUT, self.send(dir, digest)).await.map_err(|_| StoreError::Timeout)??;
+            self.send(dir, digest).await?;
             match self.reupload_delay(&digest).await? {
                 None => return Ok(()),
                 Some(wait) => tokio::time::sleep(wait).await,
@@ -267,7 +313,7 @@ impl Bucket {
     }
 
     async fn send(&self, dir: &Arc<BlobDir>, digest: Digest) -> Result<(), StoreError> {
-        let permit = timeout(PART_TIMEOUT, self.sending.acquire()).await.map_err(|_| StoreError::Busy)?;
+        let permit = self.while_responsive(async { Ok(self.sending.acquire().await) }).await?;
         let _permit = permit.expect("the semaphore is never closed");
         let file = transfer::open(dir, digest).await?;
         let bytes = file.bytes();
@@ -276,7 +322,7 @@ impl Bucket {
         if bytes <= PART_BYTES as u64 {
             let contents = transfer::read(&file, 0..bytes, PART_BYTES as u64).await?;
             let options = PutOptions { attributes, ..PutOptions::default() };
-            return within(PART_TIMEOUT, self.store.put_opts(&key, contents.into(), options)).await.map(drop);
+            return self.while_responsive(self.store.put_opts(&key, contents.into(), options)).await.map(drop);
         }
         let options = PutMultipartOptions { attributes, ..PutMultipartOptions::default() };
         let upload = within(REQUEST_TIMEOUT, self.store.put_multipart_opts(&key, options)).await?;
@@ -284,18 +330,18 @@ impl Bucket {
         let sent = async {
             for at in (0..bytes).step_by(PART_BYTES) {
                 let part = transfer::read(&file, at..bytes, PART_BYTES as u64).await?;
-                within(PART_TIMEOUT, upload.wait_for_capacity(CONCURRENT_PARTS_MAX)).await?;
+                self.while_responsive(upload.wait_for_capacity(CONCURRENT_PARTS_MAX)).await?;
                 upload.put(part);
             }
 
             // Drain pending parts, so that the timeout below covers only the last part and the completion request.
-            within(PART_TIMEOUT, upload.wait_for_capacity(1)).await
+            self.while_responsive(upload.wait_for_capacity(1)).await
         };
         match sent.await {
             Ok(()) => {
-                within(PART_TIMEOUT, upload.finish()).await?;
+                self.while_responsive(upload.finish()).await?;
                 let hashes = file.block_hashes().as_flattened().to_vec();
-                within(PART_TIMEOUT, self.store.put(&self.hashes_key(&digest), hashes.into())).await.map(drop)
+                self.while_responsive(self.store.put(&self.hashes_key(&digest), hashes.into())).await.map(drop)
             }
             Err(error) => {
                 // If this fails, the bucket's lifecycle rules clean up the orphaned parts.

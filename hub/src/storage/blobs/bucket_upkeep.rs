@@ -4,7 +4,7 @@
 use super::BlobDir;
 use super::Owner;
 use super::bucket::{Bucket, StoreError};
-use crate::handle::Hub;
+use crate::handle::{DiskState, Hub};
 use forge_event::Timestamp;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,14 +18,14 @@ const IN_USE: Duration = Duration::from_secs(60);
 /// # Errors
 /// [`StoreError`].
 pub(super) async fn round(hub: &Hub, dir: &Arc<BlobDir>, bucket: &Bucket, full: bool) -> Result<(), StoreError> {
-    trim_cache(dir, bucket, hub.clock().now()).await?;
+    trim_cache(dir, bucket, hub.clock().uncorrected()).await?;
     if !full {
         return Ok(());
     }
     upload_local_blobs(hub, dir, bucket).await
 }
 
-/// Evicts the oldest files until the cache is within its limit. Files missing from the store are kept.
+/// Evicts the oldest files until the cache fits its limit and the disk. Files missing from the store are kept.
 async fn trim_cache(dir: &Arc<BlobDir>, bucket: &Bucket, now: Timestamp) -> Result<(), StoreError> {
     let listing = dir.clone();
     let list = move || -> std::io::Result<_> {
@@ -39,7 +39,8 @@ async fn trim_cache(dir: &Arc<BlobDir>, bucket: &Bucket, now: Timestamp) -> Resu
     let files = tokio::task::spawn_blocking(list).await.map_err(std::io::Error::other)??;
     let mut total: u64 = files.iter().map(|(_, _, bytes)| bytes).sum();
     for (age, digest, bytes) in files {
-        if total <= bucket.cache_bytes || age < IN_USE {
+        let fits = total <= bucket.cache_bytes && dir.disk_state(0) == DiskState::Ample;
+        if fits || age < IN_USE {
             break;
         }
         if bucket.has(&digest).await? {
@@ -53,7 +54,7 @@ async fn trim_cache(dir: &Arc<BlobDir>, bucket: &Bucket, now: Timestamp) -> Resu
 /// Uploads blobs that were stored before the object store was configured.
 pub(super) async fn upload_local_blobs(hub: &Hub, dir: &Arc<BlobDir>, bucket: &Bucket) -> Result<(), StoreError> {
     let listing = dir.clone();
-    let now = hub.clock().now();
+    let now = hub.clock().uncorrected();
     let files = tokio::task::spawn_blocking(move || listing.list(now)).await.map_err(std::io::Error::other)??;
     for (digest, _) in files {
         let named = Owner::Cluster.bytes_of(hub, &digest)?.is_some();

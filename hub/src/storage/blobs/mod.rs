@@ -15,6 +15,7 @@ mod claims;
 mod dir;
 mod download;
 mod garbage;
+mod monitor;
 mod peers;
 mod repair;
 mod reservation;
@@ -67,14 +68,13 @@ pub enum BlobError {
 }
 
 impl BlobError {
-    /// Returns whether retrying may succeed, for example after a node restarts or a new leader is elected.
+    /// Returns whether retrying may succeed, for example after a node restarts or an operator frees a disk.
     pub fn is_transient(&self) -> bool {
         match self {
             BlobError::Missing { unreachable, .. } => *unreachable > 0,
-            BlobError::NoMajority => true,
-            BlobError::Store(error) => error.is_transient(),
+            BlobError::NoMajority | BlobError::Store(_) | BlobError::Io(_) => true,
             BlobError::Record(error) => !matches!(error, CommandError::Rejected(_) | CommandError::Internal),
-            BlobError::NoStorage | BlobError::Io(_) => false,
+            BlobError::NoStorage => false,
         }
     }
 }
@@ -142,6 +142,9 @@ impl BlobStore {
             }
             (Err(BlobError::Missing { unreachable: 0, .. }), _) if !dir.is_lost(&digest) => {
                 let Some(bytes) = Owner::Cluster.bytes_of(&self.hub, &digest)? else { return fetched };
+                if let Some(bucket) = self.bucket() {
+                    bucket.check_blobs(self.hub.clock().random()).await?;
+                }
                 let local = dir.clone();
                 if transfer::blocking(move || Ok(local.acquit(&digest))).await? {
                     return Ok(bytes);

@@ -105,15 +105,18 @@ impl Repair<'_> {
         let blocked_count = before.blocked_count.min(found.missing_count);
         let lost_count = self.dir.lost_count() as u64;
         hub.update_blob_health(|health| {
-            *health = BlobHealth { blocked_count, lost_count, error: before.error, ..found }
+            let store_error = health.store_error.take();
+            *health =
+                BlobHealth { blocked_count, lost_count, error: before.error, disk: health.disk, store_error, ..found }
         });
         let copied = self.fetch(missing).await;
         if copied > 0 {
             info!(blobs = copied, seconds = started.elapsed().as_secs(), "copied missing blobs from other nodes");
         }
-        if store.bucket().is_none() {
-            self.ask_for_lost().await;
-        }
+        let asked_at = Instant::now();
+        self.ask_for_lost().await;
+        // Asking the object store for a corrupt blob means downloading all of it.
+        let pause = if store.bucket().is_some() { pause + asked_at.elapsed() * PAUSE_FACTOR } else { pause };
         hub.update_blob_health(|health| health.lost_count = self.dir.lost_count() as u64);
         Ok(match hub.blob_health().is_synced() {
             true => pause.max(PAUSE_MIN),

@@ -22,6 +22,7 @@ pub async fn run(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, s
     futures::join!(
         scrub(store.clone(), kv, metrics.clone(), stop.clone()),
         stop.run_until_cancelled(super::repair::run(&store, &metrics)),
+        stop.run_until_cancelled(super::monitor::run(&store)),
         stop.run_until_cancelled(sweep::run(&store))
     );
 }

@@ -64,7 +64,8 @@ async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<Duration> {
     let listed = dir.clone();
     let reader = hub.clone();
     let list = move || {
-        listed.remove_old_uploads(reader.clock().now())?;
+        let now = reader.clock().uncorrected();
+        listed.remove_old_uploads(reader.read(|world| world.cluster.timeline().confirmed(now)))?;
         listed.strays(|digest| is_known(&reader, digest))
     };
     let unrecorded = spawn_blocking(list).await.map_err(io::Error::other)??;

@@ -1,10 +1,13 @@
 //! Blob access for adapters. All methods block, so call them from the blocking thread pool.
+//!
+//! An error that is the hub's own trouble [interrupts](Meter::interrupt) the work, so that it never becomes a job's.
 
 use super::Owner;
 use super::dir::BlobFile;
 use super::download::COPIES_MAX;
 use super::{BlobError, BlobStore, Reservation, Writer};
 use crate::blocking::block_on;
+use crate::budget::Meter;
 use bytes::Bytes;
 use forge_event::*;
 use forge_projections::adapter::{Blobs, Fault};
@@ -15,13 +18,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::collections::VecDeque;
 use std::io;
-use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
-
-/// [`View::retry_for`] of an effect, which times out after ten minutes and is attempted twice.
-const STORAGE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Maximum number of blobs that a view keeps open.
 const OPEN_MAX: usize = 8;
@@ -33,12 +30,10 @@ pub struct View<'h> {
     store: &'h BlobStore,
     /// The runtime used for network I/O.
     runtime: Handle,
-    /// Ends the retries.
-    stop: &'h CancellationToken,
+    meter: &'h Meter,
     project: ProjectId,
     job: Option<JobId>,
-    /// How long to retry unreachable nodes or an unreachable object store.
-    pub retry_for: Duration,
+
     /// The blobs that were opened last, oldest first.
     open: RefCell<VecDeque<(Digest, BlobFile)>>,
     /// The blocks that this view has verified. Adapters read the same block in many small parts.
@@ -46,9 +41,6 @@ pub struct View<'h> {
     /// Whose blobs can be read. By default, the project's.
     pub owner: Owner,
 }
-
-/// Delay between retries.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 fn unreadable(error: impl std::fmt::Display) -> Fault {
     Fault::new(FailureCode::BlobUnreadable, error.to_string())
@@ -69,22 +61,20 @@ const HEAD_BYTES_MAX: u64 = 1 << 20;
 
 impl<'h> View<'h> {
     /// `job` holds any blobs that the adapter writes. They are released when it finishes, unless its result references
-    /// them. With `None`, used for validation, written blobs are only hashed and nothing is retried by default.
+    /// them. With `None`, used for validation, written blobs are only hashed.
     pub fn new(
         store: &'h BlobStore,
         runtime: Handle,
-        stop: &'h CancellationToken,
+        meter: &'h Meter,
         project: ProjectId,
         job: Option<JobId>,
     ) -> View<'h> {
-        let retry_for = job.map_or(Duration::ZERO, |_| STORAGE_TIMEOUT);
         View {
             store,
             runtime,
-            stop,
+            meter,
             project,
             job,
-            retry_for,
             open: RefCell::default(),
             verified: RefCell::default(),
             owner: Owner::Project(project),
@@ -93,7 +83,8 @@ impl<'h> View<'h> {
 
     /// Returns the size of a blob of the project. A digest may come from a client's file, so it grants nothing by itself.
     fn owned_bytes(&self, digest: &Digest) -> Result<u64, Fault> {
-        let bytes = self.owner.bytes_of(&self.store.hub, digest).map_err(unreadable)?;
+        let bytes =
+            self.owner.bytes_of(&self.store.hub, digest).map_err(|error| unreadable(self.noted(error.into())))?;
         bytes.ok_or_else(|| Fault::new(FailureCode::BlobMissing, format!("the project has no blob {digest}")))
     }
 
@@ -126,22 +117,17 @@ impl<'h> View<'h> {
         Ok(())
     }
 
-    /// Runs a blob operation, retrying transient errors. An effect stops once a new leader is going to redo it anyway.
-    fn retry<T>(&self, mut operation: impl AsyncFnMut() -> Result<T, BlobError>) -> Result<T, BlobError> {
-        let deadline = Instant::now() + self.retry_for;
-        let is_needed = || self.job.is_none() || self.store.hub.is_leader();
-        block_on(&self.runtime, async {
-            loop {
-                match operation().await {
-                    result if self.stop.is_cancelled() => return result,
-                    Err(error) if error.is_transient() && is_needed() && Instant::now() < deadline => {
-                        tracing::debug!(%error, "retrying blob operation");
-                        tokio::time::sleep(RETRY_DELAY).await;
-                    }
-                    result => return result,
-                }
-            }
-        })
+    /// Blocks until a transfer or a command has ended.
+    fn wait_for<T>(&self, operation: impl Future<Output = Result<T, BlobError>>) -> Result<T, BlobError> {
+        self.meter.wait_for(|| block_on(&self.runtime, operation)).map_err(|error| self.noted(error))
+    }
+
+    /// Interrupts the work unless the error is final.
+    fn noted(&self, error: BlobError) -> BlobError {
+        if error.is_transient() {
+            self.meter.interrupt(error.to_string());
+        }
+        error
     }
 
     /// Reads from the header of a large blob. Returns `false` if the blob must be fetched instead.
@@ -155,7 +141,7 @@ impl<'h> View<'h> {
             Some(parts) => Ok(parts.try_collect::<Vec<Bytes>>().await.ok().map(|parts| parts.concat())),
             None => Ok(None),
         };
-        let Some(read) = self.retry(read)? else { return Ok(false) };
+        let Some(read) = self.wait_for(read())? else { return Ok(false) };
 
         buffer.copy_from_slice(&read);
         Ok(true)
@@ -171,7 +157,7 @@ impl<'h> View<'h> {
         let dir = self.store.dir().map_err(|e| unwritable(&e))?;
         let failed = |error: io::Error| {
             dir.report_failure(&error);
-            unwritable(&error.into())
+            unwritable(&self.noted(error.into()))
         };
         let mut blob = dir.create().map_err(failed)?;
         let (part, fault) = loop {
@@ -225,7 +211,7 @@ impl<'h> View<'h> {
             ..BlobRecorded::default()
         };
         let by = Some(RequestOrigin { key: Some(key), ..RequestOrigin::default() });
-        self.retry(async || self.store.record(by, blob.clone()).await).map_err(|e| unwritable(&e))?;
+        self.wait_for(self.store.record(by, blob)).map_err(|e| unwritable(&e))?;
         Ok(digest)
     }
 
@@ -238,14 +224,11 @@ impl<'h> View<'h> {
         let dir = self.store.dir().map_err(|e| Fault::new(FailureCode::BlobMissing, e.to_string()))?;
         match dir.bytes(digest) {
             Ok(Some(bytes)) => Ok(bytes),
-            Ok(None) => {
-                let need = async || self.store.fetch(*digest).await;
-                self.retry(need).map_err(|error| match error {
-                    BlobError::Missing { unreachable: 0, .. } => Fault::new(FailureCode::BlobLost, error.to_string()),
-                    other => Fault::new(FailureCode::BlobUnreadable, other.to_string()),
-                })
-            }
-            Err(error) => Err(Fault::new(FailureCode::BlobUnreadable, error.to_string())),
+            Ok(None) => self.wait_for(self.store.fetch(*digest)).map_err(|error| match error {
+                BlobError::Missing { unreachable: 0, .. } => Fault::new(FailureCode::BlobLost, error.to_string()),
+                other => Fault::new(FailureCode::BlobUnreadable, other.to_string()),
+            }),
+            Err(error) => Err(unreadable(self.noted(error.into()))),
         }
     }
 }
@@ -265,6 +248,7 @@ impl Blobs for View<'_> {
         for _ in 0..COPIES_MAX {
             match self.read_local(digest, first, buffer) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => self.fetch(digest)?,
+                Err(error) if error.raw_os_error().is_some() => return Err(unreadable(self.noted(error.into()))),
                 read => return read.map_err(unreadable),
             };
         }
@@ -284,9 +268,13 @@ impl Blobs for View<'_> {
         };
         let mut reservation = self.store.reserve(project, Writer::Hub);
         let (digest, bytes) = self.write(project, &mut reservation, parts)?;
-        if Owner::Job(project, job).bytes_of(&self.store.hub, &digest).map_err(unreadable)?.is_none() {
+        if Owner::Job(project, job)
+            .bytes_of(&self.store.hub, &digest)
+            .map_err(|error| unreadable(self.noted(error.into())))?
+            .is_none()
+        {
             let blob = BlobRecorded { project, digest, bytes, job: Some(job), ..BlobRecorded::default() };
-            self.retry(async || self.store.record(None, blob.clone()).await).map_err(|e| unwritable(&e))?;
+            self.wait_for(self.store.record(None, blob)).map_err(|e| unwritable(&e))?;
         }
         Ok((digest, bytes))
     }
@@ -308,6 +296,6 @@ impl Blobs for View<'_> {
             media_type,
             ..BlobRecorded::default()
         };
-        self.retry(async || self.store.reuse(None, blob.clone()).await).map(drop).map_err(|e| unwritable(&e))
+        self.wait_for(self.store.reuse(None, blob)).map(drop).map_err(|e| unwritable(&e))
     }
 }

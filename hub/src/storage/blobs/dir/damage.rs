@@ -36,7 +36,9 @@ impl BlobDir {
 
     /// Records that a file could not be written or read.
     pub fn report_failure(&self, error: &io::Error) {
-        if !is_shortage(error) {
+        if forge_log::files::is_disk_full(error) {
+            self.report_full();
+        } else if !is_shortage(error) {
             self.incidents().failure = Some(error.to_string());
         }
     }

@@ -6,6 +6,7 @@
 mod damage;
 mod pins;
 mod reader;
+mod space;
 
 pub use pins::SWEEP_GRACE;
 pub use reader::BlobFile;
@@ -23,8 +24,7 @@ use std::time::Duration;
 
 /// Abandoned uploads are deleted after this long.
 const PART_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Disk space kept free for the log, which rejects writes below 64 MiB.
-const DISK_FREE_BYTES_MIN: u64 = 80 << 20;
+
 /// Size of the reads with which a file is hashed.
 const READ_BYTES: usize = 1 << 20;
 
@@ -38,6 +38,8 @@ pub struct BlobDir {
     lost: Mutex<BTreeSet<Digest>>,
     pins: Mutex<pins::Pins>,
     incidents: Mutex<damage::Incidents>,
+    /// When a job's file last did not fit.
+    refused_at: Mutex<Option<tokio::time::Instant>>,
     is_synced: bool,
 }
 
@@ -68,6 +70,7 @@ impl BlobDir {
             lost: Mutex::default(),
             pins: Mutex::default(),
             incidents: Mutex::default(),
+            refused_at: Mutex::default(),
             is_synced: true,
         };
         dir.upload_dir()?;
@@ -187,7 +190,7 @@ impl BlobDir {
             return Err(UploadError::Offset { at });
         }
         let hasher = hash_file(&file)?;
-        let file = GrowingFile::leaving(file, DISK_FREE_BYTES_MIN)?;
+        let file = GrowingFile::leaving(file, self.space().margin_bytes)?;
         Ok(Upload { digest, path, file, hasher, lock })
     }
 
@@ -213,7 +216,7 @@ impl BlobDir {
         let number = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let path = self.upload_dir()?.join(format!("own-{}-{number}.tmp", std::process::id()));
         let temp_file = TempFile(path);
-        let file = GrowingFile::leaving(File::create(&temp_file.0)?, DISK_FREE_BYTES_MIN)?;
+        let file = GrowingFile::leaving(File::create(&temp_file.0)?, self.space().margin_bytes)?;
         Ok(NewBlob { dir: self, temp_file, file, hasher: BlockHasher::starting_at(0) })
     }
 

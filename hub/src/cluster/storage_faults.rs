@@ -1,0 +1,87 @@
+//! On the leader, records in the log whether the cluster can store and serve files, so that the rules let jobs wait.
+//!
+//! A leader whose fault the other nodes do not share hands over instead, because it plans and reduces on its own disk.
+
+use super::peers::{NodeInfo, Peers};
+use super::voters;
+use crate::handle::DiskState;
+use forge_api::readable::bytes;
+use forge_event::{NodeId, StorageChanged, StorageFault};
+use forge_log::Status;
+use forge_projections::Command;
+use std::time::Duration;
+use tokio::time::Instant;
+use tracing::{debug, warn};
+
+const INTERVAL: Duration = Duration::from_millis(500);
+/// With less free space than this, a node keeps the rest for the work that has started, and for deletions.
+const LOG_BYTES_MIN: u64 = 64 << 20;
+/// How long a leader that can still write gives the other nodes to notice the same fault.
+const HAND_OVER_AFTER: Duration = Duration::from_secs(45);
+
+fn fault_of(node: &NodeInfo) -> Option<StorageFault> {
+    if node.is_storage_degraded || node.disk_free_bytes.is_some_and(|free| free < LOG_BYTES_MIN) {
+        Some(StorageFault::LogFull)
+    } else if node.blobs.disk == DiskState::Full {
+        Some(StorageFault::DiskFull)
+    } else if node.blobs.error.is_some() {
+        Some(StorageFault::DiskFailing)
+    } else {
+        node.blobs.store_error.as_ref().map(|_| StorageFault::StoreUnavailable)
+    }
+}
+
+/// Returns the worst fault among the healthiest majority of the voters.
+fn fault_of_quorum(peers: &Peers, status: &Status) -> Option<StorageFault> {
+    let voters = || status.members.iter().filter(|member| member.voter);
+    let mut faults: Vec<_> =
+        voters().filter_map(|voter| peers.info_of(voter.node)).map(|node| fault_of(&node)).collect();
+    faults.sort_unstable();
+    faults.truncate(voters().count() / 2 + 1);
+    faults.pop().flatten()
+}
+
+/// Runs until it is dropped.
+pub(super) async fn run(peers: &Peers) {
+    let hub = &peers.hub;
+    let mut healthy_at = Instant::now();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let own = fault_of(&peers.node_info());
+        if own.is_none() {
+            healthy_at = Instant::now();
+        }
+        if !hub.is_leader() {
+            continue;
+        }
+        let status = hub.log().status();
+        let is_healthy = |node| peers.info_of(node).is_some_and(|node| fault_of(&node).is_none());
+        let is_due = own == Some(StorageFault::LogFull) || healthy_at.elapsed() > HAND_OVER_AFTER;
+        if is_due && let Some(next) = voters::successor(&status, is_healthy) {
+            match hub.log().transfer(next).await {
+                Ok(()) => warn!(to = %next, fault = ?own, "leader has a storage fault; transferring leadership"),
+                Err(error) => debug!(to = %next, %error, "leadership transfer failed; will retry"),
+            }
+        }
+        let fault = own.max(fault_of_quorum(peers, &status));
+        if fault != hub.read(|world| world.cluster.storage_fault())
+            && let Err(error) = hub.command_as_leader(Command::Fact(StorageChanged { fault }.into())).await
+        {
+            debug!(?error, "failed to record the state of the storage; will retry");
+        }
+    }
+}
+
+impl Peers {
+    /// Returns a sentence about the fullest disk, if one is short of space.
+    pub fn disk_warning(&self) -> Option<String> {
+        let members: Vec<NodeId> = self.hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
+        let is_short = |node: &NodeId| self.blob_health(*node).is_some_and(|health| health.disk != DiskState::Ample);
+        let short = members.into_iter().filter(is_short);
+        let (free, node) = short.filter_map(|node| Some((self.info_of(node)?.disk_free_bytes?, node))).min()?;
+        Some(format!(
+            "Hub node {node} has only {} of disk space left; `forge blob usage` shows what takes it",
+            bytes(free)
+        ))
+    }
+}

@@ -1,0 +1,67 @@
+//! Watches the room on this node's disk and the object store, and keeps both in the node's health.
+
+use super::{BlobDir, BlobStore, Bucket};
+use crate::handle::{DiskState, Hub};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The number of intervals between two probes of a working store, with and without open jobs. Stores charge by request.
+const PROBE_INTERVALS_BUSY: u32 = 5;
+const PROBE_INTERVALS_IDLE: u32 = 30;
+
+/// Runs until it is dropped.
+pub(super) async fn run(store: &BlobStore) {
+    let Ok(dir) = store.dir() else { return };
+    match &store.bucket {
+        Some(bucket) => drop(futures::join!(watch_disk(store, dir), watch_bucket(&store.hub, bucket))),
+        None => watch_disk(store, dir).await,
+    }
+}
+
+async fn watch_disk(BlobStore { hub, bucket, .. }: &BlobStore, dir: &BlobDir) {
+    loop {
+        // A cache makes room by itself.
+        let stored_bytes = if bucket.is_some() { 0 } else { hub.read(|world| world.tenants.blobs().total_bytes()) };
+        let disk = dir.disk_state(stored_bytes);
+        if disk != hub.blob_health().disk {
+            match disk {
+                DiskState::Ample => info!("the disk has enough free space again"),
+                DiskState::Low => warn!("the disk is nearly full; see `forge blob usage`"),
+                DiskState::Full => warn!("the disk has no room for files; see `forge blob usage`"),
+            }
+            hub.update_blob_health(|health| health.disk = disk);
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+async fn watch_bucket(hub: &Hub, bucket: &Bucket) {
+    let mut waited = PROBE_INTERVALS_IDLE;
+    loop {
+        sleep(INTERVAL).await;
+        waited += 1;
+        let is_suspect = bucket.is_suspect.load(Ordering::Relaxed);
+        let was_failing = hub.blob_health().store_error.is_some();
+        let is_busy = hub.read(|world| world.jobs.count() > world.jobs.settled_count());
+        if !is_suspect && !was_failing && waited < if is_busy { PROBE_INTERVALS_BUSY } else { PROBE_INTERVALS_IDLE } {
+            continue;
+        }
+        waited = 0;
+        let probed = match is_suspect {
+            true => bucket.within(&hub.cluster()).check_blobs(hub.clock().random()).await,
+            false => bucket.probe(&hub.node().to_string()).await,
+        };
+        match &probed {
+            Err(error) if !was_failing => {
+                let cause = std::error::Error::source(error).map(ToString::to_string);
+                warn!(%error, cause, "the object store is unavailable; jobs wait for it");
+            }
+            Ok(()) if was_failing => info!("the object store is available again"),
+            _ => {}
+        }
+        hub.update_blob_health(|health| health.store_error = probed.err().map(|error| error.to_string()));
+    }
+}
