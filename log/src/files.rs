@@ -10,7 +10,7 @@ use std::sync::{Arc, Once};
 
 /// Suffix of a file that is still being written.
 const UNFINISHED: &str = ".tmp";
-const RESERVE_FILE: &str = "reserve";
+pub(crate) const RESERVE_FILE: &str = "reserve";
 /// Damaged files are moved to this directory.
 const QUARANTINE: &str = "quarantine";
 /// See [`GrowingFile`].
@@ -45,7 +45,7 @@ pub trait Files: Send + Sync + 'static {
     /// `Unsupported` if the file system does not report it.
     fn free_bytes(&self) -> io::Result<u64>;
 
-    /// Preallocates an emergency reserve of `bytes`, or releases the reserve if `bytes` is 0.
+    /// Grows or shrinks the preallocated emergency reserve to `bytes`.
     ///
     /// # Errors
     /// [`is_disk_full`] if the reserve does not fit. Any other error means that preallocation is unsupported.
@@ -198,7 +198,11 @@ impl Files for RealFiles {
         make_folder(&self.root)?;
         let reserve = || File::options().create(true).truncate(false).write(true).open(self.path(RESERVE_FILE));
         let file = retry_on_shortage(reserve)?;
-        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)?;
+        if file.metadata()?.len() > bytes {
+            file.set_len(bytes)?;
+        } else {
+            rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)?;
+        }
         file.sync_all()
     }
 }

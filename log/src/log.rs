@@ -245,6 +245,9 @@ pub trait Log: Send + Sync + 'static {
     /// Watches whether disk space is low.
     fn storage_degraded(&self) -> watch::Receiver<bool>;
 
+    /// Spends some of the disk reserve, if there is one, so that a full disk accepts appends again for a while.
+    fn make_room(&self) {}
+
     /// Streams batches from the one that contains event `from` to the current end of the log.
     fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadBatch, ReadError>>;
 

@@ -17,6 +17,8 @@ pub const DIGESTS_MAX: usize = 1000;
 pub const IMPLICIT_HEADER: &str = "forge-implicit";
 /// With `1`, a client accepts a redirect to the object store.
 pub const DIRECT_HEADER: &str = "forge-direct";
+/// Warns a client that submits a job that the hub's disk is filling up.
+pub const WARNING_HEADER: &str = "forge-warning";
 /// Says which part of a blob an upload is, counting from 0.
 pub const PART_HEADER: &str = "forge-part";
 /// Has this many parts joined, in place of a body.
@@ -37,6 +39,8 @@ request! {
     pub struct ExistsRequest {
         /// The blobs to look up.
         digests: Vec<Digest> = required(list(Type::Blob, 0..=DIGESTS_MAX)),
+        /// Keep the blobs that exist for one new job, or else for a day, even if the jobs that hold them are deleted.
+        claim: Option<bool> = optional(Type::Boolean),
     }
 }
 
@@ -114,12 +118,37 @@ pub enum SignedOperation {
     Get { range: Option<(u64, u64)> },
 }
 
+/// What takes the space of a project's files or, for an administrator, of the whole cluster's.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Usage {
+    /// Size of all files.
+    pub bytes: u64,
+    /// Size of the uploads that no job holds.
+    pub unused_bytes: u64,
+    /// The jobs that hold the most, largest first.
+    pub jobs: Vec<JobUsage>,
+}
+
+/// The files that one job holds: its inputs, outputs, logs and values.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct JobUsage {
+    pub id: String,
+    pub name: Option<String>,
+    pub project: String,
+    pub owner: Option<String>,
+    /// Null while the job is active.
+    pub ended_at: Option<String>,
+    pub bytes: u64,
+    /// The part that nothing else holds, which deleting the job frees.
+    pub exclusive_bytes: u64,
+}
+
 /// Validates an [`ExistsRequest`].
 ///
 /// # Errors
 /// One fault per invalid field.
-pub fn exists(body: &Value) -> Result<Vec<Digest>, Vec<FieldFault>> {
-    Ok(ExistsRequest::read(body)?.digests)
+pub fn exists(body: &Value) -> Result<ExistsRequest, Vec<FieldFault>> {
+    ExistsRequest::read(body)
 }
 
 /// Validates a [`SignRequest`] and returns the blob, the operation and the URL's lifetime.

@@ -157,6 +157,10 @@ impl Log for RaftLog {
         self.core.archive.count()
     }
 
+    fn make_room(&self) {
+        self.core.space.make_room();
+    }
+
     fn storage_degraded(&self) -> watch::Receiver<bool> {
         self.core.space.degraded()
     }

@@ -241,7 +241,8 @@ async fn wait_for_space<T>(entries: &[T], space: &Space) -> io::Result<()> {
         return Ok(());
     }
     let mut degraded = space.degraded();
-    space.check();
+    // The entries may be the deletions that free the disk.
+    space.make_room();
     match timeout(SPACE_WAIT, degraded.wait_for(|degraded| !degraded)).await {
         Ok(_) => Ok(()),
         Err(_) => Err(io::ErrorKind::StorageFull.into()),

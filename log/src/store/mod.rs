@@ -102,7 +102,7 @@ impl LogStore {
         log.purged = recovered.purged.log_id;
         log.last = recovered.tail.log_id;
         log.first = recovered.first;
-        let space = Arc::new(Space::new(options.files.clone(), options.reserve_bytes)?);
+        let space = Arc::new(Space::new(options.files.clone(), options.reserve_bytes));
         let shared = Arc::new(Shared {
             table,
             ends: watch::Sender::new(LogEnds { written: log.end(), committed: 0 }),

@@ -1,8 +1,9 @@
 //! Monitors free disk space so that the log stops accepting batches before the disk fills up.
 //!
-//! When space runs low, a preallocated reserve is released so that votes and in-flight entries still fit.
+//! A preallocated reserve keeps a full disk from being a dead end, since deleting anything takes a log entry. It is spent
+//! in portions and on demand, because the program that has filled the disk may take whatever is released.
 
-use crate::files::{Files, is_disk_full};
+use crate::files::{Files, RESERVE_FILE, is_disk_full};
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -15,24 +16,32 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before retrying a file that did not fit.
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The number of portions of the reserve. The log stops when less than half a portion is free.
+const PORTIONS: u64 = 4;
+
 pub struct Space {
     files: Arc<dyn Files>,
     reserve_bytes: u64,
+    /// How many portions of the reserve are allocated.
+    portions_left: Mutex<u64>,
     degraded: watch::Sender<bool>,
     checked: Mutex<Option<Instant>>,
 }
 
 impl Space {
-    /// # Errors
-    /// On I/O errors. Low disk space is not an error: the store starts in degraded mode.
-    pub fn new(files: Arc<dyn Files>, reserve_bytes: u64) -> io::Result<Space> {
-        let space = Space { files, reserve_bytes, degraded: watch::Sender::new(false), checked: Mutex::new(None) };
-        if reserve_bytes > 0 && !space.take_reserve() {
-            space.files.reserve(0)?;
-            tracing::warn!(wanted = reserve_bytes, "disk space is low; rejecting appends until space is freed");
-            space.degraded.send_replace(true);
-        }
-        Ok(space)
+    /// Allocates the reserve if it fits, and spends some of it if the store could not start otherwise.
+    pub fn new(files: Arc<dyn Files>, reserve_bytes: u64) -> Space {
+        let allocated = files.length(RESERVE_FILE).unwrap_or(0);
+        let portions_left = Mutex::new((allocated * PORTIONS).checked_div(reserve_bytes).unwrap_or(0).min(PORTIONS));
+        let space = Space {
+            files,
+            reserve_bytes,
+            portions_left,
+            degraded: watch::Sender::new(false),
+            checked: Mutex::new(None),
+        };
+        space.make_room();
+        space
     }
 
     pub fn degraded(&self) -> watch::Receiver<bool> {
@@ -43,25 +52,44 @@ impl Space {
         *self.degraded.borrow()
     }
 
-    /// Checks free space, unless it was checked recently. Below the reserve's size, the store enters degraded mode
-    /// and releases the reserve; at three times that size, it recovers.
+    /// Checks free space, unless it was checked recently.
     pub fn check(&self) {
-        if self.reserve_bytes == 0 || !self.due() {
+        if self.due() {
+            self.balance(false);
+        }
+    }
+
+    /// Spends a portion of the reserve if the disk is full, for a write that must not wait.
+    pub fn make_room(&self) {
+        self.balance(true);
+    }
+
+    /// Spends or refills the reserve, and updates the degraded mode.
+    fn balance(&self, is_urgent: bool) {
+        if self.reserve_bytes == 0 {
             return;
         }
-        // If the file system does not report free space, rely on allocating the reserve to detect a full disk.
-        let free = self.files.free_bytes().unwrap_or(u64::MAX);
-        let degraded = self.is_degraded();
-        let enough = 3 * self.reserve_bytes;
-        if !degraded && free < self.reserve_bytes {
-            tracing::warn!(free, enough, "disk space is low; rejecting appends until space is freed");
-            self.degraded.send_replace(true);
-            if let Err(error) = self.files.reserve(0) {
+        let portion_bytes = self.reserve_bytes / PORTIONS;
+        let mut left = self.portions_left.lock().unwrap_or_else(PoisonError::into_inner);
+        // If the file system does not report free space, it never counts as full.
+        let free_bytes = || self.files.free_bytes().unwrap_or(u64::MAX);
+        let free = free_bytes();
+        // The first portion is for the entries in flight, and for agents to keep their leases.
+        let may_spend = *left == PORTIONS || is_urgent && *left > 0;
+        if free < portion_bytes / 2 && may_spend {
+            *left -= 1;
+            tracing::warn!(free, portions_left = *left, "the disk is full; spending a portion of the reserve");
+            if let Err(error) = self.files.reserve(*left * portion_bytes) {
                 tracing::warn!(%error, "failed to release the disk reserve");
             }
-        } else if degraded && free >= enough && self.take_reserve() {
-            tracing::warn!(free, "disk space recovered; accepting appends again");
-            self.degraded.send_replace(false);
+        } else if *left < PORTIONS && free >= 2 * self.reserve_bytes && self.take_reserve() {
+            *left = PORTIONS;
+        }
+        let is_full = free_bytes() < portion_bytes / 2;
+        match (self.degraded.send_if_modified(|degraded| std::mem::replace(degraded, is_full) != is_full), is_full) {
+            (true, true) => tracing::warn!(free, "disk space is low; rejecting appends until space is freed"),
+            (true, false) => tracing::warn!(free, "disk space recovered; accepting appends again"),
+            (false, _) => {}
         }
     }
 

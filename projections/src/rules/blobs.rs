@@ -101,6 +101,13 @@ pub(super) fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) ->
     })
 }
 
+/// Blobs that the project no longer has are ignored. The node finds that out afterwards, and tells its client.
+pub(super) fn admit_claim(world: &World, by: Option<&RequestOrigin>, e: &BlobsClaimed) -> Admitted {
+    world.tenants.require_access(by, e.project)?;
+    let is_valid = e.digests.len() <= LISTED_INPUTS_MAX && e.digests.is_sorted_by(|a, b| a < b);
+    ensure(is_valid, || Rejection::internal("claimed blobs must be sorted, unique and not too many"))
+}
+
 pub(super) fn admit_listed(world: &World, e: &JobInputsListed) -> Admitted {
     let job = world.jobs.open(e.job).ok_or(Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 }))?;
     ensure(e.digests.len() <= LISTED_INPUTS_MAX, || Rejection::internal("too many inputs in one event"))?;

@@ -30,7 +30,7 @@ impl World {
     /// A restore or recovery starts every period again, so that it does not delete what it has just brought back.
     pub fn expiry_of(&self, project: ProjectId, since: Timestamp) -> Option<Timestamp> {
         let is_deleted = self.tenants.project(project).is_none();
-        let start = if is_deleted { since } else { since.max(self.cluster.recovered_at()) };
+        let start = if is_deleted { Timestamp(0) } else { since.max(self.cluster.recovered_at()) };
         self.retention_of(project).map(|period| start.after(period))
     }
 
@@ -63,15 +63,9 @@ fn check_requested_or_expired(
     if by.is_some_and(|by| by.key.is_some()) {
         return world.tenants.require_access(by, project).map(drop);
     }
-    ensure(expiry.is_some_and(|expiry| expiry <= at), || {
+    ensure(expiry.is_some_and(|expiry| expiry <= world.cluster.timeline().confirmed(at)), || {
         Rejection::invalid_transition("delete it", "its retention period has not passed")
     })
-}
-
-fn check_manifests_read(world: &World, project: ProjectId, action: &str) -> Admitted {
-    let Some(job) = world.tenants.blobs().job_with_unread_manifest(project) else { return Ok(()) };
-    let reason = format!("the manifest of job {job} may list any file; try again once that job has been planned");
-    Err(Rejection::invalid_transition(action, reason))
 }
 
 pub(super) fn admit_blob(world: &World, by: Option<&RequestOrigin>, e: &BlobDeleted, at: Timestamp) -> Admitted {
@@ -80,8 +74,7 @@ pub(super) fn admit_blob(world: &World, by: Option<&RequestOrigin>, e: &BlobDele
     let blob = blobs.usable(e.project, &e.digest).ok_or_else(|| Rejection::not_found(format!("blob {}", e.digest)))?;
     check_requested_or_expired(world, by, e.project, world.expiry_of_blob(e.project, blob), at)?;
     let reasons = describe_holders(world, blobs.holders(e.project, &e.digest));
-    ensure(reasons.is_empty(), || Rejection::invalid_transition(action, reasons.join(". Also, ")))?;
-    check_manifests_read(world, e.project, action)
+    ensure(reasons.is_empty(), || Rejection::invalid_transition(action, reasons.join(". Also, ")))
 }
 
 /// Says which jobs hold a blob, and what releases it.
@@ -148,10 +141,7 @@ pub(super) fn admit_job(world: &World, by: Option<&RequestOrigin>, e: &JobDelete
         let reason = format!("job {dependent} depends on it; wait for that job or cancel it");
         return Err(Rejection::invalid_transition("delete the job", reason));
     }
-    match world.tenants.blobs().holds_any(e.project, e.job) {
-        true => check_manifests_read(world, e.project, "delete the job"),
-        false => Ok(()),
-    }
+    Ok(())
 }
 
 /// A job that is still in the state leaves it by retiring at the end of the batch, after any decisions that need it.

@@ -4,7 +4,8 @@
 //!
 //! * An upload holds it until it is deleted. An *implicit* upload holds it only until a job uses it, and each job that
 //!   does holds it until the job is deleted.
-//! * An open job holds its inputs and everything that it writes.
+//! * An open job holds its inputs and everything that it writes. Until its manifest has been read, any blob may be one of
+//!   its inputs, so those that lose their last holder are *spared* until then.
 //! * A job that succeeded holds its outputs until the job is deleted.
 //! * So does a job with tasks, however it ended. Its outputs are all that it wrote.
 //!
@@ -15,7 +16,7 @@ use super::TaskBlobs;
 use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
-use alloc::collections::VecDeque;
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::*;
@@ -34,9 +35,10 @@ pub struct Blob {
     pub recorded: EventIndex,
     /// Whether an upload holds the blob.
     pub is_uploaded: bool,
-    /// Whether it has ever been uploaded implicitly, and whether the latest such upload still waits for a job.
+    /// Whether the blob has ever been uploaded implicitly.
     pub is_implicit: bool,
-    pub is_unclaimed: bool,
+    /// How many such uploads still wait for their job. Several clients may be about to use the same file.
+    pub claim_count: u32,
     /// See [`BlobRecorded::is_private`].
     pub is_private: bool,
     /// The number of finished jobs that hold the blob.
@@ -69,6 +71,21 @@ impl BlobUsage {
     }
 }
 
+/// The size of the blobs that a job holds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Footprint {
+    pub bytes: u64,
+    /// The part that nothing else holds, which deleting the job frees.
+    pub exclusive_bytes: u64,
+}
+
+impl Footprint {
+    fn add(&mut self, bytes: u64, is_shared: bool) {
+        self.bytes += bytes;
+        self.exclusive_bytes += if is_shared { 0 } else { bytes };
+    }
+}
+
 /// Identifies an attempt within its job: the `shard.assigned` event, and the shard.
 pub(crate) type Attempt = (EventIndex, ShardIndex);
 
@@ -93,13 +110,15 @@ pub struct Blobs {
     added: CowMap<JobId, VecDeque<Digest>>,
     /// Open jobs that do not hold all the files in their manifest yet.
     unlisted: CowMap<(ProjectId, JobId), ()>,
+    /// The spared blobs, each with the newest of the jobs that may need it.
+    spared: CowMap<(ProjectId, Digest), JobId>,
     /// The sizes of the blobs that each running attempt has uploaded, whether or not they were new.
     uploads: CowMap<(JobId, (Attempt, Digest)), u64>,
     upload_totals: CowMap<(JobId, Attempt), BlobUsage>,
     removed_count: u64,
 }
 
-impl_root!(Blobs { known, of_project, usage, of_job, holders, unused, unclaimed, of_tasks, added, unlisted, uploads, upload_totals; removed_count });
+impl_root!(Blobs { known, of_project, usage, of_job, holders, unused, unclaimed, of_tasks, added, unlisted, spared, uploads, upload_totals; removed_count });
 
 impl Blobs {
     pub fn get(&self, project: ProjectId, digest: &Digest) -> Option<&Blob> {
@@ -142,6 +161,29 @@ impl Blobs {
         self.usage.get(&project).copied().unwrap_or_default()
     }
 
+    /// Returns the size of all projects' blobs.
+    pub fn total_bytes(&self) -> u64 {
+        self.usage.iter().map(|(_, usage)| usage.bytes).sum()
+    }
+
+    /// Returns what each job of a project holds. This reads all of their holds.
+    pub fn footprints(&self, project: ProjectId) -> BTreeMap<JobId, Footprint> {
+        let mut footprints: BTreeMap<JobId, Footprint> = BTreeMap::new();
+        let holds = self.of_job.range_from(&((project, JobId(0)), Digest::default()));
+        for (((_, job), digest), _) in holds.take_while(|(((of, _), _), _)| *of == project) {
+            let blob = self.get(project, digest).expect("a blob exists while it is held");
+            let is_shared = blob.is_uploaded || blob.claim_count > 0 || self.holders(project, digest).nth(1).is_some();
+            footprints.entry(*job).or_default().add(blob.bytes, is_shared);
+        }
+        for (source, bytes) in self.of_tasks.sizes(project) {
+            let is_shared = self.of_tasks.holders(source).nth(1).is_some();
+            for job in self.of_tasks.holders(source) {
+                footprints.entry(job).or_default().add(bytes, is_shared);
+            }
+        }
+        footprints
+    }
+
     /// Returns how many blobs have been removed so far. When it changes, there may be files to delete.
     pub fn removed_count(&self) -> u64 {
         self.removed_count
@@ -149,10 +191,6 @@ impl Blobs {
 
     pub fn is_held_by(&self, project: ProjectId, digest: &Digest, job: JobId) -> bool {
         self.of_job.contains(&((project, job), *digest))
-    }
-
-    pub(crate) fn holds_any(&self, project: ProjectId, job: JobId) -> bool {
-        self.of_job.of((project, job)).next().is_some()
     }
 
     /// Returns whether a job has declared a blob one of its outputs.
@@ -182,11 +220,6 @@ impl Blobs {
     /// Returns the projects that have a blob.
     pub fn owners(&self, digest: &Digest) -> impl Iterator<Item = (ProjectId, &Blob)> {
         self.known.of(*digest).map(|(project, blob)| (*project, blob))
-    }
-
-    /// Returns an open job that may need any blob of the project, because its manifest has not been read yet.
-    pub fn job_with_unread_manifest(&self, project: ProjectId) -> Option<JobId> {
-        self.unlisted.of(project).next().map(|(job, ())| *job)
     }
 
     /// Returns the digests and sizes of the blobs that an attempt has uploaded.
@@ -256,7 +289,7 @@ impl Blobs {
         self.update(e.project, e.digest, |blob| {
             blob.is_uploaded |= e.job.is_none() && !e.is_implicit;
             blob.is_implicit |= e.is_implicit;
-            blob.is_unclaimed |= e.is_implicit;
+            blob.claim_count = blob.claim_count.saturating_add(e.is_implicit.into());
             blob.is_private |= e.is_private;
             blob.used_at = now.at;
             // A job must not rename a client's file just because its output has the same contents.
@@ -267,11 +300,24 @@ impl Blobs {
         });
     }
 
+    /// Keeps visible blobs for a job that is about to be submitted, whatever happens to the jobs that hold them now.
+    pub(crate) fn claim(&mut self, project: ProjectId, digests: &[Digest], at: Timestamp) {
+        for digest in digests {
+            if self.visible(project, digest).is_some() {
+                self.update(project, *digest, |blob| {
+                    blob.is_implicit |= !blob.is_uploaded;
+                    blob.claim_count = blob.claim_count.saturating_add(1);
+                    blob.used_at = at;
+                });
+            }
+        }
+    }
+
     /// Has an open job hold blobs that the project has.
     pub(crate) fn hold_inputs(&mut self, project: ProjectId, job: JobId, digests: &[Digest]) {
         for digest in digests {
             self.add_holder(project, *digest, job, false);
-            self.update(project, *digest, |blob| blob.is_unclaimed = false);
+            self.update(project, *digest, |blob| blob.claim_count = blob.claim_count.saturating_sub(1));
         }
     }
 
@@ -303,6 +349,15 @@ impl Blobs {
 
     pub(crate) fn set_manifest_unread(&mut self, project: ProjectId, job: JobId, is_unread: bool) {
         self.unlisted.set_member((project, job), is_unread);
+        if is_unread {
+            return;
+        }
+        let oldest = self.unlisted.of(project).next().map(|(job, ())| *job);
+        let unneeded = self.spared.of(project).filter(|(_, newest)| oldest.is_none_or(|oldest| **newest < oldest));
+        for digest in Vec::from_iter(unneeded.map(|(digest, _)| *digest)) {
+            self.spared.remove(&(project, digest));
+            self.remove(project, digest);
+        }
     }
 
     /// Releases what a job holds when it finishes, except implicit uploads, and its outputs if it `keeps_outputs`.
@@ -335,7 +390,10 @@ impl Blobs {
     }
 
     pub(crate) fn delete_upload(&mut self, project: ProjectId, digest: Digest) {
-        self.update(project, digest, |blob| (blob.is_uploaded, blob.is_unclaimed) = (false, false));
+        self.update(project, digest, |blob| {
+            blob.is_uploaded = false;
+            blob.claim_count = 0;
+        });
     }
 
     pub(crate) fn held_by(&self, project: ProjectId, job: JobId) -> Vec<(Digest, bool)> {
@@ -358,17 +416,26 @@ impl Blobs {
         let blob = self.known.get_mut(&(digest, project)).expect("a blob exists while it is held");
         self.unused.remove(&(project, (blob.used_at, digest)));
         self.unclaimed.remove(&(blob.used_at, (project, digest)));
+        self.spared.remove(&(project, digest));
         change(blob);
-        let Blob { bytes, recorded, is_uploaded, is_unclaimed, used_at, .. } = *blob;
+        let Blob { is_uploaded, claim_count, used_at, .. } = *blob;
         if is_held {
             return;
         }
-        if is_uploaded || is_unclaimed {
+        if is_uploaded || claim_count > 0 {
             self.unclaimed.set_member((used_at, (project, digest)), !is_uploaded);
             self.unused.insert((project, (used_at, digest)), ());
             return;
         }
-        self.known.remove(&(digest, project));
+        let newest = self.unlisted.before(&(project, JobId(u64::MAX))).next().map(|(unread, ())| *unread);
+        match newest.filter(|(of, _)| *of == project) {
+            Some((_, job)) => drop(self.spared.insert((project, digest), job)),
+            None => self.remove(project, digest),
+        }
+    }
+
+    fn remove(&mut self, project: ProjectId, digest: Digest) {
+        let Blob { bytes, recorded, .. } = self.known.remove(&(digest, project)).expect("the blob exists");
         self.of_project.remove(&(project, recorded));
         self.free(project, BlobUsage { bytes, count: 1 });
     }

@@ -40,6 +40,11 @@ impl TaskBlobs {
         self.holders.of(source).map(|(job, ())| *job)
     }
 
+    /// Returns a project's sources with the size of their blobs.
+    pub(super) fn sizes(&self, project: ProjectId) -> impl Iterator<Item = (JobId, u64)> {
+        self.totals.iter().filter(move |(_, (of, _))| *of == project).map(|(source, (_, usage))| (*source, usage.bytes))
+    }
+
     pub(super) fn add(&mut self, project: ProjectId, job: JobId, bytes: u64) {
         self.totals.get_or_insert_with(job, || (project, BlobUsage::default())).1.add(bytes);
         self.hold(job, job);

@@ -6,7 +6,7 @@ use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, column, field, join, wide};
 use crate::terminal::prompt::confirm;
 use clap::Subcommand;
-use forge_api::blob::Blob as ListedBlob;
+use forge_api::blob::{Blob as ListedBlob, JobUsage, Usage};
 use forge_api::readable::{self, counted};
 use forge_client::Keep;
 use forge_client::{BlobStat, path};
@@ -51,6 +51,12 @@ pub enum Verb {
         #[arg(long)]
         all: bool,
     },
+    /// Show which jobs take the most space
+    Usage {
+        /// Maximum number of jobs to show, up to 100
+        #[arg(long, default_value_t = 20)]
+        limit: usize,
+    },
     /// Delete uploaded blobs; outputs are deleted with their job
     #[command(after_help = "Examples:
   forge blob delete blake3:4b1d…
@@ -74,6 +80,16 @@ const LIST: &[Column<ListedBlob>] = &[
     wide(field!("MEDIA TYPE", media_type)),
     wide(field!("LAST USED", last_used_at)),
     field!("EXPIRES", expires_at),
+];
+
+const USAGE: &[Column<JobUsage>] = &[
+    field!("ID", id),
+    column("SIZE", |job| readable::bytes(job.bytes)),
+    column("RECLAIMABLE", |job| readable::bytes(job.exclusive_bytes)),
+    field!("PROJECT", project),
+    field!("OWNER", owner),
+    field!("ENDED", ended_at),
+    field!("NAME", name),
 ];
 
 #[derive(Serialize)]
@@ -115,6 +131,17 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             }
             let path = path("/v1/blobs", &[("job", job), ("unused", unused.then(|| "true".into()))]);
             return session.print_list(&path, if all { usize::MAX } else { limit }, LIST).await;
+        }
+        Verb::Usage { limit } => {
+            let mut usage: Usage = session.client.get("/v1/blobs/usage").await?;
+            usage.jobs.truncate(limit);
+            if format.is_table() {
+                let total = readable::bytes(usage.bytes);
+                let unused = readable::bytes(usage.unused_bytes);
+                output::out(&format!("{total} in files, of which {unused} in uploads that no job holds\n"));
+            }
+            output::list(format, &usage, &usage.jobs, USAGE);
+            output::hint(format, "free space with `forge job delete ID`, or see `forge blob list --unused`");
         }
         Verb::Delete { digests } => {
             let digests: Vec<Digest> = digests.iter().map(|digest| parse(digest)).collect::<Result<_, _>>()?;

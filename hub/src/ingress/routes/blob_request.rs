@@ -154,6 +154,9 @@ pub fn blob_error(error: BlobError) -> ApiError {
             tracing::warn!(%error, "out of file descriptors or memory during blob I/O");
             Problem::new(Code::Overloaded, "the node is out of file descriptors or memory; try again").into()
         }
+        BlobError::Store(StoreError::Disk(error)) | BlobError::Io(error) if forge_log::files::is_disk_full(&error) => {
+            forge_projections::Rejection::DiskFull.into()
+        }
         BlobError::Store(StoreError::Disk(error)) | BlobError::Io(error) => {
             tracing::error!(%error, "blob disk I/O failed");
             Problem::new(Code::StorageDegraded, format!("blob disk I/O failed: {error}")).into()

@@ -158,6 +158,14 @@ impl Upload {
         check_upload_count(&request, &dir)?;
         let mut reservation = request.blobs.reserve(request.project, Writer::Upload(partial));
         allow(&request, &mut reservation, declared.unwrap_or(from))?;
+        let missing_bytes = declared.unwrap_or(from).saturating_sub(dir.uploaded(&partial.owner(), &partial.digest));
+        if missing_bytes > dir.space().room_bytes {
+            // A client learns of this from the error, whereas a task can only wait.
+            if request.lease().is_some() {
+                dir.report_full();
+            }
+            return Err(Rejection::DiskFull.into());
+        }
         Ok(Upload { request, dir, expected, partial, from, reservation })
     }
 
@@ -205,7 +213,9 @@ impl Upload {
             Ok(blob) => return Ok(blob),
             Err(error) => error,
         };
-        let is_resumable = expected.is_some() && denied.is_none();
+        // Uploads that have run out of space together must not keep it from each other.
+        let is_full = matches!(&error, UploadError::Io(error) if forge_log::files::is_disk_full(error));
+        let is_resumable = expected.is_some() && denied.is_none() && !is_full;
         if !is_resumable {
             dir.discard_upload(&owner, name).map_err(|error| blob_error(error.into()))?;
         }

@@ -3,7 +3,7 @@
 use crate::bodies;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiResult};
+use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::storage::blobs::{Grant, Holder, Operation};
 use axum::body::Body;
 use axum::extract::Path;
@@ -11,8 +11,9 @@ use axum::http::{StatusCode, header};
 use forge_api::blob::{self, Blob, ExistsRequest, MissingBlobs, SignRequest, SignedOperation, SignedUrl};
 use forge_api::page::{Page, PageParams};
 use forge_api::{Code, Problem};
-use forge_event::{BlobDeleted, Digest, EventIndex, JobId};
+use forge_event::{BlobDeleted, BlobsClaimed, Digest, EventIndex, JobId, RequestOrigin};
 use serde_json::Value;
+use std::collections::BTreeSet;
 
 /// Lists the project's uploads and the outputs of its jobs, newest first.
 #[utoipa::path(get, path = "/v1/blobs", operation_id = "listBlobs", tag = "blobs",
@@ -61,15 +62,33 @@ pub async fn delete(request: ApiRequest, Path(digest): Path<String>) -> ApiResul
     responses((status = 200, body = MissingBlobs)), security(("key" = ["blobs"])))]
 pub async fn exists(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
-    let digests = blob::exists(&request.json_body(body).await?)?;
+    let body = request.json_body(body).await?;
+    let ExistsRequest { digests, claim } = blob::exists(&body)?;
+    // A blob that appears after the claim could still be deleted, so it is reported as missing.
+    let claimed = if claim == Some(true) { Some(claim_existing(&request, &body, &digests).await?) } else { None };
     request
         .respond(|world| {
             let lacks = |digest: &&Digest| {
-                world.tenants.blobs().visible(project, digest).is_none() || is_lost(&request, digest)
+                let is_unclaimed = claimed.as_ref().is_some_and(|claimed| !claimed.contains(digest));
+                is_unclaimed || world.tenants.blobs().visible(project, digest).is_none() || is_lost(&request, digest)
             };
             Ok(MissingBlobs { missing: digests.iter().filter(lacks).map(Digest::to_string).collect() })
         })
         .await
+}
+
+/// Claims those of the blobs that the project has, and returns them.
+async fn claim_existing(request: &ApiRequest, body: &Value, digests: &[Digest]) -> Result<BTreeSet<Digest>, ApiError> {
+    let project = request.project()?;
+    request.wait_for_consistency().await?;
+    let mut existing = BTreeSet::from_iter(digests.iter().copied().filter(|digest| !is_lost(request, digest)));
+    request.hub().read(|world| existing.retain(|digest| world.tenants.blobs().visible(project, digest).is_some()));
+    if !existing.is_empty() {
+        // A repeated claim only keeps a blob for longer, which is not worth an idempotency key.
+        let origin = RequestOrigin { idempotency: None, ..request.origin(body)? };
+        request.commit_as(origin, BlobsClaimed { project, digests: existing.iter().copied().collect() }).await?;
+    }
+    Ok(existing)
 }
 
 /// Creates a signed URL for one operation on one blob.

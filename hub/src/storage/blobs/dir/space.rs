@@ -1,0 +1,55 @@
+//! How much room the disk has for files. They stop well before it is full, so that the log can still record deletions.
+
+use super::BlobDir;
+use crate::handle::DiskState;
+use std::sync::PoisonError;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Files leave this fraction of the disk free, within these bounds.
+const MARGIN_DIVISOR: u64 = 50;
+const MARGIN_BYTES_MIN: u64 = 128 << 20;
+const MARGIN_BYTES_MAX: u64 = 1 << 30;
+/// Space is low once the room that is left is less than this fraction of what is stored, that is, from 80% on.
+const LOW_DIVISOR: u64 = 4;
+/// The disk counts as full for this long after a job's file did not fit. Whoever has that file tries again sooner.
+const REFUSAL_TIME: Duration = Duration::from_secs(8);
+
+/// The free space on a disk.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskSpace {
+    /// What files may still take.
+    pub room_bytes: u64,
+    /// What they must leave free.
+    pub margin_bytes: u64,
+}
+
+impl BlobDir {
+    /// Returns the free space, which is unlimited if the file system does not report it.
+    pub fn space(&self) -> DiskSpace {
+        let Some(disk) = rustix::fs::statvfs(&self.root).ok().filter(|disk| disk.f_blocks > 0) else {
+            return DiskSpace { room_bytes: u64::MAX, margin_bytes: MARGIN_BYTES_MIN };
+        };
+        let total_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
+        let margin_bytes = (total_bytes / MARGIN_DIVISOR).clamp(MARGIN_BYTES_MIN, MARGIN_BYTES_MAX);
+        DiskSpace { room_bytes: disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(margin_bytes), margin_bytes }
+    }
+
+    /// Notes that a file did not fit, and that a job is waiting for it.
+    pub fn report_full(&self) {
+        *self.refused_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    /// Rates the free space, given how much the hub's files take.
+    pub fn disk_state(&self, stored_bytes: u64) -> DiskState {
+        let DiskSpace { room_bytes, margin_bytes } = self.space();
+        let refused_at = *self.refused_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if room_bytes == 0 || refused_at.is_some_and(|at| at.elapsed() < REFUSAL_TIME) {
+            DiskState::Full
+        } else if room_bytes < margin_bytes.max(stored_bytes / LOW_DIVISOR) {
+            DiskState::Low
+        } else {
+            DiskState::Ample
+        }
+    }
+}
