@@ -61,6 +61,22 @@ pub async fn close(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     .await
 }
 
+/// Restarts the idle timeout of a job that is open for more tasks.
+///
+/// Fails with `invalid-transition` once the job has been closed.
+#[utoipa::path(post, path = "/v1/jobs/{id}/keepalive", operation_id = "keepJobAlive", tag = "jobs", params(("id" = String, Path)),
+    responses((status = 204, description = "The job is still open")), security(("key" = ["jobs:write"])))]
+pub async fn keep_alive(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let view = request.wait_for_consistency().await?.with_job(&id)?;
+    let (job, is_open) = view.find(|world| request.job(world, &id).map(|(id, job)| (id, job.accepts_tasks())))?;
+    if !is_open {
+        return Err(forge_projections::Rejection::invalid_transition("keep the job open", "it has been closed").into());
+    }
+    request.rest.peers.statuses().keep_alive(job);
+    let applied = *request.hub().applied().borrow();
+    Ok(crate::ingress::response::no_content(applied, false))
+}
+
 async fn set_paused(request: &ApiRequest, id: &str, body: Body, paused: bool) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let reason = requests::reason(&body)?;

@@ -1,0 +1,50 @@
+//! On the leader, closes the open jobs whose clients have been silent for their idle timeout. Their tasks go on.
+//!
+//! Keepalives stay out of the log. A new leader therefore starts every timeout again. It counts intervals
+//! instead of reading a clock, so that its own stalls do not count.
+
+use super::peers::Peers;
+use forge_event::{DurationMs, JobChange, JobChanged, JobId};
+use forge_projections::{Command, World};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+const INTERVAL: DurationMs = DurationMs(2_000);
+
+/// How long a job has had neither a keepalive nor an addition.
+struct Silence {
+    task_count: u64,
+    lasted: DurationMs,
+}
+
+/// Runs until it is dropped.
+pub(super) async fn run(peers: &Peers) {
+    let hub = &peers.hub;
+    let mut silences = BTreeMap::new();
+    loop {
+        tokio::time::sleep(Duration::from_millis(INTERVAL.0)).await;
+        let earlier: BTreeMap<JobId, Silence> = std::mem::take(&mut silences);
+        if !hub.is_leader() {
+            continue;
+        }
+        let world = hub.read(World::clone);
+        let nodes = world.cluster.members().filter_map(|(node, _)| peers.info_of(node));
+        let kept_alive: BTreeSet<JobId> = nodes.flat_map(|node| node.kept_alive).collect();
+        let mut due = Vec::new();
+        for (id, job) in world.jobs.iter().filter(|(id, job)| job.accepts_tasks() && !kept_alive.contains(id)) {
+            let Some(timeout) = job.idle_timeout() else { continue };
+            let unchanged = earlier.get(&id).filter(|silence| silence.task_count == job.shard_count);
+            let lasted = DurationMs(unchanged.map_or(0, |silence| silence.lasted.0 + INTERVAL.0));
+            silences.insert(id, Silence { task_count: job.shard_count, lasted });
+            due.extend((lasted >= timeout).then_some(id));
+        }
+        drop(world);
+        for job in due {
+            let reason = Some("its client was silent for the idle timeout".into());
+            let closed = JobChanged { job, changes: vec![JobChange::Closed], reason };
+            if let Err(error) = hub.command_as_leader(Command::Fact(closed.into())).await {
+                tracing::debug!(%job, ?error, "failed to close an idle job; will retry");
+            }
+        }
+    }
+}
