@@ -2,7 +2,9 @@
 
 use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, UNRESERVED_BYTES_MAX};
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio_util::sync::CancellationToken;
 
 /// The budget's side of one run of some work.
@@ -14,11 +16,22 @@ pub struct Meter {
     /// The first total that exceeded the grant.
     shortfall: Cell<Option<(u64, MemoryCause)>>,
     stop: CancellationToken,
+    /// The first trouble of the hub's own that the work ran into.
+    interruption: OnceCell<String>,
+    /// Whether the work is waiting for a transfer, which does not count as running time.
+    pub(super) is_waiting: Arc<AtomicBool>,
 }
 
 impl Meter {
     pub(super) fn new(granted_bytes: u64, stop: CancellationToken) -> Meter {
-        Meter { granted_bytes, held_bytes: Cell::new(UNRESERVED_BYTES_MAX), shortfall: Cell::new(None), stop }
+        Meter {
+            granted_bytes,
+            held_bytes: Cell::new(UNRESERVED_BYTES_MAX),
+            shortfall: Cell::new(None),
+            stop,
+            interruption: OnceCell::new(),
+            is_waiting: Arc::default(),
+        }
     }
 
     pub(super) fn shortfall(&self) -> Option<(u64, MemoryCause)> {
@@ -28,6 +41,23 @@ impl Meter {
     /// Returns a token that is cancelled once the work is no longer wanted.
     pub fn stop(&self) -> &CancellationToken {
         &self.stop
+    }
+
+    /// Discards the work's outcome, whatever an adapter makes of the error, because the hub's storage or log has failed it.
+    pub fn interrupt(&self, cause: String) {
+        self.interruption.get_or_init(|| cause);
+    }
+
+    pub(super) fn interruption(&self) -> Option<String> {
+        self.interruption.get().cloned()
+    }
+
+    /// Runs `transfer` without counting its time. It must give up by itself once it makes no progress.
+    pub fn wait_for<T>(&self, transfer: impl FnOnce() -> T) -> T {
+        self.is_waiting.store(true, Ordering::Relaxed);
+        let outcome = transfer();
+        self.is_waiting.store(false, Ordering::Relaxed);
+        outcome
     }
 
     /// Reserves memory that is held for the rest of the work, on top of what an adapter reserves.
@@ -53,7 +83,7 @@ impl Meter {
     }
 
     fn ensure_wanted(&self) -> Result<(), Fault> {
-        match self.stop.is_cancelled() || self.shortfall.get().is_some() {
+        match self.stop.is_cancelled() || self.shortfall.get().is_some() || self.interruption.get().is_some() {
             true => Err(Fault::new(FailureCode::Stopped, "the hub stopped this work")),
             false => Ok(()),
         }

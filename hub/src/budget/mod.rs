@@ -5,11 +5,13 @@
 //! then stops it, and it runs again once the larger grant is free. Work never waits while it holds memory, so the
 //! budget cannot deadlock.
 
+mod crashes;
 mod meter;
 mod queue;
 #[cfg(test)]
 mod tests;
 
+pub use crashes::{Crashes, RUNNING_DIR, WorkId};
 pub use meter::Meter;
 pub use queue::{Class, Lane, Permit};
 
@@ -19,11 +21,15 @@ use forge_projections::adapter::{MemoryCause, UNRESERVED_BYTES_MAX};
 use queue::{EXPRESS_BYTES, Queue};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum running time of one piece of work. Time in the queue does not count.
+/// Maximum running time of one piece of work. Time in the queue, in transfers or in a frozen process does not count.
 const RUN_TIMEOUT: Duration = Duration::from_secs(600);
+/// Bounds of the pause before a job's work is repeated after an interruption.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(4);
 const MIB: u64 = 1 << 20;
 
 /// The size of a node's budget, in bytes.
@@ -78,6 +84,11 @@ pub enum WorkError {
     TimedOut,
     #[error("failed with an internal error in the hub, possibly triggered by the job's input")]
     Panicked,
+    /// See [`Meter::interrupt`].
+    #[error("{0}")]
+    Interrupted(String),
+    #[error("was running each time that this node died")]
+    Crashed,
 }
 
 impl From<WorkError> for EffectFailure {
@@ -88,7 +99,8 @@ impl From<WorkError> for EffectFailure {
             }
             WorkError::TimedOut => EffectFailure::TimedOut(DurationMs(RUN_TIMEOUT.as_millis() as u64)),
             WorkError::Panicked => EffectFailure::Panicked,
-            WorkError::QueueFull => EffectFailure::Overloaded,
+            WorkError::Crashed => EffectFailure::Crashed,
+            WorkError::QueueFull | WorkError::Interrupted(_) => EffectFailure::Overloaded,
         }
     }
 }
@@ -98,11 +110,20 @@ impl From<WorkError> for EffectFailure {
 pub struct Budget {
     queue: Arc<Queue>,
     memory: WorkMemory,
+    crashes: Arc<Crashes>,
 }
 
 impl Budget {
     pub fn new(memory: WorkMemory) -> Budget {
-        Budget { queue: Arc::new(Queue::new(memory.shared_bytes())), memory }
+        Budget { queue: Arc::new(Queue::new(memory.shared_bytes())), memory, crashes: Arc::default() }
+    }
+
+    pub fn with_crashes(self, crashes: Crashes) -> Budget {
+        Budget { crashes: crashes.into(), ..self }
+    }
+
+    pub fn crashes(&self) -> &Crashes {
+        &self.crashes
     }
 
     pub fn memory(&self) -> WorkMemory {
@@ -115,6 +136,44 @@ impl Budget {
     /// [`WorkError::QueueFull`].
     pub async fn admit(&self, lane: Lane) -> Result<Permit, WorkError> {
         self.queue.admit(lane, UNRESERVED_BYTES_MAX).await.ok_or(WorkError::QueueFull)
+    }
+
+    /// Like [`Budget::run`], for work on which an accepted job depends. It is repeated until the hub's trouble is over.
+    ///
+    /// # Errors
+    /// Only those that the job has caused, so neither [`WorkError::QueueFull`] nor [`WorkError::Interrupted`].
+    pub async fn run_for_job<T: Send + 'static>(
+        &self,
+        lane: Lane,
+        id: WorkId,
+        work: impl Fn(&Meter) -> T + Send + Sync + 'static,
+    ) -> Result<T, WorkError> {
+        if self.crashes.is_guilty(id) {
+            return Err(WorkError::Crashed);
+        }
+        let crashes = self.crashes.clone();
+        let work = Arc::new(move |meter: &Meter| {
+            let _running = crashes.mark(id);
+            work(meter)
+        });
+        let mut pause = PAUSE_MIN;
+        loop {
+            let outcome = {
+                let _turn = self.crashes.take_turn(id).await;
+                let _orderly = self.crashes.unmark_on_drop(id);
+                let work = work.clone();
+                self.run(lane, move |meter| work(meter)).await
+            };
+            self.crashes.clear(id);
+            match outcome {
+                Err(error @ (WorkError::QueueFull | WorkError::Interrupted(_))) => {
+                    tracing::debug!(job = %id.0, %error, "work was interrupted; will retry");
+                }
+                outcome => return outcome,
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
     }
 
     /// Runs `work` in its lane's turn, and again whenever it reserves more memory than it was granted.
@@ -136,22 +195,36 @@ impl Budget {
             let permit = self.queue.admit(lane, bytes).await.ok_or(WorkError::QueueFull)?;
             let work = work.clone();
             let meter = Meter::new(permit.bytes(), stop.clone());
+            let is_waiting = meter.is_waiting.clone();
             let attempt = move || {
                 let _permit = permit;
                 let outcome = work(&meter);
+                let outcome = meter.interruption().map_or(Ok(outcome), |cause| Err(WorkError::Interrupted(cause)));
                 // Discard the outcome of work that was stopped for lack of memory.
                 meter.shortfall().map_or(Ok(outcome), Err)
             };
-            let finished = tokio::time::timeout(RUN_TIMEOUT, spawn_blocking(attempt)).await;
-            let outcome = finished.map_err(|_| WorkError::TimedOut)?.map_err(|_| WorkError::Panicked)?;
+            let outcome = tokio::select! {
+                biased;
+                finished = spawn_blocking(attempt) => finished.map_err(|_| WorkError::Panicked)?,
+                () = run_out_of_time(&is_waiting) => return Err(WorkError::TimedOut),
+            };
             let bytes_max = self.queue.bytes_max();
             match outcome {
-                Ok(outcome) => return Ok(outcome),
+                Ok(outcome) => return outcome,
                 Err((bytes, cause)) if bytes > bytes_max => {
                     return Err(WorkError::TooLarge { bytes, bytes_max, cause });
                 }
                 Err((needed, _)) => bytes = needed,
             }
         }
+    }
+}
+
+/// Resolves once work has run for [`RUN_TIMEOUT`]. The seconds are counted one by one, so a freeze counts as one.
+async fn run_out_of_time(is_waiting: &AtomicBool) {
+    let mut seconds = 0;
+    while seconds < RUN_TIMEOUT.as_secs() {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        seconds += u64::from(!is_waiting.load(Ordering::Relaxed));
     }
 }

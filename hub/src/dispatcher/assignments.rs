@@ -243,7 +243,7 @@ impl BlobChecks {
         result: Vec<u8>,
         checks: Checks,
     ) -> Result<(Vec<u8>, Checks), Fault> {
-        let may_wait = || self.job.has_tasks && dispatcher.hub.read(|world| world.has_blob_access(agent, lease));
+        let may_wait = || dispatcher.hub.read(|world| world.has_blob_access(agent, lease));
         loop {
             match self.clone().run(dispatcher.clone(), result.clone(), checks).await {
                 Err(fault) if fault.code == FailureCode::BlobUnreadable && may_wait() => {

@@ -1,20 +1,18 @@
-//! Runs the checks that read a result's blobs within the node's budget, and fails the jobs whose checks crash it.
+//! Runs the checks that read a result's blobs within the node's budget, and fails the jobs whose work crashes it.
 
 use super::Dispatcher;
-use crate::budget::{Class, Lane, Meter, WorkError};
+use crate::budget::{Class, Crashes, Lane, Meter, WorkError};
 use crate::handle::Hub;
 use crate::storage::blobs::Owner;
 use crate::storage::blobs::View;
 use forge_event::*;
+use forge_projections::Command;
 use forge_projections::adapter::{Blobs, Fault};
-use forge_projections::{Command, CommandError};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Delay between attempts to fail a job after a crash.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a check waits for the nodes that have its blobs, before the shard has to be computed again.
-const STORAGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs `check` on the result with this digest, and returns the bits of the checks that failed.
 ///
@@ -26,32 +24,24 @@ pub async fn run(
     result: Digest,
     check: impl Fn(&dyn Blobs) -> Result<u32, Fault> + Send + Sync + 'static,
 ) -> Result<u32, Fault> {
-    let Dispatcher { hub, budget, crashes, .. } = &**dispatcher;
+    let Dispatcher { hub, budget, .. } = &**dispatcher;
     let id = (job, result);
-    if crashes.is_guilty(id) {
-        fail_job(hub, job).await;
-        return Err(Fault::new(FailureCode::EffectCrashed, ""));
-    }
+
     let shared = dispatcher.clone();
     let runtime = tokio::runtime::Handle::current();
     let work = move |meter: &Meter| {
-        let _running = shared.crashes.mark(id);
-        let mut view = View::new(&shared.blobs, runtime.clone(), meter.stop(), project, None);
-        view.retry_for = STORAGE_TIMEOUT;
+        let mut view = View::new(&shared.blobs, runtime.clone(), meter, project, None);
+
         view.owner = Owner::Job(project, job);
         check(&meter.watch(&view))
     };
-    let checked = async {
-        let _turn = crashes.take_turn(id).await;
-        budget.run(Lane { project: Some(project), class: Class::Check }, work).await
-    };
+    let checked = budget.run_for_job(Lane { project: Some(project), class: Class::Check }, id, work);
     let outcome = tokio::select! { biased;
         outcome = checked => outcome,
         () = hub.eventually(|world| world.jobs.open(job).is_none()) => {
             return Err(Fault::new(FailureCode::JobEnded, "the job has ended"));
         }
     };
-    crashes.clear(id);
     let (code, detail) = match outcome {
         Ok(Ok(bits)) => return Ok(bits),
         Ok(Err(fault)) => (fault.code, fault.detail),
@@ -62,29 +52,36 @@ pub async fn run(
         ),
         Err(WorkError::TimedOut) => (FailureCode::EffectTimeout, String::new()),
         Err(WorkError::Panicked) => (FailureCode::EffectPanicked, String::new()),
-        Err(WorkError::QueueFull) => (FailureCode::Overloaded, String::new()),
+        Err(WorkError::Crashed) => (FailureCode::EffectCrashed, String::new()),
+        Err(WorkError::QueueFull | WorkError::Interrupted(_)) => (FailureCode::Overloaded, String::new()),
     };
     tracing::warn!(%job, %code, detail, "failed to validate result");
     Err(Fault::new(code, detail))
 }
 
-/// Fails a job whose check is guilty, and returns whether it has certainly ended.
+/// Fails a job whose work is guilty, and returns whether it has certainly ended.
 async fn fail_job(hub: &Hub, job: JobId) -> bool {
-    let failed = EffectFailed { effect: EffectId::Check { job }, try_number: 1, failure: EffectFailure::Crashed };
-    matches!(hub.command(Command::Fact(failed.into())).await, Ok(_) | Err(CommandError::Rejected(_)))
+    if hub.barrier().await.is_err() {
+        return false;
+    }
+    let Some(running) = hub.read(|world| Some(world.jobs.open(job)?.running)) else { return true };
+    let (effect, try_number) =
+        running.map_or((EffectId::Check { job }, 1), |running| (running.effect, running.try_number));
+    let failed = EffectFailed { effect, try_number, failure: EffectFailure::Crashed };
+    hub.command(Command::Fact(failed.into())).await.is_ok()
 }
 
-/// Fails the jobs whose checks have crashed this node too often, before their agents carry the results to other nodes.
-pub async fn report_crashes(hub: &Hub, crashes: &super::CheckCrashes) {
-    for check @ (job, _) in crashes.suspects() {
-        if crashes.is_guilty(check) {
-            tracing::error!(%job, "this node died twice while checking the same result; failing its job");
+/// Fails the jobs whose work has crashed this node too often, before it crashes other nodes.
+pub async fn report_crashes(hub: &Hub, crashes: &Crashes) {
+    for work @ (job, _) in crashes.suspects() {
+        if crashes.is_guilty(work) {
+            tracing::error!(%job, "this node died repeatedly during the same work; failing its job");
             while !fail_job(hub, job).await {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            crashes.clear(check);
+            crashes.clear(work);
         } else if hub.read(|world| world.jobs.has_ended(job)) {
-            crashes.clear(check);
+            crashes.clear(work);
         }
     }
 }

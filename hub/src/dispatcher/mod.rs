@@ -6,7 +6,6 @@
 mod assignments;
 mod checkpoint;
 mod checks;
-mod crashes;
 mod enrol;
 mod join;
 mod lazy_timer;
@@ -21,7 +20,6 @@ mod status;
 mod streams;
 mod submit;
 
-pub use crashes::{CHECKS_DIR, CheckCrashes};
 pub use listener::{AgentListener, Tunnels};
 pub use router::{SessionEvent, Sessions};
 pub use session::serve as serve_session;
@@ -50,7 +48,6 @@ pub struct Dispatcher {
     hub: Hub,
     blobs: BlobStore,
     budget: Budget,
-    crashes: Arc<CheckCrashes>,
     metrics: Arc<Metrics>,
     /// `None` if the node cannot grant access to blobs.
     rest: Option<RestAccess>,
@@ -62,19 +59,10 @@ impl Dispatcher {
         hub: Hub,
         blobs: BlobStore,
         budget: Budget,
-        crashes: CheckCrashes,
         metrics: Arc<Metrics>,
         rest: Option<RestAccess>,
     ) -> Arc<Dispatcher> {
-        Arc::new(Dispatcher {
-            hub,
-            blobs,
-            budget,
-            crashes: crashes.into(),
-            metrics,
-            rest,
-            sessions: Sessions::default(),
-        })
+        Arc::new(Dispatcher { hub, blobs, budget, metrics, rest, sessions: Sessions::default() })
     }
 
     pub fn sessions(&self) -> &Sessions {
@@ -87,11 +75,11 @@ impl Dispatcher {
         let hub = self.hub.clone();
         let sessions = self.sessions.clone();
         let stop = stop.clone();
-        let crashes = self.crashes.clone();
+        let budget = self.budget.clone();
         tasks.spawn(async move {
             let work = futures::future::join5(
                 router::shed_while_stalled(&hub, &sessions),
-                checks::report_crashes(&hub, &crashes),
+                checks::report_crashes(&hub, budget.crashes()),
                 router::route(&hub, &sessions),
                 observe::run(&hub, &sessions),
                 stale_sessions::run(&hub, &sessions),

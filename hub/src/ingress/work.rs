@@ -10,7 +10,8 @@ use forge_projections::FieldFault;
 /// Runs `work` on a thread, in the turn of `project`. It is stopped if the client leaves or the request times out.
 ///
 /// # Errors
-/// 422 if it needs too much memory, 429 if too many of the project's requests are waiting, or 503 on a timeout.
+/// 422 if it needs too much memory, 429 if too many of the project's requests are waiting, or 503 on a timeout or
+/// an outage of the storage.
 pub async fn run<T: Send + 'static>(
     request: &ApiRequest,
     project: Option<ProjectId>,
@@ -30,6 +31,7 @@ pub async fn run<T: Send + 'static>(
         WorkError::TimedOut => {
             Problem::new(Code::Overloaded, "the request timed out and was stopped; try again or use another node")
         }
-        WorkError::Panicked => Problem::new(Code::Internal, Code::Internal.example()),
+        WorkError::Interrupted(cause) => Problem::new(Code::BlobStoreUnavailable, cause),
+        WorkError::Panicked | WorkError::Crashed => Problem::new(Code::Internal, Code::Internal.example()),
     })?)
 }

@@ -132,7 +132,7 @@ impl<'a> Comparison<'a> {
 }
 
 fn load(context: Context<'_>, id: JobId, job: &Job, plan: &[u8]) -> Result<Planned, Fault> {
-    let mut view = View::new(context.store, context.runtime.clone(), context.meter.stop(), job.project(), Some(id));
+    let mut view = View::new(context.store, context.runtime.clone(), context.meter, job.project(), Some(id));
     view.owner = Owner::TasksOf(job.project(), id);
     Planned::load(plan, &job.submitted.requirements, &view)
 }

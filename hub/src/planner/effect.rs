@@ -3,12 +3,14 @@
 use super::{Planner, inputs, plan, reduce};
 use crate::budget::{Class, Lane, Meter};
 use crate::handle::Hub;
+use crate::handle::retired::Condition;
 use crate::storage::blobs::{BlobStore, View};
 use forge_api::text;
 use forge_event::*;
 use forge_projections::adapter::{Adapter, Blobs, FinishedStage, JobProgress, MemoryCause};
 use tokio::runtime::Handle;
 
+const REPAIR_PAUSE: std::time::Duration = std::time::Duration::from_secs(2);
 /// Memory per byte of a stage's accumulators. They are copied and merged, and adapters encode and decode them again.
 const ACCUMULATOR_FACTOR: u64 = 8;
 const ACCUMULATORS: MemoryCause = MemoryCause { pointer: "/shard_cells", fix: "use fewer, larger shards" };
@@ -25,7 +27,13 @@ pub(super) struct Context<'a> {
 
 /// Runs an effect whose start has been committed and returns its outcome as a fact.
 pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_number: u8) -> Fact {
-    try_run(planner, project, effect, try_number).await.unwrap_or_else(|mut failure| {
+    let mut outcome = try_run(planner, project, effect, try_number).await;
+    // The node is about to replace its damaged records of finished jobs, which the effect may have needed.
+    while outcome.is_err() && matches!(planner.hub.retired().condition(), Condition::Damaged(_)) {
+        tokio::time::sleep(REPAIR_PAUSE).await;
+        outcome = try_run(planner, project, effect, try_number).await;
+    }
+    outcome.unwrap_or_else(|mut failure| {
         if let EffectFailure::Reported(reported) = &mut failure {
             // The leader rejects a longer one, which would leave the effect running.
             reported.text = text::clean(&reported.text, limits::ATTEMPT_LOG_BYTES_MAX);
@@ -49,7 +57,7 @@ async fn try_run(
     let Planner { hub, blobs: store, budget } = planner.clone();
     let runtime = Handle::current();
     let work = move |meter: &Meter| {
-        let view = View::new(&store, runtime.clone(), meter.stop(), project, Some(effect.job()));
+        let view = View::new(&store, runtime.clone(), meter, project, Some(effect.job()));
         let blobs = meter.watch(&view);
         let context = Context { hub: &hub, meter, blobs: &blobs, store: &store, runtime: &runtime };
         match effect {
@@ -59,7 +67,8 @@ async fn try_run(
             EffectId::Check { .. } => unreachable!("result checks are never due"),
         }
     };
-    budget.run(Lane { project: Some(project), class: Class::Effect }, work).await?
+    let id = (effect.job(), Digest::of(effect.to_string().as_bytes()));
+    budget.run_for_job(Lane { project: Some(project), class: Class::Effect }, id, work).await?
 }
 
 /// Calls `call` with a job's adapter, finished stages and blobs. All stages are finished whenever a plan or reduction is

@@ -41,7 +41,7 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
     let runtime = Handle::current();
     let reader = hub.clone();
     let list = move |meter: &Meter| -> Result<BTreeSet<Digest>, EffectFailure> {
-        let view = View::new(&store, runtime.clone(), meter.stop(), project, Some(job));
+        let view = View::new(&store, runtime.clone(), meter, project, Some(job));
         let blobs = meter.watch(&view);
         let listed = manifest.map(|manifest| adapter.listed_inputs(&manifest, &blobs)).transpose()?;
         // The blobs of tasks need no hold. They stay with their job, which cannot be deleted before this one has ended.
@@ -54,7 +54,8 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
             .filter_map(|file| Some(file.stored()?.digest));
         Ok(provided.filter(is_held).chain(listed.into_iter().flatten()).collect())
     };
-    let listed = budget.run(Lane { project: Some(project), class: Class::Effect }, list).await??;
+    let id = (job, Digest::of(b"list"));
+    let listed = budget.run_for_job(Lane { project: Some(project), class: Class::Effect }, id, list).await??;
     for digests in Vec::from_iter(listed).chunks(LISTED_INPUTS_MAX) {
         let digests: Vec<Digest> = hub.read(|world| {
             digests.iter().copied().filter(|digest| !world.tenants.blobs().is_held_by(project, digest, job)).collect()

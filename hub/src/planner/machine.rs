@@ -32,7 +32,7 @@ impl Machine {
     /// Returns the effects to start.
     pub fn poll(&mut self, world: &World, term: Term) -> Vec<Start> {
         if term != self.term {
-            // Effects from earlier terms count as failed, both here and in the log.
+            // Effects from earlier terms are started again, both here and in the log.
             *self = Machine { term, ..Machine::default() };
         }
         // Wait for the term's first event, which cancels the previous leader's effects.
@@ -67,13 +67,7 @@ impl Machine {
         let due = world.jobs.with_effects_from((project, JobId(0)));
         let due = due.take_while(|(p, _)| *p == project).take(SCAN_MAX);
         let mut due = due.filter_map(|(_, job)| world.jobs.effect_due(job, &world.cluster));
-        // An effect that dies with a second leader fails its job. Retries run one at a time, so that the one that
-        // crashes leaders does not take those with it that merely ran beside it the first time.
-        let is_retrying = self.running.values().any(|start| start.try_number > 1);
-        let may_start = |(effect, try_number): &(EffectId, u8)| {
-            !self.running.contains_key(effect) && (*try_number == 1 || !is_retrying)
-        };
-        let (effect, try_number) = due.find(may_start)?;
+        let (effect, try_number) = due.find(|(effect, _)| !self.running.contains_key(effect))?;
         Some(Start { project, effect, try_number })
     }
 
@@ -102,13 +96,13 @@ mod tests {
     }
 
     fn leader(term: Term) -> Event {
-        LeaderStarted { node: NodeId(1), term, wall: Timestamp(0), extend_ms: 0 }.into()
+        LeaderStarted { node: NodeId(1), term }.into()
     }
 
     /// Returns a state in term 1 with three projects, and one job for each entry of `jobs`.
     fn world_with(jobs: &[u64]) -> World {
         let mut world = World::default();
-        world.begin_batch(Timestamp(0), [0; 32]);
+        world.begin_batch(Clocks::default(), [0; 32]);
         let project = || ProjectCreated { name: "p".into(), quota: None, weight: 1 }.into();
         let events = [project(), project(), project(), leader(1)];
         for event in events.into_iter().chain(jobs.iter().map(|project| submitted(ProjectId(*project)))) {
@@ -134,23 +128,16 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_effects_are_retried_one_at_a_time() {
+    fn effects_start_again_after_any_number_of_elections() {
         let mut world = world_with(&[1, 2]);
         let mut machine = Machine::default();
-        for Start { effect, try_number, .. } in machine.poll(&world, 1) {
-            world.apply(None, &EffectStarted { effect, try_number, node: NodeId(1) }.into(), &Registry);
+        for term in 1..300 {
+            let starts = machine.poll(&world, term);
+            assert_eq!(projects(&starts), [1, 2]);
+            for Start { effect, try_number, .. } in starts {
+                world.apply(None, &EffectStarted { effect, try_number, node: NodeId(1) }.into(), &Registry);
+            }
+            world.apply(None, &leader(term + 1), &Registry);
         }
-        world.apply(None, &leader(2), &Registry);
-        world.apply(None, &submitted(ProjectId(3)), &Registry);
-        let starts = machine.poll(&world, 2);
-        let tries: Vec<u8> = starts.iter().map(|start| start.try_number).collect();
-        assert_eq!((projects(&starts), tries), (vec![1, 3], vec![2, 1]), "new work does not wait for retries");
-        machine.ended(starts[0].effect);
-        world.apply(
-            None,
-            &EffectStarted { effect: starts[0].effect, try_number: 2, node: NodeId(1) }.into(),
-            &Registry,
-        );
-        assert_eq!(projects(&machine.poll(&world, 2)), [2]);
     }
 }

@@ -45,7 +45,7 @@ pub async fn run(planner: &Planner) {
 
 /// Runs one effect.
 ///
-/// If a record is rejected or its outcome is unknown, a later poll sorts it out. The sleep gives this node time to
+/// If a record is rejected, a later poll sorts it out. The sleep gives this node time to
 /// apply the newer state first.
 async fn work(planner: Planner, start: Start) -> EffectId {
     let hub = &planner.hub;
@@ -68,7 +68,7 @@ async fn work(planner: Planner, start: Start) -> EffectId {
     outcome = effect::run(&planner, project, effect, try_number) => outcome,
     () = hub.eventually(is_obsolete) => return effect,
     };
-    if let Err(error) = hub.command_as_leader(Command::Fact(outcome)).await {
+    if let Err(error) = super::inputs::commit(hub, outcome).await {
         debug!(%effect, ?error, "failed to record effect outcome");
         tokio::time::sleep(INTERVAL).await;
     }

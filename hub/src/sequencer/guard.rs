@@ -7,7 +7,7 @@
 use super::diagnosis::{Containment, Suspects, diagnose};
 use super::machine::Machine;
 use crate::handle::CommandResult;
-use forge_event::{Event, Fact, NodeId, RulesFaulted, Timestamp};
+use forge_event::{Clocks, Event, Fact, NodeId, RulesFaulted, Timestamp};
 use forge_projections::{Adapters, Command, CommandError, World};
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -47,8 +47,8 @@ fn catch<R>(work: impl FnOnce() -> R) -> Result<R, String> {
     })
 }
 
-fn starts_term(command: &Command) -> bool {
-    matches!(command, Command::Fact(Fact { event: Event::LeaderStarted(_), .. }))
+fn ends_outage(command: &Command) -> bool {
+    matches!(command, Command::Fact(Fact { event: Event::LeaderStarted(_) | Event::LeaderResumed(_), .. }))
 }
 
 impl<T> Guard<T> {
@@ -88,17 +88,22 @@ impl<T> Guard<T> {
         self.panic.is_none() && self.replays.is_empty() && self.machine.has_room()
     }
 
+    /// Returns the speculative state if the next command would begin a new batch.
+    pub fn between_batches(&self) -> Option<&World> {
+        (self.panic.is_none() && !self.machine.is_open()).then(|| self.machine.head())
+    }
+
     /// See [`Machine::wake_at`].
     pub fn wake_at(&mut self) -> Option<Timestamp> {
         self.guarded(|machine, _| machine.wake_at())?
     }
 
     /// See [`Machine::submit`].
-    pub fn submit(&mut self, command: Command, token: T, now: Timestamp, salt: impl Fn() -> [u8; 32]) {
+    pub fn submit(&mut self, command: Command, token: T, now: Clocks, salt: impl Fn() -> [u8; 32]) {
         self.submit_pending(Pending { command, token, panic_count: 0 }, now, salt);
     }
 
-    fn submit_pending(&mut self, pending: Pending<T>, now: Timestamp, salt: impl Fn() -> [u8; 32]) {
+    fn submit_pending(&mut self, pending: Pending<T>, now: Clocks, salt: impl Fn() -> [u8; 32]) {
         let key = self.next_key;
         self.next_key += 1;
         let command = pending.command.clone();
@@ -107,7 +112,7 @@ impl<T> Guard<T> {
     }
 
     /// See [`Machine::close_batch`].
-    pub fn close_batch(&mut self, now: Timestamp, salt: impl Fn() -> [u8; 32]) -> Option<Vec<u8>> {
+    pub fn close_batch(&mut self, now: Clocks, salt: impl Fn() -> [u8; 32]) -> Option<Vec<u8>> {
         loop {
             let has_replayed = self.replay(now, &salt);
             let frame = self.guarded(|machine, adapters| machine.close_batch(now, &salt, adapters))?;
@@ -118,7 +123,7 @@ impl<T> Guard<T> {
     }
 
     /// Submits one batch of discarded requests if nothing is in flight, and returns whether there were any.
-    fn replay(&mut self, now: Timestamp, salt: impl Fn() -> [u8; 32]) -> bool {
+    fn replay(&mut self, now: Clocks, salt: impl Fn() -> [u8; 32]) -> bool {
         let count = self.replays.len();
         while self.panic.is_none()
             && self.machine.in_flight() == 0
@@ -141,12 +146,12 @@ impl<T> Guard<T> {
         &mut self,
         committed: World,
         node: NodeId,
-        now: Timestamp,
+        now: Clocks,
         salt: impl Fn() -> [u8; 32],
     ) -> Option<(Containment, Vec<u8>)> {
         self.collect_responses();
         let (term_start, requests): (Vec<_>, Vec<_>) =
-            self.submitted.iter().partition(|(_, pending)| starts_term(&pending.command));
+            self.submitted.iter().partition(|(_, pending)| ends_outage(&pending.command));
         let keys: Vec<u64> = requests.iter().map(|(key, _)| **key).collect();
         let incident = Incident {
             committed,
@@ -215,9 +220,9 @@ struct Incident<'a> {
     adapters: &'a dyn Adapters,
     node: NodeId,
     message: String,
-    now: Timestamp,
+    now: Clocks,
     salt: [u8; 32],
-    /// The term's first fact and its key, if it was discarded. It extends all deadlines, so no decision may precede it.
+    /// The fact that ends an outage and its key, if it was discarded. It extends all deadlines, so no decision may precede it.
     term_start: Option<(u64, &'a Command)>,
     requests: Vec<&'a Command>,
 }

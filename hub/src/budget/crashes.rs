@@ -1,0 +1,149 @@
+//! Finds the jobs whose work keeps crashing this node: planning, reduction or a check of a result.
+//!
+//! The log cannot tell a crash from an election, so running work has a file in the data directory instead, which an
+//! orderly shutdown removes. The files that a node finds at startup are the work that was running when it died. Those
+//! are suspects, and run one at a time. Work that was running at three crashes is guilty.
+
+use forge_event::{Digest, JobId};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{fs, io};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// Name of the directory within the data directory.
+pub const RUNNING_DIR: &str = "running";
+/// Work that was running at this many crashes is not run again.
+const CRASHES_MAX: u8 = 3;
+
+/// A job, and a digest that names the work: that of the result to check, or of the effect.
+pub type WorkId = (JobId, Digest);
+
+/// The work that was running when this node crashed. The default, for nodes without a disk, records nothing.
+#[derive(Debug)]
+pub struct Crashes {
+    dir: Option<PathBuf>,
+    /// The number of crashes of each suspect.
+    suspects: Mutex<BTreeMap<WorkId, u8>>,
+    suspect_turn: Semaphore,
+}
+
+/// The file of running work. Dropping it removes the file.
+#[derive(Debug)]
+pub struct Marker(Option<PathBuf>);
+
+impl Drop for Marker {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|path| drop(fs::remove_file(path)));
+    }
+}
+
+impl Default for Crashes {
+    fn default() -> Crashes {
+        Crashes { dir: None, suspects: Mutex::default(), suspect_turn: Semaphore::new(1) }
+    }
+}
+
+/// Parses the name of a marker: the job, the digest, and the number of crashes if the node dies now.
+fn parse(name: &str) -> Option<(WorkId, u8)> {
+    let [job, digest, crashes] = name.split('.').collect::<Vec<_>>()[..] else { return None };
+    Some(((job.parse().ok()?, format!("blake3:{digest}").parse().ok()?), crashes.parse().ok()?))
+}
+
+impl Crashes {
+    /// Reads the markers that a crash left in `dir`, creating it if necessary.
+    ///
+    /// # Errors
+    /// If the directory cannot be created or listed.
+    pub fn open(dir: PathBuf) -> io::Result<Crashes> {
+        fs::create_dir_all(&dir)?;
+        let mut suspects = BTreeMap::new();
+        for entry in fs::read_dir(&dir)? {
+            if let Some((work, crashes)) = entry?.file_name().to_str().and_then(parse) {
+                let known: &mut u8 = suspects.entry(work).or_default();
+                *known = crashes.max(*known);
+            }
+        }
+        Ok(Crashes { dir: Some(dir), suspects: Mutex::new(suspects), ..Crashes::default() })
+    }
+
+    fn known(&self) -> MutexGuard<'_, BTreeMap<WorkId, u8>> {
+        self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn crashes(&self, work: WorkId) -> u8 {
+        self.known().get(&work).copied().unwrap_or(0)
+    }
+
+    fn path(&self, (job, digest): WorkId, crashes: u8) -> Option<PathBuf> {
+        Some(self.dir.as_ref()?.join(format!("{job}.{}.{crashes}", digest.hex())))
+    }
+
+    pub fn suspects(&self) -> Vec<WorkId> {
+        self.known().keys().copied().collect()
+    }
+
+    pub fn is_guilty(&self, work: WorkId) -> bool {
+        self.crashes(work) >= CRASHES_MAX
+    }
+
+    /// Waits until no other suspect is running, if this work is one.
+    pub(super) async fn take_turn(&self, work: WorkId) -> Option<SemaphorePermit<'_>> {
+        if self.crashes(work) == 0 { None } else { self.suspect_turn.acquire().await.ok() }
+    }
+
+    /// Marks work as running. The file only has to outlive the process, so it is not synced, and work also runs if
+    /// the disk is full.
+    pub(super) fn mark(&self, work: WorkId) -> Marker {
+        Marker(self.path(work, self.crashes(work).saturating_add(1)).filter(|path| fs::File::create(path).is_ok()))
+    }
+
+    /// Returns a guard that removes the marker of work which is dropped while its thread goes on, as in a shutdown.
+    pub(super) fn unmark_on_drop(&self, work: WorkId) -> Marker {
+        Marker(self.path(work, self.crashes(work).saturating_add(1)))
+    }
+
+    /// Forgets the crashes of work that has run to its end, or whose job has ended.
+    pub fn clear(&self, work: WorkId) {
+        let crashes = self.known().remove(&work).unwrap_or(0);
+        (1..=crashes).for_each(|count| drop(Marker(self.path(work, count))));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    #[test]
+    fn only_the_work_that_was_running_at_three_crashes_is_guilty() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let restart = || Crashes::open(dir.path().into()).expect("list the markers");
+        let [culprit, bystander, finished] = [1, 2, 3].map(|job| (JobId(job), Digest::of(b"result")));
+
+        let node = restart();
+        drop(node.mark(finished));
+        std::mem::forget([node.mark(culprit), node.mark(bystander)]);
+
+        let node = restart();
+        assert_eq!(node.suspects(), [culprit, bystander]);
+        assert!(!node.is_guilty(culprit));
+        let turn = node.take_turn(culprit).now_or_never().flatten();
+        assert!(turn.is_some() && node.take_turn(bystander).now_or_never().is_none(), "one suspect runs at a time");
+        assert!(node.take_turn(finished).now_or_never().is_some(), "other work does not wait");
+        std::mem::forget(node.mark(culprit));
+
+        for _ in 0..CRASHES_MAX {
+            let node = restart();
+            let _orderly_shutdown = node.unmark_on_drop(bystander);
+            std::mem::forget(node.mark(bystander));
+        }
+        assert!(!restart().is_guilty(culprit));
+        std::mem::forget(restart().mark(culprit));
+
+        let node = restart();
+        assert_eq!((node.is_guilty(culprit), node.is_guilty(bystander)), (true, false));
+        node.suspects().into_iter().for_each(|work| node.clear(work));
+        assert_eq!(restart().suspects(), []);
+    }
+}
