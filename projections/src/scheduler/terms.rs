@@ -6,6 +6,7 @@ use super::{Grant, Scheduler};
 use crate::cluster::{Cluster, Deadline};
 use crate::jobs::{Job, Jobs};
 use crate::rejection::{Admitted, Rejection, ensure};
+use alloc::collections::BTreeSet;
 use forge_event::*;
 
 /// A term is this multiple of the shard's size, within these bounds in ms.
@@ -25,6 +26,8 @@ const ALLOWANCE_MS: (u64, u64) = (600_000, 30 * 86_400_000);
 const TASK_TRANSFERS_MS: u64 = 600_000;
 /// A task gets this long to fetch its inputs, and at least as long to deliver its outputs.
 const TASK_PHASE: DurationMs = DurationMs(3_600_000);
+/// The allowance of a built-in kind covers its inputs, and outputs of the same size, at this rate.
+const TRANSFER_BYTES_PER_MS_MIN: u64 = 16;
 /// Spot checks get less, because the job is waiting for them and there are no speculative attempts at them.
 const SPOT_CHECK_FACTOR: u64 = 8;
 const SPOT_CHECK_MS_MIN: u64 = 5_000;
@@ -40,8 +43,9 @@ pub(crate) struct Terms {
 
 impl Terms {
     /// Returns how long the lease lasts before its first renewal.
-    pub fn first_term(self) -> DurationMs {
-        term(self.expected).min(self.allowance)
+    pub fn first_term(self, cluster: &Cluster) -> DurationMs {
+        let term = term(self.expected);
+        if cluster.storage_outage().is_some() { term } else { term.min(self.allowance) }
     }
 }
 
@@ -52,28 +56,34 @@ fn term(size: DurationMs) -> DurationMs {
 impl Grant {
     /// Returns whether the leases are past half of their term and can still be extended.
     pub fn is_renewable(&self, cluster: &Cluster, at: Timestamp) -> bool {
-        self.deadline < self.limit && self.renew_at <= cluster.deadline(at)
+        self.deadline < self.effective_limit(cluster) && self.renew_at <= cluster.deadline(at)
     }
 
-    fn size(&self, at: Timestamp) -> DurationMs {
-        self.expected.max(at.since(self.assigned_at))
+    /// Returns the end of the allowance, which does not apply while the hub's storage may be holding the attempt up.
+    pub(crate) fn effective_limit(&self, cluster: &Cluster) -> Deadline {
+        let is_waived = cluster.storage_outage().is_some() && self.withdrawn.is_none();
+        if is_waived { Deadline(u64::MAX) } else { self.limit }
+    }
+
+    fn size(&self, cluster: &Cluster, at: Timestamp) -> DurationMs {
+        self.expected.max(self.age(cluster.timeline().now().elapsed_at(at)))
     }
 
     /// Starts a new term.
     pub(super) fn renew(&mut self, cluster: &Cluster, at: Timestamp) {
-        let term = term(self.size(at));
-        self.deadline = cluster.deadline(at.after(term)).min(self.limit);
+        let term = term(self.size(cluster, at));
+        self.deadline = cluster.deadline(at.after(term)).min(self.effective_limit(cluster));
         self.renew_at = halfway(cluster, at, term);
     }
 
     /// Returns how long the agent may stay away from now on without losing this work.
-    pub(crate) fn grace(&self, at: Timestamp) -> DurationMs {
-        DurationMs((self.size(at).0 / GRACE_DIVISOR).clamp(GRACE_MIN.0, limits::GRACE_MS_MAX))
+    pub(crate) fn grace(&self, cluster: &Cluster, at: Timestamp) -> DurationMs {
+        DurationMs((self.size(cluster, at).0 / GRACE_DIVISOR).clamp(GRACE_MIN.0, limits::GRACE_MS_MAX))
     }
 
     /// Cuts the term short to the grace period.
     pub(super) fn start_grace(&mut self, cluster: &Cluster, at: Timestamp) {
-        self.deadline = self.deadline.min(cluster.deadline(at.after(self.grace(at))));
+        self.deadline = self.deadline.min(cluster.deadline(at.after(self.grace(cluster, at))));
     }
 }
 
@@ -110,9 +120,11 @@ impl Scheduler {
             return Terms { expected: DurationMs(expected_ms), allowance };
         }
         let allowance_ms = if role.is_work() {
+            let transfer_ms = self.lacking_bytes(job, shards.0[0].first, agent) / TRANSFER_BYTES_PER_MS_MIN * 2;
             expected_ms
                 .saturating_mul(ALLOWANCE_FACTOR)
                 .max(ALLOWANCE_MS.0)
+                .saturating_add(transfer_ms)
                 .saturating_mul(2u64.saturating_pow(overruns))
         } else {
             // A spot check waits for the prefetched shards ahead of it, and for the rest of its group.
@@ -161,6 +173,32 @@ impl Scheduler {
         });
     }
 
+    /// Starts a new term for all leases of these agents, except those that are about to be revoked.
+    pub(crate) fn renew_all(&mut self, agents: impl Iterator<Item = AgentId>, cluster: &Cluster, at: Timestamp) {
+        for agent in agents {
+            self.leases.retime(agent, |grant| {
+                if grant.deadline > Deadline::default() {
+                    grant.renew(cluster, at);
+                }
+            });
+        }
+    }
+
+    /// Gives every attempt back the time that an outage of the storage may have cost it, and some `slack`.
+    pub(crate) fn extend_allowances(&mut self, outage: DurationMs, slack: DurationMs, now: Elapsed) {
+        let holders: BTreeSet<AgentId> = self.leases.iter().map(|(agent, _)| agent).collect();
+        for agent in holders {
+            self.leases.retime(agent, |grant| {
+                if grant.withdrawn.is_none() {
+                    // An attempt that began during the outage has lost only its own age.
+                    let lost_ms = outage.min(grant.age(now)).0;
+                    grant.limit =
+                        Deadline(grant.limit.0.saturating_add(lost_ms).max(grant.deadline.0).saturating_add(slack.0));
+                }
+            });
+        }
+    }
+
     /// Sets the deadline of an attempt that has entered a phase, however long the earlier phases took.
     pub(crate) fn allow_phase(
         &mut self,
@@ -175,10 +213,11 @@ impl Scheduler {
         else {
             return;
         };
+        let age = grant.age(cluster.timeline().now().elapsed);
         let time = match status.phase {
             Phase::Running => DurationMs(limit.0 + tasks.policy.metering.grace_period.0 + TASK_TRANSFERS_MS),
             // Giving up on a delivery would cost as much time again as the attempt has taken.
-            _ => TASK_PHASE.max(at.since(grant.assigned_at)),
+            _ => TASK_PHASE.max(age),
         };
         let assigned = grant.assigned;
         let limit = cluster.deadline(at.after(time));

@@ -211,7 +211,7 @@ impl Attempt {
     }
 
     /// Returns what to report about a task.
-    pub(crate) fn status(&self) -> Option<AttemptStatus> {
+    pub(crate) fn status(&self, transferred_bytes: u64) -> Option<AttemptStatus> {
         let terms = self.terms().filter(|_| self.placement.waited + self.created.elapsed() >= REPORTED_AGE_MIN)?;
         let course = *self.course();
         let now = Instant::now();
@@ -223,7 +223,8 @@ impl Attempt {
         let ran = course.started.map_or(Duration::ZERO, |started| course.ended.unwrap_or(now) - started);
         // By now, the worker has long stopped starting further calls.
         let batch_size = (terms.batch_size > 1 && ran >= REPORTED_AGE_MIN).then_some(course.call_count);
-        Some(AttemptStatus { lease: self.lease, phase, ran: DurationMs(ran.as_millis() as u64), batch_size })
+        let ran = DurationMs(ran.as_millis() as u64);
+        Some(AttemptStatus { lease: self.lease, phase, ran, batch_size, transferred_bytes })
     }
 
     pub fn placed(self, placement: Placement) -> Attempt {

@@ -40,8 +40,8 @@ const OPEN_MAX: usize = 32;
 const KEPT_BYTES_MAX: u64 = 256 << 20;
 /// How often the hub is asked whether cached blobs have been deleted.
 const INVENTORY_INTERVAL: Duration = Duration::from_secs(10);
-/// The pause after all nodes have failed to accept an upload several times.
-const DELIVERY_PAUSE: Duration = Duration::from_secs(1);
+/// The pause after a transfer has failed on all nodes several times.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How often a transfer checks whether its shard has been cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -52,6 +52,8 @@ pub struct Blobs {
     transfers: Transfers,
     /// The sum of every [`Prefetched`].
     prefetched_bytes: Arc<AtomicU64>,
+    /// When the agent's session began, or `None` while it has none.
+    connected_at: Mutex<Option<Instant>>,
     scratch: PathBuf,
     runtime: Handle,
     /// How far the current round of [`Blobs::inventory`] has got, and when the next may start.
@@ -68,6 +70,7 @@ impl Blobs {
             cache,
             transfers: Transfers::default(),
             prefetched_bytes: Arc::default(),
+            connected_at: Mutex::new(Some(Instant::now())),
             scratch: data.join(disk::SCRATCH_FOLDER),
             runtime,
             round: Mutex::new((None, Instant::now())),
@@ -77,6 +80,16 @@ impl Blobs {
     /// Has new transfers try this base URL, if there is one, before those that their assignments list.
     pub(crate) fn prefer(&self, url: Option<String>) {
         self.transfers.prefer(url);
+    }
+
+    /// Notes that a session has begun or ended.
+    pub(crate) fn set_connected(&self, is_connected: bool) {
+        *self.connected_at.lock().unwrap_or_else(PoisonError::into_inner) = is_connected.then(Instant::now);
+    }
+
+    /// Returns how many bytes have been downloaded or uploaded so far.
+    pub(crate) fn transferred_bytes(&self) -> u64 {
+        self.transfers.transferred_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the rate of recent large downloads, in bytes per second.
@@ -189,7 +202,7 @@ impl ShardBlobs {
 
     /// Uploads a blob without caching it.
     pub(crate) fn upload(&self, digest: &Digest, upload: &Upload) -> Result<(), Fault> {
-        self.block_on(self.blobs.transfers.upload(&self.access(), digest, upload))
+        self.block_on(self.through_outages(async || self.blobs.transfers.upload(&self.access(), digest, upload).await))
     }
 
     /// Uploads what a task has written, and keeps trying for as long as the task has its lease.
@@ -209,14 +222,14 @@ impl ShardBlobs {
             }
             tracing::warn!(%digest, "cannot deliver a result, will keep trying: {}", fault.detail);
             self.block_on(async {
-                tokio::time::sleep(DELIVERY_PAUSE).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
                 Ok(())
             })?;
         }
         Ok(())
     }
 
-    /// Makes [`ShardBlobs::deliver`] give up once it has tried every node a few times.
+    /// Makes transfers give up once they have tried every node a few times.
     pub(crate) fn stop_retrying(&self) {
         self.has_lost_lease.store(true, Ordering::Relaxed);
     }
@@ -243,7 +256,9 @@ impl ShardBlobs {
         let query = self.access().read_query.clone().ok_or_else(not_granted)?;
         let bytes = match self.blobs.cache.bytes(digest) {
             Some(bytes) => bytes,
-            None => self.blobs.transfers.size(&self.access(), *digest, &query).await?,
+            None => {
+                self.through_outages(async || self.blobs.transfers.size(&self.access(), *digest, &query).await).await?
+            }
         };
         Ok(BlobGrant { digest: *digest, bytes, query })
     }
@@ -254,6 +269,32 @@ impl ShardBlobs {
 
     pub(crate) fn check_cancelled(&self) -> Result<(), Fault> {
         if self.is_cancelled() { Err(Fault::new(FailureCode::Cancelled, "the shard was cancelled")) } else { Ok(()) }
+    }
+
+    /// Repeats a transfer for as long as it fails because the hub is in trouble or out of reach.
+    ///
+    /// If no node answers although the session has been up all along, the fault is this agent's, such as a blocked port.
+    async fn through_outages<T>(&self, transfer: impl AsyncFn() -> Result<T, Fault>) -> Result<T, Fault> {
+        let mut is_logged = false;
+        loop {
+            let started = Instant::now();
+            let fault = match transfer().await {
+                Ok(outcome) => return Ok(outcome),
+                Err(fault) => fault,
+            };
+            let connected_at = *self.blobs.connected_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let was_cut_off = fault.code == FailureCode::BlobUnreachable && connected_at.is_none_or(|at| at > started);
+            if fault.code != transfer::POSTPONED && !was_cut_off {
+                return Err(fault);
+            }
+            if self.has_lost_lease.load(Ordering::Relaxed) {
+                return Err(Fault::new(FailureCode::Cancelled, fault.detail));
+            }
+            if !std::mem::replace(&mut is_logged, true) {
+                tracing::warn!("waiting for the hub: {}", fault.detail);
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
     }
 
     /// Runs a transfer until it ends or the shard is cancelled.
@@ -304,6 +345,16 @@ impl ShardBlobs {
             let detail = format!("blob {} has {} bytes, not {}", entry.digest, entry.bytes, range.end);
             return Err(Fault::new(FailureCode::BlobUnreadable, detail));
         }
+        self.through_outages(async || self.try_download(grant, entry, file, range.clone()).await).await
+    }
+
+    async fn try_download(
+        &self,
+        grant: &BlobGrant,
+        entry: &Entry,
+        file: &File,
+        range: Range<u64>,
+    ) -> Result<(), Fault> {
         while entry.next_download(&range).is_some() {
             // Whoever waits here finds the blocks that were downloaded in the meantime.
             let _turn = entry.download.lock().await;

@@ -11,18 +11,27 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 
 /// How long the nodes are tried before a transfer fails that has made no progress.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often the progress of an upload is counted.
+const COUNT_INTERVAL: Duration = Duration::from_secs(10);
+/// The code of a transfer that the hub has put off because of trouble of its own.
+pub const POSTPONED: FailureCode = FailureCode::Overloaded;
 /// Maximum number of cached clients. Shards from earlier sessions may list other nodes.
 const CLIENTS_MAX: usize = 4;
 
 /// The HTTP clients of an agent.
 #[derive(Default)]
-pub struct Transfers(Mutex<Clients>);
+pub struct Transfers {
+    clients: Mutex<Clients>,
+    /// The total of all downloads and uploads so far.
+    pub transferred_bytes: AtomicU64,
+}
 
 #[derive(Default)]
 struct Clients {
@@ -39,7 +48,7 @@ impl std::fmt::Debug for Transfers {
 
 impl Transfers {
     fn clients(&self) -> MutexGuard<'_, Clients> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn prefer(&self, url: Option<String>) {
@@ -90,19 +99,31 @@ impl Transfers {
     ) -> Result<(), Fault> {
         let download = async {
             let client = &*self.client(access)?;
-            match try_download(client, grant, range.clone(), hashes, file).await {
+            match try_download(client, grant, range.clone(), hashes, file, &self.transferred_bytes).await {
                 Err(Error::DigestMismatch(_)) => client.avoid_store(),
                 done => return done,
             };
-            try_download(client, grant, range, hashes, file).await
+            try_download(client, grant, range, hashes, file, &self.transferred_bytes).await
         };
         download.await.map_err(|error| fault(&format!("blob {} of {} bytes", grant.digest, grant.bytes), error))
     }
 
     pub async fn upload(&self, access: &BlobAccess, digest: &Digest, contents: &Upload) -> Result<(), Fault> {
         let path = format!("/v1/blobs/{digest}?{}", access.write_query);
-        let upload = async { self.client(access)?.put(&path, contents, UploadOptions::default()).await };
-        upload.await.map_err(|error| fault(&format!("cannot upload {} bytes", contents.bytes()), error))
+        let options = UploadOptions::default();
+        let sent = options.sent.clone();
+        let mut upload = std::pin::pin!(async { self.client(access)?.put(&path, contents, options).await });
+        let mut counted = 0;
+        let outcome = loop {
+            let outcome = tokio::time::timeout(COUNT_INTERVAL, &mut upload).await;
+            let reached = sent.load(Ordering::Relaxed).max(counted);
+            self.transferred_bytes.fetch_add(reached - counted, Ordering::Relaxed);
+            counted = reached;
+            if let Ok(outcome) = outcome {
+                break outcome;
+            }
+        };
+        outcome.map_err(|error| fault(&format!("cannot upload {} bytes", contents.bytes()), error))
     }
 }
 
@@ -112,12 +133,14 @@ async fn try_download(
     range: Range<u64>,
     hashes: &OnceCell<Vec<BlockHash>>,
     file: &File,
+    transferred_bytes: &AtomicU64,
 ) -> Result<(), Error> {
     let path = format!("/v1/blobs/{}?{}", grant.digest, grant.query);
     let mut hasher = BlockHasher::starting_at(range.start);
     let write: Sink<'_> = &mut |chunk| {
         file.write_all_at(chunk, hasher.offset()).map_err(|error| Error::File { path: "blob cache".into(), error })?;
         hasher.update(chunk);
+        transferred_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         Ok(())
     };
     let receive = client.receive(&path, range.clone(), write);
@@ -162,6 +185,7 @@ fn fault(what: &str, error: Error) -> Fault {
         Code::BlobLost => return Fault::new(FailureCode::BlobLost, problem.detail),
         Code::QuotaExceeded => FailureCode::BlobQuotaExceeded,
         Code::PayloadTooLarge => FailureCode::OutputTooLarge,
+        _ if matches!(problem.status, 429 | 502..=504) => POSTPONED,
         _ => FailureCode::BlobUnreachable,
     };
     Fault::new(code, format!("{what}: {}", problem.detail))

@@ -28,7 +28,11 @@ use tokio::time::Instant;
 /// Bounds of the exponential reconnect backoff. The actual delay is uniformly random up to the current bound.
 pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(200);
 pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// A draining agent gives up if it cannot reach a hub for this long.
+/// Replaces [`PAUSE_MAX`] for an agent with work, which has only a grace period to return once the hub is back.
+const BUSY_PAUSE_MAX: Duration = Duration::from_secs(3);
+/// A draining agent whose shards have all ended waits this long for a hub to take their results.
+const DELIVERY_DEADLINE: Duration = Duration::from_secs(900);
+/// The same for an agent that has only a signature left to send.
 const DRAIN_DIAL_DEADLINE: Duration = Duration::from_secs(15);
 /// An agent gives up if a copy of it is still connected after this long. The session of a dead process ends sooner.
 const DUPLICATE_DEADLINE: Duration = Duration::from_secs(20);
@@ -228,6 +232,7 @@ impl Host for LocalHost {
     fn connected(&mut self, hubs: &[HubAddress]) {
         tracing::info!(agent = %self.stored.agent, hub = %self.hub, "connected");
         self.work.running_file.forget_previous();
+        self.work.blobs.set_connected(true);
         self.hubs_changed(hubs);
         self.phase.send_replace(Phase::Ready);
     }
@@ -317,10 +322,14 @@ async fn serve_sessions(
         if wanted == Order::Drain {
             agent.host.draining();
         }
+        if agent.machine.unfinished().next().is_some() {
+            unreached_since = Instant::now();
+        }
+        let patience = if agent.machine.leases().next().is_some() { DELIVERY_DEADLINE } else { DRAIN_DIAL_DEADLINE };
         match wanted {
             Order::Stop => return Stopped::Stopped,
             Order::Drain if agent.machine.is_idle() => return Stopped::Drained,
-            Order::Drain if unreached_since.elapsed() > DRAIN_DIAL_DEADLINE => return Stopped::Undelivered,
+            Order::Drain if unreached_since.elapsed() > patience => return Stopped::Undelivered,
             Order::Drain | Order::Run => {}
         }
         let known = agent.host.stored.hubs.clone();
@@ -347,6 +356,7 @@ async fn serve_sessions(
             }
             Err(error) => End::Unreached(with_causes(&error)),
         };
+        agent.host.work.blobs.set_connected(false);
         if end.was_up() {
             unreached_since = Instant::now();
             pause = PAUSE_MIN;
@@ -372,7 +382,7 @@ async fn serve_sessions(
         outages.session_ended(agent.host.stored.agent, &agent.host.hub, &end);
         // Full jitter, so that the agents of a failed node do not all reconnect at once.
         let sleep = tokio::time::sleep(rand::random_range(Duration::ZERO..pause));
-        pause = (pause * 2).min(PAUSE_MAX);
+        pause = (pause * 2).min(if agent.machine.is_idle() { PAUSE_MAX } else { BUSY_PAUSE_MAX });
         tokio::select! {
             biased;
             Ok(()) = order.changed() => {}

@@ -7,7 +7,7 @@ mod streams;
 pub use end::End;
 pub use host::{Host, ShardEvent};
 
-use forge_event::limits::{GRACE_MS_MAX, INLINE_BYTES_MAX};
+use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Capabilities, Digest, LeaseId, ResultOutcome, signing};
 use forge_network::{Connection, Identity, StreamSender};
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
@@ -54,43 +54,27 @@ pub struct AgentState<H> {
     pub slots: u32,
     pub capabilities: Capabilities,
     started: Instant,
-    /// When the last session ended.
-    offline_since: Instant,
 }
 
 impl<H: Host> AgentState<H> {
     pub fn new(machine: AgentSession, host: H, key: Identity, slots: u32, capabilities: Capabilities) -> AgentState<H> {
-        AgentState { machine, host, key, slots, capabilities, started: Instant::now(), offline_since: Instant::now() }
+        AgentState { machine, host, key, slots, capabilities, started: Instant::now() }
     }
 
     /// Waits for `future` between sessions, and keeps the shards going meanwhile.
     ///
-    /// After the longest grace period they are stopped, because the hub has given them to other agents. Tasks go on,
-    /// since the agent gets those back unless another has started them.
+    /// However long that takes, the hub may be the one in trouble, and then it keeps the agent's leases.
     pub async fn while_offline<T>(&mut self, future: impl Future<Output = T>) -> T {
-        let give_up_at = self.offline_since + Duration::from_millis(GRACE_MS_MAX);
         tokio::pin!(future);
         loop {
-            let is_working = self.disposable().next().is_some();
             tokio::select! {
                 biased;
                 output = &mut future => return output,
                 event = self.host.next() => if let ShardEvent::Ended(lease, outcome) = event {
                     self.machine.handle_finished(lease, outcome);
                 },
-                () = tokio::time::sleep_until(give_up_at), if is_working => {
-                    tracing::warn!(agent = %self.machine.agent(), "disconnected for too long; stopping shards");
-                    for lease in self.disposable().collect::<Vec<_>>() {
-                        self.machine.handle_cancel(lease);
-                        self.host.cancel(lease);
-                    }
-                }
             }
         }
-    }
-
-    fn disposable(&self) -> impl Iterator<Item = LeaseId> {
-        self.machine.unfinished().filter(|lease| self.host.status(*lease).is_none())
     }
 
     /// Returns all leases with their progress. A finished shard needs its lease until the hub has checked the result.
@@ -112,11 +96,7 @@ pub async fn run<C: Connection, H: Host>(
     order: &mut watch::Receiver<Order>,
 ) -> End {
     let end = match open(connection, agent).await {
-        Ok(session) => {
-            let end = session.serve(order).await;
-            agent.offline_since = Instant::now();
-            end
-        }
+        Ok(session) => session.serve(order).await,
         Err(end) => end,
     };
     agent.machine.handle_disconnected();

@@ -35,7 +35,7 @@ const SHUTTING_DOWN: &str = "the agent was shutting down";
 /// The shards that an agent has accepted. They keep running while the agent reconnects.
 pub(crate) struct Work {
     registry: Arc<Registry>,
-    /// That of the latest session.
+    /// The cluster's incarnation when this agent last connected.
     pub incarnation: EventIndex,
     pool: Pool,
     /// The kinds that the agent's owner accepts; empty means all.
@@ -43,12 +43,12 @@ pub(crate) struct Work {
     queue: RunQueue,
     /// The waiting tasks: when each arrived, and when it is handed back.
     waiting_tasks: BTreeMap<LeaseId, (Instant, Option<Instant>)>,
-    /// Each lasts until its shard has ended or been withdrawn.
+    /// Downloads of inputs for queued shards. Dropped when the shard ends or is withdrawn.
     prefetches: BTreeMap<LeaseId, Prefetch>,
     /// The shards that have started and have no outcome yet, including tasks that only wait for an upload.
     running: BTreeMap<LeaseId, ShardHost>,
     packs: Packs,
-    /// What has yet to be passed on.
+    /// Events that have not been sent to the hub yet.
     events: VecDeque<ShardEvent>,
     /// Shards that wait for a cancelled one with the same lease to stop. A recovered cluster may grant a lease again.
     successors: BTreeMap<LeaseId, Assign>,
@@ -194,10 +194,12 @@ impl Work {
     }
 
     pub(crate) fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
+        let transferred_bytes = self.blobs.transferred_bytes();
         let Some((arrived, _)) = self.waiting_tasks.get(&lease) else {
-            return self.running.get(&lease)?.attempt()?.status();
+            return self.running.get(&lease)?.attempt()?.status(transferred_bytes);
         };
-        let status = AttemptStatus { lease, phase: Phase::Fetching, ran: DurationMs(0), batch_size: None };
+        let status =
+            AttemptStatus { lease, phase: Phase::Fetching, ran: DurationMs(0), batch_size: None, transferred_bytes };
         (arrived.elapsed() >= REPORTED_AGE_MIN).then_some(status)
     }
 

@@ -4,7 +4,7 @@ use super::Session;
 use crate::dispatcher::streams::StreamResult;
 use forge_api::running::AttemptProgress;
 use forge_event::limits::{LISTED_ATTEMPTS_MAX, SALVAGED_BYTES_MAX};
-use forge_event::{AttemptSalvaged, AttemptStatus, AttemptsObserved, DurationMs, Fact, LeaseId, Timestamp};
+use forge_event::{AttemptSalvaged, AttemptStatus, AttemptsObserved, DurationMs, Elapsed, Fact, LeaseId};
 use forge_network::Connection;
 use forge_projections::Command;
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
@@ -18,8 +18,8 @@ const INTERVAL_MIN: Duration = Duration::from_millis(PROGRESS_INTERVAL_MS / 2);
 #[derive(Clone, Copy)]
 pub(super) struct LastReport {
     arrived: Instant,
-    /// The log time then. It is extrapolated while the log is idle, because this node's clock may differ from the leader's.
-    log_time: Timestamp,
+    /// The elapsed time then. It is extrapolated while the log is idle, because this node's clock may differ from the leader's.
+    log_time: Elapsed,
 }
 
 impl<C: Connection> Session<'_, C> {
@@ -44,8 +44,9 @@ impl<C: Connection> Session<'_, C> {
             self.last_report.map(|last| last.log_time.after(DurationMs((arrived - last.arrived).as_millis() as u64)));
         let is_running = |lease: &LeaseId| shards.binary_search_by_key(lease, |(lease, _)| *lease).is_ok();
         let (log_time, renewal) = self.hub.read(|world| {
-            let at = world.at.max(extrapolated.unwrap_or_default());
-            (at, world.scheduler.renewal((self.agent, self.epoch), is_running, &world.cluster, at))
+            let elapsed = world.elapsed().max(extrapolated.unwrap_or_default());
+            let at = world.clocks().date_of(elapsed);
+            (elapsed, world.scheduler.renewal((self.agent, self.epoch), is_running, &world.cluster, at))
         });
         self.last_report = Some(LastReport { arrived, log_time });
         if let Some(renewal) = renewal {
@@ -101,7 +102,9 @@ impl<C: Connection> Session<'_, C> {
         let now = self.hub.clock().now();
         let reports = self.hub.read(|world| {
             let grants = world.scheduler.leases().of(self.agent).iter().filter(|grant| grant.role.is_work());
-            let leases = grants.flat_map(|grant| grant.leases().map(|lease| (lease, grant.assigned_at)));
+            let leases = grants.flat_map(|grant| {
+                grant.leases().map(|lease| (lease, world.clocks().date_of(grant.assigned_at.elapsed)))
+            });
             let reports = leases.filter_map(|(lease, assigned_at)| {
                 let (_, permille) = shards[shards.binary_search_by_key(&lease, |(lease, _)| *lease).ok()?];
                 Some((lease, AttemptProgress::claimed(permille, now.max(world.at).since(assigned_at).0)?))

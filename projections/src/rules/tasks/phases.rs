@@ -6,8 +6,12 @@ use crate::scheduler::Observed;
 use crate::world::World;
 use forge_event::*;
 
+/// How often the progress of a long transfer is recorded, each time with a new allowance for its phase.
+const PROGRESS_INTERVAL: DurationMs = DurationMs(600_000);
+
 impl World {
-    /// Returns whether a report says anything new about a live attempt. That happens at most four times for each.
+    /// Returns whether a report says anything new about a live attempt. That happens four times for each, and then
+    /// only while its files are on their way.
     pub fn is_news(&self, agent: AgentId, status: &AttemptStatus) -> bool {
         let lease = status.lease;
         let attempts = self.scheduler.attempts();
@@ -17,7 +21,12 @@ impl World {
         let is_shortened = status.batch_size.is_some()
             && work.batch_of(lease.shard).count() > 1
             && attempts.observed(lease).is_none_or(|seen| !seen.is_shortened);
-        (status.phase > attempts.phase(lease) || is_shortened) && self.scheduler.leases().holds(agent, lease)
+        let has_progressed = attempts.observed(lease).is_some_and(|seen| {
+            let is_due = self.at >= self.cluster.time_of(seen.at).after(PROGRESS_INTERVAL);
+            is_due && seen.phase != Phase::Running && status.transferred_bytes > seen.transferred_bytes
+        });
+        (status.phase > attempts.phase(lease) || is_shortened || has_progressed)
+            && self.scheduler.leases().holds(agent, lease)
     }
 }
 
@@ -47,7 +56,8 @@ pub fn observed(world: &mut World, e: &AttemptsObserved) {
             is_shortened: status.batch_size.is_some()
                 || attempts.observed(status.lease).is_some_and(|seen| seen.is_shortened),
             cores: world.jobs[id].demand(shard).resources().cores,
-            ran: status.ran.min(now.at.since(grant.assigned_at)),
+            ran: status.ran.min(now.clocks().longest_since(grant.assigned_at)),
+            transferred_bytes: status.transferred_bytes,
             at: world.cluster.deadline(now.at),
         };
         world.scheduler.attempts_mut().observe(status.lease, seen);
