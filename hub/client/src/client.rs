@@ -4,6 +4,7 @@ use crate::config::{Config, Notice};
 use crate::error::{Error, Result, cause_of, problem_of};
 use crate::failed_attempts::{FailedAttempts, TIMEOUT_CAUSE};
 use crate::link::Link;
+use crate::outage::{Outage, Patience, Wait};
 use crate::request::{self, Request, Response};
 use forge_api::{Code, Problem};
 use futures::future::{BoxFuture, Shared};
@@ -32,6 +33,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 pub struct Client {
     pub(crate) config: Config,
     pub(crate) link: Link,
+    pub(crate) outage: Outage,
     /// Index of the node to try first.
     pub(crate) current: Arc<AtomicUsize>,
     /// The search for the nearest node, once it has started.
@@ -58,6 +60,7 @@ impl Client {
         let random_key = || format!("{:032x}", rand::random::<u128>());
         Ok(Client {
             link: Link::new(&config)?,
+            outage: Outage::default(),
             current: Arc::default(),
             search: OnceLock::new(),
             discovered: Mutex::default(),
@@ -166,6 +169,7 @@ impl Client {
     async fn try_nodes(&self, request: &Request, failed: &mut FailedAttempts) -> Option<Answer> {
         let started = Instant::now();
         let mut backoff = BACKOFF_MIN;
+        let mut wait = Wait::new(self);
         loop {
             let round = self.round(request, failed);
             let answer = match self.deadline() {
@@ -174,8 +178,16 @@ impl Client {
             };
             let limit = if failed.problem.is_none() { self.config.timeouts.unreachable } else { Duration::MAX };
             let remaining = self.time_until(started + request.retry_for.min(limit));
-            if answer.is_some() || backoff >= remaining || failed.is_permanent() {
+            if matches!(answer, Some(Ok(_))) || (failed.is_outcome_unknown && request.method != Method::GET) {
+                self.outage.accepted();
+            }
+            if answer.is_some() {
                 return answer;
+            }
+            // Even a wrong certificate may pass, as behind the captive portal of another network.
+            let cause = failed.problem.as_ref().map_or_else(|| failed.causes(), |problem| problem.detail.clone());
+            if !wait.goes_on(&cause) && (backoff >= remaining || failed.is_permanent()) {
+                return None;
             }
             self.explain_delay(failed, 0, remaining);
             tokio::time::sleep(backoff).await;
@@ -268,6 +280,9 @@ impl Client {
             let nodes = nodes.split(',').map(|url| url.trim().to_owned()).collect();
             *self.discovered.lock().unwrap_or_else(PoisonError::into_inner) = nodes;
         }
+        if let Some(warning) = response.header(forge_api::blob::WARNING_HEADER) {
+            self.notify(Notice::Warning(warning));
+        }
         let number = |name| response.header(name)?.parse().ok();
         if let Some(index) = number("forge-pruned-index") {
             self.notify(Notice::Pruned { index });
@@ -285,7 +300,9 @@ impl Client {
 
     /// Reports why there is no response yet. `pending` is the number of attempts still in flight.
     fn explain_delay(&self, failed: &FailedAttempts, pending: usize, remaining: Duration) {
-        if let Some(cause) = &failed.summary(self.config.nodes.len(), pending) {
+        if self.patience() != Patience::Unlimited
+            && let Some(cause) = &failed.summary(self.config.nodes.len(), pending)
+        {
             self.notify(Notice::Delayed { cause, remaining });
         }
     }

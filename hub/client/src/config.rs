@@ -69,6 +69,10 @@ pub enum Notice<'a> {
     Retrying { node: &'a str, cause: &'a str },
     /// There is no response yet, and the request will be retried for `remaining`.
     Delayed { cause: &'a str, remaining: Duration },
+    /// An outage has begun, and the client waits for its end. See [`Patience`](crate::Patience).
+    Waiting { cause: &'a str },
+    /// The hub has sent a warning.
+    Warning(&'a str),
     /// A response lacks the events up to `index`, because they have been pruned.
     Pruned { index: u64 },
     /// The point in the log that [`Config::at`] resolved to.

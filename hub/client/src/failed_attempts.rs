@@ -78,6 +78,11 @@ impl FailedAttempts {
         }
     }
 
+    /// Lists why each unresponsive node has not responded.
+    pub(crate) fn causes(&self) -> String {
+        self.no_response.iter().map(|(url, cause)| format!("{url}: {cause}")).collect::<Vec<_>>().join("; ")
+    }
+
     fn timed_out(&self) -> usize {
         self.no_response.values().filter(|cause| *cause == TIMEOUT_CAUSE).count()
     }
@@ -85,7 +90,7 @@ impl FailedAttempts {
 
 impl fmt::Display for FailedAttempts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let each = self.no_response.iter().map(|(url, cause)| format!("{url}: {cause}")).collect::<Vec<_>>().join("; ");
+        let each = self.causes();
         match (&self.problem, self.misconfiguration()) {
             (Some(problem), _) => problem.fmt(f),
             (_, Some((url, why))) => write!(f, "cannot connect to {url}: {why}"),

@@ -14,6 +14,9 @@ use tokio::time::Instant;
 
 /// A connection has stalled if nothing has moved for this long.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a silent HTTP/2 connection with open requests is checked, and how long it has to answer.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(15);
 /// Allows for the handshakes of TCP, a proxy and TLS at 300 ms, with lost packets.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Shorter, because the hub can stand in for its object store.
@@ -62,6 +65,8 @@ fn builder() -> ClientBuilder {
         _ => Policy::default().redirect(redirect),
     });
     let builder = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT).redirect(redirects);
+    // After a sleep or a change of network, every request would otherwise time out on the same dead connection.
+    let builder = builder.http2_keep_alive_interval(PING_INTERVAL).http2_keep_alive_timeout(PING_TIMEOUT);
     builder.tls_backend_rustls().user_agent(concat!("forge/", env!("CARGO_PKG_VERSION")))
 }
 

@@ -58,6 +58,8 @@ impl Client {
 
     /// Returns a job as soon as it has finished, or as it is after `wait`.
     pub async fn poll_job(&self, id: &str, wait: Duration) -> Result<Body<Job>> {
+        // An outage during the first long poll must not look like a hub that was never there.
+        let wait = if self.patience() == crate::Patience::OnceAccepted { Duration::ZERO } else { wait };
         let path = match wait.is_zero() {
             true => format!("/v1/jobs/{id}"),
             false => format!("/v1/jobs/{id}?until=terminal&wait={}ms", wait.as_millis()),

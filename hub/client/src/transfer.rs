@@ -4,6 +4,7 @@ use crate::client::Client;
 use crate::error::{Error, Result, cause_of, problem_of};
 use crate::failed_attempts::{FailedAttempts, TIMEOUT_CAUSE};
 use crate::link::STALL_TIMEOUT;
+use crate::outage::Wait;
 use bytes::Bytes;
 use forge_api::Code;
 use futures::stream::BoxStream;
@@ -19,7 +20,7 @@ const BACKOFF: Duration = Duration::from_millis(500);
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 /// How often a node that has not responded yet is asked whether it is alive.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a node that is alive may take to copy a file to or from its peers. It is the hub's own limit.
+/// How long a node that is alive may take to copy a file to or from its peers.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
 /// The attempts to transfer one resource.
@@ -35,13 +36,23 @@ pub(crate) struct Transfer<'a> {
     failures: Option<(Instant, usize)>,
     /// The last response to one of them, or else why each node gave none.
     problem: Option<Error>,
+    wait: Wait<'a>,
 }
 
 impl<'a> Transfer<'a> {
     pub fn new(client: &'a Client, path: &'a str) -> Transfer<'a> {
         let node = client.current.load(Ordering::Relaxed);
         let stay_until = Instant::now();
-        Transfer { client, path, node, stay_until, has_progressed: false, failures: None, problem: None }
+        Transfer {
+            client,
+            path,
+            node,
+            stay_until,
+            has_progressed: false,
+            failures: None,
+            problem: None,
+            wait: Wait::new(client),
+        }
     }
 
     fn url(&self) -> &str {
@@ -96,6 +107,7 @@ impl<'a> Transfer<'a> {
         self.has_progressed = true;
         self.failures = None;
         self.problem = None;
+        self.wait = Wait::new(self.client);
         self.stay_until = Instant::now() + invested.min(OUTAGE_MAX / 2);
     }
 
@@ -125,7 +137,8 @@ impl<'a> Transfer<'a> {
         };
         let (since, count) = self.failures.get_or_insert((Instant::now(), 0));
         *count += 1;
-        if !is_transient || (since.elapsed() >= patience && *count >= node_count) {
+        let is_exhausted = since.elapsed() >= patience && *count >= node_count;
+        if !is_transient || (!self.wait.goes_on(&error) && is_exhausted) {
             return Err(error);
         }
         self.problem = Some(error);
@@ -159,7 +172,10 @@ impl Client {
             let opened =
                 timeout(self.config.timeouts.attempt, async { successful(transfer.ask(request).await?).await });
             match opened.await.unwrap_or_else(|_| Err(transfer.no_response(TIMEOUT_CAUSE.into()))) {
-                Ok(response) => return Ok(with_idle_timeout(response.bytes_stream(), idle_timeout)),
+                Ok(response) => {
+                    self.outage.accepted();
+                    return Ok(with_idle_timeout(response.bytes_stream(), idle_timeout));
+                }
                 Err(error) => transfer.retry(error).await?,
             }
         }

@@ -8,7 +8,7 @@ use crate::terminal::progress::Progress;
 use forge_api::event::LogEntry;
 use forge_api::event_text::describe;
 use forge_api::job::{Job, JobState};
-use forge_client::{Body, Request};
+use forge_client::{Body, Patience, Request};
 use serde_json::{Map, Value};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -109,10 +109,17 @@ pub async fn poll_until_finished(
     poll: Duration,
     mut on_update: impl FnMut(&Job),
 ) -> Result<Body<Job>, Failure> {
+    session.stay_with_job();
     let deadline = session.client.deadline();
     loop {
         let poll = deadline.map_or(poll, |d| d.saturating_duration_since(Instant::now())).min(poll);
-        let job = session.client.poll_job(id, poll).await?;
+        let job = match session.client.poll_job(id, poll).await {
+            // Only the user's timeout ends a wait for the hub.
+            Err(forge_client::Error::Unavailable(_)) if session.client.patience() == Patience::Unlimited => {
+                return Err(timed_out(id));
+            }
+            job => job?,
+        };
         on_update(&job);
         if exit_of_state(job.state).is_some() || deadline.is_some_and(|d| Instant::now() >= d) {
             return Ok(job.without_field("meta"));
@@ -144,6 +151,7 @@ fn detached(session: &Session, id: &str) -> Failure {
 
 /// Passes each event to `handle` until the hub ends the stream.
 pub async fn events(session: &Session, path: &str, handle: &mut dyn FnMut(&Body<LogEntry>)) -> CommandResult {
+    session.stay_with_job();
     Ok(session.client.follow(path, handle).await.map(|()| 0)?)
 }
 

@@ -131,7 +131,7 @@ impl RemoteFile {
         if let (Some(digests), Some(version)) = (Digests::of_user(), &self.version) {
             digests.remember(version, blob);
         }
-        if blob.bytes > 0 && !session.missing_blobs(&[blob.digest]).await?.is_empty() {
+        if blob.bytes > 0 && !session.missing_blobs(&[blob.digest], true).await?.is_empty() {
             session.client.put_file(blob.digest, &path, Keep::WithJobs, sent).await?;
         }
         Ok(blob)
@@ -161,7 +161,7 @@ pub fn private_folder() -> Result<tempfile::TempDir, Failure> {
 /// Returns the blob of each file, after copying those that the project is not known to have. `noun` is the word for one.
 pub async fn copy_all(session: &Session, files: &[RemoteFile], noun: &str) -> Result<Vec<Slice>, Failure> {
     let mut blobs = Vec::from_iter(files.iter().map(|file| Digests::of_user()?.recall(file.version.as_ref()?)));
-    let missing = session.missing_blobs(&Vec::from_iter(blobs.iter().flatten().map(|blob| blob.digest))).await?;
+    let missing = session.missing_blobs(&Vec::from_iter(blobs.iter().flatten().map(|blob| blob.digest)), true).await?;
     let needed =
         Vec::from_iter((0..files.len()).filter(|at| blobs[*at].is_none_or(|blob| missing.contains(&blob.digest))));
     if !needed.is_empty() {

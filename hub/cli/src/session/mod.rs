@@ -11,7 +11,7 @@ use crate::terminal::notices::Notices;
 use crate::terminal::output::{self, Column};
 use contexts::Context;
 use forge_api::blob::{DIGESTS_MAX, ExistsRequest, MissingBlobs};
-use forge_client::{Body, Client, Config, Request};
+use forge_client::{Body, Client, Config, Patience, Request};
 use forge_event::{Digest, Timestamp};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -48,6 +48,10 @@ impl Session {
             ..Config::default()
         })?;
         global.in_project.iter().for_each(|project| client.select_project(project));
+        // A workflow engine sets this for the commands that it starts, since they belong to work that is under way.
+        if std::env::var_os("FORGE_WAIT_FOR_HUB").is_some_and(|value| value == "1") {
+            client.set_patience(Patience::Unlimited);
+        }
         Ok(Session { client, global, notices })
     }
 
@@ -56,11 +60,20 @@ impl Session {
         self.notices.as_of.get().copied().unwrap_or_else(now)
     }
 
-    /// Returns those of the blobs that the project does not have.
-    pub async fn missing_blobs(&self, digests: &[Digest]) -> Result<BTreeSet<Digest>, Failure> {
+    /// Has the command outlast any outage, as soon as the hub has accepted its next request. Call it before submitting or
+    /// looking up a job that the command waits for, follows or saves.
+    pub fn stay_with_job(&self) {
+        if self.client.patience() == Patience::Limited {
+            self.client.set_patience(Patience::OnceAccepted);
+        }
+    }
+
+    /// Returns those of the blobs that the project does not have. With `claim`, the others are kept for the next job.
+    pub async fn missing_blobs(&self, digests: &[Digest], claim: bool) -> Result<BTreeSet<Digest>, Failure> {
         let mut missing = BTreeSet::new();
         for digests in digests.chunks(DIGESTS_MAX) {
-            let request = Request::post("/v1/blobs/exists", &ExistsRequest { digests: digests.to_vec() });
+            let request =
+                Request::post("/v1/blobs/exists", &ExistsRequest { digests: digests.to_vec(), claim: Some(claim) });
             missing.extend(
                 self.client
                     .json::<MissingBlobs>(request)

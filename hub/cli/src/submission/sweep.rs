@@ -89,6 +89,9 @@ pub async fn submit(session: &Session, request: &Submit) -> CommandResult {
     let format = session.global.output;
     let id = ids::sweep(session.client.idempotency_key());
     let members = validate(session, request, &id).await?;
+    if request.should_wait() {
+        session.stay_with_job();
+    }
     let mut jobs = Vec::new();
     let mut progress = Progress::new(format);
     let outcome = tokio::select! { biased;

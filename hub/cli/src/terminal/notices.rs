@@ -10,13 +10,14 @@ pub struct Notices {
     format: Format,
     verbose: bool,
     hints: [Once; 3],
+    warning: Once,
     /// The log time that `--at` resolved to.
     pub as_of: OnceLock<Timestamp>,
 }
 
 impl Notices {
     pub fn new(format: Format, verbose: bool) -> Notices {
-        Notices { format, verbose, hints: [const { Once::new() }; 3], as_of: OnceLock::new() }
+        Notices { format, verbose, hints: [const { Once::new() }; 3], warning: Once::new(), as_of: OnceLock::new() }
     }
 
     /// Suppresses hints, for commands that take over the terminal.
@@ -31,6 +32,8 @@ impl Observer for Notices {
         let (once, hint) = match notice {
             Notice::Retrying { .. } if !self.verbose => return,
             Notice::Retrying { node, cause } => return output::err(&format!("{node}: {cause}; retrying")),
+            Notice::Waiting { cause } => return output::err(&format!("waiting for the hub: {cause}")),
+            Notice::Warning(text) => return self.warning.call_once(|| output::warn(text)),
             Notice::Delayed { cause, remaining } => {
                 (delayed, format!("{cause}; retrying for {:.0} s", remaining.as_secs_f64()))
             }

@@ -72,6 +72,9 @@ pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
     if !inputs.is_empty() {
         body["inputs"] = run::update_inputs(session, &id, inputs).await?.to_string().into();
     }
+    if *wait {
+        session.stay_with_job();
+    }
     let job: Body<Job> = session.client.json(Request::post(format!("/v1/jobs/{id}/retry"), &body)).await?;
     if *wait {
         output::hint(session.global.output, &format!("submitted {}", job.id));

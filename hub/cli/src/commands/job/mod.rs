@@ -229,6 +229,14 @@ const SHARDS: &[Column<Shard>] = &[
 ];
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
+    if let Verb::Wait { .. }
+    | Verb::Result { save: Some(_), .. }
+    | Verb::Events { follow: true, .. }
+    | Verb::Logs { follow: true, .. }
+    | Verb::Trace { id: None, .. } = verb
+    {
+        session.stay_with_job();
+    }
     match verb {
         Verb::Show(IdArgument { id }) if ids::is_sweep(&id) => sweep::show(session, &id, None).await,
         Verb::Result { id, save, failed: false } if ids::is_sweep(&id) => {
@@ -279,6 +287,9 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
         return crate::submission::sweep::submit(session, &request).await;
     }
     let body = request.upload(session).await?;
+    if request.should_wait() {
+        session.stay_with_job();
+    }
     let job = session.client.json(Request::post("/v1/jobs", &body)).await;
     let job: Body<Job> = job.map_err(|failure| request.with_fixes(failure.into(), format))?;
     let id = &job.id;
@@ -347,6 +358,7 @@ async fn show(session: &Session, id: &str) -> CommandResult {
 }
 
 pub async fn watch(session: &Session, id: &str) -> CommandResult {
+    session.stay_with_job();
     if ids::is_sweep(id) {
         return sweep::wait(session, id, None).await;
     }

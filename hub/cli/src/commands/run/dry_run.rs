@@ -87,7 +87,7 @@ pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -
     });
     let mut inputs = Vec::from_iter(inputs);
     inputs.sort_by_key(|input| std::cmp::Reverse(input.bytes));
-    let upload_bytes = upload::missing(session, job.blobs).await?.bytes();
+    let upload_bytes = upload::missing(session, job.blobs, false).await?.bytes();
     output::object(
         session.global.output,
         &Preview { tasks: job.task_count, commands, inputs, upload_bytes, remote, after },

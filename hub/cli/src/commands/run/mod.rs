@@ -51,6 +51,9 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
         body["spec"]["inputs"] = json!(blobs.add_manifest(&manifest));
     }
     upload::all(session, blobs).await?;
+    if !options.is_detached() {
+        session.stay_with_job();
+    }
 
     if options.is_single() {
         let done = single::run(session, options, &body, save).await;

@@ -16,7 +16,8 @@ use forge_api::requests::ReasonRequest;
 use forge_api::task::{Cause, Task, TaskState};
 use forge_api::task_log::LogStream;
 use forge_api::tree::{FileType, InputTree};
-use forge_client::Request;
+use forge_client::{Patience, Request};
+use forge_api::explain::Reason;
 use futures::FutureExt;
 use futures::future::{try_join, try_join_all};
 use serde_json::Value;
@@ -33,21 +34,40 @@ const LONG_POLL: Duration = Duration::from_secs(30);
 /// How long a job waits before the user is told why, on a terminal and elsewhere.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 const EXPLAIN_IN_SCRIPT_AFTER: Duration = Duration::from_secs(30);
+/// The same for the hub's own trouble, which is reported every time. Agents reconnect sooner than this.
+const EXPLAIN_OUTAGE_AFTER: Duration = Duration::from_secs(8);
 /// The exit codes of a process that was killed by SIGPIPE and by SIGTERM.
 const BROKEN_PIPE: u8 = 141;
 const TERMINATED: u8 = 143;
 
 /// Submits the job and relays its task. Whatever would have killed a local program cancels the job.
 pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Option<Save>) -> CommandResult {
-    // A signal during the submission is handled right after it, when there is a job to cancel.
     let mut interrupt = signal(SignalKind::interrupt()).context("handling signals")?;
     let mut terminate = signal(SignalKind::terminate()).context("handling signals")?;
-    let id = session.client.submit(body).await?;
     let resumes = body["spec"]["checkpoint"].as_array().is_some_and(|paths| !paths.is_empty());
-    let done = tokio::select! { biased;
-        _ = interrupt.recv() => Err(Failure::silent(INTERRUPTED)),
-        _ = terminate.recv() => Err(Failure::silent(TERMINATED)),
-        done = follow(session, options, &id, resumes, save) => done,
+    let mut signalled = async || {
+        let exit = tokio::select! {
+            biased;
+            _ = interrupt.recv() => INTERRUPTED,
+            _ = terminate.recv() => TERMINATED,
+        };
+        session.client.set_patience(Patience::Limited);
+        Failure::silent(exit)
+    };
+    // After a signal, the submission still gets its usual time, so that there is a job to cancel.
+    let mut submission = std::pin::pin!(session.client.submit(body));
+    let (id, done) = tokio::select! {
+        biased;
+        failure = signalled() => (submission.await?, Err(failure)),
+        id = &mut submission => {
+            let id = id?;
+            let done = tokio::select! {
+                biased;
+                failure = signalled() => Err(failure),
+                done = follow(session, options, &id, resumes, save) => done,
+            };
+            (id, done)
+        }
     };
     let exit = match done {
         Err(failure) if [INTERRUPTED, TERMINATED, BROKEN_PIPE].contains(&failure.exit) => failure.exit,
@@ -58,6 +78,7 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
         }
         done => return done,
     };
+    session.client.set_patience(Patience::Limited);
     let reason = ReasonRequest { reason: Some("forge run was interrupted".into()) };
     let cancelled = tokio::select! { biased;
         _ = interrupt.recv() => Err(Failure::silent(INTERRUPTED)),
@@ -186,10 +207,16 @@ async fn relay(session: &Session, job: &Job, relays: &mut [Relay]) -> Result<(),
 async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) -> Result<Job, Failure> {
     let patience = if std::io::stderr().is_terminal() { EXPLAIN_AFTER } else { EXPLAIN_IN_SCRIPT_AFTER };
     let mut explain_at = Some(Instant::now() + patience);
+    let mut last_code = None;
     let mut interval = POLL_INTERVAL_MIN;
     loop {
         let job = session.client.poll_job(id, interval).await?.into_inner();
         interval = (2 * interval).min(POLL_INTERVAL_MAX);
+        let code = job.waiting_reason.as_ref().map(|reason| reason.code);
+        let is_outage = matches!(code, Some(Reason::WaitingForStorage | Reason::WaitingForAgents));
+        if std::mem::replace(&mut last_code, code) != code && is_outage {
+            explain_at = Some(Instant::now() + EXPLAIN_OUTAGE_AFTER);
+        }
         if let Some(reason) = job.waiting_reason.as_ref().filter(|_| explain_at.is_some_and(|at| Instant::now() >= at))
         {
             output::note(session.global.output, &format!("{id} is waiting: {}", reason.text));

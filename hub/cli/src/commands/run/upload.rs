@@ -176,9 +176,9 @@ fn read(source: &Source) -> Result<Bytes, Failure> {
     }
 }
 
-/// Returns the blobs that the project does not have yet.
-pub async fn missing(session: &Session, Blobs(mut blobs): Blobs) -> Result<Blobs, Failure> {
-    let missing = session.missing_blobs(&Vec::from_iter(blobs.keys().copied())).await?;
+/// Returns the blobs that the project does not have yet. See [`Session::missing_blobs`] for `claim`.
+pub async fn missing(session: &Session, Blobs(mut blobs): Blobs, claim: bool) -> Result<Blobs, Failure> {
+    let missing = session.missing_blobs(&Vec::from_iter(blobs.keys().copied()), claim).await?;
     blobs.retain(|digest, _| missing.contains(digest));
     Ok(Blobs(blobs))
 }
@@ -187,7 +187,7 @@ pub async fn missing(session: &Session, Blobs(mut blobs): Blobs) -> Result<Blobs
 pub async fn all(session: &Session, mut blobs: Blobs) -> Result<(), Failure> {
     // A few small blobs are sent in the round trip that asking for them would take.
     if blobs.0.len() > UPLOADS_MAX || blobs.bytes() > SMALL_BYTES_MAX {
-        blobs = missing(session, blobs).await?;
+        blobs = missing(session, blobs, true).await?;
     }
     let total = blobs.bytes();
     let blobs = blobs.0;
