@@ -5,6 +5,7 @@ use crate::rng::SimRng;
 use forge_event::Timestamp;
 use forge_hub::Clock;
 use forge_rule_simulations::START_MS;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::runtime::{Builder, RngSeed};
 use tokio::time::Instant;
@@ -16,11 +17,11 @@ pub struct Skew {
     pub drift_permille: i64,
 }
 
-/// Creates a node's clock and random source.
-pub fn skewed(started: Instant, skew: Skew, rng: SimRng) -> Clock {
+/// Creates a node's clock and random source. `step_ms` is added to the date, and may change at any time.
+pub fn skewed(started: Instant, skew: Skew, step_ms: Arc<AtomicI64>, rng: SimRng) -> Clock {
     let now = move || {
         let passed = started.elapsed().as_millis() as i64;
-        let wrong = skew.offset_ms + passed * skew.drift_permille / 1000;
+        let wrong = step_ms.load(Ordering::Relaxed) + skew.offset_ms + passed * skew.drift_permille / 1000;
         Timestamp(START_MS.saturating_add_signed(passed + wrong))
     };
     let rng = Mutex::new(rng);

@@ -13,6 +13,7 @@ use forge_event::*;
 use forge_log::{Appended, Log};
 use forge_projections::RULES_VERSION;
 use forge_projections::jobs::Job;
+use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -153,6 +154,29 @@ impl FaultInjector {
             Fault::BitRot { target } => self.rot(self.node(target)).await,
             Fault::Prune => self.prune().await,
             Fault::StaleBatch => self.append_stale_batch().await,
+            Fault::HubOffline { for_ms } => {
+                self.trace.count_fault("hub offline");
+                let agent_count = self.oracle.read(|world| world.agents.iter().count() as u64);
+                let agents = Vec::from_iter((1..=agent_count).map(Endpoint::Agent));
+                join_all((1..=NODES).map(|node| self.cut_links(Endpoint::Node(node), &agents, for_ms, (true, true))))
+                    .await;
+            }
+            Fault::DisksStall { for_ms } => {
+                self.trace.count_fault("disks stalled");
+                (1..=NODES).for_each(|node| self.cluster.storage(node).set_sync((for_ms, for_ms)));
+                tokio::time::sleep(Duration::from_secs(2)).await;
+                (1..=NODES).for_each(|node| self.cluster.storage(node).set_sync(SYNC_MS));
+            }
+            Fault::FilesUnwritable { node_count, for_ms } => {
+                self.trace.count_fault("files unwritable");
+                let dirs =
+                    Vec::from_iter((1..=node_count).filter_map(|node| self.cluster.blobs(node)?.dir().ok().cloned()));
+                crate::hub_faults::block_writes(&dirs, Duration::from_millis(for_ms)).await;
+            }
+            Fault::ClockStep { node_count, by_ms } => {
+                self.trace.count_fault("clock stepped");
+                (1..=NODES).for_each(|node| self.cluster.step_clock(node, if node <= node_count { by_ms } else { 0 }));
+            }
             Fault::AgentOffline { agent, for_ms } => {
                 self.trace.count_fault("agent offline");
                 let nodes: Vec<Endpoint> = (1..=NODES).map(Endpoint::Node).collect();
@@ -249,12 +273,13 @@ impl FaultInjector {
     async fn append_stale_batch(&self) {
         let Some(leader) = self.cluster.leader() else { return };
         let (Some(log), Some((hub, _))) = (self.cluster.log(leader), self.cluster.hub(leader)) else { return };
-        let (head, at) = hub.read(|world| (world.head, world.at));
+        let (head, Clocks { at, elapsed }) = hub.read(|world| (world.head, world.clocks()));
         let expected = Head { digest: Digest::of(&head.digest.0), ..head };
         let observed = AgentsObserved { node: NodeId(leader), agents: Vec::new() };
         let batch = EventBatch {
             expected,
             at,
+            elapsed,
             salt: [7; 32],
             rules_version: RULES_VERSION,
             facts: vec![observed.into()],

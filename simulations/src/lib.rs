@@ -20,6 +20,7 @@ mod durability;
 mod faults;
 pub mod files;
 mod holds;
+mod hub_faults;
 pub mod invariants;
 mod lifecycles;
 pub mod long_shards;
@@ -53,6 +54,8 @@ pub struct Options {
     pub without_faults: bool,
     /// Replace nodes and disks while files are uploaded, instead of running jobs.
     pub durability: bool,
+    /// Inject long outages of the hub, and no fault of any agent.
+    pub hub_faults: bool,
     /// Run long shards among short ones, instead of the usual jobs and faults.
     pub long_shards: Option<long_shards::LongShards>,
 }

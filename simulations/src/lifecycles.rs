@@ -22,6 +22,7 @@ pub(crate) struct Lifecycle {
 pub(crate) struct End {
     pub index: EventIndex,
     pub at: Timestamp,
+    pub elapsed: Elapsed,
     pub state: JobState,
     /// The digest of the result document, if the job succeeded.
     pub result: Option<Digest>,
@@ -41,7 +42,7 @@ impl Lifecycles {
                 self.jobs.insert(JobId::from_event(index), job);
             }
             let Some(job) = job_of(event).and_then(|id| self.jobs.get_mut(&id)) else { continue };
-            let end = |state, result| Some(End { index, at: batch.at, state, result });
+            let end = |state, result| Some(End { index, at: batch.at, elapsed: batch.elapsed, state, result });
             match event {
                 Event::JobSucceeded(e) => job.end = end(JobState::Succeeded, Some(e.digest)),
                 Event::JobFailed(_) => job.end = end(JobState::Failed, None),

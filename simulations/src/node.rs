@@ -26,7 +26,7 @@ use forge_hub::{Hub, Metrics};
 use forge_log::{Disk, Executor, Log, Machine, Options, RaftLog};
 use forge_network::{INBOX_LINKS_MAX, Identity, Incoming};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -72,6 +72,7 @@ struct NodeSlot {
     retired: RetiredJobs,
     identity: Arc<Identity>,
     skew: Skew,
+    clock_step_ms: Arc<AtomicI64>,
     start_count: u64,
     running: Option<Running>,
     rng: SimRng,
@@ -118,6 +119,7 @@ impl Cluster {
                     retired: RetiredJobs::default(),
                     identity,
                     skew,
+                    clock_step_ms: Arc::default(),
                     start_count: 0,
                     running: None,
                     rng,
@@ -197,6 +199,11 @@ impl Cluster {
         lock(&self.0.nodes)[&node].storage.clone()
     }
 
+    /// Sets how far the node's wall clock is off, in addition to its skew.
+    pub fn step_clock(&self, node: u64, by_ms: i64) {
+        lock(&self.0.nodes)[&node].clock_step_ms.store(by_ms, Ordering::Relaxed);
+    }
+
     pub fn start_count(&self, node: u64) -> u64 {
         lock(&self.0.nodes)[&node].start_count
     }
@@ -256,7 +263,7 @@ impl Cluster {
                 shared.trace.count_fault("clock skewed");
             }
             let rng = SimRng::of(shared.seed, &format!("clock {node} {}", slot.start_count));
-            let clock = clock::skewed(shared.started, slot.skew, rng);
+            let clock = clock::skewed(shared.started, slot.skew, slot.clock_step_ms.clone(), rng);
             (slot.storage.clone(), slot.storage.power_on(), slot.identity.clone(), slot.start_count, clock)
         };
         shared.trace.note(Kind::Fault, node, start_number, b"start");

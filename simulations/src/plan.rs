@@ -118,6 +118,24 @@ pub enum Fault {
     BitRot {
         target: Target,
     },
+    /// No node can reach any agent for `for_ms`.
+    HubOffline {
+        for_ms: u64,
+    },
+    /// The disks of all nodes take this long for their next sync.
+    DisksStall {
+        for_ms: u64,
+    },
+    /// The first `node_count` nodes cannot write files for `for_ms`.
+    FilesUnwritable {
+        node_count: u64,
+        for_ms: u64,
+    },
+    /// The date on the first `node_count` nodes is wrong by this much, until the next such fault.
+    ClockStep {
+        node_count: u64,
+        by_ms: i64,
+    },
     /// The agent can reach no node for `for_ms`, and keeps computing.
     AgentOffline {
         agent: u64,
@@ -155,6 +173,8 @@ pub struct Plan {
     /// A limit for the scheduler's searches that is small enough to be reached.
     pub search_limit: Option<u16>,
     pub long_shards: Option<LongShards>,
+    /// Whether all agents are honest and stay up, so that no attempt may be lost.
+    pub has_only_hub_faults: bool,
 }
 
 impl Plan {
@@ -200,6 +220,7 @@ impl Plan {
             awaits_sweep: is_long,
             search_limit: *rng.pick(&[None, Some(1), Some(1), Some(2)]),
             long_shards: None,
+            has_only_hub_faults: false,
         }
     }
 }

@@ -89,7 +89,7 @@ pub async fn bootstrap(cluster: &Cluster, seed: u64) -> Result<(), String> {
         public_key: cluster.identity(1).public_key(),
         admin_key: Digest::of(b"admin"),
     };
-    let clock = clock::skewed(Instant::now(), Skew::default(), SimRng::of(seed, "genesis"));
+    let clock = clock::skewed(Instant::now(), Skew::default(), Arc::default(), SimRng::of(seed, "genesis"));
     genesis::found(&log, &committed, &genesis_config, &clock, &Registry).await.map_err(|e| e.to_string())
 }
 

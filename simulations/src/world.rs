@@ -41,7 +41,11 @@ pub fn run_seed(seed: u64, options: Options) -> Report {
 
 /// Returns the plan that [`run_seed`] follows.
 pub fn plan_of(seed: u64, options: Options) -> Plan {
-    let mut plan = options.long_shards.map_or_else(|| Plan::of(seed), |long_shards| long_shards.plan(seed));
+    let mut plan = match options.long_shards {
+        Some(long_shards) => long_shards.plan(seed),
+        None if options.hub_faults => crate::hub_faults::plan(seed),
+        None => Plan::of(seed),
+    };
     if options.without_faults {
         plan.schedule.clear();
         plan.conditions = LinkConditions::perfect();
@@ -93,6 +97,9 @@ async fn run_scenario(
     }
     if let Some(long_shards) = plan.long_shards {
         long_shards.start(cluster, oracle).await?;
+    }
+    if plan.has_only_hub_faults {
+        oracle.observe(&Observation::OnlyHubFaults);
     }
     if plan.is_wide_area {
         network.set_geography(crate::network::Geography::wide_area(plan.seed));

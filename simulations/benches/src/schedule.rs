@@ -219,8 +219,10 @@ impl Hub {
         let at = self.world.at.after(self.batch_ms);
         let salt = Digest::of(&batches.to_le_bytes()).0;
         let started = Instant::now();
-        let batch =
-            self.world.derive_batch(at, salt, facts, &Registry).map_err(|r| anyhow!("a fact was rejected: {r}"))?;
+        let batch = self
+            .world
+            .derive_batch(Clocks::steady(at), salt, facts, &Registry)
+            .map_err(|r| anyhow!("a fact was rejected: {r}"))?;
         let frame = self.world.finish_batch(&batch);
         self.spent += started.elapsed();
         if frame.len() > limits::BATCH_BYTES_MAX {

@@ -67,7 +67,7 @@ impl<F: Adapters> StateOnly<F> {
     pub fn batch(&mut self, at: Timestamp, facts: Vec<Fact>) -> (EventIndex, usize) {
         let salt = self.rng.bytes();
         let world = &mut self.world;
-        world.begin_batch(at, salt);
+        world.begin_batch(Clocks::steady(at), salt);
         let admitted = facts.into_iter().filter_map(|mut fact| {
             if let Event::ResultReceived(e) = &mut fact.event {
                 e.position = world.aggregation.chains()[e.agent].position() + 1;
@@ -78,7 +78,15 @@ impl<F: Adapters> StateOnly<F> {
         });
         let facts = admitted.collect();
         let decisions = world.decide(self.adapters);
-        let batch = EventBatch { expected: world.head, at, salt, rules_version: RULES_VERSION, facts, decisions };
+        let batch = EventBatch {
+            expected: world.head,
+            at,
+            elapsed: world.elapsed(),
+            salt,
+            rules_version: RULES_VERSION,
+            facts,
+            decisions,
+        };
         if !batch.is_empty() {
             let frame = world.finish_batch(&batch);
             self.log.iter_mut().for_each(|log| log.extend_from_slice(&frame));

@@ -229,11 +229,18 @@ impl Host for SimHost {
 
     fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
         if self.running.get(&lease)?.started > Instant::now() {
-            return Some(AttemptStatus { lease, phase: Phase::Fetching, ran: DurationMs(0), batch_size: None });
+            return Some(AttemptStatus {
+                lease,
+                phase: Phase::Fetching,
+                ran: DurationMs(0),
+                batch_size: None,
+                transferred_bytes: 0,
+            });
         }
         let shard = self.running.get(&lease).filter(|shard| shard.started.elapsed().as_secs() > 0)?;
         let batch_size = program::result(&shard.assign)?.earlier.map(|earlier| u32::from(earlier.count) + 1);
         Some(AttemptStatus {
+            transferred_bytes: 0,
             lease,
             phase: Phase::Running,
             ran: DurationMs(shard.started.elapsed().as_millis() as u64),

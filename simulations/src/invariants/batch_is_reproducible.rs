@@ -24,10 +24,10 @@ impl Invariant for BatchIsReproducible {
 /// Describes how the result differs from the recorded batch. `world` is unusable afterwards.
 pub fn rederive(world: &mut World, batch: &CommittedBatch) -> Result<(), String> {
     let recorded = &batch.batch;
-    if recorded.at < world.at {
+    if recorded.elapsed < world.elapsed() {
         return Err("log time went backwards".into());
     }
-    let derived = world.derive_batch(recorded.at, recorded.salt, recorded.facts.clone(), &Registry);
+    let derived = world.derive_batch(recorded.clocks(), recorded.salt, recorded.facts.clone(), &Registry);
     let derived = derived.map_err(|reason| format!("fact rejected: {reason}"))?;
     if derived.decisions != recorded.decisions {
         let both = derived.decisions.iter().zip(&recorded.decisions);

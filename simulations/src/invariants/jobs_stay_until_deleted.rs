@@ -46,7 +46,9 @@ impl JobsStayUntilDeleted {
                 Event::JobDeleted(JobDeleted { job, .. }) => {
                     let end = self.lifecycles.jobs.get(job).and_then(|job| job.end);
                     let end = end.ok_or_else(|| format!("{job} was deleted before it finished"))?;
-                    let has_expired = self.retention.is_some_and(|period| end.at.after(period) <= batch.at);
+                    // No run is long enough to confirm a jump of the date, so both clocks must agree.
+                    let age = batch.at.since(end.at).min(batch.elapsed.since(end.elapsed));
+                    let has_expired = self.retention.is_some_and(|period| age >= period);
                     let is_requested = origin.is_some_and(|origin| origin.key.is_some());
                     ensure(is_requested || has_expired, || format!("{job} was deleted before it expired"))?;
                 }

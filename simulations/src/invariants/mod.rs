@@ -15,6 +15,7 @@ mod earnings_within_payments;
 mod every_job_ends;
 mod files_match_blobs;
 mod files_read_back;
+mod hub_trouble_costs_nothing;
 mod idempotent_submissions;
 mod job_limits_are_exact;
 mod jobs_stay_until_deleted;
@@ -87,6 +88,8 @@ pub enum Observation<'a> {
     Started { agent: AgentId, lease: LeaseId },
     /// A shard finished, was cancelled, or was lost in a crash.
     Stopped { agent: AgentId, lease: LeaseId },
+    /// No agent will have a fault in this run.
+    OnlyHubFaults,
     /// The job with the long shards was submitted.
     LongJob(JobId),
     /// How far a node has purged its Raft log, and how far it and a majority have archived. Each value is the Raft
@@ -164,6 +167,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(runnable_work_starts::RunnableWorkStarts::default()),
         Box::new(preemptions_are_bounded::PreemptionsAreBounded::default()),
         Box::new(bugs_are_contained::BugsAreContained::default()),
+        Box::new(hub_trouble_costs_nothing::HubTroubleCostsNothing::default()),
         Box::new(nodes_stay_up::NodesStayUp),
         Box::new(every_job_ends::EveryJobEnds),
     ]

@@ -12,9 +12,9 @@ pub struct PayWithinCoreTime {
     prices: BTreeMap<u32, u128>,
     /// The agents that held tasks after the last batch, and the time of that.
     busy: Vec<(ProviderId, u32)>,
-    at: Timestamp,
+    at: Clocks,
     /// When each lease was last revoked. Its agent may be working on it, and get it back.
-    revoked_at: BTreeMap<LeaseId, Timestamp>,
+    revoked_at: BTreeMap<LeaseId, Clocks>,
     unpaid_core_ms: BTreeMap<ProviderId, i128>,
 }
 
@@ -25,12 +25,12 @@ impl Invariant for PayWithinCoreTime {
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
-        let at = batch.batch.at;
+        let at = batch.batch.clocks();
         let owner = |agent: AgentId| (world.agents[agent].provider, world.scheduler.workers()[agent].capacity.cores);
         let mut add = |(provider, cores): (ProviderId, u32), ms: i128| {
             *self.unpaid_core_ms.entry(provider).or_default() += i128::from(cores) * ms
         };
-        self.busy.iter().for_each(|agent| add(*agent, at.since(self.at).0.into()));
+        self.busy.iter().for_each(|agent| add(*agent, at.longest_since(self.at).0.into()));
         for (index, event) in batch.batch.events() {
             match event {
                 Event::PricesChanged(e) => self
@@ -49,7 +49,7 @@ impl Invariant for PayWithinCoreTime {
                         attempt: e.attempt,
                     }) =>
                 {
-                    add(owner(e.agent), at.since(*since).0.into())
+                    add(owner(e.agent), at.longest_since(*since).0.into())
                 }
                 Event::CreditAccrued(e) if self.jobs.contains(&e.job) => {
                     add((e.provider, 1), -(e.rate.of(e.count.into()) * 1000 / self.prices[&e.prices]).cast_signed())

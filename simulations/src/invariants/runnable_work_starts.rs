@@ -3,7 +3,7 @@
 //! The check scans all jobs and agents. It uses neither the queue nor any index of the scheduler.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::{AgentId, DurationMs, JobId, ShardIndex, Timestamp};
+use forge_event::{AgentId, DurationMs, Elapsed, JobId, ShardIndex};
 use forge_projections::World;
 use forge_projections::demand::{Demand, Sharing};
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ const UNTOUCHED_CHECKED_MAX: usize = 10;
 #[derive(Default)]
 pub struct RunnableWorkStarts {
     /// The shards that could start on an agent, and since when that has been so after every batch.
-    startable_since: BTreeMap<(JobId, ShardIndex, AgentId), Timestamp>,
+    startable_since: BTreeMap<(JobId, ShardIndex, AgentId), Elapsed>,
 }
 
 impl Invariant for RunnableWorkStarts {
@@ -27,6 +27,9 @@ impl Invariant for RunnableWorkStarts {
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Committed { world, .. } = observation else { return Ok(()) };
         let earlier = std::mem::take(&mut self.startable_since);
+        if world.cluster.storage_fault() == Some(forge_event::StorageFault::LogFull) {
+            return Ok(());
+        }
         let runnable = runnable(world);
         for (agent, _) in world.agents.iter().filter(|(id, _)| takes_work(world, *id)) {
             let suitable = runnable.iter().filter(|(.., demand)| world.scheduler.workers().meets(agent, demand));
@@ -36,8 +39,8 @@ impl Invariant for RunnableWorkStarts {
             for &(job, shard, _) in
                 suitable.filter(|(job, shard, _)| !may_be_held && may_retry(world, *job, *shard, agent))
             {
-                let since = earlier.get(&(job, shard, agent)).copied().unwrap_or(world.at);
-                let waited = world.at.since(since);
+                let since = earlier.get(&(job, shard, agent)).copied().unwrap_or(world.elapsed());
+                let waited = world.elapsed().since(since);
                 ensure(waited <= DELAY_MAX, || {
                     format!("{job}.{shard} could have started on {agent} {} ms ago", waited.0)
                 })?;
@@ -56,7 +59,8 @@ fn runnable(world: &World) -> Vec<(JobId, ShardIndex, Demand)> {
         if job.paused.is_some() || job.is_starved() || job.concurrency_room() == Some(0) {
             continue;
         }
-        let retries = work.requeued().filter(|shard| work.wait(*shard).is_some_and(|wait| wait.ready_at <= world.at));
+        let retries =
+            work.requeued().filter(|shard| work.wait(*shard).is_some_and(|wait| wait.ready_at <= world.elapsed()));
         let shards =
             retries.chain(work.untouched().runs().flat_map(|run| run.first..=run.last).take(UNTOUCHED_CHECKED_MAX));
         runnable.extend(shards.map(|shard| (id, shard, work.demand(job, shard).into_owned())));
@@ -87,7 +91,8 @@ fn fits(world: &World, agent: AgentId, demand: &Demand) -> bool {
 fn may_retry(world: &World, job: JobId, shard: ShardIndex, agent: AgentId) -> bool {
     let setbacks = &world.scheduler.history(job, shard).setbacks;
     let wait = world.scheduler.work(job).and_then(|work| work.wait(shard));
-    let is_avoided = setbacks.failed_by.contains(&agent) && wait.is_some_and(|wait| world.at < wait.avoids_until);
+    let is_avoided =
+        setbacks.failed_by.contains(&agent) && wait.is_some_and(|wait| world.elapsed() < wait.avoids_until);
     let is_witness =
         setbacks.crashed.iter().all(|crashed| world.agents[*crashed].provider != world.agents[agent].provider);
     !is_avoided && is_witness && setbacks.stallers().all(|staller| staller != agent)

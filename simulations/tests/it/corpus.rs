@@ -48,3 +48,10 @@ fn fault_free_run_keeps_its_leader_and_finishes_its_jobs() {
     assert_eq!(report.leader_changes, 0, "the leader changed without faults");
     assert!(report.jobs >= 50 && report.succeeded > report.jobs / 2, "too few jobs succeeded: {report:?}");
 }
+
+#[test]
+fn outages_of_the_hub_cost_no_attempt() {
+    let report = run_seed(1, Options { hub_faults: true, ..Options::default() });
+    assert_eq!(report.failures, vec![], "an invariant failed");
+    assert!(report.faults.contains_key("leases paused"), "the hub never lost its agents: {report:?}");
+}

@@ -215,9 +215,8 @@ impl Fleet {
         self.term += 1;
         let node = NODE;
         let term = self.term;
-        let wall = self.now;
-        let extend_ms = self.hub.world.deadline_extension(self.now).0;
-        let facts = vec![LeaderStarted { node, term, wall, extend_ms }.into(), NodeLost { node, term }.into()];
+
+        let facts = vec![LeaderStarted { node, term }.into(), NodeLost { node, term }.into()];
         assert_eq!(self.hub.batch(self.now, facts).1, 2, "the new leader's facts are admitted");
     }
 
