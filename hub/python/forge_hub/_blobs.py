@@ -11,8 +11,8 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager, suppress
+from concurrent.futures import Future, as_completed, wait
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Protocol, TypeVar
 from urllib.parse import quote
@@ -23,6 +23,7 @@ from urllib3.exceptions import HTTPError, ProtocolError
 
 from ._progress import Bar
 from ._transport import Transport
+from ._waiting import Threads, check_wanted
 from .errors import ForgeError, InvalidRequestError, UnavailableError
 
 Buffer = bytes | bytearray | memoryview
@@ -112,27 +113,26 @@ def upload_file(transport: Transport, path: str | os.PathLike[str]) -> str:
 
 def in_parallel(request: Callable[[T], R], items: Sequence[T]) -> list[R]:
     """Like `map`, but a few at a time, which hides the round trips."""
-    # A progress bar needs the main thread, and no other can be started once that has ended.
-    if len(items) <= 1 or getattr(threading, "_SHUTTING_DOWN", False):
+    # A progress bar needs the main thread.
+    if len(items) <= 1:
         return list(map(request, items))
-    with _threads(PARTS) as (pool, _):
-        return list(pool.map(request, items))
+    positions = deque(range(len(items)))
+    results: dict[int, R] = {}
 
+    def work() -> None:
+        while True:
+            check_wanted()
+            try:
+                position = positions.popleft()
+            except IndexError:
+                return
+            results[position] = request(items[position])
 
-@contextmanager
-def _threads(count: int) -> Iterator[tuple[ThreadPoolExecutor, Callable[[], None]]]:
-    """Yield a pool, and a function that raises in its threads once the caller has left, as after Ctrl-C."""
-    pool, left = ThreadPoolExecutor(count, "forge-transfer"), threading.Event()
-
-    def check() -> None:
-        if left.is_set():
-            raise ForgeError("the transfer was abandoned")
-
-    try:
-        yield pool, check
-    finally:
-        left.set()
-        pool.shutdown(wait=False, cancel_futures=True)
+    with Threads() as threads:
+        workers = [threads.start(work) for _ in items[:PARTS]]
+        for worker in as_completed(workers):
+            worker.result()
+    return [results[position] for position in range(len(items))]
 
 
 def _put(
@@ -160,7 +160,7 @@ def _put(
 
     def body(start: int, offset: int, length: int) -> Iterator[bytes]:
         for chunk in chunks(start + offset):
-            check()
+            check_wanted()
             yield chunk[: length - offset]
             sent[start] = offset = min(length, offset + len(chunk))
             if not split:
@@ -182,7 +182,7 @@ def _put(
             split = split is None and offset == 0 and size >= SPLIT_BYTES_MIN and transport.is_far()
             if not split:
                 return put(node, {}, offset, size - offset, body(0, offset, size))
-        parts = [pool.submit(send_part, node, part) for part in range(PARTS)]
+        parts = [threads.start(send_part, node, part) for part in range(PARTS)]
         while wait(parts, timeout=0.2).not_done:
             bar.show(sum(sent.values()), size)
         try:
@@ -196,7 +196,7 @@ def _put(
             split = False
             attempt(node)
 
-    with Bar(f"Uploading {name or 'data'}", unit="B") as bar, _threads(PARTS) as (pool, check):
+    with Bar(f"Uploading {name or 'data'}", unit="B") as bar, Threads() as threads:
         transport.retrying(attempt, progress=lambda: sum(sent.values()))
     return digest
 
@@ -212,7 +212,7 @@ def read(transport: Transport, path: str, digest: str) -> io.BytesIO:
 def read_range(transport: Transport, path: str, start: int, end: int) -> bytes:
     """Download a part of the file at a REST path, which the caller has to verify."""
     chunks: list[bytes] = []
-    _receive(transport, path, start, end, chunks.append, lambda: None)
+    _receive(transport, path, start, end, chunks.append)
     return b"".join(chunks)
 
 
@@ -240,7 +240,7 @@ def save(transport: Transport, path: str, digest: str, target: Path, contents: b
             else:
                 _get(transport, path, digest, file)
         partial.replace(target)
-    except (KeyboardInterrupt, UnavailableError):
+    except (KeyboardInterrupt, TimeoutError, UnavailableError):
         with suppress(OSError):
             partial.replace(kept)
         raise
@@ -270,30 +270,23 @@ def _try_get(transport: Transport, path: str, file: BinaryIO) -> str:
         hasher.update(chunk)
         bar.show(file.tell(), max(size, file.tell()))
 
-    def piece(start: int, end: int) -> bytes:
-        chunks: list[bytes] = []
-        _receive(transport, path, start, end, chunks.append, check)
-        return b"".join(chunks)
-
-    with Bar("Downloading", unit="B") as bar, _threads(DOWNLOAD_CONNECTIONS_MAX) as (pool, check):
-        size = _receive(transport, path, file.tell(), file.tell() + PIECE_BYTES_MIN, write, check)
+    with Bar("Downloading", unit="B") as bar, Threads() as threads:
+        size = _receive(transport, path, file.tell(), file.tell() + PIECE_BYTES_MIN, write)
         if not transport.is_far() or size == _END:
-            _receive(transport, path, file.tell(), size, write, check)
+            _receive(transport, path, file.tell(), size, write)
         else:
             step = min(max(size // DOWNLOAD_CONNECTIONS_MAX, PIECE_BYTES_MIN), PIECE_BYTES_MAX)
             pieces: deque[Future[bytes]] = deque()
             for start in range(file.tell(), size, step):
                 if len(pieces) == DOWNLOAD_CONNECTIONS_MAX:
                     write(pieces.popleft().result())
-                pieces.append(pool.submit(piece, start, start + step))
+                pieces.append(threads.start(read_range, transport, path, start, start + step))
             while pieces:
                 write(pieces.popleft().result())
     return f"blake3:{hasher.hexdigest()}"
 
 
-def _receive(
-    transport: Transport, path: str, at: int, end: int, write: Callable[[bytes], None], check: Callable[[], None]
-) -> int:
+def _receive(transport: Transport, path: str, at: int, end: int, write: Callable[[bytes], None]) -> int:
     """Pass a range of a file to `write`. Return the size of the file, or `_END` if that is not known."""
     size = _END
 
@@ -307,7 +300,7 @@ def _receive(
             position = at if response.status == 206 else 0
             size = int(response.headers["Content-Range"].rpartition("/")[2]) if response.status == 206 else _END
             for chunk in response.stream(CHUNK_BYTES):
-                check()
+                check_wanted()
                 if position >= end:
                     return
                 write(wanted := chunk[at - position : end - position])
@@ -320,7 +313,7 @@ def _receive(
 
     def attempt(node: str) -> None:
         while at < min(end, size):
-            check()
+            check_wanted()
             headers, direct = {"Range": f"bytes={at}-{end - 1}"}, transport.accepts_store()
             own, accept = headers | {"Forge-Direct": str(int(direct))}, (307, 416) if direct else (416,)
             response = transport.send(node, "GET", path, headers=own, stream=True, accept=accept)

@@ -129,7 +129,8 @@ class Caller:
         if first.get("image") or first.get("conda"):
             self._host, self._pin = None, False
         self._outputs, self._options["env"] = {name: first[name] for name in self._outputs}, first["env"]
-        name, sender = name_of(function), Sender(self, self._transport)
+        name = name_of(function)
+        sender = Sender(self, self._transport.patient())
         sender.fields["packages"] = first.get("packages")
         items = sender.pack_map(function, [iterable])
         job._imported |= sender.imported

@@ -42,7 +42,7 @@ _serial = itertools.count()
 def current() -> Client:
     """Return the most recent client that is still open, or else a new `Client()`."""
     for _, client in sorted(_clients.items(), reverse=True):
-        if not client._transport.closed:
+        if not client._transport.link.is_closed:
             return client
     return Client()
 
@@ -98,7 +98,7 @@ class Client:
     @property
     def url(self) -> str:
         """The URL of the node in use."""
-        return self._transport.url
+        return self._transport.link.url
 
     def close(self) -> None:
         """Shut down this client's executors, which waits for their calls, and disconnect. Other jobs keep running."""
@@ -117,10 +117,10 @@ class Client:
         self._transport.__reduce__()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.url}{' (closed)' if self._transport.closed else ''}>"
+        return f"<{type(self).__name__} {self.url}{' (closed)' if self._transport.link.is_closed else ''}>"
 
     def _repr_html_(self) -> str:
-        facts = {"Dashboard": _display.link(self.url, self.url), "Nodes": len(self._transport.urls)}
+        facts = {"Dashboard": _display.link(self.url, self.url), "Nodes": len(self._transport.link.urls)}
         return _display.card("Forge Hub", facts)
 
     # Python functions

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from . import _display, _options, _saving
+from . import _display, _options, _saving, _waiting
 from ._progress import Watch
 from ._transport import Transport
 from .errors import ConflictError, ForgeError, ForgeWarning, JobCancelledError, JobError, JobFailedError, hints
@@ -25,6 +25,8 @@ _FINISHED = ("succeeded", "failed", "cancelled")
 class Job(Generic[T]):
     """A job, which keeps running if this process ends. `Client.job` attaches to it again.
 
+    While the hub is unavailable, its methods wait, until their `timeout` if they have one.
+
     Attributes
     ----------
     id : str
@@ -35,7 +37,7 @@ class Job(Generic[T]):
     def __init__(self, transport: Transport, status: Mapping[str, Any]) -> None:
         self.id: str = status["id"]
         self.kind: str = status["kind"]
-        self._transport = transport
+        self._transport = transport.patient()
         self._path = f"/v1/jobs/{self.id}"
         #: The REST representation that was seen last.
         self._status: dict[str, Any] = dict(status)
@@ -44,7 +46,7 @@ class Job(Generic[T]):
     @property
     def url(self) -> str:
         """The job's page in the dashboard."""
-        return f"{self._transport.url}/jobs/{self.id}"
+        return f"{self._transport.link.url}/jobs/{self.id}"
 
     @property
     def state(self) -> str:
@@ -62,7 +64,7 @@ class Job(Generic[T]):
 
     def wait(self, timeout: float | None = None, *, progress: bool | None = None) -> Self:
         """Wait until the job has finished, however it ends, and return it. The parameters are those of `result`."""
-        with Watch(self.id, timeout, progress) as watch:
+        with Watch(self.id, timeout, progress) as watch, _waiting.until(watch.deadline):
             self._wait(watch)
         return self
 
@@ -84,7 +86,7 @@ class Job(Generic[T]):
             If it has not finished in time. It keeps running.
         """
         if self._result is None:
-            with Watch(self.id, timeout, progress) as watch:
+            with Watch(self.id, timeout, progress) as watch, _waiting.until(watch.deadline):
                 self._result = (self._collect(watch),)
         return self._result[0]
 
@@ -155,15 +157,15 @@ class Job(Generic[T]):
     def _refresh(self) -> None:
         """Try once to update the status. Displaying a job must not fail or wait for a hub to come back."""
         if not self._finished():
-            with contextlib.suppress(ForgeError, TimeoutError):
-                self._status = self._transport.json("GET", self._path, deadline=0)
+            with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(0):
+                self._status = self._transport.json("GET", self._path)
 
     def _finished(self) -> bool:
         return self._status["state"] in _FINISHED
 
     def _wait(self, watch: Watch) -> None:
         while not self._finished():
-            self._status = self._transport.json("GET", self._path, wait=watch.next_wait(), deadline=watch.deadline)
+            self._status = self._transport.json("GET", self._path, wait=watch.next_wait())
             watch.show(self._status)
 
     def _collect(self, watch: Watch) -> T:

@@ -26,13 +26,12 @@ def log_chunks(
     stream: str,
     offset: int,
     attempt: int | None = None,
-    deadline: float | None = None,
     only: int | None = None,
 ) -> Iterator[dict[str, Any]]:
     """Yield the chunks of the log at a REST path, from `offset` to its current end, with their ``data`` as bytes."""
     while True:
         query = {"stream": stream, "offset": offset, "attempt": attempt, "of_attempt": only}
-        chunk = transport.json("GET", path, query=query, deadline=deadline)
+        chunk = transport.json("GET", path, query=query)
         chunk["data"] = base64.b64decode(chunk["data"]) if chunk["encoding"] == "base64" else chunk["data"].encode()
         yield chunk
         offset, attempt = chunk["next_offset"], chunk["attempt"]
@@ -66,15 +65,15 @@ class Output:
         self._is_full = False
         self._finished: set[int] = set()
 
-    def follow(self, write: Write, deadline: float | None) -> None:
+    def follow(self, write: Write) -> None:
         """Show what the running tasks have printed since the last time."""
         query = {"state": "running", "limit": FOLLOWED_MAX}
-        rows = self._transport.json("GET", f"/v1/jobs/{self._job_id}/tasks", query=query, deadline=deadline)["data"]
+        rows = self._transport.json("GET", f"/v1/jobs/{self._job_id}/tasks", query=query)["data"]
         before, self._running = self._running, {row["task"] for row in rows} - self._finished
         if self._is_full:
             self._running &= self._admitted
         # A task that is seen for the first time is likely to be a quick one.
-        for stream in self._read(sorted(before & self._running), deadline):
+        for stream in self._read(sorted(before & self._running)):
             # A traceback waits for one round, in which its task will probably finish and the caller get the exception.
             stream.is_held = not (stream.is_held or stream.is_truncated) and b"Traceback (most" in stream.pending
             if not stream.is_held:
@@ -84,8 +83,10 @@ class Output:
     def finish(self, tasks: Iterable[int], tracebacks: Mapping[int, Sequence[str]], write: Write) -> None:
         """Show the rest of the output of tasks that have finished, except for the tracebacks of their exceptions."""
         tasks = [task for task in tasks if task not in self._finished and self._admit(task, write)]
+        streams = self._read(tasks)
+        # If a timeout interrupts the reading, the next call has to continue it.
         self._finished.update(tasks)
-        for stream in self._read(tasks, None):
+        for stream in streams:
             for traceback in tracebacks.get(stream.task, ()):
                 stream.pending = stream.pending.replace(traceback.encode(errors="backslashreplace"), b"", 1)
             self._show(stream, stream.pending.removesuffix(b"\n"), write)
@@ -100,17 +101,17 @@ class Output:
             write(f"More than {TASKS_MAX} tasks have printed or raised something; {hint}.", sys.stderr)
         return task in self._admitted
 
-    def _read(self, tasks: Sequence[int], deadline: float | None) -> list[_Stream]:
+    def _read(self, tasks: Sequence[int]) -> list[_Stream]:
         """Continue reading the streams of these tasks, and return those that were not truncated before."""
         for task in tasks:
             self._streams.setdefault(task, [_Stream(task, "stdout"), _Stream(task, "stderr")])
         streams = [stream for task in tasks for stream in self._streams[task] if not stream.is_truncated]
-        _blobs.in_parallel(lambda stream: self._read_stream(stream, deadline), streams)
+        _blobs.in_parallel(self._read_stream, streams)
         return streams
 
-    def _read_stream(self, stream: _Stream, deadline: float | None) -> None:
+    def _read_stream(self, stream: _Stream) -> None:
         path = f"/v1/jobs/{self._job_id}/tasks/{stream.task}/log"
-        for chunk in log_chunks(self._transport, path, stream.name, stream.offset, stream.attempt, deadline):
+        for chunk in log_chunks(self._transport, path, stream.name, stream.offset, stream.attempt):
             if chunk["restarted"]:
                 stream.pending = b""
             if not chunk["omitted_bytes"]:

@@ -13,6 +13,7 @@ import itertools
 import logging
 import os
 import struct
+import sys
 import threading
 import time
 from collections import OrderedDict, deque
@@ -21,7 +22,7 @@ from concurrent.futures import Future
 from concurrent.futures.process import BrokenProcessPool
 from typing import Any, NamedTuple
 
-from . import _environment, _options
+from . import _environment, _options, _waiting
 from ._calls import Caller, Sender
 from ._job import Job
 from ._pickling import Packed, Script
@@ -36,10 +37,8 @@ HORIZON_SECONDS = 0.2
 HORIZON_ROUND_TRIPS = 16
 RELEASED_AHEAD_MAX = 16_384
 NAMES_MAX = 64
-#: How long the hub may be out of reach. It recognises a repeated submission for a day.
-OUTAGE_SECONDS_MAX = 20 * 3600
 #: How long the hub gets to close or cancel the job.
-FINISH_SECONDS = 5
+FINISH_SECONDS = 3
 RESIZE_SECONDS = 10
 
 #: The pools whose threads are running.
@@ -50,10 +49,12 @@ _is_exiting = False
 def _finish_all() -> None:
     global _is_exiting
     _is_exiting = True
-    close_all(None, abort=False)
+    # The Ctrl-C that ends a script would have reached the workers of a process pool too.
+    is_interrupted = isinstance(getattr(sys, "last_value", None), KeyboardInterrupt) and not hasattr(sys, "ps1")
+    close_all(None, abort=is_interrupted)
 
 
-# Like `concurrent.futures`, and ahead of it, since uploads use its threads. `atexit` would be too late for both.
+# Like `concurrent.futures`, and ahead of it, since callbacks may use its threads. `atexit` would be too late.
 threading._register_atexit(_finish_all)  # type: ignore[attr-defined]
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_active.clear)
@@ -115,7 +116,8 @@ class Pool:
         self.size, self._sized_at = max_workers or slots(caller), time.monotonic()
         #: Why no call can run any more.
         self.broken: BaseException | None = None
-        self.sender = Sender(caller, caller._transport.patient(OUTAGE_SECONDS_MAX, self._check), os.urandom(16).hex())
+        self._aborted_at = 0.0
+        self.sender = Sender(caller, caller._transport.patient(self._check), os.urandom(16).hex())
         self._initializer = initializer and functools.partial(initializer, *initargs)
         self.sender.has_initializer, self.sender.inherits_settings = initializer is not None, not is_for_joblib
         self.renew_script()
@@ -152,7 +154,7 @@ class Pool:
 
     def horizon(self) -> float:
         """Return how many seconds of work keep a worker busy while its next calls are on their way."""
-        return HORIZON_SECONDS + HORIZON_ROUND_TRIPS * min(self.sender._transport.delay, 1)
+        return HORIZON_SECONDS + HORIZON_ROUND_TRIPS * min(self.sender._transport.link.delay, 1)
 
     def submit(
         self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], seen: Any = None
@@ -200,7 +202,9 @@ class Pool:
     def abort(self, error: BaseException) -> None:
         """Fail all futures, and have the job cancelled."""
         with self._lock:
-            self.broken = self.broken or error
+            if self.broken is None:
+                self._aborted_at = time.monotonic()
+                self.broken = error
             futures = [
                 *self._running,
                 *(future for future in (*self._waiting, *self._blocked) if future.set_running_or_notify_cancel()),
@@ -225,7 +229,7 @@ class Pool:
             raise
         finally:
             for thread in self._threads:
-                thread.join(FINISH_SECONDS if self.broken else None)
+                thread.join(self._aborted_at + FINISH_SECONDS - time.monotonic() if self.broken else None)
 
     def _check(self) -> None:
         if self.broken:
@@ -289,8 +293,8 @@ class Pool:
             action = "cancel" if self.broken else "close"
             deadline = time.monotonic() + FINISH_SECONDS
             if self._job is not None:
-                with contextlib.suppress(ForgeError, TimeoutError):
-                    self.caller._transport.request("POST", f"{self._job._path}/{action}", body={}, deadline=deadline)
+                with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(deadline):
+                    self.caller._transport.request("POST", f"{self._job._path}/{action}", body={})
             _active.discard(self)
 
     def _send_next(self) -> bool:
@@ -370,7 +374,7 @@ class Pool:
                 raise reader.job_error or BrokenProcessPool(f"job {self._job.id} has ended")
             self._complete(self._pair_with_futures(reader.read(watch, REFRESH_SECONDS)))
             if not self._max_workers and time.monotonic() > self._sized_at + RESIZE_SECONDS:
-                with contextlib.suppress(ForgeError):
+                with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(0):
                     self.size = slots(self.caller)
                 self._sized_at = time.monotonic()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -12,9 +13,10 @@ import sysconfig
 import tempfile
 import warnings
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
-from . import errors
+from . import _waiting, errors
 from ._context import VARIABLES
 from ._transport import Transport
 
@@ -23,6 +25,12 @@ _STATUS_BY_EXIT_CODE = {2: 400, 5: 404, 6: 403, 7: 409, 8: 503}
 #: An option in one of the program's own messages, and those whose keyword argument has another name.
 _OPTION = re.compile(r"`--([a-z][a-z-]*)(?:[ =]([^`]+))?`")
 _KEYWORDS = {"input": "inputs", "output": "outputs", "label": "labels", "region": "regions"}
+#: With these variables, the program waits for the hub from its first request.
+PATIENT = {"FORGE_WAIT_FOR_HUB": "1"}
+#: The start of the line with which the program announces an outage.
+_OUTAGE_PREFIX = "waiting for the hub: "
+#: How often the stderr of a running program is read.
+POLL_SECONDS = 0.2
 
 
 def find() -> str:
@@ -54,18 +62,12 @@ def run(transport: Transport, arguments: Sequence[str]) -> str:
     """
     transport.check_open()
     context = transport.context
-    urls = ",".join(dict.fromkeys((transport.url, *transport.urls)))
+    urls = ",".join(dict.fromkeys((transport.link.url, *transport.link.urls)))
     # Other users can read a process's arguments, but not its environment.
     access = {"FORGE_URL": urls, "FORGE_KEY": context.key or "", "FORGE_CA": context.ca or ""}
-    with tempfile.TemporaryDirectory(prefix="forge-") as config:
-        process = subprocess.run(
-            [find(), *arguments],
-            env=environment(config) | access,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            encoding="utf-8",
-            errors="replace",
-        )
+    if transport.is_patient:
+        access |= PATIENT
+    process = _supervise(transport, [find(), *arguments], access)
     lines = _OPTION.sub(_as_keyword, process.stderr).splitlines()
     if process.returncode != 0:
         try:
@@ -77,6 +79,37 @@ def run(transport: Transport, arguments: Sequence[str]) -> str:
         if line.startswith("warning: "):
             warnings.warn(line.removeprefix("warning: "), errors.ForgeWarning, stacklevel=4)
     return process.stdout
+
+
+def _supervise(transport: Transport, command: list[str], access: dict[str, str]) -> subprocess.CompletedProcess[str]:
+    """Run the program and report its outages as they begin. It is killed if the client closes or its hub stops."""
+    with contextlib.ExitStack() as stack:
+        config = stack.enter_context(tempfile.TemporaryDirectory(prefix="forge-"))
+        log = Path(config, "stderr")
+        process = subprocess.Popen(
+            command,
+            env=environment(config) | access,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=stack.enter_context(log.open("wb")),
+            encoding="utf-8",
+            errors="replace",
+        )
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        stdout = None
+        seen_count = 0
+        while stdout is None:
+            transport.check_open()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                stdout, _ = process.communicate(timeout=POLL_SECONDS)
+            stderr = log.read_text(encoding="utf-8", errors="replace")
+            complete_lines = stderr.split("\n")[:-1]
+            for line in complete_lines[seen_count:]:
+                if line.startswith(_OUTAGE_PREFIX):
+                    _waiting.report(line.removeprefix(_OUTAGE_PREFIX))
+            seen_count = len(complete_lines)
+        return subprocess.CompletedProcess(command, process.returncode, stdout, stderr)
 
 
 def resolve(transport: Transport, option: str, given: list[str] | dict[str, Any], python: str) -> Any:

@@ -41,6 +41,8 @@ def submit(
     options: Mapping[str, Any],
 ) -> CommandJob:
     """Upload the inputs and submit the job. `files` has the values of further flags. See `Client.run`."""
+    if job:
+        transport = transport.patient()
     argv = shlex.split(command) if isinstance(command, str) else [str(word) for word in command]
     flags = [*_flags(options), *switches, *[f"--job={job}"] * bool(job)]
     for flag, paths in files.items():

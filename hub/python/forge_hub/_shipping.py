@@ -14,7 +14,7 @@ from typing import Any
 from . import _blobs, _inputs, _remote
 from ._pickling import Packed
 from ._spool import SHARED_BYTES_MIN, File, Part, Piece, Span
-from ._transport import Transport
+from ._transport import Link, Transport
 
 #: A call: its arguments if they are all scalars, or else its pickle.
 Item = tuple[Any, ...] | Packed
@@ -33,7 +33,7 @@ MODULE_SETS_MAX = 8
 MODULES_KEPT_SECONDS = 60
 
 #: The digest of each manifest, and when it was uploaded.
-_manifests: weakref.WeakKeyDictionary[Transport, dict[object, tuple[str, float]]] = weakref.WeakKeyDictionary()
+_manifests: weakref.WeakKeyDictionary[Link, dict[object, tuple[str, float]]] = weakref.WeakKeyDictionary()
 
 
 class Shipper:
@@ -47,7 +47,7 @@ class Shipper:
     def forget(self) -> None:
         """Assume that the hub has nothing."""
         self._places.clear()
-        _manifests.pop(self._transport, None)
+        _manifests.pop(self._transport.link, None)
 
     def calls(
         self, head: Packed | None, script: Sequence[Packed], items: Sequence[Item], **settings: bool
@@ -119,7 +119,7 @@ class Shipper:
 
     def manifest(self, modules: Mapping[str, bytes], inputs: Sequence[Mapping[str, Any]]) -> str:
         """Upload modules, unless that was done a moment ago, and return the digest of a manifest that adds `inputs`."""
-        known, key = _manifests.setdefault(self._transport, {}), (tuple(modules.items()), json.dumps(inputs))
+        known, key = _manifests.setdefault(self._transport.link, {}), (tuple(modules.items()), json.dumps(inputs))
         digest, uploaded = known.get(key, ("", -float("inf")))
         if time.time() - uploaded > MODULES_KEPT_SECONDS:
             # The context differs between executors, which should not make them upload all modules again.

@@ -15,7 +15,7 @@ from importlib.resources import files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
-from . import _blobs, _environment, _pickling, _saving
+from . import _blobs, _environment, _pickling, _saving, _waiting
 from ._output import Output
 from ._progress import Watch
 from ._remote import DISCARDED, RAISED, RECORD, RETURNED
@@ -74,7 +74,7 @@ class PythonJob(TaskJob[T]):
         self._is_own = False
         self._is_pool = self._is_read = self._is_in_place = False
         self._warnings: set[str] = set()
-        self._output: Output | None = Output(transport, self.id, not self._is_single)
+        self._output: Output | None = Output(self._transport, self.id, not self._is_single)
         #: Where output files go, and the call that wrote each of those that have been saved.
         self._folder: Path | None = None
         self._saved: dict[str, int] = {}
@@ -251,12 +251,16 @@ class Reader:
 
     def read(self, watch: Watch, wait: float, kept: dict[int, Outcome] | None = None) -> list[Outcome]:
         """Return the next outcomes, and add them to `kept`. After an interruption, the same ones are read again."""
+        with _waiting.until(watch.deadline):
+            return self._read_page(watch, wait, kept)
+
+    def _read_page(self, watch: Watch, wait: float, kept: dict[int, Outcome] | None) -> list[Outcome]:
         job = self._job
         job._check_project()
         self._look_at_running(watch)
         wait = max(0, min(wait, self._refreshed + REFRESH_SECONDS - time.monotonic()))
         query = {"page_token": self._page_token}
-        page = job._transport.request("GET", f"{job._path}/values", query=query, wait=wait, deadline=watch.deadline)
+        page = job._transport.request("GET", f"{job._path}/values", query=query, wait=wait)
         outcomes = self._read_frames(memoryview(page.data), watch)
         for item, value, has_failed in outcomes:
             if has_failed and item not in self._seen:
@@ -278,10 +282,10 @@ class Reader:
     def _look_at_running(self, watch: Watch) -> None:
         job = self._job
         if self._page_token and time.monotonic() >= self._refreshed + REFRESH_SECONDS:
-            job._status = job._transport.json("GET", job._path, deadline=watch.deadline)
+            job._status = job._transport.json("GET", job._path)
             self._note = watch.note(job._status)
             if job._output and job._status["progress"]["running"]:
-                job._output.follow(watch.bar.write, watch.deadline)
+                job._output.follow(watch.bar.write)
             self._refreshed = time.monotonic()
 
     def _describe(self) -> str:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from cluster import Cluster
 from lab import Lab
+from proxy import Proxy
 
 import forge_hub
 from forge_hub._context import VARIABLES
@@ -46,6 +48,22 @@ def host() -> Iterator[forge_hub.LocalClient]:
     """Like `hub`, but calls run as in a process pool."""
     with forge_hub.local(slots=2) as client:
         yield client
+
+
+@pytest.fixture
+def proxy(hub: forge_hub.LocalClient) -> Iterator[Proxy]:
+    with Proxy(hub.url) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.fixture
+def client(hub: forge_hub.LocalClient, proxy: Proxy) -> Iterator[forge_hub.Client]:
+    with forge_hub.Client(proxy.url, hub.key) as through_proxy:
+        through_proxy._pins_packages = False
+        proxy.requests.clear()
+        yield through_proxy
 
 
 @pytest.fixture

@@ -101,7 +101,7 @@ def test_timeout_holds_if_the_hub_is_silent(hub: LocalClient, monkeypatch: pytes
     monkeypatch.setattr(_transport, "OVERTIME_SECONDS", 0.1)
     with Client(hub.url, hub.key) as client, socket.create_server(("127.0.0.1", 0)) as silent:
         job = client.submit(abs, 1)
-        client._transport.url = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        client._transport.link.url = f"http://127.0.0.1:{silent.getsockname()[1]}"
         with pytest.raises(TimeoutError):
             job.result(timeout=0.1)
 

@@ -2,77 +2,18 @@
 
 from __future__ import annotations
 
-import contextlib
-import http.client
-import http.server
 import os
 import pickle
 import socket
-import threading
 from collections.abc import Iterator
 from pathlib import Path
-from urllib.parse import urlsplit
 
 import pytest
 from cluster import Cluster
+from proxy import Proxy
 
 import forge_hub
 from forge_hub import _blobs, _transport
-
-
-class Proxy(http.server.ThreadingHTTPServer):
-    """Forwards requests to a hub, and applies the next of `faults` to each one other than an empty PUT."""
-
-    request_queue_size = 64
-
-    def __init__(self, target: str) -> None:
-        super().__init__(("127.0.0.1", 0), Forward)
-        self.target = urlsplit(target).netloc
-        self.url = f"http://127.0.0.1:{self.server_port}"
-        self.faults: list[str] = []
-        self.requests: list[tuple[str, dict[str, str]]] = []
-
-
-class Forward(http.server.BaseHTTPRequestHandler):
-    server: Proxy
-
-    def forward(self) -> None:
-        self.server.requests.append((self.command, dict(self.headers)))
-        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        fault = self.server.faults.pop(0) if self.server.faults and (body or self.command != "PUT") else None
-        headers = {name: value for name, value in self.headers.items() if name != "Forge-Nodes"}
-        with contextlib.closing(http.client.HTTPConnection(self.server.target)) as hub:
-            hub.request(self.command, self.path, body[: len(body) // 2] if fault == "cut request" else body, headers)
-            if fault == "cut request":
-                hub.sock.shutdown(socket.SHUT_WR)
-                hub.sock.recv(1)
-                return
-            response = hub.getresponse()
-            data = response.read()
-        if fault == "lose response":
-            return
-        self.send_response_only(response.status)
-        for name, value in response.getheaders():
-            self.send_header(name, value)
-        self.end_headers()
-        self.wfile.write({"cut response": data[: len(data) // 2], "corrupt": data[::-1]}.get(fault or "", data))
-
-    do_GET = do_HEAD = do_POST = do_PUT = forward
-
-
-@pytest.fixture
-def proxy(hub: forge_hub.LocalClient) -> Iterator[Proxy]:
-    with Proxy(hub.url) as server:
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        yield server
-        server.shutdown()
-
-
-@pytest.fixture
-def client(hub: forge_hub.LocalClient, proxy: Proxy) -> Iterator[forge_hub.Client]:
-    with forge_hub.Client(proxy.url, hub.key) as through_proxy:
-        proxy.requests.clear()
-        yield through_proxy
 
 
 @pytest.fixture
@@ -92,7 +33,7 @@ def test_lost_responses_submit_one_job(client: forge_hub.Client, proxy: Proxy) -
 def test_giving_up_says_that_the_outcome_is_unknown(
     client: forge_hub.Client, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_transport, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(_transport, "RESUBMIT_SECONDS_MAX", 0)
     proxy.faults = ["lose response"] * 2
     with pytest.raises(forge_hub.UnavailableError, match="may have been applied") as raised:
         client.submit_job("null", shards=1)

@@ -65,7 +65,13 @@ impl Client {
     ) -> Client {
         let is_beside_long_shards = plan.long_shards.is_some();
         // The pauses of a long run must not add up to much more than the faults, or the last requests would time out.
-        let span_ms = if plan.has_only_hub_faults { SUBMISSIONS_MS } else if is_beside_long_shards { plan.faults_ms } else { 2 * plan.faults_ms };
+        let span_ms = if plan.has_only_hub_faults {
+            SUBMISSIONS_MS
+        } else if is_beside_long_shards {
+            plan.faults_ms
+        } else {
+            2 * plan.faults_ms
+        };
         Client {
             number,
             jobs: plan.jobs_each,

@@ -50,7 +50,13 @@ impl ProjectionMatchesLog {
         let result = stored.result.as_ref().filter(|_| stored.state == JobState::Succeeded).map(|result| result.digest);
         // A retired job keeps only its dates.
         let elapsed = job.end.map(|end| end.elapsed).unwrap_or_default();
-        let end = stored.ended.zip(stored.ended_at).map(|(index, at)| End { index, at, elapsed, state: stored.state, result });
+        let end = stored.ended.zip(stored.ended_at).map(|(index, at)| End {
+            index,
+            at,
+            elapsed,
+            state: stored.state,
+            result,
+        });
         let found = (Some(retired), end, stored.charged, *stored.submitted == job.submitted);
         let expected = (job.retired, job.end, self.0.charged(id), true);
         ensure(found == expected, || format!("{id} is stored as {found:?}; expected {expected:?}"))

@@ -9,6 +9,7 @@ use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, NOT_STARTED, OU
 use crate::terminal::output::{self, Format};
 use anyhow::Context as _;
 use forge_api::Code;
+use forge_api::explain::Reason;
 use forge_api::job::{Job, JobState};
 use forge_api::readable::bytes;
 use forge_api::readable::counted;
@@ -17,7 +18,6 @@ use forge_api::task::{Cause, Task, TaskState};
 use forge_api::task_log::LogStream;
 use forge_api::tree::{FileType, InputTree};
 use forge_client::{Patience, Request};
-use forge_api::explain::Reason;
 use futures::FutureExt;
 use futures::future::{try_join, try_join_all};
 use serde_json::Value;
