@@ -29,7 +29,7 @@ from urllib3.exceptions import ConnectTimeoutError, HTTPError, SSLError
 
 from . import _waiting
 from ._context import Context
-from .errors import AuthenticationError, ForgeError, InvalidRequestError, UnavailableError, from_problem
+from .errors import AuthenticationError, ForgeError, InvalidRequestError, UnavailableError, from_problem, warn
 
 T = TypeVar("T")
 Query = Mapping[str, Any]
@@ -84,6 +84,7 @@ class Link:
     has_answered: bool = False
     #: The time of the quickest recent response.
     delay: float = math.inf
+    has_warned: bool = False
     has_searched: bool = False
     has_used_store: bool = False
     store_failed_at: float = -math.inf
@@ -367,6 +368,9 @@ class Transport:
                 self._find_nearest()
         if response.status >= 300 and response.status not in accept:
             raise from_problem(response.status, _problem(node, response))
+        if "Forge-Warning" in response.headers and not self.link.has_warned:
+            self.link.has_warned = True
+            warn(response.headers["Forge-Warning"])
         return response
 
     def _pool(self, node: str, ca: str | None) -> HTTPConnectionPool:

@@ -54,6 +54,8 @@ class Forward(http.server.BaseHTTPRequestHandler):
         self.send_response_only(response.status)
         for name, value in response.getheaders():
             self.send_header(name, value)
+        if fault == "warn":
+            self.send_header("Forge-Warning", "the disk is nearly full")
         self.end_headers()
         self.wfile.write({"cut response": data[: len(data) // 2], "corrupt": data[::-1]}.get(fault or "", data))
 

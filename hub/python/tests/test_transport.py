@@ -122,6 +122,14 @@ def test_errors_are_typed_and_carry_the_explanation(hub: forge_hub.LocalClient) 
         pickle.dumps(hub)
 
 
+def test_warning_of_the_hub_is_shown_once(client: forge_hub.Client, proxy: Proxy) -> None:
+    proxy.faults = ["warn"] * 2
+    with pytest.warns(forge_hub.ForgeWarning) as shown:
+        for _ in range(2):
+            client.submit_job("null", shards=1)
+    assert [str(each.message) for each in shown] == ["the disk is nearly full"]
+
+
 def test_closed_client_makes_no_requests(client: forge_hub.Client) -> None:
     client.close()
     with pytest.raises(forge_hub.ForgeError, match="closed"):
