@@ -1,10 +1,12 @@
 """``snakemake --executor forge``: runs each job with ``forge run``, which carries its files there and back."""
 
+import argparse
 import os
 import shlex
 import subprocess
 import tempfile
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,6 +21,12 @@ from snakemake_interface_executor_plugins.settings import CommonSettings, ExecMo
 JOBS_MAX = 512
 #: The options of a spawned Snakemake that describe this machine.
 _LOCAL_OPTIONS = {"--deployment-method", "--directory", "--shared-fs-usage"}
+#: The options of `forge run` that select a hub.
+_HUB_OPTIONS = ("--context", "--url", "--key", "--ca")
+#: The exit code of `forge` for a hub that is unavailable.
+_EXIT_UNAVAILABLE = 8
+#: How long the running commands get to cancel their jobs.
+CANCEL_SECONDS = 10
 
 common_settings = CommonSettings(
     non_local_exec=True,
@@ -47,6 +55,9 @@ class Executor(RealExecutor):
         from ._task import Task, place
 
         self._forge, self._new_task, self._place = _program.find(), Task, place
+        self._check_hub()
+        # From here on, the workflow counts as accepted, so even a job that starts during an outage waits.
+        self._patience = _program.PATIENT
         # Outputs come back before a job is reported, so Snakemake can check, touch and protect them as usual.
         self.workflow.storage_settings.shared_fs_usage |= {SharedFSUsage.INPUT_OUTPUT}
         self.snakefile = place(self.workflow.main_snakefile)
@@ -57,6 +68,17 @@ class Executor(RealExecutor):
         self._threads, self._lock = ThreadPoolExecutor(JOBS_MAX), threading.Lock()
         self._processes: set[subprocess.Popen[bytes]] = set()
         self._is_cancelled = False
+
+    def _check_hub(self) -> None:
+        """Fail if the hub cannot be reached at the start, when a wrong URL is likelier than an outage."""
+        parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+        for option in _HUB_OPTIONS:
+            parser.add_argument(option)
+        given, _ = parser.parse_known_args(shlex.split(self.executor_settings.options or ""))
+        options = [f"--{name}={value}" for name, value in vars(given).items() if value]
+        probe = subprocess.run([self._forge, "job", "list", "--limit=1", *options], capture_output=True, text=True)
+        if probe.returncode == _EXIT_UNAVAILABLE:
+            raise WorkflowError(probe.stderr.strip())
 
     @property
     def cores(self) -> str:
@@ -97,7 +119,10 @@ class Executor(RealExecutor):
         if wanted not in self._resolved:
             self.logger.info(f"Resolving {os.path.basename(wanted[1])}, which Forge Hub deploys with or without --sdm")
             with tempfile.NamedTemporaryFile(suffix=".json", dir=self._folder.name, delete=False) as file:
-                if subprocess.run([self._forge, "resolve", *wanted], stdout=file).returncode != 0:
+                resolving = subprocess.run(
+                    [self._forge, "resolve", *wanted], stdout=file, env=os.environ | self._patience
+                )
+                if resolving.returncode != 0:
                     raise WorkflowError(f"cannot resolve {wanted[1]}")
             self._resolved[wanted] = file.name
         return [wanted[0], self._resolved[wanted]]
@@ -108,7 +133,8 @@ class Executor(RealExecutor):
                 if self._is_cancelled:
                     return
                 command = [self._forge, "run", *options, "--", *task.COMMAND]
-                process = subprocess.Popen(command, stdin=subprocess.DEVNULL, env=os.environ | self.envvars())
+                variables = os.environ | self.envvars() | self._patience
+                process = subprocess.Popen(command, stdin=subprocess.DEVNULL, env=variables)
                 self._processes.add(process)
             code = process.wait()
             with self._lock:
@@ -125,8 +151,16 @@ class Executor(RealExecutor):
     def cancel(self) -> None:
         with self._lock:
             self._is_cancelled = True
-            for process in self._processes:
-                process.terminate()  # It then cancels its job.
+            processes = list(self._processes)
+        for process in processes:
+            process.terminate()  # It then cancels its job.
+        deadline = time.monotonic() + CANCEL_SECONDS
+        for process in processes:
+            try:
+                process.wait(deadline - time.monotonic())
+            except subprocess.TimeoutExpired:
+                process.kill()
+                self.logger.warning("The hub has not confirmed that a job is cancelled; check `forge jobs`")
         self.shutdown()
 
     def shutdown(self) -> None:

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from lab import image, package
+from lab import free_ports, image, package
 
 tests = pytest.importorskip("snakemake.common.tests")
 
@@ -101,6 +101,12 @@ def test_rules_get_their_software_resources_and_files(lab, tmp_path_factory):
 
     lab.sh(f"{SNAKEMAKE} -- broken", 1)
     assert Path("logs/broken").read_text() == "why\n" and not Path("half").exists()
+
+
+def test_new_workflow_does_not_wait_for_an_unreachable_hub(lab):
+    Path("Snakefile").write_text('rule:\n    output: "a"\n    shell: "touch a"')
+    (port,) = free_ports(1)
+    assert f"127.0.0.1:{port}" in lab.sh(f"{SNAKEMAKE} --forge-options='--url http://127.0.0.1:{port}'", 1)
 
 
 def test_job_has_the_values_of_the_client_and_changes_only_its_own_files(lab):
