@@ -311,9 +311,13 @@ class Sender:
             if error.code != "blob-missing":
                 raise
         # A file has just been deleted with the last job that used it.
+        self.forget_uploads()
+        return attempt()
+
+    def forget_uploads(self) -> None:
+        """Assume that the hub has none of the files that were sent so far."""
         self._shipper.forget()
         self._environment = self._uploaded = None
-        return attempt()
 
 
 def _likely_shared(values: list[Any]) -> list[Any]:

@@ -2,6 +2,8 @@
 
 As in a process pool, a call waits on this side until a worker is about to be free. So cancelling it needs no network
 and cannot come too late, and a future is *running* from the moment at which its call is released.
+
+If the job is closed or deleted while this process sleeps, further calls go to a new one.
 """
 
 from __future__ import annotations
@@ -40,6 +42,8 @@ NAMES_MAX = 64
 #: How long the hub gets to close or cancel the job.
 FINISH_SECONDS = 3
 RESIZE_SECONDS = 10
+#: How long a job is polled for values while other jobs have unfinished calls too.
+SHARED_POLL_SECONDS = 0.05
 
 #: The pools whose threads are running.
 _active: set[Pool] = set()
@@ -92,6 +96,17 @@ class _Call(NamedTuple):
         return [job for job in jobs if not job._status.get("ended_at")]
 
 
+class _Feed:
+    """One of a pool's jobs, and the calls that wait for its values."""
+
+    def __init__(self, job: PythonJob[Any]) -> None:
+        self.job = job
+        self.reader = Reader(job)
+        self.watch = Watch(job.id, None, False)
+        #: The futures of the job's calls that have no outcome yet, by task.
+        self.futures: dict[int, Future[Any]] = {}
+
+
 class Pool:
     """Runs calls on at most `max_workers` workers, or else on all of the cluster.
 
@@ -135,10 +150,8 @@ class Pool:
         self._running: dict[Future[Any], str] = {}
         self._finished_names: deque[str] = deque(maxlen=NAMES_MAX)
         self._finish_times: deque[float] = deque(maxlen=RELEASED_AHEAD_MAX)
-        #: The open job, which the first calls start.
-        self._job: PythonJob[Any] | None = None
-        #: The futures of the calls that the job has and that have no outcome yet, by task.
-        self._sent: dict[int, Future[Any]] = {}
+        #: The earlier jobs that may have unfinished calls, followed by the one that takes new calls.
+        self._feeds: list[_Feed] = []
         self._is_sending = self._is_closed = self._has_warned = False
         self._threads = [
             threading.Thread(target=self._run, args=(work,), name="forge-executor", daemon=True)
@@ -292,9 +305,9 @@ class Pool:
         finally:
             action = "cancel" if self.broken else "close"
             deadline = time.monotonic() + FINISH_SECONDS
-            if self._job is not None:
+            for feed in reversed(self._feeds):
                 with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(deadline):
-                    self.caller._transport.request("POST", f"{self._job._path}/{action}", body={})
+                    self.caller._transport.request("POST", f"{feed.job._path}/{action}", body={})
             _active.discard(self)
 
     def _send_next(self) -> bool:
@@ -323,6 +336,13 @@ class Pool:
     def _look_up(self, job: str) -> Job[Any]:
         return Job(self.sender._transport, self.sender._transport.json("GET", f"/v1/jobs/{job}"))
 
+    def _find(self, job: str) -> Job[Any] | None:
+        """Return a job, unless it has been deleted."""
+        try:
+            return self._look_up(job)
+        except NotFoundError:
+            return None
+
     def _unblock(self) -> None:
         if not self._blocked or time.monotonic() < self._unblocked_at + HORIZON_SECONDS:
             return
@@ -344,49 +364,89 @@ class Pool:
         name = calls[0].name
         script = calls[0].script
         items = [call.packed for call in calls]
-        if self._job is None:
-            self._job = self.sender.start(name, script, items, BATCH_SIZE, open=True, max_concurrency=self._max_workers)
-            tasks = range(len(items))
-        else:
-            try:
-                tasks = self.sender.add(self._job, name, script, items)
-            except (ConflictError, NotFoundError) as error:
-                if not self._job.done():
-                    raise
-                return self.abort(self._job._error() if self._job.state != "succeeded" else error)
+        tasks = self._add(self._feeds[-1].job, name, script, items) if self._feeds else None
+        if tasks is None:
+            tasks = self._start(name, script, items)
         with self._lock:
-            self._sent.update(zip(tasks, (call.future for call in calls), strict=True))
+            self._feeds[-1].futures.update(zip(tasks, (call.future for call in calls), strict=True))
 
-    def _wait_for_sent_calls(self) -> bool:
-        """Wait until a call is waiting for its outcome. Return False if the pool has ended instead."""
+    def _add(self, job: PythonJob[Any], name: str, script: Script, items: list[Packed]) -> range | None:
+        """Add calls to a job, and return their numbers. Return None if it has been closed or deleted."""
+        try:
+            return self.sender.add(job, name, script, items)
+        except (ConflictError, NotFoundError):
+            found = self._find(job.id)
+            if found is None:
+                return None
+            if _was_stopped(found._status, self.caller._options.get("max_failures")):
+                self.abort(found._error())
+                raise
+            if found._status.get("open"):
+                raise
+            return None
+
+    def _start(self, name: str, script: Script, items: list[Packed]) -> range:
+        """Start a job with these calls, and return their numbers."""
+        options: dict[str, Any] = {"open": True, "max_concurrency": self._max_workers}
+        if self._feeds:
+            # Retention may have deleted the previous job's files, and the jobs that it has waited for.
+            self.sender.forget_uploads()
+            for option in ("after", "after_any"):
+                jobs = _options._list(self.caller._options.get(option, ()))
+                options[option] = [job for job in jobs if self._find(getattr(job, "id", job))]
+        job = self.sender.start(name, script, items, BATCH_SIZE, **options)
         with self._lock:
-            self._lock.wait_for(lambda: self._has_ended() or self._sent)
-            return not self._has_ended()
+            self._feeds = [*self._awaited_feeds(), _Feed(job)]
+        return range(len(items))
+
+    def _awaited_feeds(self) -> list[_Feed]:
+        return [feed for feed in self._feeds if feed.futures]
+
+    def _wait_for_sent_calls(self) -> list[_Feed]:
+        """Wait until some jobs owe outcomes, and return them. Return none if the pool has ended instead."""
+        with self._lock:
+            self._lock.wait_for(lambda: self._has_ended() or self._awaited_feeds())
+            return [] if self._has_ended() else self._awaited_feeds()
 
     def _read_all(self) -> None:
-        if not self._wait_for_sent_calls():
-            return
-        assert self._job is not None
-        reader = Reader(self._job)
-        watch = Watch(self._job.id, None, False)
-        while self._wait_for_sent_calls():
-            if reader.has_ended:
-                raise reader.job_error or BrokenProcessPool(f"job {self._job.id} has ended")
-            self._complete(self._pair_with_futures(reader.read(watch, REFRESH_SECONDS)))
+        while feeds := self._wait_for_sent_calls():
+            wait = REFRESH_SECONDS if len(feeds) == 1 else SHARED_POLL_SECONDS
+            for feed in feeds:
+                self._complete(self._pair_with_futures(feed, self._read(feed, wait)))
             if not self._max_workers and time.monotonic() > self._sized_at + RESIZE_SECONDS:
                 with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(0):
                     self.size = slots(self.caller)
                 self._sized_at = time.monotonic()
 
-    def _pair_with_futures(self, outcomes: list[Outcome]) -> list[tuple[Future[Any], Outcome]]:
+    def _read(self, feed: _Feed, wait: float) -> list[Outcome]:
+        """Return a job's next outcomes. If it has been deleted, only its own calls fail."""
+        if feed.reader.has_ended:
+            raise feed.reader.job_error or BrokenProcessPool(f"job {feed.job.id} has ended")
+        try:
+            return feed.reader.read(feed.watch, wait)
+        except NotFoundError:
+            if self._find(feed.job.id):
+                raise
+        error = NotFoundError(f"job {feed.job.id} was deleted before the call's value was read", "not-found")
+        with self._lock:
+            return [Outcome(task, error, True) for task in feed.futures]
+
+    def _pair_with_futures(self, feed: _Feed, outcomes: list[Outcome]) -> list[tuple[Future[Any], Outcome]]:
         for _, error, has_failed in outcomes:
             if has_failed and getattr(error, "forge_is_fatal", False):
                 logging.getLogger("concurrent.futures").critical("Exception in initializer:", exc_info=error)
                 raise error
         with self._lock:
             # A value can overtake the response that says which call it belongs to.
-            self._lock.wait_for(lambda: not self._is_sending or all(each.item in self._sent for each in outcomes))
-            return [(self._sent.pop(each.item), each) for each in outcomes if each.item in self._sent]
+            self._lock.wait_for(lambda: not self._is_sending or all(each.item in feed.futures for each in outcomes))
+            return [(feed.futures.pop(each.item), each) for each in outcomes if each.item in feed.futures]
+
+
+def _was_stopped(status: dict[str, Any], max_failures: int | None) -> bool:
+    """Return whether a job was cancelled or hit a limit. A closed job also fails just because a call has raised."""
+    if status["state"] == "failed" and status["error"]["code"] == "tasks-failed":
+        return max_failures is not None and status["tasks"]["failed"] >= max_failures
+    return status["state"] in ("failed", "cancelled")
 
 
 def _settle(future: Future[Any], outcome: Outcome) -> None:

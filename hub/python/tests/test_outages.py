@@ -100,6 +100,48 @@ def test_executor_uploads_further_calls_and_shuts_down(hub: Client, client: Clie
     assert [len(job.wait().tasks()) for job in hub.jobs(name="disrupted")] == [2]
 
 
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_executor_carries_on_after_its_job_has_ended(hub: Client, is_deleted: bool) -> None:
+    shared = hub.put(os.urandom(2 << 20))
+    with hub.executor(1) as pool:
+        first = pool.submit(os.getenv, "FORGE_JOB", shared).result()
+        assert isinstance(pool.submit(int, "x").exception(), ValueError)
+        job = hub.job(first).close().wait()
+        if is_deleted:
+            job.delete()
+        assert pool.submit(os.getenv, "FORGE_JOB", shared).result() != first
+
+
+def test_executor_does_not_escape_its_limit_in_a_new_job(hub: Client) -> None:
+    with hub.executor(1, max_failures=1) as pool:
+        job = hub.job(pool.submit(os.getenv, "FORGE_JOB").result())
+        assert pool.submit(int, "x").exception()
+        job.wait()
+        assert isinstance(pool.submit(abs, 1).exception(), forge_hub.JobFailedError)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_sleeping_executor_gets_the_values_that_exist(
+    hub: Client, client: Client, proxy: Proxy, is_deleted: bool
+) -> None:
+    with client.executor(2) as pool:
+        job = hub.job(pool.submit(os.getenv, "FORGE_JOB").result())
+        proxy.rule = lambda _, path: "bad gateway" if "/values" in path else None
+        earlier = pool.submit(abs, -1)
+        wait_until(lambda: len(job.tasks()) == 2)
+        job.close().wait()
+        if is_deleted:
+            job.delete()
+        later = pool.submit(abs, -2)
+        wait_until(lambda: len(pool._pool._feeds) == 2)
+        proxy.rule = lambda *_: None
+    assert later.result() == 2
+    if is_deleted:
+        assert isinstance(earlier.exception(), forge_hub.NotFoundError)
+    else:
+        assert earlier.result() == 1
+
+
 def test_joblib_waits(client: Client, proxy: Proxy) -> None:
     joblib = pytest.importorskip("joblib")
     disrupt_every_request(proxy)
