@@ -245,7 +245,7 @@ def failover(page, hub):
     # Restart the node that serves the page.
     before = done.inner_text()
     hub.kill(here)
-    disconnected = page.get_by_text("Disconnected")
+    disconnected = page.get_by_text("Waiting for the hub")
     expect(disconnected).to_be_visible()
     hub.start_node(here)
     expect(disconnected).to_be_hidden()

@@ -2,7 +2,17 @@
 
 const RETRY_MS = 2000, POLL_MS = 1500, TIMEOUT_MS = 15000;
 
+// The hub sends a heartbeat every 15 s, so a stream that is silent for longer than this is dead.
+const SILENCE_MS = 35000;
+
 let stream, isBusy = false;
+// Whether a refresh has failed, or was requested during another one.
+let isStale = false;
+// When the stream last showed a sign of life, on the wall clock, which includes a laptop's sleep.
+let heardAt = 0;
+
+const isLive = () => !document.hidden && "live" in document.body.dataset;
+const showOutage = (isDown) => document.documentElement.classList.toggle("disconnected", isDown);
 
 // Patches `old` to match `next` with minimal changes, which preserves focus, selection, open menus and form input.
 function update(old, next) {
@@ -32,41 +42,58 @@ function update(old, next) {
 
 // Called when the hub sends an event. The hub throttles these by the number of open pages and their render time.
 async function refresh() {
+  isStale = isBusy;
   if (isBusy) return;
   isBusy = true;
   try {
     const response = await fetch(location.href, { headers: { accept: "text/html" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (response.redirected) return location.reload(); // The API key expired or was revoked.
-    document.documentElement.classList.toggle("disconnected", !response.ok);
-    if (response.ok) {
-      const next = new DOMParser().parseFromString(await response.text(), "text/html");
-      document.title = next.title;
-      update(document.body, next.body);
-      if (!("live" in document.body.dataset)) stream?.close();
-    }
+    if (response.status >= 500 || response.status === 429) throw new Error(response.statusText);
+    // The error page says why, for example that the job was deleted.
+    if (!response.ok) return isLive() && location.reload();
+    const next = new DOMParser().parseFromString(await response.text(), "text/html");
+    document.title = next.title;
+    update(document.body, next.body);
+    showOutage(false);
+    if (!("live" in document.body.dataset)) stream?.close();
   } catch {
-    // The event stream detects the outage and triggers a refresh when it reconnects.
+    noteOutage();
   } finally {
     isBusy = false;
   }
 }
 
+function noteOutage() {
+  isStale = true;
+  showOutage(true);
+}
+
 function listen() {
   stream?.close();
   // Browsers limit connections per host, so background tabs do not hold one.
-  if (document.hidden || !("live" in document.body.dataset)) return;
+  if (!isLive()) return;
+  heardAt = Date.now();
   stream = new EventSource("/ui/changes");
+  for (const type of ["open", "message", "heartbeat"]) stream.addEventListener(type, () => (heardAt = Date.now()));
   stream.onmessage = refresh;
-  stream.onopen = () => {
-    const wasDisconnected = document.documentElement.classList.contains("disconnected");
-    document.documentElement.classList.remove("disconnected");
-    if (wasDisconnected) refresh();
-  };
-  stream.onerror = () => {
-    document.documentElement.classList.add("disconnected");
-    if (stream.readyState === EventSource.CLOSED) setTimeout(listen, RETRY_MS);
-  };
+  // A stream also ends when its lifetime is over. The next refresh tells that from an outage.
+  stream.onerror = () => stream.close();
 }
+
+// Replaces a stream that has ended or died, and repeats a refresh until it succeeds.
+function recover() {
+  if (!isLive()) return;
+  const isSilent = Math.abs(Date.now() - heardAt) > SILENCE_MS;
+  if (isSilent) noteOutage();
+  if (isSilent || stream.readyState === EventSource.CLOSED) {
+    listen();
+    isStale = true;
+    // Changes before the new stream opens produce no event.
+    stream.onopen = refresh;
+  }
+  if (isStale) refresh();
+}
+setInterval(recover, RETRY_MS);
 
 // What a running task prints produces no event, so a page that shows it asks again.
 setInterval(() => !document.hidden && document.querySelector("[data-live] [data-poll]") && refresh(), POLL_MS);
@@ -115,6 +142,6 @@ document.addEventListener("keydown", ({ key, target }) => {
 
 document.addEventListener("visibilitychange", () => {
   listen();
-  if (!document.hidden && "live" in document.body.dataset) refresh();
+  if (isLive()) refresh();
 });
 listen();

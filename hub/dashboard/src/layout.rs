@@ -52,7 +52,7 @@ pub fn page(session: &Session, page: Page<'_>) -> Response {
             span class="log-index" title={ "Log index on node " (session.version.node) } {
                 @if is_live {
                     span class="status live" { "Live" }
-                    span class="status warn" role="status" { "Disconnected" }
+                    span class="status warn" role="status" { "Waiting for the hub" }
                 } @else {
                     span class="muted" { "Log index" }
                 }

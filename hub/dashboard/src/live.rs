@@ -116,7 +116,9 @@ pub async fn stream(State(site): State<Arc<Site>>, session: Session) -> PageResu
         let index = applied.borrow().0;
         Some((Ok::<_, Infallible>(Event::default().data(index.to_string())), (applied, progress, page)))
     });
-    let mut response = Sse::new(indices).keep_alive(KeepAlive::new().interval(HEARTBEAT)).into_response();
+    // Scripts cannot see a comment, or an event without data, and so could not tell a quiet stream from a dead one.
+    let heartbeat = KeepAlive::new().interval(HEARTBEAT).event(Event::default().event("heartbeat").data("alive"));
+    let mut response = Sse::new(indices).keep_alive(heartbeat).into_response();
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
 }
