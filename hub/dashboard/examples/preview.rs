@@ -39,6 +39,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         progress: watch::channel(()).1,
         now: Box::new(|| Timestamp(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64))),
         login_links: LoginLinks::default(),
+        sessions_dir: None,
         serves_tls: false,
         is_export: false,
         shutdown: CancellationToken::new(),

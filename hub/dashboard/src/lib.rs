@@ -17,6 +17,7 @@ mod pages;
 mod result_table;
 mod security;
 mod session;
+mod session_store;
 mod spec_form;
 mod time_travel;
 mod tokens;
@@ -30,7 +31,9 @@ use axum::routing::{get, post};
 use cache::ResponseCache;
 use forge_event::{EventIndex, Timestamp};
 use live::Throttle;
+use session_store::SessionStore;
 use std::ops::Deref;
+use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -52,6 +55,8 @@ pub struct Node {
     pub progress: watch::Receiver<()>,
     pub now: Box<dyn Fn() -> Timestamp + Send + Sync>,
     pub login_links: LoginLinks,
+    /// The directory in which the dashboard's sessions outlast a restart.
+    pub sessions_dir: Option<PathBuf>,
     /// Whether cookies get the `Secure` attribute.
     pub serves_tls: bool,
     /// Whether the node serves a read-only exported log.
@@ -65,7 +70,7 @@ struct Site {
     node: Node,
     throttle: Throttle,
     cache: ResponseCache,
-    sessions: tokens::Tokens,
+    sessions: SessionStore,
     /// Limits the arrays in memory, each of which can take 100 MB.
     arrays: Arc<Semaphore>,
 }
@@ -95,6 +100,7 @@ impl Deref for Site {
 ///     progress: tokio::sync::watch::channel(()).1,
 ///     now: Box::new(|| Timestamp(0)),
 ///     login_links: LoginLinks::default(),
+///     sessions_dir: None,
 ///     serves_tls: false,
 ///     is_export: false,
 ///     shutdown: Default::default(),
@@ -102,11 +108,12 @@ impl Deref for Site {
 /// assert!(api.merge(dashboard).has_routes());
 /// ```
 pub fn routes(node: Node) -> Router {
+    let sessions = SessionStore::open(node.sessions_dir.clone());
     let site = Arc::new(Site {
         node,
         throttle: Throttle::default(),
         cache: ResponseCache::default(),
-        sessions: tokens::Tokens::default(),
+        sessions,
         arrays: Arc::new(Semaphore::new(ARRAYS_MAX)),
     });
     Router::new()

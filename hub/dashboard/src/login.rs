@@ -85,12 +85,13 @@ pub async fn log_in(State(node): State<Arc<Site>>, headers: HeaderMap, context: 
 
 /// Validates the API key, starts a session for it and redirects to `next`.
 async fn start_session(node: &Arc<Site>, secret: &str, next: &str, context: &Extensions) -> Result<Response, Problem> {
-    let id = key::parse(secret).map_err(|error| Problem::new(Code::Unauthenticated, error))?.id;
+    let parsed = key::parse(secret).map_err(|error| Problem::new(Code::Unauthenticated, error))?;
+    let id = parsed.id;
     let api = Api::new(node.clone(), secret, context)?;
     let _: Key = api.get(format!("/v1/keys/{id}")).await?;
     let version: Version = api.get("/version").await?;
     let mut response = Redirect::to(&local_path(next)).into_response();
-    let token = node.sessions.add(rand::random(), secret, Some((node.now)().after(SESSION_LIFETIME)));
+    let token = node.sessions.add(rand::random(), parsed, (node.now)().after(SESSION_LIFETIME));
     set_cookie(node, &mut response, &Cookies::of(&version).session, &token, None);
     Ok(response)
 }

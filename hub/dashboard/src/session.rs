@@ -79,7 +79,7 @@ impl FromRequestParts<Arc<Site>> for Session {
         let names = Cookies::of(&version);
         let missing = || Problem::new(Code::Unauthenticated, "not logged in");
         let token = cookie(&parts.headers, &names.session).ok_or_else(missing)?;
-        let secret = &node.sessions.get(token, (node.now)()).ok_or_else(missing)?.key;
+        let secret = &node.sessions.key(token, (node.now)()).ok_or_else(missing)?;
         let id = key::parse(secret).map_err(|error| Problem::new(Code::Unauthenticated, error))?.id;
         let mut api = Api::new(node.clone(), secret, &parts.extensions)?;
         let key: Key = api.get(format!("/v1/keys/{id}")).await?;

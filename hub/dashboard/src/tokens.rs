@@ -1,9 +1,12 @@
 //! Random tokens that stand for an API key, which itself never goes into a URL or a cookie.
 //!
-//! They live in the node's memory, so logging in and out works without a quorum, and a restart ends them all.
+//! They belong to one node, so logging in and out works without a quorum.
 
 use forge_api::key;
+use forge_event::digest::unhex;
 use forge_event::{Digest, KeyId, Timestamp};
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Maximum number of tokens, in all and for one API key. Adding another evicts the oldest.
@@ -11,7 +14,12 @@ const TOKENS_MAX: usize = 4096;
 const TOKENS_PER_KEY_MAX: usize = 32;
 
 #[derive(Debug, Default)]
-pub struct Tokens(Mutex<Vec<Entry>>);
+pub struct Tokens {
+    /// The tokens, oldest first.
+    entries: Mutex<Vec<Entry>>,
+    /// The directory of saved tokens. Each has its own file, so that removing it works on a full disk.
+    dir: Option<PathBuf>,
+}
 
 #[derive(Clone, Debug)]
 pub struct Entry {
@@ -22,9 +30,51 @@ pub struct Entry {
     pub expires_at: Option<Timestamp>,
 }
 
+impl Entry {
+    /// Reads a saved token, unless its file is damaged.
+    fn read(path: &Path) -> Option<Entry> {
+        let digest = Digest(unhex(path.file_name()?.to_str()?)?);
+        let text = fs::read_to_string(path).ok()?;
+        let (expires_at, key) = text.split_once(' ')?;
+        let expires_at = Some(Timestamp(expires_at.parse().ok()?));
+        let owner = Some(key::parse(key).ok()?.id);
+        Some(Entry { digest, owner, key: key.into(), expires_at })
+    }
+}
+
+/// Returns the token for a secret.
+pub fn spell(secret: [u8; 16]) -> String {
+    format!("{:032x}", u128::from_be_bytes(secret))
+}
+
 impl Tokens {
+    /// Loads the tokens in `dir`, and saves further ones there if they expire. The caller has to encrypt their keys.
+    pub fn open(dir: PathBuf) -> Tokens {
+        let files = fs::read_dir(&dir).into_iter().flatten().flatten();
+        let mut entries: Vec<Entry> = files.filter_map(|file| Entry::read(&file.path())).collect();
+        entries.sort_by_key(|entry| entry.expires_at);
+        Tokens { entries: Mutex::new(entries), dir: Some(dir) }
+    }
+
+    fn save(&self, entry: &Entry) {
+        if let Some(dir) = &self.dir
+            && let Some(expires_at) = entry.expires_at
+        {
+            // Logging in has to work on a full disk. The token then lasts until the node restarts.
+            let _ = fs::create_dir_all(dir);
+            let _ = fs::write(dir.join(entry.digest.hex()), format!("{} {}", expires_at.0, entry.key));
+        }
+    }
+
+    fn erase(&self, entry: &Entry) {
+        if let Some(dir) = &self.dir {
+            // The file is missing if it could not be saved.
+            let _ = fs::remove_file(dir.join(entry.digest.hex()));
+        }
+    }
+
     fn entries(&self) -> MutexGuard<'_, Vec<Entry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns a new token. `secret` must be random.
@@ -33,24 +83,28 @@ impl Tokens {
         let owner = key::parse(key).ok().map(|key| key.id);
         let own = Vec::from_iter((0..entries.len()).filter(|at| entries[*at].owner == owner));
         if own.len() >= TOKENS_PER_KEY_MAX {
-            entries.remove(own[0]);
+            self.erase(&entries.remove(own[0]));
         } else if entries.len() >= TOKENS_MAX {
-            entries.remove(0);
+            self.erase(&entries.remove(0));
         }
-        let token = format!("{:032x}", u128::from_be_bytes(secret));
-        entries.push(Entry { digest: Digest::of(token.as_bytes()), owner, key: key.into(), expires_at });
+        let token = spell(secret);
+        let entry = Entry { digest: Digest::of(token.as_bytes()), owner, key: key.into(), expires_at };
+        self.save(&entry);
+        entries.push(entry);
         token
     }
 
+    /// Returns a token's entry, unless it has expired. It then stays until it is evicted, since the clock may be wrong.
     pub fn get(&self, token: &str, now: Timestamp) -> Option<Entry> {
-        let mut entries = self.entries();
         let digest = Digest::of(token.as_bytes());
-        entries.retain(|entry| entry.expires_at.is_none_or(|end| now < end));
-        entries.iter().find(|entry| entry.digest == digest).cloned()
+        let found = self.entries().iter().find(|entry| entry.digest == digest).cloned();
+        found.filter(|entry| entry.expires_at.is_none_or(|end| now < end))
     }
 
     pub fn remove(&self, token: &str) -> Option<Entry> {
         let digest = Digest::of(token.as_bytes());
-        self.entries().extract_if(.., |entry| entry.digest == digest).next()
+        let entry = self.entries().extract_if(.., |entry| entry.digest == digest).next()?;
+        self.erase(&entry);
+        Some(entry)
     }
 }

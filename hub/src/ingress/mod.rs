@@ -161,6 +161,7 @@ fn dashboard_node(api: Router, state: &RestState) -> forge_dashboard::Node {
         applied: hub.applied(),
         progress: hub.progress().subscribe(),
         login_links: state.login_links.clone(),
+        sessions_dir: state.sessions_dir.clone(),
         serves_tls: state.serves_tls,
         is_export: state.is_export,
         shutdown: state.shutdown.clone(),

@@ -21,6 +21,7 @@ use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use serde_json::Value;
 use std::num::NonZeroU32;
 use std::ops::Deref;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -57,6 +58,8 @@ pub struct Services {
     pub metrics: Arc<Metrics>,
     pub activity: Arc<Activity>,
     pub login_links: LoginLinks,
+    /// The directory in which the dashboard's sessions outlast a restart.
+    pub sessions_dir: Option<PathBuf>,
     pub serves_tls: bool,
     /// Whether this is a read-only view of an exported log rather than a cluster node.
     pub is_export: bool,

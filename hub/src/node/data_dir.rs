@@ -27,6 +27,8 @@ const CA_KEY_FILE: &str = "ca.key";
 pub const ADMIN_KEY_FILE: &str = "admin.key";
 /// The Raft log, its snapshots and its archive.
 pub const LOG_DIR: &str = "log";
+/// The directory of the dashboard's sessions.
+pub const SESSIONS_DIR: &str = "sessions";
 
 /// Files that cannot be recreated, with their descriptions.
 const REQUIRED_FILES: [(&str, &str); 5] = [

@@ -198,6 +198,7 @@ impl Node {
             metrics: metrics.clone(),
             activity: Arc::default(),
             login_links: forge_dashboard::LoginLinks::default(),
+            sessions_dir: Some(dir.join(data_dir::SESSIONS_DIR)),
             serves_tls,
             is_export: false,
         };

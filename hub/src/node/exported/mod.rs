@@ -83,6 +83,7 @@ pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, S
         metrics: Arc::default(),
         activity: Arc::default(),
         login_links: LoginLinks::default(),
+        sessions_dir: None,
         serves_tls: false,
         is_export: true,
     };
