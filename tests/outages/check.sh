@@ -1,0 +1,22 @@
+#!/usr/bin/env bash
+# Runs the outage matrix or the soak; see README.md. FORGE is the binary to test (default: target/debug/forge).
+#
+# Usage: check.sh matrix [--jobs N] [FAULT[:NODES]…]
+#        check.sh soak [MINUTES]
+set -euo pipefail
+here=$(cd "$(dirname "$0")" && pwd)
+script=$here/${1:?expected matrix or soak}.py
+skip() { exec "$here/../support/skip" "the outage tests require $1"; }
+
+FORGE=$(realpath "${FORGE:-${CARGO_TARGET_DIR:-$here/../../target}/debug/forge}")
+PYTHONPATH=$(realpath "$here/../../hub/python")
+ISOLATE='unshare --net --mount'
+[ "$UID" = 0 ] || ISOLATE+=' --map-root-user'
+export FORGE PYTHONPATH ISOLATE PATH=$PATH:/usr/sbin:/sbin
+unset PYTHONDONTWRITEBYTECODE # Compiling Snakemake again would take most of the CPU time of each cell.
+
+command -v cc > /dev/null || skip 'a C compiler'
+$ISOLATE sh -c 'ip link set lo up && iptables -w -A INPUT -j DROP && mount -t tmpfs none /mnt' ||
+    skip 'network and mount namespaces, iproute2 and iptables'
+python=$("$here/../python" "$PYTHONPATH/requirements-test.txt") || skip 'Python and a package index'
+exec $ISOLATE "$python" -u "$script" "${@:2}"

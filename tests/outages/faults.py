@@ -1,0 +1,70 @@
+"""The faults. Each context manager injects one into a process or a node, and repairs it at the end."""
+
+import errno
+import os
+import signal
+from contextlib import contextmanager
+from pathlib import Path
+
+from cluster import system
+
+#: An outage of this length exceeds an agent's timeout, a short task's grace period and the term of its lease.
+OUTAGE_SECONDS = 40
+
+
+@contextmanager
+def stopped(cluster, name):
+    cluster.processes[name].terminate()
+    yield
+    cluster.respawn(name)
+
+
+@contextmanager
+def killed(cluster, name):
+    cluster.processes[name].kill()
+    yield
+    cluster.respawn(name)
+
+
+@contextmanager
+def frozen(cluster, name):
+    cluster.processes[name].send_signal(signal.SIGSTOP)
+    yield
+    cluster.processes[name].send_signal(signal.SIGCONT)
+
+
+@contextmanager
+def cut_off(cluster, node):
+    """Drop a node's packets on arrival, so that no sender gets an error."""
+    rules = [f"INPUT {side} {cluster.address(node)} -j DROP" for side in ("--source", "--destination")]
+    for rule in rules:
+        system(f"iptables -w --append {rule}")
+    yield
+    for rule in rules:
+        system(f"iptables -w --delete {rule}")
+
+
+@contextmanager
+def disk_full(node):
+    """Take the last byte of a node's disk, as another program might."""
+    assert os.path.ismount(node), f"{node} has no disk of its own"
+    filler = Path(node, "filler")
+    with filler.open("wb", buffering=0) as file:
+        try:
+            while True:
+                file.write(bytes(1 << 20))
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+    yield
+    filler.unlink()
+
+
+def step_clocks(seconds):
+    """Set the wall clocks of all nodes this far ahead."""
+    os.symlink(str(seconds), "shim/node/clock")
+
+
+def transfer_leadership(cluster):
+    successor = cluster.nodes[cluster.nodes.index(cluster.leader()) - 1]
+    cluster.forge(f"cluster transfer {cluster.members()[successor]['id']}")
