@@ -111,6 +111,11 @@ def upload_file(transport: Transport, path: str | os.PathLike[str]) -> str:
         return upload(transport, [_OpenFile(file)], path.name)
 
 
+def claim(transport: Transport, digests: Sequence[str]) -> list[str]:
+    """Have the hub keep earlier uploads for one more submission or addition. Return those that it lacks."""
+    return list(transport.json("POST", "/v1/blobs/exists", body={"digests": digests, "claim": True})["missing"])
+
+
 def in_parallel(request: Callable[[T], R], items: Sequence[T]) -> list[R]:
     """Like `map`, but a few at a time, which hides the round trips."""
     # A progress bar needs the main thread.

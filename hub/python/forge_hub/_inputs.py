@@ -94,14 +94,24 @@ def prepare_in_place(inputs: Sequence[Any], outputs: Sequence[str]) -> None:
 
 def upload_pack(transport: Transport, files: dict[str, bytes], name: str) -> list[dict[str, Any]]:
     """Upload small files as one blob, and return their entries in a manifest."""
+    pack, entries = build_pack(files)
+    if pack:
+        _blobs.upload(transport, [pack], name, entries[0]["blob"])
+    return entries
+
+
+def build_pack(files: dict[str, bytes]) -> tuple[bytes, list[dict[str, Any]]]:
+    """Return one blob with the contents of small files, and their entries in a manifest."""
     pack = b"".join(files.values())
-    blob, entries, offset = _blobs.upload(transport, [pack], name) if pack else None, [], 0
+    blob = _blobs.digest_of(pack) if pack else None
+    entries = []
+    offset = 0
     for path, contents in files.items():
         entries.append(
             {"path": path, "digest": _blobs.digest_of(contents), "bytes": len(contents), "blob": blob, "offset": offset}
         )
         offset += len(contents)
-    return entries
+    return pack, entries
 
 
 class Inputs:

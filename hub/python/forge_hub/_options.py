@@ -92,6 +92,8 @@ class TaskOptions(JobOptions, total=False):
         How long it gets between SIGTERM and SIGKILL, by default 10 seconds.
     open : bool
         Keep the job open for more tasks, until `TaskJob.close`. See `Client.add` and `Client.run`.
+    idle_timeout : float, str or timedelta
+        Close an open job after this long without an addition, or a keepalive from its executor. That cancels nothing.
     retries : int
         How many more times a task that fails is run.
     max_failures : int
@@ -119,6 +121,7 @@ class TaskOptions(JobOptions, total=False):
     time_limit: Duration
     grace_period: Duration
     open: bool
+    idle_timeout: Duration
     retries: int
     max_failures: int
     max_memory: Size
@@ -201,6 +204,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "software": ("requirements.software", _list),
     "max_credits": ("limits.max_credits", lambda credits: credits if isinstance(credits, str) else f"{credits:.6f}"),
     "deadline": ("limits.deadline", _duration),
+    "idle_timeout": ("limits.idle_timeout", _duration),
     "max_attempts": ("limits.max_attempts", _same),
     "max_concurrency": ("limits.max_concurrency", _same),
     "open": ("open", _same),

@@ -1,4 +1,4 @@
-"""An executor's queue of calls, a thread that adds them to an open job, and one that reads its values.
+"""An executor's queue of calls, and threads that add them to an open job, read its values and keep it open.
 
 As in a process pool, a call waits on this side until a worker is about to be free. So cancelling it needs no network
 and cannot come too late, and a future is *running* from the moment at which its call is released.
@@ -42,6 +42,9 @@ NAMES_MAX = 64
 #: How long the hub gets to close or cancel the job.
 FINISH_SECONDS = 3
 RESIZE_SECONDS = 10
+#: The hub closes the job after this long without an addition or a keepalive.
+IDLE_SECONDS = 60
+KEEPALIVE_SECONDS = 10
 #: How long a job is polled for values while other jobs have unfinished calls too.
 SHARED_POLL_SECONDS = 0.05
 
@@ -79,7 +82,9 @@ def slots(caller: Caller) -> int:
     nothing = {"base64": base64.b64encode(struct.pack("<3Q", 1, 0, 2) + b"N.").decode()}
     spec = {"python": _environment.python_version(), "function": nothing, "items": nothing}
     plan = caller._transport.json(
-        "POST", "/v1/plans", body=_options.submission("python", spec, caller._options | {"after": None})
+        "POST",
+        "/v1/plans",
+        body=_options.submission("python", spec, caller._options | {"after": None, "idle_timeout": None}),
     )
     return max(1, int(plan["capacity"]["slots"]))
 
@@ -153,6 +158,7 @@ class Pool:
         #: The earlier jobs that may have unfinished calls, followed by the one that takes new calls.
         self._feeds: list[_Feed] = []
         self._is_sending = self._is_closed = self._has_warned = False
+        self._has_sent_all = threading.Event()
         self._threads = [
             threading.Thread(target=self._run, args=(work,), name="forge-executor", daemon=True)
             for work in (self._send_all, self._read_all)
@@ -195,6 +201,8 @@ class Pool:
                 _active.add(self)
                 for thread in self._threads:
                     thread.start()
+                # This thread is never joined, because a shutdown should not wait for a keepalive.
+                threading.Thread(target=self._keep_alive, name="forge-keepalive", daemon=True).start()
             if call.unfinished_jobs():
                 self._blocked[future] = call
                 self._lock.notify_all()
@@ -303,12 +311,21 @@ class Pool:
         except BaseException as error:
             self.abort(error)
         finally:
+            self._has_sent_all.set()
             action = "cancel" if self.broken else "close"
             deadline = time.monotonic() + FINISH_SECONDS
             for feed in reversed(self._feeds):
                 with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(deadline):
                     self.caller._transport.request("POST", f"{feed.job._path}/{action}", body={})
             _active.discard(self)
+
+    def _keep_alive(self) -> None:
+        while not self._has_sent_all.wait(KEEPALIVE_SECONDS):
+            if not self._feeds:
+                continue
+            # If the job has been closed or deleted, the next addition finds that out.
+            with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(time.monotonic() + KEEPALIVE_SECONDS):
+                self.caller._transport.request("POST", f"{self._feeds[-1].job._path}/keepalive")
 
     def _send_next(self) -> bool:
         self._unblock()
@@ -388,6 +405,7 @@ class Pool:
     def _start(self, name: str, script: Script, items: list[Packed]) -> range:
         """Start a job with these calls, and return their numbers."""
         options: dict[str, Any] = {"open": True, "max_concurrency": self._max_workers}
+        options["idle_timeout"] = self.caller._options.get("idle_timeout", IDLE_SECONDS)
         if self._feeds:
             # Retention may have deleted the previous job's files, and the jobs that it has waited for.
             self.sender.forget_uploads()

@@ -6,15 +6,13 @@ import array
 import base64
 import json
 import pickle
-import time
-import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from . import _blobs, _inputs, _remote
 from ._pickling import Packed
 from ._spool import SHARED_BYTES_MIN, File, Part, Piece, Span
-from ._transport import Link, Transport
+from ._transport import Transport
 
 #: A call: its arguments if they are all scalars, or else its pickle.
 Item = tuple[Any, ...] | Packed
@@ -28,12 +26,6 @@ OWN_BLOB_BYTES_MIN = 1 << 20
 OBJECTS_MAX = 256
 #: How many uploaded pieces a job remembers.
 PLACES_MAX = 65_536
-#: How many uploaded sets of modules a client remembers, and for how long it trusts the hub to keep them.
-MODULE_SETS_MAX = 8
-MODULES_KEPT_SECONDS = 60
-
-#: The digest of each manifest, and when it was uploaded.
-_manifests: weakref.WeakKeyDictionary[Link, dict[object, tuple[str, float]]] = weakref.WeakKeyDictionary()
 
 
 class Shipper:
@@ -47,7 +39,6 @@ class Shipper:
     def forget(self) -> None:
         """Assume that the hub has nothing."""
         self._places.clear()
-        _manifests.pop(self._transport.link, None)
 
     def calls(
         self, head: Packed | None, script: Sequence[Packed], items: Sequence[Item], **settings: bool
@@ -118,22 +109,24 @@ class Shipper:
         return digest
 
     def manifest(self, modules: Mapping[str, bytes], inputs: Sequence[Mapping[str, Any]]) -> str:
-        """Upload modules, unless that was done a moment ago, and return the digest of a manifest that adds `inputs`."""
-        known, key = _manifests.setdefault(self._transport.link, {}), (tuple(modules.items()), json.dumps(inputs))
-        digest, uploaded = known.get(key, ("", -float("inf")))
-        if time.time() - uploaded > MODULES_KEPT_SECONDS:
-            # The context differs between executors, which should not make them upload all modules again.
-            code = {path: contents for path, contents in modules.items() if path != CONTEXT_PATH}
-            packs = [code, {CONTEXT_PATH: modules[CONTEXT_PATH]}]
-            first, second = _blobs.in_parallel(
-                lambda files: _inputs.upload_pack(self._transport, files, "modules"), packs
-            )
-            entries = [*first, *second, *(entry for entry in inputs if entry["path"] not in modules)]
-            digest = _blobs.upload(self._transport, [json.dumps(entries).encode()], "modules.json")
-            if len(known) >= MODULE_SETS_MAX:
-                known.clear()
-            known[key] = (digest, time.time())
-        return digest
+        """Upload or claim modules, and return the digest of a manifest that adds `inputs`."""
+        # The context differs between executors, which should not make them upload all modules again.
+        code, code_entries = _inputs.build_pack({path: text for path, text in modules.items() if path != CONTEXT_PATH})
+        context, context_entries = _inputs.build_pack({CONTEXT_PATH: modules[CONTEXT_PATH]})
+        entries = [*code_entries, *context_entries, *(entry for entry in inputs if entry["path"] not in modules)]
+        manifest = json.dumps(entries).encode()
+        blobs = {_blobs.digest_of(contents): contents for contents in (code, context, manifest)}
+
+        def upload(digest: str) -> None:
+            name = "modules.json" if blobs[digest] is manifest else "modules"
+            _blobs.upload(self._transport, [blobs[digest]], name, digest)
+
+        # A second claim for the same job would never be used up.
+        new = [digest for digest in blobs if digest not in self._places]
+        if new:
+            _blobs.in_parallel(upload, _blobs.claim(self._transport, new))
+            self._places |= {digest: (digest, 0) for digest in new}
+        return _blobs.digest_of(manifest)
 
 
 def _pieces(packs: Iterable[Packed]) -> list[Piece]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import itertools
-import math
 import os
 import sys
 import threading
@@ -15,7 +14,7 @@ import cloudpickle
 import pytest
 
 import forge_hub
-from forge_hub import CallError, Client, InvalidRequestError, JobCancelledError, JobFailedError, _calls, _shipping
+from forge_hub import CallError, Client, InvalidRequestError, JobCancelledError, JobFailedError, _calls
 
 # By reference, every worker would import this module and pytest.
 cloudpickle.register_pickle_by_value(sys.modules[__name__])
@@ -63,13 +62,12 @@ def test_small_call_uploads_nothing(hub: Client, monkeypatch: pytest.MonkeyPatch
     sent, send = [], hub._transport.send
 
     def record(node: str, method: str, path: str, **options: Any) -> Any:
-        sent.append(method)
+        sent.append((method, path))
         return send(node, method, path, **options)
 
     monkeypatch.setattr(hub._transport, "send", record)
-    monkeypatch.setattr(_shipping, "MODULES_KEPT_SECONDS", math.inf)
     assert hub.submit(abs, -2).result() == 2
-    assert [method for method in sent if method != "GET"] == ["POST"]
+    assert [path for method, path in sent if method != "GET"] == ["/v1/blobs/exists", "/v1/jobs"]
 
 
 def test_class_of_the_caller_comes_back_as_itself(hub: Client) -> None:

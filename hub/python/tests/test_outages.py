@@ -17,7 +17,7 @@ from cluster import wait_until
 from proxy import Proxy
 
 import forge_hub
-from forge_hub import Client, LocalClient, _transport, _waiting
+from forge_hub import Client, LocalClient, _pool, _transport, _waiting
 
 
 @pytest.fixture(autouse=True)
@@ -140,6 +140,43 @@ def test_sleeping_executor_gets_the_values_that_exist(
         assert isinstance(earlier.exception(), forge_hub.NotFoundError)
     else:
         assert earlier.result() == 1
+
+
+def test_job_stays_open_only_while_its_executor_sends_keepalives(
+    hub: Client, client: Client, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_pool, "KEEPALIVE_SECONDS", 0.1)
+    with client.executor(1, idle_timeout=2) as pool:
+        job = hub.job(pool.submit(os.getenv, "FORGE_JOB").result())
+        with pytest.raises(TimeoutError):
+            job.wait(3)
+        proxy.rule = lambda _, path: "bad gateway" if path.endswith("/keepalive") else None
+        assert job.wait(30).state == "succeeded"
+        assert pool.submit(abs, -1).result() == 1
+
+
+@pytest.mark.parametrize("is_addition", [False, True])
+def test_deleting_a_job_with_the_same_inputs_disturbs_nothing(
+    hub: Client, client: Client, proxy: Proxy, is_addition: bool
+) -> None:
+    argument = os.urandom(2 << 20)
+    target = client.map_async(len, [b""], open=True) if is_addition else None
+    other = hub.map_async(len, [argument]).wait()
+    posts = []
+
+    def delete_after_the_uploads(method: str, path: str) -> None:
+        if method == "POST" and path.endswith(("/jobs", "/tasks")):
+            if not posts:
+                other.delete()
+            posts.append(path)
+
+    proxy.rule = delete_after_the_uploads
+    if target:
+        client.add(target, len, [argument])
+        assert target.close().result() == [0, len(argument)]
+    else:
+        assert client.map(len, [argument]) == [len(argument)]
+    assert len(posts) == 1, f"the hub has rejected the first request: {posts}"
 
 
 def test_joblib_waits(client: Client, proxy: Proxy) -> None:
