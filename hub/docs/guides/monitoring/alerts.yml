@@ -85,7 +85,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left, which is under 2 GB or will run out within six hours."
           action: >-
-            Free up or add disk space. The node rejects writes below 64 MiB.
+            Free up or add disk space. `forge blob usage` lists the jobs that take it. Jobs wait once it is full.
             If blobs are filling the disk, cap them with `forge project quota` or move them to an object store.
 
       - alert: ForgeRulesImpaired
