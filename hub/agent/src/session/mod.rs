@@ -96,10 +96,15 @@ pub async fn run<C: Connection, H: Host>(
     order: &mut watch::Receiver<Order>,
 ) -> End {
     let end = match open(connection, agent).await {
-        Ok(session) => session.serve(order).await,
-        Err(end) => end,
+        // Dropping the session first would finish its streams, which tells the hub that their attempts have failed.
+        Ok(mut session) => close(connection, session.serve(order).await),
+        Err(end) => close(connection, end),
     };
     agent.machine.handle_disconnected();
+    end
+}
+
+fn close(connection: &impl Connection, end: End) -> End {
     let code = match &end {
         End::Protocol(_) => CloseCode::Protocol,
         End::Chain(_) => CloseCode::ChainFault,
@@ -185,7 +190,7 @@ struct Session<'a, C: Connection, H> {
 }
 
 impl<C: Connection, H: Host> Session<'_, C, H> {
-    async fn serve(mut self, order: &mut watch::Receiver<Order>) -> End {
+    async fn serve(&mut self, order: &mut watch::Receiver<Order>) -> End {
         order.mark_changed();
         loop {
             if let Err(end) = self.send_due().await {
