@@ -142,6 +142,11 @@ impl<T> Machine<T> {
             return self.submit_deliveries(DeliveryRequest { token, agent, epoch, deliveries });
         }
         let at = self.at();
+        if let Command::Flush = command {
+            let index = EventIndex(self.head.head.events);
+            let committed = Committed { index, at, replayed: false, recorded: Vec::new() };
+            return self.respond_after_commit(Waiter { token, committed });
+        }
         if let Some(log) = attempt_log_of(&command)
             && let Err(error) = self.apply_fact(log.into(), at, adapters)
         {
@@ -390,6 +395,7 @@ fn attempt_log_of(command: &Command) -> Option<AttemptLogged> {
 fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Rejection> {
     match command {
         Command::Fact(fact) => Ok(fact),
+        Command::Flush => unreachable!("a flush records nothing"),
         Command::Enrol { token, public_key } => {
             let (index, enrolment) = head.agents.enrolments().with_token(&token).ok_or(Rejection::TokenUnknown)?;
             let provider = enrolment.provider;

@@ -39,6 +39,8 @@ pub enum Command {
     Deliver { agent: AgentId, epoch: Epoch, deliveries: Vec<Delivery> },
     /// An agent failed to compute a shard. Becomes `attempt.logged` and `shard.reported_failed`.
     ReportFailed { agent: AgentId, epoch: Epoch, lease: LeaseId, code: FailureCode, log: String },
+    /// Records nothing, and is answered once all commands that the leader received before it have been committed.
+    Flush,
 }
 
 /// The response to a command whose batch has been committed.

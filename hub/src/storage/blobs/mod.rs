@@ -44,6 +44,7 @@ use forge_projections::{Command, CommandError, Committed};
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Name of the blob directory within the data directory.
 pub const DIR: &str = "blobs";
@@ -167,14 +168,17 @@ impl BlobStore {
         let digest = blob.digest;
         let _pin = dir.pin(digest);
         dir.bytes(&digest)?.ok_or(BlobError::Missing { digest, unreachable: 0 })?;
+        // That happens if this node was frozen meanwhile.
+        let may_be_swept = |stored_at: Instant| stored_at.elapsed() > SWEEP_GRACE / 2;
         let Some(bucket) = self.bucket() else {
             let bytes = blob.bytes;
             let voters = || settled_voters(&self.hub.log().status());
             let before = voters();
             peers::replicate(self, digest, bytes).await?;
+            let stored_at = Instant::now();
             let committed = self.commit(by, blob).await?;
             // New voters may have checked their disks before this blob was in the log.
-            if before.is_none() || voters() != before {
+            if before.is_none() || voters() != before || may_be_swept(stored_at) {
                 peers::replicate(self, digest, bytes).await?;
             }
             return Ok(committed);
@@ -186,9 +190,10 @@ impl BlobStore {
             Ok(tokio::spawn(async move { bucket.put(&dir, digest).await }).await.map_err(io::Error::other)??)
         };
         put().await?;
+        let stored_at = Instant::now();
         let committed = self.commit(by, blob).await?;
         // A deletion that began before the commit may have missed it. See `garbage.rs`.
-        if bucket.reupload_delay(&digest).await?.is_some() {
+        if bucket.reupload_delay(&digest).await?.is_some() || may_be_swept(stored_at) {
             put().await?;
         }
         Ok(committed)

@@ -8,6 +8,7 @@ use super::{Owner, visit_all};
 use crate::blocking::spawn_blocking;
 use crate::handle::Hub;
 use forge_event::Digest;
+use forge_projections::{Command, CommandError, NotAccepting};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
@@ -46,6 +47,16 @@ fn confirm(hub: &Hub, mut candidates: BTreeSet<Digest>) -> io::Result<BTreeSet<D
     Ok(if hub.retired().is_damaged() { BTreeSet::new() } else { candidates })
 }
 
+/// Waits until this node knows of every record that the leader has been asked for. Returns `false` if that fails.
+///
+/// A read barrier is not enough, because a stalled leader commits a record long after its sender has given up.
+async fn catch_up(hub: &Hub) -> bool {
+    // A leader whose disk is full has refused the earlier commands too.
+    let flushed = hub.command(Command::Flush).await;
+    matches!(flushed, Ok(_) | Err(CommandError::NotAccepting(NotAccepting::StorageDegraded)))
+        && hub.barrier().await.is_ok()
+}
+
 async fn sweep_disk(store: &BlobStore, dir: &Arc<BlobDir>) {
     let mut pause = PAUSE_MIN;
     loop {
@@ -70,8 +81,7 @@ async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<Duration> {
     };
     let unrecorded = spawn_blocking(list).await.map_err(io::Error::other)??;
     let as_of = Instant::now();
-    // This node may be lagging, so catch up before deleting anything.
-    if unrecorded.is_empty() || hub.barrier().await.is_ok() {
+    if unrecorded.is_empty() || catch_up(hub).await {
         let dir = dir.clone();
         let hub = hub.clone();
         let remove = move || dir.remove_unpinned(&Vec::from_iter(confirm(&hub, unrecorded)?), as_of);
@@ -128,5 +138,5 @@ async fn remove_objects(hub: &Hub, bucket: &Bucket) -> Result<(Duration, bool), 
 
 /// Returns whether the log references a blob. Errs on the side of `true` if that cannot be determined.
 fn is_recorded(hub: Hub, digest: Digest) -> BoxFuture<'static, bool> {
-    async move { is_known(&hub, &digest) || hub.barrier().await.is_err() || is_known(&hub, &digest) }.boxed()
+    async move { is_known(&hub, &digest) || !catch_up(&hub).await || is_known(&hub, &digest) }.boxed()
 }

@@ -12,7 +12,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long an unrecorded copy is kept. Whoever stored it must commit `blob.recorded` within this time.
+/// How long an unrecorded copy is kept. Whoever stored it must send `blob.recorded` to the leader within this time.
 pub const SWEEP_GRACE: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
