@@ -115,7 +115,7 @@ class TaskOptions(JobOptions, total=False):
     seed : int
         Determines each task's ``FORGE_SEED``.
     log_limit : int or str
-        How much of each task's stdout, and of its stderr, is kept.
+        How much of a task's stdout, and stderr, is kept.
     """
 
     time_limit: Duration

@@ -36,7 +36,7 @@ impl JobLimit {
             JobLimit::Deadline => (Milliseconds, "Fail if not finished this long after submission."),
             JobLimit::MaxAttempts => (Count(1..=100), "Attempts per shard or task when agents fail, by default 5."),
             JobLimit::MaxConcurrency => (Count(1..=1_000_000), "Run at most this many tasks or shards at a time."),
-            JobLimit::IdleTimeout => (Milliseconds, "Close an open job whose client is silent for this long."),
+            JobLimit::IdleTimeout => (Milliseconds, "Close an open job that is idle for this long."),
         }
     }
 

@@ -52,7 +52,7 @@ crate::described! {
         image: Option<Software> = optional(Type::Object(Software::fields())),
         /// A conda environment, which comes before the agent's own software.
         conda: Option<Software> = optional(Type::Object(Software::fields())),
-        /// How much of each task's stdout, and of its stderr, is kept. The middle of a longer stream is omitted.
+        /// How much of a task's stdout, and stderr, is kept. The middle of a longer stream is omitted.
         log_limit: u64 = with_default(Type::Integer(1..=LOG_BYTES_MAX), 1 << 20) in "bytes",
     }
 }
