@@ -10,6 +10,7 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 /// A smaller input is always copied.
@@ -36,6 +37,10 @@ pub fn link(entry: &TreeEntry, path: &Path, host: &dyn Host) -> Result<bool, Sto
         return Ok(false);
     };
     let whole = 0..host.blobs().bytes(digest)?;
+    // Two tasks that linked at once would each take the other's link for the first, and one would make a copy.
+    static TURN: Mutex<()> = Mutex::new(());
+    blobs.fetch([*stored])?;
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     if whole.end != stored.bytes || !blobs.link(digest, &[whole], path)? {
         return Ok(false);
     }
