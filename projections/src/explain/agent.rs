@@ -103,6 +103,9 @@ impl Explainer<'_> {
             };
             let headline = match self.scheduler.leases().of(id).iter().map(|grant| grant.deadline).min() {
                 None => "The agent is offline and holds no leases".into(),
+                Some(first) if self.cluster.timeline().passes_at(first).is_none() => {
+                    format!("The agent is offline and holds {} leases, which are paused", worker.leases)
+                }
                 Some(first) => format!(
                     "The agent is offline and holds {} leases; the first will be revoked in {}",
                     worker.leases,

@@ -78,6 +78,9 @@ impl Explainer<'_> {
             Phase::Delivering => "delivering its result from",
         };
         let headline = match self.agents[agent].session {
+            None if self.cluster.timeline().passes_at(grant.deadline).is_none() => {
+                format!("Leased to {who}, which is offline; leases are paused while the hub waits for its agents")
+            }
             None => format!("Leased to {who}, which is offline and has {deadline} left to reconnect"),
             Some(_) => format!(
                 "Attempt {} is {doing} {who}{reservation}. The lease is renewed while the {} runs, for up to {} more",
