@@ -12,9 +12,17 @@ const HOUR_S: u64 = 3_600;
 const DAY_MS: i64 = 86_400_000;
 
 impl Cluster {
+    /// Returns an empty cluster whose date is late enough to be set back by days.
+    fn aged() -> Cluster {
+        let mut cluster = Cluster::new();
+        cluster.hub.advance(10 * DAY_MS as u64, |_| ());
+        cluster.commit(ClockRead { node: NODE });
+        cluster
+    }
+
     /// Returns a cluster in which each of `N` agents runs one task of a job, and has room for no other.
     fn busy<const N: usize>() -> (Cluster, [AgentId; N], JobId) {
-        let mut cluster = Cluster::new();
+        let mut cluster = Cluster::aged();
         let agents = [(); N].map(|()| cluster.agent(1, 4));
         let job = cluster.job(N as u64, 1);
         (cluster, agents, job)
@@ -184,7 +192,7 @@ fn leases_and_deadlines_run_on_elapsed_time() {
 #[test]
 fn retention_follows_a_new_date_only_once_it_has_held() {
     for was_behind in [false, true] {
-        let mut cluster = Cluster::new();
+        let mut cluster = Cluster::aged();
         let period = Some(DurationMs(2 * DAY_MS as u64));
         cluster.commit(cluster.hub.api_fact(ProjectRetentionSet { project: cluster.project, period }));
         if was_behind {
@@ -203,14 +211,15 @@ fn retention_follows_a_new_date_only_once_it_has_held() {
 
 #[test]
 fn claimed_input_outlives_the_other_job_that_holds_it() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::aged();
     let project = cluster.project;
     let digest = Digest::of(b"input");
     let upload = BlobRecorded { project, digest, bytes: 5, is_implicit: true, ..BlobRecorded::default() };
     cluster.commit(cluster.hub.api_fact(upload));
     cluster.commit(cluster.hub.api_fact(BlobsClaimed { project, digests: vec![digest] }));
     for bytes_left in [5, 0] {
-        let submission = JobSubmitted { inputs: vec![digest], allow_wait: true, ..Hub::submission(project, 1) };
+        let spec = format!(r#"{{"shards":1,"input":"{digest}"}}"#).into_bytes();
+        let submission = JobSubmitted { spec, inputs: vec![digest], allow_wait: true, ..Hub::submission(project, 1) };
         let job = JobId::from_event(cluster.commit(cluster.hub.api_fact(submission)));
         cluster.commit(cluster.hub.api_fact(JobCancelRequested { job, reason: None }));
         cluster.commit(cluster.hub.api_fact(JobDeleted { project, job, ended_at: cluster.hub.now }));

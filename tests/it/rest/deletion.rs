@@ -98,7 +98,7 @@ async fn open_job_holds_the_files_in_its_manifest() {
     let spec = json!({"manifest": manifest, "layout": "npy", "weights": "none", "modes": 1});
     let job = Job::submit(&client, json!({"kind": "climate_pca", "spec": spec})).await;
     let delete = async |digest: &str| client.delete(&format!("/v1/blobs/{digest}")).await;
-        delete(&other).await.is(204);
+    delete(&other).await.is(204);
     let state = async || client.get(&format!("/v1/jobs/{}", job.id)).await.text("state");
     until("the manifest has been read", async || (state().await == "queued").then_some(())).await;
 

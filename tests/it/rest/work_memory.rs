@@ -84,15 +84,15 @@ async fn result_check_that_can_never_fit_fails_its_job() {
 }
 
 #[tokio::test]
-async fn check_that_was_running_at_two_crashes_fails_only_its_own_job() {
+async fn check_that_was_running_at_three_crashes_fails_only_its_own_job() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let waiting = json!({"kind": "null", "spec": {"shards": 1}, "allow_wait": true});
     let culprit = Job::submit(&client, waiting.clone()).await;
     let bystander = Job::submit(&client, waiting).await;
     cluster.kill_node("n1").await;
-    for (job, crashes) in [(&culprit, 2), (&bystander, 1)] {
-        let marker = format!("checks/{}.{}.{crashes}", job.id, Digest::of(b"result").hex());
+    for (job, crashes) in [(&culprit, 3), (&bystander, 2)] {
+        let marker = format!("running/{}.{}.{crashes}", job.id, Digest::of(b"result").hex());
         std::fs::write(Path::new(cluster.data_dir("n1")).join(marker), "").expect("write a marker");
     }
     cluster.start_node("n1").await;

@@ -122,6 +122,12 @@ async fn lost_shard_continues_from_its_checkpoint() {
         agent.ready().await.expect("establish a session");
         agent
     };
+    // A hub that has lost all its agents suspects itself, and waits for them. This one stays, and runs nothing.
+    let bystander_folder = tempfile::tempdir().expect("create a temporary directory");
+    hub.enrol(bystander_folder.path()).await;
+    let bystander = AgentConfig { kinds: vec!["null".into()], ..config(&bystander_folder) };
+    let bystander = hub.fleet.start(bystander).await.expect("start");
+    bystander.ready().await.expect("establish a session");
     let first = start(&mut hub, &folders[0]).await;
     let job = hub
         .submit_with_shard_cells("monte_carlo", json!({"model": "pi", "samples": CELLS, "seed": 1}), Some(CELLS))
