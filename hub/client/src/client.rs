@@ -146,7 +146,7 @@ impl Client {
     /// Sends a request, failing over between nodes until one returns a definitive response or time runs out.
     pub fn send(&self, mut request: Request) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
-            let needs_key = matches!(request.method, Method::POST | Method::PUT) && request.idempotency_key.is_none();
+            let needs_key = !request.method.is_safe() && request.idempotency_key.is_none();
             if needs_key {
                 request.idempotency_key = Some(match self.write_count.fetch_add(1, Ordering::Relaxed) {
                     0 => self.idempotency_key.clone(),
@@ -198,7 +198,7 @@ impl Client {
     /// Tries each node once, moving on when one fails or is slow. Returns `None` if another round might succeed.
     async fn round(&self, request: &Request, failed: &mut FailedAttempts) -> Option<Answer> {
         let Config { nodes, timeouts, .. } = &self.config;
-        // A DELETE has no idempotency key, so it is not hedged: two nodes could both apply it.
+        // A DELETE is not hedged, because it can take seconds on a healthy node.
         let hedge_after = if request.method == Method::DELETE { timeouts.attempt } else { timeouts.hedge_after };
         let hedge_after = hedge_after + 2 * self.link.delay().unwrap_or_default();
         let first = self.current.load(Ordering::Relaxed);

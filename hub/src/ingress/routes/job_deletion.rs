@@ -20,15 +20,17 @@ const SETTLE_TIMEOUT: DurationMs = DurationMs(5000);
     responses((status = 204, description = "The job was deleted")), security(("key" = ["jobs:write"])))]
 pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.wait_for_consistency().await?.with_job(&id)?;
-    if let Some(index) = request.earlier_commit(&Value::Null)? {
-        return Ok(response::no_content(index, true));
-    }
-    let (etag, fact) = view.find(|world| {
+    let found = view.find(|world| {
         let (job, known) = request.job(world, &id)?;
         let ended_at =
             known.ended_at.ok_or_else(|| Problem::from(forge_projections::rules::undeletable(job, known)))?;
         Ok((bodies::job_etag(job, known, world), JobDeleted { project: known.project(), job, ended_at }))
-    })?;
+    });
+    // This follows the lookup, because the first copy of a repeated request may delete the job at any moment.
+    if let Some(index) = request.earlier_commit(&Value::Null)? {
+        return Ok(response::no_content(index, true));
+    }
+    let (etag, fact) = found?;
     request.check_if_match(&etag)?;
     let wait = LongPoll { timeout: SETTLE_TIMEOUT, since: None };
     wait.until(&request, |world| world.jobs.get(fact.job).is_none() || world.jobs.is_settled(fact.job)).await;
