@@ -12,6 +12,8 @@ pub const DEFAULT_PROJECT: &str = "default";
 pub const PROJECT: ProjectId = ProjectId(4);
 /// The first API key, which has all scopes.
 pub const ADMIN_KEY: KeyId = KeyId(5);
+/// The user who holds that key.
+pub const ADMIN: UserId = UserId(ADMIN_KEY.0);
 
 /// What differs between the first batches of clusters.
 #[derive(Clone, Debug)]
@@ -57,9 +59,9 @@ pub fn first_batch(
             label: "admin".into(),
             scopes: Scope::ALL.to_vec(),
             project: Some(PROJECT),
-            provider: None,
-            expires_at: None,
+            role: UserRole::Admin,
             digest: genesis.admin_key,
+            ..KeyCreated::default()
         }
         .into(),
     ];

@@ -86,9 +86,9 @@ codes! {
     Unauthenticated "unauthenticated" 401 no "Missing or invalid API key"
         "Send `Authorization: Bearer fk_…`. The key may be mistyped, revoked or expired, or it may belong to another cluster."
         "API key k9 has been revoked";
-    Forbidden "forbidden" 403 no "Insufficient scope"
-        "The API key is valid but lacks the scope named in `detail`. Ask an administrator for a key with that scope."
-        "this request requires the scope jobs:write; key k12 has jobs:read";
+    Forbidden "forbidden" 403 no "Permission denied"
+        "The API key is valid but lacks a scope, its user is not an administrator, or the object is someone else's. `detail` says which."
+        "this API key may not submit a job: it needs the scope `jobs:write`";
     EnrolmentSpent "enrolment-spent" 403 no "Enrolment token already used"
         "The token has enrolled as many agents as it allows. Create a new one with `forge agents invite`, and add `--reusable` for a fleet."
         "the enrolment token has already been used; request a new one";

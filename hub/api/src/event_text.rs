@@ -125,6 +125,13 @@ fn details(data: EventData) -> Option<String> {
                 [name.map(|name| format!("renamed to “{name}”")), weight.map(|n| format!("weight set to {n}"))];
             capitalize(&changes.into_iter().flatten().reduce(|first, second| format!("{first}, {second}"))?)
         }
+        KeyCreated { label, is_invitation: true, .. } => format!("Invitation created for {label}"),
+        UserChanged { user, name, role } => {
+            let changes =
+                [name.map(|name| format!("is now named {name}")), role.map(|role| format!("has the role {role}"))];
+            format!("User {user} {}", changes.into_iter().flatten().reduce(|one, other| format!("{one} and {other}"))?)
+        }
+        UserRemoved { user } => format!("User {user} removed"),
         KeyCreated { label, .. } => format!("API key “{label}” created"),
         ProviderCreated { name, .. } => format!("Provider “{name}” created"),
         EnrolmentCreated { provider, .. } => format!("Enrolment token created for provider {provider}"),

@@ -132,10 +132,13 @@ pub struct Job {
     /// Absent in the response to a submission.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project_name: Option<String>,
-    /// The label of the API key that submitted the job. Absent in the response to a submission.
+    /// The name of the user who submitted the job. Absent in the response to a submission.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "anna")]
     pub owner: Option<String>,
+    /// That user's ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner_id: Option<String>,
     pub kind: String,
     pub name: Option<String>,
     #[schema(value_type = schema::JobState)]
@@ -206,6 +209,7 @@ impl Job {
             project: submitted.project.to_string(),
             project_name: None,
             owner: None,
+            owner_id: None,
             kind: submitted.kind.clone(),
             name: submitted.name.clone(),
             state: if submitted.after.is_empty() { JobState::Planning } else { JobState::Queued },
@@ -257,7 +261,7 @@ pub struct JobFilterParams {
     pub label: Option<String>,
     /// Only jobs submitted with this API key: a key ID, or `self`.
     pub key: Option<String>,
-    /// Only the jobs of this person: the label of their API keys, or `self`.
+    /// Only the jobs of this user: a name, an ID or `self`.
     pub owner: Option<String>,
 }
 

@@ -96,6 +96,8 @@ named! {
     #[derive(ToSchema)]
     pub enum KeyState {
         Active = "active",
+        /// An invitation that has not been accepted yet.
+        Invited = "invited",
         Expired = "expired",
         Revoked = "revoked",
     }
@@ -117,6 +119,20 @@ pub struct Key {
     pub provider_name: Option<String>,
     pub expires_at: Option<String>,
     pub state: KeyState,
+    /// ID of the user who holds the key. Null for a provider key.
+    pub user: Option<String>,
+    pub user_name: Option<String>,
+    #[schema(value_type = Option<schema::UserRole>)]
+    pub role: Option<UserRole>,
+    /// ID of the user who created the key. Null if a node did.
+    pub created_by: Option<String>,
+}
+
+impl Key {
+    /// Returns what determines the permissions of an active key.
+    pub fn credential(&self) -> Credential<'_> {
+        self.role.map_or(Credential::Provider, |role| Credential::User(role, &self.scopes))
+    }
 }
 
 /// A single-use link that logs in to the dashboard.

@@ -16,10 +16,10 @@ use std::sync::LazyLock;
 
 type Validated<T> = Result<T, Vec<FieldFault>>;
 
-static SCOPES: LazyLock<Vec<&str>> = LazyLock::new(|| Scope::ALL.map(Scope::name).into());
+pub(crate) static SCOPES: LazyLock<Vec<&str>> = LazyLock::new(|| Scope::ALL.map(Scope::name).into());
 
 /// The lifetime of a one-time token. The minimum keeps it from expiring before its event is committed.
-fn token_ttl() -> Type {
+pub(crate) fn token_ttl() -> Type {
     formats::ttl::<1000, { 30 * 86_400_000 }>("a duration between 1s and 30d")
 }
 
@@ -129,28 +129,51 @@ pub fn confirm(body: &Value) -> Validated<String> {
 request! {
     /// Body of `POST /v1/keys`.
     pub struct KeyRequest {
-        /// ID or name of the project that owns the key. Omit it to create a cluster key or a provider key.
+        /// ID or name of the project that owns the key. Omit both this and `user` for a cluster key or a provider key.
         project: Option<String> = optional(line("p7")),
         /// Creates a provider key, which can only manage this provider's agents and earnings.
         provider: Option<String> = optional(id::<ProviderId>("a provider ID", "v12")),
+        /// Name or ID of the user who gets the key, or `self`. By default, the label is the user's name, and a user
+        /// who does not exist yet is added.
+        user: Option<String> = optional(line("self")),
         /// Display name.
         label: String = required(line("ci")),
-        /// The key's permissions. Required, except for a provider key, which has none.
+        /// What the key can be used for. The default for a project's key is `jobs:read`, `jobs:write`, `blobs` and
+        /// `ledger:read`. A provider key has no scopes.
         scopes: Option<Vec<String>> = optional(list(Type::Enum(&SCOPES), 1..=WORDS_MAX)),
         /// Expiry time. By default the key does not expire.
         expires_at: Option<String> = optional(formats::time()),
     }
 }
 
-/// Returns the event and the project's ID or name. The caller fills in the event's project and digest.
-pub fn key(body: &Value) -> Validated<(KeyCreated, Option<String>)> {
-    let KeyRequest { project, provider, label, scopes, expires_at } = Request::read(body)?;
-    let mut scopes: Vec<Scope> = scopes.iter().flatten().filter_map(|name| Scope::named(name)).collect();
-    scopes.sort();
-    scopes.dedup();
+/// A valid [`KeyRequest`]. The caller resolves the names, and fills in the event's project, user and digest.
+#[derive(Debug)]
+pub struct WantedKey {
+    pub fact: KeyCreated,
+    pub project: Option<String>,
+    pub user: Option<String>,
+}
+
+pub fn key(body: &Value) -> Validated<WantedKey> {
+    let KeyRequest { project, provider, user, label, scopes, expires_at } = Request::read(body)?;
+    let has_default = project.is_some() || user.is_some();
+    let scopes = if scopes.is_some() || has_default { scopes_or_default(scopes) } else { Vec::new() };
+    let role = default_role(&scopes);
     let expires_at = expires_at.map(|time| text::time(&time).expect("the time passed validation"));
     let provider = provider.as_deref().map(valid);
-    Ok((KeyCreated { label, scopes, project: None, provider, expires_at, digest: Digest::default() }, project))
+    let fact = KeyCreated { label, role, scopes, provider, expires_at, ..KeyCreated::default() };
+    Ok(WantedKey { fact, project, user })
+}
+
+/// Returns the named scopes in order, or those of a project.
+pub(crate) fn scopes_or_default(names: Option<Vec<String>>) -> Vec<Scope> {
+    let Some(names) = names else { return Scope::OF_PROJECT.into() };
+    Scope::ALL.into_iter().filter(|scope| names.iter().any(|name| name == scope.name())).collect()
+}
+
+/// Returns the role of a new user whose first key has these scopes.
+pub(crate) fn default_role(scopes: &[Scope]) -> UserRole {
+    if scopes.contains(&Scope::ClusterAdmin) { UserRole::Admin } else { UserRole::Member }
 }
 
 request! {
@@ -281,7 +304,7 @@ mod tests {
 
     #[test]
     fn key_requires_known_scopes() {
-        let (key, _) =
+        let WantedKey { fact: key, .. } =
             key(&json!({"project": "p3", "label": "ci", "scopes": ["jobs:write", "jobs:read"]})).expect("valid");
         assert_eq!(key.scopes, [Scope::JobsRead, Scope::JobsWrite]);
         let faults = super::key(&json!({"label": "ci", "scopes": ["jobs:wriet"]})).expect_err("misspelled scope");

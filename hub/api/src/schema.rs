@@ -30,8 +30,9 @@ enum_schemas! {
     Reason in forge_contract::states: "Why a job, shard or agent is in its current state.";
     Phase in forge_event: "What a running task is doing. It is `assigned` for its first few seconds.";
     Role in forge_event: "The purpose of an attempt.";
-    Scope in forge_event: "A permission of an API key.";
+    Scope in forge_event: "A kind of access that an API key can be given.";
     TrustLevel in forge_event: "How far the hub trusts an agent's results. New agents start on probation.";
     TrustReason in forge_event: "Why an agent's trust level changed.";
+    UserRole in forge_event: "What a user may do in their project.";
     Verdict in forge_contract::states: "Whether an agent could run a shard.";
 }

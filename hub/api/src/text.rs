@@ -52,6 +52,13 @@ pub fn clean(text: &str, bytes_max: usize) -> String {
     clean
 }
 
+/// Returns "did you mean …?" if `name` is the start or a misspelling of one of `known`.
+pub fn near_miss(name: &str, known: &[&str]) -> Option<String> {
+    let lowercase = name.to_lowercase();
+    let longer = known.iter().copied().find(|known| known.to_lowercase().starts_with(&lowercase));
+    longer.or_else(|| forge_adapters::faults::nearest(name, known)).map(|near| format!("did you mean `{near}`?"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

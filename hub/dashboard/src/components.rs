@@ -3,7 +3,7 @@
 use crate::session::Session;
 use forge_api::job::Job;
 use forge_api::readable::{about, counted, grouped};
-use forge_event::Scope;
+use forge_event::Permission;
 use maud::{Markup, Render, html};
 
 pub use forge_api::readable::capitalize;
@@ -142,7 +142,7 @@ pub fn link(url: &str, text: impl Render) -> Markup {
 
 /// Renders the ID of a job, agent or provider, linked to its page if the user may open it.
 pub fn id_link(session: &Session, id: &str) -> Markup {
-    let sees_agents = session.is_provider() || session.may(&[Scope::AgentsAdmin, Scope::ClusterAdmin]);
+    let sees_agents = session.may(Permission::InspectAgents);
     let collection = match id.chars().next() {
         Some('j') => "jobs",
         Some('a') if sees_agents => "agents",

@@ -7,17 +7,17 @@ use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 use forge_api::readable::{credits, grouped};
 use forge_api::{Code, Problem};
-use forge_event::Scope;
+use forge_event::Permission;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-/// Navigation tabs: path, label, and the scopes that grant access (any one is enough).
-const TABS: [(&str, &str, &[Scope]); 6] = [
-    ("/", "Overview", &[Scope::JobsRead]),
-    ("/jobs", "Jobs", &[Scope::JobsRead]),
-    ("/agents", "Agents", &[Scope::AgentsAdmin]),
-    ("/log", "Log", &[Scope::JobsRead, Scope::AuditRead]),
-    ("/ledger", "Ledger", &[Scope::LedgerRead]),
-    ("/cluster", "Cluster", &[Scope::ClusterAdmin, Scope::AuditRead]),
+/// Navigation tabs: path, label, and the permission that they need.
+const TABS: [(&str, &str, Permission); 6] = [
+    ("/", "Overview", Permission::ReadJobs),
+    ("/jobs", "Jobs", Permission::ReadJobs),
+    ("/agents", "Agents", Permission::ListAgents),
+    ("/log", "Log", Permission::ReadEvents),
+    ("/ledger", "Ledger", Permission::ReadLedger),
+    ("/cluster", "Cluster", Permission::ObserveCluster),
 ];
 
 /// The tabs of a provider key: path and label.
@@ -39,7 +39,7 @@ pub struct Page<'p> {
 pub fn page(session: &Session, page: Page<'_>) -> Response {
     let Page { title, tab, command, is_live, main } = page;
     let is_live = is_live && session.past.is_none();
-    let tabs = TABS.iter().filter(|(.., scopes)| session.may(scopes)).map(|(path, name, _)| (*path, *name));
+    let tabs = TABS.iter().filter(|(.., permission)| session.may(*permission)).map(|(path, name, _)| (*path, *name));
     let tabs = if session.is_provider() { PROVIDER_TABS.to_vec() } else { tabs.collect() };
     let header = html! {
         header class="navbar" {

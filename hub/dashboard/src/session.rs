@@ -14,7 +14,7 @@ use forge_api::job::Job;
 use forge_api::page::Page;
 use forge_api::project::{Key, Project};
 use forge_api::{Code, Problem, key, text};
-use forge_event::{JobId, ProjectId, Scope};
+use forge_event::{JobId, Permission, ProjectId, Reach};
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use std::sync::Arc;
@@ -52,14 +52,20 @@ impl Session {
         self.key.provider.is_some()
     }
 
-    /// Returns whether to offer actions that need `scope`. Past states are read-only.
-    pub fn may_change(&self, scope: Scope) -> bool {
-        self.past.is_none() && self.may(&[scope])
+    /// Returns whether to offer actions that need a permission. Past states are read-only.
+    pub fn may_change(&self, permission: Permission) -> bool {
+        self.past.is_none() && self.may(permission)
     }
 
-    /// Returns whether the key has any of `scopes`.
-    pub fn may(&self, scopes: &[Scope]) -> bool {
-        self.key.scopes.iter().any(|scope| scopes.contains(scope))
+    /// Returns whether to offer to cancel, pause or delete a job.
+    pub fn may_change_job(&self, job: &Job) -> bool {
+        let covers_all = self.key.credential().reach(Permission::ChangeJobs) == Reach::Everything;
+        self.may_change(Permission::ChangeJobs) && (covers_all || job.owner_id == self.key.user)
+    }
+
+    /// Returns whether the key has a permission, at least for what is its own.
+    pub fn may(&self, permission: Permission) -> bool {
+        self.key.credential().may(permission)
     }
 
     /// Sends a form's request to the API, then redirects the browser to the page `next`.

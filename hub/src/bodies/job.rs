@@ -22,6 +22,7 @@ pub fn job(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, r
     Job {
         project_name: Some(world.tenants[job.project()].name.clone()),
         owner: world.tenants.owner(job.by.key).map(String::from),
+        owner_id: world.tenants.user_of(job.by.key).map(|user| user.to_string()),
         state: job.reported_state(),
         waiting_reason: waiting_reason(id, job, world),
         waiting_for: job.awaited.iter().map(ToString::to_string).collect(),

@@ -79,11 +79,16 @@ pub fn key(id: KeyId, key: &KeyRecord, world: &World, at: Timestamp) -> Key {
     let state = match () {
         () if key.revoked.is_some() => KeyState::Revoked,
         () if !key.is_live(at) => KeyState::Expired,
+        () if key.is_invitation => KeyState::Invited,
         () => KeyState::Active,
     };
     Key {
         id: id.to_string(),
         label: key.label.clone(),
+        user: key.user.map(|user| user.to_string()),
+        user_name: world.tenants.owner(Some(id)).map(String::from),
+        role: world.tenants.users().role_of(key),
+        created_by: key.created_by.map(|user| user.to_string()),
         scopes: key.scopes.clone(),
         project: key.project.map(|p| p.to_string()),
         provider: key.provider.map(|p| p.to_string()),

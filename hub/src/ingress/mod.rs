@@ -5,6 +5,7 @@
 
 mod acceptor;
 mod access;
+mod authentication;
 mod body_drain;
 mod concurrency;
 mod connections;

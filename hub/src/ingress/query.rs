@@ -1,27 +1,23 @@
-//! Validates query parameters and looks up required scopes, both driven by the OpenAPI document.
+//! Validates query parameters and looks up permissions, both driven by the OpenAPI document.
 
 use super::response::ApiError;
 use axum::extract::{MatchedPath, Query};
 use axum::http::request::Parts;
 use axum::http::{Method, Uri};
 use forge_api::{Code, Problem, fields};
-use forge_event::Scope;
+use forge_event::Permission;
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
 
 /// Accepted by every operation.
 const COMMON: [&str; 2] = ["project", "consistency"];
-/// Listed in place of a scope by the operations that a provider key may call. Their handlers limit what it sees.
-const PROVIDER_KEY: &str = "provider";
 const COUNT_MAX: usize = 128;
 
 /// An operation as declared in the OpenAPI document.
 pub struct Operation {
     parameters: Vec<Parameter>,
-    /// The key needs at least one of these scopes. If empty, any key is allowed.
-    pub scopes: Vec<Scope>,
-    /// Whether a provider key, which has no scopes, is allowed as well.
-    pub allows_providers: bool,
+    /// `None` for an operation that takes no API key.
+    pub permission: Option<Permission>,
 }
 
 struct Parameter {
@@ -36,13 +32,11 @@ pub struct Operations(HashMap<String, HashMap<Method, Operation>>);
 impl Operations {
     pub fn of(description: &Value) -> Operations {
         let paths = description["paths"].as_object().into_iter().flatten();
-        let operations = |path: &str, item: &Value| {
+        let operations = |item: &Value| {
             let operations = item.as_object().into_iter().flatten();
-            operations
-                .filter_map(|(name, it)| Some((name.to_uppercase().parse().ok()?, operation(path, name, it))))
-                .collect()
+            operations.filter_map(|(name, it)| Some((name.to_uppercase().parse().ok()?, operation(it)))).collect()
         };
-        Operations(paths.map(|(path, item)| (path.clone(), operations(path, item))).collect())
+        Operations(paths.map(|(path, item)| (path.clone(), operations(item))).collect())
     }
 
     /// Returns the operation that a request targets, or `None` if it is undocumented.
@@ -54,25 +48,15 @@ impl Operations {
     }
 }
 
-fn operation(path: &str, method: &str, described: &Value) -> Operation {
+fn operation(described: &Value) -> Operation {
     let list = |field: &str| described[field].as_array().into_iter().flatten();
     let parameters = list("parameters").filter(|p| p["in"] == "query").filter_map(|parameter| {
         let schema = parameter["schema"].as_object()?;
         let is_text = schema.get("type").is_some_and(|kind| kind == "string") && schema.len() == 1;
         Some(Parameter { name: parameter["name"].as_str()?.into(), is_text })
     });
-    let names = || list("security").filter_map(|scheme| scheme["key"][0].as_str());
-    let scopes = names().filter(|name| *name != PROVIDER_KEY);
-    let mut scopes: Vec<Scope> = scopes.map(|name| Scope::named(name).expect("documented scopes exist")).collect();
-    // Cluster administrators may also view agents.
-    if scopes == [Scope::AgentsAdmin] && method == "get" {
-        scopes.push(Scope::ClusterAdmin);
-    }
-    // These handlers check scopes themselves, so that an inaccessible project is always a 404.
-    if path.starts_with("/v1/projects/") {
-        scopes.clear();
-    }
-    Operation { parameters: parameters.collect(), scopes, allows_providers: names().any(|name| name == PROVIDER_KEY) }
+    let permission = described["x-permission"].as_str().and_then(Permission::named);
+    Operation { parameters: parameters.collect(), permission }
 }
 
 /// Returns a request's query parameters as name-value pairs.

@@ -1,6 +1,7 @@
 //! The extractor for authenticated requests: API key, parameters, body and read consistency.
 
 use super::access::Access;
+use super::authentication::{authenticate, presented_key, unauthenticated};
 use super::middleware::{Caller, Deadline, RequestKind};
 use super::query;
 use super::response::{self, ApiError};
@@ -8,7 +9,7 @@ use super::state::RestState;
 use super::view::View;
 use crate::handle::Hub;
 use axum::body::Body;
-use axum::extract::FromRequestParts;
+use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::Response;
@@ -37,7 +38,7 @@ static INDEX_WAITS: Semaphore = Semaphore::const_new(128);
 
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
-/// A request with a valid API key that has the scope required by the operation.
+/// A request with a valid API key that has the operation's permission.
 pub struct ApiRequest {
     pub rest: RestState,
     pub method: Method,
@@ -47,7 +48,13 @@ pub struct ApiRequest {
     /// The deadline for anything the request waits on.
     pub deadline: Instant,
     parameters: Vec<(String, String)>,
-    scopes: Vec<Scope>,
+    /// The key's user, or `None` for a provider key.
+    pub user: Option<UserId>,
+    role: Option<UserRole>,
+    pub key_record: Key,
+    permission: Permission,
+    /// The `{id}` in the path, decoded.
+    target: Option<String>,
     /// The key's project, or `None` for a cluster key or a provider key.
     pub key_project: Option<ProjectId>,
     pub access: Access,
@@ -63,15 +70,7 @@ impl FromRequestParts<RestState> for ApiRequest {
     /// Authenticates the request before looking at anything else in it.
     async fn from_request_parts(parts: &mut Parts, rest: &RestState) -> Result<ApiRequest, ApiError> {
         let presented = presented_key(&parts.headers)?;
-        let check = || rest.hub.read(|w| (check_key(w, &presented, rest.hub.clock().now()), w.head.events));
-        let (mut checked, applied) = check();
-        // A key's id is the index of the event that created it. If this node has not applied that event yet, catch up
-        // first.
-        if matches!(checked, Err(None)) && presented.id.0 > applied {
-            rest.hub.barrier_for_unknown_key().await?;
-            checked = check().0;
-        }
-        let key = checked.map_err(unauthenticated)?;
+        let key = authenticate(&rest.hub, &presented).await?;
         let key_project = key.project;
         let access = Access::of(&key);
         let tenant = key.tenant();
@@ -87,6 +86,10 @@ impl FromRequestParts<RestState> for ApiRequest {
             return Err(Problem::new(Code::MethodNotAllowed, "this is an exported log, which is read-only").into());
         }
         let operation = rest.operations.find(parts);
+        let segments = RawPathParams::from_request_parts(parts, rest).await;
+        let target = segments.iter().flatten().find(|(name, _)| *name == "id").map(|(_, id)| id.to_owned());
+        let unlisted = || Problem::new(Code::Forbidden, "no permission covers this operation");
+        let permission = operation.and_then(|operation| operation.permission).ok_or_else(unlisted)?;
         let parameters = query::read(&parts.uri, operation)?;
         let mut request = ApiRequest {
             rest: rest.clone(),
@@ -96,17 +99,17 @@ impl FromRequestParts<RestState> for ApiRequest {
             key: presented.id,
             deadline: parts.extensions.get::<Deadline>().expect("every request has a deadline").0,
             parameters,
-            scopes: key.scopes,
+            user: key.user,
+            role: rest.hub.read(|world| world.tenants.users().role_of(&key)),
+            key_record: key,
+            permission,
+            target,
             key_project,
             access,
             tenant,
             _long_poll: long_poll,
         };
-        match operation {
-            Some(operation) if operation.allows_providers && access.provider.is_some() => {}
-            Some(operation) if !operation.scopes.is_empty() => request.require_scope(&operation.scopes)?,
-            _ => {}
-        }
+        request.require(permission)?;
         // A request that changes nothing commits nothing, and must not get away with a malformed key.
         if !request.method.is_safe() {
             request.idempotency()?;
@@ -119,39 +122,6 @@ impl FromRequestParts<RestState> for ApiRequest {
         }
         Ok(request)
     }
-}
-
-fn presented_key(headers: &HeaderMap) -> Result<key::ApiKey, ApiError> {
-    let value = headers.get(header::AUTHORIZATION);
-    let missing = || Problem::new(Code::Unauthenticated, "missing API key; send `Authorization: Bearer fk_…`");
-    let text = value.ok_or_else(missing)?.to_str().map_err(|_| missing())?;
-    let (scheme, token) = text.split_once(' ').ok_or_else(missing)?;
-    if !scheme.eq_ignore_ascii_case("bearer") {
-        return Err(missing().into());
-    }
-    key::parse(token.trim()).map_err(|e| Problem::new(Code::Unauthenticated, e).into())
-}
-
-/// Builds the 401 problem. A wrong secret and an unknown id get the same message, which prevents key enumeration.
-fn unauthenticated(ended: Option<KeyId>) -> Problem {
-    let detail = match ended {
-        None => "invalid API key for this cluster".to_string(),
-        Some(key) => format!("API key {key} has been revoked or has expired"),
-    };
-    Problem::new(Code::Unauthenticated, detail)
-}
-
-/// Returns the key. The error holds the key's id if it has been revoked or has expired.
-fn check_key(world: &World, presented: &key::ApiKey, now: Timestamp) -> Result<Key, Option<KeyId>> {
-    let digest = key::digest(&presented.secret);
-    let known = world.tenants.key(presented.id).ok_or(None)?;
-    if !key::digests_equal(&known.digest, &digest) {
-        return Err(None);
-    }
-    if !known.is_live(now.max(world.at)) {
-        return Err(Some(presented.id));
-    }
-    Ok(known.clone())
 }
 
 async fn read_body(body: Body, timeout: Duration) -> Result<Vec<u8>, ApiError> {
@@ -217,21 +187,25 @@ impl ApiRequest {
         self.parameter(name).map(parse).transpose().map_err(|e| Problem::bad_parameter(name, e).into())
     }
 
-    pub fn has_scope(&self, scope: Scope) -> bool {
-        self.scopes.contains(&scope)
+    pub fn credential(&self) -> Credential<'_> {
+        self.key_record.credential(self.role)
+    }
+
+    /// Returns whether the key has a permission, at least for what is its own.
+    pub fn may(&self, permission: Permission) -> bool {
+        self.credential().may(permission)
     }
 
     /// # Errors
-    /// 403 if the key has none of these scopes.
-    pub fn require_scope(&self, any: &[Scope]) -> Result<(), ApiError> {
-        if any.iter().any(|s| self.has_scope(*s)) {
+    /// 403 if the key lacks the permission.
+    pub fn require(&self, permission: Permission) -> Result<(), ApiError> {
+        let credential = self.credential();
+        if credential.may(permission) {
             return Ok(());
         }
-        let names = |scopes: &[Scope]| scopes.iter().map(|s| s.name()).collect::<Vec<_>>().join(" or ");
-        let has = self.scopes.iter().map(|s| s.name()).collect::<Vec<_>>().join(", ");
-        let has = if self.access.provider.is_some() { "is a provider key".into() } else { format!("has {has}") };
-        let detail = format!("requires scope {}, but key {} {has}", names(any), self.key);
-        Err(Problem::new(Code::Forbidden, detail).with("missing_scope", any.first().map(|s| s.name())).into())
+        let has_scope = permission.scopes().any(|scope| credential.has(scope));
+        let missing = permission.scopes().next().filter(|_| !has_scope).map(Scope::name);
+        Err(Problem::from(Rejection::forbidden(credential, permission)).with("missing_scope", missing).into())
     }
 
     /// Returns the request's project: `?project=` if given, otherwise the key's own.
@@ -268,7 +242,8 @@ impl ApiRequest {
     /// Looks up a job by id.
     ///
     /// # Errors
-    /// 404 if it does not exist, the key cannot access its project, or `?project=` names another.
+    /// 404 if it does not exist, the key cannot access its project, or `?project=` names another. 403 if the key
+    /// may apply the operation only to its user's jobs, and this is someone else's.
     pub fn job<'w>(&self, world: &'w World, id: &str) -> Result<(JobId, &'w Job), Problem> {
         let missing = || Problem::not_found(format!("job {id}"));
         let number: JobId = id.parse().map_err(|_| missing())?;
@@ -277,13 +252,22 @@ impl ApiRequest {
             Ok(requested) => requested.map_or(self.access.sees_project(job.project()), |p| p == job.project()),
             Err(_) => false,
         };
-        if is_visible { Ok((number, job)) } else { Err(missing()) }
+        if !is_visible {
+            return Err(missing());
+        }
+        let owner = world.tenants.user_of(job.by.key);
+        // A job that the body names, such as a dependency, is only read.
+        let is_target = self.target.as_deref() == Some(id);
+        if is_target && self.credential().reach(self.permission) < Reach::Everything && owner != self.user {
+            return Err(world.not_own(self.permission, id, owner).into());
+        }
+        Ok((number, job))
     }
 
     /// Returns whether responses may identify agents. Job owners must not learn which agents are running a shard, or
     /// they could collude with them.
     pub fn may_see_agents(&self) -> bool {
-        [Scope::ClusterAdmin, Scope::AuditRead, Scope::AgentsAdmin].into_iter().any(|scope| self.has_scope(scope))
+        self.may(Permission::ReadVerification)
     }
 
     /// Caps `time` at the time remaining until the deadline.
@@ -422,7 +406,10 @@ impl ApiRequest {
 
     fn idempotency(&self) -> Result<Option<Digest>, Problem> {
         let digest = self.headers.get("idempotency-key").map(|key| fingerprint::idempotency(key.as_bytes()));
-        digest.transpose().map_err(|e| Problem::bad_parameter("Idempotency-Key", e))
+        let digest = digest.transpose().map_err(|e| Problem::bad_parameter("Idempotency-Key", e))?;
+        // A colleague who picks the same key must neither block a request nor have it answered with their job.
+        let user = self.user.unwrap_or_default().0.to_le_bytes();
+        Ok(digest.map(|digest| Digest::of(&[&digest.0[..], &user].concat())))
     }
 
     /// Commits an event on behalf of this request and waits for this node to apply it.

@@ -9,8 +9,8 @@ use super::offline::{OfflineError, OfflineLog};
 use crate::clock::Clock;
 use crate::handle::Hub;
 use forge_api::key;
-use forge_event::{EventIndex, Fact, KeyCreated, KeyId, NodeId, Scope};
-use forge_projections::genesis::PROJECT;
+use forge_event::{EventIndex, Fact, KeyCreated, KeyId, NodeId, Scope, UserRole};
+use forge_projections::genesis::{ADMIN, PROJECT};
 use forge_projections::{Command, World};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -117,7 +117,11 @@ pub(super) async fn serve(hub: Hub, dir: PathBuf) {
 fn fact(world: &World, secret: &Secret) -> Fact {
     let scopes = Scope::ALL.to_vec();
     let project = world.tenants.project(PROJECT).map(|_| PROJECT);
-    KeyCreated { label: LABEL.into(), scopes, project, provider: None, expires_at: None, digest: key::digest(secret) }
+    let users = world.tenants.users();
+    let first = users.get(ADMIN).filter(|user| user.removed.is_none() && user.project == project);
+    let user = first.map(|_| ADMIN).or(users.named(project, LABEL));
+    let digest = key::digest(secret);
+    KeyCreated { label: LABEL.into(), user, role: UserRole::Admin, scopes, project, digest, ..KeyCreated::default() }
         .into()
 }
 

@@ -249,7 +249,8 @@ fn record(sequencer: &Sequencer, machine: &mut Guard<ReplyTo>, time: &LogClock, 
     machine.submit(Command::Fact(fact), ReplyTo::Channel(response), time.now(), || sequencer.clock.random());
 }
 
-/// Answers a command while the disk is full. One that leads to free space gets room from the reserve, and is sent again.
+/// Answers a command while the disk is full. One that frees space or locks someone out gets room from the reserve, and
+/// is sent again.
 fn refuse_on_full_disk(sequencer: &Sequencer, Request { command, reply }: Request) {
     use Event::*;
     if let Command::Fact(Fact { event, .. }) = &command
@@ -258,6 +259,8 @@ fn refuse_on_full_disk(sequencer: &Sequencer, Request { command, reply }: Reques
         | ProjectDeleted(_)
         | JobCancelRequested(_)
         | TasksCancelRequested(_)
+        | UserRemoved(_)
+        | KeyRevoked(_)
         | ProjectRetentionSet(_)
         | RetentionChanged(_)
         | LogPruned(_) = event

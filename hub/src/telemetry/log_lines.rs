@@ -101,6 +101,9 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
             line!(info, index, "blob deleted", project = %e.project, digest = %e.digest, key);
         }
         Event::JobDeleted(e) if key.is_some() => line!(info, index, "job deleted", job = %e.job, key),
+        Event::InvitationAccepted(_) => line!(info, index, "invitation accepted", key),
+        Event::UserChanged(e) => line!(info, index, "user changed", user = %e.user, role = e.role.map(display), key),
+        Event::UserRemoved(e) => line!(info, index, "user removed", user = %e.user, key),
         Event::KeyRevoked(e) => line!(info, index, "API key revoked", revoked = %e.key, key),
         _ => {}
     }

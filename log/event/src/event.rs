@@ -19,10 +19,10 @@ macro_rules! stored {
     ($variant:ident boxed) => { Box<$variant> };
 }
 
-/// Each row is `Type Category(Scope) "name" boxed (job)`. The scope is what an API key needs to cause the event, and
-/// is omitted if no request can. `(job)` marks events that have a `job` field.
+/// Each row is `Type Category(Permission) "name" boxed (job)`. The permission is what a request needs to cause the
+/// event, and is omitted if no request can. `(job)` marks events that have a `job` field.
 macro_rules! events {
-    ($($variant:ident $category:ident $(($scope:ident))? $name:literal $($boxed:ident)? $(($job:ident))?,)*) => {
+    ($($variant:ident $category:ident $(($permission:ident))? $name:literal $($boxed:ident)? $(($job:ident))?,)*) => {
         /// An entry in the log.
         ///
         /// The variant's index is part of the encoding, so changing this list changes the batch format.
@@ -48,10 +48,10 @@ macro_rules! events {
                 }
             }
 
-            /// The scope that an API key needs to cause the event.
-            pub fn scope(&self) -> Option<Scope> {
+            /// The permission that a request needs to cause the event.
+            pub fn permission(&self) -> Option<Permission> {
                 match self {
-                    $(Event::$variant(_) => None$(.or(Some(Scope::$scope)))?,)*
+                    $(Event::$variant(_) => None$(.or(Some(Permission::$permission)))?,)*
                 }
             }
 
@@ -73,46 +73,46 @@ macro_rules! events {
 
 events! {
     LeaderStarted Fact "leader.started",
-    NodeInvited Fact(ClusterAdmin) "node.invited",
+    NodeInvited Fact(OperateCluster) "node.invited",
     NodeAdmitted Fact "node.admitted" boxed,
     NodeMoved Fact "node.moved",
-    NodeRemoved Fact(ClusterAdmin) "node.removed",
+    NodeRemoved Fact(OperateCluster) "node.removed",
     NodeLost Fact "node.lost",
     ClusterRecovered Fact "cluster.recovered",
     SegmentArchived Fact "segment.archived",
-    LogPruned Fact(ClusterAdmin) "log.pruned",
+    LogPruned Fact(OperateCluster) "log.pruned",
     StateRooted Decision "state.rooted",
 
-    ProjectCreated Fact(ClusterAdmin) "project.created",
-    ProjectChanged Fact(ClusterAdmin) "project.changed",
-    QuotaSet Fact(ClusterAdmin) "quota.set" boxed,
-    ProjectRetentionSet Fact(JobsWrite) "project.retention_set",
-    ProjectConsentSet Fact(JobsWrite) "project.consent_set",
-    ProjectDeleted Fact(ClusterAdmin) "project.deleted",
-    KeyCreated Fact(ClusterAdmin) "key.created",
-    KeyRevoked Fact(ClusterAdmin) "key.revoked",
-    BlobRecorded Fact(Blobs) "blob.recorded",
-    BlobDeleted Fact(Blobs) "blob.deleted",
+    ProjectCreated Fact(OperateCluster) "project.created",
+    ProjectChanged Fact(OperateCluster) "project.changed",
+    QuotaSet Fact(OperateCluster) "quota.set" boxed,
+    ProjectRetentionSet Fact(SetPolicy) "project.retention_set",
+    ProjectConsentSet Fact(SetPolicy) "project.consent_set",
+    ProjectDeleted Fact(OperateCluster) "project.deleted",
+    KeyCreated Fact(ManageKeys) "key.created",
+    KeyRevoked Fact(ManageKeys) "key.revoked",
+    BlobRecorded Fact(UseBlobs) "blob.recorded",
+    BlobDeleted Fact(DeleteBlobs) "blob.deleted",
 
-    ProviderCreated Fact(AgentsAdmin) "provider.created",
-    EnrolmentCreated Fact(AgentsAdmin) "enrolment.created",
-    EnrolmentRevoked Fact(AgentsAdmin) "enrolment.revoked",
+    ProviderCreated Fact(ControlTrust) "provider.created",
+    EnrolmentCreated Fact(ManageAgents) "enrolment.created",
+    EnrolmentRevoked Fact(ManageAgents) "enrolment.revoked",
     EnrolmentForgotten Decision "enrolment.forgotten",
     AgentEnrolled Fact "agent.enrolled",
     AgentKeyReplaced Fact "agent.key_replaced" boxed,
     AgentJoined Fact "agent.joined" boxed,
     AgentDraining Fact "agent.draining",
-    AgentDrained Fact(AgentsAdmin) "agent.drained",
-    AgentUndrained Fact(AgentsAdmin) "agent.undrained",
+    AgentDrained Fact(ManageAgents) "agent.drained",
+    AgentUndrained Fact(ManageAgents) "agent.undrained",
     AgentLost Fact "agent.lost",
     AgentForgotten Decision "agent.forgotten",
     AgentsObserved Fact "agents.observed",
 
-    JobSubmitted Fact(JobsWrite) "job.submitted" boxed,
+    JobSubmitted Fact(SubmitJobs) "job.submitted" boxed,
     JobAdmitted Decision "job.admitted" (job),
-    JobChanged Fact(JobsWrite) "job.changed" (job),
-    JobCancelRequested Fact(JobsWrite) "job.cancel_requested" (job),
-    JobDeleted Fact(JobsWrite) "job.deleted" (job),
+    JobChanged Fact(ChangeJobs) "job.changed" (job),
+    JobCancelRequested Fact(ChangeJobs) "job.cancel_requested" (job),
+    JobDeleted Fact(ChangeJobs) "job.deleted" (job),
     EffectStarted Fact "effect.started",
     EffectFailed Fact "effect.failed",
     JobInputsListed Fact "job.inputs_listed" (job),
@@ -123,7 +123,7 @@ events! {
     JobCancelled Decision "job.cancelled" (job),
     // Not marked as the job's, because its owner sees no difference.
     JobRetired Decision "job.retired",
-    RetentionChanged Fact(ClusterAdmin) "retention.changed",
+    RetentionChanged Fact(OperateCluster) "retention.changed",
 
     ShardAssigned Decision "shard.assigned" (job),
     LeasesRenewed Fact "leases.renewed",
@@ -143,12 +143,12 @@ events! {
     ResultRejected Decision "result.rejected" (job),
     ResultsSigned Fact "results.signed",
 
-    VerificationChanged Fact(ClusterAdmin) "verification.changed",
+    VerificationChanged Fact(OperateCluster) "verification.changed",
     SpotCheckChosen Decision "spot_check.chosen" (job),
     SpotCheckAbandoned Decision "spot_check.abandoned" (job),
     ShardVerified Decision "shard.verified" (job),
     AgentProvenWrong Decision "agent.proven_wrong" (job),
-    TrustLevelRequested Fact(AgentsAdmin) "agent.trust_level_requested",
+    TrustLevelRequested Fact(ControlTrust) "agent.trust_level_requested",
     AgentQuarantined Decision "agent.quarantined",
     AgentReleased Decision "agent.released",
     AgentRemoved Decision "agent.removed",
@@ -156,9 +156,9 @@ events! {
     StagesCompared Decision "stages.compared" (job),
     ShardSkipped Decision "shard.skipped" (job),
 
-    PricesChanged Fact(ClusterAdmin) "prices.changed",
-    CreditsIssued Fact(ClusterAdmin) "credits.issued",
-    CreditsRevoked Fact(ClusterAdmin) "credits.revoked",
+    PricesChanged Fact(OperateCluster) "prices.changed",
+    CreditsIssued Fact(OperateCluster) "credits.issued",
+    CreditsRevoked Fact(OperateCluster) "credits.revoked",
     CreditHeld Decision "credit.held" (job),
     CreditAccrued Decision "credit.accrued" (job),
     CreditVoided Decision "credit.voided" (job),
@@ -167,25 +167,28 @@ events! {
     CreditPosted Decision "credit.posted",
     CreditForfeited Decision "credit.forfeited",
     CreditShared Decision "credit.shared" (job),
-    PayoutRequested Fact(AgentsAdmin) "payout.requested",
-    PayoutConfirmed Fact(ClusterAdmin) "payout.confirmed",
-    PayoutReturned Fact(ClusterAdmin) "payout.returned",
+    PayoutRequested Fact(ManageAgents) "payout.requested",
+    PayoutConfirmed Fact(OperateCluster) "payout.confirmed",
+    PayoutReturned Fact(OperateCluster) "payout.returned",
 
-    TasksAdded Fact(JobsWrite) "tasks.added" boxed (job),
-    TasksCancelRequested Fact(JobsWrite) "tasks.cancel_requested" (job),
+    TasksAdded Fact(AddTasks) "tasks.added" boxed (job),
+    TasksCancelRequested Fact(ChangeJobs) "tasks.cancel_requested" (job),
     TasksCancelled Decision "tasks.cancelled" (job),
     AttemptsObserved Fact "attempts.observed",
     AttemptSalvaged Fact "attempt.salvaged" (job),
     ResultsDoubted Decision "results.doubted" (job),
     TasksReused Fact "tasks.reused" boxed (job),
-    SearchesLimited Fact(ClusterAdmin) "searches.limited",
+    SearchesLimited Fact(OperateCluster) "searches.limited",
     RulesFaulted Fact "rules.faulted" boxed,
     LeaderResumed Fact "leader.resumed",
     ClockRead Fact "clock.read",
     LeasesPaused Decision "leases.paused",
     LeasesResumed Decision "leases.resumed",
     StorageChanged Fact "storage.changed",
-    BlobsClaimed Fact(Blobs) "blobs.claimed",
+    BlobsClaimed Fact(UseBlobs) "blobs.claimed",
+    UserChanged Fact(ManageUsers) "user.changed",
+    UserRemoved Fact(ManageUsers) "user.removed",
+    InvitationAccepted Fact(AcceptInvitation) "invitation.accepted",
 }
 
 impl Event {

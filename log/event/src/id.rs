@@ -73,6 +73,8 @@ ids! {
     ProjectId, "p", "p3";
     /// An API key.
     KeyId, "k", "k9";
+    /// A user: a person or a service. The event that creates their first key creates them too.
+    UserId, "u", "u9";
     /// A provider, who operates agents and is paid for their work.
     ProviderId, "v", "v12";
     /// A ledger transfer.

@@ -1,6 +1,8 @@
 //! JSON representations of values. The log itself uses the binary encoding.
 
-use crate::{AgentId, Credits, Digest, JobId, KeyId, NodeId, ProjectId, ProviderId, Run, Timestamp, TransferId};
+use crate::{
+    AgentId, Credits, Digest, JobId, KeyId, NodeId, ProjectId, ProviderId, Run, Timestamp, TransferId, UserId,
+};
 use serde::{Serialize, Serializer};
 
 macro_rules! string_in_json {
@@ -13,7 +15,7 @@ macro_rules! string_in_json {
     )*};
 }
 
-string_in_json! { AgentId JobId KeyId NodeId ProjectId ProviderId TransferId Digest Timestamp Credits }
+string_in_json! { AgentId JobId KeyId NodeId ProjectId ProviderId TransferId UserId Digest Timestamp Credits }
 
 /// Serializes as `[first, last]`.
 impl Serialize for Run {

@@ -9,6 +9,7 @@ crate::named! {
     /// A decision step that can wait, and can therefore be suspended while it has a bug.
     pub enum Step {
         StateDigests = "state_digests",
+        UserRemoval = "user_removal",
         JobDeadlines = "job_deadlines",
         SignatureDeadlines = "signature_deadlines",
         LeaseExpiry = "lease_expiry",

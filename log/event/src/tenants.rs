@@ -1,4 +1,4 @@
-//! Tenant events: projects, quotas, API keys and blobs.
+//! Tenant events: projects, quotas, users, API keys and blobs.
 
 use crate::digest::Digest;
 use crate::id::*;
@@ -80,7 +80,7 @@ pub struct ProjectDeleted {
 }
 
 named! {
-    /// A permission granted to an API key.
+    /// A kind of access that an API key can be given. See [`Permission`](crate::Permission).
     pub enum Scope {
         JobsRead = "jobs:read",
         JobsWrite = "jobs:write",
@@ -93,14 +93,55 @@ named! {
 }
 
 impl Scope {
+    /// The scopes that reach no further than one project. The others are for operators.
+    pub const OF_PROJECT: [Scope; 4] = [Scope::JobsRead, Scope::JobsWrite, Scope::Blobs, Scope::LedgerRead];
+
     pub fn named(name: &str) -> Option<Scope> {
         Scope::ALL.into_iter().find(|s| s.name() == name)
     }
 }
 
+named! {
+    /// What a user may do in their project.
+    #[derive(Default)]
+    pub enum UserRole {
+        #[default]
+        Member = "member",
+        Admin = "admin",
+    }
+}
+
+/// Renames a user or changes their role. Where a field is `None`, the setting is kept.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct UserChanged {
+    pub user: UserId,
+    pub name: Option<String>,
+    pub role: Option<UserRole>,
+}
+
+/// Revokes a user's keys and the invitations that they have issued. Their unfinished jobs are then cancelled.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct UserRemoved {
+    pub user: UserId,
+}
+
+/// Turns an invitation into an ordinary key, which has a new secret and does not expire.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct InvitationAccepted {
+    pub key: KeyId,
+    /// The digest of the new secret.
+    pub digest: Digest,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct KeyCreated {
     pub label: String,
+    /// Who gets the key. If this is `None` and it is not a provider key, that is a new user whose name is the label.
+    pub user: Option<UserId>,
+    /// The role of a new user.
+    pub role: UserRole,
+    /// Whether the key is good only for [`InvitationAccepted`]. It replaces the user's earlier invitations.
+    pub is_invitation: bool,
     /// Sorted and deduplicated. Empty for a provider key.
     pub scopes: Vec<Scope>,
     /// `None` for a cluster-wide key or a provider key.

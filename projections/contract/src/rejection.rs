@@ -58,9 +58,9 @@ pub enum Rejection {
     /// The object has been modified since the caller read it.
     #[error("the resource was modified by event {current} after you read it; fetch it again")]
     StaleEtag { current: EventIndex },
-    /// The API key lacks this scope.
-    #[error("the API key lacks the `{}` scope", scope.name())]
-    Forbidden { scope: Scope },
+    /// The API key lacks a permission.
+    #[error("this API key may not {}: {reason}", permission.action())]
+    Forbidden { permission: Permission, reason: String },
     /// The API key is revoked, expired or unknown.
     #[error("API key {0} is revoked, expired or unknown")]
     KeyNotLive(KeyId),
@@ -103,6 +103,21 @@ pub enum Rejection {
 pub type Admitted = Result<(), Rejection>;
 
 impl Rejection {
+    /// Explains why a key lacks a permission altogether.
+    pub fn forbidden(credential: Credential<'_>, permission: Permission) -> Rejection {
+        let scopes: Vec<String> = permission.scopes().map(|scope| alloc::format!("`{scope}`")).collect();
+        let reason = match credential {
+            Credential::Invitation => "it is an invitation; accept it with `forge join`".into(),
+            Credential::Provider => "it is a provider key".into(),
+            _ if scopes.is_empty() => "it is not an invitation".into(),
+            _ if permission.scopes().any(|scope| credential.has(scope)) => {
+                "only an administrator of the project can do that; see `forge user list`".into()
+            }
+            _ => alloc::format!("it needs the scope {}", scopes.join(" or ")),
+        };
+        Rejection::Forbidden { permission, reason }
+    }
+
     pub fn invalid(pointer: &str, code: &str, detail: impl Into<String>) -> Rejection {
         Rejection::Invalid(alloc::vec![FieldFault {
             pointer: pointer.into(),

@@ -7,7 +7,8 @@ use crate::world::World;
 use forge_event::*;
 
 pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Adapters) -> Admitted {
-    world.tenants.authorise(fact, Clocks { at, elapsed: world.clocks().elapsed_at(at) }, &world.agents)?;
+    super::permissions::authorise(world, fact, at)?;
+    world.tenants.admit_request(&fact.origin.unwrap_or_default(), world.clocks().elapsed_at(at))?;
     let event = &fact.event;
     let by = fact.origin.as_ref();
     let not_removed = |agent| ensure(!world.verification.trust().is_removed(agent), || Rejection::AgentUnknown);
@@ -28,13 +29,12 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::RulesFaulted(e) => super::faults::admit(world, e),
         Event::ClusterRecovered(e) => world.cluster.admit_recovery(e, world.batch.index, world.head.events),
 
-        Event::ProjectCreated(_) | Event::ProjectChanged(_) | Event::QuotaSet(_) | Event::KeyRevoked(_) => {
-            world.tenants.admit(fact)
-        }
-        Event::KeyCreated(e) => {
-            e.provider.map_or(Ok(()), |provider| world.agents.require_provider(provider))?;
-            world.tenants.admit(fact)
-        }
+        Event::ProjectCreated(_) | Event::ProjectChanged(_) | Event::QuotaSet(_) => world.tenants.admit(fact),
+        Event::KeyCreated(_)
+        | Event::KeyRevoked(_)
+        | Event::InvitationAccepted(_)
+        | Event::UserChanged(_)
+        | Event::UserRemoved(_) => super::users::admit(world, fact, at),
         Event::BlobRecorded(e) => {
             super::blobs::admit(world, e, adapters)?;
             world.tenants.admit(fact)

@@ -36,10 +36,15 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.cluster.apply(event, now);
         }
 
-        Event::ProjectCreated(_) | Event::ProjectChanged(_) | Event::KeyCreated(_) | Event::KeyRevoked(_) => {
+        Event::ProjectCreated(_) | Event::ProjectChanged(_) => {
             world.tenants.apply(event, now.index);
         }
-        Event::BlobRecorded(e) => super::blobs::recorded(world, e),
+        Event::KeyCreated(_)
+        | Event::KeyRevoked(_)
+        | Event::InvitationAccepted(_)
+        | Event::UserChanged(_)
+        | Event::UserRemoved(_) => super::users::apply(world, by, event),
+        Event::BlobRecorded(e) => super::blobs::recorded(world, by, e),
         Event::ProjectRetentionSet(_) => world.tenants.apply(event, now.index),
         Event::BlobsClaimed(e) => world.tenants.blobs_mut().claim(e.project, &e.digests, now.at),
         Event::BlobDeleted(e) => world.tenants.blobs_mut().delete_upload(e.project, e.digest),

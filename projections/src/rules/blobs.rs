@@ -167,13 +167,16 @@ pub(super) fn forget_uploads(world: &mut World, end: LeaseEnd<'_>) {
     }
 }
 
-pub(super) fn recorded(world: &mut World, e: &BlobRecorded) {
+pub(super) fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRecorded) {
     let now = world.now();
     let has_tasks = e.job.is_some_and(|job| world.jobs[job].has_tasks());
     let assigned = e.uploader.and_then(|(agent, lease)| world.upload_grant(agent, lease));
     let Some((_, lease)) = e.uploader else {
         let is_output = e.name.is_some() || has_tasks;
-        let Some(job) = e.job else { return world.tenants.blobs_mut().record(e, is_output, now) };
+        let Some(job) = e.job else {
+            let user = world.tenants.user_of(by.and_then(|by| by.key));
+            return world.tenants.blobs_mut().record_upload(e, user, now);
+        };
         note_if_added(world, job, e.digest);
         world.tenants.blobs_mut().record(e, is_output, now);
         return move_added_to_disk(world, job);

@@ -122,6 +122,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
 
     // Clean up what has timed out or lost its purpose.
     outages::pause_or_resume(d);
+    d.step(Step::UserRemoval, super::users::cancel_orphans);
     d.step(Step::JobDeadlines, jobs::decide::missed_deadlines);
     d.step(Step::SignatureDeadlines, results::decide::void_unsigned);
     d.step(Step::LeaseExpiry, scheduling::revoke::overdue_leases);

@@ -21,9 +21,12 @@ mod jobs;
 mod metering;
 mod outages;
 mod payments;
+mod permissions;
+mod provider_keys;
 mod results;
 mod scheduling;
 mod tasks;
+mod users;
 mod verification;
 
 pub use deletion::undeletable;

@@ -49,7 +49,7 @@ use crate::digest::impl_root;
 use crate::jobs::{Job, Jobs};
 use alloc::vec::Vec;
 use exclusions::Exclusions;
-use forge_event::{AgentId, Elapsed, EventIndex, JobId, ProjectId, Run, Runs, ShardIndex};
+use forge_event::{AgentId, Elapsed, EventIndex, JobId, ProjectId, Run, Runs, ShardIndex, UserId};
 use placement::Locality;
 use queue::Queue;
 use serde::{Deserialize, Serialize};
@@ -191,7 +191,7 @@ impl Scheduler {
     }
 
     /// Starts tracking an admitted job.
-    pub(crate) fn add_job(&mut self, id: JobId, job: &Job, owner: &str) {
+    pub(crate) fn add_job(&mut self, id: JobId, job: &Job, owner: UserId) {
         let work = self.work.get_or_default(id);
         work.is_paused = job.paused.is_some();
         work.last_attempt = 1;

@@ -14,7 +14,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::cell::Cell;
 use core::ops::RangeInclusive;
-use forge_event::{Digest, JobId, ProjectId, Resources};
+use forge_event::{JobId, ProjectId, Resources, UserId};
 use serde::{Deserialize, Serialize};
 
 /// The virtual time of one unit of work at weight 1.
@@ -93,17 +93,13 @@ impl Room {
     }
 }
 
-/// Stands for the name of a job's [owner](crate::tenants::Tenants::owner).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
-struct Owner(u64);
-
 /// The place of a part of a job in the queue. The lowest is served first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct Place {
     project_time: u128,
     pub project: ProjectId,
     owner_time: u128,
-    owner: Owner,
+    owner: UserId,
     job_time: u128,
     pub job: JobId,
     pub part: Part,
@@ -123,7 +119,7 @@ struct Level<G: Ord + Copy, M: Ord + Copy> {
 }
 
 type Projects = Level<(), ProjectId>;
-type Owners = Level<ProjectId, Owner>;
+type Owners = Level<ProjectId, UserId>;
 
 impl_root!(Projects { waiting, listed_at, times, clocks });
 impl_root!(Owners { waiting, listed_at, times, clocks });
@@ -204,7 +200,7 @@ impl Progress {
 struct List {
     shape: Shape,
     project: ProjectId,
-    owner: Owner,
+    owner: UserId,
     progress: Progress,
 }
 
@@ -224,7 +220,7 @@ struct Entry {
 #[derive(Clone, Serialize, Deserialize, Debug)]
 struct Member {
     project: ProjectId,
-    owner: Owner,
+    owner: UserId,
     priority: u8,
     /// The job's virtual time, which is 0 until it first has an entry.
     time: u128,
@@ -254,7 +250,7 @@ pub(crate) struct Queue {
     owners: Owners,
     jobs: CowMap<JobId, Member>,
     /// The highest virtual time at which one of each person's jobs was served.
-    job_clocks: CowMap<(ProjectId, Owner), u128>,
+    job_clocks: CowMap<(ProjectId, UserId), u128>,
     /// The size of each entry, in the order of service.
     entries: CowMap<Key, Resources, Smallest>,
 }
@@ -266,7 +262,7 @@ impl_root!(Queue { projects, throttled, owners, jobs, job_clocks, entries; shape
 pub(crate) struct Passed {
     parts: BTreeSet<(JobId, Part)>,
     /// The virtual time and the job at which the search of each person's entries goes on.
-    cursors: BTreeMap<(ProjectId, Owner), (u128, JobId)>,
+    cursors: BTreeMap<(ProjectId, UserId), (u128, JobId)>,
 }
 
 impl Passed {
@@ -314,7 +310,7 @@ impl Queue {
         })
     }
 
-    fn first_of_owner(&self, search: &Search<'_>, project: ProjectId, owner: Owner) -> Option<Place> {
+    fn first_of_owner(&self, search: &Search<'_>, project: ProjectId, owner: UserId) -> Option<Place> {
         let from = search.passed.cursors.get(&(project, owner)).copied().unwrap_or_default();
         let first_of = |&progress| {
             let mut keys = self.listed(List { shape: search.shape, project, owner, progress }, from, search.room);
@@ -338,7 +334,7 @@ impl Queue {
         self.owners.members(shape, project).flat_map(move |(_, owner)| self.jobs_of_owner(shape, project, owner))
     }
 
-    fn jobs_of_owner(&self, shape: Shape, project: ProjectId, owner: Owner) -> impl Iterator<Item = JobId> {
+    fn jobs_of_owner(&self, shape: Shape, project: ProjectId, owner: UserId) -> impl Iterator<Item = JobId> {
         let lists = Progress::ALL.map(|progress| List { shape, project, owner, progress });
         lists
             .into_iter()
@@ -346,8 +342,7 @@ impl Queue {
             .map(|(_, _, job, _)| *job)
     }
 
-    pub(super) fn add_job(&mut self, job: JobId, project: ProjectId, owner: &str, priority: u8) {
-        let owner = Owner(u64::from_le_bytes(Digest::of(owner.as_bytes()).0.as_chunks().0[0]));
+    pub(super) fn add_job(&mut self, job: JobId, project: ProjectId, owner: UserId, priority: u8) {
         self.jobs.insert(job, Member { project, owner, priority, time: 0, has_had_turn: false, entries: Vec::new() });
     }
 

@@ -1,55 +1,24 @@
-//! Authorisation of facts, and admission of those about projects, keys and blobs.
+//! Admission of idempotency keys, and of facts about projects and blobs.
 
-use super::{IDEMPOTENCY_COUNT_MAX, Project, Tenants, provider_keys};
-use crate::agents::Agents;
+use super::{IDEMPOTENCY_COUNT_MAX, Project, Tenants};
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
 use forge_event::*;
 
 impl Tenants {
-    /// Checks that the API key behind a fact may cause it, and that its idempotency key is unused.
-    pub(crate) fn authorise(&self, fact: &Fact, now: Clocks, agents: &Agents) -> Admitted {
-        let scope = match &fact.event {
-            // The hub itself records a job's intermediate blobs.
-            Event::BlobRecorded(e) if e.job.is_some() => None,
-            Event::BlobRecorded(e) if e.is_private => Some(Scope::JobsWrite),
-            // A node creates an admin key for whoever can write to its data directory.
-            Event::KeyCreated(e) if fact.origin.is_none() && e.scopes.contains(&Scope::ClusterAdmin) => None,
-            // It also deletes what has expired.
-            Event::BlobDeleted(_) | Event::JobDeleted(_) if fact.origin.is_none() => None,
-            // The hub closes a job whose client has vanished.
-            Event::JobChanged(e) if fact.origin.is_none() && e.changes == [JobChange::Closed] => None,
-            Event::ProjectRetentionSet(_) | Event::ProjectConsentSet(_)
-                if self.key_of(fact).is_some_and(|key| key.has(Scope::ClusterAdmin)) =>
-            {
-                Some(Scope::ClusterAdmin)
-            }
-            event => event.scope(),
-        };
-        let by = fact.origin.unwrap_or_default();
-        if let Some(id) = by.key {
-            let key = self.key(id).filter(|key| key.is_live(now.at)).ok_or(Rejection::KeyNotLive(id))?;
-            let scope = scope.ok_or_else(|| Rejection::internal("a request cannot cause this fact"))?;
-            match key.provider {
-                Some(provider) => provider_keys::authorise(provider, &fact.event, scope, agents)?,
-                None => ensure(key.has(scope), || Rejection::Forbidden { scope })?,
-            }
-        } else {
-            // The first batch creates the first key.
-            let is_exempt = self.keys.is_empty();
-            ensure(scope.is_none() || is_exempt, || Rejection::internal("this fact requires an API key"))?;
-        }
+    /// Checks that a request's idempotency key is unused.
+    pub(crate) fn admit_request(&self, by: &RequestOrigin, now: Elapsed) -> Admitted {
         let Some(idempotency) = by.idempotency else { return Ok(()) };
         let scope = self.idempotency_scope(by.key);
-        if let Some(prior) = self.prior_request(scope, idempotency, now.elapsed) {
+        if let Some(prior) = self.prior_request(scope, idempotency, now) {
             return Err(Rejection::IdempotencyKeyReuse { first: prior.index });
         }
         let count = self.request_counts.get(&scope).copied().unwrap_or(0);
-        ensure(count < IDEMPOTENCY_COUNT_MAX || self.expired_request(scope, now.elapsed).is_some(), || {
+        ensure(count < IDEMPOTENCY_COUNT_MAX || self.expired_request(scope, now).is_some(), || {
             Rejection::IdempotencyFull
         })
     }
 
-    fn key_of(&self, fact: &Fact) -> Option<&super::Key> {
+    pub(crate) fn key_of(&self, fact: &Fact) -> Option<&super::Key> {
         self.key(fact.origin?.key?)
     }
 
@@ -60,13 +29,11 @@ impl Tenants {
     /// Returns a project if the request may act on it. Other projects are reported as not found.
     pub(crate) fn require_access(&self, by: Option<&RequestOrigin>, id: ProjectId) -> Result<&Project, Rejection> {
         let key = by.and_then(|by| self.key(by.key?));
-        ensure(key.is_none_or(|key| key.project == Some(id) || key.has(Scope::ClusterAdmin)), || {
-            Rejection::not_found(id)
-        })?;
+        ensure(key.is_none_or(|key| key.sees(Some(id))), || Rejection::not_found(id))?;
         self.require(id)
     }
 
-    /// Checks a fact about projects, keys or blobs.
+    /// Checks a fact about projects or blobs.
     pub(crate) fn admit(&self, fact: &Fact) -> Admitted {
         match &fact.event {
             Event::ProjectCreated(e) => {
@@ -82,37 +49,7 @@ impl Tenants {
                 let current = self.require(e.project)?.quota_set;
                 ensure(e.replaces.is_none_or(|seen| seen == current), || Rejection::StaleEtag { current })
             }
-            Event::ProjectRetentionSet(e) => {
-                self.require_access(fact.origin.as_ref(), e.project)?;
-                // Retention deletes uploads as well as jobs.
-                let may_delete_blobs = |key: &super::Key| key.has(Scope::Blobs) || key.has(Scope::ClusterAdmin);
-                ensure(self.key_of(fact).is_some_and(may_delete_blobs), || Rejection::Forbidden { scope: Scope::Blobs })
-            }
-            Event::KeyCreated(e) if e.provider.is_some() => {
-                check_name("/label", &e.label)?;
-                ensure(e.scopes.is_empty() && e.project.is_none(), || {
-                    Rejection::out_of_range("/provider", "a provider key cannot have scopes or a project")
-                })
-            }
-            Event::KeyCreated(e) => {
-                check_name("/label", &e.label)?;
-                ensure(!e.scopes.is_empty() && e.scopes.is_sorted_by(|a, b| a < b), || {
-                    Rejection::out_of_range("/scopes", "must list at least one scope, without duplicates")
-                })?;
-                e.project.map_or(Ok(()), |project| self.require(project).map(drop))
-            }
-            Event::KeyRevoked(e) => {
-                let key = self.key(e.key).ok_or_else(|| Rejection::not_found(e.key))?;
-                ensure(key.revoked.is_none(), || {
-                    Rejection::invalid_transition("revoke the key", "it is already revoked")
-                })?;
-                // A key that expires would only postpone the lockout.
-                ensure(!key.is_permanent_admin() || self.permanent_admins.len() > 1, || {
-                    let reason =
-                        "it is the last key with `cluster:admin` that does not expire; create another one first";
-                    Rejection::invalid_transition("revoke the key", reason)
-                })
-            }
+            Event::ProjectRetentionSet(e) => self.require_access(fact.origin.as_ref(), e.project).map(drop),
             Event::BlobRecorded(e) => {
                 self.require_access(fact.origin.as_ref(), e.project)?;
                 self.admit_blob(e)

@@ -35,6 +35,8 @@ pub struct Blob {
     pub recorded: EventIndex,
     /// Whether an upload holds the blob.
     pub is_uploaded: bool,
+    /// The user who has uploaded the blob, unless several have. An implicit upload does not count beside an explicit one.
+    pub owner: Option<UserId>,
     /// Whether the blob has ever been uploaded implicitly.
     pub is_implicit: bool,
     /// How many such uploads still wait for their job. Several clients may be about to use the same file.
@@ -296,6 +298,21 @@ impl Blobs {
             if e.job.is_none() || blob.name.is_none() {
                 blob.name = e.name.as_deref().map(Arc::from).or(blob.name.take());
                 blob.media_type = e.media_type.as_deref().map(Arc::from).or(blob.media_type.take());
+            }
+        });
+    }
+
+    /// Records a client's upload. It does not rename a colleague's upload of the same contents.
+    pub(crate) fn record_upload(&mut self, e: &BlobRecorded, user: Option<UserId>, now: Now) {
+        let known = self.get(e.project, &e.digest).filter(|blob| blob.is_uploaded || blob.claim_count > 0);
+        let colleagues = known.filter(|blob| blob.owner != user).cloned();
+        self.record(e, e.name.is_some(), now);
+        self.update(e.project, e.digest, |blob| match colleagues {
+            None => blob.owner = user,
+            Some(before) => {
+                blob.owner = before.owner.filter(|_| before.is_uploaded && e.is_implicit);
+                blob.name = before.name.or(blob.name.take());
+                blob.media_type = before.media_type.or(blob.media_type.take());
             }
         });
     }

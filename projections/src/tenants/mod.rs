@@ -1,22 +1,21 @@
-//! Projects and what they own: quotas, API keys, idempotency keys and blobs.
+//! Projects and what they own: quotas, users, API keys, idempotency keys and blobs.
 
 mod admit;
 mod blobs;
 mod project;
-mod provider_keys;
 mod task_blobs;
+mod users;
 
 pub use blobs::{Blob, BlobUsage, Blobs, UNCLAIMED_TIME_MAX};
 pub(crate) use project::next_midnight;
 pub use project::{ACCUMULATOR_BYTES_MAX, BLOB_BYTES_MAX, BLOB_COUNT_MAX, Project};
 pub use task_blobs::TaskBlobs;
+pub use users::{Key, User, Users};
 
 use crate::adapter::UploadLimit;
 use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
-use alloc::string::String;
-use alloc::vec::Vec;
 use core::ops::Index;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
@@ -25,42 +24,6 @@ use serde::{Deserialize, Serialize};
 pub const IDEMPOTENCY_MS: DurationMs = DurationMs(24 * 3600 * 1000);
 /// Maximum number of idempotency keys remembered for one project or provider.
 pub const IDEMPOTENCY_COUNT_MAX: u64 = 1_000_000;
-
-/// An API key. Only the digest of its secret is stored.
-#[derive(Clone, Serialize, Deserialize, Debug)]
-pub struct Key {
-    pub label: String,
-    pub scopes: Vec<Scope>,
-    /// `None` for a cluster-wide key or a provider key.
-    pub project: Option<ProjectId>,
-    /// Set for a provider key, which has no scopes.
-    pub provider: Option<ProviderId>,
-    pub expires_at: Option<Timestamp>,
-    pub digest: Digest,
-    pub revoked: Option<EventIndex>,
-}
-
-impl Key {
-    pub fn is_live(&self, at: Timestamp) -> bool {
-        self.revoked.is_none() && self.expires_at.is_none_or(|end| at < end)
-    }
-
-    pub fn has(&self, scope: Scope) -> bool {
-        self.scopes.contains(&scope)
-    }
-
-    /// Returns whether the key can create other keys until it is revoked. A cluster always has such a key.
-    pub fn is_permanent_admin(&self) -> bool {
-        self.has(Scope::ClusterAdmin) && self.revoked.is_none() && self.expires_at.is_none()
-    }
-
-    /// Returns whose share of per-project limits the key uses, or `None` for a cluster-wide key.
-    ///
-    /// A provider has a share under its own number. IDs are event indexes, so no project has the same one.
-    pub fn tenant(&self) -> Option<ProjectId> {
-        self.project.or(self.provider.map(|provider| ProjectId(provider.0)))
-    }
-}
 
 /// A committed request that carried an idempotency key.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
@@ -76,9 +39,7 @@ pub struct PriorRequest {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Tenants {
     projects: CowMap<ProjectId, Project>,
-    keys: CowMap<KeyId, Key>,
-    /// The keys for which [`Key::is_permanent_admin`] holds.
-    permanent_admins: CowMap<KeyId, ()>,
+    users: Users,
     /// Keyed by [`Tenants::idempotency_scope`] and the digest of the idempotency key.
     requests: CowMap<(ProjectId, Digest), PriorRequest>,
     request_counts: CowMap<ProjectId, u64>,
@@ -91,8 +52,7 @@ pub struct Tenants {
 
 impl_root!(Tenants {
     projects,
-    keys,
-    permanent_admins,
+    users,
     requests,
     request_counts,
     request_expiries,
@@ -127,16 +87,29 @@ impl Tenants {
     }
 
     pub fn key(&self, id: KeyId) -> Option<&Key> {
-        self.keys.get(&id)
+        self.users.key(id)
     }
 
-    /// Returns the person who owns the jobs of a key. That is its label, so a person can have several keys, and replace them.
+    /// Returns the user who holds a key, and thus owns the jobs that it has submitted.
+    pub fn user_of(&self, key: Option<KeyId>) -> Option<UserId> {
+        self.key(key?)?.user
+    }
+
+    /// Returns the name of the user who holds a key.
     pub fn owner(&self, key: Option<KeyId>) -> Option<&str> {
-        Some(&self.key(key?)?.label)
+        Some(&self.users.get(self.user_of(key)?)?.name)
+    }
+
+    pub fn users(&self) -> &Users {
+        &self.users
+    }
+
+    pub(crate) fn users_mut(&mut self) -> &mut Users {
+        &mut self.users
     }
 
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = (KeyId, &Key)> {
-        self.keys.iter().map(|(id, key)| (*id, key))
+        self.users.keys()
     }
 
     /// Returns the retention period that the operator has set for all projects.
@@ -171,7 +144,7 @@ impl Tenants {
         self.requests.get(&(scope, idempotency)).filter(|prior| at < prior.expires_at)
     }
 
-    /// Applies an event about projects or keys.
+    /// Applies an event about projects.
     pub(crate) fn apply(&mut self, event: &Event, index: EventIndex) {
         match event {
             Event::ProjectCreated(e) => drop(self.projects.insert(ProjectId::from_event(index), Project::of(e, index))),
@@ -188,24 +161,11 @@ impl Tenants {
                 project.quota = e.quota;
                 project.quota_set = index;
             }
-            Event::KeyCreated(e) => {
-                let KeyCreated { label, scopes, project, provider, expires_at, digest } = e.clone();
-                let key = Key { label, scopes, project, provider, expires_at, digest, revoked: None };
-                self.permanent_admins.set_member(KeyId::from_event(index), key.is_permanent_admin());
-                self.keys.insert(KeyId::from_event(index), key);
-            }
-            Event::KeyRevoked(e) => {
-                self.keys.get_mut(&e.key).expect("admitted with this key").revoked = Some(index);
-                self.permanent_admins.remove(&e.key);
-            }
             Event::ProjectRetentionSet(e) => self.project_mut(e.project).retention = e.period,
             Event::RetentionChanged(e) => self.cluster_retention = e.period.unwrap_or(self.cluster_retention),
             Event::ProjectDeleted(e) => {
                 self.project_mut(e.project).deleted = Some(index);
-                let keys = self.keys().filter(|(_, key)| key.project == Some(e.project) && key.revoked.is_none());
-                for id in keys.map(|(id, _)| id).collect::<Vec<_>>() {
-                    self.keys.get_mut(&id).expect("the key was just listed").revoked = Some(index);
-                }
+                self.users.revoke_where(index, |key| key.project == Some(e.project));
             }
             other => unreachable!("{} is not an event about tenants", other.name()),
         }
@@ -288,22 +248,14 @@ mod tests {
         let project = ProjectId(index);
         let scopes = Scope::ALL.to_vec();
         tenants.apply(&ProjectCreated { name: "p".into(), quota: None, weight: 1 }.into(), EventIndex(index));
-        let key = KeyCreated {
-            label: "k".into(),
-            scopes,
-            project: Some(project),
-            provider: None,
-            expires_at: None,
-            digest: Digest::default(),
-        };
-        tenants.apply(&key.into(), EventIndex(index + 1));
+        let key = KeyCreated { label: "k".into(), scopes, project: Some(project), ..KeyCreated::default() };
+        tenants.users.apply(&key.into(), None, EventIndex(index + 1));
         (project, KeyId(index + 1))
     }
 
     fn submit(tenants: &mut Tenants, key: KeyId, idempotency: u8, at_ms: u64) -> Admitted {
         let by = RequestOrigin { key: Some(key), idempotency: Some(Digest::of(&[idempotency])), request: None };
-        let fact = Fact { origin: Some(by), event: JobSubmitted::default().into() };
-        tenants.authorise(&fact, Clocks::steady(Timestamp(at_ms)), &Default::default())?;
+        tenants.admit_request(&by, Elapsed(at_ms))?;
         tenants.remember(&by, Now { index: EventIndex(100), elapsed: Elapsed(at_ms), ..Now::default() });
         Ok(())
     }

@@ -270,9 +270,9 @@ fn people_get_equal_shares_whatever_their_jobs_keys_and_priorities() {
             label: label.into(),
             scopes,
             project: Some(project),
-            provider: None,
-            expires_at: None,
+            user: hub.leader.tenants.users().named(Some(project), label),
             digest: Digest::of(&[priority]),
+            ..KeyCreated::default()
         };
         hub.key = admin;
         hub.key = KeyId::from_event(hub.batch(vec![hub.api_fact(key)]).unwrap());

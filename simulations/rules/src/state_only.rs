@@ -105,13 +105,14 @@ impl<F: Adapters> StateOnly<F> {
         self.accepted(Fact { origin: Some(origin(&self.request_count.to_string())), event })
     }
 
-    /// Sends a request with a new API key that has a person's name.
+    /// Sends a request with a new API key of a person.
     pub fn request_as(&mut self, person: &str, event: Event) -> EventIndex {
         let label = person.into();
+        let user = self.world.tenants.users().named(Some(PROJECT), person);
         let scopes = vec![Scope::JobsWrite];
         let digest = Digest(self.rng.bytes());
         let key = self.request(
-            KeyCreated { label, scopes, project: Some(PROJECT), provider: None, expires_at: None, digest }.into(),
+            KeyCreated { label, scopes, project: Some(PROJECT), user, digest, ..KeyCreated::default() }.into(),
         );
         self.accepted(Fact {
             origin: Some(RequestOrigin {

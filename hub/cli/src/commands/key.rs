@@ -62,7 +62,8 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 *provider = ids::PROVIDER.find(&session.client, provider).await?;
             }
             let scopes = provider.is_none().then_some(scopes);
-            let request = Request::post("/v1/keys", &KeyRequest { project, provider, label, scopes, expires_at });
+            let request =
+                Request::post("/v1/keys", &KeyRequest { project, provider, user: None, label, scopes, expires_at });
             session.print::<NewKey>(request, &[field!("id", id), field!("key", key)]).await?;
             output::hint(session.global.output, "store this key now; it will not be shown again");
             Ok(0)

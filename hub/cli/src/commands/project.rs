@@ -119,7 +119,7 @@ pub struct Consent {
 impl Consent {
     async fn path(&self, client: &Client) -> Result<String, Failure> {
         let project = ids::PROJECT.find(client, &self.id).await?;
-        Ok(format!("/v1/projects/{project}/providers/{}", ids::PROVIDER.find(client, &self.provider).await?))
+        Ok(format!("/v1/projects/{project}/providers/{}", forge_client::encode(&self.provider)))
     }
 }
 

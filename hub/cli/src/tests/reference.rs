@@ -93,18 +93,41 @@ fn commands(command: &clap::Command, path: &str, out: &mut String) {
 #[test]
 fn endpoints_are_up_to_date() {
     let description = forge_hub::ingress::openapi();
-    let mut table = String::from("| Request | Scope | Description |\n|---|---|---|\n");
+    let mut table = String::from("| Request | Permission | Description |\n|---|---|---|\n");
     for (path, methods) in description["paths"].as_object().expect("the description has paths") {
         for (method, operation) in methods.as_object().expect("a path has methods") {
-            let alternatives = operation["security"].as_array().into_iter().flatten();
-            let scopes = alternatives.filter_map(|scheme| scheme["key"][0].as_str()).map(|scope| format!("`{scope}`"));
-            let scopes: Vec<String> = scopes.collect();
+            let permission = operation["x-permission"].as_str().unwrap_or_default();
             let summary = operation["summary"].as_str().unwrap_or_default();
             let method = method.to_uppercase();
-            writeln!(table, "| `{method} {path}` | {} | {summary} |", scopes.join(" or ")).expect("a string");
+            writeln!(table, "| `{method} {path}` | {permission} | {summary} |").expect("a string");
         }
     }
     check("rest.md", &table);
+}
+
+#[test]
+fn permissions_are_up_to_date() {
+    use forge_event::{Credential, Permission, Reach, Scope, UserRole};
+    let mut table =
+        String::from("| Permission | Allows a key to | Member | Administrator | Operator | Provider | Scope |\n");
+    table += "|---|---|---|---|---|---|---|\n";
+    let credentials = [
+        Credential::User(UserRole::Member, &Scope::OF_PROJECT),
+        Credential::User(UserRole::Admin, &Scope::OF_PROJECT),
+        Credential::User(UserRole::Admin, &Scope::ALL),
+        Credential::Provider,
+    ];
+    for permission in Permission::ALL {
+        let cells = credentials.map(|credential| match credential.reach(permission) {
+            Reach::Nothing => "",
+            Reach::Own => "own",
+            Reach::Everything => "yes",
+        });
+        let scopes = Vec::from_iter(permission.scopes().map(|scope| format!("`{scope}`"))).join(" or ");
+        writeln!(table, "| {permission} | {} | {} | {scopes} |", permission.action(), cells.join(" | "))
+            .expect("a string");
+    }
+    check("permissions.md", &table);
 }
 
 #[test]

@@ -16,7 +16,7 @@ use forge_api::page;
 use forge_api::readable::grouped;
 use forge_api::resources::Reserved;
 use forge_api::verification::{Setting, Settings};
-use forge_event::Scope;
+use forge_event::Permission;
 use maud::{Markup, html};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -139,7 +139,7 @@ fn verification(session: &Session, settings: &Settings) -> Markup {
         section #verification {
             div class="row between" {
                 h2 { "Verification" }
-                @if session.may(&[Scope::AuditRead]) {
+                @if session.may(Permission::ReadLog) {
                     (link(&with_query("/log", [("type", FAILED_CHECKS)]), "View failed checks"))
                 }
             }

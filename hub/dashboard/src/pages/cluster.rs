@@ -13,7 +13,7 @@ use forge_api::cluster::{Damage, MemberFiles};
 use forge_api::readable;
 use forge_api::readable::{bytes, counted, grouped};
 use forge_api::requests::{InviteRequest, TransferRequest};
-use forge_event::Scope;
+use forge_event::Permission;
 use maud::{Markup, html};
 
 const COLUMNS: [(&str, &str); 9] = [
@@ -40,7 +40,7 @@ pub async fn show(session: Session) -> PageResult {
         return Ok(layout::page(&session, Page { title: "Cluster", tab: "/cluster", command, is_live: false, main }));
     }
     let cluster: Cluster = session.api.get("/v1/cluster").await?;
-    let is_admin = session.may(&[Scope::ClusterAdmin]);
+    let is_admin = session.may(Permission::OperateCluster);
     let stats = Properties::new()
         .add("Nodes", cluster.members.len())
         .add("Leader", cluster.leader.as_deref().unwrap_or("None"))

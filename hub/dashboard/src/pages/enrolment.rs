@@ -14,7 +14,7 @@ use axum::response::{IntoResponse, Redirect};
 use forge_api::agent::{Enrolment, Provider};
 use forge_api::requests::{EnrolmentRequest, ProviderRequest};
 use forge_api::{Code, Problem, page};
-use forge_event::Scope;
+use forge_event::Permission;
 use maud::{Markup, html};
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ const COLUMNS: [(&str, &str); 5] =
     [("Token", ""), ("Provider", ""), ("Agents", "num"), ("Expires", "num hide-sm"), ("Actions", "num")];
 
 fn may_invite(session: &Session) -> bool {
-    session.may_change(Scope::AgentsAdmin) || session.is_provider() && session.past.is_none()
+    session.may_change(Permission::ManageAgents)
 }
 
 pub fn add_button(session: &Session) -> Markup {

@@ -7,7 +7,6 @@ use crate::spec_form;
 use forge_api::explain::Explanation;
 use forge_api::job::{Job, JobError, JobState};
 use forge_api::remedy::{RaisedLimit, Suggestion};
-use forge_event::Scope;
 use maud::{Markup, html};
 
 /// Renders why the job failed and what to do next, or why it was cancelled.
@@ -38,7 +37,7 @@ pub fn section(session: &Session, job: &Job, error: &JobError, explanation: Opti
             div {
                 h2 { "Next step" }
                 (steps(&error.suggestions))
-                @if session.may_change(Scope::JobsWrite) { (control(job, retry)) }
+                @if session.may_change_job(job) { (control(job, retry)) }
             }
         }
     }

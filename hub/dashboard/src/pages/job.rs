@@ -26,7 +26,7 @@ use forge_api::readable::{self, about, binary_bytes, bytes, counted, credits, gr
 use forge_api::requests::ReasonRequest;
 use forge_api::resources::Resources;
 use forge_api::submit::JobRequest;
-use forge_event::{Digest, JobLimit, Scope};
+use forge_event::{Digest, JobLimit, Permission};
 use maud::{Markup, html};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -74,8 +74,10 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         span { "Submitted " (session.clock.minutes(&job.created_at)) @if let Some(owner) = &job.owner { " by " (owner) } }
         @if let Some(sweep) = sweep::link_from(&session, &job) { span { (sweep) } }
     };
-    let actions = if session.may_change(Scope::JobsWrite) {
+    let actions = if session.may_change_job(&job) {
         actions(&job, command.as_ref())
+    } else if is_final && session.may_change(Permission::SubmitJobs) {
+        clone_button(&job)
     } else {
         html! {}
     };
@@ -160,7 +162,7 @@ fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
             _ => {}
         }
         @if job.state.is_final() {
-            @if spec_form::is_offered(&job.kind) { a class="btn" href={ "/jobs/new?from=" (job.id) } { "Clone" } }
+            (clone_button(job))
             @if let Some(menu) = command.and_then(Command::retry_menu) {
                 (menu)
             } @else if job.result.as_ref().is_none_or(|result| result.recalled_index.is_some()) {
@@ -326,4 +328,8 @@ pub async fn retry(session: Session, Path(id): Path<String>, form: Form) -> Page
     let key = format!("retry-{id}-{}", Digest::of(request.to_string().as_bytes()).hex());
     let job: Job = session.api.post(format!("/v1/jobs/{id}/retry"), &request, Some(&key)).await?;
     Ok(Redirect::to(&format!("/jobs/{}", job.id)).into_response())
+}
+
+fn clone_button(job: &Job) -> Markup {
+    html! { @if spec_form::is_offered(&job.kind) { a class="btn" href={ "/jobs/new?from=" (job.id) } { "Clone" } } }
 }

@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Redirect};
 use forge_api::job::{Job, JobState, JobSummary};
 use forge_api::page;
 use forge_api::readable::{counted, credits, grouped};
-use forge_event::{JobId, Scope, Timestamp};
+use forge_event::{JobId, Permission, Timestamp};
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -175,7 +175,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
 }
 
 pub fn new_job_button(session: &Session) -> Markup {
-    html! { @if session.may_change(Scope::JobsWrite) { a class="btn primary" href="/jobs/new" { "New job" } } }
+    html! { @if session.may_change(Permission::SubmitJobs) { a class="btn primary" href="/jobs/new" { "New job" } } }
 }
 
 fn search_form(params: &Params) -> Markup {
@@ -212,7 +212,7 @@ pub fn table(session: &Session, jobs: &[Job]) -> Markup {
         return components::table(&COLUMNS, jobs.iter().map(|job| row(session, job)));
     }
     let hint = html! {
-        @if session.may_change(Scope::JobsWrite) {
+        @if session.may_change(Permission::SubmitJobs) {
             p class="muted" {
                 (link("/jobs/new", "Submit your first job"))
                 ". The form is prefilled with an option pricing example that takes about a second."

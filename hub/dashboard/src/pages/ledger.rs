@@ -9,7 +9,7 @@ use axum::extract::Query;
 use forge_api::ledger::{AccountBalance, LedgerEntry, TrialBalance};
 use forge_api::readable::{credits, grouped};
 use forge_api::{Problem, page};
-use forge_event::Scope;
+use forge_event::Permission;
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -55,7 +55,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
                     (Properties::new().add("Accounts", grouped(trial.accounts)).add("Sum", credits(&trial.sum)))
                     p class="muted small" { "The balances of all accounts in the cluster must sum to zero." }
                 }
-                @if session.may(&[Scope::ClusterAdmin, Scope::AuditRead]) { (all_accounts(&session).await?) }
+                @if session.may(Permission::ObserveCluster) { (all_accounts(&session).await?) }
             }
         }
     };

@@ -12,7 +12,7 @@ use forge_api::event::LogEntry;
 use forge_api::event_text::describe;
 use forge_api::page;
 use forge_api::readable::grouped;
-use forge_event::{JobId, Scope};
+use forge_event::{JobId, Permission};
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -49,7 +49,7 @@ pub struct Params {
 }
 
 pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageResult {
-    if session.may(&[Scope::AuditRead]) || params.subject.trim().parse::<JobId>().is_ok() {
+    if session.may(Permission::ReadLog) || params.subject.trim().parse::<JobId>().is_ok() {
         // Node and agent events belong to no project, and a job may belong to another.
         session.api.project = None;
     }
@@ -58,7 +58,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     let query = filters.into_iter().chain([("order", "desc"), ("limit", PAGE_SIZE), ("page_token", page)]);
     let events: page::Page<LogEntry> = session.api.get(with_query("/v1/events", query)).await?;
     let next_url = |token: &str| with_query("/log", filters.into_iter().chain([("page", token)]));
-    let cluster: Option<Cluster> = match session.may(&[Scope::ClusterAdmin, Scope::AuditRead]) {
+    let cluster: Option<Cluster> = match session.may(Permission::ObserveCluster) {
         true => session.api.get_if_allowed("/v1/cluster").await?,
         false => None,
     };

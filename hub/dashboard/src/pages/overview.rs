@@ -20,7 +20,7 @@ use forge_api::overview::waiting;
 use forge_api::project::Project;
 use forge_api::readable::{counted, credits, grouped, rounded_to};
 use forge_api::{Problem, page};
-use forge_event::{Scope, Timestamp};
+use forge_event::{Permission, Timestamp};
 use maud::{Markup, html};
 
 const DAY_MS: u64 = 86_400_000;
@@ -66,11 +66,8 @@ pub async fn show(session: Session) -> PageResult {
     let day_ago = Timestamp((session.clock.now.0 / MINUTE_MS * MINUTE_MS).saturating_sub(DAY_MS)).to_string();
     let last_day = with_query("/v1/jobs/summary", [("created_after", &*day_ago)]);
     let last_day: JobSummary = api.get_cached(&last_day, &session.key.id).await?;
-    let cluster: Option<Cluster> = if session.may(&[Scope::ClusterAdmin, Scope::AuditRead]) {
-        api.get_if_allowed("/v1/cluster").await?
-    } else {
-        None
-    };
+    let cluster: Option<Cluster> =
+        if session.may(Permission::ObserveCluster) { api.get_if_allowed("/v1/cluster").await? } else { None };
     let is_cluster_wide = cluster.is_some();
     let activity = if is_cluster_wide { "/v1/activity?all=true" } else { "/v1/activity" };
     let activity: Option<Activity> = api.get_if_allowed(activity).await?;
@@ -223,7 +220,7 @@ async fn agent_issues(session: &Session, agents: Option<&AgentSummary>) -> Resul
         let detail = "Jobs cannot run until an agent connects.";
         issues.push(issue("error", "No connected agents", detail, "/agents"));
     }
-    if session.may_change(Scope::ClusterAdmin) {
+    if session.may_change(Permission::OperateCluster) {
         let payouts: Vec<Payout> = session.api.all("/v1/payouts?state=pending").await?;
         if !payouts.is_empty() {
             let detail = format!("{} to pay and confirm.", counted(payouts.len() as u64, "payout request"));

@@ -12,7 +12,7 @@ use forge_api::ledger::{Payout, PayoutState};
 use forge_api::readable::credits;
 use forge_api::requests::{ConfirmRequest, PayoutRequest, ReasonRequest};
 use forge_api::{Problem, page};
-use forge_event::Scope;
+use forge_event::Permission;
 use maud::{Markup, html};
 use std::collections::BTreeMap;
 
@@ -125,7 +125,7 @@ fn settled_payout(session: &Session, payout: &Payout) -> Markup {
 }
 
 fn request_form(session: &Session, provider: &Provider) -> Markup {
-    let may_request = session.may_change(Scope::AgentsAdmin) || session.is_provider() && session.past.is_none();
+    let may_request = session.may_change(Permission::ManageAgents);
     html! {
         @if may_request && provider.payable.parse().is_ok_and(|payable: f64| payable > 0.0) {
             form class="form" method="post" action={ "/providers/" (provider.id) "/payouts" } {
@@ -155,7 +155,7 @@ fn pending_payout(session: &Session, payout: &Payout, provider_name: &str) -> Ma
                 " requested " strong { (credits(&payout.amount)) " credits" } " "
                 span class="muted" { (session.clock.minutes(&payout.requested_at)) }
             }
-            @if session.may_change(Scope::ClusterAdmin) {
+            @if session.may_change(Permission::OperateCluster) {
                 div class="row" {
                     (action("confirm", "Confirm", "Mark the payout as paid.", "reference", "Payment reference"))
                     (action("return", "Return", "Decline it. The provider keeps the credits.", "reason", "Reason"))

@@ -17,7 +17,7 @@ use forge_api::requests::ReasonRequest;
 use forge_api::sweep::{self, Sweep, SweepRow};
 use forge_api::table::{self, Column};
 use forge_api::{Code, Problem};
-use forge_event::Scope;
+use forge_event::Permission;
 use futures::future::try_join_all;
 use maud::{Markup, html};
 use serde::de::IgnoredAny;
@@ -79,7 +79,7 @@ fn actions(session: &Session, sweep: &Sweep, view: &View) -> Markup {
     let active = sweep.active_count();
     let due = sweep.rows.iter().filter(|row| row.can_be_retried()).count() as u64;
     html! {
-        @if session.may_change(Scope::JobsWrite) {
+        @if session.may_change(Permission::SubmitJobs) {
             @if due > 0 {
                 form method="post" action=(url("retry")) {
                     button class="primary" { "Retry " (counted(due, "unsuccessful job")) }

@@ -3,15 +3,15 @@
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
 use forge_api::activity::{Activity, Minute};
-use forge_event::Scope;
+use forge_event::Permission;
 
 /// Returns per-minute counts of completed shards and jobs for the last hour.
 #[utoipa::path(get, path = "/v1/activity", operation_id = "getActivity", tag = "jobs", params(("all" = Option<bool>, Query, description = "Cover the whole cluster; requires `cluster:admin` or `audit:read`")),
-    responses((status = 200, body = Activity)), security(("key" = ["jobs:read"])))]
+    responses((status = 200, body = Activity)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
     let all = request.parameter_list_of("all", &["true", "false"])?.is_some_and(|all| all == ["true"]);
     if all {
-        request.require_scope(&[Scope::ClusterAdmin, Scope::AuditRead])?;
+        request.require(Permission::ObserveCluster)?;
     }
     let project = if all { None } else { Some(request.project()?) };
     let hub = request.hub();

@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
         ("host" = Option<String>, Query), ("enrolment" = Option<u64>, Query, description = "ID of the token with which they enrolled"),
         ("slow" = Option<bool>, Query, description = "Filter on whether the agent is connected and at least twice as slow as its class"),
         PageParams),
-    responses((status = 200, body = Page<Agent>)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
+    responses((status = 200, body = Page<Agent>)), security(("key" = ["list-agents"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(
         &request,
@@ -63,7 +63,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 
 /// Counts agents by state, trust level, region and CPU class.
 #[utoipa::path(get, path = "/v1/agents/summary", operation_id = "summarizeAgents", tag = "agents",
-    responses((status = 200, body = AgentSummary)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
+    responses((status = 200, body = AgentSummary)), security(("key" = ["list-agents"])))]
 pub async fn summary(request: ApiRequest) -> ApiResult {
     request
         .respond(|world| {
@@ -101,7 +101,7 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
 
 /// Returns an agent.
 #[utoipa::path(get, path = "/v1/agents/{id}", operation_id = "getAgent", tag = "agents", params(("id" = String, Path)),
-    responses((status = 200, body = Agent)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
+    responses((status = 200, body = Agent)), security(("key" = ["list-agents"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     request.respond(|world| request.access.agent(world, &id).map(|(id, agent)| bodies::agent(id, agent, world))).await
 }
@@ -110,7 +110,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 ///
 /// A provider key can create tokens only for its own provider, and not for anchors.
 #[utoipa::path(post, path = "/v1/agents/enrolments", operation_id = "inviteAgent", tag = "agents",
-    request_body = EnrolmentRequest, responses((status = 201, body = Enrolment)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
+    request_body = EnrolmentRequest, responses((status = 201, body = Enrolment)), security(("key" = ["manage-agents"])))]
 pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let hub = request.hub();
@@ -149,7 +149,7 @@ pub fn new_token(hub: &Hub, kind: TokenKind, ttl: DurationMs) -> (Token, Timesta
 /// The agent finishes its current shards and receives no new ones until the drain is lifted, even if it restarts. An
 /// offline agent can be drained too. A provider key cannot drain an anchor, or replace an operator's drain.
 #[utoipa::path(post, path = "/v1/agents/{id}/drain", operation_id = "drainAgent", tag = "agents", params(("id" = String, Path)),
-    request_body = ReasonRequest, responses((status = 200, body = Agent)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
+    request_body = ReasonRequest, responses((status = 200, body = Agent)), security(("key" = ["manage-agents"])))]
 pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let reason = requests::reason(&body)?;
@@ -162,7 +162,7 @@ pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
 ///
 /// The agent receives shards again, unless it is shutting down. A provider key cannot lift an operator's drain.
 #[utoipa::path(post, path = "/v1/agents/{id}/undrain", operation_id = "undrainAgent", tag = "agents",
-    params(("id" = String, Path)), responses((status = 200, body = Agent)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
+    params(("id" = String, Path)), responses((status = 200, body = Agent)), security(("key" = ["manage-agents"])))]
 pub async fn undrain(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let agent: AgentId = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
     let committed = request.commit(&serde_json::Value::Null, AgentUndrained { agent }).await?;
@@ -182,7 +182,7 @@ fn changed(request: &ApiRequest, agent: AgentId, replayed: bool) -> ApiResult {
 /// The agent is limited to one shard at a time, and every result is spot-checked.
 #[utoipa::path(post, path = "/v1/agents/{id}/quarantine", operation_id = "quarantineAgent", tag = "agents",
     params(("id" = String, Path)), request_body = JustificationRequest, responses((status = 200, body = Agent)),
-    security(("key" = ["agents:admin"])))]
+    security(("key" = ["control-trust"])))]
 pub async fn quarantine(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     change_trust_level(&request, &id, body, TrustLevel::Quarantined).await
 }
@@ -190,7 +190,7 @@ pub async fn quarantine(request: ApiRequest, Path(id): Path<String>, body: Body)
 /// Releases an agent from quarantine and puts it on probation.
 #[utoipa::path(post, path = "/v1/agents/{id}/release", operation_id = "releaseAgent", tag = "agents",
     params(("id" = String, Path)), request_body = JustificationRequest, responses((status = 200, body = Agent)),
-    security(("key" = ["agents:admin"])))]
+    security(("key" = ["control-trust"])))]
 pub async fn release(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     change_trust_level(&request, &id, body, TrustLevel::Probation).await
 }
@@ -200,7 +200,7 @@ pub async fn release(request: ApiRequest, Path(id): Path<String>, body: Body) ->
 /// The agent is disconnected and cannot reconnect.
 #[utoipa::path(post, path = "/v1/agents/{id}/remove", operation_id = "removeAgent", tag = "agents",
     params(("id" = String, Path)), request_body = JustificationRequest, responses((status = 200, body = Agent)),
-    security(("key" = ["agents:admin"])))]
+    security(("key" = ["control-trust"])))]
 pub async fn remove(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     change_trust_level(&request, &id, body, TrustLevel::Removed).await
 }

@@ -43,7 +43,7 @@ where
 #[utoipa::path(get, path = "/v1/backup", operation_id = "getBackup", tag = "cluster",
     params(("consistency" = Option<String>, Query, description = "Use `local` to back up this node's copy even if there is no leader")),
     responses((status = 200, description = "The backup's files", content_type = "application/octet-stream")),
-    security(("key" = ["cluster:admin"])))]
+    security(("key" = ["operate-cluster"])))]
 pub async fn stream(request: ApiRequest) -> ApiResult {
     let source = source(&request)?;
     request.wait_for_consistency().await?;
@@ -60,7 +60,7 @@ pub async fn stream(request: ApiRequest) -> ApiResult {
     responses((status = 200, description = "The object's contents", content_type = "application/octet-stream"),
         (status = 206, description = "The requested range", content_type = "application/octet-stream"),
         (status = 416, description = "The range is outside the object")),
-    security(("key" = ["cluster:admin"])))]
+    security(("key" = ["operate-cluster"])))]
 pub async fn object(request: ApiRequest, Path(digest): Path<String>) -> ApiResult {
     let digest = digest_in(&digest)?;
     request.wait_for_consistency().await?;

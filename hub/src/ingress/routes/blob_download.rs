@@ -33,7 +33,7 @@ const DIRECT_TTL: Duration = Duration::from_secs(60);
         (status = 304, description = "Not modified"),
         (status = 416, description = "The range is outside the blob"),
         (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`")),
-    security(("key" = ["blobs"])))]
+    security(("key" = ["use-blobs"])))]
 pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult {
     let digest = digest_in(&digest)?;
     let Some(Blob { bytes, name, media_type, .. }) = request.blob(&digest)? else {
@@ -111,7 +111,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
 #[utoipa::path(get, path = "/v1/blobs/{digest}/blocks", operation_id = "getBlobBlockHashes", tag = "blobs",
     params(("digest" = String, Path)),
     responses((status = 200, description = "The hashes of the blob's blocks", content_type = "application/octet-stream")),
-    security(("key" = ["blobs"])))]
+    security(("key" = ["use-blobs"])))]
 pub async fn block_hashes(request: BlobRequest, Path(digest): Path<String>) -> ApiResult {
     let digest = digest_in(&digest)?;
     if request.grant.as_ref().is_some_and(|grant| !grant.operation.allows("GET") || grant.range.is_some()) {

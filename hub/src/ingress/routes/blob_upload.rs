@@ -40,7 +40,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
     request_body(content = String, content_type = "application/octet-stream"),
     responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob),
         (status = 204, description = "The part has been received")),
-    security(("key" = ["blobs"])))]
+    security(("key" = ["use-blobs"])))]
 pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -> ApiResult {
     let digest = digest_in(&digest)?;
     let from = byte_count(&request, UPLOAD_OFFSET)?.unwrap_or(0);
@@ -105,7 +105,7 @@ fn part_number(request: &BlobRequest, name: &str, range: std::ops::Range<u64>) -
         ("Forge-Implicit" = Option<String>, Header, description = "With `1`, the blob is deleted with the last job that uses it, or after a day if none does")),
     request_body(content = String, content_type = "application/octet-stream"),
     responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob)),
-    security(("key" = ["blobs"])))]
+    security(("key" = ["use-blobs"])))]
 pub async fn create(request: BlobRequest, body: Body) -> ApiResult {
     let partial = request.partial(Digest(request.hub.clock().random()), None);
     Upload::admit(request, None, partial, 0)?.run(body).await

@@ -7,7 +7,7 @@ use crate::ingress::view::retired_problem;
 use crate::ingress::work;
 use axum::http::StatusCode;
 use forge_api::blob::{JobUsage, Usage};
-use forge_event::{EventIndex, JobId, ProjectId, Scope};
+use forge_event::{EventIndex, JobId, Permission, ProjectId};
 use forge_projections::World;
 use std::cmp::Reverse;
 
@@ -18,13 +18,12 @@ const JOBS_MAX: usize = 100;
 ///
 /// With `cluster:admin` and without `project`, it covers all projects.
 #[utoipa::path(get, path = "/v1/blobs/usage", operation_id = "getBlobUsage", tag = "blobs",
-    responses((status = 200, body = Usage)), security(("key" = ["jobs:read"])))]
+    responses((status = 200, body = Usage)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
     let view = request.view().await?;
     let world = view.read(World::clone);
     let index = EventIndex(world.head.events);
-    let is_admin =
-        request.hub().read(|now| now.tenants.key(request.key).is_some_and(|key| key.has(Scope::ClusterAdmin)));
+    let is_admin = request.may(Permission::OperateCluster);
     let project = if is_admin { request.requested_project()? } else { Some(request.project()?) };
     let retired = request.hub().retired().clone();
     let measure = move |_: &Meter| usage(world.clone(), project, |world, jobs| retired.reinstate(world, jobs));

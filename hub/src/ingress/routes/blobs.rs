@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
     params(("job" = Option<String>, Query, description = "Only blobs that this job holds"),
         ("unused" = Option<bool>, Query, description = "Only blobs that no job holds, or with `false` only the others"),
         PageParams),
-    responses((status = 200, body = Page<Blob>)), security(("key" = ["blobs"])))]
+    responses((status = 200, body = Page<Blob>)), security(("key" = ["use-blobs"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let project = request.project()?;
     let paging = PageRequest::parse(&request, &["job", "unused"], true)?;
@@ -50,7 +50,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 /// Fails with `invalid-transition` while an open job uses the blob, or if it belongs to a job as an output or an implicit upload.
 #[utoipa::path(delete, path = "/v1/blobs/{digest}", operation_id = "deleteBlob", tag = "blobs",
     params(("digest" = String, Path)), responses((status = 204, description = "The blob was deleted")),
-    security(("key" = ["blobs"])))]
+    security(("key" = ["delete-blobs"])))]
 pub async fn delete(request: ApiRequest, Path(digest): Path<String>) -> ApiResult {
     let fact = BlobDeleted { project: request.project()?, digest: digest_in(&digest)? };
     let committed = request.commit(&Value::Null, fact).await?;
@@ -59,7 +59,7 @@ pub async fn delete(request: ApiRequest, Path(digest): Path<String>) -> ApiResul
 
 /// Returns which of the given blobs the project does not have.
 #[utoipa::path(post, path = "/v1/blobs/exists", operation_id = "findMissingBlobs", tag = "blobs", request_body = ExistsRequest,
-    responses((status = 200, body = MissingBlobs)), security(("key" = ["blobs"])))]
+    responses((status = 200, body = MissingBlobs)), security(("key" = ["use-blobs"])))]
 pub async fn exists(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
     let body = request.json_body(body).await?;
@@ -93,7 +93,7 @@ async fn claim_existing(request: &ApiRequest, body: &Value, digests: &[Digest]) 
 
 /// Creates a signed URL for one operation on one blob.
 #[utoipa::path(post, path = "/v1/blobs/sign", operation_id = "signBlob", tag = "blobs", request_body = SignRequest,
-    responses((status = 200, body = SignedUrl)), security(("key" = ["blobs"])))]
+    responses((status = 200, body = SignedUrl)), security(("key" = ["use-blobs"])))]
 pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
     let (digest, wanted, ttl) = blob::sign(&request.json_body(body).await?)?;

@@ -38,7 +38,7 @@ const LISTED_MAX: usize = 100;
 /// Returns the status of the cluster as seen by this node.
 #[utoipa::path(get, path = "/v1/cluster", operation_id = "getCluster", tag = "cluster",
     params(("consistency" = Option<String>, Query, description = "Use `local` to get a response even if there is no leader")),
-    responses((status = 200, body = Cluster)), security(("key" = ["cluster:admin"]), ("key" = ["audit:read"])))]
+    responses((status = 200, body = Cluster)), security(("key" = ["observe-cluster"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
     let peers = &request.rest.peers;
     let view = request.view().await?;
@@ -187,7 +187,7 @@ impl View<'_> {
 
 /// Creates a one-time join token for a node.
 #[utoipa::path(post, path = "/v1/cluster/members", operation_id = "inviteNode", tag = "cluster", request_body = InviteRequest,
-    responses((status = 201, body = NodeInvite)), security(("key" = ["cluster:admin"])))]
+    responses((status = 201, body = NodeInvite)), security(("key" = ["operate-cluster"])))]
 pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let ttl = requests::invite(&body)?;
@@ -207,7 +207,7 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
 /// The node is listed as `leaving`, and must keep running, until the others have copied its files.
 #[utoipa::path(delete, path = "/v1/cluster/members/{id}", operation_id = "removeNode", tag = "cluster",
     params(("id" = String, Path), ("force_i_understand" = Option<bool>, Query, description = "Remove the node even if the cluster would lose its quorum or files")),
-    responses((status = 200, description = "The node is removed; the Raft membership change follows asynchronously", body = NodeRemoval)), security(("key" = ["cluster:admin"])))]
+    responses((status = 200, description = "The node is removed; the Raft membership change follows asynchronously", body = NodeRemoval)), security(("key" = ["operate-cluster"])))]
 pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("node {id}"));
     let node: NodeId = id.parse().map_err(|_| missing())?;
@@ -296,7 +296,7 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), (Problem
 /// Transfers leadership to another node.
 #[utoipa::path(post, path = "/v1/cluster/leader/transfer", operation_id = "transferLeader", tag = "cluster",
     request_body = TransferRequest, responses((status = 200, body = Leadership)),
-    security(("key" = ["cluster:admin"])))]
+    security(("key" = ["operate-cluster"])))]
 pub async fn transfer(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let node = requests::transfer(&body)?;

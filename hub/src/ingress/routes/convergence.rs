@@ -21,7 +21,7 @@ const EVENTS_MAX: u64 = 200_000;
 ///
 /// The series is empty for job kinds that have no running estimate, and once the job's first events have been pruned.
 #[utoipa::path(get, path = "/v1/jobs/{id}/convergence", operation_id = "getJobConvergence", tag = "jobs",
-    params(("id" = String, Path)), responses((status = 200, body = Convergence)), security(("key" = ["jobs:read"])))]
+    params(("id" = String, Path)), responses((status = 200, body = Convergence)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?.with_job(&id)?;
     let read = |known: (JobId, &Job), upto| (known.0, known.1.clone(), EventIndex(upto));

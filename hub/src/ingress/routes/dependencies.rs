@@ -89,7 +89,7 @@ pub async fn read_submission(request: &ApiRequest, project: ProjectId, body: &Va
     request.barrier().await?;
     let hub = request.hub().clone();
     let store = request.rest.blobs.clone();
-    let uploader = request.has_scope(Scope::Blobs).then_some(request.key);
+    let uploader = request.may(Permission::UseBlobs).then_some(request.key);
     let runtime = tokio::runtime::Handle::current();
     let resolve_all = move |meter: &Meter| -> Result<Vec<(String, Digest)>, Problem> {
         let view = View::new(&store, runtime.clone(), meter, project, None);

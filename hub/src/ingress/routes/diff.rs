@@ -27,7 +27,7 @@ const REINSTATED_JOBS_MAX: u64 = 1024;
         ("to" = Option<String>, Query, description = "Same format as `from`. Default: now"),
         ("subject" = Option<String>, Query, description = "ID of a project, job, provider or agent"),
         ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query)),
-    responses((status = 200, body = Diff)), security(("key" = ["jobs:read"]), ("key" = ["audit:read"])))]
+    responses((status = 200, body = Diff)), security(("key" = ["compare-states"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
     let mut paging = PageRequest::parse(&request, &["from", "to", "subject"], false)?;
     let from = request.parse_parameter("from", moment)?;
@@ -36,7 +36,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     let to = request.parse_parameter("to", moment)?;
     // The log may have grown since the first page.
     let to = paging.moment.map(|index| past::Moment::Event(EventIndex(index))).or(to);
-    let project = match request.has_scope(Scope::AuditRead) && request.parameter("project").is_none() {
+    let project = match request.may(Permission::ReadLog) && request.parameter("project").is_none() {
         true => None,
         false => Some(request.project()?),
     };

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use forge_api::fingerprint::IDEMPOTENCY_KEY_BYTES_MAX;
 use forge_api::problem::{ErrorIndex, ErrorPage};
 use forge_api::{Code, Problem};
+use forge_event::{Grantee, Permission};
 use serde_json::{Value, json};
 use utoipa::openapi::OpenApi;
 
@@ -47,6 +48,7 @@ pub fn description(derived: &OpenApi) -> Value {
                     operation.as_object_mut().map(|fields| fields.entry("parameters").or_insert(json!([])));
                 parameters.and_then(Value::as_array_mut).expect("parameters are a list").push(parameter);
             }
+            describe_permission(operation);
             values::describe_parameters(path, operation);
             describe_responses(operation, &schemas);
             if operation["requestBody"].is_object() {
@@ -57,6 +59,22 @@ pub fn description(derived: &OpenApi) -> Value {
     }
     description["components"]["schemas"] = schemas;
     description
+}
+
+/// Moves the permission that a handler names to `x-permission`, and lists the scopes that can grant it in its place.
+fn describe_permission(operation: &mut Value) {
+    let schemes = operation["security"].as_array_mut().expect("every operation declares its security");
+    let Some(named) = schemes.pop_if(|scheme| scheme.get("key").is_some()) else { return };
+    let permission = named["key"][0].as_str().and_then(Permission::named);
+    let permission = permission.unwrap_or_else(|| panic!("{named} does not name a permission"));
+    schemes.extend(permission.scopes().map(|scope| json!({"key": [scope]})));
+    if permission.grantees().contains(&Grantee::Provider) {
+        schemes.push(json!({"key": ["provider"]}));
+    }
+    if schemes.is_empty() {
+        schemes.push(json!({"key": []}));
+    }
+    operation["x-permission"] = permission.name().into();
 }
 
 /// Returns the parameters that the ingress layer handles on behalf of an operation.

@@ -18,7 +18,7 @@ use serde_json::Value;
 #[utoipa::path(get, path = "/v1/agents/enrolments", operation_id = "listEnrolments", tag = "agents",
     params(("state" = Option<String>, Query, description = "Comma-separated states"), ("provider" = Option<String>, Query),
         PageParams),
-    responses((status = 200, body = Page<Enrolment>)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
+    responses((status = 200, body = Page<Enrolment>)), security(("key" = ["inspect-agents"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["state", "provider"], false)?;
     let provider = request.parse_parameter("provider", str::parse::<ProviderId>)?;
@@ -38,7 +38,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 ///
 /// Agents that have already enrolled with it keep working.
 #[utoipa::path(delete, path = "/v1/agents/enrolments/{id}", operation_id = "revokeEnrolment", tag = "agents",
-    params(("id" = String, Path)), responses((status = 200, body = Enrolment)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
+    params(("id" = String, Path)), responses((status = 200, body = Enrolment)), security(("key" = ["manage-agents"])))]
 pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("enrolment token {id}"));
     let enrolment = EventIndex(id.parse().map_err(|_| missing())?);

@@ -29,7 +29,7 @@ const HEARTBEAT: Duration = Duration::from_secs(15);
         PageParams),
     responses((status = 200, content((page::Page<LogEntry> = "application/json"), (String = "application/x-ndjson"),
         (String = "text/event-stream")))),
-    security(("key" = ["jobs:read"])))]
+    security(("key" = ["read-jobs"])))]
 pub async fn of_job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?.with_job(&id)?;
     let job = view.find(|w| request.job(w, &id).map(|(id, _)| id))?;
@@ -50,11 +50,11 @@ pub async fn of_job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         PageParams),
     responses((status = 200, content((page::Page<LogEntry> = "application/json"), (String = "application/x-ndjson"),
         (String = "text/event-stream")))),
-    security(("key" = ["audit:read"]), ("key" = ["jobs:read"]), ("key" = ["provider"])))]
+    security(("key" = ["read-events"])))]
 pub async fn all(request: ApiRequest) -> ApiResult {
     let view = request.view().await?.with_job(request.parameter("subject").unwrap_or_default())?;
     let provider = request.access.provider;
-    let is_auditor = request.has_scope(Scope::AuditRead) && request.parameter("project").is_none();
+    let is_auditor = request.may(Permission::ReadLog) && request.parameter("project").is_none();
     let mut job = None;
     let mut subject = None;
     match request.parameter("subject").map(|s| (s, s.parse::<JobId>())) {

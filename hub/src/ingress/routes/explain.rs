@@ -24,7 +24,7 @@ const ATTEMPTS_MAX: usize = 10;
 
 /// Explains a job's current state and what it is waiting for.
 #[utoipa::path(get, path = "/v1/jobs/{id}/explain", operation_id = "explainJob", tag = "explain", params(("id" = String, Path)),
-    responses((status = 200, body = Explanation)), security(("key" = ["jobs:read"])))]
+    responses((status = 200, body = Explanation)), security(("key" = ["read-jobs"])))]
 pub async fn job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("job {id}"));
     let job: JobId = id.parse().map_err(|_| missing())?;
@@ -37,7 +37,7 @@ pub async fn job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Explains a shard's current state and what it is waiting for.
 #[utoipa::path(get, path = "/v1/shards/{id}/explain", operation_id = "explainShard", tag = "explain",
     params(("id" = String, Path)), responses((status = 200, body = Explanation)),
-    security(("key" = ["jobs:read"])))]
+    security(("key" = ["read-jobs"])))]
 pub async fn shard(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("shard {id}"));
     let shard: ShardId = id.parse().map_err(|_| missing())?;
@@ -116,7 +116,7 @@ async fn last_failure(
 /// Explains why an agent is or is not receiving work.
 #[utoipa::path(get, path = "/v1/agents/{id}/explain", operation_id = "explainAgent", tag = "explain",
     params(("id" = String, Path)), responses((status = 200, body = Explanation)),
-    security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
+    security(("key" = ["inspect-agents"])))]
 pub async fn agent(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("agent {id}"));
     let explain = |world: &World| {

@@ -57,7 +57,7 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
 /// Returns this node's metrics. Job, agent and credit metrics require an API key.
 #[utoipa::path(get, path = "/metrics", operation_id = "metrics", tag = "health",
     responses((status = 200, description = "Metrics in the OpenMetrics text format", body = String, content_type = "application/openmetrics-text")),
-    security((), ("key" = ["cluster:admin"]), ("key" = ["audit:read"])))]
+    security((), ("key" = ["observe-cluster"])))]
 pub async fn metrics(State(rest): State<RestState>, mut parts: Parts) -> ApiResult {
     let has_key = parts.headers.contains_key(header::AUTHORIZATION);
     if has_key {

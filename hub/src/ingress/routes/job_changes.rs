@@ -28,7 +28,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(8);
 ///
 /// A new priority applies to queued shards immediately. Limits are measured from the job's submission.
 #[utoipa::path(patch, path = "/v1/jobs/{id}", operation_id = "changeJob", tag = "jobs", params(("id" = String, Path)),
-    request_body = ChangeRequest, responses((status = 200, body = Job)), security(("key" = ["jobs:write"])))]
+    request_body = ChangeRequest, responses((status = 200, body = Job)), security(("key" = ["change-jobs"])))]
 pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     apply(&request, &id, &body, None, |job| change::read(&body, &job.submitted)).await
@@ -38,21 +38,21 @@ pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 ///
 /// Running shards finish, but no new ones start. The job's credits stay reserved, and its deadline is not extended.
 #[utoipa::path(post, path = "/v1/jobs/{id}/pause", operation_id = "pauseJob", tag = "jobs", params(("id" = String, Path)),
-    request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["jobs:write"])))]
+    request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["change-jobs"])))]
 pub async fn pause(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     set_paused(&request, &id, body, true).await
 }
 
 /// Resumes a paused job.
 #[utoipa::path(post, path = "/v1/jobs/{id}/resume", operation_id = "resumeJob", tag = "jobs", params(("id" = String, Path)),
-    request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["jobs:write"])))]
+    request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["change-jobs"])))]
 pub async fn resume(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     set_paused(&request, &id, body, false).await
 }
 
 /// Closes an open job, which then ends with its last task.
 #[utoipa::path(post, path = "/v1/jobs/{id}/close", operation_id = "closeJob", tag = "jobs", params(("id" = String, Path)),
-    request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["jobs:write"])))]
+    request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["change-jobs"])))]
 pub async fn close(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     apply(&request, &id, &body, requests::reason(&body)?, |job| {
@@ -65,7 +65,7 @@ pub async fn close(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
 ///
 /// Fails with `invalid-transition` once the job has been closed.
 #[utoipa::path(post, path = "/v1/jobs/{id}/keepalive", operation_id = "keepJobAlive", tag = "jobs", params(("id" = String, Path)),
-    responses((status = 204, description = "The job is still open")), security(("key" = ["jobs:write"])))]
+    responses((status = 204, description = "The job is still open")), security(("key" = ["add-tasks"])))]
 pub async fn keep_alive(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.wait_for_consistency().await?.with_job(&id)?;
     let (job, is_open) = view.find(|world| request.job(world, &id).map(|(id, job)| (id, job.accepts_tasks())))?;
@@ -124,8 +124,10 @@ async fn apply(
 /// The new job's `retry-of` label holds the original job's ID. The body can override the name, labels, priority,
 /// limits and requirements, the options of tasks, and a command's input files. With `failed_only`, the new job runs only the
 /// tasks that did not succeed, and has the rows and files of the others even after the original is deleted.
+///
+/// The new job belongs to the caller. A Python job can be retried only by its owner.
 #[utoipa::path(post, path = "/v1/jobs/{id}/retry", operation_id = "retryJob", tag = "jobs", params(("id" = String, Path)),
-    request_body = RetryRequest, responses((status = 201, body = Job)), security(("key" = ["jobs:write"])))]
+    request_body = RetryRequest, responses((status = 201, body = Job)), security(("key" = ["submit-jobs"])))]
 pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let view = request.wait_for_consistency().await?.with_job(&id)?;
@@ -133,6 +135,13 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     let (job, known) = view.find(|world| request.job(world, &id).map(|(job, known)| (job, known.clone())))?;
     let env = super::variables::reveal(&request, job, &known).await?;
     let submission = view.find(|world| {
+        let owner = world.tenants.user_of(known.by.key);
+        // The caller's client would trust the new job's pickles, which someone else's code has written.
+        if known.submitted.kind == "python" && owner != request.user {
+            let detail =
+                format!("only its owner can retry {job}, because the results of a Python job can run code in a client");
+            return Err(Problem::new(Code::Forbidden, detail));
+        }
         let is_recalled = world.verification.recalled_at(&known).is_some();
         if !matches!(known.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
             let reason =
@@ -187,7 +196,7 @@ fn reuse_successes(retry: &mut JobSubmitted, job: JobId) {
 
 /// Cancels a job and waits for it to stop.
 #[utoipa::path(post, path = "/v1/jobs/{id}/cancel", operation_id = "cancelJob", tag = "jobs", params(("id" = String, Path)),
-    request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["jobs:write"])))]
+    request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["change-jobs"])))]
 pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let reason = requests::reason(&body)?;

@@ -30,7 +30,8 @@ struct JobFilter {
     /// Lowercased.
     search: Option<String>,
     key: Option<KeyId>,
-    owner: Option<String>,
+    /// A name can stand for several users, since that of a removed one can be given again.
+    owner: Option<Vec<UserId>>,
     labels: Vec<(String, String)>,
     created_after: Option<Timestamp>,
     created_before: Option<Timestamp>,
@@ -56,10 +57,7 @@ impl JobFilter {
                 "self" => Ok(request.key),
                 id => id.parse::<KeyId>().map_err(|_| "expected an API key ID such as k9, or `self`"),
             })?,
-            owner: request.parameter("owner").map(|owner| match owner {
-                "self" => request.hub().read(|world| world.tenants.owner(Some(request.key)).unwrap_or_default().into()),
-                name => name.into(),
-            }),
+            owner: request.parameter("owner").map(|text| super::users::owners(request, project, text)).transpose()?,
             labels: request.parameters_with_prefix("label.").map(|(name, value)| (name.into(), value.into())).collect(),
             created_after: request.parse_parameter("created_after", text::time)?,
             created_before: request.parse_parameter("created_before", text::time)?,
@@ -68,8 +66,9 @@ impl JobFilter {
 
     /// Whether the indexes of retired jobs decide all of the filter.
     fn is_indexed(&self) -> bool {
-        [&self.name, &self.name_prefix, &self.search, &self.owner].into_iter().all(Option::is_none)
+        [&self.name, &self.name_prefix, &self.search].into_iter().all(Option::is_none)
             && self.key.is_none()
+            && self.owner.is_none()
             && self.labels.is_empty()
     }
 
@@ -87,7 +86,10 @@ impl JobFilter {
                 .as_ref()
                 .is_none_or(|start| fact.name.as_ref().is_some_and(|name| name.starts_with(start)))
             && self.key.is_none_or(|key| job.by.key == Some(key))
-            && self.owner.as_deref().is_none_or(|owner| world.tenants.owner(job.by.key) == Some(owner))
+            && self
+                .owner
+                .as_deref()
+                .is_none_or(|owners| world.tenants.user_of(job.by.key).is_some_and(|owner| owners.contains(&owner)))
             && self.labels.iter().all(|label| fact.labels.contains(label))
             && self.created_after.is_none_or(|time| job.created_at > time)
             && self.created_before.is_none_or(|time| job.created_at < time)
@@ -161,7 +163,7 @@ async fn respond<T: Serialize + Send + 'static>(
 /// and still have a `next_page_token`.
 #[utoipa::path(get, path = "/v1/jobs", operation_id = "listJobs", tag = "jobs",
     params(JobFilterParams, PageParams),
-    responses((status = 200, body = Page<Job>)), security(("key" = ["jobs:read"])))]
+    responses((status = 200, body = Page<Job>)), security(("key" = ["read-jobs"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let filter = JobFilter::parse(&request)?;
     let paging = PageRequest::parse(&request, &JobFilter::PARAMETERS, true)?;
@@ -204,7 +206,7 @@ fn page(
 /// Counts jobs by state, kind and waiting reason, and totals their cost.
 #[utoipa::path(get, path = "/v1/jobs/summary", operation_id = "summarizeJobs", tag = "jobs",
     params(JobFilterParams),
-    responses((status = 200, body = JobSummary)), security(("key" = ["jobs:read"])))]
+    responses((status = 200, body = JobSummary)), security(("key" = ["read-jobs"])))]
 pub async fn summary(request: ApiRequest) -> ApiResult {
     respond(&request, JobFilter::parse(&request)?, |filter, _, world, retired| summarize(filter, world, retired)).await
 }

@@ -24,7 +24,7 @@ use serde_json::Value;
 #[utoipa::path(post, path = "/v1/jobs", operation_id = "submitJob", tag = "jobs", request_body = JobRequest,
     params(("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for the job to finish"),
         ("until" = Option<String>, Query, description = "What to wait for")), responses((status = 201, body = Job)),
-    security(("key" = ["jobs:write"])))]
+    security(("key" = ["submit-jobs"])))]
 pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
     // Shed load before reading the body. Not with an Idempotency-Key, because a retry must get the original response.
@@ -94,7 +94,7 @@ fn with_meta(job: &Job, in_time: bool) -> Job {
     params(("id" = String, Path), ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for the job to finish. Cannot be combined with `at`"),
         ("until" = Option<String>, Query, description = "What to wait for"),
         ("since" = Option<u64>, Query, description = "With `wait`, respond on any change after this log index")),
-    responses((status = 200, body = Job), (status = 304, description = "Not modified")), security(("key" = ["jobs:read"])))]
+    responses((status = 200, body = Job), (status = 304, description = "Not modified")), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let wait = LongPoll::parse(&request)?;
     let view = request.view().await?.with_job(&id)?;

@@ -1,4 +1,4 @@
-//! API keys. A key's secret is generated here and returned once; the log stores only its digest.
+//! API keys and invitations. A key's secret is generated here and returned once; the log stores only its digest.
 
 use crate::bodies;
 use crate::ingress::pagination::PageRequest;
@@ -9,9 +9,11 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::page::{Page, PageParams};
 use forge_api::project::{Key, KeyState, NewKey};
-use forge_api::requests::{self, KeyRequest};
+use forge_api::requests::{self, KeyRequest, WantedKey};
+use forge_api::user::{self, AcceptRequest, InvitationRequest};
 use forge_api::{Code, Problem, key};
 use forge_event::*;
+use forge_projections::tenants::Key as KeyRecord;
 use serde_json::Value;
 
 fn missing(id: &str) -> Problem {
@@ -19,17 +21,55 @@ fn missing(id: &str) -> Problem {
 }
 
 /// Creates an API key. The secret is returned only in this response.
+///
+/// Members can create keys for themselves, and administrators for any user of their project. Only `cluster:admin` can
+/// create a key that has more scopes, or lasts longer, than the caller's.
 #[utoipa::path(post, path = "/v1/keys", operation_id = "createKey", tag = "keys", request_body = KeyRequest,
-    responses((status = 201, body = NewKey)), security(("key" = ["cluster:admin"])))]
+    responses((status = 201, body = NewKey)), security(("key" = ["manage-keys"])))]
 pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
-    let (mut fact, project) = requests::key(&body)?;
+    let WantedKey { mut fact, project, user } = requests::key(&body)?;
+    let view = request.wait_for_consistency().await?;
     let project = project.map(|text| request.hub().read(|world| request.access.project(world, &text)));
     fact.project = project.transpose().map_err(|problem| ApiError::from(problem).at_field("project"))?;
+    if let Some(name) = user {
+        let project = fact.project.or(request.requested_project()?).or(request.key_project);
+        let user = view.find(|world| super::users::find(&request, world, project, &name))?;
+        fact.user = Some(user);
+        fact.project = fact.project.or(request.hub().read(|world| world.tenants.users().get(user)?.project));
+    } else if fact.provider.is_none() {
+        fact.user = request.hub().read(|world| world.tenants.users().named(fact.project, &fact.label));
+    }
+    issue(&request, &body, fact).await
+}
+
+/// Invites a user to the project.
+///
+/// The invitation is a key that can do nothing but be accepted, once and before it expires. It replaces the user's
+/// earlier invitations. Members can invite only themselves, to get a key for another computer.
+#[utoipa::path(post, path = "/v1/invitations", operation_id = "inviteUser", tag = "users", request_body = InvitationRequest,
+    responses((status = 201, body = NewKey)), security(("key" = ["manage-keys"])))]
+pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
+    let body = request.json_body(body).await?;
+    let mut fact = user::invitation(&body, request.hub().clock().now())?;
+    request.wait_for_consistency().await?;
+    fact.project = Some(request.project()?);
+    fact.user = request.hub().read(|world| world.tenants.users().named(fact.project, &fact.label));
+    let role = request.hub().read(|world| Some(world.tenants.users().get(fact.user?)?.role));
+    if let Some(role) = role.filter(|role| *role != fact.role && !body["role"].is_null()) {
+        let detail = format!("`{}` is already a user, with the role `{role}`", fact.label);
+        let fix = format!("run `forge user change NAME --role {}`", fact.role);
+        return Err(Problem::new(Code::InvalidTransition, detail).with_fix(fix).into());
+    }
+    issue(&request, &body, fact).await
+}
+
+/// Gives a key its secret, commits it, and responds with it.
+async fn issue(request: &ApiRequest, body: &Value, mut fact: KeyCreated) -> ApiResult {
     let owner = if fact.provider.is_some() { "provider" } else { "project" };
     let secret = request.hub().clock().random::<{ key::SECRET_BYTES }>();
     fact.digest = key::digest(&secret);
-    let committed = request.commit(&body, fact.clone()).await.map_err(|e| e.at_field(owner))?;
+    let committed = request.commit(body, fact.clone()).await.map_err(|e| e.at_field(owner))?;
     let id = KeyId::from_event(committed.index);
     let created = NewKey {
         id: id.to_string(),
@@ -43,12 +83,44 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
     Ok(request.created(&committed, Some(format!("/v1/keys/{id}")), &created))
 }
 
-/// Lists API keys.
+/// Accepts the invitation with which the request is authenticated.
+///
+/// It becomes a key with the same ID and the given secret, and the old secret stops working.
+#[utoipa::path(post, path = "/v1/invitations/accept", operation_id = "acceptInvitation", tag = "users", request_body = AcceptRequest,
+    responses((status = 200, body = NewKey)), security(("key" = ["accept-invitation"])))]
+pub async fn accept(request: ApiRequest, body: Body) -> ApiResult {
+    let body = request.json_body(body).await?;
+    let secret = user::acceptance(&body)?;
+    let committed =
+        request.commit(&body, InvitationAccepted { key: request.key, digest: key::digest(&secret) }).await?;
+    let KeyRecord { label, scopes, project, .. } = request.key_record.clone();
+    let accepted = NewKey {
+        id: request.key.to_string(),
+        key: Some(key::compose(&label, request.key, &secret)),
+        label,
+        scopes,
+        project: project.map(|project| project.to_string()),
+        provider: None,
+        expires_at: None,
+    };
+    Ok(request.respond_committed(StatusCode::OK, &committed, &accepted))
+}
+
+/// Returns whether a key is among those that the caller manages.
+fn manages(request: &ApiRequest, key: &KeyRecord) -> bool {
+    match request.credential().reach(Permission::ManageKeys) {
+        Reach::Nothing => false,
+        Reach::Own => key.user == request.user,
+        Reach::Everything => request.key_record.sees(key.project),
+    }
+}
+
+/// Lists API keys and invitations: a member's own, or for an administrator those of the project.
 #[utoipa::path(get, path = "/v1/keys", operation_id = "listKeys", tag = "keys",
     params(("project" = Option<String>, Query), ("label" = Option<String>, Query),
         ("state" = Option<String>, Query, description = "Comma-separated states"),
         PageParams),
-    responses((status = 200, body = Page<Key>)), security(("key" = ["cluster:admin"])))]
+    responses((status = 200, body = Page<Key>)), security(("key" = ["manage-keys"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["project", "label", "state"], false)?;
     let label = request.parameter("label");
@@ -58,7 +130,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let now = view.now();
     view.respond(|world| {
         let keys = paging.in_order(world.tenants.keys()).filter(|(id, _)| paging.includes(id.0));
-        let keys = keys.filter(|(_, k)| project.is_none() || k.project == project);
+        let keys = keys.filter(|(_, k)| manages(&request, k) && (project.is_none() || k.project == project));
         let keys = keys.filter(|(_, k)| label.is_none_or(|l| k.label == l));
         let keys = keys.map(|(id, k)| (id.0, bodies::key(id, k, world, now)));
         let keys = keys.filter(|(_, k)| states.as_ref().is_none_or(|s| s.contains(&k.state.name())));
@@ -68,16 +140,14 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 
 /// Returns an API key, without its secret. Any key can read itself.
 #[utoipa::path(get, path = "/v1/keys/{id}", operation_id = "getKey", tag = "keys", params(("id" = String, Path)),
-    responses((status = 200, body = Key)), security(("key" = [])))]
+    responses((status = 200, body = Key)), security(("key" = ["read-project"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let number: KeyId = id.parse().map_err(|_| missing(&id))?;
-    if number != request.key && !request.has_scope(Scope::ClusterAdmin) {
-        return Err(missing(&id).into());
-    }
+
     let view = request.view().await?;
     let now = view.now();
     view.respond(|world| {
-        let key = world.tenants.key(number);
+        let key = world.tenants.key(number).filter(|key| number == request.key || manages(&request, key));
         key.map(|k| bodies::key(number, k, world, now)).ok_or_else(|| missing(&id))
     })
 }
@@ -86,11 +156,12 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 ///
 /// The last key that has `cluster:admin` and does not expire cannot be revoked.
 #[utoipa::path(delete, path = "/v1/keys/{id}", operation_id = "revokeKey", tag = "keys", params(("id" = String, Path)),
-    responses((status = 200, body = Key)), security(("key" = ["cluster:admin"])))]
+    responses((status = 200, body = Key)), security(("key" = ["manage-keys"])))]
 pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let number: KeyId = id.parse().map_err(|_| missing(&id))?;
     request.wait_for_consistency().await?;
-    let is_revoked = || request.hub().read(|w| w.tenants.key(number).map(|k| k.revoked.is_some()));
+    let is_revoked =
+        || request.hub().read(|w| w.tenants.key(number).filter(|k| manages(&request, k)).map(|k| k.revoked.is_some()));
     if !is_revoked().ok_or_else(|| missing(&id))? {
         match request.commit(&Value::Null, KeyRevoked { key: number }).await {
             Err(rejected) if rejected.0.code == Code::InvalidTransition => {

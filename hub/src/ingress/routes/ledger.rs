@@ -6,19 +6,19 @@ use crate::ingress::response::ApiResult;
 use forge_api::ledger::{AccountBalance, TrialBalance};
 use forge_api::page::{Page, PageParams};
 use forge_api::text;
-use forge_event::{ProjectId, Scope};
+use forge_event::{Permission, ProjectId};
 use forge_projections::World;
 use forge_projections::ledger::Account;
 
 /// Lists accounts with a non-zero balance.
 #[utoipa::path(get, path = "/v1/ledger/accounts", operation_id = "listAccounts", tag = "ledger",
     params(("all" = Option<bool>, Query, description = "Cover the whole cluster; requires `cluster:admin` or `audit:read`"), PageParams), responses((status = 200, body = Page<AccountBalance>)),
-    security(("key" = ["ledger:read"])))]
+    security(("key" = ["read-ledger"])))]
 pub async fn accounts(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["all"], false)?;
     let all = request.parameter_list_of("all", &["true", "false"])?.is_some_and(|all| all == ["true"]);
     if all {
-        request.require_scope(&[Scope::ClusterAdmin, Scope::AuditRead])?;
+        request.require(Permission::ObserveCluster)?;
     }
     let project = if all { None } else { Some(request.project()?) };
     request
@@ -67,7 +67,7 @@ pub fn belongs(account: Account, project: ProjectId, world: &World) -> bool {
 
 /// Returns the sum of all accounts, which is always zero.
 #[utoipa::path(get, path = "/v1/ledger/trial-balance", operation_id = "getTrialBalance", tag = "ledger",
-    responses((status = 200, body = TrialBalance)), security(("key" = ["ledger:read"])))]
+    responses((status = 200, body = TrialBalance)), security(("key" = ["read-ledger"])))]
 pub async fn trial_balance(request: ApiRequest) -> ApiResult {
     request
         .respond(|world| {

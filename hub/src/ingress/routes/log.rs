@@ -30,7 +30,7 @@ fn event_not_found(index: impl std::fmt::Display) -> Problem {
 /// Lists log entries with their hash chain digests.
 #[utoipa::path(get, path = "/v1/log", operation_id = "readLog", tag = "log",
     params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query), PageParams),
-    responses((status = 200, body = Page<LogEntry>)), security(("key" = ["audit:read"])))]
+    responses((status = 200, body = Page<LogEntry>)), security(("key" = ["read-log"])))]
 pub async fn read(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["from", "to"], false)?;
     let view = request.view().await?;
@@ -65,7 +65,7 @@ async fn across_gap(request: &ApiRequest, index: u64, is_descending: bool) -> Re
 
 /// Returns one log entry with the hash chain digests before and after its batch.
 #[utoipa::path(get, path = "/v1/log/{index}", operation_id = "getLogEntry", tag = "log", params(("index" = u64, Path)),
-    responses((status = 200, body = LogEntry)), security(("key" = ["audit:read"])))]
+    responses((status = 200, body = LogEntry)), security(("key" = ["read-log"])))]
 pub async fn show(request: ApiRequest, Path(index): Path<String>) -> ApiResult {
     let number = index.parse::<u64>().ok().filter(|i| *i > 0).ok_or_else(|| event_not_found(&index))?;
     let view = request.view().await?;
@@ -105,7 +105,7 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntr
         ("format" = Option<String>, Query, description = "Default: `forge`, the binary archive format")),
     responses((status = 200, description = "A binary archive, or one JSON line per event",
         content((String = "application/octet-stream"), (String = "application/x-ndjson")))),
-    security(("key" = ["audit:read"])))]
+    security(("key" = ["read-log"])))]
 pub async fn export(request: ApiRequest) -> ApiResult {
     let fresh = request.wait_for_index().await?;
     let end = *request.hub().applied().borrow();
@@ -167,7 +167,7 @@ fn chunks(file: SnapshotBytes) -> impl Stream<Item = io::Result<Bytes>> + Send {
 
 /// Returns the digest of this node's state. All nodes have the same digest at the same index.
 #[utoipa::path(get, path = "/v1/state/digest", operation_id = "getStateDigest", tag = "log",
-    responses((status = 200, body = StateDigest)), security(("key" = ["audit:read"]), ("key" = ["cluster:admin"])))]
+    responses((status = 200, body = StateDigest)), security(("key" = ["observe-cluster"])))]
 pub async fn digest(request: ApiRequest) -> ApiResult {
     let view = request.wait_for_index().await?.at_moment_of(&request).await?;
     let world = view.read(World::clone);

@@ -14,7 +14,7 @@ const LIFETIME_MS: u64 = 5 * 60_000;
 ///
 /// The link works only on the node that created it, and for five minutes.
 #[utoipa::path(post, path = "/v1/login-links", operation_id = "createLoginLink", tag = "keys",
-    responses((status = 201, body = LoginLink)), security(("key" = [])))]
+    responses((status = 201, body = LoginLink)), security(("key" = ["read-project"])))]
 pub async fn create(request: ApiRequest) -> ApiResult {
     let presented = request.presented_key();
     let canonical = key::compose("link", presented.id, &presented.secret);

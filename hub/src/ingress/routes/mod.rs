@@ -44,6 +44,7 @@ mod stream;
 mod sweeps;
 mod task_log;
 mod tasks;
+mod users;
 mod values;
 mod variables;
 mod verification;
@@ -115,6 +116,10 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(projects::quota, projects::set_quota))
         .routes(routes!(keys::create, keys::list))
         .routes(routes!(keys::show, keys::revoke))
+        .routes(routes!(keys::invite))
+        .routes(routes!(keys::accept))
+        .routes(routes!(users::list))
+        .routes(routes!(users::show, users::change, users::remove))
         .routes(routes!(login_links::create))
         .routes(routes!(providers::create, providers::list))
         .routes(routes!(providers::show))

@@ -17,7 +17,7 @@ use forge_projections::ledger::{Payout as PayoutRecord, Settlement};
 /// Requests a payout of a provider's earnings.
 #[utoipa::path(post, path = "/v1/providers/{id}/payouts", operation_id = "requestPayout", tag = "agents",
     params(("id" = String, Path)), request_body = PayoutRequest, responses((status = 201, body = Payout)),
-    security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
+    security(("key" = ["manage-agents"])))]
 pub async fn request(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let provider = request.access.provider(&id)?;
     let body = request.json_body(body).await?;
@@ -30,7 +30,7 @@ pub async fn request(request: ApiRequest, Path(id): Path<String>, body: Body) ->
 /// Lists payouts, newest first.
 #[utoipa::path(get, path = "/v1/payouts", operation_id = "listPayouts", tag = "agents",
     params(("provider" = Option<String>, Query), ("state" = Option<String>, Query, description = "Comma-separated states"), PageParams),
-    responses((status = 200, body = Page<Payout>)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
+    responses((status = 200, body = Page<Payout>)), security(("key" = ["inspect-agents"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["provider", "state"], true)?;
     let provider = request.parse_parameter("provider", str::parse::<ProviderId>)?;
@@ -50,7 +50,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 /// Confirms that a payout has been paid.
 #[utoipa::path(post, path = "/v1/payouts/{id}/confirm", operation_id = "confirmPayout", tag = "agents",
     params(("id" = String, Path)), request_body = ConfirmRequest, responses((status = 200, body = Payout)),
-    security(("key" = ["cluster:admin"])))]
+    security(("key" = ["operate-cluster"])))]
 pub async fn confirm(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let reference = requests::confirm(&body)?;
@@ -60,7 +60,7 @@ pub async fn confirm(request: ApiRequest, Path(id): Path<String>, body: Body) ->
 /// Rejects a payout. The provider keeps the credits and can request them again.
 #[utoipa::path(post, path = "/v1/payouts/{id}/return", operation_id = "returnPayout", tag = "agents",
     params(("id" = String, Path)), request_body = JustificationRequest, responses((status = 200, body = Payout)),
-    security(("key" = ["cluster:admin"])))]
+    security(("key" = ["operate-cluster"])))]
 pub async fn reject(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let reason = requests::trust_level(&body)?;

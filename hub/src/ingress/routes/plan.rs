@@ -35,7 +35,7 @@ const P95_FACTOR: u64 = 2;
 
 /// Estimates a job's size, cost and duration without submitting it.
 #[utoipa::path(post, path = "/v1/plans", operation_id = "planJob", tag = "jobs", request_body = JobRequest,
-    responses((status = 200, body = Plan)), security(("key" = ["jobs:read"]), ("key" = ["jobs:write"])))]
+    responses((status = 200, body = Plan)), security(("key" = ["plan-jobs"])))]
 pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
     let body = request.json_body(body).await?;

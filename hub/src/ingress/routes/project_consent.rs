@@ -6,15 +6,17 @@ use crate::ingress::response::ApiResult;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::project::Project;
-use forge_event::{ProjectConsentSet, Scope};
+use forge_api::{Code, Problem};
+use forge_event::{ProjectConsentSet, ProviderId};
+use forge_projections::World;
 
 /// Allows a provider's agents to run the project's commands.
 ///
 /// The provider can then read the programs and inputs of those jobs, and their results are not verified. Each agent's
 /// owner has to agree as well, with `forge agent run --allow-commands`.
 #[utoipa::path(put, path = "/v1/projects/{id}/providers/{provider}", operation_id = "allowProvider", tag = "projects",
-    params(("id" = String, Path, description = "Project ID or name"), ("provider" = String, Path, description = "Provider ID")),
-    responses((status = 200, body = Project)), security(("key" = ["jobs:write"]), ("key" = ["cluster:admin"])))]
+    params(("id" = String, Path, description = "Project ID or name"), ("provider" = String, Path, description = "Provider ID or name")),
+    responses((status = 200, body = Project)), security(("key" = ["set-policy"])))]
 pub async fn allow(request: ApiRequest, Path((id, provider)): Path<(String, String)>) -> ApiResult {
     set(&request, &id, &provider, true).await
 }
@@ -23,17 +25,32 @@ pub async fn allow(request: ApiRequest, Path((id, provider)): Path<(String, Stri
 ///
 /// This applies to open jobs too: the tasks that those agents hold are stopped and requeued.
 #[utoipa::path(delete, path = "/v1/projects/{id}/providers/{provider}", operation_id = "disallowProvider", tag = "projects",
-    params(("id" = String, Path, description = "Project ID or name"), ("provider" = String, Path, description = "Provider ID")),
-    responses((status = 200, body = Project)), security(("key" = ["jobs:write"]), ("key" = ["cluster:admin"])))]
+    params(("id" = String, Path, description = "Project ID or name"), ("provider" = String, Path, description = "Provider ID or name")),
+    responses((status = 200, body = Project)), security(("key" = ["set-policy"])))]
 pub async fn disallow(request: ApiRequest, Path((id, provider)): Path<(String, String)>) -> ApiResult {
     set(&request, &id, &provider, false).await
 }
 
 async fn set(request: &ApiRequest, id: &str, provider: &str, is_allowed: bool) -> ApiResult {
     let project = visible_project(request, id)?;
-    request.require_scope(&[Scope::JobsWrite, Scope::ClusterAdmin])?;
-    let fact = ProjectConsentSet { project, provider: request.access.provider(provider)?, is_allowed };
+    let fact = ProjectConsentSet {
+        project,
+        provider: request.hub().read(|world| provider_named(world, provider))?,
+        is_allowed,
+    };
     let committed = request.commit(&serde_json::Value::Null, fact).await?;
     let project = request.hub().read(|world| project_body(world, project))?;
     Ok(request.respond_committed(StatusCode::OK, &committed, &project))
+}
+
+/// Resolves an ID or a name. A project's administrator cannot list the providers to do that.
+fn provider_named(world: &World, text: &str) -> Result<ProviderId, Problem> {
+    if let Ok(id) = text.parse() {
+        return Ok(id);
+    }
+    let mut named = world.agents.providers().filter(|(_, provider)| provider.name == text);
+    let (id, _) = named.next().ok_or_else(|| Problem::not_found(format!("provider `{text}`")))?;
+    let Some((other, _)) = named.next() else { return Ok(id) };
+    let detail = format!("more than one provider is named `{text}`, among them {id} and {other}");
+    Err(Problem::new(Code::InvalidRequest, detail).with_fix("use the provider's ID"))
 }

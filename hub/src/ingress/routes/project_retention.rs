@@ -9,7 +9,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::Problem;
 use forge_api::retention::{self, ProjectRetention, ProjectRetentionRequest};
-use forge_event::{ProjectId, Scope};
+use forge_event::ProjectId;
 use forge_projections::World;
 
 fn retention_of(world: &World, id: ProjectId) -> Result<ProjectRetention, Problem> {
@@ -18,7 +18,7 @@ fn retention_of(world: &World, id: ProjectId) -> Result<ProjectRetention, Proble
 
 /// Returns how long a project's finished jobs and unused uploads are kept.
 #[utoipa::path(get, path = "/v1/projects/{id}/retention", operation_id = "getProjectRetention", tag = "projects",
-    params(("id" = String, Path, description = "Project ID or name")), responses((status = 200, body = ProjectRetention)), security(("key" = [])))]
+    params(("id" = String, Path, description = "Project ID or name")), responses((status = 200, body = ProjectRetention)), security(("key" = ["read-project"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let project = visible_project(&request, &id)?;
     request.respond(|world| retention_of(world, project)).await
@@ -26,14 +26,12 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Sets or lifts a project's retention period.
 ///
-/// The period also applies to what the project already has, so anything older is deleted at once. A key without
-/// `cluster:admin` needs both `jobs:write` and `blobs`.
+/// The period also applies to what the project already has, so anything older is deleted at once.
 #[utoipa::path(put, path = "/v1/projects/{id}/retention", operation_id = "setProjectRetention", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name")), request_body = ProjectRetentionRequest, responses((status = 200, body = ProjectRetention)),
-    security(("key" = ["jobs:write"]), ("key" = ["cluster:admin"])))]
+    security(("key" = ["set-policy"])))]
 pub async fn set(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let project = visible_project(&request, &id)?;
-    request.require_scope(&[Scope::JobsWrite, Scope::ClusterAdmin])?;
     let body = request.json_body(body).await?;
     let committed = request.commit(&body, retention::read_project(&body, project)?).await?;
     let retention = request.hub().read(|world| retention_of(world, project))?;

@@ -23,7 +23,7 @@ pub(super) fn visible_project(request: &ApiRequest, id: &str) -> Result<ProjectI
 
 /// Creates a project.
 #[utoipa::path(post, path = "/v1/projects", operation_id = "createProject", tag = "projects", request_body = ProjectRequest,
-    responses((status = 201, body = Project)), security(("key" = ["cluster:admin"])))]
+    responses((status = 201, body = Project)), security(("key" = ["operate-cluster"])))]
 pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let fact = requests::project(&body)?;
@@ -36,7 +36,7 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
 
 /// Lists the projects visible to the API key.
 #[utoipa::path(get, path = "/v1/projects", operation_id = "listProjects", tag = "projects",
-    params(("name" = Option<String>, Query), PageParams), responses((status = 200, body = Page<Project>)), security(("key" = [])))]
+    params(("name" = Option<String>, Query), PageParams), responses((status = 200, body = Page<Project>)), security(("key" = ["read-project"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["name"], false)?;
     let name = request.parameter("name");
@@ -55,7 +55,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 
 /// Returns a project.
 #[utoipa::path(get, path = "/v1/projects/{id}", operation_id = "getProject", tag = "projects", params(("id" = String, Path, description = "Project ID or name")),
-    responses((status = 200, body = Project)), security(("key" = [])))]
+    responses((status = 200, body = Project)), security(("key" = ["read-project"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let number = visible_project(&request, &id)?;
     request.respond(|world| project_body(world, number)).await
@@ -71,10 +71,9 @@ pub(super) fn project_body(world: &World, id: ProjectId) -> Result<Project, Prob
 /// A new weight applies to the shards that are assigned from now on, including those of running jobs.
 #[utoipa::path(patch, path = "/v1/projects/{id}", operation_id = "changeProject", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name")), request_body = ProjectChangeRequest, responses((status = 200, body = Project)),
-    security(("key" = ["cluster:admin"])))]
+    security(("key" = ["operate-cluster"])))]
 pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let number = visible_project(&request, &id)?;
-    request.require_scope(&[Scope::ClusterAdmin])?;
     let body = request.json_body_or_empty(body).await?;
     let committed = request.commit(&body, requests::project_change(&body, number)?).await?;
     let project = request.hub().read(|world| project_body(world, number))?;
@@ -87,10 +86,9 @@ pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 /// key with `cluster:admin`.
 #[utoipa::path(delete, path = "/v1/projects/{id}", operation_id = "deleteProject", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name")), responses((status = 204, description = "The project was deleted")),
-    security(("key" = ["cluster:admin"])))]
+    security(("key" = ["operate-cluster"])))]
 pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let project = visible_project(&request, &id)?;
-    request.require_scope(&[Scope::ClusterAdmin])?;
     request.wait_for_consistency().await?;
     let balance = request.hub().read(|world| world.ledger.available(project));
     let committed = request.commit(&serde_json::Value::Null, ProjectDeleted { project, balance }).await?;
@@ -99,7 +97,7 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Returns a project's quota and usage.
 #[utoipa::path(get, path = "/v1/projects/{id}/quota", operation_id = "getQuota", tag = "projects", params(("id" = String, Path, description = "Project ID or name")),
-    responses((status = 200, body = api::Quota)), security(("key" = [])))]
+    responses((status = 200, body = api::Quota)), security(("key" = ["read-project"])))]
 pub async fn quota(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let number = visible_project(&request, &id)?;
     let view = request.view().await?;
@@ -119,10 +117,9 @@ fn quota_of(world: &World, id: ProjectId) -> Result<(EventIndex, api::Quota), Pr
 /// Replaces a project's quota. Send `If-Match` to guard against concurrent changes.
 #[utoipa::path(put, path = "/v1/projects/{id}/quota", operation_id = "setQuota", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name"), ("If-Match" = Option<String>, Header)), request_body = QuotaRequest,
-    responses((status = 200, body = api::Quota)), security(("key" = ["cluster:admin"])))]
+    responses((status = 200, body = api::Quota)), security(("key" = ["operate-cluster"])))]
 pub async fn set_quota(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let number = visible_project(&request, &id)?;
-    request.require_scope(&[Scope::ClusterAdmin])?;
     let body = request.json_body(body).await?;
     let quota = requests::quota(&body, number)?;
     request.wait_for_consistency().await?;
@@ -142,7 +139,7 @@ pub async fn set_quota(request: ApiRequest, Path(id): Path<String>, body: Body) 
 /// Issues credits to a project.
 #[utoipa::path(post, path = "/v1/projects/{id}/credits", operation_id = "issueCredits", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name")), request_body = CreditsRequest, responses((status = 201, body = Transfer)),
-    security(("key" = ["cluster:admin"])))]
+    security(("key" = ["operate-cluster"])))]
 pub async fn issue(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     transfer(&request, &id, body, Event::from).await
 }
@@ -152,7 +149,7 @@ pub async fn issue(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
 /// Credits that jobs have spent or reserved cannot be revoked. The ledger shows both the issue and its reversal.
 #[utoipa::path(post, path = "/v1/projects/{id}/credits/revoke", operation_id = "revokeCredits", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name")), request_body = CreditsRequest, responses((status = 201, body = Transfer)),
-    security(("key" = ["cluster:admin"])))]
+    security(("key" = ["operate-cluster"])))]
 pub async fn revoke(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let reversed = |CreditsIssued { project, amount, reference }| CreditsRevoked { project, amount, reference }.into();
     transfer(&request, &id, body, reversed).await
@@ -160,7 +157,6 @@ pub async fn revoke(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 
 async fn transfer(request: &ApiRequest, id: &str, body: Body, event: fn(CreditsIssued) -> Event) -> ApiResult {
     let number = visible_project(request, id)?;
-    request.require_scope(&[Scope::ClusterAdmin])?;
     let body = request.json_body(body).await?;
     let fact = requests::credits(&body, number)?;
     let committed = request.commit(&body, event(fact.clone())).await?;

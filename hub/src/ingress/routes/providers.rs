@@ -14,7 +14,7 @@ use forge_event::*;
 
 /// Creates a provider.
 #[utoipa::path(post, path = "/v1/providers", operation_id = "createProvider", tag = "agents", request_body = ProviderRequest,
-    responses((status = 201, body = Provider)), security(("key" = ["agents:admin"])))]
+    responses((status = 201, body = Provider)), security(("key" = ["control-trust"])))]
 pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let fact = requests::provider(&body)?;
@@ -36,7 +36,7 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
 /// Lists providers.
 #[utoipa::path(get, path = "/v1/providers", operation_id = "listProviders", tag = "agents",
     params(("name" = Option<String>, Query), PageParams), responses((status = 200, body = Page<Provider>)),
-    security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
+    security(("key" = ["inspect-agents"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["name"], false)?;
     let name = request.parameter("name");
@@ -52,7 +52,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 
 /// Returns a provider and its earnings.
 #[utoipa::path(get, path = "/v1/providers/{id}", operation_id = "getProvider", tag = "agents", params(("id" = String, Path)),
-    responses((status = 200, body = Provider)), security(("key" = ["agents:admin"]), ("key" = ["provider"])))]
+    responses((status = 200, body = Provider)), security(("key" = ["inspect-agents"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("provider {id}"));
     let number = request.access.provider(&id)?;

@@ -15,7 +15,7 @@ use futures::StreamExt;
 /// Returns how far the log has been pruned, and what else could be.
 #[utoipa::path(get, path = "/v1/log/pruning", operation_id = "getLogPruning", tag = "log",
     params(("before" = Option<String>, Query, description = "A date or timestamp. Reports the segments that end before it as `prunable`")),
-    responses((status = 200, body = Pruning)), security(("key" = ["audit:read"]), ("key" = ["cluster:admin"])))]
+    responses((status = 200, body = Pruning)), security(("key" = ["observe-cluster"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
     let before = request.parse_parameter("before", text::day_or_time)?;
     request.wait_for_consistency().await?;
@@ -32,7 +32,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
 ///
 /// Export them first, as `forge log prune` does: the request is the range and the head of that export.
 #[utoipa::path(post, path = "/v1/log/pruning", operation_id = "pruneLog", tag = "log", request_body = PruneRequest,
-    responses((status = 200, body = Pruning)), security(("key" = ["cluster:admin"])))]
+    responses((status = 200, body = Pruning)), security(("key" = ["operate-cluster"])))]
 pub async fn prune(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let (first, last, head) = requests::prune(&body)?;

@@ -16,7 +16,7 @@ use forge_projections::jobs::{JobResult, JobState};
 #[utoipa::path(get, path = "/v1/jobs/{id}/result", operation_id = "getJobResult", tag = "jobs",
     params(("id" = String, Path), ("version" = Option<u32>, Query)),
     responses((status = 200, description = "The canonical result document", content_type = "application/json"),
-        (status = 304, description = "Not modified")), security(("key" = ["jobs:read"])))]
+        (status = 304, description = "Not modified")), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let version = request.parse_parameter("version", str::parse::<u32>)?;
     let view = request.view().await?.with_job(&id)?;

@@ -10,7 +10,7 @@ use forge_event::RetentionChanged;
 
 /// Returns the settings for finished jobs.
 #[utoipa::path(get, path = "/v1/cluster/retention", operation_id = "getRetention", tag = "cluster",
-    responses((status = 200, body = Retention)), security(("key" = ["cluster:admin"])))]
+    responses((status = 200, body = Retention)), security(("key" = ["operate-cluster"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
     request.respond(|world| Ok(bodies::retention(world))).await
 }
@@ -18,7 +18,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
 /// Updates the settings for finished jobs. Changes also apply to jobs that have already finished.
 #[utoipa::path(patch, path = "/v1/cluster/retention", operation_id = "changeRetention", tag = "cluster",
     request_body = RetentionRequest, responses((status = 200, body = Retention)),
-    security(("key" = ["cluster:admin"])))]
+    security(("key" = ["operate-cluster"])))]
 pub async fn change(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let changed = retention::read(&body)?;

@@ -19,7 +19,7 @@ const SCAN_MAX: u64 = 20_000;
 #[utoipa::path(get, path = "/v1/jobs/{id}/shards", operation_id = "listShards", tag = "jobs",
     params(("id" = String, Path), ("state" = Option<String>, Query, description = "Comma-separated states"),
         ("begun" = Option<bool>, Query, description = "Only shards with at least one attempt"), PageParams),
-    responses((status = 200, body = Page<Shard>)), security(("key" = ["jobs:read"])))]
+    responses((status = 200, body = Page<Shard>)), security(("key" = ["read-jobs"])))]
 pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let paging = PageRequest::parse(&request, &["state", "begun"], false)?;
     let states = request.parameter_list_of("state", &ShardState::ALL.map(ShardState::name))?;
@@ -59,7 +59,7 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Returns a shard or task with all its attempts.
 #[utoipa::path(get, path = "/v1/shards/{id}", operation_id = "getShard", tag = "jobs", params(("id" = String, Path)),
-    responses((status = 200, body = Shard)), security(("key" = ["jobs:read"])))]
+    responses((status = 200, body = Shard)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("shard {id}"));
     let shard: ShardId = id.parse().map_err(|_| missing())?;

@@ -23,7 +23,7 @@ const STATEMENT_ENTRIES_MAX: usize = 10_000;
 #[utoipa::path(get, path = "/v1/ledger/accounts/{id}/entries", operation_id = "listAccountEntries", tag = "ledger",
     params(("id" = String, Path, description = "Account name as returned by `GET /v1/ledger/accounts`, such as `project:p3:available`"),
         ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query)),
-    responses((status = 200, body = Page<LedgerEntry>)), security(("key" = ["ledger:read"]), ("key" = ["provider"])))]
+    responses((status = 200, body = Page<LedgerEntry>)), security(("key" = ["read-statements"])))]
 pub async fn entries(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let paging = PageRequest::parse(&request, &[], true)?;
     let view = request.view().await?.fixed();
@@ -47,7 +47,7 @@ pub async fn entries(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         ("to" = Option<String>, Query, description = "End of the period (exclusive). Default: now"),
         ("format" = Option<String>, Query, description = "`json` or `csv`")),
     responses((status = 200, content((Statement = "application/json"), (String = "text/csv")))),
-    security(("key" = ["ledger:read"]), ("key" = ["provider"])))]
+    security(("key" = ["read-statements"])))]
 pub async fn statement(request: ApiRequest) -> ApiResult {
     let from = request.parse_parameter("from", text::day_or_time)?;
     let to = request.parse_parameter("to", text::day_or_time)?.unwrap_or(Timestamp(u64::MAX));
@@ -123,7 +123,7 @@ fn visible(request: &ApiRequest, view: &View, id: &str) -> Result<Account, ApiEr
         // The entries of its `held` account would reveal jobs and spot checks.
         return if account == Account::ProviderPayable(provider) { Ok(account) } else { Err(missing().into()) };
     }
-    let sees_all = request.has_scope(Scope::ClusterAdmin) || request.has_scope(Scope::AuditRead);
+    let sees_all = request.may(Permission::ObserveCluster);
     let project = request.requested_project()?.or(request.key_project);
     let retired = if let Account::JobEscrow(job) = account { view.retired_job(job)? } else { None };
     let owner = retired.map(|record| record.job.project());

@@ -384,12 +384,8 @@ impl EventStream {
             Err(_) => return self.bye(),
         }
         self.cursor = self.cursor.max(batch.last());
-        let revokes_key = |event: &Event| match event {
-            Event::KeyRevoked(e) => e.key == self.key,
-            Event::ProjectDeleted(e) => Some(e.project) == self.project,
-            _ => false,
-        };
-        if batch.events().any(|(_, event)| revokes_key(event)) {
+        let revoked = self.rest.hub.read(|world| world.tenants.key(self.key)?.revoked);
+        if revoked.is_some_and(|index| index <= batch.last()) {
             return self.bye();
         }
         if self.until_terminal && self.filter.ends_in(batch) {

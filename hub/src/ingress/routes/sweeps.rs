@@ -27,7 +27,7 @@ use std::sync::Arc;
 /// A sweep consists of the project's jobs whose label `sweep` is its ID. Their labels `each.NAME` are the parameters.
 #[utoipa::path(get, path = "/v1/sweeps/{id}", operation_id = "getSweep", tag = "jobs",
     params(("id" = String, Path), ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for all of its jobs to finish. Cannot be combined with `at`")),
-    responses((status = 200, body = Sweep)), security(("key" = ["jobs:read"])))]
+    responses((status = 200, body = Sweep)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let project = request.project()?;
     let wait = LongPoll::parse(&request)?;

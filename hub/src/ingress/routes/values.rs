@@ -6,6 +6,7 @@ use forge_api::page;
 use forge_api::project::KeyState;
 use forge_api::shard::ShardState;
 use forge_api::task::{Cause, TaskState};
+use forge_api::user::UserState;
 use forge_event::limits::OPEN_JOB_TASKS_MAX;
 use forge_event::{Event, TrustLevel};
 use forge_projections::Adapters;
@@ -106,6 +107,7 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
         ("state", _) if path.ends_with("/enrolments") => list_of(EnrolmentState::ALL.map(EnrolmentState::name)),
         ("state", "agents") => list_of(AgentState::ALL.map(AgentState::name)),
         ("state", "payouts") => list_of(PayoutState::ALL.map(PayoutState::name)),
+        ("state", "users") => list_of(UserState::ALL.map(UserState::name)),
         ("state", "keys") => list_of(KeyState::ALL.map(KeyState::name)),
         ("state", _) if path.ends_with("/shards") => list_of(ShardState::ALL.map(ShardState::name)),
         ("state", _) if path.ends_with("/tasks") => list_of(TaskState::ALL.map(TaskState::name)),

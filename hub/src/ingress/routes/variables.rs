@@ -40,9 +40,9 @@ pub async fn hide(request: &ApiRequest, fact: &mut JobSubmitted) -> Result<(), A
         return Ok(());
     }
     if let Some((name, _)) = env.iter().find(|(_, value)| *value == HIDDEN) {
-        let detail = format!("the value of `{name}` is known only to the API key that submitted the original job");
+        let detail = format!("the value of `{name}` is known only to the owner of the original job");
         let problem = Problem::new(Code::InvalidRequest, detail);
-        return Err(problem.with_fix("use that key, or submit a new job with your own value").into());
+        return Err(problem.with_fix("submit a new job with your own value").into());
     }
     let mut spec: Value = serde_json::from_slice(&fact.spec).expect("a checked spec is JSON");
     spec["env"] = env.keys().map(|name| (name.as_str(), HIDDEN)).collect();
@@ -57,7 +57,7 @@ pub async fn hide(request: &ApiRequest, fact: &mut JobSubmitted) -> Result<(), A
     Ok(())
 }
 
-/// Returns a job's variables with their values, if it has any, the request is its submitter's, and it still exists.
+/// Returns a job's variables with their values, if it has any, the request is its owner's, and it still exists.
 ///
 /// # Errors
 /// Any error from the blob store.
@@ -65,7 +65,8 @@ pub async fn reveal(request: &ApiRequest, id: JobId, job: &Job) -> Result<Option
     let Environment { env, env_values } = Environment::of(&job.submitted);
     let project = job.project();
     let is_held = |digest| request.hub().read(|world| world.tenants.blobs().is_held_by(project, &digest, id));
-    if job.by.key != Some(request.key) || !env_values.is_some_and(is_held) {
+    let owner = request.hub().read(|world| world.tenants.user_of(job.by.key));
+    if owner != request.user || !env_values.is_some_and(is_held) {
         return Ok(None);
     }
     let read = move |mut view: View<'_>| {

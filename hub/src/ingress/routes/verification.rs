@@ -9,14 +9,14 @@ use forge_api::verification::{self, Settings, SettingsPatch};
 
 /// Returns the verification settings: spot check rates and trust thresholds.
 #[utoipa::path(get, path = "/v1/verification", operation_id = "getVerification", tag = "agents",
-    responses((status = 200, body = Settings)), security(("key" = ["agents:admin"])))]
+    responses((status = 200, body = Settings)), security(("key" = ["read-verification"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
     respond(request.view().await?)
 }
 
 /// Updates verification settings. Changes apply immediately, including to running jobs.
 #[utoipa::path(patch, path = "/v1/verification", operation_id = "changeVerification", tag = "agents",
-    request_body = SettingsPatch, responses((status = 200, body = Settings)), security(("key" = ["cluster:admin"])))]
+    request_body = SettingsPatch, responses((status = 200, body = Settings)), security(("key" = ["operate-cluster"])))]
 pub async fn change(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let changed = verification::read(&body)?;

@@ -52,14 +52,7 @@ pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, S
     let id = KeyId(world.head.events + 1);
     let scopes = SCOPES.to_vec();
     let digest = key::digest(&secret);
-    let own = forge_event::KeyCreated {
-        label: label.into(),
-        scopes,
-        project: None,
-        provider: None,
-        expires_at: None,
-        digest,
-    };
+    let own = forge_event::KeyCreated { label: label.into(), scopes, digest, ..Default::default() };
     world.begin_batch(world.clocks(), [0; 32]);
     world.apply(None, &own.into(), &Registry);
     let transport: Arc<dyn Transport> = Arc::new(NoPeers);

@@ -96,6 +96,9 @@ pub fn events() -> Vec<Event> {
         ProjectChanged { project: ProjectId(3), name: Some("sea".into()), weight: Some(300) }.into(),
         KeyCreated {
             label: "ci".into(),
+            user: Some(UserId(5)),
+            role: UserRole::Admin,
+            is_invitation: true,
             scopes: Scope::ALL.into(),
             project: Some(ProjectId(3)),
             provider: None,
@@ -104,6 +107,9 @@ pub fn events() -> Vec<Event> {
         }
         .into(),
         KeyRevoked { key: KeyId(9) }.into(),
+        UserChanged { user: UserId(9), name: Some("ben".into()), role: Some(UserRole::Admin) }.into(),
+        UserRemoved { user: UserId(9) }.into(),
+        InvitationAccepted { key: KeyId(9), digest: Digest([9; 32]) }.into(),
         ProviderCreated { name: "uni-b".into() }.into(),
         PricesChanged {
             version: 2,

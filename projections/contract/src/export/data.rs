@@ -136,9 +136,12 @@ event_data! { |e, cx|
     ProjectDeleted "project.deleted" { balance: String, entries: Vec<LedgerPosting> = cx.entries() }
     KeyCreated "key.created" {
         label: String, scopes: Vec<Scope>, project: Option<String>, provider: Option<String>,
-        expires_at: Option<String>, digest: Digest,
+        expires_at: Option<String>, digest: Digest, user: Option<String>, role: UserRole, is_invitation: bool,
     }
     KeyRevoked "key.revoked" { key: String }
+    UserChanged "user.changed" { user: String, name: Option<String>, role: Option<UserRole> }
+    UserRemoved "user.removed" { user: String }
+    InvitationAccepted "invitation.accepted" { key: String }
     // The uploader is omitted, because it would show clients which attempts are spot checks.
     BlobRecorded "blob.recorded" {
         digest: Digest, bytes: u64, job: Option<String>, name: Option<String>, media_type: Option<String>,
@@ -414,9 +417,9 @@ macro_rules! export {
     (string $($type:ty)*) => { export!(to_string: $($type => String),*); };
 }
 
-export!(string AgentId JobId KeyId NodeId ProjectId ProviderId TransferId EffectId Timestamp Credits);
+export!(string AgentId JobId KeyId UserId NodeId ProjectId ProviderId TransferId EffectId Timestamp Credits);
 export!(unchanged bool u8 u16 u32 u64 String Digest EventIndex Run Runs Rate Addresses Capabilities Checks);
-export!(unchanged Scope Role Class Purpose TrustLevel TrustReason ResultRejection PostReason);
+export!(unchanged Scope UserRole Role Class Purpose TrustLevel TrustReason ResultRejection PostReason);
 export!(unchanged LostReason RequeueReason RevokeReason AbandonReason);
 
 impl Export<String> for [u8; 32] {

@@ -85,7 +85,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
 pub fn admitted(world: &mut World, e: &JobAdmitted) {
     world.jobs.admit(e.job, world.batch.index);
     let job = &world.jobs[e.job];
-    world.scheduler.add_job(e.job, job, world.tenants.owner(job.by.key).unwrap_or_default());
+    world.scheduler.add_job(e.job, job, world.tenants.user_of(job.by.key).unwrap_or_default());
     let (_, stage) = job.current_stage();
     world.scheduler.queue_first_stage(e.job, job, stage.shards, world.batch.index);
     world.batch.because(stage.planned);
@@ -161,14 +161,16 @@ pub fn failed(world: &mut World, e: &JobFailed) {
 }
 
 pub fn cancelled(world: &mut World, e: &JobCancelled) {
+    let removal = world.tenants.users_mut().remove_orphan(e.job);
     let request = world.batch.cancel_requests.iter().find(|(_, request)| request.job == e.job);
-    world.batch.because(request.map(|(index, _)| *index).or(world.jobs.tasks_failed_at(e.job)));
+    world.batch.because(request.map(|(index, _)| *index).or(removal).or(world.jobs.tasks_failed_at(e.job)));
     finish(world, e.job, JobState::Cancelled, Some(Failure::Cancelled(e.reason.clone())));
 }
 
 /// Frees everything that a job holds except its leases and its escrow, which later decisions release.
 fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>) {
     let project = world.jobs[id].project();
+    world.tenants.users_mut().remove_orphan(id);
     if error.is_some() {
         world.verification.remove_job(id);
     }

@@ -71,6 +71,9 @@ impl Hub {
             ProjectCreated { name: "default".into(), quota: None, weight: 1 }.into(),
             KeyCreated {
                 label: "admin".into(),
+                user: None,
+                role: UserRole::Admin,
+                is_invitation: false,
                 scopes: Scope::ALL.into(),
                 project: Some(ProjectId(4)),
                 provider: None,

@@ -8,7 +8,6 @@ use crate::session::Session;
 use forge_api::job::Job;
 use forge_api::readable::{counted, grouped};
 use forge_api::task::{Cause, FailureGroup, TaskSummary};
-use forge_event::Scope;
 use maud::{Markup, html};
 use std::cmp::Reverse;
 
@@ -23,7 +22,7 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
     let mut causes: Vec<_> = Cause::ALL.into_iter().map(|cause| (cause, of_cause(cause))).collect();
     causes.retain(|(_, groups)| !groups.is_empty());
     causes.sort_by_key(|(_, groups)| Reverse(count(groups)));
-    let may_retry = job.state.is_final() && session.may_change(Scope::JobsWrite);
+    let may_retry = job.state.is_final() && session.may_change_job(job);
     let mut items = Vec::new();
     for (cause, groups) in &causes {
         let example =

@@ -24,7 +24,7 @@ use std::ops::Range;
 /// Lists the input files of a command, or the modules of a Python job, by path.
 #[utoipa::path(get, path = "/v1/jobs/{id}/inputs", operation_id = "listInputs", tag = "jobs",
     params(("id" = String, Path), ("first" = Option<u32>, Query, description = "List only this many. By default, all are listed")),
-    responses((status = 200, body = InputTree)), security(("key" = ["jobs:read"])))]
+    responses((status = 200, body = InputTree)), security(("key" = ["read-jobs"])))]
 pub async fn inputs(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let first = request.parse_parameter("first", str::parse::<u32>)?.unwrap_or(u32::MAX) as usize;
     let (view, table) = TaskTable::open(&request, &id).await?;
@@ -46,7 +46,7 @@ pub async fn inputs(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         (status = 304, description = "Not modified"),
         (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`"),
         (status = 416, description = "The range is outside the contents")),
-    security(("key" = ["blobs"])))]
+    security(("key" = ["use-blobs"])))]
 pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>) -> ApiResult {
     let (view, table) = TaskTable::open(&request, &id).await?;
     let project = table.job.project();
@@ -69,7 +69,7 @@ pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>
         (status = 304, description = "Not modified"),
         (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`"),
         (status = 416, description = "The range is outside the file")),
-    security(("key" = ["jobs:read"])))]
+    security(("key" = ["read-jobs"])))]
 pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, String, String)>) -> ApiResult {
     let (view, table) = TaskTable::open(&request, &id).await?;
     let number = task_number(&table, &n)?;
@@ -95,7 +95,7 @@ pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, St
         (status = 304, description = "Not modified"),
         (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`"),
         (status = 416, description = "The range is outside the contents")),
-    security(("key" = ["jobs:read"])))]
+    security(("key" = ["read-jobs"])))]
 pub async fn download_all(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let (view, table) = TaskTable::open(&request, &id).await?;
     let number = task_number(&table, &n)?;

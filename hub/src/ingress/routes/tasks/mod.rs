@@ -38,7 +38,7 @@ use value_page::{Cursor, LINGER, ValuePage};
         ("cause" = Option<String>, Query, description = "Only tasks that failed for one of these comma-separated causes"),
         ("sort" = Option<String>, Query, description = "`task` (the default), `finished`, `random` (a fixed order whose first pages are a fair sample), `state`, `cause`, `exit_code`, `duration_ms`, `cpu_ms`, `peak_memory_bytes`, `agent`, `attempt`, `stdout_bytes`, `stderr_bytes`, `params.NAME` or `fields.NAME`"),
         PageParams),
-    responses((status = 200, body = Page<Task>)), security(("key" = ["jobs:read"])))]
+    responses((status = 200, body = Page<Task>)), security(("key" = ["read-jobs"])))]
 pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let paging = PageRequest::parse(&request, &["state", "cause", "sort"], false)?;
     let states = request.parameter_list_of("state", &TaskState::ALL.map(TaskState::name))?;
@@ -55,7 +55,7 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Counts the tasks of a job, groups their failures by cause, and lists their columns.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/summary", operation_id = "getTaskSummary", tag = "jobs",
-    params(("id" = String, Path)), responses((status = 200, body = TaskSummary)), security(("key" = ["jobs:read"])))]
+    params(("id" = String, Path)), responses((status = 200, body = TaskSummary)), security(("key" = ["read-jobs"])))]
 pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let (view, table) = TaskTable::open(&request, &id).await?;
     let summary = table.query(&request, overview::summarize).await?;
@@ -66,7 +66,7 @@ pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}", operation_id = "getTask", tag = "jobs",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
         ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for the job to finish")),
-    responses((status = 200, body = Task)), security(("key" = ["jobs:read"])))]
+    responses((status = 200, body = Task)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let wait = LongPoll::parse(&request)?;
     let view = request.wait_for_consistency().await?.with_job(&id)?;
@@ -98,7 +98,7 @@ fn task_number(table: &TaskTable, text: &str) -> Result<ShardIndex, Problem> {
         ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for a frame")),
     responses((status = 200, description = "The frames", content_type = "application/octet-stream",
         headers(("Forge-Next-Page-Token" = String, description = "Absent if no more frames can follow")))),
-    security(("key" = ["jobs:read"])))]
+    security(("key" = ["read-jobs"])))]
 pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let mut paging = PageRequest::parse(&request, &[], false)?;
     let wait = LongPoll::parse(&request)?;

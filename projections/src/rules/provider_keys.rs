@@ -1,4 +1,4 @@
-//! What a provider's API key may cause. Such a key has no scopes, so anything that is not listed here is forbidden.
+//! What counts as a provider's own, for the permissions that its API keys have.
 
 use crate::agents::Agents;
 use crate::rejection::{Admitted, Rejection, ensure};
@@ -7,11 +7,12 @@ use forge_event::*;
 /// A provider key creates no more enrolment tokens while its provider has this many, so that it cannot fill the memory.
 const TOKENS_MAX: u32 = 10_000;
 
-/// Checks that a key of `provider` may cause an event, for which any other key needs `scope`.
+/// Checks that a key of `provider` may cause an event.
 ///
 /// Whatever belongs to another provider is reported as not found.
-pub(super) fn authorise(provider: ProviderId, event: &Event, scope: Scope, agents: &Agents) -> Admitted {
+pub(super) fn authorise(provider: ProviderId, event: &Event, agents: &Agents) -> Admitted {
     let own_provider = |id: ProviderId| ensure(id == provider, || Rejection::not_found(id));
+    let for_operators = || Rejection::forbidden(Credential::Provider, Permission::ControlTrust);
     match event {
         Event::EnrolmentCreated(e) if !e.anchor => {
             own_provider(e.provider)?;
@@ -32,13 +33,13 @@ pub(super) fn authorise(provider: ProviderId, event: &Event, scope: Scope, agent
             let own = agents.get(*agent).filter(|own| own.provider == provider);
             let own = own.ok_or_else(|| Rejection::not_found(*agent))?;
             // Every provider's spot checks depend on the anchors.
-            ensure(!own.anchor, || Rejection::Forbidden { scope })?;
+            ensure(!own.anchor, for_operators)?;
             ensure(own.drain.as_ref().is_none_or(|drain| drain.is_by_provider), || {
                 Rejection::invalid_transition("change the drain", "an operator set it; ask the operator to lift it")
             })
         }
         Event::PayoutRequested(e) => own_provider(e.provider),
-        _ => Err(Rejection::Forbidden { scope }),
+        _ => Err(for_operators()),
     }
 }
 
@@ -56,12 +57,12 @@ mod tests {
         let other = ProviderId(2);
         let mut agents = Agents::default();
         for number in 0..TOKENS_MAX {
-            assert_eq!(authorise(full, &token(full, number), Scope::AgentsAdmin, &agents), Ok(()));
+            assert_eq!(authorise(full, &token(full, number), &agents), Ok(()));
             let now = crate::cluster::Now { index: EventIndex(number.into()), ..Default::default() };
             agents.apply(&token(full, number), now);
         }
-        let rejected = authorise(full, &token(full, TOKENS_MAX), Scope::AgentsAdmin, &agents);
+        let rejected = authorise(full, &token(full, TOKENS_MAX), &agents);
         assert!(matches!(rejected, Err(Rejection::QuotaExceeded { .. })), "{rejected:?}");
-        assert_eq!(authorise(other, &token(other, TOKENS_MAX), Scope::AgentsAdmin, &agents), Ok(()));
+        assert_eq!(authorise(other, &token(other, TOKENS_MAX), &agents), Ok(()));
     }
 }

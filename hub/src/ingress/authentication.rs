@@ -1,0 +1,57 @@
+//! Checks the API key that a request presents.
+
+use super::response::ApiError;
+use crate::handle::Hub;
+use axum::http::{HeaderMap, header};
+use forge_api::{Code, Problem, key};
+use forge_event::{KeyId, Timestamp};
+use forge_projections::World;
+use forge_projections::tenants::Key;
+
+/// Returns the record of a key.
+///
+/// # Errors
+/// 401 if it is unknown, revoked or expired.
+pub async fn authenticate(hub: &Hub, presented: &key::ApiKey) -> Result<Key, ApiError> {
+    // A key's ID is the index of the event that created it, and an invitation's secret changes when it is accepted.
+    let may_be_behind = hub.read(|world| {
+        presented.id.0 > world.head.events || world.tenants.key(presented.id).is_some_and(|key| key.is_invitation)
+    });
+    if may_be_behind {
+        hub.barrier_for_unknown_key().await?;
+    }
+    Ok(hub.read(|world| check_key(world, presented, hub.clock().now())).map_err(unauthenticated)?)
+}
+
+pub fn presented_key(headers: &HeaderMap) -> Result<key::ApiKey, ApiError> {
+    let value = headers.get(header::AUTHORIZATION);
+    let missing = || Problem::new(Code::Unauthenticated, "missing API key; send `Authorization: Bearer fk_…`");
+    let text = value.ok_or_else(missing)?.to_str().map_err(|_| missing())?;
+    let (scheme, token) = text.split_once(' ').ok_or_else(missing)?;
+    if !scheme.eq_ignore_ascii_case("bearer") {
+        return Err(missing().into());
+    }
+    key::parse(token.trim()).map_err(|e| Problem::new(Code::Unauthenticated, e).into())
+}
+
+/// Builds the 401 problem. A wrong secret and an unknown id get the same message, which prevents key enumeration.
+pub fn unauthenticated(ended: Option<KeyId>) -> Problem {
+    let detail = match ended {
+        None => "invalid API key for this cluster".to_string(),
+        Some(key) => format!("API key {key} has been revoked or has expired"),
+    };
+    Problem::new(Code::Unauthenticated, detail)
+}
+
+/// Returns the key. The error holds the key's id if it has been revoked or has expired.
+fn check_key(world: &World, presented: &key::ApiKey, now: Timestamp) -> Result<Key, Option<KeyId>> {
+    let digest = key::digest(&presented.secret);
+    let known = world.tenants.key(presented.id).ok_or(None)?;
+    if !key::digests_equal(&known.digest, &digest) {
+        return Err(None);
+    }
+    if !known.is_live(now.max(world.at)) {
+        return Err(Some(presented.id));
+    }
+    Ok(known.clone())
+}

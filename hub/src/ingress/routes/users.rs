@@ -1,0 +1,139 @@
+//! Users. They are created with their first [key or invitation](super::keys).
+
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::ApiResult;
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use forge_api::page::{Page, PageParams};
+use forge_api::user::{self, User, UserChangeRequest, UserState};
+use forge_api::{Problem, text};
+use forge_event::*;
+use forge_projections::World;
+use serde_json::Value;
+
+/// Resolves `self`, an ID, or the exact name of one of the users of `project`.
+///
+/// # Errors
+/// 404 if the key sees no such user. A similar name is only suggested.
+pub(super) fn find(
+    request: &ApiRequest,
+    world: &World,
+    project: Option<ProjectId>,
+    name: &str,
+) -> Result<UserId, Problem> {
+    let users = world.tenants.users();
+    let id = if name == "self" { request.user } else { name.parse().ok().or(users.named(project, name)) };
+    let is_visible = |id: &UserId| {
+        users.get(*id).is_some_and(|user| Some(*id) == request.user || request.key_record.sees(user.project))
+    };
+    id.filter(is_visible).ok_or_else(|| {
+        let known = project.into_iter().flat_map(|project| users.of_project(project));
+        let known: Vec<&str> = known.filter(|(_, user)| user.removed.is_none()).map(|(_, user)| &*user.name).collect();
+        let fix = text::near_miss(name, &known).unwrap_or_else(|| "`forge user list` shows the names".into());
+        Problem::not_found(format!("user `{name}`")).with_fix(fix)
+    })
+}
+
+/// Resolves the owner in a filter. Unlike [`find`], it falls back on removed users, whose results are kept.
+pub(super) fn owners(request: &ApiRequest, project: ProjectId, name: &str) -> Result<Vec<UserId>, Problem> {
+    // An operator from elsewhere can own jobs in this project too.
+    if let Ok(id) = name.parse() {
+        return Ok(vec![id]);
+    }
+    request.hub().read(|world| {
+        find(request, world, Some(project), name).map(|id| vec![id]).or_else(|missing| {
+            let former = world.tenants.users().of_project(project).filter(|(_, user)| user.name == name);
+            let former: Vec<UserId> = former.map(|(id, _)| id).collect();
+            if former.is_empty() { Err(missing) } else { Ok(former) }
+        })
+    })
+}
+
+fn body_of(world: &World, id: UserId, now: Timestamp) -> User {
+    let users = world.tenants.users();
+    let user = users.get(id).expect("users are never forgotten");
+    let keys = Vec::from_iter(users.keys_of(id).filter(|(_, key)| key.is_live(now)));
+    let state = match () {
+        () if user.removed.is_some() => UserState::Removed,
+        () if users.is_active(id, now) => UserState::Active,
+        () if keys.is_empty() => UserState::Inactive,
+        () => UserState::Invited,
+    };
+    User {
+        id: id.to_string(),
+        name: user.name.clone(),
+        project: user.project.map(|project| project.to_string()),
+        role: user.role,
+        operator: keys.iter().any(|(_, key)| key.scopes.contains(&Scope::ClusterAdmin)),
+        state,
+        keys: keys.iter().map(|(id, _)| id.to_string()).collect(),
+    }
+}
+
+/// Lists the users of a project.
+#[utoipa::path(get, path = "/v1/users", operation_id = "listUsers", tag = "users",
+    params(("state" = Option<String>, Query, description = "Comma-separated states"), PageParams),
+    responses((status = 200, body = Page<User>)), security(("key" = ["list-users"])))]
+pub async fn list(request: ApiRequest) -> ApiResult {
+    let paging = PageRequest::parse(&request, &["state"], false)?;
+    let states = request.parameter_list_of("state", &UserState::ALL.map(UserState::name))?;
+    let project = request.project()?;
+    let view = request.view().await?;
+    let now = view.now();
+    view.respond(|world| {
+        let users = paging.in_order(world.tenants.users().of_project(project)).filter(|(id, _)| paging.includes(id.0));
+        let users = users.map(|(id, _)| (id.0, body_of(world, id, now)));
+        let users = users.filter(|(_, user)| states.as_ref().is_none_or(|states| states.contains(&user.state.name())));
+        Ok(paging.page_of(users, world.head.events))
+    })
+}
+
+/// Returns a user.
+#[utoipa::path(get, path = "/v1/users/{id}", operation_id = "getUser", tag = "users",
+    params(("id" = String, Path, description = "User ID or name, or `self`")),
+    responses((status = 200, body = User)), security(("key" = ["read-project"])))]
+pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let project = request.requested_project()?.or(request.key_project);
+    let view = request.view().await?;
+    let now = view.now();
+    view.respond(|world| Ok(body_of(world, find(&request, world, project, &id)?, now)))
+}
+
+/// Renames a user or changes their role.
+///
+/// They keep their keys and jobs. The last administrator of a project cannot become a member.
+#[utoipa::path(patch, path = "/v1/users/{id}", operation_id = "changeUser", tag = "users",
+    params(("id" = String, Path, description = "User ID or name, or `self`")), request_body = UserChangeRequest,
+    responses((status = 200, body = User)), security(("key" = ["manage-users"])))]
+pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    let body = request.json_body_or_empty(body).await?;
+    commit(&request, &id, &body, |id| Ok(user::change(&body, id).map_err(Problem::fields)?.into())).await
+}
+
+/// Removes a user.
+///
+/// This revokes their keys and the invitations that they have issued, and cancels their unfinished jobs. Their results
+/// are kept. The last administrator of a project cannot be removed.
+#[utoipa::path(delete, path = "/v1/users/{id}", operation_id = "removeUser", tag = "users",
+    params(("id" = String, Path, description = "User ID or name, or `self`")),
+    responses((status = 200, body = User)), security(("key" = ["manage-users"])))]
+pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    commit(&request, &id, &Value::Null, |user| Ok(UserRemoved { user }.into())).await
+}
+
+/// Commits an event about a user, and responds with the user.
+async fn commit(
+    request: &ApiRequest,
+    name: &str,
+    body: &Value,
+    event: impl FnOnce(UserId) -> Result<Event, Problem>,
+) -> ApiResult {
+    let project = request.requested_project()?.or(request.key_project);
+    let view = request.wait_for_consistency().await?;
+    let id = view.find(|world| find(request, world, project, name))?;
+    let committed = request.commit(body, event(id)?).await?;
+    let user = request.hub().read(|world| body_of(world, id, committed.at));
+    Ok(request.respond_committed(StatusCode::OK, &committed, &user))
+}

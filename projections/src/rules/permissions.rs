@@ -1,0 +1,126 @@
+//! Applies the table of [permissions](Permission) to facts, so that a replay checks who caused each of them.
+
+use super::provider_keys;
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::tenants::Key;
+use crate::world::World;
+use alloc::format;
+use alloc::string::{String, ToString};
+use forge_event::*;
+
+/// Checks that whoever is behind a fact may cause it.
+pub(super) fn authorise(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
+    let permission = permission_for(fact);
+    let Some(id) = fact.origin.and_then(|by| by.key) else {
+        // The first batch creates the first key.
+        let is_allowed = permission.is_none() || world.tenants.keys().next().is_none();
+        return ensure(is_allowed, || Rejection::internal("this fact requires an API key"));
+    };
+    let key = world.tenants.key(id).filter(|key| key.is_live(at)).ok_or(Rejection::KeyNotLive(id))?;
+    let permission = permission.ok_or_else(|| Rejection::internal("a request cannot cause this fact"))?;
+    let credential = world.tenants.users().credential(key);
+    let reach = credential.reach(permission);
+    ensure(reach > Reach::Nothing, || Rejection::forbidden(credential, permission))?;
+    if let Some(provider) = key.provider {
+        return provider_keys::authorise(provider, &fact.event, &world.agents);
+    }
+    if let Some(Target { name, project, owner }) = target_of(world, &fact.event) {
+        ensure(key.sees(project), || Rejection::not_found(&name))?;
+        ensure(reach == Reach::Everything || owner == key.user, || world.not_own(permission, &name, owner))?;
+    }
+    match escalation(world, key, &fact.event, at) {
+        Some(reason) => Err(Rejection::Forbidden { permission, reason }),
+        None => Ok(()),
+    }
+}
+
+/// Returns the permission that a fact needs, or `None` if it is the hub's own.
+fn permission_for(fact: &Fact) -> Option<Permission> {
+    let is_from_hub = fact.origin.is_none();
+    match &fact.event {
+        // The hub itself records a job's intermediate blobs.
+        Event::BlobRecorded(e) if e.job.is_some() => None,
+        Event::BlobRecorded(e) if e.is_private => Some(Permission::SubmitJobs),
+        // A node creates an admin key for whoever can write to its data directory.
+        Event::KeyCreated(e) if is_from_hub && e.scopes.contains(&Scope::ClusterAdmin) => None,
+        Event::KeyCreated(e) if e.project.is_none() => Some(Permission::OperateCluster),
+        Event::KeyCreated(e) if e.user.is_none() => Some(Permission::ManageUsers),
+        // The hub deletes what has expired, and closes a job whose client has vanished.
+        Event::BlobDeleted(_) | Event::JobDeleted(_) if is_from_hub => None,
+        Event::JobChanged(e) if is_from_hub && e.changes == [JobChange::Closed] => None,
+        event => event.permission(),
+    }
+}
+
+/// Something that can belong to a user.
+struct Target {
+    name: String,
+    project: Option<ProjectId>,
+    owner: Option<UserId>,
+}
+
+/// Returns what an event acts on, if that is in the state. For a retired job, the node that takes the request checks
+/// the owner.
+fn target_of(world: &World, event: &Event) -> Option<Target> {
+    let tenants = &world.tenants;
+    Some(match event {
+        Event::KeyCreated(e) => Target { name: "the new key".into(), project: e.project, owner: e.user },
+        Event::KeyRevoked(KeyRevoked { key: id }) | Event::InvitationAccepted(InvitationAccepted { key: id, .. }) => {
+            let key = tenants.key(*id)?;
+            Target { name: format!("key {id}"), project: key.project, owner: key.user }
+        }
+        Event::UserChanged(UserChanged { user, .. }) | Event::UserRemoved(UserRemoved { user }) => {
+            Target { name: format!("user {user}"), project: tenants.users().get(*user)?.project, owner: Some(*user) }
+        }
+        Event::BlobDeleted(e) => {
+            let blob = tenants.blobs().usable(e.project, &e.digest)?;
+            Target { name: format!("blob {}", e.digest), project: Some(e.project), owner: blob.owner }
+        }
+        event => {
+            let id = event.job()?;
+            let job = world.jobs.get(id)?;
+            Target { name: id.to_string(), project: Some(job.project()), owner: tenants.user_of(job.by.key) }
+        }
+    })
+}
+
+/// Says how an event would let a key create or end one that is more powerful than itself, if it would.
+fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<String> {
+    let lacking = |scopes: &[Scope]| {
+        let scope = scopes.iter().find(|scope| !by.has(**scope))?;
+        Some(format!("that concerns a key with the scope `{scope}`, which this one lacks"))
+    };
+    // Acting as an operator's user, or removing them, is as powerful as their keys.
+    let lacking_for_user = |user: UserId| {
+        let mut keys = world.tenants.users().keys_of(user).filter(|(_, key)| key.is_live(at));
+        keys.find_map(|(_, key)| lacking(&key.scopes))
+    };
+    match event {
+        _ if by.has(Scope::ClusterAdmin) => None,
+        Event::KeyCreated(e) => {
+            let end = e.expires_at.filter(|_| !e.is_invitation);
+            if let Some(own_end) = by.expires_at.filter(|own_end| end.is_none_or(|end| end > *own_end)) {
+                return Some(format!("it expires at {own_end}, and cannot create a key that lasts longer"));
+            }
+            lacking(&e.scopes).or_else(|| lacking_for_user(e.user.filter(|_| e.user != by.user)?))
+        }
+        Event::KeyRevoked(e) => lacking(&world.tenants.key(e.key)?.scopes),
+        Event::UserChanged(UserChanged { user, .. }) | Event::UserRemoved(UserRemoved { user }) => {
+            lacking_for_user(*user)
+        }
+        _ => None,
+    }
+}
+
+impl World {
+    /// Returns the rejection for a key that has `permission` only for what is its own, which `thing` is not.
+    pub fn not_own(&self, permission: Permission, thing: &str, owner: Option<UserId>) -> Rejection {
+        let is_for_admins = permission.grantees().iter().any(|grantee| matches!(grantee, Grantee::Admin(_)));
+        let reason = match owner.and_then(|owner| self.tenants.users().get(owner)) {
+            Some(owner) if is_for_admins => format!("{thing} belongs to {}; ask them or an administrator", owner.name),
+            Some(owner) => format!("{thing} belongs to {}; submit a job of your own", owner.name),
+            None => format!("{thing} is not yours alone; ask an administrator"),
+        };
+        Rejection::Forbidden { permission, reason }
+    }
+}

@@ -1,0 +1,38 @@
+//! Users and their keys, and the end of a removed user's jobs.
+
+use super::decide::Decider;
+use super::payments::release_escrow;
+use crate::rejection::Admitted;
+use crate::world::World;
+use forge_event::*;
+
+pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
+    if let Event::KeyCreated(e) = &fact.event {
+        e.provider.map_or(Ok(()), |provider| world.agents.require_provider(provider))?;
+        e.project.map_or(Ok(()), |project| world.tenants.require(project).map(drop))?;
+    }
+    world.tenants.users().admit(&fact.event, world.tenants.key_of(fact), at)
+}
+
+pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event) {
+    let index = world.batch.index;
+    let by = world.tenants.user_of(by.and_then(|by| by.key));
+    world.tenants.users_mut().apply(event, by, index);
+    let Event::UserRemoved(removed) = event else { return };
+    // An operator's jobs can be in any project.
+    for (id, job) in world.jobs.iter() {
+        if job.ended.is_none() && world.tenants.user_of(job.by.key) == Some(removed.user) {
+            world.tenants.users_mut().add_orphan(id, index);
+        }
+    }
+}
+
+/// Cancels the open jobs of removed users, as many as fit into the batch.
+pub(super) fn cancel_orphans(d: &mut Decider<'_>) {
+    while let Some(job) = d.world.tenants.users().first_orphan()
+        && !d.is_full()
+    {
+        d.emit(JobCancelled { job, reason: Some("its owner was removed".into()) });
+        release_escrow(d, job);
+    }
+}

@@ -1,0 +1,348 @@
+//! Users and their API keys.
+//!
+//! Neither is ever forgotten, because jobs and events refer to them. Requests can therefore create only so many.
+
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use crate::rejection::{Admitted, Rejection, check_name, ensure};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// Once a user has had this many keys, only an operator can create more.
+const USER_KEYS_MAX: usize = 1000;
+/// The same limit for all users of a project together.
+const PROJECT_KEYS_MAX: u32 = 100_000;
+
+/// A person or a service.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct User {
+    /// Unique among the project's users who have not been removed.
+    pub name: String,
+    /// `None` for the holder of cluster-wide keys.
+    pub project: Option<ProjectId>,
+    pub role: UserRole,
+    /// The `user.removed` event.
+    pub removed: Option<EventIndex>,
+}
+
+/// An API key. Only the digest of its secret is stored.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct Key {
+    pub label: String,
+    /// `None` for a provider key.
+    pub user: Option<UserId>,
+    /// `None` if a node created the key.
+    pub created_by: Option<UserId>,
+    /// Whether the key has yet to be accepted. Until then, its scopes do not apply.
+    pub is_invitation: bool,
+    pub scopes: Vec<Scope>,
+    /// `None` for a cluster-wide key or a provider key.
+    pub project: Option<ProjectId>,
+    /// Set for a provider key, which has no scopes.
+    pub provider: Option<ProviderId>,
+    pub expires_at: Option<Timestamp>,
+    pub digest: Digest,
+    pub revoked: Option<EventIndex>,
+}
+
+impl Key {
+    pub fn is_live(&self, at: Timestamp) -> bool {
+        self.revoked.is_none() && self.expires_at.is_none_or(|end| at < end)
+    }
+
+    pub fn has(&self, scope: Scope) -> bool {
+        !self.is_invitation && self.scopes.contains(&scope)
+    }
+
+    /// Returns what determines the key's permissions, given the [role](Users::role_of) of its user.
+    pub fn credential(&self, role: Option<UserRole>) -> Credential<'_> {
+        match role {
+            _ if self.is_invitation => Credential::Invitation,
+            Some(role) => Credential::User(role, &self.scopes),
+            None => Credential::Provider,
+        }
+    }
+
+    /// Returns whether the key can see what belongs to a project or, for `None`, to the whole cluster.
+    pub fn sees(&self, project: Option<ProjectId>) -> bool {
+        self.has(Scope::ClusterAdmin) || (project.is_some() && project == self.project)
+    }
+
+    /// Returns whether the key can create other keys until it is revoked. A cluster always has such a key.
+    pub fn is_permanent_admin(&self) -> bool {
+        self.has(Scope::ClusterAdmin) && self.revoked.is_none() && self.expires_at.is_none()
+    }
+
+    /// Returns whose share of per-project limits the key uses, or `None` for a cluster-wide key.
+    ///
+    /// A provider has a share under its own number. IDs are event indexes, so no project has the same one.
+    pub fn tenant(&self) -> Option<ProjectId> {
+        self.project.or(self.provider.map(|provider| ProjectId(provider.0)))
+    }
+}
+
+/// All users and API keys.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Users {
+    users: CowMap<UserId, User>,
+    /// The users who have not been removed, by [`name_key`].
+    names: CowMap<(ProjectId, Digest), UserId>,
+    /// The open jobs of removed users, each with the `user.removed` event.
+    orphans: CowMap<JobId, EventIndex>,
+    keys: CowMap<KeyId, Key>,
+    user_keys: CowMap<(UserId, KeyId), ()>,
+    key_counts: CowMap<ProjectId, u32>,
+    /// The keys for which [`Key::is_permanent_admin`] holds.
+    permanent_admins: CowMap<KeyId, ()>,
+}
+
+impl_root!(Users { users, names, orphans, keys, user_keys, key_counts, permanent_admins });
+
+fn name_key(project: Option<ProjectId>, name: &str) -> (ProjectId, Digest) {
+    (project.unwrap_or_default(), Digest::of(name.as_bytes()))
+}
+
+impl Users {
+    /// Returns a user even if they have been removed.
+    pub fn get(&self, id: UserId) -> Option<&User> {
+        self.users.get(&id)
+    }
+
+    /// Returns a project's users, including removed ones, oldest first.
+    pub fn of_project(&self, project: ProjectId) -> impl DoubleEndedIterator<Item = (UserId, &User)> {
+        self.users.iter().filter(move |(_, user)| user.project == Some(project)).map(|(id, user)| (*id, user))
+    }
+
+    /// Returns the user who has exactly this name, unless they have been removed.
+    pub fn named(&self, project: Option<ProjectId>, name: &str) -> Option<UserId> {
+        self.names.get(&name_key(project, name)).copied()
+    }
+
+    pub(super) fn key(&self, id: KeyId) -> Option<&Key> {
+        self.keys.get(&id)
+    }
+
+    pub(super) fn keys(&self) -> impl DoubleEndedIterator<Item = (KeyId, &Key)> {
+        self.keys.iter().map(|(id, key)| (*id, key))
+    }
+
+    /// Returns all keys that a user has ever had.
+    pub fn keys_of(&self, user: UserId) -> impl Iterator<Item = (KeyId, &Key)> {
+        self.user_keys.of(user).filter_map(|(id, ())| Some((*id, self.key(*id)?)))
+    }
+
+    /// Returns whether a user has a key that works, other than an invitation.
+    pub fn is_active(&self, user: UserId, at: Timestamp) -> bool {
+        self.keys_of(user).any(|(_, key)| key.is_live(at) && !key.is_invitation)
+    }
+
+    pub fn credential<'k>(&self, key: &'k Key) -> Credential<'k> {
+        key.credential(self.role_of(key))
+    }
+
+    /// Returns the role of a key's user, or `None` for a provider key.
+    pub fn role_of(&self, key: &Key) -> Option<UserRole> {
+        Some(self.get(key.user?)?.role)
+    }
+
+    /// Returns the oldest open job whose owner has been removed.
+    pub(crate) fn first_orphan(&self) -> Option<JobId> {
+        self.orphans.first_key().copied()
+    }
+
+    pub(crate) fn add_orphan(&mut self, job: JobId, removed: EventIndex) {
+        self.orphans.insert(job, removed);
+    }
+
+    /// Forgets a job that is ending. Returns the event that removed its owner, if there is one.
+    pub(crate) fn remove_orphan(&mut self, job: JobId) -> Option<EventIndex> {
+        self.orphans.remove(&job)
+    }
+
+    fn require(&self, id: UserId) -> Result<&User, Rejection> {
+        self.get(id).filter(|user| user.removed.is_none()).ok_or_else(|| Rejection::not_found(format!("user {id}")))
+    }
+
+    /// Checks a fact about users or keys. Whether the key `by` may cause it has been checked already.
+    pub(crate) fn admit(&self, event: &Event, by: Option<&Key>, at: Timestamp) -> Admitted {
+        match event {
+            Event::KeyCreated(e) => self.admit_key(e, by),
+            Event::KeyRevoked(e) => {
+                let action = "revoke the key";
+                let key = self.key(e.key).ok_or_else(|| Rejection::not_found(e.key))?;
+                ensure(key.revoked.is_none(), || Rejection::invalid_transition(action, "it is already revoked"))?;
+                self.check_operator_remains(action, &[e.key])
+            }
+            Event::UserChanged(e) => {
+                let user = self.require(e.user)?;
+                if let Some(name) = e.name.as_ref().filter(|name| **name != user.name) {
+                    self.check_new_name("/name", user.project, name)?;
+                }
+                match e.role {
+                    Some(UserRole::Member) => self.check_admin_remains("change the role", e.user, at),
+                    _ => Ok(()),
+                }
+            }
+            Event::UserRemoved(e) => {
+                let action = "remove the user";
+                self.check_admin_remains(action, e.user, at)?;
+                self.check_operator_remains(action, &Vec::from_iter(self.keys_of(e.user).map(|(id, _)| id)))
+            }
+            Event::InvitationAccepted(e) => {
+                let key = self.key(e.key).filter(|key| key.is_invitation && key.is_live(at));
+                let key = key.ok_or(Rejection::KeyNotLive(e.key))?;
+                ensure(key.digest != e.digest, || {
+                    Rejection::out_of_range("/secret", "must differ from the invitation's")
+                })
+            }
+            other => unreachable!("{} is not a fact about users", other.name()),
+        }
+    }
+
+    fn admit_key(&self, e: &KeyCreated, by: Option<&Key>) -> Admitted {
+        check_name("/label", &e.label)?;
+        if e.provider.is_some() {
+            return ensure(e.scopes.is_empty() && e.project.is_none() && e.user.is_none() && !e.is_invitation, || {
+                Rejection::out_of_range("/provider", "a provider key cannot have scopes, a project or a user")
+            });
+        }
+        ensure(!e.scopes.is_empty() && e.scopes.is_sorted_by(|a, b| a < b), || {
+            Rejection::out_of_range("/scopes", "must list at least one scope, without duplicates")
+        })?;
+        ensure(!e.is_invitation || e.expires_at.is_some(), || Rejection::internal("an invitation must expire"))?;
+        match e.user {
+            Some(id) => ensure(self.require(id)?.project == e.project, || Rejection::not_found(format!("user {id}")))?,
+            None => self.check_new_name(if e.is_invitation { "/name" } else { "/label" }, e.project, &e.label)?,
+        }
+        let project_count = self.key_counts.get(&e.project.unwrap_or_default()).copied().unwrap_or(0);
+        let user_count = e.user.map_or(0, |user| self.user_keys.of(user).take(USER_KEYS_MAX).count());
+        let has_room = project_count < PROJECT_KEYS_MAX && user_count < USER_KEYS_MAX;
+        ensure(has_room || by.is_none_or(|by| by.has(Scope::ClusterAdmin)), || Rejection::QuotaExceeded {
+            detail: format!(
+                "a user can have {USER_KEYS_MAX} keys and a project {PROJECT_KEYS_MAX}, including revoked ones; ask an \
+                 operator to create this one"
+            ),
+        })
+    }
+
+    fn check_new_name(&self, pointer: &str, project: Option<ProjectId>, name: &str) -> Admitted {
+        check_name(pointer, name)?;
+        let is_reserved = matches!(name, "self" | "*") || name.parse::<UserId>().is_ok() || name.trim() != name;
+        ensure(!is_reserved, || {
+            let detail = "a user's name cannot be `self`, `*` or an ID such as `u9`, or start or end with a space";
+            Rejection::out_of_range(pointer, detail)
+        })?;
+        match self.named(project, name) {
+            Some(id) => Err(Rejection::out_of_range(pointer, format!("user {id} is already named `{name}`"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that a user is not the only administrator who can still act for their project.
+    fn check_admin_remains(&self, action: &str, id: UserId, at: Timestamp) -> Admitted {
+        let user = self.require(id)?;
+        let is_admin = |id| self.get(id).is_some_and(|user| user.role == UserRole::Admin) && self.is_active(id, at);
+        let Some(project) = user.project.filter(|_| is_admin(id)) else { return Ok(()) };
+        ensure(self.names.of(project).any(|(_, other)| *other != id && is_admin(*other)), || {
+            let reason = format!(
+                "{} is the project's last administrator; appoint another with `forge user change NAME --role admin`",
+                user.name
+            );
+            Rejection::invalid_transition(action, reason)
+        })
+    }
+
+    /// Checks that the cluster can be operated without these keys. One that expires would only postpone the lockout.
+    fn check_operator_remains(&self, action: &str, ending: &[KeyId]) -> Admitted {
+        ensure(self.permanent_admins.keys().any(|key| !ending.contains(key)), || {
+            let reason = "that would end the last key with `cluster:admin` that does not expire; create another one \
+                          first, for example with `forge invite NAME --operator`";
+            Rejection::invalid_transition(action, reason)
+        })
+    }
+
+    /// Applies an event about users or keys, which the user `by` has caused.
+    pub(crate) fn apply(&mut self, event: &Event, by: Option<UserId>, index: EventIndex) {
+        match event {
+            Event::KeyCreated(e) => self.create_key(e, by, index),
+            Event::KeyRevoked(e) => self.change_key(e.key, |key| key.revoked = Some(index)),
+            Event::InvitationAccepted(e) => self.change_key(e.key, |key| {
+                key.is_invitation = false;
+                key.expires_at = None;
+                key.digest = e.digest;
+            }),
+            Event::UserChanged(e) => {
+                let user = self.users.get_mut(&e.user).expect("admitted with this user");
+                user.role = e.role.unwrap_or(user.role);
+                if let Some(name) = &e.name {
+                    self.names.remove(&name_key(user.project, &user.name));
+                    self.names.insert(name_key(user.project, name), e.user);
+                    user.name.clone_from(name);
+                }
+                if e.role == Some(UserRole::Member) {
+                    self.revoke_invitations_from(e.user, index);
+                }
+            }
+            Event::UserRemoved(e) => {
+                let user = self.users.get_mut(&e.user).expect("admitted with this user");
+                user.removed = Some(index);
+                self.names.remove(&name_key(user.project, &user.name));
+                self.revoke_where(index, |key| key.user == Some(e.user));
+                self.revoke_invitations_from(e.user, index);
+            }
+            other => unreachable!("{} is not an event about users", other.name()),
+        }
+    }
+
+    fn create_key(&mut self, e: &KeyCreated, created_by: Option<UserId>, index: EventIndex) {
+        let KeyCreated { label, mut user, role, is_invitation, scopes, project, provider, expires_at, digest } =
+            e.clone();
+        if user.is_none() && provider.is_none() {
+            let id = *user.insert(UserId::from_event(index));
+            self.names.insert(name_key(project, &label), id);
+            self.users.insert(id, User { name: label.clone(), project, role, removed: None });
+        } else if is_invitation {
+            self.revoke_where(index, |key| key.is_invitation && key.user == user);
+        }
+        let id = KeyId::from_event(index);
+        let key = Key {
+            label,
+            user,
+            created_by,
+            is_invitation,
+            scopes,
+            project,
+            provider,
+            expires_at,
+            digest,
+            revoked: None,
+        };
+        self.permanent_admins.set_member(id, key.is_permanent_admin());
+        self.keys.insert(id, key);
+        if let Some(user) = user {
+            self.user_keys.insert((user, id), ());
+            *self.key_counts.get_or_default(project.unwrap_or_default()) += 1;
+        }
+    }
+
+    fn change_key(&mut self, id: KeyId, change: impl FnOnce(&mut Key)) {
+        let key = self.keys.get_mut(&id).expect("admitted with this key");
+        change(key);
+        self.permanent_admins.set_member(id, key.is_permanent_admin());
+    }
+
+    /// Keeps a former administrator from returning with an invitation that they have put aside.
+    fn revoke_invitations_from(&mut self, user: UserId, index: EventIndex) {
+        self.revoke_where(index, |key| key.is_invitation && key.created_by == Some(user) && key.user != Some(user));
+    }
+
+    pub(super) fn revoke_where(&mut self, index: EventIndex, is_ended: impl Fn(&Key) -> bool) {
+        let ended = self.keys().filter(|(_, key)| key.revoked.is_none() && is_ended(key));
+        for id in Vec::from_iter(ended.map(|(id, _)| id)) {
+            self.change_key(id, |key| key.revoked = Some(index));
+        }
+    }
+}
