@@ -21,6 +21,12 @@ pub struct LogEntry {
     pub subject: Option<String>,
     /// ID of the API key whose request caused the event.
     pub key: Option<String>,
+    /// ID of that key's user.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// The user's name. Unlike the ID, it can change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user_name: Option<String>,
     /// The fields depend on `type`. They describe the hub's internals, and may change between releases.
     #[schema(value_type = Object)]
     pub data: Value,
@@ -71,6 +77,8 @@ impl LogEntry {
             r#type: event.name.into(),
             subject: event.subject.clone(),
             key: event.key.map(|key| key.to_string()),
+            user: event.user.as_ref().map(|(id, _)| id.to_string()),
+            user_name: event.user.as_ref().map(|(_, name)| name.clone()),
             data: event.data.to_json(),
             ..LogEntry::default()
         }

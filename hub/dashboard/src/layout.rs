@@ -125,6 +125,7 @@ fn menu(session: &Session) -> Markup {
         details class="menu" {
             summary { (project.as_ref().map_or(&key.label, |project| &project.name)) }
             div {
+                @if let Some((name, role)) = key.user_name.as_ref().zip(key.role) { p { strong { (name) } " (" (role) ")" } }
                 p class="muted" { "API key: " (key.label) " (" (key.id) ")" }
                 @if let Some(project) = project { p { "Available credits: " (credits(&project.available)) } }
                 form method="post" action="/settings" {

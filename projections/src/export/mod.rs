@@ -79,13 +79,15 @@ fn render_in(
         Some(meta) => meta.project,
         None => world.project_of(place.index, event).or(job.map(|job| job.project())),
     };
+    let key = by.and_then(|by| by.key);
     Exported {
         place,
         name: event.name(),
         derived: event.category() == Category::Decision,
         subject: subject_of(place.index, event),
         project,
-        key: by.and_then(|by| by.key),
+        key,
+        user: world.tenants.user_of(key).zip(world.tenants.owner(key).map(String::from)),
         seq: meta.map(|m| m.seq).filter(|seq| *seq > 0),
         cause: meta.and_then(|m| m.cause),
         causes: meta.map(|m| m.causes.clone()).unwrap_or_default(),

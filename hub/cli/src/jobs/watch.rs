@@ -35,7 +35,8 @@ pub const EVENT_COLUMNS: &[Column<LogEntry>] = &[
 
 /// Describes an event as the dashboard does.
 fn sentence(event: &LogEntry) -> String {
-    describe(event) + &join(&event.key, "", |key| format!(" (by API key {key})"))
+    let user = join(&event.user_name, "", |name| format!("{name}, with "));
+    describe(event) + &join(&event.key, "", |key| format!(" (by {user}API key {key})"))
 }
 
 /// Truncates long opaque strings, such as hex-encoded documents.

@@ -33,9 +33,16 @@ pub fn leading_cells(session: &Session, event: &LogEntry) -> Markup {
     }
 }
 
-/// Renders the API key whose request caused the event, if any, linked to the key's own events.
+/// Renders the user and the API key whose request caused the event, if any, linked to the key's own events.
 pub fn api_key(event: &LogEntry) -> Markup {
-    html! { @if let Some(key) = &event.key { small { "by API key " a href={ "/log?subject=" (key) } { (key) } } } }
+    html! {
+        @if let Some(key) = &event.key {
+            small {
+                "by " @if let Some(name) = &event.user_name { (name) ", with " }
+                "API key " a href={ "/log?subject=" (key) } { (key) }
+            }
+        }
+    }
 }
 
 /// A job that spent its whole reservation still logs a release, which is not worth a row.

@@ -8,7 +8,7 @@ pub use request::{VerifyMode, canonical_request};
 
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::{Digest, EventBatch, EventIndex, KeyId, ProjectId, RequestOrigin, RulesVersion, Timestamp};
+use forge_event::{Digest, EventBatch, EventIndex, KeyId, ProjectId, RequestOrigin, RulesVersion, Timestamp, UserId};
 
 /// Position and time of an event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -35,6 +35,8 @@ pub struct Exported {
     pub subject: Option<String>,
     pub project: Option<ProjectId>,
     pub key: Option<KeyId>,
+    /// The ID and the name of that key's user.
+    pub user: Option<(UserId, String)>,
     /// Sequence number within the project; `None` without a project or unless the event was replayed.
     pub seq: Option<u64>,
     pub cause: Option<EventIndex>,
