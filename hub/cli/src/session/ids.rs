@@ -1,4 +1,4 @@
-//! Resolves an argument to an object ID. Accepts an ID such as `j1842`, `last`, a name, or a unique name prefix.
+//! Resolves an argument to an object ID. Accepts an ID such as `j1842`, `last`, or an exact name.
 //!
 //! Only an ID can refer to somebody else's job.
 
@@ -8,8 +8,10 @@ use forge_client::{Client, path};
 use forge_event::{Digest, ShardId};
 use serde::Deserialize;
 
-/// Maximum number of candidates listed for an ambiguous prefix.
+/// Maximum number of candidates listed for an ambiguous name.
 const CANDIDATES_MAX: usize = 10;
+/// How many of the newest objects are searched for a name to suggest.
+const SUGGESTED_FROM_MAX: usize = 200;
 
 /// Number of random bytes in a sweep's ID, which is `s` followed by their hex digits.
 const SWEEP_ID_BYTES: usize = 5;
@@ -47,6 +49,14 @@ struct Named {
     name: Option<String>,
     /// Set for an agent that is connected.
     node: Option<String>,
+    state: Option<String>,
+}
+
+impl Named {
+    /// Returns whether this is a connected agent, or a key that still works.
+    fn is_current(&self) -> bool {
+        self.node.is_some() || matches!(self.state.as_deref(), Some("active" | "invited"))
+    }
 }
 
 impl Resource {
@@ -85,20 +95,17 @@ impl Resource {
         // Jobs often share a name, which then means the newest. For anything else, a guess could misdirect credits.
         let count = if is_job { 1 } else { usize::MAX };
         let mut found = newest(self.name_filter.ok_or_else(not_found)?, Some(text), count).await?;
-        // A machine without a data directory is a new agent after each restart.
-        if found.iter().any(|agent| agent.node.is_some()) {
-            found.retain(|agent| agent.node.is_some());
-        }
-        // `node1` must never mean `node17`.
-        if found.is_empty() && name != AGENT.name {
-            // Only jobs support a prefix filter. The other lists are short enough to search locally.
-            let count = if is_job { CANDIDATES_MAX } else { usize::MAX };
-            found = newest("name_prefix", is_job.then_some(text), count).await?;
-            found.retain(|object| object.name.as_ref().is_some_and(|name| name.starts_with(text)));
+        // A machine without a data directory is a new agent after each restart, and a replaced key has the same label.
+        if found.iter().any(|object| object.is_current()) {
+            found.retain(|object| object.is_current());
         }
         found.truncate(CANDIDATES_MAX);
         match found.as_slice() {
-            [] => Err(not_found()),
+            [] => {
+                let recent = newest("name", None, SUGGESTED_FROM_MAX).await?;
+                let names = Vec::from_iter(recent.iter().filter_map(|object| object.name.as_deref()));
+                Err(forge_api::text::near_miss(text, &names).into_iter().fold(not_found(), Failure::with_fix))
+            }
             [only] => Ok(only.id.clone()),
             many => {
                 let candidates =

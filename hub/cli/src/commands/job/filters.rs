@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 #[derive(Args, Clone, Default, PartialEq)]
 pub struct Filters {
-    /// Filter by name prefix
-    #[arg(long, value_name = "PREFIX")]
+    /// Filter by name, or by its start as in 'align-*'
+    #[arg(long)]
     name: Option<String>,
     /// Filter by owner: a name, `self`, or `*` for everybody [default: `*`, but `self` to cancel or wait]
     #[arg(long, value_name = "NAME")]
@@ -60,7 +60,8 @@ impl Filters {
         labels.extend(self.sweep.clone().map(|id| (forge_api::sweep::LABEL.into(), id)));
         let labels = labels.into_iter().map(|(name, value)| (format!("label.{}", encode(&name)), Some(value)));
         let others = [
-            ("name_prefix", self.name.clone()),
+            ("name", self.name.clone().filter(|name| !name.ends_with('*'))),
+            ("name_prefix", self.name.as_ref().and_then(|name| name.strip_suffix('*')).map(String::from)),
             ("owner", self.owner.clone().filter(|owner| owner != "*")),
             ("kind", self.kind.clone()),
             ("state", self.state.clone()),
