@@ -16,6 +16,9 @@ pub enum Verb {
     Show {
         /// Context name
         name: Option<String>,
+        /// Print the API key too
+        #[arg(long)]
+        show_key: bool,
     },
     /// Switch to a context
     Use {
@@ -51,23 +54,26 @@ const LIST: &[Column<ContextView>] = &[
 const DETAILS: &[Column<ContextView>] =
     &[field!("name", name), field!("urls", urls), field!("key", key), field!("project", project), field!("ca", ca)];
 
+fn redacted(view: ContextView) -> ContextView {
+    ContextView { key: view.key.map(|_| "…".into()), ..view }
+}
+
 pub fn run(global: &Global, verb: Verb) -> CommandResult {
     let contexts = Contexts::load()?;
     match verb {
         Verb::List => {
-            let redacted = |(name, context): (&String, &Context)| ContextView {
-                key: context.key.as_ref().map(|_| "…".into()),
-                ..contexts.view(name, context)
-            };
-            let rows: Vec<ContextView> = contexts.contexts.iter().map(redacted).collect();
+            let rows =
+                Vec::from_iter(contexts.contexts.iter().map(|(name, context)| redacted(contexts.view(name, context))));
             output::list(global.output, &json!({"data": rows}), &rows, LIST);
         }
-        Verb::Show { name } => {
+        Verb::Show { name, show_key } => {
             let (name, context) = match name {
                 Some(name) => (name.clone(), contexts.named(&name)?.clone()),
                 None => contexts::resolve(global)?,
             };
-            output::object(global.output, &contexts.view(&name, &context), DETAILS);
+            let view = contexts.view(&name, &context);
+            let view = if show_key { view } else { redacted(view) };
+            output::object(global.output, &view, DETAILS);
         }
         Verb::Use { name } => {
             contexts.named(&name)?;
