@@ -195,12 +195,13 @@ request! {
         provider: String = required(id::<ProviderId>("a provider ID", "v12")),
         /// Display name.
         name: Option<String> = optional(line("slurm")),
-        /// Let any number of agents enrol with the token, until it is revoked.
+        /// Let any number of agents enrol with the token.
         reusable: Option<bool> = with_default(Type::Boolean, false),
         /// Let at most this many agents enrol with the token. A number above 1 makes it reusable.
         max_uses: Option<u32> = optional(Type::Integer(1..=u32::MAX.into())),
-        /// Lifetime of the token. By default that is 15 minutes, or unlimited if it is reusable.
-        ttl: Option<String> = optional(formats::ttl::<1000, { 365 * 86_400_000 }>("a duration between 1s and 365d")),
+        /// How long agents can enrol with the token, or `never` for no expiry. The default is 15 minutes, or 7 days if it
+        /// is reusable.
+        ttl: Option<String> = optional(formats::ttl_or_never::<1000, { 365 * 86_400_000 }>("a duration between 1s and 365d, or `never`")),
         /// Enrol the agent as an anchor: a machine run by the operator, whose results are assumed to be correct.
         anchor: Option<bool> = with_default(Type::Boolean, false),
     }
@@ -209,9 +210,15 @@ request! {
 /// Returns the fact for a token that is created at `now`.
 pub fn enrolment(body: &Value, now: Timestamp, token_digest: Digest) -> Validated<EnrolmentCreated> {
     const SINGLE_USE_TTL: DurationMs = DurationMs(900_000);
+    const REUSABLE_TTL: DurationMs = DurationMs(7 * 86_400_000);
     let EnrolmentRequest { provider, name, reusable, max_uses, ttl, anchor } = Request::read(body)?;
     let uses_max = max_uses.or((!filled(reusable)).then_some(1));
-    let ttl = ttl.as_deref().map(valid_duration).or((uses_max == Some(1)).then_some(SINGLE_USE_TTL));
+    let ttl = match ttl.as_deref() {
+        Some(formats::NEVER) => None,
+        Some(ttl) => Some(valid_duration(ttl)),
+        None if uses_max == Some(1) => Some(SINGLE_USE_TTL),
+        None => Some(REUSABLE_TTL),
+    };
     let expires_at = ttl.map(|ttl| now.after(ttl));
     Ok(EnrolmentCreated {
         provider: valid(&provider),
@@ -324,10 +331,11 @@ mod tests {
     }
 
     #[test]
-    fn only_single_use_tokens_expire_by_default() {
+    fn tokens_expire_by_default() {
         let limits = |body| enrolment(&body, Timestamp(0), Digest::default()).map(|e| (e.uses_max, e.expires_at));
         assert_eq!(limits(json!({"provider": "v12"})), Ok((Some(1), Some(Timestamp(900_000)))));
-        assert_eq!(limits(json!({"provider": "v12", "reusable": true})), Ok((None, None)));
+        assert_eq!(limits(json!({"provider": "v12", "reusable": true})), Ok((None, Some(Timestamp(604_800_000)))));
+        assert_eq!(limits(json!({"provider": "v12", "reusable": true, "ttl": "never"})), Ok((None, None)));
         assert_eq!(
             limits(json!({"provider": "v12", "max_uses": 5, "ttl": "1s"})),
             Ok((Some(5), Some(Timestamp(1000))))

@@ -74,6 +74,15 @@ pub fn ttl<const MIN_MS: u64, const MAX_MS: u64>(expected: &'static str) -> Type
     duration_between::<MIN_MS, MAX_MS>(expected, "15m")
 }
 
+/// Stands for a lifetime without an end.
+pub const NEVER: &str = "never";
+
+/// Like [`ttl`], but also accepts [`NEVER`].
+pub fn ttl_or_never<const MIN_MS: u64, const MAX_MS: u64>(expected: &'static str) -> Type {
+    let accepts = |s: &str| s == NEVER || text::duration(s).is_ok_and(|ttl| (MIN_MS..=MAX_MS).contains(&ttl.0));
+    format(expected, "7d", json!({"pattern": format!("^{NEVER}$|{}", duration_pattern(MIN_MS..=MAX_MS))}), accepts)
+}
+
 /// A duration between `MIN_MS` and `MAX_MS`. Errors suggest `example`.
 pub fn duration_between<const MIN_MS: u64, const MAX_MS: u64>(expected: &'static str, example: &'static str) -> Type {
     let accepts = |s: &str| text::duration(s).is_ok_and(|duration| (MIN_MS..=MAX_MS).contains(&duration.0));

@@ -81,8 +81,8 @@ pub enum Verb {
     /// Create an enrolment token for one agent, or a reusable one for a fleet
     #[command(after_help = "Examples:
   forge agents invite --provider acme
-  forge agents invite --provider acme --reusable --name slurm -o id > token
-  forge agents invite --provider acme --max-uses 200 --ttl 7d
+  forge agents invite --provider acme --reusable --ttl never --name slurm -o id > token
+  forge agents invite --provider acme --max-uses 200 --ttl 30d
 
 Then, on each machine:
   forge agent run --token-file token --data DIR")]
@@ -90,13 +90,13 @@ Then, on each machine:
         /// Provider that is paid for the agents' work; a provider key can omit it
         #[arg(long)]
         provider: Option<String>,
-        /// Let any number of agents enrol with the token, until it is revoked
+        /// Let any number of agents enrol with the token
         #[arg(long)]
         reusable: bool,
         /// Let at most this many agents enrol; implies --reusable
         #[arg(long, value_name = "N")]
         max_uses: Option<u32>,
-        /// Token lifetime [default: 15m, or unlimited if it is reusable]
+        /// How long agents can enrol, or `never` to make it last [default: 15m, or 7d if reusable]
         #[arg(long)]
         ttl: Option<String>,
         /// Name that identifies the token in `forge agents tokens`

@@ -1,84 +1,152 @@
 //! `forge invite` and `forge join`.
 
 use crate::arguments::global::Global;
-use crate::session::contexts::{self, Contexts};
+use crate::session::contexts::{self, Context, Contexts};
 use crate::session::invitation::{self, Invitation, TEAM};
 use crate::session::{Session, ids};
-use crate::terminal::fail::{CommandResult, Failure};
-use crate::terminal::output;
+use crate::terminal::fail::{AUTH, CommandResult, Failure};
+use crate::terminal::output::{self, shell_word};
 use anyhow::Context as _;
-use forge_api::project::{Key, Project};
+use forge_api::key;
+use forge_api::project::{Key, NewKey, Project};
+use forge_api::user::{AcceptRequest, InvitationRequest, User, UserState};
 use forge_client::Request;
-use forge_event::Scope;
+use forge_event::{Scope, UserRole};
 use forge_projections::genesis::DEFAULT_PROJECT;
 use serde_json::json;
 
-const MEMBER: [Scope; 4] = [Scope::JobsRead, Scope::JobsWrite, Scope::Blobs, Scope::LedgerRead];
-
 #[derive(clap::Args)]
 #[command(after_help = "Examples:
-  forge invite anna       until `forge key revoke anna`
-  forge invite --agent    until `forge agents revoke-token ID`
+  forge invite ben            a colleague, until `forge user remove ben`
+  forge invite self           yourself, on another computer
+  forge invite --agent        any number of the team's machines
 
-For machines that you do not trust, use `forge agents invite`.")]
+A person's line works once. For machines that you do not trust, use `forge agents invite`.")]
 pub struct Invite {
     /// The colleague's name, which their jobs show as the owner
     #[arg(required_unless_present = "agent", conflicts_with = "agent")]
     name: Option<String>,
+    /// Let them manage the project's users, its policy and everybody's jobs
+    #[arg(long, conflicts_with = "agent")]
+    admin: bool,
+    /// Let them manage the whole hub, including its machines
+    #[arg(long, conflicts_with = "agent")]
+    operator: bool,
+    /// Give another key to the user who already has this name
+    #[arg(long, conflicts_with = "agent")]
+    again: bool,
     /// Invite any number of your own machines to run the project's jobs
     #[arg(long)]
     agent: bool,
-    /// Project ID or name [default: that of the context, or `default`]
+    /// How long the line works; for machines, also `never` to make it last [default: 7d]
+    #[arg(long, value_name = "DURATION")]
+    ttl: Option<String>,
+    /// Project ID or name [default: your own]
     #[arg(long)]
     project: Option<String>,
 }
 
-pub async fn invite(session: &Session, Invite { name, project, .. }: Invite) -> CommandResult {
+pub async fn invite(session: &Session, options: Invite) -> CommandResult {
     let client = &session.client;
     let format = session.global.output;
     let (_, context) = contexts::resolve(&session.global)?;
-    let project = project.or(session.global.in_project.clone()).or(context.project.clone());
+    let own: User = client.json(Request::get("/v1/users/self")).await?;
+    let project = options.project.clone().or(session.global.in_project.clone()).or(own.project.clone());
     let id = ids::PROJECT.find(client, project.as_deref().unwrap_or(DEFAULT_PROJECT)).await?;
     let project: Project = client.json(Request::get(format!("/v1/projects/{id}"))).await?;
-    let (command, hint) = match name.as_deref() {
-        None => (invitation::agent_command(client, &project).await?, "run this line on each machine".into()),
-        Some(name @ ("self" | "*")) => return Err(Failure::usage(format!("`{name}` cannot be the name of a person"))),
-        Some(name) => {
-            let ca_pem =
-                context.ca.as_ref().map(std::fs::read_to_string).transpose().context("reading the CA certificate")?;
-            let keys = client.list::<Key>("/v1/keys", usize::MAX).await?.data;
-            if let Some(known) = keys.iter().find(|key| key.label == name && key.project.as_ref() == Some(&id)) {
-                output::warn(&format!("key {} has this name too, so both stand for the same person", known.id));
-            }
-            let key = invitation::create_key(client, &project, name, &MEMBER).await?;
-            let urls = contexts::Context { discovered: client.discovered(), ..context }.nodes();
-            (
-                format!("FORGE_INVITATION={} forge join", Invitation { urls, ca_pem, key }.encode()),
-                format!("send this line to {name}"),
-            )
+    client.select_project(&id);
+    let line = match options.name.as_deref() {
+        None => {
+            invitation::for_machines(client, &project, options.ttl).await.map_err(|failure| match failure.exit {
+                AUTH => failure.with_fix("only an operator can add machines; `forge user list` shows who that is"),
+                _ => failure,
+            })?
         }
+        Some("self") => for_person(session, context, &options, &own.name, &own).await?,
+        Some(name) => for_person(session, context, &options, name, &own).await?,
     };
     match format.is_json() {
-        true => output::json(&json!({"command": command})),
-        false => output::out(&format!("{command}\n")),
+        true => output::json(&line),
+        false => output::out(&format!("{}\n", line.command)),
     }
-    output::hint(format, &format!("{hint}, and treat it like a password"));
+    output::note(format, &line.notice);
     Ok(0)
 }
 
+async fn for_person(
+    session: &Session,
+    context: Context,
+    options: &Invite,
+    name: &str,
+    own: &User,
+) -> Result<invitation::Line, Failure> {
+    let client = &session.client;
+    let ca_pem = context.ca.as_ref().map(std::fs::read_to_string).transpose().context("reading the CA certificate")?;
+    let users = client.list::<User>("/v1/users", usize::MAX).await?.data;
+    let known = users.iter().find(|user| user.name == name && user.state != UserState::Removed);
+    // A second Chris must not become the first by accident.
+    if !options.again && known.is_some_and(|user| user.state == UserState::Active && user.id != own.id) {
+        let fix =
+            format!("choose another name or, for the same person, run `forge invite {} --again`", shell_word(name));
+        return Err(Failure::usage(format!("{name} has already joined")).with_fix(fix));
+    }
+    if options.again && known.is_none() {
+        return Err(
+            Failure::not_found(format!("user `{name}` not found")).with_fix("`forge user list` shows the names")
+        );
+    }
+    let request = InvitationRequest {
+        name: name.into(),
+        role: (options.admin || options.operator).then(|| UserRole::Admin.to_string()),
+        scopes: options.operator.then(|| Scope::ALL.map(|scope| scope.to_string()).into()),
+        ttl: options.ttl.clone(),
+    };
+    let NewKey { id, key, expires_at, .. } = client.post("/v1/invitations", &request).await?;
+    let key = key.context("the hub's first response was lost; run the command again")?;
+    let urls = Context { discovered: client.discovered(), ..context }.nodes();
+    let command = format!("FORGE_INVITATION={} forge join", Invitation { urls, ca_pem, key }.encode());
+    let whom = known.map_or(name.into(), |user| format!("{name} (the existing user {})", user.id));
+    let notice = format!("Send this line to {whom}, privately. It works once, {}.", invitation::until(&expires_at));
+    Ok(invitation::Line { command, id, expires_at, notice })
+}
+
 pub async fn join(global: Global, invitation: &str) -> CommandResult {
-    let mut context = Invitation::decode(invitation)?.into_context()?;
     let format = global.output;
     let base = global.context.clone().unwrap_or(TEAM.into());
-    let session = Session::new(&context, global)?;
-    context.project =
-        session.client.list::<Project>("/v1/projects", 1).await?.data.pop().map(|project| project.name.clone());
+    let invitation = Invitation::decode(invitation)?;
+    let id = key::parse(&invitation.key).map_err(Failure::usage)?.id;
+    // The invitation must not be used up if the key cannot be saved.
+    Contexts::change(|_| true)?;
+    let invited = invitation.into_context()?;
+    let secret: [u8; key::SECRET_BYTES] = rand::random();
+    let request = AcceptRequest { secret: forge_event::digest::hex(&secret) };
+    let session = Session::new(&invited, global)?;
+    let accepted = session.client.post::<NewKey>("/v1/invitations/accept", &request).await.map_err(Failure::from);
+
+    // The hub may have accepted the secret even if its response was lost.
+    let mut context = Context { key: Some(key::compose(TEAM, id, &secret)), ..invited };
+    let session = Session::new(&context, session.global)?;
+    let key = session.client.json::<Key>(Request::get(format!("/v1/keys/{id}"))).await.ok();
+    if key.is_none() {
+        accepted.map_err(explain_refusal)?;
+    }
+    context.project = key.as_ref().and_then(|key| key.project_name.clone());
     let name = Contexts::add(&base, context)?;
     let url = session.client.current_node();
+    let user = key.and_then(|key| key.user_name);
+    let as_user = output::join(&user, "", |user| format!(" as {user}"));
     match format.is_json() {
-        true => output::json(&json!({"context": name, "url": url})),
-        false => output::note(format, &format!("joined {url}; saved as context \"{name}\"")),
+        true => output::json(&json!({"context": name, "url": url, "user": user})),
+        false => output::note(format, &format!("joined {url}{as_user}; saved as context \"{name}\"")),
     }
     output::next_steps(format, &["forge run -- echo hello".into()]);
     Ok(0)
+}
+
+fn explain_refusal(failure: Failure) -> Failure {
+    if failure.exit != AUTH {
+        return failure;
+    }
+    Failure::new(AUTH, failure.code(), "this invitation has already been used, has expired or was revoked")
+        .with_fix("ask for a new one; if it is recent and you have not used it, say so, because someone else may have")
 }

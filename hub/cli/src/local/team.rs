@@ -6,10 +6,11 @@ use crate::terminal::fail::Failure;
 use crate::terminal::output;
 use anyhow::Context;
 use forge_api::ledger::Transfer;
-use forge_api::project::Project;
-use forge_api::requests::CreditsRequest;
+use forge_api::project::{NewKey, Project};
+use forge_api::requests::{CreditsRequest, KeyRequest};
+use forge_api::user::{User, UserChangeRequest};
 use forge_client::Request;
-use forge_event::Scope;
+use forge_event::{Scope, UserId};
 use forge_hub::node::data_dir::{ADMIN_KEY_FILE, CA_FILE};
 use forge_hub::node::init::{self, Settings};
 use forge_projections::genesis::PROJECT;
@@ -59,6 +60,7 @@ pub async fn create(data: &Path, mut settings: Settings) -> anyhow::Result<()> {
 pub struct SetUp {
     pub context: String,
     pub agent_command: String,
+    agent_notice: String,
 }
 
 /// Completes the set-up of the hub that is running at `url`, if it is pending.
@@ -81,24 +83,35 @@ pub async fn set_up(data: &Path, url: String) -> Result<Option<SetUp>, Failure> 
     let project: Project = client.json(Request::get(format!("/v1/projects/{PROJECT}"))).await.map_err(|error| {
         Failure::from(error).with_fix("this machine has to reach the hub too; start it with another `--advertise HOST`")
     })?;
-    let agent_command = invitation::agent_command(&client, &project).await?;
+    let machines = invitation::for_machines(&client, &project, None).await?;
     let credits = CreditsRequest { amount: CREDITS.into(), reference: Some("forge hub start".into()) };
     let _: Transfer = client.post(&format!("/v1/projects/{PROJECT}/credits"), &credits).await?;
-    let user = std::env::var("USER").ok().filter(|user| !user.is_empty());
-    let key = invitation::create_key(&client, &project, user.as_deref().unwrap_or("admin"), &Scope::ALL).await?;
+    let key = adopt_first_user(&client).await?;
     let mut context = Invitation { urls, ca_pem: Some(ca_pem), key }.into_context()?;
     context.project = Some(project.id.clone());
     let context = Contexts::add(TEAM, context)?;
     std::fs::remove_file(data.join(PENDING_FILE)).context("completing the set-up")?;
-    Ok(Some(SetUp { context, agent_command }))
+    Ok(Some(SetUp { context, agent_command: machines.command, agent_notice: machines.notice }))
+}
+
+/// Gives the hub's first user the login name of whoever has started it, and returns a new key for them.
+async fn adopt_first_user(client: &forge_client::Client) -> Result<String, Failure> {
+    let name = std::env::var("USER").ok().filter(|name| !name.is_empty() && name != "self");
+    // A login name such as `u1234` would be taken for an ID.
+    let name = name.map(|name| if name.parse::<UserId>().is_ok() { format!("user-{name}") } else { name });
+    let user: User = client.json(Request::patch("/v1/users/self", &UserChangeRequest { name, role: None })).await?;
+    let scopes = Some(Scope::ALL.map(|scope| scope.to_string()).into());
+    let request = KeyRequest { user: Some(user.id), label: user.name, scopes, ..KeyRequest::default() };
+    let NewKey { key, .. } = client.post("/v1/keys", &request).await?;
+    Ok(key.context("the hub returned no key")?)
 }
 
 /// Tells the user what is running, and what to do next.
 pub fn print_banner(url: &str, data: &Path, set_up: Option<&SetUp>) {
     output::err(&format!("Forge Hub is running at {url}, with its data in {}. Ctrl-C stops it.\n", data.display()));
-    if let Some(SetUp { agent_command, .. }) = set_up {
+    if let Some(SetUp { agent_command, agent_notice, .. }) = set_up {
         output::err(&format!(
-            "On each machine that should compute, run this line, and treat it like a password:\n\n  {agent_command}\n"
+            "On each machine that should compute, run this line:\n\n  {agent_command}\n\n{agent_notice}\n"
         ));
         output::err("Then, in another terminal on this machine:\n\n  forge run -- echo hello\n");
     }

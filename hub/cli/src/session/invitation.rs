@@ -6,10 +6,10 @@ use crate::terminal::output::shell_word;
 use anyhow::Context as _;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use forge_api::agent::Enrolment;
-use forge_api::project::{NewKey, Project};
-use forge_api::requests::{EnrolmentRequest, KeyRequest};
+use forge_api::project::Project;
+use forge_api::requests::EnrolmentRequest;
 use forge_client::Client;
-use forge_event::{Digest, Scope};
+use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 
 /// The name of the provider that stands for a team's own machines, and of the context for its hub.
@@ -54,16 +54,25 @@ impl Invitation {
     }
 }
 
-/// Creates an API key for a person, and returns its secret.
-pub async fn create_key(client: &Client, project: &Project, name: &str, scopes: &[Scope]) -> Result<String, Failure> {
-    let scopes = Some(scopes.iter().map(|scope| scope.name().into()).collect());
-    let request = KeyRequest { project: Some(project.id.clone()), label: name.into(), scopes, ..KeyRequest::default() };
-    let NewKey { key, .. } = client.post("/v1/keys", &request).await?;
-    Ok(key.context("the hub returned no key")?)
+/// A line that someone can paste to join.
+#[derive(Serialize)]
+pub struct Line {
+    pub command: String,
+    /// The ID of the key or the enrolment token in it.
+    pub id: String,
+    pub expires_at: Option<String>,
+    /// What its holder can do, and for how long.
+    pub notice: String,
 }
 
-/// Returns a command that makes any number of machines agents of a project.
-pub async fn agent_command(client: &Client, project: &Project) -> Result<String, Failure> {
+/// Says how long a line works, to the minute.
+pub fn until(expires_at: &Option<String>) -> String {
+    let minute = expires_at.as_ref().and_then(|time| time.rsplit_once(':'));
+    minute.map_or("until it is revoked".into(), |(minute, _)| format!("until {} UTC", minute.replace('T', " ")))
+}
+
+/// Returns a line that makes any number of machines agents of a project.
+pub async fn for_machines(client: &Client, project: &Project, ttl: Option<String>) -> Result<Line, Failure> {
     let providers = client.list::<forge_api::agent::Provider>("/v1/providers", usize::MAX).await?.data;
     let provider = match providers.into_iter().find(|provider| provider.name == TEAM) {
         Some(provider) => provider.into_inner(),
@@ -74,10 +83,17 @@ pub async fn agent_command(client: &Client, project: &Project) -> Result<String,
         provider: provider.id,
         name: Some(TEAM.into()),
         reusable: Some(true),
+        ttl,
         ..EnrolmentRequest::default()
     };
-    let Enrolment { token, .. } = client.post("/v1/agents/enrolments", &request).await?;
+    let Enrolment { id, token, expires_at, .. } = client.post("/v1/agents/enrolments", &request).await?;
     // Other users of that machine could read an argument, but not a variable.
     let token = token.context("the hub returned no token")?;
-    Ok(format!("FORGE_AGENT_TOKEN={token} forge agent run --allow-commands {}", shell_word(&project.name)))
+    let command = format!("FORGE_AGENT_TOKEN={token} forge agent run --allow-commands {}", shell_word(&project.name));
+    let notice = format!(
+        "Treat this line like a password: its holder can read your jobs' data and run code in your Python clients.\n\
+         It adds machines {}. If it leaks, run `forge agents revoke-token {id} --with-agents`.",
+        until(&expires_at)
+    );
+    Ok(Line { command, id, expires_at, notice })
 }

@@ -78,7 +78,7 @@ fn form(session: &Session, providers: &BTreeMap<String, Provider>) -> Markup {
                 label {
                     span { "Machines" }
                     select name="reusable" { option value="" { "One" } option value="true" { "Any number" } }
-                    small { "A token for one machine expires after 15 minutes. One for any number lasts until it is revoked." }
+                    small { "A token for one machine expires after 15 minutes, and one for any number after 7 days." }
                 }
                 @if is_operator {
                     label {
@@ -154,6 +154,7 @@ pub async fn create(session: Session, form: Form) -> PageResult {
                 @if let Some(project) = &session.project { "project “" (project.name) "”" } @else { "a project" } ", add "
                 code class="nowrap" { "--allow-commands " (project) } " above, and have the project trust the provider:"
             }
+            p { "Whoever has the token can then read the data of the project’s jobs, and run code in its Python clients." }
             pre class="copy" tabindex="0" { "forge project allow " (project) " " (token.provider) }
         }
         div class="actions" { a class="btn primary" href=(agents_url(&token)) { "View new agents" } }
