@@ -93,6 +93,9 @@ Without a terminal, it prints one snapshot.")]
     /// Upload and download blobs (job inputs and outputs)
     #[command(subcommand)]
     Blob(blob::Verb),
+    /// Manage the project's users and their roles
+    #[command(subcommand)]
+    User(super::user::Verb),
     /// Manage API keys
     #[command(subcommand)]
     Key(key::Verb),

@@ -1,13 +1,15 @@
 //! `forge key …`
 
 use crate::session::{Session, ids};
-use crate::terminal::fail::CommandResult;
+use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, field, with_symbol};
-use crate::terminal::prompt::confirm;
+use crate::terminal::prompt::{confirm, some_of};
 use clap::Subcommand;
 use forge_api::project::{Key, NewKey};
 use forge_api::requests::KeyRequest;
+use forge_api::user::User;
 use forge_client::Request;
+use forge_event::Scope;
 
 #[derive(Subcommand)]
 pub enum Verb {
@@ -15,19 +17,25 @@ pub enum Verb {
     List,
     /// Create an API key and print its secret once
     #[command(after_help = "Examples:
-  forge key create ci --project ocean --scope jobs:read,jobs:write,blobs
+  forge key create notebook                       another key of your own
+  forge key create ci --project ocean             for the user `ci`, who is added if necessary
+  forge key create prometheus --scope audit:read  for the whole cluster
   forge key create acme-ops --provider acme")]
     Create {
         /// Label that identifies the key
         label: String,
+        /// Name or ID of the user who gets the key [default: yourself; with --project or an operator's scope, LABEL]
+        #[arg(long)]
+        user: Option<String>,
         /// Project ID or name; a key without a project needs cluster:admin and --in-project to submit or list jobs
         #[arg(long)]
         project: Option<String>,
         /// Create a provider key, which can only manage this provider's agents and earnings
-        #[arg(long, conflicts_with_all = ["project", "scopes"])]
+        #[arg(long, conflicts_with_all = ["project", "scopes", "user"])]
         provider: Option<String>,
-        /// Comma-separated scopes: jobs:read, jobs:write, blobs, ledger:read, audit:read, agents:admin, cluster:admin
-        #[arg(long = "scope", required_unless_present = "provider", value_delimiter = ',')]
+        /// Comma-separated scopes: jobs:read, jobs:write, blobs, ledger:read (the default), and for operators audit:read,
+        /// agents:admin, cluster:admin
+        #[arg(long = "scope", value_delimiter = ',')]
         scopes: Vec<String>,
         /// Expiry time in RFC 3339 format, e.g. 2030-01-01T00:00:00Z
         #[arg(long)]
@@ -44,6 +52,7 @@ pub enum Verb {
 const COLUMNS: &[Column<Key>] = &[
     field!("ID", id),
     field!("LABEL", label),
+    field!("USER", user_name),
     field!("PROJECT", project_name),
     field!("PROVIDER", provider_name),
     field!("SCOPES", scopes),
@@ -54,24 +63,46 @@ const COLUMNS: &[Column<Key>] = &[
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
         Verb::List => session.print_list("/v1/keys", usize::MAX, COLUMNS).await,
-        Verb::Create { label, mut project, mut provider, scopes, expires_at } => {
+        Verb::Create { label, user, mut project, mut provider, scopes, expires_at } => {
             if let Some(project) = &mut project {
                 *project = ids::PROJECT.find(&session.client, project).await?;
             }
             if let Some(provider) = &mut provider {
                 *provider = ids::PROVIDER.find(&session.client, provider).await?;
             }
-            let scopes = provider.is_none().then_some(scopes);
-            let request =
-                Request::post("/v1/keys", &KeyRequest { project, provider, user: None, label, scopes, expires_at });
+            let is_of_project = |name: &String| Scope::OF_PROJECT.iter().any(|scope| scope.name() == name);
+            let is_own = project.is_none() && provider.is_none() && scopes.iter().all(is_of_project);
+            let user = user.or(is_own.then(|| "self".into()));
+            let scopes = Some(scopes).filter(|scopes| !scopes.is_empty());
+            let request = Request::post("/v1/keys", &KeyRequest { project, provider, user, label, scopes, expires_at });
             session.print::<NewKey>(request, &[field!("id", id), field!("key", key)]).await?;
             output::hint(session.global.output, "store this key now; it will not be shown again");
             Ok(0)
         }
         Verb::Revoke { id } => {
             let id = ids::KEY.find(&session.client, &id).await?;
-            confirm(session.global.yes, &format!("Revoke {id}"))?;
-            session.print(Request::delete(format!("/v1/keys/{id}")), COLUMNS).await
+            let key: Key = session.client.json(Request::get(format!("/v1/keys/{id}"))).await?;
+            confirm(session.global.yes, &format!("Revoke {id} \"{}\"", key.label))?;
+            session.print(Request::delete(format!("/v1/keys/{id}")), COLUMNS).await?;
+            // The revoked key may have been this session's own.
+            let _ = name_what_remains(session, &key).await;
+            Ok(0)
         }
     }
+}
+
+/// Warns if the user of a revoked key is not locked out by that.
+async fn name_what_remains(session: &Session, key: &Key) -> Result<(), Failure> {
+    let Some(id) = &key.user else { return Ok(()) };
+    let user: User = session.client.json(Request::get(format!("/v1/users/{id}"))).await?;
+    let jobs = super::user::unfinished_jobs(&session.client, &user).await?;
+    for (remaining, noun) in [(&user.keys, "API key"), (&jobs, "unfinished job")] {
+        if !remaining.is_empty() {
+            output::warn(&format!("{} still has {}", user.name, some_of(remaining, noun)));
+        }
+    }
+    if !user.keys.is_empty() || !jobs.is_empty() {
+        output::hint(session.global.output, &format!("to end those as well, run `forge user remove {id}`"));
+    }
+    Ok(())
 }

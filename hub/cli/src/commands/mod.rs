@@ -23,6 +23,7 @@ pub mod provider;
 mod prune;
 pub mod run;
 mod top;
+pub mod user;
 
 use crate::arguments::global::Global;
 use crate::jobs::explain;
@@ -116,6 +117,7 @@ async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
         TopLevel::Project(verb) => project::run(session, verb).await,
         TopLevel::Provider(verb) => provider::run(session, verb).await,
         TopLevel::Blob(verb) => blob::run(session, verb).await,
+        TopLevel::User(verb) => user::run(session, verb).await,
         TopLevel::Key(verb) => key::run(session, verb).await,
         TopLevel::Ledger(verb) => ledger::run(session, verb).await,
         TopLevel::Context(_)

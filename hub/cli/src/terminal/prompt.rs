@@ -24,6 +24,17 @@ pub fn confirm(yes: bool, what: &str) -> Result<(), Failure> {
     }
 }
 
+/// Counts what an action would affect, and names the first few, as in `2 API keys: k9, k12`.
+pub fn some_of(names: &[String], noun: &str) -> String {
+    const NAMED_MAX: usize = 10;
+    let count = forge_api::readable::counted(names.len() as u64, noun);
+    match names.len() {
+        0 => format!("no {noun}s"),
+        1..=NAMED_MAX => format!("{count}: {}", names.join(", ")),
+        _ => format!("{count}: {}, …", names[..NAMED_MAX].join(", ")),
+    }
+}
+
 /// Prints a prompt to stderr and reads one line from stdin. Ctrl-C exits the process.
 fn prompt(question: &str) -> String {
     let mut answer = String::new();

@@ -1,0 +1,116 @@
+//! `forge user …`
+
+use crate::session::Session;
+use crate::terminal::fail::{CommandResult, Failure};
+use crate::terminal::output::{self, Column, column, field, join};
+use crate::terminal::prompt::{confirm, some_of};
+use clap::Subcommand;
+use forge_api::job::{Job, JobState};
+use forge_api::project::{Key, KeyState};
+use forge_api::user::{User, UserChangeRequest};
+use forge_client::{Body, Client, Request, encode};
+use forge_event::UserRole;
+
+#[derive(Subcommand)]
+pub enum Verb {
+    /// List the project's users; `forge invite` adds one
+    List {
+        /// Include those who have been removed
+        #[arg(long)]
+        all: bool,
+    },
+    /// Show a user (default: yourself)
+    Show {
+        /// User name or ID
+        #[arg(default_value = "self")]
+        user: String,
+    },
+    /// Rename a user, or change their role
+    Change {
+        /// User name or ID
+        user: String,
+        /// The new name
+        #[arg(long, required_unless_present = "role")]
+        name: Option<String>,
+        /// An administrator manages the project's users, its policy and everybody's jobs
+        #[arg(long, value_parser = UserRole::ALL.map(UserRole::name))]
+        role: Option<String>,
+    },
+    /// Remove a user: revoke their keys, cancel their unfinished jobs, and keep their results
+    Remove {
+        /// User name or ID
+        user: String,
+        /// Only show what would end
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+const COLUMNS: &[Column<User>] = &[
+    field!("ID", id),
+    field!("NAME", name),
+    column("ROLE", |user| format!("{}{}", user.role, if user.operator { ", operator" } else { "" })),
+    field!("STATE", state),
+    field!("KEYS", keys),
+];
+
+fn path_of(user: &str) -> Result<String, Failure> {
+    match user.trim().is_empty() {
+        true => Err(Failure::usage("the user's name or ID is empty")),
+        false => Ok(format!("/v1/users/{}", encode(user))),
+    }
+}
+
+pub async fn run(session: &Session, verb: Verb) -> CommandResult {
+    match verb {
+        Verb::List { all } => {
+            let path = if all { "/v1/users" } else { "/v1/users?state=invited,active,inactive" };
+            session.print_list(path, usize::MAX, COLUMNS).await
+        }
+        Verb::Show { user } => session.print(Request::get(path_of(&user)?), COLUMNS).await,
+        Verb::Change { user, name, role } => {
+            session.print(Request::patch(path_of(&user)?, &UserChangeRequest { name, role }), COLUMNS).await
+        }
+        Verb::Remove { user, dry_run } => remove(session, &user, dry_run).await,
+    }
+}
+
+/// Returns the IDs and names of a user's unfinished jobs.
+pub async fn unfinished_jobs(client: &Client, user: &User) -> Result<Vec<String>, Failure> {
+    let Some(project) = &user.project else { return Ok(Vec::new()) };
+    client.select_project(project);
+    let states = join(JobState::ALL.into_iter().filter(|state| !state.is_final()), ",", |state| state.name().into());
+    let jobs = client.list::<Job>(&format!("/v1/jobs?owner={}&state={states}", user.id), usize::MAX).await?.data;
+    Ok(jobs.iter().map(|job| job.id.clone() + &join(&job.name, "", |name| format!(" \"{name}\""))).collect())
+}
+
+async fn remove(session: &Session, name: &str, is_dry_run: bool) -> CommandResult {
+    let client = &session.client;
+    let user: User = client.json(Request::get(path_of(name)?)).await?;
+    let User { id, name, .. } = &user;
+    let keys = client.list::<Key>("/v1/keys?state=active,invited", usize::MAX).await?.data;
+    let issued = |state| {
+        let is_issued = |key: &&Body<Key>| key.created_by.as_ref() == Some(id) && key.user.as_ref() != Some(id);
+        let keys = keys.iter().filter(is_issued).filter(|key| key.state == state);
+        Vec::from_iter(keys.map(|key| format!("{} ({})", key.id, key.user_name.as_ref().unwrap_or(&key.label))))
+    };
+    let jobs = unfinished_jobs(client, &user).await?;
+    output::err(&format!("Removing {name} ({id}) keeps their results, and ends:"));
+    output::err(&format!("  {}", some_of(&user.keys, "API key")));
+    output::err(&format!("  {}", some_of(&jobs, "unfinished job")));
+    let invitations = issued(KeyState::Invited);
+    if !invitations.is_empty() {
+        output::err(&format!("  {}", some_of(&invitations, "open invitation")));
+    }
+    let remaining = issued(KeyState::Active);
+    if !remaining.is_empty() {
+        output::err(&format!("What they issued to others stays valid: {}", some_of(&remaining, "API key")));
+    }
+    if is_dry_run {
+        return Ok(0);
+    }
+    confirm(session.global.yes, &format!("Remove {name}"))?;
+    session.print(Request::delete(path_of(id)?), COLUMNS).await?;
+    output::hint(session.global.output, "if they have a line for machines, revoke it too; see `forge agents tokens`");
+    Ok(0)
+}
