@@ -352,6 +352,9 @@ impl Agents {
         self.end_loss(id);
         let agent = self.agents.remove(&id).expect("only enrolled agents are forgotten");
         self.by_key.remove(&agent.public_key);
+        if agent.is_fleet {
+            self.enrolments.forget_agent(agent.enrolment);
+        }
         self.absences.set(id, None);
         *self.agent_counts.get_or_default(agent.provider) -= 1;
     }

@@ -22,6 +22,8 @@ pub struct Enrolment {
     /// `None` if any number of agents may use it.
     pub uses_max: Option<u32>,
     pub use_count: u64,
+    /// How many of those agents have not been forgotten, if the token is reusable. It stays listed for their sake.
+    agent_count: u32,
     is_revoked: bool,
     token_digest: Digest,
     /// When it stops or stopped working, unless it may work forever.
@@ -36,7 +38,18 @@ impl Enrolment {
         let use_count = 0;
         let is_revoked = false;
         let ends_at = None;
-        Enrolment { provider, anchor, name, expires_at, uses_max, use_count, is_revoked, token_digest, ends_at }
+        Enrolment {
+            provider,
+            anchor,
+            name,
+            expires_at,
+            uses_max,
+            use_count,
+            agent_count: 0,
+            is_revoked,
+            token_digest,
+            ends_at,
+        }
     }
 
     /// Returns whether it was created for more than one agent.
@@ -138,10 +151,18 @@ impl Enrolments {
         let enrolment = self.enrolment_mut(id);
         enrolment.use_count += 1;
         let is_reusable = enrolment.is_reusable();
+        enrolment.agent_count += u32::from(is_reusable);
         if enrolment.is_spent() {
             self.end_by(id, at);
         }
+        self.schedule(id);
         is_reusable
+    }
+
+    /// Notes that an agent which enrolled with a reusable token has been forgotten.
+    pub(super) fn forget_agent(&mut self, id: EventIndex) {
+        self.enrolment_mut(id).agent_count -= 1;
+        self.schedule(id);
     }
 
     pub(super) fn revoke(&mut self, id: EventIndex, at: Timestamp) {
@@ -163,7 +184,15 @@ impl Enrolments {
         if let Some(old) = enrolment.ends_at.replace(end) {
             self.by_end.remove(&(old, id));
         }
-        self.by_end.insert((end, id), ());
+        self.schedule(id);
+    }
+
+    /// Lists a token among those to forget, if it ends and has no agents.
+    fn schedule(&mut self, id: EventIndex) {
+        let Enrolment { ends_at, agent_count, .. } = *self.enrolment_mut(id);
+        if let Some(end) = ends_at {
+            self.by_end.set_member((end, id), agent_count == 0);
+        }
     }
 
     fn enrolment_mut(&mut self, id: EventIndex) -> &mut Enrolment {

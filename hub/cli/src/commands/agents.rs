@@ -115,11 +115,8 @@ Then, on each machine:
         #[arg(long, default_value_t = LIST_MAX)]
         limit: usize,
     },
-    /// Permanently revoke an enrolment token; agents that have enrolled with it keep working
-    RevokeToken {
-        /// Token ID, from `forge agents tokens`
-        id: u64,
-    },
+    /// Permanently revoke an enrolment token, and if it has leaked, remove its agents too
+    RevokeToken(super::revoke_token::Options),
 }
 
 #[derive(Args)]
@@ -373,10 +370,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Tokens { state, limit } => {
             session.print_list(&path("/v1/agents/enrolments", &[("state", state)]), limit, TOKENS).await
         }
-        Verb::RevokeToken { id } => {
-            confirm(session.global.yes, &format!("Revoke enrolment token {id}"))?;
-            session.print(Request::delete(format!("/v1/agents/enrolments/{id}")), TOKENS).await
-        }
+        Verb::RevokeToken(options) => super::revoke_token::run(session, options, TOKENS).await,
     }
 }
 

@@ -21,6 +21,7 @@ pub mod log;
 pub mod project;
 pub mod provider;
 mod prune;
+mod revoke_token;
 pub mod run;
 mod top;
 pub mod user;

@@ -45,7 +45,8 @@ pub async fn show(session: Session) -> PageResult {
             section #tokens {
                 h2 { "Active tokens" }
                 p class="muted" {
-                    "Revoking a token does not affect the agents that have enrolled with it."
+                    "Revoking a token here leaves its agents running. If it has leaked, run "
+                    code { "forge agents revoke-token ID --with-agents" } "."
                     @if tokens.next_page_token.is_some() { " " code { "forge agents tokens" } " lists more." }
                 }
                 (table(&COLUMNS, tokens.data.iter().map(|token| row(&session, token, &providers))))

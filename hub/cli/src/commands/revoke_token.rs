@@ -1,0 +1,65 @@
+//! `forge agents revoke-token`
+
+use crate::session::Session;
+use crate::terminal::fail::{CommandResult, Failure};
+use crate::terminal::output::{self, Column};
+use crate::terminal::prompt::{confirm, some_of};
+use forge_api::agent::{Agent, Enrolment};
+use forge_api::requests::JustificationRequest;
+use forge_client::{Body, Client, Request};
+use futures::{StreamExt, TryStreamExt};
+
+const CONCURRENT_REMOVALS_MAX: usize = 32;
+
+#[derive(clap::Args)]
+pub struct Options {
+    /// Token ID, from `forge agents tokens`
+    id: u64,
+    /// Also remove the agents that have enrolled with it; their tasks start again elsewhere
+    #[arg(long)]
+    with_agents: bool,
+    /// Only show what would end
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub async fn run(session: &Session, options: Options, columns: &[Column<Enrolment>]) -> CommandResult {
+    let Options { id, with_agents, dry_run } = options;
+    let client = &session.client;
+    let agents = agents_of(client, id).await?;
+    if with_agents {
+        output::err(&format!("Revoking token {id} removes {}", describe(&agents)));
+    } else if !agents.is_empty() {
+        output::warn(&format!("without `--with-agents`, tasks still go to the token's {}", describe(&agents)));
+    }
+    if dry_run {
+        return Ok(0);
+    }
+    confirm(session.global.yes, &format!("Revoke enrolment token {id}"))?;
+    session.print(Request::delete(format!("/v1/agents/enrolments/{id}")), columns).await?;
+    if with_agents {
+        // More agents may have enrolled until the revocation, but none can after it.
+        let agents = agents_of(client, id).await?;
+        let request = JustificationRequest { reason: format!("enrolment token {id} was revoked") };
+        let removals =
+            agents.iter().map(|agent| client.send(Request::post(format!("/v1/agents/{}/remove", agent.id), &request)));
+        let removed =
+            futures::stream::iter(removals).buffer_unordered(CONCURRENT_REMOVALS_MAX).map_ok(drop).try_collect::<()>();
+        removed.await.map_err(|error| {
+            Failure::from(error).with_fix("the token is revoked; repeat the command to remove its agents")
+        })?;
+        output::note(session.global.output, &format!("removed {}", describe(&agents)));
+    }
+    Ok(0)
+}
+
+/// Returns the agents that have enrolled with a token, and have not been removed.
+async fn agents_of(client: &Client, token: u64) -> Result<Vec<Body<Agent>>, Failure> {
+    let path = format!("/v1/agents?enrolment={token}&trust_level=probation,trusted,quarantined");
+    Ok(client.list(&path, usize::MAX).await?.data)
+}
+
+fn describe(agents: &[Body<Agent>]) -> String {
+    let name = |agent: &Body<Agent>| format!("{} {}", agent.id, agent.host).trim_end().to_owned();
+    some_of(&Vec::from_iter(agents.iter().map(name)), "agent")
+}
