@@ -135,15 +135,6 @@ impl Key {
     }
 }
 
-/// A single-use link that logs in to the dashboard.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct LoginLink {
-    /// Path and query, on the node that served the request. Append `&next=jobs/j1842` to open a particular page.
-    #[schema(example = "/login?once=9f2c…")]
-    pub path: String,
-    pub expires_at: String,
-}
-
 /// A newly created API key, including its secret.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct NewKey {

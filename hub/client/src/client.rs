@@ -109,6 +109,19 @@ impl Client {
         self.request_on(&self.link.shared, node, method, path)
     }
 
+    /// Returns an HTTP client for relaying a browser's requests to [`Client::current_url`]. It sends no key.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if the CA is invalid.
+    pub fn relay(&self) -> Result<reqwest::Client> {
+        crate::link::without_redirects(&self.config)
+    }
+
+    /// Returns the URL of `path` on the last node that responded.
+    pub fn current_url(&self, path: &str) -> String {
+        self.config.url(self.current_node(), path)
+    }
+
     /// Returns whether a node passes the health check at `path` in time.
     pub(crate) fn is_up(&self, node: &str, path: &str, within: Duration) -> impl Future<Output = bool> + use<> {
         let request = self.link.shared.get(self.config.url(node, path)).timeout(within);

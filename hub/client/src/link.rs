@@ -70,22 +70,30 @@ fn builder() -> ClientBuilder {
     builder.tls_backend_rustls().user_agent(concat!("forge/", env!("CARGO_PKG_VERSION")))
 }
 
+/// Returns an HTTP client for the hub that leaves redirects to its caller.
+pub fn without_redirects(config: &Config) -> Result<reqwest::Client> {
+    for_hub(config, || builder().redirect(Policy::none()))
+}
+
+/// Builds an HTTP client that trusts the hub's certificate.
+fn for_hub(config: &Config, builder: fn() -> ClientBuilder) -> Result<reqwest::Client> {
+    // Fails only if a provider is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let invalid_ca = |error| Error::Config(format!("invalid CA certificate: {}", cause_of(&error)));
+    let ca = Certificate::from_pem_bundle(config.ca_pem.as_deref().unwrap_or_default()).map_err(invalid_ca)?;
+    let needs_system_roots = (config.ca_pem.is_none() || config.trusts_system_roots)
+        && config.nodes.iter().any(|url| url.starts_with("https:"));
+
+    // The system's root certificates may be missing.
+    let http = needs_system_roots.then(|| builder().tls_certs_merge(ca.clone()).build().ok()).flatten();
+    http.map_or_else(|| builder().tls_certs_only(ca.clone()).build(), Ok).map_err(invalid_ca)
+}
+
 impl Link {
     pub fn new(config: &Config) -> Result<Link> {
-        // Fails only if a provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let invalid_ca = |error| Error::Config(format!("invalid CA certificate: {}", cause_of(&error)));
-        let ca = Certificate::from_pem_bundle(config.ca_pem.as_deref().unwrap_or_default()).map_err(invalid_ca)?;
-        let needs_system_roots = (config.ca_pem.is_none() || config.trusts_system_roots)
-            && config.nodes.iter().any(|url| url.starts_with("https:"));
-        let build = |builder: fn() -> ClientBuilder| {
-            // The system's root certificates may be missing.
-            let http = needs_system_roots.then(|| builder().tls_certs_merge(ca.clone()).build().ok()).flatten();
-            http.map_or_else(|| builder().tls_certs_only(ca.clone()).build(), Ok).map_err(invalid_ca)
-        };
         Ok(Link {
-            shared: build(builder)?,
-            pool: build(|| builder().http1_only())?,
+            shared: for_hub(config, builder)?,
+            pool: for_hub(config, || builder().http1_only())?,
             store: OnceLock::new(),
             shared_bytes: Semaphore::new(SMALL_BYTES_MAX as usize),
             small: Semaphore::new(SMALL_CONNECTIONS_MAX),

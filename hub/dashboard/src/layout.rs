@@ -153,8 +153,8 @@ fn menu(session: &Session) -> Markup {
                         }
                     }
                 }
-                form method="post" action="/logout" {
-                    button class="link" { "Log out" }
+                @if !session.is_relayed {
+                    form method="post" action="/logout" { button class="link" { "Log out" } }
                 }
             }
         }

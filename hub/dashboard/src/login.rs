@@ -5,7 +5,7 @@ use crate::api::{Api, with_query};
 use crate::components::inline_code;
 use crate::form::Form;
 use crate::layout;
-use crate::security::{PageResult, SEC_FETCH_SITE};
+use crate::security::PageResult;
 use crate::session::{Cookies, Session, cookie, theme};
 use crate::tokens::Tokens;
 use axum::extract::{Query, State};
@@ -14,7 +14,6 @@ use axum::response::{IntoResponse, Redirect, Response};
 use forge_api::cluster::Version;
 use forge_api::project::Key;
 use forge_api::{Code, Problem, key};
-use forge_event::Timestamp;
 use maud::html;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,11 +22,11 @@ const SESSION_LIFETIME: forge_event::DurationMs = forge_event::DurationMs(7 * 86
 /// Lifetime of the settings cookies: one year.
 const SETTINGS_MAX_AGE_S: u32 = 365 * 86_400;
 
-/// Single-use login links, which keep the API key itself out of the URL.
+/// The single-use login links that a local hub prints when it starts. They keep the API key itself out of the URL.
 ///
 /// # Examples
 /// ```
-/// let path = forge_dashboard::LoginLinks::default().add([7; 16], "fk_example", None);
+/// let path = forge_dashboard::LoginLinks::default().add([7; 16], "fk_example");
 /// assert!(path.starts_with("/login?once=") && !path.contains("fk_example"));
 /// ```
 #[derive(Clone, Debug, Default)]
@@ -35,20 +34,13 @@ pub struct LoginLinks(Arc<Tokens>);
 
 impl LoginLinks {
     /// Creates a link that logs in with `key`, and returns its path. `secret` must be random.
-    ///
-    /// Only the link that a node prints at startup does not expire. Any API key can request the other kind.
-    pub fn add(&self, secret: [u8; 16], key: &str, expires_at: Option<Timestamp>) -> String {
-        format!("/login?once={}", self.0.add(secret, key, expires_at))
+    pub fn add(&self, secret: [u8; 16], key: &str) -> String {
+        format!("/login?once={}", self.0.add(secret, key, None))
     }
 
     /// Consumes a link and returns its API key, or a message for the user.
-    fn take(&self, secret: &str, now: Timestamp, is_from_another_site: bool) -> Result<String, &'static str> {
-        let gone = "This login link has expired or has already been used. `forge dashboard` creates another.";
-        let link = self.0.get(secret, now).ok_or(gone)?;
-        // Otherwise, a web page could log its visitors in to its author's project, and receive their uploads.
-        if is_from_another_site && link.expires_at.is_some() {
-            return Err("Another site cannot open a login link. If the link is yours, paste it into the address bar.");
-        }
+    fn take(&self, secret: &str) -> Result<String, &'static str> {
+        let gone = "This login link has already been used. Run `forge dashboard` instead.";
         Ok(self.0.remove(secret).ok_or(gone)?.key)
     }
 }
@@ -61,8 +53,7 @@ pub async fn show(
     context: Extensions,
 ) -> PageResult {
     let next = query.get("next").map_or("", String::as_str);
-    let is_from_another_site = headers.get(SEC_FETCH_SITE).is_some_and(|site| site != "none" && site != "same-origin");
-    match query.get("once").map(|secret| node.login_links.take(secret, (node.now)(), is_from_another_site)) {
+    match query.get("once").map(|secret| node.login_links.take(secret)) {
         None => Ok(page(&headers, next, None)),
         Some(Err(message)) => Ok(page(&headers, next, Some(message))),
         Some(Ok(key)) => Ok(start_session(&node, &key, next, &context).await?),
@@ -191,32 +182,22 @@ mod tests {
     #[test]
     fn login_link_works_only_once() {
         let links = LoginLinks::default();
-        let path = links.add([7; 16], "fk_…", None);
+        let path = links.add([7; 16], "fk_…");
         let secret = path.strip_prefix("/login?once=").expect("login path");
-        assert_eq!(links.take(secret, Timestamp(0), true).as_deref(), Ok("fk_…"));
-        assert!(links.take(secret, Timestamp(0), false).is_err());
-    }
-
-    #[test]
-    fn requested_link_expires_and_cannot_be_opened_by_another_site() {
-        let links = LoginLinks::default();
-        for byte in [1, 2] {
-            links.add([byte; 16], "fk_…", Some(Timestamp(10)));
-        }
-        let works = |byte: u8, now, is_foreign| links.take(&hex(&[byte; 16]), Timestamp(now), is_foreign).is_ok();
-        assert_eq!([works(1, 9, true), works(1, 9, false), works(2, 10, false)], [false, true, false]);
+        assert_eq!(links.take(secret).as_deref(), Ok("fk_…"));
+        assert!(links.take(secret).is_err());
     }
 
     #[test]
     fn key_evicts_only_its_own_links() {
         let links = LoginLinks::default();
         let spelled = |label: &str, id| key::compose(label, KeyId(id), &[7; key::SECRET_BYTES]);
-        links.add([255; 16], &spelled("quiet", 1), None);
+        links.add([255; 16], &spelled("quiet", 1));
         for number in 0..5000u128 {
-            links.add(number.to_le_bytes(), &spelled(&number.to_string(), 2), None);
+            links.add(number.to_le_bytes(), &spelled(&number.to_string(), 2));
         }
-        assert_eq!(links.take(&hex(&[255; 16]), Timestamp(0), false), Ok(spelled("quiet", 1)));
-        assert!(links.take(&hex(&[0; 16]), Timestamp(0), false).is_err());
+        assert_eq!(links.take(&hex(&[255; 16])), Ok(spelled("quiet", 1)));
+        assert!(links.take(&hex(&[0; 16])).is_err());
     }
 
     #[test]

@@ -15,7 +15,7 @@ const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-
     connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// Set by the browser: how the page that initiated a request relates to this site.
-pub const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// An error from a page handler. [`protect`] renders it as an error page.
 pub struct PageError(Box<Problem>);
@@ -42,6 +42,7 @@ pub async fn protect(State(site): State<Arc<Site>>, request: Request, next: Next
     let started = Instant::now();
     let theme = theme(request.headers());
     let fetch_site = request.headers().get(SEC_FETCH_SITE).cloned();
+    let is_relayed = request.headers().contains_key(forge_api::key::DASHBOARD_HEADER);
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     let path = request.uri().path_and_query().filter(|_| is_read).map_or("/", |path| path.as_str()).to_string();
     let rejection = if !is_read && !is_same_origin(&request) {
@@ -59,6 +60,7 @@ pub async fn protect(State(site): State<Arc<Site>>, request: Request, next: Next
     // Take the problem out of the response, or the node would render it as JSON.
     if let Some(problem) = response.extensions_mut().remove::<Problem>() {
         response = match problem.code {
+            Code::Unauthenticated if is_relayed => layout::problem(&problem, theme),
             // Browsers omit a `SameSite=Strict` cookie on links from other sites, but send it after our own redirect.
             Code::Unauthenticated if is_read && fetch_site.is_some_and(|site| site == "cross-site") => {
                 layout::client_redirect(&path)

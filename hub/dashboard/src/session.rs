@@ -26,6 +26,8 @@ const CLUSTER_CHARS: usize = 8;
 pub struct Session {
     pub api: Api,
     pub key: Key,
+    /// Whether `forge dashboard` supplies the key, so that there is no login to end.
+    pub is_relayed: bool,
     /// The selected project; `None` for a provider key.
     pub project: Option<Project>,
     /// Options for the project switcher, up to about 500. Empty if the key can see only one project.
@@ -84,8 +86,9 @@ impl FromRequestParts<Arc<Site>> for Session {
         let version: Version = public.get("/version").await?;
         let names = Cookies::of(&version);
         let missing = || Problem::new(Code::Unauthenticated, "not logged in");
-        let token = cookie(&parts.headers, &names.session).ok_or_else(missing)?;
-        let secret = &node.sessions.key(token, (node.now)()).ok_or_else(missing)?;
+        let relayed = parts.headers.get(key::DASHBOARD_HEADER).and_then(|value| value.to_str().ok());
+        let logged_in = || node.sessions.key(cookie(&parts.headers, &names.session)?, (node.now)());
+        let secret = &relayed.map(String::from).or_else(logged_in).ok_or_else(missing)?;
         let id = key::parse(secret).map_err(|error| Problem::new(Code::Unauthenticated, error))?.id;
         let mut api = Api::new(node.clone(), secret, &parts.extensions)?;
         let key: Key = api.get(format!("/v1/keys/{id}")).await?;
@@ -147,6 +150,7 @@ impl FromRequestParts<Arc<Site>> for Session {
         Ok(Session {
             api,
             key,
+            is_relayed: relayed.is_some(),
             project,
             projects: if projects.len() > 1 { projects } else { Vec::new() },
             version,

@@ -68,7 +68,7 @@ pub struct Services {
 impl Services {
     /// Returns the path of a single-use link that logs in to the dashboard with this API key.
     pub fn login_link(&self, key: &str) -> String {
-        self.login_links.add(self.hub.clock().random(), key, None)
+        self.login_links.add(self.hub.clock().random(), key)
     }
 
     /// Returns the REST URLs of all nodes.

@@ -116,7 +116,6 @@ async fn provider_key_sees_nothing_of_projects() {
         "projects",
         "providers",
     ];
-    assert!(allowed.remove("POST /v1/login-links"), "any key can log in to the dashboard");
     assert_eq!(allowed, lists.map(|list| format!("GET /v1/{list}")).into());
     assert_eq!(listed(&own.client, "/v1/projects", "id").await, Vec::<Value>::new());
     for query in [format!("subject={job}"), format!("project={PROJECT}"), "project=default".into()] {

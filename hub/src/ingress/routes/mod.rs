@@ -26,7 +26,6 @@ mod jobs;
 mod keys;
 mod ledger;
 mod log;
-mod login_links;
 mod payouts;
 mod plan;
 mod project_consent;
@@ -120,7 +119,6 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(keys::accept))
         .routes(routes!(users::list))
         .routes(routes!(users::show, users::change, users::remove))
-        .routes(routes!(login_links::create))
         .routes(routes!(providers::create, providers::list))
         .routes(routes!(providers::show))
         .routes(routes!(payouts::request))

@@ -1,12 +1,17 @@
-//! `forge dashboard`: opens the dashboard in a browser, already logged in.
+//! `forge dashboard`: serves the dashboard on loopback, and opens it in a browser.
 
-use crate::session::{Session, ids};
+mod gateway;
+mod listener;
+
+use crate::session::{Session, contexts, ids};
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output;
+use anyhow::Context;
 use clap::Args;
-use forge_api::project::LoginLink;
-use forge_client::{Request, path};
+use forge_client::Request;
 use forge_event::AgentId;
+use gateway::Gateway;
+use listener::OwnConnections;
 use serde_json::json;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -16,15 +21,19 @@ use std::process::{Command, Stdio};
 #[command(after_help = "Examples:
   forge dashboard
   forge dashboard last         the page of your latest job
-  forge dashboard --no-open    only print the link, e.g. over SSH
+  forge dashboard --port 7480  after `ssh -L 7480:127.0.0.1:7480 HOST`
 
-The link logs in with your API key, once and within five minutes. $BROWSER selects the browser.")]
+This relays the hub's pages to 127.0.0.1 with your API key, until Ctrl-C. Other users of this
+machine cannot connect. $BROWSER selects the browser.")]
 pub struct Options {
     /// Job, sweep or agent ID, job name prefix, or `last` [default: the home page]
     id: Option<String>,
     /// Print the link without opening it
     #[arg(long)]
     no_open: bool,
+    /// Local port [default: any free one]
+    #[arg(long)]
+    port: Option<u16>,
 }
 
 pub async fn run(session: &Session, options: &Options) -> CommandResult {
@@ -39,16 +48,25 @@ pub async fn run(session: &Session, options: &Options) -> CommandResult {
     if page.is_none() && session.global.in_project.is_some() {
         output::warn("`--in-project` does not carry over; switch projects in the menu at the top right");
     }
-    let link: LoginLink = client.json(Request::post("/v1/login-links", &json!({}))).await?;
-    // Only the node that has just responded knows the link.
-    let url = path(&format!("{}{}", client.current_node(), link.path), &[("next", page)]);
+    // A wrong key or an unreachable hub is easier to understand here than in the browser.
+    client.send(Request::get("/v1/projects?limit=1")).await?;
+    let listener =
+        OwnConnections::bind(options.port.unwrap_or(0)).await.context("cannot listen; choose another `--port`")?;
+    let (_, context) = contexts::resolve(&session.global)?;
+    let client = Session::new(&context, session.global.clone())?.client;
+    let gateway = Gateway::new(client, &context.key.unwrap_or_default(), listener.address, page)?;
+    let url = gateway.link();
     match format.is_json() {
-        true => output::json(&json!({"url": url, "expires_at": link.expires_at})),
+        true => output::json(&json!({"url": url})),
         false => output::out(&format!("{url}\n")),
     }
-    match browser().filter(|_| format.is_table() && !options.no_open) {
-        Some(browser) => open(&browser, &url),
-        None => output::hint(format, "open this link in a browser; it works once, within five minutes"),
+    if let Some(browser) = browser().filter(|_| format.is_table() && !options.no_open) {
+        open(&browser, &url);
+    }
+    output::note(format, "The dashboard is at this link until you press Ctrl-C.");
+    tokio::select! {
+        served = axum::serve(listener, gateway.router()) => served.context("serving the dashboard")?,
+        _ = tokio::signal::ctrl_c() => {}
     }
     Ok(0)
 }
