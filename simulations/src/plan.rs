@@ -178,6 +178,11 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Returns whether the project is unlimited, and starts without credits.
+    pub fn is_unlimited(&self) -> bool {
+        self.seed % 3 == 2
+    }
+
     pub fn of(seed: u64) -> Plan {
         let rng = &mut SimRng::of(seed, "plan");
         let agents = rng.between(4, 6);

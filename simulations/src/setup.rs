@@ -58,8 +58,11 @@ async fn try_form(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let credits = CreditsIssued { project: PROJECT, amount: Credits(CREDITS), reference: "start".into() };
-    admin(cluster, "money", credits.into()).await?;
+    let funding: Event = match plan.is_unlimited() {
+        true => ProjectChanged { project: PROJECT, name: None, weight: None, is_unlimited: Some(true) }.into(),
+        false => CreditsIssued { project: PROJECT, amount: Credits(CREDITS), reference: "start".into() }.into(),
+    };
+    admin(cluster, "money", funding).await?;
     let quota = Quota { blob_count: plan.blob_count_max, ..Quota::default() };
     admin(cluster, "quota", QuotaSet { project: PROJECT, quota, replaces: None }.into()).await?;
     if let Some(limit) = plan.search_limit {

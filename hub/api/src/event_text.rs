@@ -120,9 +120,13 @@ fn details(data: EventData) -> Option<String> {
         ProjectConsentSet { provider, is_allowed: true } => format!("Provider {provider} allowed to run commands"),
         ProjectConsentSet { provider, .. } => format!("Provider {provider} no longer allowed to run commands"),
         ProjectCreated { name, .. } => format!("Project “{name}” created"),
-        ProjectChanged { name, weight } => {
-            let changes =
-                [name.map(|name| format!("renamed to “{name}”")), weight.map(|n| format!("weight set to {n}"))];
+        ProjectChanged { name, weight, unlimited } => {
+            let limit = unlimited.map(|is_on| if is_on { "made unlimited" } else { "limited to its balance" });
+            let changes = [
+                name.map(|name| format!("renamed to “{name}”")),
+                weight.map(|n| format!("weight set to {n}")),
+                limit.map(String::from),
+            ];
             capitalize(&changes.into_iter().flatten().reduce(|first, second| format!("{first}, {second}"))?)
         }
         KeyCreated { label, is_invitation: true, .. } => format!("Invitation created for {label}"),

@@ -82,6 +82,9 @@ pub struct Project {
     /// All configured limits, including `quota`. Null means that the default applies.
     pub quota_overrides: QuotaRequest,
     pub weight: u16,
+    /// Whether jobs run regardless of the balance. Clients then show no credits or trust levels.
+    pub unlimited: bool,
+    /// The balance, which is negative if the project has used more than it was issued.
     pub available: String,
     pub escrow: String,
     pub vmem: VMem,

@@ -47,12 +47,14 @@ request! {
         name: Option<String> = optional(line("research")),
         /// Fair-share weight relative to other projects.
         weight: Option<u16> = optional(Type::Integer(1..=1000)),
+        /// Whether jobs run regardless of the project's balance, which then becomes negative.
+        unlimited: Option<bool> = optional(Type::Boolean),
     }
 }
 
 pub fn project_change(body: &Value, project: ProjectId) -> Validated<ProjectChanged> {
-    let ProjectChangeRequest { name, weight } = Request::read(body)?;
-    Ok(ProjectChanged { project, name, weight })
+    let ProjectChangeRequest { name, weight, unlimited } = Request::read(body)?;
+    Ok(ProjectChanged { project, name, weight, is_unlimited: unlimited })
 }
 
 request! {

@@ -23,8 +23,6 @@ from .errors import ForgeError
 
 START_SECONDS = 120
 LOG_LINES_MAX = 15
-#: Running tasks reserve the price of their time limit, which must never hold up work on one's own machine.
-CREDITS = 10**9
 TASK_MEMORY_BYTES_MIN = 256 << 20
 
 # Arguments: the signal that stops the hub, the folder to remove, and the hub's command line. It stops the hub when
@@ -145,7 +143,7 @@ class LocalClient(Client):
             # Jobs and executors keep the transport, and thereby the hub, alive.
             weakref.finalize(transport, self._process.stop)
             self._open(transport)
-            self.request("POST", f"/v1/projects/{ready['project']}/credits", {"amount": str(CREDITS)})
+            self.request("PATCH", f"/v1/projects/{ready['project']}", {"unlimited": True})
             agents = self.request("GET", "/v1/agents", limit=500)["data"]
             self._capacity = next(agent["capacity"] for agent in agents if agent["anchor"])
         except BaseException:

@@ -20,6 +20,7 @@ pub fn project(id: ProjectId, project: &ProjectRecord, world: &World, used_bytes
         quota: project.quota.credits.map(|q| q.to_string()),
         quota_overrides: quota_body(&project.quota),
         weight: project.weight,
+        unlimited: project.is_unlimited,
         available: text::signed_credits(world.ledger.balance(Account::ProjectAvailable(id))),
         escrow: world.ledger.escrow(id).to_string(),
         allowed_providers: providers().map(|id| id.to_string()).collect(),

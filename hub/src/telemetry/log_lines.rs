@@ -84,7 +84,8 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
             line!(info, index, "API key created", %created, label = e.label, provider = e.provider.map(display), key);
         }
         Event::ProjectChanged(e) => {
-            line!(info, index, "project changed", project = %e.project, name = e.name, weight = e.weight, key);
+            let unlimited = e.is_unlimited;
+            line!(info, index, "project changed", project = %e.project, name = e.name, weight = e.weight, unlimited, key);
         }
         Event::ProjectRetentionSet(e) => {
             let period = e.period.map_or("none".into(), show_period);

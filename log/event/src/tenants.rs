@@ -25,6 +25,8 @@ pub struct ProjectChanged {
     pub name: Option<String>,
     /// Applies to the shards that are assigned from now on.
     pub weight: Option<u16>,
+    /// Whether the project may overdraw its balance.
+    pub is_unlimited: Option<bool>,
 }
 
 /// A project's limits. Where a field is `None`, the hub's default applies, if there is one.

@@ -2,6 +2,7 @@
 
 use super::{Cost, Explainer, Explanation, NAMED_DEPENDENCIES_MAX, Reason, Remedy, Why, message, unit_of};
 use crate::jobs::{Job, JobState};
+use crate::ledger::Account;
 use crate::rules::{Escrow, reservation, stage_cost, stage_price};
 use alloc::format;
 use alloc::string::String;
@@ -185,9 +186,8 @@ impl Explainer<'_> {
 
     fn missing_credits(&self, id: JobId, job: &Job) -> Option<Credits> {
         let cost = Escrow::of(self, id).map(|escrow| Credits(escrow.shortfall(1))).or_else(|| stage_cost(self, id))?;
-        let available = self.ledger.available(job.project());
-        let missing = cost.0.saturating_sub(available.0);
-        (missing > 0).then_some(Credits(missing))
+        let balance = self.ledger.balance(Account::ProjectAvailable(job.project()));
+        (cost > self.spendable(job.project())).then(|| Credits(cost.0.saturating_add_signed(-balance)))
     }
 
     /// An admitted job reports the reason of its first pending shard.

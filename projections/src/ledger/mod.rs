@@ -138,9 +138,9 @@ impl Ledger {
         self.balances().map(|(_, balance)| balance).sum()
     }
 
-    /// Returns the credits that a project can spend.
+    /// Returns a project's balance, or zero if it is overdrawn.
     pub fn available(&self, project: ProjectId) -> Credits {
-        Credits(self.balance(Account::ProjectAvailable(project)).unsigned_abs())
+        Credits(self.balance(Account::ProjectAvailable(project)).max(0).unsigned_abs())
     }
 
     /// Returns the credits that are reserved for a project's open jobs.

@@ -36,9 +36,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.cluster.apply(event, now);
         }
 
-        Event::ProjectCreated(_) | Event::ProjectChanged(_) => {
-            world.tenants.apply(event, now.index);
-        }
+        Event::ProjectCreated(_) => world.tenants.apply(event, now.index),
         Event::KeyCreated(_)
         | Event::KeyRevoked(_)
         | Event::InvitationAccepted(_)
@@ -54,6 +52,10 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.scheduler.workers_mut().forget_project(e.project);
             world.tenants.apply(event, now.index);
             payments::apply(world, event, adapters);
+        }
+        Event::ProjectChanged(e) => {
+            world.tenants.apply(event, now.index);
+            jobs::funding::refresh(world, e.project);
         }
         Event::QuotaSet(e) => {
             world.tenants.apply(event, now.index);

@@ -21,6 +21,9 @@ const EXPIRED_AGENTS_MAX: usize = 1024;
 /// Applies an event of the ledger, and its consequences for the other subsystems.
 pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
     let now = world.now();
+    if let Event::CreditHeld(e) = event {
+        assert!(e.amount <= world.spendable(e.project), "only an unlimited project may overdraw its balance");
+    }
     let entries = world.ledger.apply(event, &world.jobs, now);
     match event {
         Event::CreditHeld(e) => funding::funded(world, e, adapters),

@@ -151,6 +151,7 @@ impl Tenants {
             Event::ProjectChanged(e) => {
                 let project = self.project_mut(e.project);
                 project.weight = e.weight.unwrap_or(project.weight);
+                project.is_unlimited = e.is_unlimited.unwrap_or(project.is_unlimited);
                 if let Some(name) = &e.name {
                     project.name.clone_from(name);
                 }

@@ -31,6 +31,8 @@ pub struct Project {
     pub quota_set: EventIndex,
     /// The project's fair share of the agents, relative to the weights of other projects.
     pub weight: u16,
+    /// Whether the project may overdraw its balance.
+    pub is_unlimited: bool,
     /// The number of events that belong to the project.
     pub seq: u64,
     /// The project's own retention period. See [`World::retention_of`](crate::World::retention_of).

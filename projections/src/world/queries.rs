@@ -118,6 +118,17 @@ impl World {
         Some(self.agents.get(agent)?.provider)
     }
 
+    /// Returns the most that a project's balance lets it reserve.
+    pub fn spendable(&self, project: ProjectId) -> Credits {
+        let is_unlimited = self.is_unlimited(project);
+        if is_unlimited { forge_event::unit::CREDITS_MAX } else { self.ledger.available(project) }
+    }
+
+    /// Returns whether a project exists and may overdraw its balance.
+    pub fn is_unlimited(&self, project: ProjectId) -> bool {
+        self.tenants.project(project).is_some_and(|project| project.is_unlimited)
+    }
+
     /// Returns the state of an enrolled agent.
     pub fn agent_state(&self, id: AgentId) -> AgentState {
         match self.agents[id].session {

@@ -29,6 +29,7 @@ mod nodes_stay_up;
 mod one_final_result;
 mod one_outcome_per_task;
 pub mod only_changed_tasks_run;
+mod only_unlimited_projects_overdraw;
 mod only_unstarted_tasks_move;
 mod open_jobs_keep_their_blobs;
 mod pay_within_core_time;
@@ -168,6 +169,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(preemptions_are_bounded::PreemptionsAreBounded::default()),
         Box::new(bugs_are_contained::BugsAreContained::default()),
         Box::new(hub_trouble_costs_nothing::HubTroubleCostsNothing::default()),
+        Box::new(only_unlimited_projects_overdraw::OnlyUnlimitedProjectsOverdraw::default()),
         Box::new(nodes_stay_up::NodesStayUp),
         Box::new(every_job_ends::EveryJobEnds),
     ]

@@ -33,4 +33,5 @@ mod sweeps;
 mod task_logs;
 mod tasks;
 mod trust_level;
+mod unlimited;
 mod work_memory;

@@ -33,17 +33,20 @@ pub enum Verb {
         #[arg(long)]
         weight: Option<u16>,
     },
-    /// Change a project's name or fair-share weight
+    /// Change a project's name, its fair-share weight, or whether it is unlimited
     #[command(after_help = "Examples:\n  forge project set ocean --weight 300\n  forge project set p7 --name ocean")]
     Set {
         /// Project ID or name
         id: String,
         /// New name
-        #[arg(long, required_unless_present = "weight")]
+        #[arg(long, required_unless_present_any = ["weight", "unlimited"])]
         name: Option<String>,
         /// Fair-share weight relative to other projects, from 1 to 1000; also applies to running jobs
         #[arg(long)]
         weight: Option<u16>,
+        /// Run jobs regardless of the balance, and show no credits; `--unlimited=false` ends that
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        unlimited: Option<bool>,
     },
     /// Show or change a project's quota
     #[command(
@@ -244,9 +247,9 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Create { name, quota, weight } => {
             session.print(Request::post("/v1/projects", &ProjectRequest { name, quota, weight }), PROJECT).await
         }
-        Verb::Set { id, name, weight } => {
+        Verb::Set { id, name, weight, unlimited } => {
             let path = format!("/v1/projects/{}", ids::PROJECT.find(client, &id).await?);
-            session.print(Request::patch(path, &ProjectChangeRequest { name, weight }), PROJECT).await
+            session.print(Request::patch(path, &ProjectChangeRequest { name, weight, unlimited }), PROJECT).await
         }
         Verb::Retention { id, period } => super::deletion::retention(session, &id, period).await,
         Verb::Allow(consent) => {

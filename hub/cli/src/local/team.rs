@@ -5,9 +5,8 @@ use crate::session::invitation::{self, Invitation, TEAM};
 use crate::terminal::fail::Failure;
 use crate::terminal::output;
 use anyhow::Context;
-use forge_api::ledger::Transfer;
 use forge_api::project::{NewKey, Project};
-use forge_api::requests::{CreditsRequest, KeyRequest};
+use forge_api::requests::{KeyRequest, ProjectChangeRequest};
 use forge_api::user::{User, UserChangeRequest};
 use forge_client::Request;
 use forge_event::{Scope, UserId};
@@ -19,8 +18,6 @@ use std::path::{Path, PathBuf};
 
 /// Exists in the data directory until the set-up is complete, so that an interrupted one is repeated.
 const PENDING_FILE: &str = "setup-pending";
-/// Three million core-years at the default price: usage is recorded, but never limited.
-const CREDITS: &str = "1000000000000";
 /// An address outside every local network (RFC 5737).
 const ELSEWHERE: &str = "192.0.2.1:9";
 
@@ -84,8 +81,8 @@ pub async fn set_up(data: &Path, url: String) -> Result<Option<SetUp>, Failure> 
         Failure::from(error).with_fix("this machine has to reach the hub too; start it with another `--advertise HOST`")
     })?;
     let machines = invitation::for_machines(&client, &project, None).await?;
-    let credits = CreditsRequest { amount: CREDITS.into(), reference: Some("forge hub start".into()) };
-    let _: Transfer = client.post(&format!("/v1/projects/{PROJECT}/credits"), &credits).await?;
+    let unlimited = ProjectChangeRequest { name: None, weight: None, unlimited: Some(true) };
+    client.send(Request::patch(format!("/v1/projects/{PROJECT}"), &unlimited)).await?;
     let key = adopt_first_user(&client).await?;
     let mut context = Invitation { urls, ca_pem: Some(ca_pem), key }.into_context()?;
     context.project = Some(project.id.clone());

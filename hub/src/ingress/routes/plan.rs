@@ -178,7 +178,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let high =
         if plan.last && metering.is_none() { Some(Credits(cost)) } else { limit.filter(|limit| limit.0 >= cost) };
 
-    if available < cost as i128 {
+    if world.spendable(fact.project).0 < cost {
         let available = text::signed_credits(available);
         warnings.push(format!(
             "the job needs {} credits to start, but the project has {available}; ask an operator for more",

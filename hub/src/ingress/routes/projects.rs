@@ -66,7 +66,7 @@ pub(super) fn project_body(world: &World, id: ProjectId) -> Result<Project, Prob
     Ok(bodies::project(id, project, world, world.accumulator_bytes_by_project().remove(&id).unwrap_or(0)))
 }
 
-/// Changes a project's name or fair-share weight.
+/// Changes a project's name, its fair-share weight, or whether it is unlimited.
 ///
 /// A new weight applies to the shards that are assigned from now on, including those of running jobs.
 #[utoipa::path(patch, path = "/v1/projects/{id}", operation_id = "changeProject", tag = "projects",

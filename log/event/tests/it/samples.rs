@@ -93,7 +93,8 @@ pub fn events() -> Vec<Event> {
             .into(),
         LogPruned { first: EventIndex(1), last: EventIndex(65_540), at: Timestamp(1_000), head: digest(6) }.into(),
         ProjectCreated { name: "ocean".into(), quota: Some(Credits(1)), weight: 3 }.into(),
-        ProjectChanged { project: ProjectId(3), name: Some("sea".into()), weight: Some(300) }.into(),
+        ProjectChanged { project: ProjectId(3), name: Some("sea".into()), weight: Some(300), is_unlimited: Some(true) }
+            .into(),
         KeyCreated {
             label: "ci".into(),
             user: Some(UserId(5)),

@@ -119,7 +119,9 @@ event_data! { |e, cx|
     }
 
     ProjectCreated "project.created" { name: String, quota: Option<String>, weight: u16 }
-    ProjectChanged "project.changed" { name: Option<String>, weight: Option<u16> }
+    ProjectChanged "project.changed" {
+        name: Option<String>, weight: Option<u16>, unlimited: Option<bool> = e.is_unlimited,
+    }
     QuotaSet "quota.set" {
         credits: Option<String> = e.quota.credits.export(),
         shards: Option<u64> = e.quota.shards,

@@ -34,9 +34,9 @@ pub enum Account {
 }
 
 impl Account {
-    /// Returns whether the balance may be negative, which only the hub's own accounts and equity may.
+    /// Returns whether the balance may be negative, which that of a project can become only while it is unlimited.
     pub fn may_be_negative(self) -> bool {
-        matches!(self, Account::HubFee | Account::HubRounding | Account::HubVerification | Account::EquityIssued)
+        !matches!(self, Account::JobEscrow(_) | Account::ProviderHeld(_) | Account::ProviderPayable(_))
     }
 }
 

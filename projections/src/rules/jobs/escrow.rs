@@ -75,7 +75,7 @@ impl<'w> Escrow<'w> {
         let id = self.job.project();
         let project = &world.tenants[id];
         let held = self.job.hold.map_or(0, |hold| hold.amount.0);
-        let available = world.ledger.available(id);
+        let available = world.spendable(id);
         let reserved = world.ledger.escrow(id);
         let own = self.job.submitted.limits.max_credits();
         let spent = Credits(self.job.charged);

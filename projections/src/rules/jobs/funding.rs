@@ -47,7 +47,7 @@ pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> 
     check_accumulator_quota(world, job)?;
     let id = job.project();
     let project = &world.tenants[job.project()];
-    let available = world.ledger.available(id);
+    let available = world.spendable(id);
     let reserved = world.ledger.escrow(id);
     if cost > available {
         return reject(CreditLimit::Balance { available, reserved });

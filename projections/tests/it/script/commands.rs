@@ -82,7 +82,9 @@ impl Runner {
             }
             ["set", "project", name] => {
                 let weight = Some(command.number("weight", 1) as u16);
-                self.hub.api_fact(ProjectChanged { project: self.projects[name], name: command.text("name"), weight })
+                let is_unlimited = command.text("unlimited").map(|value| value == "true");
+                let project = self.projects[name];
+                self.hub.api_fact(ProjectChanged { project, name: command.text("name"), weight, is_unlimited })
             }
             [verb @ ("issue" | "revoke"), amount, "credits", _, project] => {
                 let project = self.projects[project];
