@@ -85,12 +85,13 @@ pub struct Agent {
     pub drain: Option<Drain>,
     #[schema(value_type = schema::TrustLevel)]
     pub trust_level: TrustLevel,
-    /// Null if the trust level has never changed.
+    /// Null if the trust level has never changed, and for a project's members.
     pub trust_level_change: Option<TrustLevelChange>,
-    /// Number of results that passed a spot check.
-    pub confirmed: u64,
+    /// Number of results that passed a spot check. Null for a project's members.
+    pub confirmed: Option<u64>,
     /// Maximum number of concurrent leases at the agent's trust level, not counting the tasks of commands.
-    pub lease_limit: u32,
+    /// Null for a project's members.
+    pub lease_limit: Option<u32>,
     /// CPU class.
     pub class: String,
     /// `MODEL:COUNT:MEMORY`, with the memory per GPU. Count and memory are omitted if unknown.
@@ -135,7 +136,7 @@ pub struct Agent {
     /// Length of the agent's result chain.
     pub position: u64,
     pub signed: u64,
-    /// Measured speeds of the agent's CPU class, one per job kind.
+    /// Measured speeds of the agent's CPU class, one per job kind. Empty for a project's members.
     pub rates: Vec<MeasuredRate>,
 }
 

@@ -2,7 +2,7 @@
 
 use forge_api::agent::{Agent, AllowedCommands, Drain, Enrolment, MeasuredRate, Provider, TrustLevelChange};
 use forge_api::text;
-use forge_event::{AgentId, CommandConsent, Credits, EventIndex, ProviderId, Timestamp};
+use forge_event::{AgentId, CommandConsent, Credits, EventIndex, ProjectId, ProviderId, Timestamp};
 use forge_projections::World;
 use forge_projections::agents::{Agent as AgentRecord, Enrolment as EnrolmentRecord};
 use forge_projections::explain::Explainer;
@@ -11,9 +11,6 @@ use forge_projections::scheduler::{TimingProfile, TimingProfileKey};
 
 pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
     let capabilities = &agent.capabilities;
-    let CommandConsent { projects, network, unconfined, secrets, volumes } = capabilities.commands.clone();
-    let [secrets, volumes] =
-        [secrets, volumes].map(|offered| offered.iter().map(|(project, name)| format!("{project}:{name}")).collect());
     let reputation = &world.verification.trust()[id];
     let worker = &world.scheduler.workers()[id];
     let chain = &world.aggregation.chains()[id];
@@ -35,15 +32,15 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         drain: agent.drain.as_ref().map(|drain| Drain { since: drain.at.to_string(), reason: drain.reason.clone() }),
         trust_level: reputation.trust_level,
         trust_level_change,
-        confirmed: reputation.confirmed_count,
-        lease_limit: reputation.lease_limit().min(worker.window_max()),
+        confirmed: Some(reputation.confirmed_count),
+        lease_limit: Some(reputation.lease_limit().min(worker.window_max())),
         class: capabilities.cpu_class.clone(),
         gpu: capabilities.gpu.clone(),
         mem_bytes: capabilities.mem_bytes,
         region: capabilities.region.clone(),
         software: capabilities.software.clone(),
         kinds: capabilities.kinds.clone(),
-        commands: AllowedCommands { projects, network, unconfined, secrets, volumes },
+        commands: allowed_commands(capabilities.commands.clone()),
         capacity: worker.capacity.into(),
         reserved: worker.reserved.into(),
         node: agent.session.map(|s| s.node.to_string()),
@@ -69,6 +66,26 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
             .map(|(key, profile)| measured_rate(key, profile))
             .collect(),
     }
+}
+
+/// Describes an agent without its spot checks, and without what it offers to or has run for other projects.
+pub fn agent_for_member(id: AgentId, project: ProjectId, world: &World) -> Agent {
+    let record = &world.agents[id];
+    Agent {
+        trust_level_change: None,
+        confirmed: None,
+        lease_limit: None,
+        commands: allowed_commands(record.capabilities.commands.for_project(project, &world.tenants[project].name)),
+        rates: Vec::new(),
+        ..agent(id, record, world)
+    }
+}
+
+fn allowed_commands(consent: CommandConsent) -> AllowedCommands {
+    let CommandConsent { projects, network, unconfined, secrets, volumes } = consent;
+    let [secrets, volumes] =
+        [secrets, volumes].map(|offered| offered.iter().map(|(project, name)| format!("{project}:{name}")).collect());
+    AllowedCommands { projects, network, unconfined, secrets, volumes }
 }
 
 fn measured_rate(key: &TimingProfileKey, profile: &TimingProfile) -> MeasuredRate {

@@ -10,7 +10,7 @@ mod project;
 mod shard;
 mod task;
 
-pub use agent::{agent, enrolment, provider};
+pub use agent::{agent, agent_for_member, enrolment, provider};
 pub use attempts::AttemptHistory;
 pub use cluster::{payout, retention, verification_settings};
 pub use diff::{Subject, log_position};

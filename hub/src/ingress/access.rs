@@ -1,8 +1,9 @@
 //! Which projects, providers and agents an API key may refer to. Anything else is reported as not found, so that a key
 //! cannot learn whether it exists.
 
+use crate::bodies;
 use forge_api::{Code, Problem};
-use forge_event::{AgentId, ProjectId, ProviderId, Scope};
+use forge_event::{AgentId, Permission, ProjectId, ProviderId, Scope, UserRole};
 use forge_projections::World;
 use forge_projections::agents::Agent;
 use forge_projections::tenants::Key;
@@ -17,11 +18,18 @@ pub struct Access {
     /// Set for a provider key.
     pub provider: Option<ProviderId>,
     is_admin: bool,
+    /// Whether the key sees agents as their operator or provider does, rather than as a project's member.
+    inspects_agents: bool,
 }
 
 impl Access {
-    pub fn of(key: &Key) -> Access {
-        Access { project: key.project, provider: key.provider, is_admin: key.has(Scope::ClusterAdmin) }
+    pub fn of(key: &Key, role: Option<UserRole>) -> Access {
+        Access {
+            project: key.project,
+            provider: key.provider,
+            is_admin: key.has(Scope::ClusterAdmin),
+            inspects_agents: key.credential(role).may(Permission::InspectAgents),
+        }
     }
 
     pub fn sees_project(self, id: ProjectId) -> bool {
@@ -31,6 +39,22 @@ impl Access {
     /// Returns whether a key that may call a route about providers or agents sees this provider.
     pub fn sees_provider(self, id: ProviderId) -> bool {
         self.provider.is_none_or(|own| own == id)
+    }
+
+    /// Returns whether the key sees an enrolled agent. A member sees those that may run the project's tasks.
+    pub fn sees_agent(self, world: &World, id: AgentId) -> bool {
+        match self.inspects_agents {
+            true => self.sees_provider(world.agents[id].provider),
+            false => self.project.is_some_and(|project| world.is_agent_of(id, project)),
+        }
+    }
+
+    /// Describes an agent that the key sees, with as much detail as it may know.
+    pub fn describe_agent(self, world: &World, id: AgentId) -> forge_api::agent::Agent {
+        match self.project.filter(|_| !self.inspects_agents) {
+            Some(project) => bodies::agent_for_member(id, project, world),
+            None => bodies::agent(id, &world.agents[id], world),
+        }
     }
 
     /// Resolves a project's ID or name. An ID takes precedence, and is not checked for existence.
@@ -66,10 +90,10 @@ impl Access {
     /// Looks up an agent by its ID.
     ///
     /// # Errors
-    /// 404 if it does not exist or the key belongs to another provider.
+    /// 404 if it does not exist or the key does not see it.
     pub fn agent<'w>(self, world: &'w World, text: &str) -> Result<(AgentId, &'w Agent), Problem> {
         let found = text.parse::<AgentId>().ok().and_then(|id| Some((id, world.agents.get(id)?)));
-        let found = found.filter(|(_, agent)| self.sees_provider(agent.provider));
+        let found = found.filter(|(id, _)| self.sees_agent(world, *id));
         found.ok_or_else(|| Problem::not_found(format!("agent {text}")))
     }
 }

@@ -72,7 +72,8 @@ impl FromRequestParts<RestState> for ApiRequest {
         let presented = presented_key(&parts.headers)?;
         let key = authenticate(&rest.hub, &presented).await?;
         let key_project = key.project;
-        let access = Access::of(&key);
+        let role = rest.hub.read(|world| world.tenants.users().role_of(&key));
+        let access = Access::of(&key, role);
         let tenant = key.tenant();
         let (remaining, counted) = rest.rate_limits.count(presented.id, key_project);
         if let Some(caller) = parts.extensions.get::<Caller>() {
@@ -100,7 +101,7 @@ impl FromRequestParts<RestState> for ApiRequest {
             deadline: parts.extensions.get::<Deadline>().expect("every request has a deadline").0,
             parameters,
             user: key.user,
-            role: rest.hub.read(|world| world.tenants.users().role_of(&key)),
+            role,
             key_record: key,
             permission,
             target,

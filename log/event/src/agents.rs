@@ -105,6 +105,15 @@ impl CommandConsent {
         self.projects.iter().any(|entry| CommandConsent::is_entry_for(entry, project, name))
     }
 
+    /// Returns the part of the consent that concerns the project with this ID and name.
+    pub fn for_project(&self, project: ProjectId, name: &str) -> CommandConsent {
+        let mut own = self.clone();
+        own.projects.retain(|entry| CommandConsent::is_entry_for(entry, project, name));
+        own.secrets.retain(|(entry, _)| CommandConsent::is_entry_for(entry, project, name));
+        own.volumes.retain(|(entry, _)| CommandConsent::is_entry_for(entry, project, name));
+        own
+    }
+
     /// Returns those of the `wanted` secrets or volumes that are not `offered` to the project with this ID and name.
     pub fn missing<'a>(
         wanted: &'a [String],

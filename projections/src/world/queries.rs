@@ -129,6 +129,13 @@ impl World {
         self.tenants.project(project).is_some_and(|project| project.is_unlimited)
     }
 
+    /// Returns whether an agent's owner and a project have both agreed that the agent runs the project's tasks.
+    pub fn is_agent_of(&self, id: AgentId, project: ProjectId) -> bool {
+        let agent = &self.agents[id];
+        self.tenants.project(project).is_some_and(|known| agent.capabilities.commands.allows(project, &known.name))
+            && self.scheduler.workers().allowed_providers(project).any(|provider| provider == agent.provider)
+    }
+
     /// Returns the state of an enrolled agent.
     pub fn agent_state(&self, id: AgentId) -> AgentState {
         match self.agents[id].session {

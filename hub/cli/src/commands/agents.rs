@@ -185,7 +185,10 @@ const DETAILS: &[Column<Agent>] = &[
     column("gpu", gpus),
     column("scratch", |agent| line(agent.reserved_scratch())),
     column("load", |agent| agent.load().unwrap_or_default()),
-    column("leases", |agent| format!("{} (its trust level allows {})", agent.leases, agent.lease_limit)),
+    column("leases", |agent| match agent.lease_limit {
+        Some(limit) => format!("{} (its trust level allows {limit})", agent.leases),
+        None => agent.leases.to_string(),
+    }),
     field!("node", node),
     column("link", |agent| agent.link().unwrap_or_default()),
     column("results", results),
@@ -204,13 +207,7 @@ pub const STATUS: &[Column<AgentStatus>] = &[
     column("drained", |status| drain(&status.agent)),
     column("status", |status| join(&status.explanation, "", |explanation| explanation.headline.clone())),
     column("suggestions", |status| join(&status.explanation, "", crate::jobs::explain::suggestions)),
-    column("trust level", |status| match &status.agent {
-        // A trusted agent's lease limit is far above what its slots can use.
-        agent if agent.trust_level == TrustLevel::Trusted => trust_level(agent),
-        agent => {
-            format!("{} (limited to {} at a time)", trust_level(agent), counted(agent.lease_limit.into(), "shard"))
-        }
-    }),
+    column("trust level", |status| trust_level_with_limit(&status.agent)),
     column("trust changed", |status| trust_change(&status.agent)),
     column("results", |status| results(&status.agent)),
     column("slowdown", |status| relative_latency(&status.agent)),
@@ -284,6 +281,12 @@ fn trust_level(agent: &Agent) -> String {
     format!("{}{}", agent.trust_level, if agent.anchor { ", anchor" } else { "" })
 }
 
+fn trust_level_with_limit(agent: &Agent) -> String {
+    // A trusted agent's lease limit is far above what its slots can use.
+    let limit = agent.lease_limit.filter(|_| agent.trust_level != TrustLevel::Trusted);
+    trust_level(agent) + &join(limit, "", |limit| format!(" (limited to {} at a time)", counted(limit.into(), "shard")))
+}
+
 /// Formats a reservation for a table.
 fn cell(reserved: Reserved) -> String {
     reserved.share().map_or(NONE.into(), |_| reserved.to_string())
@@ -303,7 +306,8 @@ fn trust_change(agent: &Agent) -> String {
 }
 
 fn results(agent: &Agent) -> String {
-    format!("{} accepted, {} confirmed, {} failed", agent.accepted, agent.confirmed, agent.failed)
+    let confirmed = join(agent.confirmed, "", |count| format!(", {count} confirmed"));
+    format!("{} accepted{confirmed}, {} failed", agent.accepted, agent.failed)
 }
 
 /// Formats the agent's time per shard relative to what is typical for its CPU class.

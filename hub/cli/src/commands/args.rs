@@ -79,7 +79,7 @@ Without a terminal, it prints one snapshot.")]
     /// Back up the cluster, and verify or restore backups
     #[command(subcommand)]
     Backup(backup::Verb),
-    /// Manage the cluster's agents and their trust levels
+    /// List and manage the machines that run jobs
     Agents {
         #[command(subcommand)]
         verb: Option<agents::Verb>,

@@ -12,6 +12,7 @@ use forge_api::Problem;
 use forge_api::agent::{Agent, MeasuredRate, Provider, TrustLevel};
 use forge_api::readable::{grouped, rounded_to};
 use forge_api::requests::JustificationRequest;
+use forge_event::Permission;
 use maud::{Markup, html};
 use serde_json::json;
 
@@ -52,16 +53,18 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let provider: Option<Provider> = session.api.get_if_allowed(format!("/v1/providers/{}", agent.provider)).await?;
     let title = format!("Agent {id}");
     let command = format!("forge agents show {id}");
+    let may_inspect = session.may(Permission::InspectAgents);
     let details = html! {
         (status(agent.state.name()))
         (status(agent.trust_level.name()))
         @if !agent.host.is_empty() { span { (agent.host) } }
         span { (agents::region_and_class(&agent)) }
         @if agent.anchor { span title="Run by the operator; its results settle disputes" { "Anchor" } }
-        (link(&with_query("/log", [("type", "agent.*"), ("subject", &*id)]), "View events"))
+        @if may_inspect { (link(&with_query("/log", [("type", "agent.*"), ("subject", &*id)]), "View events")) }
     };
+    let actions = html! { @if may_inspect && session.past.is_none() { (actions(&session, &agent)) } };
     let main = html! {
-        (page_header(&title, Some(details), html! { @if session.past.is_none() { (actions(&session, &agent)) } }))
+        (page_header(&title, Some(details), actions))
         (stats(&agent))
         div class="with-sidebar" {
             div {
@@ -123,7 +126,7 @@ fn stats(agent: &Agent) -> Markup {
         .add("Running shards", agent.leases.min(agent.slots))
         .add("Queued shards", agent.leases.saturating_sub(agent.slots))
         .add("Accepted results", grouped(agent.accepted))
-        .add("Confirmed results", grouped(agent.confirmed))
+        .add_if_some("Confirmed results", agent.confirmed.map(grouped))
         .add("Failure rate", agents::failure_rate(agent))
         .add("Slowdown", agents::slowdown(agent))
         .stats()

@@ -1,7 +1,7 @@
 //! The agent list, with a breakdown by region and CPU class, and the verification settings.
 
+use super::enrolment;
 use super::log::FAILED_CHECKS;
-use super::{enrolment, providers};
 use crate::api::with_query;
 use crate::charts::bar;
 use crate::components::{
@@ -11,7 +11,7 @@ use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Query;
-use forge_api::agent::{Agent, AgentGroup, AgentState, AgentSummary, Provider, TrustLevel};
+use forge_api::agent::{Agent, AgentGroup, AgentState, AgentSummary, TrustLevel};
 use forge_api::page;
 use forge_api::readable::grouped;
 use forge_api::resources::Reserved;
@@ -19,7 +19,7 @@ use forge_api::verification::{Setting, Settings};
 use forge_event::Permission;
 use maud::{Markup, html};
 use serde::Deserialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 const PAGE_SIZE: &str = "100";
 const COLUMNS: [(&str, &str); 13] = [
@@ -73,9 +73,8 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     let summary: AgentSummary = session.api.get("/v1/agents/summary").await?;
     let query = params.filters().into_iter().chain([("limit", PAGE_SIZE), ("page_token", &params.page)]);
     let agents: page::Page<Agent> = session.api.get(with_query("/v1/agents", query)).await?;
-    let providers = providers::by_id(&session).await?;
-    let settings: Option<Settings> =
-        if session.is_provider() { None } else { Some(session.api.get("/v1/verification").await?) };
+    let is_operator = session.may(Permission::InspectAgents) && !session.is_provider();
+    let settings: Option<Settings> = if is_operator { Some(session.api.get("/v1/verification").await?) } else { None };
     let (connected, busy) = connected_and_busy(&summary);
     let stats = Properties::new()
         .add("Enrolled", grouped(summary.total))
@@ -86,14 +85,18 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     // The API has no count of the agents that match a filter.
     let total = (!params.is_filtered()).then_some(summary.total);
     let actions = html! {
-        @if !session.is_provider() { a class="btn" href="/providers" { "Providers" } }
+        @if is_operator { a class="btn" href="/providers" { "Providers" } }
         (enrolment::add_button(&session))
     };
     let main = html! {
         (page_header("Agents", None, actions))
         @if summary.total == 0 {
             (empty_state("No agents", html! {
-                p class="muted" { "Jobs run on agents. A machine appears here as soon as its agent has enrolled." }
+                p class="muted" {
+                    "Jobs run on agents. A machine appears here as soon as its agent "
+                    @if session.may(Permission::InspectAgents) { "has enrolled." }
+                    @else { "may run this project’s commands." }
+                }
             }))
         } @else {
             (stats.stats())
@@ -108,7 +111,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
                         }
                     }))
                 } @else {
-                    (table(&COLUMNS, agents.data.iter().map(|agent| row(&session, agent, &providers))))
+                    (table(&COLUMNS, agents.data.iter().map(|agent| row(&session, agent))))
                 }
                 (pagination(agents.data.len(), total, "agent", agents.next_page_token.as_deref().map(next_url)))
             }
@@ -231,14 +234,13 @@ fn select(name: &str, selected: &str, options: &[(&str, Option<&u64>)]) -> Marku
     }
 }
 
-fn row(session: &Session, agent: &Agent, providers: &BTreeMap<String, Provider>) -> Markup {
+fn row(session: &Session, agent: &Agent) -> Markup {
     let change = agent.trust_level_change.as_ref().filter(|_| agent.trust_level != TrustLevel::Trusted);
-    let provider = providers.get(&agent.provider).map_or(&agent.provider, |provider| &provider.name);
     html! {
         tr #(agent.id) {
             th scope="row" { (id_link(session, &agent.id)) @if agent.anchor { small { "anchor" } } }
             td class="hide-sm" { (agent.host) }
-            td class="muted hide-sm" { (provider) }
+            td class="muted hide-sm" { (agent.provider_name) }
             td class="hide-sm" { (region_and_class(agent)) }
             td { (status(agent.state.name())) @if agent.drain.is_some() { small { "drained" } } }
             td {

@@ -20,6 +20,8 @@ use forge_protocol::token::{Token, TokenKind};
 use std::collections::BTreeMap;
 
 /// Lists agents.
+///
+/// A project's members see only the agents that may run its tasks, and nothing about spot checks or other projects.
 #[utoipa::path(get, path = "/v1/agents", operation_id = "listAgents", tag = "agents",
     params(("state" = Option<String>, Query, description = "Comma-separated states"), ("provider" = Option<String>, Query),
         ("trust_level" = Option<String>, Query), ("class" = Option<String>, Query), ("region" = Option<String>, Query),
@@ -44,7 +46,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     request
         .respond(|world| {
             let agents = paging.in_order(world.agents.iter()).filter(|(id, _)| paging.includes(id.0));
-            let agents = agents.filter(|(_, a)| request.access.sees_provider(a.provider));
+            let agents = agents.filter(|(id, _)| request.access.sees_agent(world, *id));
             let agents = agents.filter(|(_, a)| provider.is_none_or(|p| a.provider == p));
             let agents = agents.filter(|(_, a)| class.is_none_or(|c| a.capabilities.cpu_class == c));
             let agents = agents.filter(|(_, a)| region.is_none_or(|r| a.capabilities.region == r));
@@ -52,7 +54,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
             let agents = agents.filter(|(_, a)| enrolment.is_none_or(|e| a.enrolment.0 == e));
             let agents =
                 agents.filter(|(id, _)| slow.is_none_or(|slow| world.scheduler.workers()[*id].is_slow() == slow));
-            let agents = agents.map(|(id, a)| (id.0, bodies::agent(id, a, world)));
+            let agents = agents.map(|(id, _)| (id.0, request.access.describe_agent(world, id)));
             let agents = agents.filter(|(_, a)| states.as_ref().is_none_or(|s| s.contains(&a.state.name())));
             let agents =
                 agents.filter(|(_, a)| trust_levels.as_ref().is_none_or(|s| s.contains(&a.trust_level.name())));
@@ -70,7 +72,7 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
             let mut states = BTreeMap::new();
             let mut trust_levels = BTreeMap::new();
             let mut groups = BTreeMap::new();
-            let agents = || world.agents.iter().filter(|(_, agent)| request.access.sees_provider(agent.provider));
+            let agents = || world.agents.iter().filter(|(id, _)| request.access.sees_agent(world, *id));
             for (id, agent) in agents() {
                 *states.entry(world.agent_state(id)).or_insert(0u64) += 1;
                 *trust_levels.entry(world.verification.trust()[id].trust_level).or_insert(0u64) += 1;
@@ -103,7 +105,9 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
 #[utoipa::path(get, path = "/v1/agents/{id}", operation_id = "getAgent", tag = "agents", params(("id" = String, Path)),
     responses((status = 200, body = Agent)), security(("key" = ["list-agents"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    request.respond(|world| request.access.agent(world, &id).map(|(id, agent)| bodies::agent(id, agent, world))).await
+    request
+        .respond(|world| request.access.agent(world, &id).map(|(id, _)| request.access.describe_agent(world, id)))
+        .await
 }
 
 /// Creates an enrolment token for one agent, or a reusable one for a fleet.
