@@ -85,6 +85,9 @@ pub struct Agent {
     pub drain: Option<Drain>,
     #[schema(value_type = schema::TrustLevel)]
     pub trust_level: TrustLevel,
+    /// Whether all projects are unlimited or, for a member, their own. Clients then do not show trust levels or earnings.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub unlimited: bool,
     /// Null if the trust level has never changed, and for a project's members.
     pub trust_level_change: Option<TrustLevelChange>,
     /// Number of results that passed a spot check. Null for a project's members.
@@ -141,6 +144,16 @@ pub struct Agent {
 }
 
 impl Agent {
+    /// Returns whether the agent is quarantined or removed. It then gets no tasks, which every project needs to know.
+    pub fn is_barred(&self) -> bool {
+        matches!(self.trust_level, TrustLevel::Quarantined | TrustLevel::Removed)
+    }
+
+    /// Returns whether clients leave out the agent's trust level.
+    pub fn hides_trust_level(&self) -> bool {
+        self.unlimited && !self.is_barred()
+    }
+
     pub fn reserved_cores(&self) -> Reserved {
         Reserved::Count(self.reserved.cpus, self.capacity.cpus)
     }

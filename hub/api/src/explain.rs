@@ -27,7 +27,7 @@ pub struct Explanation {
     /// The best candidates. Empty if the caller is not allowed to see agents.
     pub agents: Vec<AgentVerdict>,
     pub suggestions: Vec<Suggestion>,
-    /// Null for agents and for jobs that have not been planned yet.
+    /// Null for agents, for jobs that have not been planned yet, and in an unlimited project.
     pub cost: Option<Cost>,
     pub last_failure: Option<LastFailure>,
     /// For a job that reuses another, and for its tasks: what was reused, and what has changed. Absent otherwise.

@@ -65,6 +65,9 @@ pub struct JobCredits {
     pub escrow: String,
     #[schema(example = "1.400000")]
     pub spent: String,
+    /// Whether the project is unlimited, so that clients do not show credits. Absent if not.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub unlimited: bool,
 }
 
 /// How a job's shards were verified. The counts add up to the total number of shards.
@@ -220,7 +223,7 @@ impl Job {
             tasks: None,
             open: submitted.is_open,
             shard_resources: None,
-            credits: JobCredits { escrow: Credits(0).to_string(), spent: Credits(0).to_string() },
+            credits: JobCredits { escrow: Credits(0).to_string(), spent: Credits(0).to_string(), unlimited: false },
             plan_digest: None,
             result: None,
             error: None,
@@ -283,6 +286,9 @@ pub struct JobSummary {
     /// Total cost of these jobs so far.
     #[schema(example = "1.400000")]
     pub credits_spent: String,
+    /// Whether the project is unlimited, so that clients do not show credits. Absent if not.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub unlimited: bool,
     /// Waiting jobs, keyed by reason.
     #[schema(value_type = BTreeMap<String, WaitingCounts>)]
     pub waiting: BTreeMap<Reason, WaitingCounts>,

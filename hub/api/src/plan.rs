@@ -69,6 +69,9 @@ pub struct PlannedCredits {
     /// Present if the cost depends on the running time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metered: Option<MeteredPrice>,
+    /// Whether the project is unlimited, so that clients do not show credits. Absent if not.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub unlimited: bool,
 }
 
 impl core::fmt::Display for PlannedCredits {

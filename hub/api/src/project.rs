@@ -62,6 +62,9 @@ pub struct Quota {
     /// The configured quota with defaults filled in.
     pub limits: Limits,
     pub used: Used,
+    /// Whether the project is unlimited, so that clients do not show credits. Absent if not.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub unlimited: bool,
 }
 
 impl Quota {

@@ -5,7 +5,7 @@ use crate::components::sentence;
 use crate::session::Session;
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
-use forge_api::readable::{credits, grouped};
+use forge_api::readable::grouped;
 use forge_api::{Code, Problem};
 use forge_event::Permission;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
@@ -41,6 +41,7 @@ pub fn page(session: &Session, page: Page<'_>) -> Response {
     let is_live = is_live && session.past.is_none();
     let tabs = TABS.iter().filter(|(.., permission)| session.may(*permission)).map(|(path, name, _)| (*path, *name));
     let tabs = if session.is_provider() { PROVIDER_TABS.to_vec() } else { tabs.collect() };
+    let tabs = tabs.into_iter().filter(|(path, _)| *path != "/ledger" || session.shows_credits());
     let header = html! {
         header class="navbar" {
             (brand())
@@ -127,7 +128,9 @@ fn menu(session: &Session) -> Markup {
             div {
                 @if let Some((name, role)) = key.user_name.as_ref().zip(key.role) { p { strong { (name) } " (" (role) ")" } }
                 p class="muted" { "API key: " (key.label) " (" (key.id) ")" }
-                @if let Some(project) = project { p { "Available credits: " (credits(&project.available)) } }
+                @if let Some(amount) = project.as_ref().and_then(|project| session.credits(&project.available)) {
+                    p { "Available credits: " (amount) }
+                }
                 form method="post" action="/settings" {
                     input type="hidden" name="back" value=(path);
                     @if !projects.is_empty() {

@@ -70,6 +70,16 @@ impl Session {
         self.key.credential().may(permission)
     }
 
+    /// Returns whether pages show credits and trust levels, which they do unless the selected project is unlimited.
+    pub fn shows_credits(&self) -> bool {
+        self.project.as_ref().is_none_or(|project| !project.unlimited)
+    }
+
+    /// Formats an amount of credits, if pages show them.
+    pub fn credits(&self, amount: &str) -> Option<String> {
+        self.shows_credits().then(|| forge_api::readable::credits(amount))
+    }
+
     /// Sends a form's request to the API, then redirects the browser to the page `next`.
     pub async fn post_and_redirect(&self, path: &str, body: &impl Serialize, next: &str) -> PageResult {
         self.api.post::<IgnoredAny>(path, body, None).await?;

@@ -31,6 +31,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         state: world.agent_state(id),
         drain: agent.drain.as_ref().map(|drain| Drain { since: drain.at.to_string(), reason: drain.reason.clone() }),
         trust_level: reputation.trust_level,
+        unlimited: world.tenants.projects().all(|(_, project)| project.is_unlimited),
         trust_level_change,
         confirmed: Some(reputation.confirmed_count),
         lease_limit: Some(reputation.lease_limit().min(worker.window_max())),
@@ -72,6 +73,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
 pub fn agent_for_member(id: AgentId, project: ProjectId, world: &World) -> Agent {
     let record = &world.agents[id];
     Agent {
+        unlimited: world.is_unlimited(project),
         trust_level_change: None,
         confirmed: None,
         lease_limit: None,

@@ -30,7 +30,11 @@ pub fn job(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, r
         tasks: task_progress(job),
         open: job.accepts_tasks(),
         shard_resources: job.valid_stages().last().map(|(_, stage)| stage.demand.resources().into()),
-        credits: JobCredits { escrow: text::signed_credits(escrow), spent: Credits(job.charged).to_string() },
+        credits: JobCredits {
+            escrow: text::signed_credits(escrow),
+            spent: Credits(job.charged).to_string(),
+            unlimited: world.is_unlimited(job.project()),
+        },
         plan_digest: job.stages.first().map(|first| Digest::of(&first.plan_body).to_string()),
         result: result(id, job, world),
         error: job.error.as_ref().map(|failure| JobError {
@@ -185,7 +189,11 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
         return Some(reason(Reason::WaitingForDependencies, &Explainer(world).awaited_jobs(job)));
     }
     if world.jobs.is_unfunded(id) {
-        return Some(reason(Reason::WaitingForCredits, "Waiting for credits or accumulator memory"));
+        let text = match world.is_unlimited(job.project()) {
+            true => "The job or its project has reached a limit",
+            false => "Waiting for credits or accumulator memory",
+        };
+        return Some(reason(Reason::WaitingForCredits, text));
     }
     if job.accepts_tasks() && job.hold.is_some() && job.folded_count == job.shard_count {
         return Some(reason(Reason::AwaitingTasks, "Open for more tasks"));

@@ -60,6 +60,7 @@ pub fn quota(id: ProjectId, project: &ProjectRecord, world: &World) -> Quota {
             submissions_per_minute: set.submissions_per_minute.map(|_| project.submissions_this_minute(world.at)),
         },
         quota,
+        unlimited: project.is_unlimited,
     }
 }
 

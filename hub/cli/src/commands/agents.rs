@@ -2,7 +2,7 @@
 
 use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
-use crate::terminal::output::{self, Column, NONE, column, field, join, wide, with_symbol};
+use crate::terminal::output::{self, Column, NONE, column, field, join, wide, wide_if, with_symbol};
 use crate::terminal::prompt::confirm;
 use clap::{Args, Subcommand};
 use forge_api::agent::{Agent, AgentStatus, Enrolment, Provider, TrustLevel};
@@ -144,11 +144,12 @@ const LIST_COLUMNS: &[Column<Agent>] = &[
     field!("HOST", host),
     field!("PROVIDER", provider_name),
     with_symbol(column("STATE", state)),
-    column("TRUST LEVEL", trust_level),
+    wide_if(column("TRUST LEVEL", trust_level), Agent::hides_trust_level),
     field!("CLASS", class),
     field!("REGION", region),
     column("CORES", |agent| cell(agent.reserved_cores())),
     column("MEMORY", |agent| cell(agent.reserved_memory())),
+    wide_if(column("GPUS", |agent| cell(agent.reserved_gpus())), |agent| agent.capacity.gpus == 0),
     column("LOAD", |agent| agent.load().unwrap_or(NONE.into())),
     field!("LEASES", leases),
     field!("NODE", node),
@@ -156,7 +157,6 @@ const LIST_COLUMNS: &[Column<Agent>] = &[
     field!("ACCEPTED", accepted),
     field!("FAILED", failed),
     column("SLOWDOWN", relative_latency),
-    wide(column("GPUS", |agent| cell(agent.reserved_gpus()))),
     wide(column("SCRATCH", |agent| cell(agent.reserved_scratch()))),
     wide(column("KINDS", Agent::accepted_kinds)),
     wide(column("COMMANDS", Agent::accepted_commands)),
@@ -174,8 +174,8 @@ const DETAILS: &[Column<Agent>] = &[
     field!("provider", provider_name),
     with_symbol(field!("state", state)),
     column("drained", drain),
-    column("trust level", trust_level),
-    column("trust changed", trust_change),
+    wide_if(column("trust level", trust_level), Agent::hides_trust_level),
+    wide_if(column("trust changed", trust_change), Agent::hides_trust_level),
     field!("class", class),
     field!("region", region),
     column("kinds", Agent::accepted_kinds),
@@ -185,7 +185,7 @@ const DETAILS: &[Column<Agent>] = &[
     column("gpu", gpus),
     column("scratch", |agent| line(agent.reserved_scratch())),
     column("load", |agent| agent.load().unwrap_or_default()),
-    column("leases", |agent| match agent.lease_limit {
+    column("leases", |agent| match agent.lease_limit.filter(|_| !agent.hides_trust_level()) {
         Some(limit) => format!("{} (its trust level allows {limit})", agent.leases),
         None => agent.leases.to_string(),
     }),
@@ -207,12 +207,14 @@ pub const STATUS: &[Column<AgentStatus>] = &[
     column("drained", |status| drain(&status.agent)),
     column("status", |status| join(&status.explanation, "", |explanation| explanation.headline.clone())),
     column("suggestions", |status| join(&status.explanation, "", crate::jobs::explain::suggestions)),
-    column("trust level", |status| trust_level_with_limit(&status.agent)),
-    column("trust changed", |status| trust_change(&status.agent)),
+    wide_if(column("trust level", |status| trust_level_with_limit(&status.agent)), |status| {
+        status.agent.hides_trust_level()
+    }),
+    wide_if(column("trust changed", |status| trust_change(&status.agent)), |status| status.agent.hides_trust_level()),
     column("results", |status| results(&status.agent)),
     column("slowdown", |status| relative_latency(&status.agent)),
     column("earned", |status| {
-        join(&status.earnings, "", |provider| {
+        join(earnings(status), "", |provider| {
             format!("{} credits (all agents of {})", credits(&provider.earned), provider.name)
         })
     }),
@@ -321,9 +323,14 @@ fn speeds(agent: &Agent) -> String {
     join(&agent.rates, ", ", |rate| format!("{} {:.2}", rate.kind, rate.units_per_second as f64 / 1e9))
 }
 
+/// Returns the provider's earnings, unless the hub charges nobody.
+fn earnings(status: &AgentStatus) -> Option<&Provider> {
+    status.earnings.as_ref().filter(|_| !status.agent.unlimited)
+}
+
 /// Formats part of the provider's earnings followed by `note`, or nothing if the amount is zero.
 fn amount(status: &AgentStatus, part: fn(&Provider) -> &String, note: &str) -> String {
-    let amount = status.earnings.as_ref().map(|provider| credits(part(provider)));
+    let amount = earnings(status).map(|provider| credits(part(provider)));
     amount.filter(|amount| amount != "0").map_or_else(String::new, |amount| format!("{amount} credits{note}"))
 }
 

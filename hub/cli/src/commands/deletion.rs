@@ -117,12 +117,13 @@ pub async fn project(session: &Session, name: &str) -> CommandResult {
         return Err(Failure::not_found(detail).with_fix(format!("did you mean `{}` ({id})?", project.name)));
     }
     let quota: Body<Quota> = client.json(Request::get(format!("/v1/projects/{id}/quota"))).await?;
+    let balance =
+        if project.unlimited { String::new() } else { format!(" and {} credits", credits(&project.available)) };
     let question = format!(
-        "Delete {id} \"{}\" with all its jobs and API keys, {} ({}) and {} credits",
+        "Delete {id} \"{}\" with all its jobs and API keys, {} ({}){balance}",
         project.name,
         counted(quota.used.blob_count, "blob"),
         bytes(quota.used.blob_bytes),
-        credits(&project.available),
     );
     confirm(session.global.yes, &question)?;
     delete(session, "projects", &id).await?;

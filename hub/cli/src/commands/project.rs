@@ -2,7 +2,7 @@
 
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
-use crate::terminal::output::{self, Column, NONE, column, field, text, wide};
+use crate::terminal::output::{self, Column, NONE, column, field, text, wide, wide_if};
 use clap::{Args, Subcommand};
 use forge_api::arguments;
 use forge_api::ledger::Transfer;
@@ -191,8 +191,8 @@ fn count<T: TryFrom<u64>>(text: &str) -> Result<T, Failure> {
 const PROJECT: &[Column<Project>] = &[
     field!("ID", id),
     field!("NAME", name),
-    field!("AVAILABLE", available),
-    field!("RESERVED", escrow),
+    column("AVAILABLE", |project| if project.unlimited { "unlimited".into() } else { project.available.clone() }),
+    wide_if(field!("RESERVED", escrow), |project| project.unlimited),
     column("QUOTA", |project| overrides(&project.quota_overrides)),
     field!("WEIGHT", weight),
     column("MEMORY", |project| format!("{} / {}", bytes(project.vmem.charged_bytes), bytes(project.vmem.budget_bytes))),
@@ -204,13 +204,18 @@ const TRANSFER: &[Column<Transfer>] = &[field!("transfer", transfer), field!("am
 
 const QUOTA: &[Column<Quota>] = &[
     field!("project", project),
-    column("reserved credits", |quota| usage(&quota.used.credits, &quota.limits.credits)),
+    wide_if(column("reserved credits", |quota| usage(&quota.used.credits, &quota.limits.credits)), |quota| {
+        quota.unlimited && quota.limits.credits.is_none()
+    }),
     column("shards", |quota| usage(&quota.used.shards, &quota.limits.shards)),
     column("blob storage", |quota| usage(&bytes(quota.used.blob_bytes), &bytes(quota.limits.blob_bytes))),
     column("blobs", |quota| usage(&quota.used.blob_count, &quota.limits.blob_count)),
     column("memory", |quota| usage(&bytes(quota.used.vmem_bytes), &bytes(quota.limits.vmem_bytes))),
     field!("uploads per node", limits.uploads),
-    column("credits per day", |quota| usage(&quota.used.credits_per_day, &quota.limits.credits_per_day)),
+    wide_if(
+        column("credits per day", |quota| usage(&quota.used.credits_per_day, &quota.limits.credits_per_day)),
+        |quota| quota.unlimited && quota.limits.credits_per_day.is_none(),
+    ),
     column("submissions per minute", |quota| {
         usage(&quota.used.submissions_per_minute, &quota.limits.submissions_per_minute)
     }),

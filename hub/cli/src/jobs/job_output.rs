@@ -4,7 +4,7 @@ use super::command_output;
 use crate::arguments::time::now;
 use crate::arguments::{flags, spec_arguments};
 use crate::session::Session;
-use crate::terminal::output::{self, Column, Format, NONE, column, field, join, text, wide, with_symbol};
+use crate::terminal::output::{self, Column, Format, NONE, column, field, join, text, wide, wide_if, with_symbol};
 use forge_api::csv;
 use forge_api::job::{Job, JobResult, JobState};
 use forge_api::page::Page;
@@ -96,7 +96,7 @@ const DETAILS: &[Column<View>] = &[
     column("per shard", |view| resources(&view.job, false)),
     column("per task", |view| resources(&view.job, true)),
     column("elapsed", |view| elapsed(&view.job, view.now)),
-    column("cost", |view| cost(&view.job)),
+    wide_if(column("cost", |view| cost(&view.job)), |view| view.job.credits.unlimited),
     column("verification", |view| verification(&view.job)),
     column("digest", |view| join(view.result(), "", |result| result.digest.clone())),
     field!("submitted", job.created_at),
@@ -115,7 +115,7 @@ const LIST: &[Column<View>] = &[
     with_symbol(field!("STATE", job.state)),
     column("PROGRESS", percent),
     column("RESULT", |view| outcome(&view.job)),
-    column("CREDITS", |view| credits(&view.job.credits.spent)),
+    wide_if(column("CREDITS", |view| credits(&view.job.credits.spent)), |view| view.job.credits.unlimited),
     column("AGE", |view| ago(ms_since(&view.job.created_at, view.now))),
     wide(column("LABELS", labels)),
     wide(column("SHARDS", |view| format!("{}/{}", view.job.progress.verified, view.job.progress.planned))),

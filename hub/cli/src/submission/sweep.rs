@@ -5,7 +5,7 @@ use super::submit::Submit;
 use crate::jobs::sweep::{REQUESTS_MAX, table};
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED};
-use crate::terminal::output::{self, Column, column, field, wide};
+use crate::terminal::output::{self, Column, column, field, wide, wide_if};
 use crate::terminal::progress::Progress;
 use crate::terminal::retry_command::retry_command;
 use forge_api::job::Job;
@@ -37,7 +37,7 @@ struct Member {
 const PLANS: &[Column<Member>] = &[
     column("PARAMETERS", |member| member.combination.to_string()),
     field!("SHARDS", plan.shards.count),
-    column("COST", |member| member.plan.credits.to_string()),
+    wide_if(column("COST", |member| member.plan.credits.to_string()), |member| member.plan.credits.unlimited),
     wide(field!("PLAN", plan.digest)),
     column("WARNINGS", |member| member.plan.warnings.join("; ")),
 ];

@@ -187,16 +187,23 @@ pub struct Column<T> {
     heading: &'static str,
     render: fn(&T) -> String,
     is_wide: bool,
+    /// Whether a row has no use for the column.
+    is_needless: Option<fn(&T) -> bool>,
     has_symbol: bool,
 }
 
 pub const fn column<T>(heading: &'static str, render: fn(&T) -> String) -> Column<T> {
-    Column { heading, render, is_wide: false, has_symbol: false }
+    Column { heading, render, is_wide: false, is_needless: None, has_symbol: false }
 }
 
 /// Like [`column`], but only shown with `-o wide` and `-o csv`.
 pub const fn wide<T>(column: Column<T>) -> Column<T> {
     Column { is_wide: true, ..column }
+}
+
+/// Makes a column [`wide`] if `is_needless` holds for all rows, as it does for credits in an unlimited project.
+pub const fn wide_if<T>(column: Column<T>, is_needless: fn(&T) -> bool) -> Column<T> {
+    Column { is_needless: Some(is_needless), ..column }
 }
 
 /// Prefixes a state column with a status symbol, except in CSV.
@@ -222,18 +229,20 @@ impl<T> Column<T> {
     }
 }
 
-fn visible<T>(format: Format, columns: &[Column<T>]) -> impl Iterator<Item = &Column<T>> {
-    columns.iter().filter(move |column| !column.is_wide || format != Format::Table)
+fn visible<'c, T>(format: Format, columns: &'c [Column<T>], rows: &[&T]) -> Vec<&'c Column<T>> {
+    let is_needless = |column: &Column<T>| column.is_needless.is_some_and(|test| rows.iter().copied().all(test));
+    columns.iter().filter(|column| format != Format::Table || !(column.is_wide || is_needless(column))).collect()
 }
 
 /// Prints a list. `-o json` prints `document`, the response that contains `rows`.
 pub fn list<T>(format: Format, document: &impl Serialize, rows: &[impl Serialize + Borrow<T>], columns: &[Column<T>]) {
-    let cells = |row: &T| visible(format, columns).map(|column| column.cell(format, row)).collect();
+    let columns = visible::<T>(format, columns, &Vec::from_iter(rows.iter().map(Borrow::<T>::borrow)));
+    let cells = |row: &T| columns.iter().map(|column| column.cell(format, row)).collect();
     match format {
         Format::Json => json(document),
         Format::Ndjson => rows.iter().for_each(json),
         _ => {
-            let headings = visible(format, columns).map(|column| column.heading).collect();
+            let headings = columns.iter().map(|column| column.heading).collect();
             print_cells(format, headings, &mut rows.iter().map(|row| cells(row.borrow())));
         }
     }
@@ -282,7 +291,7 @@ pub fn object<T>(format: Format, object: &(impl Serialize + Borrow<T>), columns:
 /// Returns the name and the value of each column that is not empty.
 pub fn rows<T>(format: Format, object: &T, columns: &[Column<T>]) -> Vec<(String, String)> {
     let row = |column: &Column<T>| (column.heading.to_lowercase(), column.cell(format, object));
-    visible(format, columns).map(row).filter(|(_, value)| !value.is_empty()).collect()
+    visible(format, columns, &[object]).into_iter().map(row).filter(|(_, value)| !value.is_empty()).collect()
 }
 
 /// Prints aligned name-value pairs, skipping empty values.

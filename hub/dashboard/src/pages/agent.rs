@@ -53,10 +53,11 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let provider: Option<Provider> = session.api.get_if_allowed(format!("/v1/providers/{}", agent.provider)).await?;
     let title = format!("Agent {id}");
     let command = format!("forge agents show {id}");
+    let shows_trust_level = session.shows_credits() || agent.is_barred();
     let may_inspect = session.may(Permission::InspectAgents);
     let details = html! {
         (status(agent.state.name()))
-        (status(agent.trust_level.name()))
+        @if shows_trust_level { (status(agent.trust_level.name())) }
         @if !agent.host.is_empty() { span { (agent.host) } }
         span { (agents::region_and_class(&agent)) }
         @if agent.anchor { span title="Run by the operator; its results settle disputes" { "Anchor" } }
@@ -75,7 +76,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                         p class="muted" { "Since " (session.clock.minutes(&drain.since)) }
                     }
                 }
-                @if let Some(change) = &agent.trust_level_change {
+                @if let Some(change) = agent.trust_level_change.as_ref().filter(|_| shows_trust_level) {
                     section #trust-level {
                         h2 { "Last trust level change" }
                         p { (sentence(&change.text)) }
@@ -88,7 +89,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
             div {
                 (reservations(&agent))
                 (machine(&agent))
-                @if let Some(provider) = &provider {
+                @if let Some(provider) = provider.as_ref().filter(|_| session.shows_credits()) {
                     @let name = link(&format!("/providers/{}", provider.id), &provider.name);
                     (providers::earnings(Properties::new().add("Name", name), provider).section("provider", "Provider"))
                 }

@@ -73,8 +73,9 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     let summary: AgentSummary = session.api.get("/v1/agents/summary").await?;
     let query = params.filters().into_iter().chain([("limit", PAGE_SIZE), ("page_token", &params.page)]);
     let agents: page::Page<Agent> = session.api.get(with_query("/v1/agents", query)).await?;
-    let is_operator = session.may(Permission::InspectAgents) && !session.is_provider();
-    let settings: Option<Settings> = if is_operator { Some(session.api.get("/v1/verification").await?) } else { None };
+    let shows_providers = session.shows_credits() && session.may(Permission::InspectAgents) && !session.is_provider();
+    let settings: Option<Settings> =
+        if shows_providers { Some(session.api.get("/v1/verification").await?) } else { None };
     let (connected, busy) = connected_and_busy(&summary);
     let stats = Properties::new()
         .add("Enrolled", grouped(summary.total))
@@ -85,9 +86,11 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     // The API has no count of the agents that match a filter.
     let total = (!params.is_filtered()).then_some(summary.total);
     let actions = html! {
-        @if is_operator { a class="btn" href="/providers" { "Providers" } }
+        @if shows_providers { a class="btn" href="/providers" { "Providers" } }
         (enrolment::add_button(&session))
     };
+    let columns =
+        Vec::from_iter(COLUMNS.into_iter().filter(|(name, _)| *name != "Trust level" || session.shows_credits()));
     let main = html! {
         (page_header("Agents", None, actions))
         @if summary.total == 0 {
@@ -103,7 +106,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
             @if summary.groups.len() > 1 { (groups(&summary.groups)) }
             section #agents {
                 h2 { "All agents" }
-                (filter_form(&params, &summary))
+                (filter_form(&session, &params, &summary))
                 @if agents.data.is_empty() {
                     (empty_state("No matching agents", html! {
                         @if !params.enrolment.is_empty() {
@@ -111,7 +114,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
                         }
                     }))
                 } @else {
-                    (table(&COLUMNS, agents.data.iter().map(|agent| row(&session, agent))))
+                    (table(&columns, agents.data.iter().map(|agent| row(&session, agent))))
                 }
                 (pagination(agents.data.len(), total, "agent", agents.next_page_token.as_deref().map(next_url)))
             }
@@ -188,7 +191,7 @@ fn groups(groups: &[AgentGroup]) -> Markup {
     }
 }
 
-fn filter_form(params: &Params, summary: &AgentSummary) -> Markup {
+fn filter_form(session: &Session, params: &Params, summary: &AgentSummary) -> Markup {
     let states = AgentState::ALL.map(|state| (state.name(), summary.by_state.get(&state)));
     let levels = TrustLevel::ALL.map(|level| (level.name(), summary.by_trust_level.get(&level)));
     let text_filters = [
@@ -203,7 +206,7 @@ fn filter_form(params: &Params, summary: &AgentSummary) -> Markup {
                 @if !value.is_empty() { label { (label(name)) input name=(name) value=(value); } }
             }
             (select("state", &params.state, &states))
-            (select("trust_level", &params.trust_level, &levels))
+            @if session.shows_credits() { (select("trust_level", &params.trust_level, &levels)) }
             label {
                 "Speed"
                 select name="slow" {
@@ -242,10 +245,16 @@ fn row(session: &Session, agent: &Agent) -> Markup {
             td class="hide-sm" { (agent.host) }
             td class="muted hide-sm" { (agent.provider_name) }
             td class="hide-sm" { (region_and_class(agent)) }
-            td { (status(agent.state.name())) @if agent.drain.is_some() { small { "drained" } } }
             td {
-                (status(agent.trust_level.name()))
-                @if let Some(change) = change { small { "since " (session.clock.minutes(&change.since)) } }
+                (status(agent.state.name()))
+                @if agent.drain.is_some() { small { "drained" } }
+                @if agent.is_barred() && !session.shows_credits() { small { (agent.trust_level.name()) } }
+            }
+            @if session.shows_credits() {
+                td {
+                    (status(agent.trust_level.name()))
+                    @if let Some(change) = change { small { "since " (session.clock.minutes(&change.since)) } }
+                }
             }
             @for reserved in [agent.reserved_cores(), agent.reserved_memory()] {
                 td class="num hide-sm" { (reservation(reserved).unwrap_or_else(|| html! { (MISSING) })) }

@@ -68,7 +68,7 @@ fn form(session: &Session, providers: &BTreeMap<String, Provider>) -> Markup {
                         @for one in providers.values() { option value=(one.id) { (one.name) " (" (one.id) ")" } }
                         @if is_operator { option value="" { "New provider" } }
                     }
-                    small { "Owns the machines and earns credits for their work." }
+                    small { "The owner of the machines." }
                 }
                 @if is_operator {
                     label #new-provider {

@@ -35,9 +35,9 @@ use tokio::time::timeout;
 const EVENTS_MAX: &str = "12";
 /// The events to list: those about the whole job, and failures.
 const EVENT_TYPES: &str = "job.*,stage.planned,shard.requeued,shard.reported_failed,shard.abandoned,lease.*,\
-    result.rejected,agent.proven_wrong,spot_check.abandoned,stages.compared,credit.refunded";
-/// These are listed too, except for a command, which holds and releases credits all the time.
-const ESCROW_EVENT_TYPES: &str = "credit.held,credit.released";
+    result.rejected,agent.proven_wrong,spot_check.abandoned,stages.compared";
+/// These are listed too, if credits are shown. A command holds and releases them too often for that.
+const ESCROW_EVENT_TYPES: &str = "credit.held,credit.released,credit.refunded";
 /// Time limit for each optional section that scans the job's history.
 pub const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -50,7 +50,11 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         JobState::Succeeded | JobState::Cancelled => None,
         _ => session.api.get_if_allowed(format!("/v1/jobs/{id}/explain")).await?,
     };
-    let types = if job.tasks.is_some() { EVENT_TYPES.into() } else { format!("{EVENT_TYPES},{ESCROW_EVENT_TYPES}") };
+    let types = if job.tasks.is_some() || !session.shows_credits() {
+        EVENT_TYPES.into()
+    } else {
+        format!("{EVENT_TYPES},{ESCROW_EVENT_TYPES}")
+    };
     let query = [("type", &*types), ("order", "desc"), ("limit", EVENTS_MAX)];
     let events = session.api.get::<page::Page<LogEntry>>(with_query(&format!("/v1/jobs/{id}/events"), query));
     let events = timeout(HISTORY_TIMEOUT, events).await.ok().transpose()?;
@@ -178,8 +182,10 @@ fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
                 p {
                     @if job.progress.running > 0 { "This stops " (counted(job.progress.running, &format!("running {}", unit_of(job)))) ". " }
                     @if command.is_some() { "The results of finished tasks are kept. " }
-                    (credits(&job.credits.escrow)) " reserved credits will be released. The "
-                    (credits(&job.credits.spent)) " already spent are not refunded."
+                    @if !job.credits.unlimited {
+                        (credits(&job.credits.escrow)) " reserved credits will be released. The "
+                        (credits(&job.credits.spent)) " already spent are not refunded."
+                    }
                 }
                 label { "Reason (optional)" input name="reason"; }
                 button class="danger" { "Cancel job" }
@@ -256,12 +262,15 @@ fn shard_resources(job: &Job, Resources { cpus, mem_bytes, gpus, scratch_bytes }
 fn usage(session: &Session, job: &Job, request: &JobRequest) -> Markup {
     let limit = request.limit(JobLimit::MaxCredits);
     let is_final = job.state.is_final();
-    Properties::new()
-        .add(if is_final { "Credits spent" } else { "Credits spent so far" }, credits(&job.credits.spent))
-        .add_if_some("Credits reserved", (!is_final).then(|| credits(&job.credits.escrow)))
+    let rows = Properties::new()
+        .add_if_some(
+            if is_final { "Credits spent" } else { "Credits spent so far" },
+            session.credits(&job.credits.spent),
+        )
+        .add_if_some("Credits reserved", session.credits(&job.credits.escrow).filter(|_| !is_final))
         .add_if_some("Credit limit", limit.map(credits))
-        .add_if_some("Duration", is_final.then(|| duration(session, job)))
-        .section("usage", "Usage")
+        .add_if_some("Duration", is_final.then(|| duration(session, job)));
+    html! { @if !rows.is_empty() { (rows.section("usage", "Usage")) } }
 }
 
 fn verification(job: &Job) -> Markup {

@@ -195,7 +195,7 @@ fn page(session: &Session, draft: &Draft) -> Response {
                     div class="fields" { @for field in &advanced { (spec_input(field, draft)) } }
                 }
             }
-            (job_options(draft))
+            (job_options(session, draft))
             (shard_resources(draft))
             @if let Some(plan) = plan { (estimate(plan)) }
             div class="row actions" {
@@ -293,7 +293,7 @@ fn help(error: Option<&str>, text: Markup) -> Markup {
 }
 
 /// Renders the fields that all kinds have in common.
-fn job_options(draft: &Draft) -> Markup {
+fn job_options(session: &Session, draft: &Draft) -> Markup {
     let JobRequest { name, labels, priority, verify, after, .. } = &draft.request;
     let dependency = |DependencyRequest { job, folder, .. }: &DependencyRequest| match folder {
         Some(folder) if draft.is_command() && folder != job => format!("{job}={folder}"),
@@ -321,6 +321,9 @@ fn job_options(draft: &Draft) -> Markup {
     ];
     let priority = priority.unwrap_or(PRIORITY_DEFAULT);
     let is_open = verify.is_some() || priority != PRIORITY_DEFAULT || inputs.iter().any(|input| input.2.is_some());
+    let inputs = inputs.into_iter().filter(|(pointer, _, value, _)| {
+        *pointer != "/limits/max_credits" || value.is_some() || session.shows_credits()
+    });
     html! {
         details class="advanced" open[is_open] {
             summary { "Job options" }
@@ -347,7 +350,10 @@ fn job_options(draft: &Draft) -> Markup {
                             option selected { (json!(verify).to_string()) }
                         }
                     }
-                    small { "How many results other agents recompute. Standard spot checks are free; higher levels cost extra." }
+                    small {
+                        "How many results other agents recompute."
+                        @if session.shows_credits() { " Standard spot checks are free; higher levels cost extra." }
+                    }
                 } }
             }
         }
@@ -391,7 +397,7 @@ fn estimate(plan: &Plan) -> Markup {
     let eta = plan.eta.as_ref().map(|eta| format!("{} to {}", rounded(&eta.p50), rounded(&eta.p95)));
     let is_metered = plan.credits.metered.is_some();
     let stats = Properties::new()
-        .add("Cost", plan.credits.to_string())
+        .add_if_some("Cost", (!plan.credits.unlimited).then(|| plan.credits.to_string()))
         .add_if_some("ETA", (!is_metered).then(|| eta.unwrap_or(MISSING.into())))
         .add(if is_metered { "Tasks" } else { "Shards" }, grouped(plan.shards.count))
         .add(

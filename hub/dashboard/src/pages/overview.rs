@@ -18,7 +18,7 @@ use forge_api::job::{Job, JobState, JobSummary};
 use forge_api::ledger::Payout;
 use forge_api::overview::waiting;
 use forge_api::project::Project;
-use forge_api::readable::{counted, credits, grouped, rounded_to};
+use forge_api::readable::{counted, grouped, rounded_to};
 use forge_api::{Problem, page};
 use forge_event::{Permission, Timestamp};
 use maud::{Markup, html};
@@ -89,7 +89,7 @@ pub async fn show(session: Session) -> PageResult {
             "Busy agents",
             busy.map(|(connected, busy)| format!("{} of {}", grouped(busy), grouped(connected))),
         )
-        .add("Available credits", credits(&project.available));
+        .add_if_some("Available credits", session.credits(&project.available));
     let active: Vec<&Job> = running.iter().chain(&waiting).take(ROWS_MAX).collect();
     let unlisted = count(&unfinished, &[WAITING, RUNNING].concat()).saturating_sub(active.len() as u64);
     let mut finished = list(FINISHED, FINISHED_SEEN_MAX).await?;
@@ -137,7 +137,7 @@ pub async fn show(session: Session) -> PageResult {
             @if let Some(activity) = &activity {
                 section #throughput { (throughput(activity, is_cluster_wide)) }
             }
-            (last_day_section(&last_day))
+            (last_day_section(&session, &last_day))
         }
     };
     Ok(layout::page(&session, Page { title: "Overview", tab: "/", command: "forge top", is_live: true, main }))
@@ -238,7 +238,7 @@ fn project_issues(project: &Project, waiting: &[Job]) -> Vec<Issue> {
         let detail = format!("No connected agent meets the requirements of job {}.", name_of(job));
         issues.push(issue("warn", "Unschedulable job", detail, format!("/jobs/{}", job.id)));
     }
-    if project.available.parse().is_ok_and(|available: f64| available < CREDITS_MIN) {
+    if !project.unlimited && project.available.parse().is_ok_and(|available: f64| available < CREDITS_MIN) {
         let detail = format!("New jobs may wait or fail. Ask an operator to add credits to {}.", project.id);
         issues.push(issue("warn", "Low balance", detail, "/ledger"));
     }
@@ -263,13 +263,14 @@ fn throughput(activity: &Activity, is_cluster_wide: bool) -> Markup {
     time_series("Throughput", caption, &rates, &Table { columns, rows, bars: Vec::new() })
 }
 
-fn last_day_section(summary: &JobSummary) -> Markup {
+fn last_day_section(session: &Session, summary: &JobSummary) -> Markup {
     let mut rows = Properties::new().add("Submitted", link("/jobs?since=day", grouped(summary.total)));
     for &state in FINISHED {
         let url = with_query("/jobs", [("state", state.name()), ("since", "day")]);
         rows = rows.add(capitalize(state.name()), link(&url, grouped(count(summary, &[state]))));
     }
-    rows.add("Credits spent", credits(&summary.credits_spent)).section("last-day", "Jobs in the last 24 hours")
+    rows.add_if_some("Credits spent", session.credits(&summary.credits_spent))
+        .section("last-day", "Jobs in the last 24 hours")
 }
 
 /// Renders the queued shards grouped by the reason they are waiting, or nothing if there are none.

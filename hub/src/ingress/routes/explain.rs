@@ -62,6 +62,7 @@ async fn explained(
             |_| Problem::not_found(shard.map_or(format!("job {job}"), |shard| format!("shard {job}.{shard}")));
         let failed = failed.map_err(missing)?;
         let mut explanation = explain(world)?;
+        explanation.cost.take_if(|_| world.is_unlimited(world.jobs[job].project()));
         explanation.reuse = forge_projections::explain::reuse::describe(&world.jobs[job], shard);
         if explanation.reason == Reason::JobFinished {
             explanation.suggestions.extend(bodies::remedies(job, &world.jobs[job], request.hub().adapters()));

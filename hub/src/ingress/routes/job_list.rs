@@ -248,5 +248,5 @@ fn summarize(filter: &JobFilter, world: &World, retired: &Reader) -> io::Result<
             }
         }
     }
-    Ok(JobSummary { credits_spent: spent.to_string(), ..summary })
+    Ok(JobSummary { credits_spent: spent.to_string(), unlimited: world.is_unlimited(filter.project), ..summary })
 }

@@ -197,7 +197,12 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
             floor: f64::from(ordered_checks_percent(fact.verify)) / 100.0,
             expected_overhead: checks_percent as f64 / 100.0,
         },
-        credits: PlannedCredits { low: Credits(results).to_string(), high: high.map(|high| high.to_string()), metered },
+        credits: PlannedCredits {
+            low: Credits(results).to_string(),
+            high: high.map(|high| high.to_string()),
+            metered,
+            unlimited: world.is_unlimited(fact.project),
+        },
         eta: eta(plan.shard_count + checks, slots, shard_ns).filter(|_| metering.is_none()),
         capacity: Capacity {
             matching_agents: matching.len() as u64,

@@ -14,7 +14,7 @@ use crate::jobs::tasks::logs::Selection;
 use crate::jobs::{diagnosis, explain, job_output, results, save, sweep, tasks, wait_all, watch};
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, exit_of_state};
-use crate::terminal::output::{self, Column, Format, column, field, join, text, wide, with_symbol};
+use crate::terminal::output::{self, Column, Format, column, field, join, text, wide, wide_if, with_symbol};
 use clap::{Args, Subcommand};
 use filters::Filters;
 use forge_api::job::{Job, JobSummary};
@@ -210,7 +210,7 @@ const SUMMARY: &[Column<JobSummary>] = &[
     field!("total", total),
     column("by state", |jobs| join(&jobs.by_state, ", ", |(state, count)| format!("{count} {state}"))),
     column("by kind", |jobs| join(&jobs.by_kind, ", ", |(kind, count)| format!("{count} {kind}"))),
-    column("cost", |jobs| format!("{} credits", credits(&jobs.credits_spent))),
+    wide_if(column("cost", |jobs| format!("{} credits", credits(&jobs.credits_spent))), |jobs| jobs.unlimited),
     column("covers", |jobs| match &jobs.complete_after {
         Some(time) => format!("jobs created after {time}; use --until for earlier ones"),
         None => "all matching jobs".into(),

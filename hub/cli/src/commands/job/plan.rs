@@ -3,7 +3,7 @@
 use crate::session::Session;
 use crate::submission::submit::Submit;
 use crate::terminal::fail::CommandResult;
-use crate::terminal::output::{Column, column, field, join, text, wide};
+use crate::terminal::output::{Column, column, field, join, text, wide, wide_if};
 use forge_api::plan::{EstimateBasis, Plan};
 use forge_api::readable::{about, span};
 use forge_api::text::duration;
@@ -15,7 +15,7 @@ const COLUMNS: &[Column<Plan>] = &[
         let bound = if plan.shards.est_basis == EstimateBasis::TimeLimit { "at most" } else { "about" };
         format!("{}, {bound} {} each", plan.shards.count, span((plan.shards.est_seconds.p50 * 1e3) as u64))
     }),
-    column("cost", |plan| plan.credits.to_string()),
+    wide_if(column("cost", |plan| plan.credits.to_string()), |plan| plan.credits.unlimited),
     column("duration", estimated_duration),
     column("agents", |plan| format!("{} matching, {} idle", plan.capacity.matching_agents, plan.capacity.idle)),
     wide(column("excluded", |plan| {

@@ -37,7 +37,8 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
         state if state.is_final() => format!(" {state}"),
         state => format!(" is {state}"),
     };
-    output::err(&format!("{id}{state}{counts}; {} credits", credits(&job.credits.spent)));
+    let cost = if job.credits.unlimited { String::new() } else { format!("; {} credits", credits(&job.credits.spent)) };
+    output::err(&format!("{id}{state}{counts}{cost}"));
     let Diagnosis { failures, replaces_error, help, .. } = diagnose(session, job).await?;
     if let Some(error) = job.error.as_ref().filter(|_| !replaces_error && job.state != JobState::Cancelled) {
         output::err(&format!("  {}: {}", error.code, output::escaped_line(&error.detail)));
