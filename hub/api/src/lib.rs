@@ -59,6 +59,7 @@ pub mod task;
 pub mod task_log;
 pub mod text;
 pub mod tree;
+pub mod usage;
 pub mod user;
 pub mod verification;
 

@@ -118,6 +118,7 @@ pub fn routes(node: Node) -> Router {
     });
     Router::new()
         .route("/", get(pages::overview::show))
+        .route("/usage", get(pages::usage::show))
         .route("/jobs", get(pages::jobs::show))
         .route("/jobs.csv", get(pages::csv::show))
         .route("/jobs/new", get(pages::new_job::show).post(pages::new_job::submit))

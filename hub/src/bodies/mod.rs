@@ -9,6 +9,7 @@ mod job;
 mod project;
 mod shard;
 mod task;
+mod usage;
 
 pub use agent::{agent, agent_for_member, enrolment, provider};
 pub use attempts::AttemptHistory;
@@ -19,3 +20,4 @@ pub use job::{input_files, job, job_etag, last_change, remedies, task_progress, 
 pub use project::{blob, key, project, project_retention, quota};
 pub use shard::shard;
 pub use task::{task, task_failure, task_remedies};
+pub use usage::usage;

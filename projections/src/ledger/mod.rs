@@ -10,9 +10,11 @@
 mod account;
 mod admit;
 mod apply;
+mod core_usage;
 mod holdback;
 
 pub use account::{Account, Entry};
+pub use core_usage::CoreUsage;
 pub use forge_contract::ledger::Price;
 
 use crate::adapter::ShardCosts;
@@ -98,6 +100,8 @@ pub struct Ledger {
     accruals: CowMap<TransferId, Accrual>,
     accruals_by_job: CowMap<(JobId, TransferId), ()>,
     earnings: CowMap<ProviderId, Earnings>,
+    /// Each user's core time. `None` stands for the keys that belong to no user.
+    core_usage: CowMap<(ProjectId, Option<UserId>), CoreUsage>,
     holdback: Holdback,
     /// Settled payouts are kept. Each takes an operator's action, so they are few.
     payouts: CowMap<TransferId, Payout>,
@@ -117,6 +121,7 @@ impl_root!(Ledger {
     accruals,
     accruals_by_job,
     earnings,
+    core_usage,
     holdback,
     payouts,
     pending_payouts
@@ -191,6 +196,26 @@ impl Ledger {
         self.accruals_by_job.of(id).next().is_some()
     }
 
+    /// Returns the core time of a project's finished attempts, by the owner of their jobs.
+    pub fn core_usage(&self, project: ProjectId) -> impl Iterator<Item = (Option<UserId>, &CoreUsage)> {
+        self.core_usage.of(project).map(|(user, usage)| (*user, usage))
+    }
+
+    pub(crate) fn add_core_time(&mut self, project: ProjectId, user: Option<UserId>, core_ns: u128, at: Timestamp) {
+        self.core_usage.get_or_default((project, user)).add(core_ns, at);
+    }
+
+    /// Returns the estimated core time of some shards of a built-in kind, on which their price is based.
+    pub(crate) fn estimated_core_ns(&self, id: JobId, job: &Job, shards: &Runs) -> u128 {
+        shards.iter().map(|shard| u128::from(self.shard_cost_ns(id, job, shard))).sum()
+    }
+
+    fn shard_cost_ns(&self, id: JobId, job: &Job, shard: ShardIndex) -> u64 {
+        let number = job.stage_number_of(shard);
+        let stage = &job.stages[usize::from(number)];
+        self.shard_costs.get(&(id, number)).map_or(stage.shard_cost_ns, |costs| costs.of(stage.local(shard)))
+    }
+
     pub fn earnings(&self, provider: ProviderId) -> Earnings {
         self.earnings.get(&provider).copied().unwrap_or_default()
     }
@@ -256,12 +281,7 @@ impl Ledger {
         let (Some(price), Some(first), Some(last)) = (self.price_of(job), shards.0.first(), shards.0.last()) else {
             return BTreeMap::new();
         };
-        let charge = |shard| {
-            let number = job.stage_number_of(shard);
-            let stage = &job.stages[usize::from(number)];
-            let costs = self.shard_costs.get(&(id, number));
-            price.of_shard(costs.map_or(stage.shard_cost_ns, |costs| costs.of(stage.local(shard))))
-        };
+        let charge = |shard| price.of_shard(self.shard_cost_ns(id, job, shard));
         // Usually all shards are in one stage, and all shards of that stage cost the same.
         let number = job.stage_number_of(first.first);
         let is_uniform = self.shard_costs.get(&(id, number)).is_none_or(|costs| costs.runs().nth(1).is_none());

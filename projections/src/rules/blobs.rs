@@ -138,7 +138,8 @@ fn note_if_added(world: &mut World, id: JobId, digest: Digest) {
 fn move_added_to_disk(world: &mut World, job: JobId) {
     let project = world.jobs[job].project();
     let now = world.now();
-    while let Some((digest, evicted)) = world.tenants.blobs_mut().evict_added(project, job, now) {
+    let owner = world.tenants.user_of(world.jobs[job].by.key);
+    while let Some((digest, evicted)) = world.tenants.blobs_mut().evict_added(project, job, owner, now) {
         let blob = TaskBlob { digest, bytes: evicted.bytes, job, recorded: now.index, is_private: evicted.is_private };
         world.batch.retired_changes.push(RetiredChange::AddBlob(blob));
     }
@@ -170,6 +171,7 @@ pub(super) fn forget_uploads(world: &mut World, end: LeaseEnd<'_>) {
 pub(super) fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRecorded) {
     let now = world.now();
     let has_tasks = e.job.is_some_and(|job| world.jobs[job].has_tasks());
+    let owner = e.job.and_then(|job| world.tenants.user_of(world.jobs[job].by.key));
     let assigned = e.uploader.and_then(|(agent, lease)| world.upload_grant(agent, lease));
     let Some((_, lease)) = e.uploader else {
         let is_output = e.name.is_some() || has_tasks;
@@ -178,16 +180,16 @@ pub(super) fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRe
             return world.tenants.blobs_mut().record_upload(e, user, now);
         };
         note_if_added(world, job, e.digest);
-        world.tenants.blobs_mut().record(e, is_output, now);
+        world.tenants.blobs_mut().record(e, owner, is_output, now);
         return move_added_to_disk(world, job);
     };
     let blobs = world.tenants.blobs_mut();
     let assigned = assigned.expect("admitted with this lease");
     let is_new = blobs.count_upload(lease.job, (assigned, lease.shard), e);
     if !has_tasks {
-        blobs.record(e, false, now);
+        blobs.record(e, owner, false, now);
     } else if is_new {
-        blobs.record_of_task(e.project, lease.job, e.bytes);
+        blobs.record_of_task(e.project, lease.job, owner, e.bytes);
         let blob =
             TaskBlob { digest: e.digest, bytes: e.bytes, job: lease.job, recorded: now.index, is_private: false };
         world.batch.retired_changes.push(RetiredChange::AddBlob(blob));

@@ -59,6 +59,9 @@ fn bill(
         });
     }
 
+    let core_ns = u128::from(core_ms) * 1_000_000;
+    world.ledger.add_core_time(job.project(), world.tenants.user_of(job.by.key), core_ns, world.at);
+
     // The fair share was charged for typical tasks when these were assigned.
     let demand = job.demand(shards.0[0].first);
     let per_core = total / u128::from(demand.resources().cores);

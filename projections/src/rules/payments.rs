@@ -75,6 +75,12 @@ fn unspend(world: &mut World, id: JobId, amount: Credits) {
 pub(super) fn bill(world: &mut World, e: &ResultAccepted) {
     let job = e.job;
     let cause = world.batch.index;
+    // A spot check must not show in what the job's project can see.
+    if e.class != Class::Recomputed {
+        let record = &world.jobs[job];
+        let core_ns = world.ledger.estimated_core_ns(job, record, &e.shards);
+        world.ledger.add_core_time(record.project(), world.tenants.user_of(record.by.key), core_ns, world.at);
+    }
     for (rate, shards) in world.ledger.group_by_charge(job, &world.jobs[job], &e.shards) {
         let bill = |world: &mut World, purpose, shards: Runs, partners| {
             if !shards.is_empty() {

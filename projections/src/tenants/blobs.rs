@@ -13,6 +13,7 @@
 //! additions to an open job.
 
 use super::TaskBlobs;
+use super::user_storage::UserStorage;
 use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
@@ -33,6 +34,8 @@ pub struct Blob {
     pub bytes: u64,
     /// The first `blob.recorded` event.
     pub recorded: EventIndex,
+    /// The user behind that event, towards whose storage the blob counts.
+    pub stored_by: Option<UserId>,
     /// Whether an upload holds the blob.
     pub is_uploaded: bool,
     /// The user who has uploaded the blob, unless several have. An implicit upload does not count beside an explicit one.
@@ -99,6 +102,7 @@ pub struct Blobs {
     /// Each project's blobs by [`Blob::recorded`].
     of_project: CowMap<(ProjectId, EventIndex), Digest>,
     usage: CowMap<ProjectId, BlobUsage>,
+    of_users: UserStorage,
     /// What each job holds, and whether it has declared it an output.
     of_job: CowMap<((ProjectId, JobId), Digest), bool>,
     /// The same holds, by blob.
@@ -120,7 +124,7 @@ pub struct Blobs {
     removed_count: u64,
 }
 
-impl_root!(Blobs { known, of_project, usage, of_job, holders, unused, unclaimed, of_tasks, added, unlisted, spared, uploads, upload_totals; removed_count });
+impl_root!(Blobs { known, of_project, usage, of_users, of_job, holders, unused, unclaimed, of_tasks, added, unlisted, spared, uploads, upload_totals; removed_count });
 
 impl Blobs {
     pub fn get(&self, project: ProjectId, digest: &Digest) -> Option<&Blob> {
@@ -161,6 +165,11 @@ impl Blobs {
 
     pub fn usage(&self, project: ProjectId) -> BlobUsage {
         self.usage.get(&project).copied().unwrap_or_default()
+    }
+
+    /// Returns how the bytes of [`Blobs::usage`] are divided among the project's users.
+    pub fn bytes_by_user(&self, project: ProjectId) -> impl Iterator<Item = (Option<UserId>, u64)> {
+        self.of_users.of(project)
     }
 
     /// Returns the size of all projects' blobs.
@@ -250,13 +259,15 @@ impl Blobs {
         }
     }
 
-    pub(crate) fn record_of_task(&mut self, project: ProjectId, job: JobId, bytes: u64) {
-        self.of_tasks.add(project, job, bytes);
+    pub(crate) fn record_of_task(&mut self, project: ProjectId, job: JobId, owner: Option<UserId>, bytes: u64) {
+        self.of_tasks.add(project, job, owner, bytes);
+        self.of_users.add(project, owner, bytes);
         self.usage.get_or_default(project).add(bytes);
     }
 
     pub(crate) fn remove_of_task(&mut self, project: ProjectId, job: JobId, bytes: u64) {
-        self.of_tasks.remove(job, bytes);
+        let owner = self.of_tasks.remove(job, bytes);
+        self.of_users.free(project, owner, bytes);
         self.free(project, BlobUsage { bytes, count: 1 });
     }
 
@@ -279,9 +290,11 @@ impl Blobs {
     }
 
     /// Records a blob, which its job or else the upload then holds. `is_output` declares it an output of that job.
-    pub(crate) fn record(&mut self, e: &BlobRecorded, is_output: bool, now: Now) {
+    pub(crate) fn record(&mut self, e: &BlobRecorded, stored_by: Option<UserId>, is_output: bool, now: Now) {
         if self.get(e.project, &e.digest).is_none() {
-            self.known.insert((e.digest, e.project), Blob { bytes: e.bytes, recorded: now.index, ..Blob::default() });
+            let blob = Blob { bytes: e.bytes, recorded: now.index, stored_by, ..Blob::default() };
+            self.known.insert((e.digest, e.project), blob);
+            self.of_users.add(e.project, stored_by, e.bytes);
             self.of_project.insert((e.project, now.index), e.digest);
             self.usage.get_or_default(e.project).add(e.bytes);
         }
@@ -306,7 +319,7 @@ impl Blobs {
     pub(crate) fn record_upload(&mut self, e: &BlobRecorded, user: Option<UserId>, now: Now) {
         let known = self.get(e.project, &e.digest).filter(|blob| blob.is_uploaded || blob.claim_count > 0);
         let colleagues = known.filter(|blob| blob.owner != user).cloned();
-        self.record(e, e.name.is_some(), now);
+        self.record(e, user, e.name.is_some(), now);
         self.update(e.project, e.digest, |blob| match colleagues {
             None => blob.owner = user,
             Some(before) => {
@@ -348,10 +361,16 @@ impl Blobs {
     /// If a job holds too many blobs for its additions, counts the oldest among the blobs of its tasks instead.
     ///
     /// Returns that blob, for which the caller must store a [`TaskBlob`](crate::TaskBlob).
-    pub(crate) fn evict_added(&mut self, project: ProjectId, job: JobId, now: Now) -> Option<(Digest, Blob)> {
+    pub(crate) fn evict_added(
+        &mut self,
+        project: ProjectId,
+        job: JobId,
+        owner: Option<UserId>,
+        now: Now,
+    ) -> Option<(Digest, Blob)> {
         let digest = self.added.get_mut(&job).filter(|added| added.len() > ADDED_BLOBS_MAX)?.pop_front()?;
         let evicted = self.get(project, &digest).expect("a blob exists while it is held").clone();
-        self.record_of_task(project, job, evicted.bytes);
+        self.record_of_task(project, job, owner, evicted.bytes);
         self.remove_holder(project, digest, job);
         self.update(project, digest, |blob| blob.used_at = now.at);
         Some((digest, evicted))
@@ -397,7 +416,8 @@ impl Blobs {
 
     /// Releases all that a finished job holds.
     pub(crate) fn delete_job(&mut self, project: ProjectId, job: JobId) {
-        for freed in self.of_tasks.release(job) {
+        for (owner, freed) in self.of_tasks.release(job) {
+            self.of_users.free(project, owner, freed.bytes);
             self.free(project, freed);
         }
         for (digest, _) in self.held_by(project, job) {
@@ -452,7 +472,8 @@ impl Blobs {
     }
 
     fn remove(&mut self, project: ProjectId, digest: Digest) {
-        let Blob { bytes, recorded, .. } = self.known.remove(&(digest, project)).expect("the blob exists");
+        let Blob { bytes, recorded, stored_by, .. } = self.known.remove(&(digest, project)).expect("the blob exists");
+        self.of_users.free(project, stored_by, bytes);
         self.of_project.remove(&(project, recorded));
         self.free(project, BlobUsage { bytes, count: 1 });
     }

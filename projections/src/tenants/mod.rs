@@ -4,6 +4,7 @@ mod admit;
 mod blobs;
 mod project;
 mod task_blobs;
+mod user_storage;
 mod users;
 
 pub use blobs::{Blob, BlobUsage, Blobs, UNCLAIMED_TIME_MAX};

@@ -7,13 +7,14 @@ use super::BlobUsage;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use alloc::vec::Vec;
-use forge_event::{JobId, ProjectId};
+use forge_event::{JobId, ProjectId, UserId};
 use serde::{Deserialize, Serialize};
 
 /// A *source* is a job whose tasks have uploaded blobs. Its *holders* are itself and the jobs that reuse it.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct TaskBlobs {
-    totals: CowMap<JobId, (ProjectId, BlobUsage)>,
+    /// Each source's project, total and owner.
+    totals: CowMap<JobId, (ProjectId, BlobUsage, Option<UserId>)>,
     /// Each holder with its sources.
     sources: CowMap<(JobId, JobId), ()>,
     /// Each source with its holders.
@@ -29,7 +30,7 @@ impl TaskBlobs {
 
     /// Returns the project of a source, or `None` if its blobs have been deleted.
     pub fn project(&self, source: JobId) -> Option<ProjectId> {
-        self.totals.get(&source).map(|(project, _)| *project)
+        self.totals.get(&source).map(|(project, ..)| *project)
     }
 
     pub fn is_held_by(&self, source: JobId, job: JobId) -> bool {
@@ -42,28 +43,33 @@ impl TaskBlobs {
 
     /// Returns a project's sources with the size of their blobs.
     pub(super) fn sizes(&self, project: ProjectId) -> impl Iterator<Item = (JobId, u64)> {
-        self.totals.iter().filter(move |(_, (of, _))| *of == project).map(|(source, (_, usage))| (*source, usage.bytes))
+        self.totals
+            .iter()
+            .filter(move |(_, (of, ..))| *of == project)
+            .map(|(source, (_, usage, _))| (*source, usage.bytes))
     }
 
-    pub(super) fn add(&mut self, project: ProjectId, job: JobId, bytes: u64) {
-        self.totals.get_or_insert_with(job, || (project, BlobUsage::default())).1.add(bytes);
+    pub(super) fn add(&mut self, project: ProjectId, job: JobId, owner: Option<UserId>, bytes: u64) {
+        self.totals.get_or_insert_with(job, || (project, BlobUsage::default(), owner)).1.add(bytes);
         self.hold(job, job);
     }
 
-    pub(super) fn remove(&mut self, job: JobId, bytes: u64) {
-        let (_, total) = self.totals.get_mut(&job).expect("the job has uploaded the blob");
+    /// Takes a blob off a job's total, and returns the job's owner.
+    pub(super) fn remove(&mut self, job: JobId, bytes: u64) -> Option<UserId> {
+        let (_, total, owner) = self.totals.get_mut(&job).expect("the job has uploaded the blob");
         total.bytes -= bytes;
         total.count -= 1;
+        *owner
     }
 
-    /// Releases all that a job holds, and returns the totals of the sources that no other job holds.
-    pub(super) fn release(&mut self, job: JobId) -> Vec<BlobUsage> {
+    /// Releases all that a job holds, and returns the owners and totals of the sources that no other job holds.
+    pub(super) fn release(&mut self, job: JobId) -> Vec<(Option<UserId>, BlobUsage)> {
         let mut freed = Vec::new();
         for source in self.sources_of(job) {
             self.sources.remove(&(job, source));
             self.holders.remove(&(source, job));
             if self.holders(source).next().is_none() {
-                freed.extend(self.totals.remove(&source).map(|(_, usage)| usage));
+                freed.extend(self.totals.remove(&source).map(|(_, usage, owner)| (owner, usage)));
             }
         }
         freed

@@ -136,6 +136,11 @@ impl World {
             && self.scheduler.workers().allowed_providers(project).any(|provider| provider == agent.provider)
     }
 
+    /// Returns the core time of a job's running tasks so far, which the ledger records only once they end.
+    pub fn running_core_ms(&self, job: JobId) -> u128 {
+        self.scheduler.attempts().meter(job).core_ms(self.cluster.deadline(self.at))
+    }
+
     /// Returns the state of an enrolled agent.
     pub fn agent_state(&self, id: AgentId) -> AgentState {
         match self.agents[id].session {

@@ -8,6 +8,7 @@ pub mod batch_is_reproducible;
 mod bugs_are_contained;
 mod chain_intact;
 mod charges_within_quote;
+mod core_time_is_kept;
 mod credits_paid_once;
 pub mod decisive_results_are_confirmed;
 mod dependencies_are_met;
@@ -170,6 +171,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(bugs_are_contained::BugsAreContained::default()),
         Box::new(hub_trouble_costs_nothing::HubTroubleCostsNothing::default()),
         Box::new(only_unlimited_projects_overdraw::OnlyUnlimitedProjectsOverdraw::default()),
+        Box::new(core_time_is_kept::CoreTimeIsKept::default()),
         Box::new(nodes_stay_up::NodesStayUp),
         Box::new(every_job_ends::EveryJobEnds),
     ]

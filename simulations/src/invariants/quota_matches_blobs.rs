@@ -37,6 +37,8 @@ impl Invariant for QuotaMatchesBlobs {
         ensure((usage.count, usage.bytes) == expected, || {
             format!("the project is charged for {usage:?}, but has {} blobs of {} bytes", expected.0, expected.1)
         })?;
+        let of_users: u64 = blobs.bytes_by_user(PROJECT).map(|(_, bytes)| bytes).sum();
+        ensure(of_users == usage.bytes, || format!("the users have {of_users} bytes, but the project has {usage:?}"))?;
         ensure(self.count_max.is_none_or(|max| usage.count <= max), || format!("{usage:?} exceeds the quota"))
     }
 }

@@ -34,4 +34,5 @@ mod task_logs;
 mod tasks;
 mod trust_level;
 mod unlimited;
+mod usage;
 mod work_memory;

@@ -58,6 +58,9 @@ pub enum TopLevel {
         /// Job ID, name prefix or `last`, with .N for one of its tasks or shards; or an agent ID
         id: String,
     },
+    /// Show what is free, who is using the rest, what waits, and each user's core-hours and storage
+    #[command(after_help = "Examples:\n  forge usage\n  forge usage -o csv    one row for each user")]
+    Usage,
     /// Show a live view of jobs and agents
     #[command(after_help = "Keys: ↑ and ↓ (or k and j) select a job, Enter shows it, Esc goes back, and q quits.
 Without a terminal, it prints one snapshot.")]

@@ -24,6 +24,7 @@ mod prune;
 mod revoke_token;
 pub mod run;
 mod top;
+mod usage;
 pub mod user;
 
 use crate::arguments::global::Global;
@@ -106,6 +107,7 @@ async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
         TopLevel::Explain { id } => explain::run(session, &id).await,
         TopLevel::Jobs(list) => job::run(session, job::Verb::List(list)).await,
         TopLevel::Invite(options) => invite::invite(session, options).await,
+        TopLevel::Usage => usage::run(session).await,
         TopLevel::Top => top::run(session).await,
         TopLevel::Dashboard(options) => dashboard::run(session, &options).await,
         TopLevel::Job(verb) => job::run(session, verb).await,

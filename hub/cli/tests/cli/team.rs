@@ -71,6 +71,32 @@ fn colleague_joins_with_one_line_and_names_mean_their_own_jobs() {
 }
 
 #[test]
+fn team_sees_its_machines_and_no_credits_or_trust_levels() {
+    let anna = Home::new();
+    let ben = Home::new();
+    let _daemons = start(&anna, "");
+    sh(&ben, &anna.run(&["invite", "ben"]).with(0).stdout).with(0);
+    let about_machines = ["run --each n=1,2 -- true", "agents", "agents show node7", "top", "usage"];
+    let others = [
+        "jobs",
+        "job show last",
+        "job summary",
+        "explain last",
+        "job plan monte_carlo model=pi samples=1000",
+        "submit monte_carlo model=pi samples=1000 --each seed=1,2 --wait",
+        "project show default",
+        "project quota default",
+    ];
+    for home in [&anna, &ben] {
+        for command in about_machines.iter().chain(&others) {
+            let shown = sh(home, &format!("forge {command} 2>&1")).with(0).stdout.to_lowercase();
+            assert!(!["credit", "trust", "probation"].iter().any(|word| shown.contains(word)), "{command}: {shown}");
+            assert!(shown.contains("node7") || others.contains(command), "{command}: {shown}");
+        }
+    }
+}
+
+#[test]
 fn each_step_of_a_pipeline_gets_only_the_files_of_its_sample() {
     let home = Home::new();
     let elsewhere = Home::new();

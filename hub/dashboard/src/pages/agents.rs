@@ -125,7 +125,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     Ok(layout::page(&session, Page { title: "Agents", tab: "/agents", command, is_live: true, main }))
 }
 
-pub fn connected_and_busy(summary: &AgentSummary) -> (u64, u64) {
+fn connected_and_busy(summary: &AgentSummary) -> (u64, u64) {
     summary.groups.iter().fold((0, 0), |(connected, busy), group| (connected + group.connected, busy + group.busy))
 }
 

@@ -26,3 +26,4 @@ pub mod shard;
 pub mod shard_list;
 pub mod sweep;
 pub mod timeline;
+pub mod usage;

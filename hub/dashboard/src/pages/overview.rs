@@ -1,9 +1,9 @@
-//! The overview page: active jobs, recent results, and any issues that need attention.
+//! The overview page: issues that need attention, what is free and what waits, active jobs and recent results.
 
 use super::jobs::{self, RUNNING, WAITING, count, state_filter};
-use super::{agents, job};
+use super::{job, usage};
 use crate::api::with_query;
-use crate::charts::{bar, time_series};
+use crate::charts::time_series;
 use crate::components::{Properties, capitalize, inline_code, job_summary, link, name_of, page_header, status, table};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
@@ -13,10 +13,8 @@ use forge_adapters::results::report::Table;
 use forge_api::activity::{Activity, Minute};
 use forge_api::agent::{Agent, AgentSummary, TrustLevel};
 use forge_api::cluster::{Cluster, MemberState};
-use forge_api::explain::Reason;
 use forge_api::job::{Job, JobState, JobSummary};
 use forge_api::ledger::Payout;
-use forge_api::overview::waiting;
 use forge_api::project::Project;
 use forge_api::readable::{counted, grouped, rounded_to};
 use forge_api::{Problem, page};
@@ -28,8 +26,8 @@ const MINUTE_MS: u64 = 60_000;
 
 /// A project with fewer available credits is reported as an issue.
 const CREDITS_MIN: f64 = 1.0;
-/// Maximum number of unschedulable jobs to report.
-const UNSCHEDULABLE_JOBS_MAX: usize = 3;
+/// Maximum number of waiting jobs, of users and of agents that are listed.
+const USAGE_ROWS_MAX: usize = 5;
 /// Maximum number of active jobs, and of results, that are listed.
 const ROWS_MAX: usize = 8;
 /// The API lists jobs by submission, so the latest results are picked from this many finished jobs.
@@ -71,33 +69,31 @@ pub async fn show(session: Session) -> PageResult {
     let is_cluster_wide = cluster.is_some();
     let activity = if is_cluster_wide { "/v1/activity?all=true" } else { "/v1/activity" };
     let activity: Option<Activity> = api.get_if_allowed(activity).await?;
-    let agents: Option<AgentSummary> = api.get_if_allowed("/v1/agents/summary").await?;
+    let agents: Option<AgentSummary> = match session.may(Permission::InspectAgents) {
+        true => api.get_if_allowed("/v1/agents/summary").await?,
+        false => None,
+    };
 
     let mut issues = cluster.as_ref().map(cluster_issues).unwrap_or_default();
     issues.extend(agent_issues(&session, agents.as_ref()).await?);
-    issues.extend(project_issues(project, &waiting));
+    issues.extend(balance_issue(project));
     let health = match issues.len() as u64 {
         0 => html! { span class="status ok" { "Healthy" } },
         count => html! { span class="status warn" { (counted(count, "issue")) } },
     };
-    let busy = agents.as_ref().map(agents::connected_and_busy);
-    let stats = Properties::new()
-        .add("Status", health)
-        .add("Running jobs", grouped(count(&unfinished, RUNNING)))
-        .add("Waiting jobs", grouped(count(&unfinished, WAITING)))
-        .add_if_some(
-            "Busy agents",
-            busy.map(|(connected, busy)| format!("{} of {}", grouped(busy), grouped(connected))),
-        )
-        .add_if_some("Available credits", session.credits(&project.available));
+    let details = html! {
+        (health)
+        span { (counted(count(&unfinished, RUNNING), "job")) " running, " (grouped(count(&unfinished, WAITING))) " waiting" }
+        @if let Some(amount) = session.credits(&project.available) { span { (amount) " credits available" } }
+    };
+    let usage = usage::load(&session).await?;
     let active: Vec<&Job> = running.iter().chain(&waiting).take(ROWS_MAX).collect();
     let unlisted = count(&unfinished, &[WAITING, RUNNING].concat()).saturating_sub(active.len() as u64);
     let mut finished = list(FINISHED, FINISHED_SEEN_MAX).await?;
     finished.sort_by(|one, other| other.ended_at.cmp(&one.ended_at));
     finished.truncate(ROWS_MAX);
     let main = html! {
-        (page_header("Overview", None, jobs::new_job_button(&session)))
-        (stats.stats())
+        (page_header("Overview", Some(details), jobs::new_job_button(&session)))
         @if !issues.is_empty() {
             ul #issues class="alerts" aria-label="Issues" {
                 @for issue in &issues {
@@ -108,6 +104,12 @@ pub async fn show(session: Session) -> PageResult {
                     }
                 }
             }
+        }
+        (usage::capacity(&usage))
+        (usage::waiting(&session, &usage, USAGE_ROWS_MAX))
+        div class="two-columns" {
+            (usage::users(&usage, Some(USAGE_ROWS_MAX)))
+            (usage::machines(&usage, USAGE_ROWS_MAX))
         }
         @if active.is_empty() && finished.is_empty() {
             (jobs::table(&session, &[]))
@@ -131,8 +133,6 @@ pub async fn show(session: Session) -> PageResult {
                 (job_table(&session, finished.iter(), ["Result", "Duration", "Finished"]))
             }
         }
-        // A short list already says why each job is waiting.
-        @if unlisted > 0 { (queue(running.iter().chain(&waiting))) }
         div class=(if activity.is_some() { "with-sidebar" } else { "two-columns" }) {
             @if let Some(activity) = &activity {
                 section #throughput { (throughput(activity, is_cluster_wide)) }
@@ -230,19 +230,10 @@ async fn agent_issues(session: &Session, agents: Option<&AgentSummary>) -> Resul
     Ok(issues)
 }
 
-fn project_issues(project: &Project, waiting: &[Job]) -> Vec<Issue> {
-    let mut issues = Vec::new();
-    let is_unschedulable =
-        |job: &&Job| job.waiting_reason.as_ref().is_some_and(|reason| reason.code == Reason::NoMatchingAgent);
-    for job in waiting.iter().filter(is_unschedulable).take(UNSCHEDULABLE_JOBS_MAX) {
-        let detail = format!("No connected agent meets the requirements of job {}.", name_of(job));
-        issues.push(issue("warn", "Unschedulable job", detail, format!("/jobs/{}", job.id)));
-    }
-    if !project.unlimited && project.available.parse().is_ok_and(|available: f64| available < CREDITS_MIN) {
-        let detail = format!("New jobs may wait or fail. Ask an operator to add credits to {}.", project.id);
-        issues.push(issue("warn", "Low balance", detail, "/ledger"));
-    }
-    issues
+fn balance_issue(project: &Project) -> Option<Issue> {
+    let is_low = !project.unlimited && project.available.parse().is_ok_and(|available: f64| available < CREDITS_MIN);
+    let detail = format!("New jobs may wait or fail. Ask an operator to add credits to {}.", project.id);
+    is_low.then(|| issue("warn", "Low balance", detail, "/ledger"))
 }
 
 fn throughput(activity: &Activity, is_cluster_wide: bool) -> Markup {
@@ -271,22 +262,4 @@ fn last_day_section(session: &Session, summary: &JobSummary) -> Markup {
     }
     rows.add_if_some("Credits spent", session.credits(&summary.credits_spent))
         .section("last-day", "Jobs in the last 24 hours")
-}
-
-/// Renders the queued shards grouped by the reason they are waiting, or nothing if there are none.
-fn queue<'j>(jobs: impl Iterator<Item = &'j Job>) -> Markup {
-    let reasons = waiting(jobs);
-    let Some(largest) = reasons.first().map(|reason| reason.shards.max(1)) else { return html! {} };
-    let rows = reasons.iter().map(|reason| {
-        html! {
-            tr {
-                th scope="row" { (capitalize(&reason.reason)) }
-                td class="wide hide-sm" { (bar("f", reason.shards as f64 / largest as f64)) }
-                td class="num" { (grouped(reason.shards)) }
-                td class="num" { (grouped(reason.jobs)) }
-            }
-        }
-    });
-    let columns = [("Reason", ""), ("Share", "wide hide-sm"), ("Shards", "num"), ("Jobs", "num")];
-    html! { section #queue { h2 { "Queue" } (table(&columns, rows)) } }
 }

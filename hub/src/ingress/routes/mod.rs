@@ -43,6 +43,7 @@ mod stream;
 mod sweeps;
 mod task_log;
 mod tasks;
+mod usage;
 mod users;
 mod values;
 mod variables;
@@ -106,6 +107,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(explain::job))
         .routes(routes!(explain::shard))
         .routes(routes!(explain::agent))
+        .routes(routes!(usage::show))
         .routes(routes!(projects::create, projects::list))
         .routes(routes!(projects::show, projects::change, projects::delete))
         .routes(routes!(project_retention::show, project_retention::set))

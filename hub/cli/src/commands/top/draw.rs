@@ -1,6 +1,7 @@
 //! Renders a snapshot as plain lines of text, for both terminals and files.
 
 use super::view::View;
+use crate::commands::usage;
 use crate::jobs::job_output;
 use crate::terminal::output::{NONE, abbreviate, escaped_line, state_with_symbol, table_lines};
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, presets};
@@ -14,20 +15,24 @@ pub const CURSOR: char = '>';
 const BAR: u64 = 8;
 /// Minutes of history in the throughput sparkline.
 const MINUTES: usize = 30;
+const USERS_MAX: usize = 4;
 const REASONS_MAX: usize = 4;
 const NAME_CHARACTERS_MAX: usize = 16;
 
 /// Renders at most `height` lines. `selected` is a position in [`View::listed`].
 pub fn draw(view: &View, selected: Option<usize>, height: usize) -> Vec<String> {
-    let mut lines = vec![title(view), counts(view), throughput(view), String::new()];
+    let mut lines = vec![title(view), counts(view), usage::free(&view.usage), throughput(view), String::new()];
     let jobs = jobs(view, selected);
     let agents = agents(view);
-    // Agents get up to a third of the height, or whatever the jobs leave.
-    let room = height.saturating_sub(lines.len() + 1);
+    let users = usage::users(&view.usage, &view.usage.users[..view.usage.users.len().min(USERS_MAX)]);
+    let waiting = usage::waiting(&view.usage, REASONS_MAX);
+    // Users and waiting jobs get up to a third of the height. Agents get a third of the rest, or whatever the jobs leave.
+    let below: usize = [&users, &waiting].iter().filter(|lines| !lines.is_empty()).map(|lines| lines.len() + 1).sum();
+    let room = height.saturating_sub(lines.len() + 1 + below.min(height / 3));
     let agent_room = agents.len().min((room / 3).max(room.saturating_sub(jobs.len())));
     lines.extend(scrolled(jobs, selected.unwrap_or(0), room - agent_room));
     let agents = scrolled(agents, 0, agent_room);
-    for section in [agents, reasons(view), latencies(view)] {
+    for section in [agents, users, waiting, latencies(view)] {
         if !section.is_empty() && lines.len() + section.len() < height {
             lines.push(String::new());
             lines.extend(section);
@@ -134,16 +139,10 @@ fn agents(view: &View) -> Vec<String> {
     };
     match view.agents {
         Some(_) if view.connected.is_empty() => {
-            vec![" No agents are connected. Add one with `forge agents invite`.".into()]
+            vec![" No agents are connected. An administrator adds one with `forge invite --agent`.".into()]
         }
         _ => section(["AGENT", "HOST", "STATE", "LOAD", "LEASES", "CORES", "MEMORY"], view.connected.iter().map(row)),
     }
-}
-
-fn reasons(view: &View) -> Vec<String> {
-    let rows = view.waiting.iter().take(REASONS_MAX);
-    let rows = rows.map(|w| [w.reason.to_string(), grouped(w.shards), grouped(w.jobs)].into_iter());
-    section(["WAITING REASON", "QUEUED", "JOBS"], rows)
 }
 
 fn latencies(view: &View) -> Vec<String> {
@@ -164,6 +163,7 @@ fn section<const N: usize, R: Iterator<Item = String>>(
 mod tests {
     use super::*;
     use forge_api::job::{JobState, JobSummary, Progress};
+    use forge_api::usage::{ProjectUsage, UserUsage};
     use forge_event::{JobId, JobSubmitted, Timestamp};
 
     fn view(jobs: u64) -> View {
@@ -179,7 +179,10 @@ mod tests {
             agents: None,
             connected: Vec::new(),
             jobs: JobSummary { by_state: [(JobState::Running, jobs)].into(), ..JobSummary::default() },
-            waiting: forge_api::overview::waiting(&running),
+            usage: ProjectUsage {
+                users: vec![UserUsage { name: "anna".into(), ..UserUsage::default() }],
+                ..ProjectUsage::default()
+            },
             running,
             queued: Vec::new(),
             finished: Vec::new(),
@@ -192,15 +195,9 @@ mod tests {
     #[test]
     fn all_sections_fit_in_24_lines() {
         let text = draw(&view(3), None, 24).join("\n");
-        for shown in [
-            "3 jobs running, 0 waiting",
-            "12.3 results/s",
-            "████····  62%",
-            "44/71",
-            "ETA 9 s",
-            "All matching agents are busy",
-            "REST request",
-        ] {
+        for shown in
+            ["3 jobs running, 0 waiting", "12.3 results/s", "████····  62%", "44/71", "ETA 9 s", "anna", "REST request"]
+        {
             assert!(text.contains(shown), "{shown:?} is missing from\n{text}");
         }
         assert!(!text.contains('\u{1b}'), "job names must be escaped");

@@ -8,8 +8,9 @@ use forge_api::agent::{Agent, AgentSummary};
 use forge_api::cluster::Cluster;
 use forge_api::explain::Explanation;
 use forge_api::job::{Job, JobState, JobSummary};
-use forge_api::overview::{self, Waiting};
+use forge_api::overview;
 use forge_api::page::Page;
+use forge_api::usage::ProjectUsage;
 use forge_client::{Body, Client, Request, Response, path};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -39,7 +40,7 @@ pub struct View {
     /// The same for jobs that are being planned, queued or paused, and for those that have finished.
     pub queued: Vec<Job>,
     pub finished: Vec<Job>,
-    pub waiting: Vec<Waiting>,
+    pub usage: ProjectUsage,
     pub activity: Activity,
     pub shards_per_second: f64,
     /// The p50, p99 and p99.9 latency of each operation, in seconds.
@@ -75,7 +76,7 @@ impl View {
             cluster: if_allowed(source.get("/v1/cluster").await)?,
             agents: if_allowed(source.get("/v1/agents/summary").await)?,
             jobs: source.get("/v1/jobs/summary").await?,
-            waiting: overview::waiting(running.iter().chain(&queued)),
+            usage: source.get("/v1/usage").await?,
             connected,
             running,
             queued,

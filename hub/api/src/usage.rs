@@ -1,0 +1,171 @@
+//! What is free on a project's machines, who is using the rest, and what waits.
+
+use crate::explain::Reason;
+use crate::readable::{counted, grouped};
+use crate::resources::Resources;
+use crate::schema;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// What clients call the work and the files of API keys that belong to no user.
+pub const NO_USER: &str = "(no user)";
+
+/// A project's machines and users. `free`, `unavailable`, `other_work` and all users' `in_use` add up to `capacity`.
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ProjectUsage {
+    #[schema(example = "p7")]
+    pub project: String,
+    /// The number of connected agents that the API key sees.
+    pub agent_count: u64,
+    /// What these agents offer.
+    pub capacity: Resources,
+    pub free: Resources,
+    /// What is idle on agents that take no new tasks.
+    pub unavailable: Resources,
+    /// What other projects and the hub itself are using.
+    pub other_work: Resources,
+    /// Up to 100 of the agents, those with the most free cores first.
+    pub agents: Vec<AgentUsage>,
+    /// Up to 1,000 users, ordered by the cores that they are using and then by their recent core time.
+    pub users: Vec<UserUsage>,
+    /// The number of jobs that have something waiting, even if other tasks of theirs are running.
+    pub waiting_job_count: u64,
+    /// Up to 20 sets of these jobs: first the caller's own, then the oldest.
+    pub waiting: Vec<WaitingJobs>,
+    pub as_of_index: u64,
+}
+
+/// A connected agent, and who is using it.
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
+pub struct AgentUsage {
+    #[schema(example = "a37")]
+    pub id: String,
+    pub host: String,
+    /// False while the agent is draining or quarantined. Nothing on it is free then.
+    pub available: bool,
+    pub capacity: Resources,
+    pub free: Resources,
+    /// The names of the project's users whose jobs are running on the agent.
+    pub users: Vec<String>,
+    /// Whether the agent is also working for other projects or the hub itself.
+    pub has_other_work: bool,
+}
+
+impl AgentUsage {
+    /// Lists who is using the agent, and whether it is unavailable.
+    pub fn used_by(&self) -> String {
+        let mut parts = self.users.clone();
+        parts.extend(self.has_other_work.then(|| "other work".into()));
+        parts.extend((!self.available).then(|| "takes no new tasks".into()));
+        parts.join(", ")
+    }
+}
+
+/// What one user is using, and has used.
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
+pub struct UserUsage {
+    /// Null for the API keys that belong to no user.
+    #[schema(example = "u7")]
+    pub id: Option<String>,
+    pub name: String,
+    /// Whether the user has been removed from the project.
+    pub removed: bool,
+    /// Whether this is the caller.
+    pub own: bool,
+    /// What the user's jobs occupy on the agents that the API key sees.
+    pub in_use: Resources,
+    /// Jobs that have a running task or shard.
+    pub running_jobs: u64,
+    /// Jobs that are waiting and have none.
+    pub waiting_jobs: u64,
+    /// Core time of all the user's jobs, including running and deleted ones. For built-in kinds, it is estimated.
+    pub core_seconds: f64,
+    /// The part of `core_seconds` whose attempts are running, or ended in the last 30 days (UTC).
+    pub core_seconds_30d: f64,
+    /// Size of the project's files that this user, or one of their jobs, was the first to store.
+    pub storage_bytes: u64,
+}
+
+/// Jobs of one user that have the same requirements, and are waiting for the same reason.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct WaitingJobs {
+    /// The oldest of the jobs, which `name`, `created_at` and `headline` describe.
+    #[schema(example = "j1842")]
+    pub job: String,
+    pub name: Option<String>,
+    pub created_at: String,
+    pub owner: String,
+    /// Whether the jobs are the caller's.
+    pub own: bool,
+    pub job_count: u64,
+    /// The queued tasks or shards of all the jobs.
+    pub queued: u64,
+    #[schema(value_type = schema::Reason)]
+    pub reason: Reason,
+    /// Human-readable form of the reason.
+    #[schema(example = "All 4 matching agents are busy")]
+    pub headline: String,
+}
+
+impl WaitingJobs {
+    /// Counts the jobs besides the oldest, if there are any: `and 2 more jobs`.
+    pub fn others(&self) -> Option<String> {
+        (self.job_count > 1).then(|| format!("and {}", counted(self.job_count - 1, "more job")))
+    }
+}
+
+/// One of the resources that people share.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Measure {
+    Cores,
+    Memory,
+    Gpus,
+}
+
+impl Measure {
+    pub fn name(self) -> &'static str {
+        match self {
+            Measure::Cores => "cores",
+            Measure::Memory => "memory",
+            Measure::Gpus => "GPUs",
+        }
+    }
+
+    pub fn of(self, resources: Resources) -> u64 {
+        match self {
+            Measure::Cores => resources.cpus.into(),
+            Measure::Memory => resources.mem_bytes,
+            Measure::Gpus => resources.gpus.into(),
+        }
+    }
+
+    /// Formats this part of `resources`: `8`, or `16 GiB`.
+    pub fn show(self, resources: Resources) -> String {
+        match self.of(resources) {
+            bytes @ 1.. if self == Measure::Memory => crate::readable::binary_bytes(bytes),
+            count => grouped(count),
+        }
+    }
+
+    /// Formats a part of a whole, such as `3 of 8`. Returns `None` if the whole has none of this resource.
+    pub fn show_part(self, part: Resources, whole: Resources) -> Option<String> {
+        (self.of(whole) > 0).then(|| format!("{} of {}", self.show(part), self.show(whole)))
+    }
+}
+
+impl ProjectUsage {
+    /// Returns the resources of which the agents have any.
+    pub fn measures(&self) -> impl Iterator<Item = Measure> {
+        [Measure::Cores, Measure::Memory, Measure::Gpus].into_iter().filter(|measure| measure.of(self.capacity) > 0)
+    }
+}
+
+/// Formats core-seconds as hours, with one decimal place below 100.
+pub fn core_hours(seconds: f64) -> String {
+    match seconds / 3600.0 {
+        ..=0.0 => "0".into(),
+        hours if hours < 0.1 => "<0.1".into(),
+        hours if hours < 100.0 => format!("{hours:.1}"),
+        hours => grouped(hours.round() as u64),
+    }
+}

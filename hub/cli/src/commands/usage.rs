@@ -1,0 +1,98 @@
+//! `forge usage`, whose tables `forge top` shows too.
+
+use crate::session::Session;
+use crate::terminal::fail::CommandResult;
+use crate::terminal::output::{self, Column, NONE, field, join, table_lines};
+use forge_api::readable::{bytes, counted, grouped};
+use forge_api::resources::Resources;
+use forge_api::usage::{ProjectUsage, UserUsage, core_hours};
+use forge_client::Body;
+
+/// The columns of `-o csv`, which are not rounded.
+const EXPORTED: &[Column<UserUsage>] = &[
+    field!("id", id),
+    field!("name", name),
+    field!("cpus", in_use.cpus),
+    field!("mem_bytes", in_use.mem_bytes),
+    field!("gpus", in_use.gpus),
+    field!("running_jobs", running_jobs),
+    field!("waiting_jobs", waiting_jobs),
+    field!("core_seconds_30d", core_seconds_30d),
+    field!("core_seconds", core_seconds),
+    field!("storage_bytes", storage_bytes),
+];
+
+pub async fn run(session: &Session) -> CommandResult {
+    let usage: Body<ProjectUsage> = session.client.get("/v1/usage").await?;
+    if session.global.output.is_table() {
+        let sections = [vec![free(&usage)], agents(&usage), users(&usage, &usage.users), waiting(&usage, usize::MAX)];
+        output::out(&join(sections.iter().filter(|lines| !lines.is_empty()), "\n", |lines| lines.join("\n") + "\n"));
+    } else {
+        output::list(session.global.output, &usage, &usage.users, EXPORTED);
+    }
+    Ok(0)
+}
+
+/// Returns one line that says what is free.
+pub fn free(usage: &ProjectUsage) -> String {
+    if usage.agent_count == 0 {
+        return "No connected agent runs this project's commands.".into();
+    }
+    let amounts = join(usage.measures(), ", ", |measure| {
+        format!("{} of {} {}", measure.show(usage.free), measure.show(usage.capacity), measure.name())
+    });
+    format!("Free: {amounts}")
+}
+
+/// Renders what is free on each agent, and who is using it.
+fn agents(usage: &ProjectUsage) -> Vec<String> {
+    let free = Vec::from_iter(usage.measures().map(|measure| format!("FREE {}", measure.name().to_uppercase())));
+    let heading = ["AGENT", "HOST"].into_iter().chain(free.iter().map(String::as_str)).chain(["USED BY"]);
+    let rows = usage.agents.iter().map(|agent| {
+        let mut row = vec![agent.id.clone(), agent.host.clone()];
+        row.extend(
+            usage.measures().map(|measure| measure.show_part(agent.free, agent.capacity).unwrap_or(NONE.into())),
+        );
+        row.push(agent.used_by());
+        row
+    });
+    table(heading.collect(), rows.collect(), usage.agent_count - usage.agents.len() as u64, "more agent")
+}
+
+/// Renders what these users are using and have used, followed by what is not the project's.
+pub fn users(usage: &ProjectUsage, users: &[UserUsage]) -> Vec<String> {
+    let in_use = Vec::from_iter(usage.measures().map(|measure| measure.name().to_uppercase()));
+    let totals = ["CORE-HOURS (30 D)", "ALL TIME", "STORAGE"];
+    let heading = ["USER"].into_iter().chain(in_use.iter().map(String::as_str)).chain(totals);
+    let row = |name: String, in_use: Resources| {
+        Vec::from_iter([name].into_iter().chain(usage.measures().map(|measure| measure.show(in_use))))
+    };
+    let rows = users.iter().map(|user| {
+        let mut row = row(format!("{}{}", user.name, if user.removed { " (removed)" } else { "" }), user.in_use);
+        row.extend([core_hours(user.core_seconds_30d), core_hours(user.core_seconds), bytes(user.storage_bytes)]);
+        row
+    });
+    let other_work = (usage.other_work.cpus > 0).then(|| row("(other work)".into(), usage.other_work));
+    table(heading.collect(), rows.chain(other_work).collect(), (usage.users.len() - users.len()) as u64, "more user")
+}
+
+/// Renders up to `rows_max` sets of waiting jobs with their reasons.
+pub fn waiting(usage: &ProjectUsage, rows_max: usize) -> Vec<String> {
+    let shown = || usage.waiting.iter().take(rows_max);
+    let rows = shown().map(|jobs| {
+        let name = [Some(jobs.job.clone()), jobs.name.clone(), jobs.others()].into_iter().flatten();
+        vec![join(name, " ", |part| part), jobs.owner.clone(), grouped(jobs.queued), jobs.headline.clone()]
+    });
+    let omitted = usage.waiting_job_count - shown().map(|jobs| jobs.job_count).sum::<u64>();
+    table(vec!["WAITING", "OWNER", "QUEUED", "REASON"], rows.collect(), omitted, "more job")
+}
+
+/// Renders a table with a count of what it omits, or nothing if there are no rows.
+fn table(heading: Vec<&str>, rows: Vec<Vec<String>>, omitted: u64, noun: &str) -> Vec<String> {
+    if rows.is_empty() {
+        return Vec::new();
+    }
+    let mut lines = table_lines(heading.into_iter(), rows.into_iter().map(Vec::into_iter));
+    lines.extend((omitted > 0).then(|| format!(" … {}", counted(omitted, noun))));
+    lines
+}

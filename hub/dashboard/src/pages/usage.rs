@@ -1,0 +1,228 @@
+//! What is free, who is using the rest and what waits: the top of the overview, and a page with the full lists.
+
+use crate::components::{MISSING, capitalize, link, page_header, sentence, table};
+use crate::layout::{self, Page};
+use crate::security::PageResult;
+use crate::session::Session;
+use forge_api::Problem;
+use forge_api::readable::{bytes, counted, grouped};
+use forge_api::resources::Resources;
+use forge_api::usage::{Measure, ProjectUsage, UserUsage, core_hours};
+use forge_charts::percent;
+use maud::{Markup, html};
+
+/// The colors of the viewer's colleagues. Any further colleagues share one part of a bar.
+const COLORS: [&str; 4] = ["series-2", "series-3", "series-1", "series-4"];
+
+pub async fn load(session: &Session) -> Result<ProjectUsage, Problem> {
+    session.api.get_cached("/v1/usage", &session.key.id).await
+}
+
+pub async fn show(session: Session) -> PageResult {
+    let usage = load(&session).await?;
+    let main = html! {
+        (page_header("Usage", None, html! {}))
+        (capacity(&usage))
+        (waiting(&session, &usage, usize::MAX))
+        (users(&usage, None))
+        (machines(&usage, usize::MAX))
+    };
+    Ok(layout::page(&session, Page { title: "Usage", tab: "/", command: "forge usage", is_live: true, main }))
+}
+
+/// A part of a bar, and its entry in the legend.
+struct Share {
+    name: String,
+    color: &'static str,
+    parts: Vec<Resources>,
+}
+
+impl Share {
+    fn total(&self) -> Resources {
+        let add = |sum: Resources, part: &Resources| Resources {
+            cpus: sum.cpus.saturating_add(part.cpus),
+            mem_bytes: sum.mem_bytes.saturating_add(part.mem_bytes),
+            gpus: sum.gpus.saturating_add(part.gpus),
+            ..sum
+        };
+        self.parts.iter().fold(Resources::default(), add)
+    }
+}
+
+/// Divides all that is not free among the viewer, the busiest colleagues and the rest.
+fn shares(usage: &ProjectUsage) -> Vec<Share> {
+    let active = usage.users.iter().filter(|user| user.in_use.cpus > 0);
+    let (own, mut colleagues): (Vec<&UserUsage>, Vec<&UserUsage>) = active.partition(|user| user.own);
+    let rest = colleagues.split_off(colleagues.len().min(COLORS.len()));
+    // A person keeps their color when another overtakes them.
+    colleagues.sort_by(|a, b| a.id.cmp(&b.id));
+    let named = own.into_iter().zip(["series-0"]).chain(colleagues.into_iter().zip(COLORS));
+    let named = named.map(|(user, color)| Share { name: name_of(user), color, parts: vec![user.in_use] });
+    let parts = rest.iter().map(|user| user.in_use).collect();
+    let unnamed = [
+        Share { name: counted(rest.len() as u64, "more user"), color: "", parts },
+        Share { name: "Other work".into(), color: "series-5", parts: vec![usage.other_work] },
+        Share { name: "Unavailable".into(), color: "series-5 faint", parts: vec![usage.unavailable] },
+    ];
+    named.chain(unnamed).collect()
+}
+
+fn name_of(user: &UserUsage) -> String {
+    match user {
+        UserUsage { own: true, name, .. } => format!("{name} (you)"),
+        UserUsage { removed: true, name, .. } => format!("{name} (removed)"),
+        UserUsage { name, .. } => name.clone(),
+    }
+}
+
+/// Renders a gauge for each resource: how much is free, and who has the rest.
+pub fn capacity(usage: &ProjectUsage) -> Markup {
+    let shares = shares(usage);
+    html! {
+        @if usage.agent_count > 0 {
+            div #capacity class="gauges" { @for measure in usage.measures() { (gauge(usage, measure, &shares)) } }
+        } @else {
+            p #capacity class="muted intro" { "No connected agent runs this project’s commands." }
+        }
+    }
+}
+
+fn gauge(usage: &ProjectUsage, measure: Measure, shares: &[Share]) -> Markup {
+    let shares = Vec::from_iter(shares.iter().filter(|share| measure.of(share.total()) > 0));
+    let width = |share: &&Share| measure.of(share.total()) as f64 / measure.of(usage.capacity) as f64;
+    html! {
+        div id={ "free-" (measure.name().to_lowercase()) } {
+            h2 { "Free " (measure.name()) }
+            p { strong { (measure.show(usage.free)) } " of " (measure.show(usage.capacity)) }
+            svg aria-hidden="true" {
+                @for (at, share) in shares.iter().enumerate() {
+                    @let start: f64 = shares[..at].iter().map(width).sum();
+                    rect class=(share.color) x=(percent(start)) width=(percent(width(share))) height="100%" {}
+                }
+            }
+            ul class="row" {
+                @for share in &shares {
+                    li {
+                        span class={ "swatch " (share.color) } {}
+                        (share.name) " " span class="muted" { (measure.show(share.total())) }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Renders up to `rows_max` sets of waiting jobs with their reasons, or nothing if none are waiting.
+pub fn waiting(session: &Session, usage: &ProjectUsage, rows_max: usize) -> Markup {
+    let shown = || usage.waiting.iter().take(rows_max);
+    let rows = shown().map(|jobs| {
+        html! {
+            tr {
+                th scope="row" {
+                    (link(&format!("/jobs/{}", jobs.job), jobs.name.as_ref().unwrap_or(&jobs.job)))
+                    @if let Some(others) = jobs.others() { small { (others) } }
+                }
+                td { (jobs.owner) @if jobs.own { " (you)" } }
+                td class="wrap" { (sentence(&jobs.headline)) }
+                td class="num hide-md" { (grouped(jobs.queued)) }
+                td class="num hide-sm" { (session.clock.minutes(&jobs.created_at)) }
+            }
+        }
+    });
+    let columns = [
+        ("Job", "name"),
+        ("Owner", "state"),
+        ("Reason", ""),
+        ("Queued", "brief num hide-md"),
+        ("Submitted", "brief num hide-sm"),
+    ];
+    let omitted = usage.waiting_job_count - shown().map(|jobs| jobs.job_count).sum::<u64>();
+    let url = if usage.waiting.len() > rows_max { "/usage#waiting" } else { "/jobs" };
+    html! {
+        @if !usage.waiting.is_empty() {
+            section #waiting class="job-list" {
+                h2 { "Waiting" }
+                (table(&columns, rows))
+                (more(omitted, "more job", url))
+            }
+        }
+    }
+}
+
+/// Renders each user's jobs, core-hours and storage. With `rows_max`, it is a summary with fewer columns.
+pub fn users(usage: &ProjectUsage, rows_max: Option<usize>) -> Markup {
+    let is_full = rows_max.is_none();
+    let shown = &usage.users[..usage.users.len().min(rows_max.unwrap_or(usize::MAX))];
+    let measures = Vec::from_iter(usage.measures().filter(|_| is_full));
+    let labels = Vec::from_iter(measures.iter().map(|measure| capitalize(measure.name())));
+    let mut columns = vec![("User", ""), ("Jobs", "hide-sm")];
+    columns.extend(labels.iter().map(|label| (label.as_str(), "num hide-md")));
+    columns.push(("Core-hours, 30 days", "num"));
+    columns.extend(is_full.then_some(("All time", "num hide-sm")));
+    columns.push(("Storage", "num"));
+    let rows = shown.iter().map(|user| {
+        let counts = [(user.running_jobs, "running"), (user.waiting_jobs, "waiting")];
+        let counts = counts.iter().filter(|(count, _)| *count > 0);
+        let counts = Vec::from_iter(counts.map(|(count, state)| format!("{} {state}", grouped(*count))));
+        html! {
+            tr {
+                th scope="row" {
+                    @match &user.id {
+                        Some(id) => (link(&format!("/jobs?owner={id}"), name_of(user))),
+                        None => (user.name),
+                    }
+                }
+                td class="hide-sm" { @if counts.is_empty() { (MISSING) } @else { (counts.join(", ")) } }
+                @for measure in &measures { td class="num hide-md" { (measure.show(user.in_use)) } }
+                td class="num" { (core_hours(user.core_seconds_30d)) }
+                @if is_full { td class="num hide-sm" { (core_hours(user.core_seconds)) } }
+                td class="num" { (bytes(user.storage_bytes)) }
+            }
+        }
+    });
+    html! {
+        section #users {
+            div class="row between" { h2 { "Users" } @if !is_full { (link("/usage", "All usage")) } }
+            (table(&columns, rows))
+            (more((usage.users.len() - shown.len()) as u64, "more user", "/usage#users"))
+        }
+    }
+}
+
+/// Renders what is free on up to `rows_max` agents, or nothing if there are none.
+pub fn machines(usage: &ProjectUsage, rows_max: usize) -> Markup {
+    let shown = &usage.agents[..usage.agents.len().min(rows_max)];
+    let class = |measure: Measure| if measure == Measure::Memory { "num hide-sm" } else { "num" };
+    let labels = Vec::from_iter(usage.measures().map(|measure| (format!("Free {}", measure.name()), class(measure))));
+    let mut columns = vec![("Host", ""), ("Used by", "")];
+    columns.extend(labels.iter().map(|(label, class)| (label.as_str(), *class)));
+    let rows = shown.iter().map(|agent| {
+        let name = if agent.host.is_empty() { &agent.id } else { &agent.host };
+        let used_by = agent.used_by();
+        html! {
+            tr {
+                th scope="row" { (link(&format!("/agents/{}", agent.id), name)) }
+                td { @if used_by.is_empty() { (MISSING) } @else { (used_by) } }
+                @for measure in usage.measures() {
+                    td class=(class(measure)) {
+                        (measure.show_part(agent.free, agent.capacity).unwrap_or(MISSING.into()))
+                    }
+                }
+            }
+        }
+    });
+    html! {
+        @if !shown.is_empty() {
+            section #machines {
+                div class="row between" { h2 { "Agents" } (link("/agents", "All agents")) }
+                (table(&columns, rows))
+                (more(usage.agent_count - shown.len() as u64, "more agent", "/agents"))
+            }
+        }
+    }
+}
+
+/// Renders a link to the rows that a table omits, if there are any.
+fn more(count: u64, noun: &str, url: &str) -> Markup {
+    html! { @if count > 0 { p class="intro" { (link(url, counted(count, noun))) } } }
+}

@@ -1,0 +1,187 @@
+//! What is free on a project's machines, who is using the rest, and what waits.
+
+use forge_api::usage::{AgentUsage, NO_USER, ProjectUsage, UserUsage, WaitingJobs};
+use forge_event::{AgentId, JobId, ProjectId, Resources, TrustLevel, UserId};
+use forge_projections::World;
+use forge_projections::agents::AgentState;
+use forge_projections::explain::{Explainer, Reason};
+use forge_projections::jobs::Job;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// The maximum lengths of the response's lists.
+const AGENTS_MAX: usize = 100;
+const USERS_MAX: usize = 1000;
+const WAITING_MAX: usize = 20;
+
+/// A user, or `None` for the keys that belong to no user.
+type Owner = Option<UserId>;
+
+/// Describes a project to the user `caller`, who sees the connected `agents`.
+pub fn usage(world: &World, project: ProjectId, caller: Option<UserId>, agents: &[AgentId]) -> ProjectUsage {
+    let body = ProjectUsage { project: project.to_string(), as_of_index: world.head.events, ..ProjectUsage::default() };
+    let mut survey = Survey { world, project, caller, users: BTreeMap::new(), body };
+    survey.add_totals();
+    survey.add_agents(agents);
+    survey.add_jobs();
+    let mut users = Vec::from_iter(survey.users.into_values());
+    users.sort_by(|a, b| b.in_use.cpus.cmp(&a.in_use.cpus).then(b.core_seconds_30d.total_cmp(&a.core_seconds_30d)));
+    users.truncate(USERS_MAX);
+    ProjectUsage { users, ..survey.body }
+}
+
+/// How the capacity of one or more agents is divided.
+#[derive(Default)]
+struct Occupancy {
+    by_owner: BTreeMap<Owner, Resources>,
+    other_work: Resources,
+    free: Resources,
+    unavailable: Resources,
+}
+
+impl Occupancy {
+    fn of(world: &World, project: ProjectId, agent: AgentId, is_available: bool) -> Occupancy {
+        let mut occupancy = Occupancy::default();
+        let mut left = world.scheduler.workers()[agent].capacity;
+        // Short shards reserve nothing, and take turns on the cores that the reservations leave.
+        let mut grants = Vec::from_iter(world.scheduler.leases().of(agent));
+        grants.sort_by_key(|grant| grant.reserved == Resources::NONE);
+        for grant in grants {
+            let taken = grant.reserved.at_least(Resources::one_core(0)).times(grant.shards.count()).at_most(left);
+            left = left.minus(taken);
+            // A spot check must look like another project's work.
+            let share = match world.jobs.get(grant.job).filter(|job| job.project() == project && grant.role.is_work()) {
+                Some(job) => occupancy.by_owner.entry(world.tenants.user_of(job.by.key)).or_default(),
+                None => &mut occupancy.other_work,
+            };
+            *share = share.plus(taken);
+        }
+        if is_available { Occupancy { free: left, ..occupancy } } else { Occupancy { unavailable: left, ..occupancy } }
+    }
+
+    fn add(&mut self, other: Occupancy) {
+        for (owner, taken) in other.by_owner {
+            let share = self.by_owner.entry(owner).or_default();
+            *share = share.plus(taken);
+        }
+        self.other_work = self.other_work.plus(other.other_work);
+        self.free = self.free.plus(other.free);
+        self.unavailable = self.unavailable.plus(other.unavailable);
+    }
+}
+
+/// A response that is being built.
+struct Survey<'w> {
+    world: &'w World,
+    project: ProjectId,
+    caller: Option<UserId>,
+    users: BTreeMap<Owner, UserUsage>,
+    body: ProjectUsage,
+}
+
+impl Survey<'_> {
+    /// Returns a user's row, adding it if necessary.
+    fn user(&mut self, owner: Owner) -> &mut UserUsage {
+        self.users.entry(owner).or_insert_with(|| {
+            let user = owner.and_then(|id| self.world.tenants.users().get(id));
+            UserUsage {
+                id: owner.map(|id| id.to_string()),
+                name: user.map_or(NO_USER.into(), |user| user.name.clone()),
+                removed: user.is_some_and(|user| user.removed.is_some()),
+                own: owner.is_some() && owner == self.caller,
+                ..UserUsage::default()
+            }
+        })
+    }
+
+    /// Adds the project's users, with the core time and the storage that the state has recorded.
+    fn add_totals(&mut self) {
+        let world = self.world;
+        for (id, _) in world.tenants.users().of_project(self.project).filter(|(_, user)| user.removed.is_none()) {
+            self.user(Some(id));
+        }
+        for (owner, time) in world.ledger.core_usage(self.project) {
+            let user = self.user(owner);
+            user.core_seconds += time.total_ns() as f64 / 1e9;
+            user.core_seconds_30d += time.recent_ns(world.at) as f64 / 1e9;
+        }
+        for (owner, bytes) in world.tenants.blobs().bytes_by_user(self.project) {
+            self.user(owner).storage_bytes = bytes;
+        }
+    }
+
+    fn add_agents(&mut self, agents: &[AgentId]) {
+        let world = self.world;
+        let mut total = Occupancy::default();
+        let mut total_capacity = Resources::NONE;
+        for &id in agents {
+            let capacity = world.scheduler.workers()[id].capacity;
+            let available = world.agent_state(id) != AgentState::Draining
+                && matches!(world.verification.trust()[id].trust_level, TrustLevel::Probation | TrustLevel::Trusted);
+            let occupancy = Occupancy::of(world, self.project, id, available);
+            let users = occupancy.by_owner.keys().map(|owner| self.user(*owner).name.clone()).collect();
+            self.body.agents.push(AgentUsage {
+                id: id.to_string(),
+                host: world.agents[id].capabilities.host.clone(),
+                available,
+                capacity: capacity.into(),
+                free: occupancy.free.into(),
+                users,
+                has_other_work: occupancy.other_work != Resources::NONE,
+            });
+            total.add(occupancy);
+            total_capacity = total_capacity.plus(capacity);
+        }
+        for (owner, in_use) in total.by_owner {
+            self.user(owner).in_use = in_use.into();
+        }
+        self.body.agents.sort_by_key(|agent| Reverse(agent.free.cpus));
+        self.body.agents.truncate(AGENTS_MAX);
+        self.body.agent_count = agents.len() as u64;
+        self.body.capacity = total_capacity.into();
+        self.body.free = total.free.into();
+        self.body.unavailable = total.unavailable.into();
+        self.body.other_work = total.other_work.into();
+    }
+
+    fn add_jobs(&mut self) {
+        let world = self.world;
+        let mut reasons = Explainer(world).waiting_reasons();
+        let mut sets: BTreeMap<_, Vec<(JobId, &Job)>> = BTreeMap::new();
+        for id in world.jobs.of_project_from(self.project, JobId(0)) {
+            let Some(job) = world.jobs.open(id) else { continue };
+            let owner = world.tenants.user_of(job.by.key);
+            // An open job without tasks has nothing that waits.
+            let reason = reasons.of(id, job).filter(|reason| *reason != Reason::AwaitingTasks);
+            let is_running = job.running_count() > 0;
+            let running_seconds = world.running_core_ms(id) as f64 / 1e3;
+            let user = self.user(owner);
+            user.running_jobs += u64::from(is_running);
+            user.waiting_jobs += u64::from(reason.is_some() && !is_running);
+            user.core_seconds += running_seconds;
+            user.core_seconds_30d += running_seconds;
+            if let Some(reason) = reason {
+                let demand = job.stages.last().map(|stage| &stage.demand);
+                sets.entry((owner, reason, demand)).or_default().push((id, job));
+                self.body.waiting_job_count += 1;
+            }
+        }
+        let mut sets = Vec::from_iter(sets);
+        sets.sort_by_key(|((owner, ..), jobs)| (*owner != self.caller, jobs[0].0));
+        for ((owner, reason, _), jobs) in sets.into_iter().take(WAITING_MAX) {
+            let (id, oldest) = jobs[0];
+            let user = &self.users[&owner];
+            self.body.waiting.push(WaitingJobs {
+                job: id.to_string(),
+                name: oldest.submitted.name.clone(),
+                created_at: oldest.created_at.to_string(),
+                owner: user.name.clone(),
+                own: user.own,
+                job_count: jobs.len() as u64,
+                queued: jobs.iter().map(|(_, job)| job.queued_count()).fold(0, u64::saturating_add),
+                reason,
+                headline: Explainer(world).job(id, false).expect("the job is in the state").headline,
+            });
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! A project's machines and users at a glance.
+
+use crate::bodies;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiResult};
+use axum::http::StatusCode;
+use forge_api::usage::ProjectUsage;
+use forge_api::{Code, Problem};
+use forge_event::EventIndex;
+use forge_projections::World;
+
+/// Returns what is free, who is using the rest, what waits and why, and each user's core time and storage.
+#[utoipa::path(get, path = "/v1/usage", operation_id = "getUsage", tag = "jobs",
+    responses((status = 200, body = ProjectUsage)), security(("key" = ["read-jobs"])))]
+pub async fn show(request: ApiRequest) -> ApiResult {
+    let project = request.project()?;
+    let view = request.view().await?;
+    let world = view.read(World::clone);
+    let index = EventIndex(world.head.events);
+    let access = request.access;
+    let caller = request.user;
+    let survey = move || {
+        let agents = Vec::from_iter(world.agents.connected().filter(|id| access.sees_agent(&world, *id)));
+        bodies::usage(&world, project, caller, &agents)
+    };
+    // Like the summary of jobs, this reads only live work. In the node's budget, slow submissions would hold it up.
+    let usage = tokio::task::spawn_blocking(survey).await;
+    let usage = usage.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &usage), index)))
+}

@@ -1,0 +1,32 @@
+//! How a project's storage is divided among its users.
+
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use forge_event::{ProjectId, UserId};
+use serde::{Deserialize, Serialize};
+
+/// The bytes that each user, or their jobs, stored first. They add up to the size of the project's blobs.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub(super) struct UserStorage {
+    /// Only non-zero sizes are stored.
+    bytes: CowMap<(ProjectId, Option<UserId>), u64>,
+}
+
+impl_root!(UserStorage { bytes });
+
+impl UserStorage {
+    pub fn of(&self, project: ProjectId) -> impl Iterator<Item = (Option<UserId>, u64)> {
+        self.bytes.of(project).map(|(user, bytes)| (*user, *bytes))
+    }
+
+    pub fn add(&mut self, project: ProjectId, user: Option<UserId>, bytes: u64) {
+        if bytes > 0 {
+            *self.bytes.get_or_default((project, user)) += bytes;
+        }
+    }
+
+    pub fn free(&mut self, project: ProjectId, user: Option<UserId>, bytes: u64) {
+        let before = self.bytes.remove(&(project, user)).unwrap_or(0);
+        self.add(project, user, before.checked_sub(bytes).expect("only what a user has stored is freed"));
+    }
+}
