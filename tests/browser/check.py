@@ -9,6 +9,7 @@ import time
 from playwright.sync_api import expect, sync_playwright
 
 import pages
+import team
 import workflows
 from fixtures import populate
 from hub import Hub
@@ -60,6 +61,7 @@ def main(forge, chromium, directory, *selected):
             run("failed-job", lambda page, _: workflows.failed_job(page, hub))
             run("add-agent", lambda page, monitor: workflows.add_agent(page, hub, monitor, screenshots))
             run("payout", lambda page, _: workflows.payout(page, hub))
+            run("team", lambda page, monitor: team.first_page(page, hub, monitor, screenshots))
             run("failover", lambda page, _: workflows.failover(page, hub))
             browser.close()
     finally:

@@ -36,8 +36,9 @@ class Monitor:
 
     def __init__(self, context, hub):
         self.failures = []
+        self.other_origins = []
         context.on("request", lambda request: self.check(
-            request.url.startswith((*hub.urls, "data:", "blob:")), f"{request.frame.url} sent a request to another host: {request.url}"))
+            request.url.startswith((*hub.urls, *self.other_origins, "data:", "blob:")), f"{request.frame.url} sent a request to another host: {request.url}"))
         context.on("weberror", lambda error: self.check(False, f"{error.page.url}: {error.error}"))
         context.on("console", lambda message: self.check(
             message.type != "error" or "Failed to load resource" in message.text, f"{message.page.url}: {message.text}"))
