@@ -74,10 +74,6 @@ async fn every_route_reports_the_missing_scope() {
             all.into_iter().filter(|s| !required.iter().any(|w| w == s) && *s != "cluster:admin").collect();
         let key = cluster.key("p4", &others).await;
         let response = cluster.client().with_key(&key).send(method.clone(), &path, &[], body(&method)).await;
-        if response.status == 404 && path.starts_with("/v1/projects/") {
-            // Another project's routes return 404 before scopes are checked.
-            continue;
-        }
         assert_eq!((response.status, &*response.problem()), (403, "forbidden"), "{method} {path} with {others:?}");
         let missing = response.json()["missing_scope"].as_str().map(str::to_owned).expect("a missing scope");
         assert!(required.contains(&missing), "{method} {path} requires {required:?} but reports {missing}");

@@ -1,6 +1,8 @@
 //! A team's day, using only the lines that the commands print: the set-up, colleagues, sample sheets and pipelines.
 
 use super::*;
+use std::io::Write;
+use std::os::unix::process::CommandExt;
 
 /// Returns a shell that runs `line` in a person's folder, with `forge` on its path.
 fn shell(home: &Home, line: &str) -> Command {
@@ -49,7 +51,10 @@ fn colleague_joins_with_one_line_and_names_mean_their_own_jobs() {
     let invitation = anna.run(&["invite", "ben"]).with(0).stdout;
     sh(&ben, &format!("{} forge join", &invitation[..200])).with(2).and_error("incomplete");
     sh(&ben, &invitation).with(0);
+    sh(&Home::new(), &invitation).with(6).and_error("already been used");
+    anna.run(&["invite", "ben"]).with(2).and_error("--again");
     ben.run(&["invite", "eve"]).with(6);
+    assert!(!ben.run(&["context", "show"]).with(0).stdout.contains("fk_"));
     let table = sh(&ben, "forge run --each n=1 -- true").with(0).stdout;
     assert!(table.contains("node7"), "{table}");
 
@@ -94,6 +99,69 @@ fn team_sees_its_machines_and_no_credits_or_trust_levels() {
             assert!(shown.contains("node7") || others.contains(command), "{command}: {shown}");
         }
     }
+}
+
+#[test]
+fn removals_name_what_they_end_and_never_guess() {
+    let anna = Home::new();
+    let christina = Home::new();
+    let _daemons = start(&anna, "");
+    sh(&christina, &anna.run(&["invite", "christina"]).with(0).stdout).with(0);
+    sh(&christina, "forge run --name tmp-keep --open -- true; forge job cancel --name tmp").with(0);
+    sh(&christina, "! forge job cancel tmp").with(0).and_error("did you mean `tmp-keep`?");
+    sh(&anna, "! forge key revoke chris").with(0).and_error("did you mean `christina`?");
+    sh(&anna, "! forge user remove anna").with(0).and_error("last administrator");
+    sh(&anna, "forge user remove christina --dry-run").with(0).and_error("tmp-keep");
+    sh(&anna, "forge key revoke christina").with(0).and_error("still has 1 unfinished job");
+    sh(&anna, "forge user remove christina").with(0).and_error("tmp-keep");
+    assert_eq!(anna.json(&["jobs"])["data"][0]["state"], "cancelled");
+
+    let revoke = "forge agents revoke-token $(forge agents tokens -o id)";
+    sh(&anna, revoke).with(0).and_error("node7");
+    sh(&anna, &format!("forge run -- true; {revoke} --with-agents")).with(0).and_error("removed 1 agent");
+    assert_eq!(anna.json(&["agents", "show", "node7"])["trust_level"], "removed");
+}
+
+/// Sends a request to a URL on loopback, and returns the whole response.
+fn http(method: &str, url: &str, headers: &str) -> String {
+    let (host, path) = url.trim_start_matches("http://").split_once('/').expect("the URL has a path");
+    let mut connection = std::net::TcpStream::connect(host).expect("the gateway listens");
+    write!(connection, "{method} /{path} HTTP/1.1\r\nHost: {host}\r\n{headers}Connection: close\r\n\r\n")
+        .expect("a request");
+    std::io::read_to_string(connection).expect("a response")
+}
+
+#[test]
+fn dashboard_opens_on_loopback_only_for_its_user_and_their_link() {
+    let home = Home::new();
+    let _daemons = start(&home, "");
+    let (_gateway, ready) = daemon(&home, "forge dashboard -o json");
+    let link = ready["url"].as_str().expect("a link");
+    let (base, _) = link.split_once("/open/").expect("the link has a secret");
+    let entered = http("GET", link, "");
+    let cookie = entered.lines().find_map(|line| line.strip_prefix("set-cookie: ")?.split(';').next()).expect(&entered);
+    let cookie = format!("Cookie: {cookie}\r\n");
+    let page = http("GET", &format!("{base}/agents"), &cookie);
+    assert!(page.contains("node7") && !page.contains("fk_"), "{page}");
+    for (method, path, headers, status) in [
+        ("GET", "/agents", String::new(), " 403 "),
+        ("GET", "/open/guess", String::new(), " 403 "),
+        ("GET", "/v1/keys", cookie.clone(), " 401 "),
+        ("POST", "/settings", format!("{cookie}Sec-Fetch-Site: same-site\r\n"), " 403 "),
+        ("POST", "/settings", format!("{cookie}Sec-Fetch-Site: same-origin\r\n"), " 303 "),
+    ] {
+        let response = http(method, &format!("{base}{path}"), &headers);
+        assert!(response[..13].ends_with(status), "{method} {path}: {response}");
+    }
+
+    if !rustix::process::geteuid().is_root() {
+        return forge_test_support::skip("connecting as another user requires root");
+    }
+    let socket = base.replace("http://", "/dev/tcp/").replace(':', "/");
+    let script = format!("exec 3<>{socket}; printf 'GET /agents HTTP/1.0\r\n{cookie}\r\n' >&3; cat <&3");
+    let is_served =
+        |uid| !Command::new("/bin/bash").args(["-c", &script]).uid(uid).output().expect("bash").stdout.is_empty();
+    assert_eq!([0, 65534].map(is_served), [true, false]);
 }
 
 #[test]
