@@ -112,6 +112,7 @@ async fn run_scenario(
     if plan.long_shards.is_none() {
         clients.spawn(Client::new(plan.clients + 1, plan, (cluster, network, oracle, trace)).run_tasks());
         clients.spawn(Client::new(plan.clients + 2, plan, (cluster, network, oracle, trace)).run_mixed_sizes());
+        clients.spawn(Client::new(plan.clients + 3, plan, (cluster, network, oracle, trace)).run_team());
     }
     let injector = FaultInjector {
         cluster: cluster.clone(),

@@ -4,6 +4,7 @@
 mod deletion;
 mod queue;
 mod tasks;
+mod team;
 
 use crate::blobs::{Access, Transfers};
 use crate::hub_faults::SUBMISSIONS_MS;
@@ -18,7 +19,7 @@ use crate::trace::{Kind, Trace};
 use forge_adapters::Registry;
 use forge_event::*;
 use forge_projections::adapter::Adapters;
-use forge_projections::genesis::PROJECT;
+use forge_projections::genesis::{ADMIN_KEY, PROJECT};
 use forge_projections::jobs::Job;
 use forge_projections::{Command, CommandError, Committed};
 use forge_rule_simulations::origin;
@@ -188,7 +189,12 @@ impl Client {
 
     /// Sends a request to random nodes with the same idempotency key until the outcome is known.
     async fn send(&mut self, name: &str, event: &Event) -> Response {
-        let mut origin = origin(name);
+        self.send_as(ADMIN_KEY, name, event).await
+    }
+
+    /// Like [`Client::send`], with another API key.
+    async fn send_as(&mut self, key: KeyId, name: &str, event: &Event) -> Response {
+        let mut origin = RequestOrigin { key: Some(key), ..origin(name) };
         // An addition is identified by its first task instead.
         origin.idempotency.take_if(|_| matches!(event, Event::TasksAdded(_)));
         let mut tries = 0;

@@ -45,6 +45,7 @@ mod rolled_back_node_is_repaired;
 mod runnable_work_starts;
 pub mod secrets_are_provided;
 mod stopped_tasks_are_charged;
+mod users_keep_to_their_own;
 mod votes_are_kept;
 
 use forge_event::{AgentId, Digest, EventIndex, Head, JobId, LeaseId};
@@ -163,6 +164,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(projection_matches_log::ProjectionMatchesLog::default()),
         Box::new(rolled_back_node_is_repaired::RolledBackNodeIsRepaired::default()),
         Box::new(archive_covers_purge::ArchiveCoversPurge::default()),
+        Box::new(users_keep_to_their_own::UsersKeepToTheirOwn::default()),
         Box::new(votes_are_kept::VotesAreKept::default()),
         Box::new(leader_is_stable::LeaderIsStable::default()),
         Box::new(only_unstarted_tasks_move::OnlyUnstartedTasksMove::default()),
