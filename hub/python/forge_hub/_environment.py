@@ -26,6 +26,7 @@ from typing import Any
 import cloudpickle
 
 from ._distributions import Distribution, installed, is_installed, name_of
+from ._private import InputFilter
 from .errors import ForgeWarning, InvalidRequestError
 
 #: Limits for all local modules of a call together.
@@ -112,6 +113,7 @@ def capture(imported: Iterable[str], *, pin: bool, requirements: Sequence[str] =
         search.run(imported)
     except OSError as error:
         raise InvalidRequestError(f"cannot ship a local module: {error}", "modules-unreadable") from error
+    search.private.report()
     pins = sorted([*requirements, *(found.pin for found in search.distributions if found.pin)])
     return Environment(dict(sorted({**search.files, **_cloudpickle_files()}.items())), pins)
 
@@ -149,6 +151,7 @@ class _Search:
     def __init__(self, pin: bool, chosen: set[str]) -> None:
         self.files: dict[str, bytes] = {}
         self.distributions: set[Distribution] = set()
+        self.private = InputFilter()
         self._pin = pin
         #: The distributions whose versions the caller has chosen.
         self._chosen = chosen
@@ -208,7 +211,9 @@ class _Search:
 
     def _ship(self, name: str, location: str) -> list[tuple[str, _File]]:
         shipped = []
-        for path, source in _module_files(name, location):
+        # A project's `.forgeignore` is not meant for the packages in its virtual environment.
+        is_users = name != __package__ and not is_installed(location)
+        for path, source in _module_files(name, location, self.private if is_users else None):
             status = os.stat(source)
             if status.st_size > DATA_FILE_BYTES_MAX and not _CODE.search(path):
                 message = f"{source} is not shipped with `{name}`, because it exceeds {DATA_FILE_BYTES_MAX >> 20} MiB"
@@ -255,7 +260,7 @@ def _locations(name: str) -> list[str]:
     return [os.path.abspath(location) for location in found if os.path.exists(location)]
 
 
-def _module_files(name: str, location: str) -> Iterator[tuple[str, str]]:
+def _module_files(name: str, location: str, private: InputFilter | None = None) -> Iterator[tuple[str, str]]:
     """Yield the path on the worker and the path here of each file of a top-level module."""
     if not os.path.isdir(location):
         yield f"{name}.{os.path.basename(location).partition('.')[2] or 'py'}", location
@@ -265,15 +270,19 @@ def _module_files(name: str, location: str) -> Iterator[tuple[str, str]]:
     while pending:
         prefix, folder, is_package = pending.pop()
         with os.scandir(folder) as listing:
-            entries = {entry.name: entry for entry in listing if not entry.name.startswith(".")}
+            entries = {entry.name: entry for entry in listing if entry.name != "__pycache__"}
         if "pyvenv.cfg" in entries or "conda-meta" in entries:
             continue
         is_package = is_package or "__init__.py" in entries
         for entry in entries.values():
             path = f"{prefix}/{entry.name}"
-            if entry.is_file() and (is_package or _CODE.search(path)):
+            if not (is_package or (entry.name.isidentifier() if entry.is_dir() else _CODE.search(path))):
+                continue
+            if (private and not private.admits(Path(entry.path), Path(location))) or entry.name.startswith("."):
+                continue
+            if entry.is_file():
                 yield path, entry.path
-            elif entry.is_dir() and entry.name != "__pycache__" and (is_package or entry.name.isidentifier()):
+            elif entry.is_dir():
                 pending.append((path, entry.path, is_package))
 
 

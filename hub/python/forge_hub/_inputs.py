@@ -12,6 +12,7 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from . import _blobs
+from ._private import InputFilter
 from ._spool import Part, Spool
 from ._transport import Transport
 from .errors import InvalidRequestError, warn
@@ -35,20 +36,27 @@ def listed(paths: Any) -> list[Any]:
     return [] if paths is None else [paths] if isinstance(paths, (str, os.PathLike)) or callable(paths) else list(paths)
 
 
-def _matches(given: PathLike) -> list[Path]:
+def _matches(given: PathLike) -> list[str]:
     pattern = os.path.expanduser(given)
     if matches := [pattern] if os.path.exists(pattern) else sorted(glob.glob(pattern, recursive=True)):
-        return [Path(os.path.abspath(match)) for match in matches]
+        return matches
     raise InvalidRequestError(f"no file matches the input `{pattern}`", "invalid-request")
 
 
 def _find(patterns: Paths) -> dict[str, Path]:
     """Return the files and empty folders, by their path on the worker. One outside this folder goes by its name."""
     found: dict[str, Path] = {}
-    for pattern in listed(patterns):
-        for match in _matches(pattern):
+    named: set[Path] = set()
+    private = InputFilter()
+    for pattern in map(os.path.expanduser, listed(patterns)):
+        matches = [Path(os.path.abspath(match)) for match in _matches(pattern) if private.admits_match(match, pattern)]
+        if not matches:
+            detail = f"every match of the input `{pattern}` is private or listed in a `.forgeignore`"
+            raise InvalidRequestError(detail, "invalid-request", ["to send a file anyway, name it without wildcards"])
+        named.update(matches)
+        for match in matches:
             base = Path.cwd() if match.is_relative_to(Path.cwd()) else match.parent
-            for source in _walk(match, ()):
+            for source in _walk(match, (), private):
                 if found.setdefault(path := source.relative_to(base).as_posix(), source) != source:
                     raise InvalidRequestError(
                         f"the inputs {found[path]} and {source} would both be `{path}`", "path-collision"
@@ -56,20 +64,24 @@ def _find(patterns: Paths) -> dict[str, Path]:
                 if len(found) > FILES_MAX:
                     fix = "put small files into an archive"
                     raise InvalidRequestError(f"`inputs` has more than {FILES_MAX:,} files", "too-many-inputs", [fix])
-    return found
+    private.report(named)
+    # A folder looks empty if it has left out all that it has.
+    filled = {folder.as_posix() for path in found for folder in PurePath(path).parents}
+    return {path: source for path, source in found.items() if not (path in filled and source.is_dir())}
 
 
-def _walk(path: Path, parents: tuple[Path, ...]) -> Iterator[Path]:
+def _walk(path: Path, parents: tuple[Path, ...], private: InputFilter) -> Iterator[Path]:
+    root = parents[0] if parents else path
     if path.is_file():
         yield path
     elif not path.is_dir() or path.resolve() in parents:
         raise InvalidRequestError(
             f"the input {path} is a special file, or a broken or circular link", "invalid-request"
         )
-    elif entries := sorted(path.iterdir()):
+    elif entries := sorted(entry for entry in path.iterdir() if private.admits(entry, root)):
         inside = (*parents, path.resolve())
         for entry in entries:
-            yield from _walk(entry, inside)
+            yield from _walk(entry, inside, private)
     elif path != Path.cwd():
         yield path
 

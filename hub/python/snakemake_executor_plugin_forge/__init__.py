@@ -96,7 +96,7 @@ class Executor(RealExecutor):
         try:
             task = self._new_task(job, Path(tempfile.mkdtemp(dir=self._folder.name)), self.executor_settings.options)
             options = [*task.options(), *self._software(task), *(f"--env={name}" for name in self.envvars())]
-            task.prepare(self._sources, self._spawn_arguments(job) if task.needs_snakemake else [])
+            options += task.prepare(self._sources, self._spawn_arguments(job) if task.needs_snakemake else [])
         except (WorkflowError, OSError) as error:
             self.report_job_error(info, str(error))
         else:

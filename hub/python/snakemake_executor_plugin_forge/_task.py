@@ -17,6 +17,9 @@ from snakemake.io import is_flagged
 from snakemake.shell import shell
 from snakemake_interface_common.exceptions import WorkflowError
 
+from forge_hub import ForgeError
+from forge_hub._private import IGNORE_FILE, InputFilter
+
 from ._values import HERE, program
 
 #: The least memory for Bash, and for Snakemake. A rule's own figure does not include them.
@@ -127,17 +130,19 @@ class Task:
         default = self._workflow.resource_settings._parsed_default_resources.get("disk")
         return any(name.startswith("disk") and own.raw != default.raw for name, own in job.rule.resources.items())
 
-    def prepare(self, sources: list[str], arguments: list[str]) -> None:
-        """Remove the job's old outputs, and stage its script and its inputs. `arguments` are those of Snakemake."""
+    def prepare(self, sources: list[str], arguments: list[str]) -> list[str]:
+        """Remove the job's old outputs, and stage its script and its inputs. `arguments` are those of Snakemake.
+
+        Return the options for the inputs that are not staged.
+        """
         for member in self._members:
             member.rule.shadow_depth = None  # The task's folder serves that purpose.
             self._workflow.async_run(member.prepare() if member is self._job else member.remove_existing_output())
         (staged := self._folder / "in").mkdir()
-        # A folder comes before its files, which it then provides.
-        for link, path in sorted((staged / place(path), path) for path in [*sources, *self._inputs]):
-            if os.path.exists(path) and not link.exists():
-                link.parent.mkdir(parents=True, exist_ok=True)
-                link.symlink_to(os.path.abspath(path))
+        try:
+            options = [f"--writable-input={value}" for value in _stage([*sources, *self._inputs], staged)]
+        except ForgeError as error:
+            raise WorkflowError(str(error)) from error
         if self.needs_snakemake:
             (staged / ".forge-main.py").write_text(
                 program(self._members, "--conda" in self.software(), self._relocator())
@@ -151,6 +156,7 @@ class Task:
         body = f"{before} || exit\n{body}" if before else body
         script = _SCRIPT.format(folders=folders, body=body, products=shlex.join(products), kept=PRODUCTS)
         (staged / self.COMMAND[1]).write_text(script)
+        return options
 
     def _relocator(self) -> Callable[[str], str]:
         """Return a function that replaces the folders of the job's files in a text."""
@@ -186,6 +192,37 @@ class Task:
                 shutil.move(saved, path)
             os.utime(path)  # The agent's clock may be behind.
         shutil.rmtree(self._folder)
+
+
+def _stage(paths: list[str], staged: Path) -> Iterator[str]:
+    """Link inputs into a folder, since a command line cannot hold them all, and yield those that it has to name.
+
+    These are the private files, which `staged` would leave out, and the folders, to which a `.forgeignore` may apply.
+    """
+    # The workflow has named every staged file, so its `.forgeignore` does not apply to them.
+    (staged.parent / IGNORE_FILE).write_text("!*\n")
+    private = InputFilter()
+
+    def provides(folder: Path, path: Path) -> bool:
+        return all(private.admits(step, folder) for step in (path, *path.parents) if folder in step.parents)
+
+    folders: set[Path] = set()
+    # A folder comes before its files.
+    for path in sorted({Path(os.path.abspath(path)) for path in paths if os.path.exists(path)} - {Path.cwd()}):
+        name = place(str(path))
+        is_outside = name.startswith(OUTSIDE)
+        around = [each for each in path.parents if each in folders and (is_outside or Path.cwd() in each.parents)]
+        if any(provides(folder, path) for folder in around):
+            continue
+        if path.is_dir():
+            folders.add(path)
+        # These characters have a meaning in `PATH=NAME`.
+        can_be_named = not (is_outside and re.search("[={]", name))
+        if not (can_be_named and path.is_dir()) and not (link := staged / name).exists():
+            link.parent.mkdir(parents=True, exist_ok=True)
+            link.symlink_to(path)
+        if can_be_named and (path.is_dir() or not provides(staged, staged / name)):
+            yield f"{path}={name}" if is_outside else name
 
 
 def place(path: str) -> str:

@@ -1,5 +1,6 @@
 //! The values of `--each`, which `forge run` and `forge submit` share. Several of them form a grid.
 
+use super::input_filter::{self, InputFilter};
 use crate::terminal::fail::{Failure, USAGE};
 use forge_adapters::command::{Axis, Table};
 use std::io::Read;
@@ -177,7 +178,7 @@ impl Range {
 }
 
 /// Returns a file, the files in a folder, or the files that match a pattern, in name order and without hidden ones. A
-/// pattern that ends in `/` matches folders instead, as in a shell.
+/// pattern that ends in `/` matches folders instead, as in a shell. Private files are left out with a warning.
 ///
 /// # Errors
 /// A message, if nothing matches or a folder cannot be read.
@@ -192,11 +193,16 @@ pub fn matches(path: &Path) -> Result<Vec<String>, String> {
     let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
     let mut paths = Vec::new();
     let mut has_folders = false;
+    let mut filter = InputFilter::default();
+    let mut left_out = Vec::new();
     for found in glob::glob_with(&pattern, options).map_err(|error| error.to_string())? {
         let found = found.map_err(|error| error.to_string())?;
         if if wants_folders { found.is_dir() } else { found.is_file() } {
             let not_utf8 = |name| format!("the file name {name:?} is not valid UTF-8");
-            paths.push(found.into_os_string().into_string().map_err(not_utf8)?);
+            match filter.check_match(&found, path)? {
+                Some(reason) => left_out.push((reason, found.display().to_string())),
+                None => paths.push(found.into_os_string().into_string().map_err(not_utf8)?),
+            }
         } else {
             has_folders |= found.is_dir();
         }
@@ -204,8 +210,11 @@ pub fn matches(path: &Path) -> Result<Vec<String>, String> {
             return Err(format!("more than {VALUES_MAX} files match"));
         }
     }
+    let has_left_out = !left_out.is_empty();
+    input_filter::report(left_out);
     match (paths.is_empty(), has_folders) {
         (false, _) => Ok(paths),
+        (true, _) if has_left_out => Err("every match is private or listed in a `.forgeignore`".into()),
         (true, true) => Err(format!("only folders match; to select them, write `@{pattern}/`")),
         (true, false) => Err("no such file, and no file matches".into()),
     }

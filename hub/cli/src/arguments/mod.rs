@@ -4,6 +4,7 @@ pub mod corrections;
 pub mod each;
 pub mod flags;
 pub mod global;
+pub mod input_filter;
 pub mod kind_help;
 pub mod spec_arguments;
 pub mod time;

@@ -1,6 +1,7 @@
 //! Finds the local files that become a job's inputs, and decides where tasks see them.
 
 use crate::arguments::each;
+use crate::arguments::input_filter::{self, InputFilter, Reason};
 use crate::remote::url::{self, is_url};
 use crate::terminal::fail::Failure;
 use crate::terminal::output::shell_word;
@@ -66,12 +67,15 @@ pub struct Inputs {
     pub files: BTreeMap<String, Input>,
     /// The outputs that are plain paths. An input in one of them is writable, as it would be here.
     outputs: Vec<String>,
+    filter: InputFilter,
+    /// The entries that folders have left out, by the path that they would have had.
+    left_out: Vec<(Reason, String)>,
 }
 
 impl Inputs {
     pub fn new(outputs: &[String]) -> Inputs {
         let outputs = outputs.iter().filter(|text| !Pattern::new(text).is_glob()).filter_map(|text| relative(text));
-        Inputs { files: BTreeMap::new(), outputs: outputs.collect() }
+        Inputs { outputs: outputs.collect(), ..Inputs::default() }
     }
 
     /// Adds the value of one `--input`: `PATH`, `PATH=NAME` or a pattern.
@@ -93,7 +97,7 @@ impl Inputs {
         }
     }
 
-    /// Adds a file or a pipe, or all that is in a folder. An empty `name` is the task's folder.
+    /// Adds a file or a pipe, or a folder without its private files. An empty `name` is the task's folder.
     ///
     /// A relative link that stays inside that folder remains a link. Any other is followed.
     pub fn add(&mut self, path: &str, name: &str, role: Role) -> Result<(), Failure> {
@@ -106,6 +110,11 @@ impl Inputs {
             return self.add_pipe(fs::File::open(local).map_err(|error| unreadable(local, &error))?, path, name);
         }
         self.walk(local, name, name, role, &mut Vec::new())
+    }
+
+    /// Warns about what folders have left out, unless the user has named it too. Call it after the last input.
+    pub fn report_left_out(&self) {
+        input_filter::report(self.left_out.iter().filter(|(_, name)| !self.contains(name)).cloned().collect());
     }
 
     /// Adds what can be read from `pipe` as a shared file.
@@ -148,15 +157,22 @@ impl Inputs {
         } else if ancestors.contains(&identity) {
             return Err(invalid("links to a folder that contains it"));
         }
+        let named_folder = path.ancestors().nth(ancestors.len()).unwrap_or(path).join(".");
         ancestors.push(identity);
 
         for entry in fs::read_dir(path).map_err(|error| unreadable(path, &error))? {
             let entry = entry.map_err(|error| unreadable(path, &error))?;
             let child = entry.file_name().into_string().map_err(|_| invalid("has a file whose name is not UTF-8"))?;
             let child = if name.is_empty() { child } else { format!("{name}/{child}") };
+            if let Some(reason) = self.filter.check(&entry.path(), &named_folder).map_err(Failure::usage)? {
+                self.left_out.push((reason, child));
+                continue;
+            }
             let within = child[root.len()..].trim_start_matches('/');
             match fs::read_link(entry.path()).map(|target| target.into_os_string().into_string()) {
-                Ok(Ok(target)) if resolve_link(within, &target).is_some() => {
+                Ok(Ok(target))
+                    if resolve_link(within, &target).is_some() && !input_filter::is_annexed(&entry.path()) =>
+                {
                     self.insert(&child, Input::new(Source::Link(target), role))?
                 }
                 link => self.walk(&entry.path(), &child, if link.is_ok() { &child } else { root }, role, ancestors)?,
@@ -176,6 +192,12 @@ impl Inputs {
 
     fn insert(&mut self, name: &str, mut input: Input) -> Result<(), Failure> {
         input.role.is_writable |= self.is_output(name);
+        // A folder looks empty if it has left out all that it has.
+        for (end, _) in name.match_indices('/') {
+            if self.files.get(&name[..end]).is_some_and(|folder| folder.source == Source::Folder) {
+                self.files.remove(&name[..end]);
+            }
+        }
         match self.files.get_mut(name) {
             Some(known) if is_same(&known.source, &input.source) => {
                 known.role.is_shared |= input.role.is_shared;

@@ -4,6 +4,7 @@ use super::arguments;
 use super::inputs::{self, Inputs, Role};
 use super::upload::Blobs;
 use crate::arguments::each::Each;
+use crate::arguments::input_filter::{InputFilter, Reason};
 use crate::remote::url::{self, is_url};
 use crate::terminal::fail::{Failure, USAGE};
 use crate::terminal::output::join;
@@ -32,7 +33,7 @@ pub struct Parameters {
 #[derive(Clone, Copy, PartialEq)]
 pub enum Origin {
     User,
-    /// It may be a colleague's, so its values cannot name files outside the current folder.
+    /// It may be a colleague's, so its values cannot name private files, or files outside the current folder.
     Job,
 }
 
@@ -42,6 +43,8 @@ struct Varying {
     /// Where tasks see it.
     name: TaskInput,
     role: Role,
+    /// The path as the user wrote it, if another job supplies values.
+    foreign_template: Option<PathBuf>,
 }
 
 impl Parameters {
@@ -65,6 +68,7 @@ impl Parameters {
             }
         }
         let grid = here.grid();
+        let has_foreign_values = each.iter().any(|(_, origin)| *origin == Origin::Job);
         for (text, role) in given {
             let parse = |part: &str| here.parse_input(part);
             if inputs::exists(&text) || parse(&text)?.parameters().next().is_none() {
@@ -81,7 +85,12 @@ impl Parameters {
                 return Err(Failure::usage(format!("tasks see `{local}` as `{name}`"))
                     .with_fix(format!("write {name} in the command")));
             }
-            varying.push(Varying { local: parse(local)?, name: parse(name)?, role: Role { is_shared: false, ..role } });
+            varying.push(Varying {
+                local: parse(local)?,
+                name: parse(name)?,
+                role: Role { is_shared: false, ..role },
+                foreign_template: has_foreign_values.then(|| local.into()),
+            });
             if !there.task_inputs.iter().any(|known| known == name) {
                 there.task_inputs.push(name.into());
             }
@@ -145,6 +154,7 @@ impl Varying {
         let used = || self.local.parameters().chain(self.name.parameters());
         let (stride, count) = here.period(used());
         let mut seen = BTreeSet::new();
+        let mut filter = InputFilter::default();
         for index in (0..count).map(|at| at * stride) {
             let local = self.local.path(here.values(index));
             let name = self.name.path(there.values(index));
@@ -152,6 +162,16 @@ impl Varying {
             let is_absent = local.is_optional && (checked.is_err() || !Path::new(&local.text).is_file());
             if is_absent || !seen.insert((local.text.clone(), name.text.clone())) {
                 continue;
+            }
+            if let Some(template) = &self.foreign_template
+                && let Some(Reason::Credentials | Reason::VersionControl) =
+                    filter.check_match(Path::new(&local.text), template).map_err(Failure::usage)?
+            {
+                return Err(Failure::usage(format!(
+                    "the values of another job name the private file {:?}",
+                    local.text
+                ))
+                .with_fix("to send it, list the values yourself"));
             }
             let invalid = |why| {
                 Failure::usage(format!("the input {:?} {why}", name.text))

@@ -50,6 +50,7 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
         .collect::<Result<_, _>>()?;
     let mut parameters =
         Parameters::new(each, local.chain(writable).collect(), &options.command, &mut inputs, &mut blobs)?;
+    inputs.report_left_out();
     let after = Some(earlier.after).filter(|after| !after.is_empty());
     let mut job = options.job.given.clone();
     let mut spec = spec(options, &parameters, &mut job)?;

@@ -28,6 +28,7 @@ pub async fn update_inputs(session: &Session, id: &str, options: &[String]) -> R
     })?;
     let mut inputs = Inputs::new(&Vec::from_iter(spec.all_outputs().cloned()));
     options.iter().try_for_each(|text| inputs.add_option(text, Role::SHARED))?;
+    inputs.report_left_out();
     let earlier: Vec<InputFile> = match spec.inputs {
         Some(digest) => {
             let encoded = session.client.send(Request::get(format!("/v1/blobs/{digest}"))).await?.bytes;

@@ -1,0 +1,101 @@
+//! The names of the files that never travel by accident, for the CLI and the agent.
+//!
+//! `docs/reference/private-files.md` lists them. Tests compare that page with this module and with the Python client.
+
+use std::path::Path;
+
+/// The folders of version control systems. In a submodule or a worktree, `.git` is a file.
+const VERSION_CONTROL: [&str; 5] = [".bzr", ".git", ".hg", ".jj", ".svn"];
+
+/// How the paths of credentials end. A final slash marks a folder: one named `.env` is a virtual environment.
+pub const CREDENTIALS: [&str; 27] = [
+    ".env",
+    ".env.local",
+    ".envrc",
+    ".git-credentials",
+    ".netrc",
+    ".npmrc",
+    ".pgpass",
+    ".pypirc",
+    ".s3cfg",
+    "id_dsa",
+    "id_ecdsa",
+    "id_ed25519",
+    "id_rsa",
+    ".cache/huggingface/token",
+    ".cargo/credentials.toml",
+    ".docker/config.json",
+    ".aws/",
+    ".azure/",
+    ".gnupg/",
+    ".kube/",
+    ".ssh/",
+    ".config/gcloud/",
+    ".config/gh/",
+    ".config/rclone/",
+    ".config/forge/",
+    ".forge-dev/",
+    ".local/share/forge/hub/",
+];
+
+/// The files by which the data directory of a node, and that of an agent, is recognised.
+const DATA_DIRECTORIES: [[&str; 2]; 2] = [["node.key", "node.toml"], ["agent.key", "agent.toml"]];
+
+/// Returns whether some file system would take a name for that of a version-control folder.
+///
+/// Source: `is_ntfs_dotgit` and `is_hfs_dotgit` in Git, which answer CVE-2014-9390.
+///
+/// # Examples
+/// ```
+/// use forge_api::private::is_version_control;
+///
+/// assert!(is_version_control(".Git") && !is_version_control(".gitignore"));
+/// ```
+pub fn is_version_control(name: &str) -> bool {
+    let is_invisible =
+        |c| matches!(c, '\u{200c}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{206a}'..='\u{206f}' | '\u{feff}');
+    let name = name.replace(is_invisible, "").to_ascii_lowercase();
+    let name = name.split(':').next().unwrap_or_default().trim_end_matches(['.', ' ']);
+    VERSION_CONTROL.iter().any(|known| name == *known || name.strip_suffix("~1") == Some(&known[1..]))
+}
+
+/// Returns whether an absolute path is a well-known credential, or the data directory of a node or an agent.
+pub fn holds_credentials(path: &Path, is_folder: bool) -> bool {
+    let text = path.as_os_str().as_encoded_bytes();
+    let ends_with = |name: &str| {
+        let slash = text.len().checked_sub(name.len() + 1);
+        slash.is_some_and(|slash| text[slash] == b'/' && text[slash + 1..].eq_ignore_ascii_case(name.as_bytes()))
+    };
+    let is_listed = CREDENTIALS.iter().any(|name| match name.strip_suffix('/') {
+        Some(folder) => is_folder && ends_with(folder),
+        None => !is_folder && ends_with(name),
+    });
+    is_listed || is_folder && DATA_DIRECTORIES.iter().any(|files| files.iter().all(|file| path.join(file).exists()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manual_lists_exactly_these_names() {
+        let page = include_str!("../../docs/reference/private-files.md");
+        let listed = |label: &str| {
+            let rows = page.lines().filter(|line| line.starts_with(label));
+            Vec::from_iter(rows.flat_map(|row| row.split('`').skip(1).step_by(2)))
+        };
+        assert_eq!(listed("| Version control"), VERSION_CONTROL);
+        assert_eq!(listed("| Credential"), CREDENTIALS);
+        assert_eq!(listed("| Data directories"), DATA_DIRECTORIES.concat());
+    }
+
+    #[test]
+    fn other_spellings_of_a_version_control_folder_are_recognised() {
+        for name in [".GIT", ".git. ", "GIT~1", ".g\u{200c}it", ".git::$INDEX_ALLOCATION", ".Hg"] {
+            assert!(is_version_control(name), "{name}");
+        }
+        for name in ["git", ".github", "a.git", ""] {
+            assert!(!is_version_control(name), "{name}");
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Decides what an input folder or a wildcard leaves out. The Python client has the same rule in `_private.py`.
+
+use crate::terminal::output;
+use forge_adapters::command::Pattern;
+use forge_api::private::{holds_credentials, is_version_control};
+use std::collections::HashMap;
+use std::path::{Component, Path, PathBuf};
+
+const IGNORE_FILE: &str = ".forgeignore";
+/// The folder to which the data files of git-annex and DataLad link.
+const ANNEX: &str = "/.git/annex/objects/";
+/// Maximum number of paths that the warning names for each reason.
+const NAMED_MAX: usize = 5;
+
+/// Why a file or folder is left out.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Reason {
+    Credentials,
+    VersionControl,
+    Ignored,
+}
+
+/// Its methods fail with a message if a `.forgeignore` cannot be read, because that may list anything.
+#[derive(Default)]
+pub struct InputFilter {
+    /// The rules in the `.forgeignore` of each folder that has been looked at.
+    rules: HashMap<PathBuf, Vec<Rule>>,
+}
+
+impl InputFilter {
+    /// Returns why an entry is left out of the folder `root`, which the user has named.
+    pub fn check(&mut self, path: &Path, root: &Path) -> Result<Option<Reason>, String> {
+        let own = self.check_name(&absolute(path))?;
+        if own.is_some() || !path.is_symlink() || is_annexed(path) {
+            return Ok(own);
+        }
+        let Ok(target) = path.canonicalize() else { return Ok(None) };
+        let root = root.canonicalize().map_err(|error| error.to_string())?;
+        for step in target.ancestors().take_while(|step| !root.starts_with(step)) {
+            let reason = if step.starts_with(&root) { self.check_name(step)? } else { well_known(step) };
+            if reason.is_some() {
+                return Ok(reason);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns why a match of a pattern is left out. The user has named the components that the pattern spells out.
+    pub fn check_match(&mut self, path: &Path, pattern: &Path) -> Result<Option<Reason>, String> {
+        let is_unnamed = |step: &&Path| step.file_name().is_some_and(|name| pattern.iter().all(|part| part != name));
+        let reasons = path.ancestors().filter(is_unnamed).map(|step| self.check(step, &step.with_file_name(".")));
+        Ok(reasons.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().min())
+    }
+
+    fn check_name(&mut self, path: &Path) -> Result<Option<Reason>, String> {
+        if let Some(reason) = well_known(path) {
+            return Ok(Some(reason));
+        }
+        let names = Vec::from_iter(path.iter().map(|name| name.to_str().unwrap_or_default()));
+        // As in Git, the nearest file decides, and within it the last line.
+        for (depth, folder) in path.ancestors().enumerate().skip(1) {
+            if !self.rules.contains_key(folder) {
+                self.rules.insert(folder.into(), read_rules(&folder.join(IGNORE_FILE))?);
+            }
+            let below = &names[names.len() - depth..];
+            let applies = |rule: &&Rule| matches(&rule.parts, below) && (!rule.is_for_folders || path.is_dir());
+            if let Some(rule) = self.rules[folder].iter().rfind(applies) {
+                return Ok((!rule.is_negated).then_some(Reason::Ignored));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns whether a link stands for a data file that git-annex keeps.
+pub fn is_annexed(link: &Path) -> bool {
+    link.canonicalize().is_ok_and(|target| target.to_string_lossy().contains(ANNEX))
+}
+
+/// Warns about the paths that have been left out, if there are any.
+pub fn report(mut left_out: Vec<(Reason, String)>) {
+    if left_out.is_empty() {
+        return;
+    }
+    left_out.sort();
+    left_out.dedup();
+    let groups = output::join(left_out.chunk_by(|a, b| a.0 == b.0), "; ", |group| {
+        let mut names = output::join(group.iter().take(NAMED_MAX), ", ", |(_, path)| format!("`{path}`"));
+        if group.len() > NAMED_MAX {
+            names += &format!(" and {} more", group.len() - NAMED_MAX);
+        }
+        match group[0].0 {
+            Reason::Credentials => format!("{names} (credentials)"),
+            Reason::VersionControl => format!("{names} (version control)"),
+            Reason::Ignored => format!("{names} ({IGNORE_FILE})"),
+        }
+    });
+    output::warn(&format!("not sending {groups}; to send one, name it as an input"));
+}
+
+fn well_known(path: &Path) -> Option<Reason> {
+    if is_version_control(&path.file_name()?.to_string_lossy()) {
+        return Some(Reason::VersionControl);
+    }
+    holds_credentials(path, path.is_dir()).then_some(Reason::Credentials)
+}
+
+/// Makes a path absolute and resolves each `..`. Other links stay, so that a `.forgeignore` above one applies below it.
+fn absolute(path: &Path) -> PathBuf {
+    let mut absolute = std::env::current_dir().unwrap_or_default();
+    for component in path.components().filter(|component| *component != Component::CurDir) {
+        absolute.push(component);
+        if component == Component::ParentDir {
+            absolute = absolute.canonicalize().unwrap_or(absolute);
+        }
+    }
+    absolute
+}
+
+/// A line of a `.forgeignore`. Source: gitignore(5).
+struct Rule {
+    /// One pattern for each component of a path.
+    parts: Vec<Pattern>,
+    is_negated: bool,
+    is_for_folders: bool,
+}
+
+impl Rule {
+    fn parse(line: &str) -> Rule {
+        let text = line.strip_prefix('!').unwrap_or(line).trim_end_matches('/');
+        let anywhere = if text.contains('/') { "" } else { "**/" };
+        let contents = if text.ends_with("/**") { "/*" } else { "" };
+        let glob = format!("{anywhere}{}{contents}", unescape(&text.trim_start_matches('/').replace("[^", "[!")));
+        Rule {
+            parts: glob.split('/').filter(|part| *part != ".").map(Pattern::new).collect(),
+            is_negated: line.starts_with('!'),
+            is_for_folders: line.ends_with('/'),
+        }
+    }
+}
+
+/// Removes backslashes, and puts the wildcards that they escape into brackets.
+fn unescape(text: &str) -> String {
+    text.replace(r"\[", "[[]").replace(r"\*", "[*]").replace(r"\?", "[?]").replace('\\', "")
+}
+
+fn read_rules(file: &Path) -> Result<Vec<Rule>, String> {
+    let text = match std::fs::read_to_string(file) {
+        Ok(text) => text,
+        Err(_) if !file.exists() => return Ok(Vec::new()),
+        Err(error) => return Err(format!("cannot read {}: {error}", file.display())),
+    };
+    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim_end);
+    Ok(lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(Rule::parse).collect())
+}
+
+fn matches(parts: &[Pattern], names: &[&str]) -> bool {
+    match parts {
+        [] => names.is_empty(),
+        [part, rest @ ..] if part.as_str() == "**" => (0..=names.len()).any(|skipped| matches(rest, &names[skipped..])),
+        [part, rest @ ..] => names.first().is_some_and(|name| part.matches(name)) && matches(rest, &names[1..]),
+    }
+}

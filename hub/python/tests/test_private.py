@@ -1,0 +1,110 @@
+"""Nothing private travels by accident: each rule, for every way to send or to save files."""
+
+import importlib
+import re
+import shlex
+import subprocess
+import warnings
+from pathlib import Path
+
+import pytest
+
+import forge_hub
+from forge_hub import ForgeWarning, _environment, _private
+
+MANUAL = Path(__file__).parents[2] / "docs/reference/private-files.md"
+WAYS = ["cli", "python", "snakemake"]
+IGNORED = "# a\n*.pem\n!public.pem\n/work/top\nbuild/\nwork/**/deep\nwork/all/**\n!kept\n\\#b \nv[^0-4]?\nc\\*\r\n"
+
+
+def documented(label):
+    rows = [line for line in MANUAL.read_text().splitlines() if line.startswith(f"| {label}")]
+    return tuple(re.findall("`(.+?)`", "".join(rows)))
+
+
+def create(paths):
+    for path in map(Path, paths):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("text")
+
+
+def run(lab, way, script, inputs=(), outputs=()):
+    """Run a shell script as a task, save its outputs here, and return the warnings."""
+    if way == "cli":
+        flags = [*(f"--input={path}" for path in inputs), *(f"--output={path}" for path in outputs)]
+        return lab.sh(shlex.join(["forge", "run", *flags, "--", "sh", "-c", script]) + " 2>&1")
+    if way == "snakemake":
+        pytest.importorskip("snakemake")
+        products = ", ".join("directory('out')" if path == "out" else repr(path) for path in outputs)
+        Path("Snakefile").write_text(f"rule:\n  input: {list(inputs)}\n  output: {products}\n  shell: {script!r}")
+        return lab.sh("python -m snakemake --executor forge --jobs 1 --forceall --quiet all 2>&1")
+    with forge_hub.Client() as hub, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        hub.map(subprocess.check_call, [["sh", "-c", script]], inputs=inputs, outputs=outputs, packages=False)
+    return "\n".join(str(warning.message) for warning in caught)
+
+
+def send(lab, way, *inputs):
+    """Return the files that a task finds in the folder `work`, and the warnings."""
+    said = run(lab, way, "find -L work -type f >found", inputs, ["found"])
+    return set(Path("found").read_text().split()), said
+
+
+def test_manual_lists_exactly_these_names():
+    assert documented("Version control") == _private.VERSION_CONTROL
+    assert documented("Credential") == _private.CREDENTIALS
+    assert documented("Data directories") == sum(_private.DATA_DIRECTORIES, ())
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_folder_leaves_out_private_files_unless_they_are_named(lab, way):
+    ordinary = {"work/answers.key", "work/.env.example", "work/.gitignore", "work/venv/.env/pyvenv.cfg"}
+    named = {"work/only/.env", "work/named.pem", "work/.git/HEAD"}
+    create(f"work/sub/{name}{'file' * name.endswith('/')}" for name in documented("Credential"))
+    create(f"work/sub/{name}/config" for name in documented("Version control"))
+    create(f"work/{name}" for name in (".env", "ID_RSA", "a.pem", "module/.git", "hub/node.key", "hub/node.toml"))
+    create([*ordinary, *named, ".aws/config", "work/.git/annex/objects/scan"])
+    links = {"a": ".env", "b": "../.aws/config", "c": "a.pem", "scan": ".git/annex/objects/scan"}
+    for link, target in links.items():
+        Path("work", link).symlink_to(target)
+    Path(".forgeignore").write_text("*.pem\n*.sh")
+    found, said = send(lab, way, "work", *named)
+    assert found == {*ordinary, *named, "work/scan"}
+    assert all(f"`work/{name}`" in said for name in (".env", "a.pem", "module/.git")), said
+    assert "named.pem" not in said
+
+
+@pytest.mark.needs("git")
+@pytest.mark.parametrize("way", WAYS)
+def test_forgeignore_agrees_with_git(lab, way):
+    names = ["a.pem", "public.pem", "top", "build/a", "x/build", "deep", "all/a", "all/kept", "#b", "v1a", "v7a", "cc"]
+    create(f"{folder}/{name}" for folder in ("work", "work/sub") for name in [*names, "c*"])
+    Path(".forgeignore").write_text(IGNORED)
+    Path("work/sub/.forgeignore").write_text("!a.pem\n/cc")
+    expected = lab.sh("git init -q; git ls-files --others --exclude-per-directory=.forgeignore work")
+    assert send(lab, way, "work")[0] == set(expected.split())
+
+
+@pytest.mark.parametrize("way", ["cli", "python"])
+def test_wildcard_names_nothing(lab, way):
+    create(["work/a/data", "work/a/id_rsa", "work/a/.env", "work/old/data"])
+    Path(".forgeignore").write_text("work\nold")
+    found, said = send(lab, way, "work/*/*", "work/*/.env")
+    assert found == {"work/a/data", "work/a/.env"} and "`work/a/id_rsa`" in said
+
+
+def test_values_of_another_job_name_no_private_file(lab):
+    create([".env"])
+    lab.sh("forge run --name bait --each f=.env -- true")
+    assert "private file" in lab.sh("forge run --each bait: --input {f} -- true", 2)
+
+
+def test_shipped_package_leaves_out_private_files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    create(f"parcel/{name}" for name in ("__init__.py", "data.csv", ".env", "id_rsa", "token.json"))
+    Path(".forgeignore").write_text("*.json")
+    importlib.invalidate_caches()
+    with pytest.warns(ForgeWarning, match=r"`parcel/.env`, `parcel/id_rsa` .*`parcel/token.json`"):
+        files = _environment.capture(["parcel"], pin=False).files
+    assert [path for path in files if path.startswith("parcel")] == ["parcel/__init__.py", "parcel/data.csv"]
