@@ -264,6 +264,7 @@ class Sender:
         job = PythonJob[Any](self._transport, status)
         job._own(None if status.get("open") else len(items), caller._logs, self._folder, self.pool is not None)
         job._next_task = len(items)
+        job._declared = [path for paths in caller._outputs.values() for path in paths]
         job._is_in_place = caller._host is not None
         job._imported, job._caller = self.imported, caller
         return job

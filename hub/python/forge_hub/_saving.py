@@ -5,8 +5,9 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import re
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from email.message import Message
 from email.utils import collapse_rfc2231_value
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any
 from urllib.parse import quote
 
 from . import _blobs
+from ._private import NAMED_MAX, is_version_control, matches
 from ._transport import Transport
 from .errors import ConflictError, ForgeError, warn
 
@@ -34,19 +36,29 @@ def outputs_of(transport: Transport, job_path: str, task: int) -> list[Entry]:
     ]
 
 
-def save(transport: Transport, folder: Path, entries: Iterable[tuple[str, Entry]], replaces: bool) -> None:
-    """Create entries under these paths. Unless it `replaces` files, one with other contents is a `ConflictError`."""
+def save(
+    transport: Transport, folder: Path, entries: Iterable[tuple[str, Entry]], declared: Sequence[str] = ()
+) -> None:
+    """Create entries under these paths.
+
+    Outputs that the user has `declared` in this process replace files. Otherwise a difference is a `ConflictError`.
+    """
+    protected: set[str] = set()
     by_path: dict[str, Entry] = {}
     for path, entry in entries:
-        if by_path.setdefault(os.path.normcase(path), {**entry, "path": path})["digest"] != entry["digest"]:
+        if part := _protected_part(folder, path, declared):
+            protected.add(part)
+        elif by_path.setdefault(os.path.normcase(path), {**entry, "path": path})["digest"] != entry["digest"]:
             raise ConflictError(f"two different outputs would be saved as `{path}`", "path-collision")
+    for part in sorted(protected)[:NAMED_MAX]:
+        warn(f"not saving {part}; to save it, name it as an output when you run the job")
     groups: dict[object, list[Entry]] = {}
     for entry in by_path.values():
         target = _prepare(folder, entry["path"])
         if entry["type"] == "folder":
             target.mkdir(exist_ok=True)
         elif entry["type"] == "file" and not (target.is_file() and _blobs.digest_of_file(target) == entry["digest"]):
-            if os.path.lexists(target) and not replaces:
+            if os.path.lexists(target) and not declared:
                 raise ConflictError(f"{target} exists and has other contents", "conflict", ["save to another folder"])
             is_small = entry.get("bytes", BUNDLE_BYTES) < BUNDLE_BYTES
             groups.setdefault((entry["bundle"], entry["offset"] // BUNDLE_BYTES) if is_small else target, []).append(
@@ -63,6 +75,25 @@ def save(transport: Transport, folder: Path, entries: Iterable[tuple[str, Entry]
         if (link := _prepare(folder, entry["path"])).is_symlink():
             link.unlink()
         link.symlink_to(entry["target"])
+
+
+def _protected_part(folder: Path, path: str, declared: Sequence[str]) -> str | None:
+    """Describe the part of a path that the user would have had to name, because a file there may run as the user."""
+    names = Path(path).parts
+    patterns = (re.sub(r"\{\w+\}", "*", pattern).split("/") for pattern in declared)
+    matching = [parts for parts in patterns if matches([*parts, "**"], names)]
+    named_count = max((sum(map(is_version_control, parts)) for parts in matching), default=0)
+    positions = [at for at, name in enumerate(names) if is_version_control(name)]
+    # The outermost folder is the only one that may be a link.
+    if names and 0 not in positions and (outermost := folder / names[0]).is_symlink():
+        target = Path(os.path.realpath(outermost))
+        steps = (step for step in (target, *target.parents) if not folder.resolve().is_relative_to(step))
+        positions[:0] = [0 for step in steps if is_version_control(step.name)]
+    if len(positions) > named_count:
+        return f"`{'/'.join(names[: positions[named_count] + 1])}` (version control)"
+    if declared and path.startswith(".") and not any(parts[0].startswith(".") for parts in matching):
+        return f"`{names[0]}` (hidden)"
+    return None
 
 
 def _prepare(folder: Path, name: str) -> Path:
@@ -101,7 +132,7 @@ def save_result(transport: Transport, job_id: str, folder: Path) -> None:
         *_, (_, name) = header.get_params([], header="Content-Disposition")
         entries.append((collapse_rfc2231_value(name), {"type": "file", "digest": digest, "url": f"/v1/blobs/{digest}"}))
     entries.append((f"{job_id}.json", {"type": "file", "digest": _blobs.digest_of(document), "url": url}))
-    save(transport, folder, entries, replaces=False)
+    save(transport, folder, entries)
 
 
 def _digests(value: Any) -> Iterator[str]:

@@ -78,6 +78,8 @@ class PythonJob(TaskJob[T]):
         #: Where output files go, and the call that wrote each of those that have been saved.
         self._folder: Path | None = None
         self._saved: dict[str, int] = {}
+        #: The output patterns that the user has given in this process.
+        self._declared: list[str] = []
         #: If this process submitted the job: its `Caller`, and the modules that its values may need.
         self._caller: Any = None
         self._imported: set[str] = set()
@@ -167,7 +169,7 @@ class PythonJob(TaskJob[T]):
         self._check_project()
         tasks = [row["task"] for row in self._transport.items(f"{self._path}/tasks") if row["output_count"]]
         entries = [(entry["saved_path"], entry) for outputs in self._outputs(tasks) for entry in outputs]
-        _saving.save(self._transport, folder, entries, replaces=False)
+        _saving.save(self._transport, folder, entries)
 
     def _outputs(self, tasks: list[int]) -> list[list[_saving.Entry]]:
         return _blobs.in_parallel(lambda task: _saving.outputs_of(self._transport, self._path, task), tasks)
@@ -183,12 +185,14 @@ class PythonJob(TaskJob[T]):
                     self._warn_once("collision", f"several calls wrote `{path}`, and the last one's is kept; {fix}")
                 if task > other:
                     entries[path] = (task, entry)
-        _saving.save(self._transport, folder, [(path, entry) for path, (_, entry) in entries.items()], replaces=True)
+        _saving.save(self._transport, folder, [(path, entry) for path, (_, entry) in entries.items()], self._declared)
         self._saved |= {path: task for path, (task, _) in entries.items()}
 
     def _retried(self, status: Mapping[str, Any]) -> Self:
         job = super()._retried(status)
-        job._folder, job._imported = self._folder, self._imported
+        job._folder = self._folder
+        job._declared = self._declared
+        job._imported = self._imported
         return job
 
     def _count(self) -> int:

@@ -112,7 +112,7 @@ def test_output_that_is_missing_or_leads_outside_fails_its_call(hub: Client) -> 
         {"path": "a", "type": "link", "target": ".git"},
     ):
         with pytest.raises((ForgeError, ForgeWarning), match=r"cannot save|not saved"):
-            _saving.save(hub._transport, Path("data"), [(entry["path"], entry | {"digest": None})], replaces=True)
+            _saving.save(hub._transport, Path("data"), [(entry["path"], entry | {"digest": None})])
 
 
 def test_files_that_do_not_travel_are_reported(hub: Client) -> None:

@@ -108,3 +108,26 @@ def test_shipped_package_leaves_out_private_files(tmp_path, monkeypatch):
     with pytest.warns(ForgeWarning, match=r"`parcel/.env`, `parcel/id_rsa` .*`parcel/token.json`"):
         files = _environment.capture(["parcel"], pin=False).files
     assert [path for path in files if path.startswith("parcel")] == ["parcel/__init__.py", "parcel/data.csv"]
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_saving_stays_out_of_version_control_unless_it_is_named(lab, way):
+    paths = "out/result out/.git/hooks/pre-commit out/a/.GIT/config out/b/.git out/.hg/hgrc mine/.git/HEAD"
+    script = f"for p in {paths}; do mkdir -p $(dirname $p); echo >$p; done"
+    said = run(lab, way, script, outputs=["out", "mine/.git/HEAD"])
+    assert [path for path in paths.split() if Path(path).exists()] == ["out/result", "mine/.git/HEAD"]
+    assert "/a/.GIT` (version control)" in said
+
+    assert "(version control)" in lab.sh("forge job result last --save later/cli 2>&1")
+    with forge_hub.Client() as hub, pytest.warns(ForgeWarning, match="version control"):
+        hub.job("last").save("later/python")
+    assert len(list(Path("later").rglob("result"))) == 2
+    assert not list(Path("later").rglob(".[gGh]*"))
+
+
+def test_wildcard_of_a_call_reaches_no_hidden_file_even_through_a_link(lab):
+    Path(".git/hooks").mkdir(parents=True)
+    Path("hooks").symlink_to(".git/hooks")
+    said = run(lab, "python", "mkdir hooks; touch hooks/pre-commit .bashrc", outputs=["*"])
+    assert not Path("hooks/pre-commit").exists() and not Path(".bashrc").exists()
+    assert "`hooks` (version control)" in said and "`.bashrc` (hidden)" in said

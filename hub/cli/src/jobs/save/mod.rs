@@ -12,6 +12,7 @@ use crate::terminal::output::{self};
 use folder::{Folder, Staged};
 use forge_adapters::command::Pattern;
 use forge_api::Code;
+use forge_api::private::is_version_control;
 use forge_api::readable::{bytes, counted};
 use forge_api::task::{Task, TaskOutput};
 use forge_api::tree::{FileEntry, FileType};
@@ -70,7 +71,14 @@ struct Tally {
     replaced: u64,
     skipped: u64,
     has_lost_files: bool,
+    /// The version-control folders that a warning has named.
+    protected: HashSet<String>,
 }
+
+/// An output lies in this version-control folder. That is no failure, since a task may well have cloned a repository.
+#[derive(Debug, thiserror::Error)]
+#[error("not saving `{0}` (version control); to save it, name it as an output when you run the job")]
+struct Protected(String);
 
 impl Save {
     /// Creates the folder, or checks the bucket.
@@ -296,6 +304,12 @@ impl Save {
 
 impl Tally {
     fn skip(&mut self, name: &str, folder: &Path, error: &io::Error) {
+        if let Some(Protected(path)) = error.get_ref().and_then(|inner| inner.downcast_ref::<Protected>()) {
+            if self.protected.len() < REPORTED_MAX as usize && self.protected.insert(path.clone()) {
+                output::warn(&error.to_string());
+            }
+            return;
+        }
         self.skipped += 1;
         if self.skipped <= REPORTED_MAX {
             output::warn(&format!("{name:?} was not saved to {}: {error}", folder.display()));
@@ -358,12 +372,22 @@ fn check(declared: Option<&[Pattern]>, task: u32, output: &TaskOutput) -> io::Re
     if !(is_own_name && is_declared) {
         return Err(io::Error::other("it is not a declared output"));
     }
-    // Otherwise `--output '*'` would let a task replace `.bashrc` or add a Git hook.
+    check_version_control(declared.unwrap_or_default(), &output.entry.path).map_err(io::Error::other)?;
+    // Otherwise `--output '*'` would let a task replace `.bashrc`.
     let names_it = |pattern: &Pattern| pattern.as_str().starts_with('.') && pattern.matches(&output.entry.path);
     if output.saved_path.starts_with('.') && declared.is_some_and(|patterns| !patterns.iter().any(names_it)) {
         return Err(io::Error::other("it is hidden, and no --output that starts with a dot matches it"));
     }
     Ok(())
+}
+
+/// Checks that a pattern spells out each version-control folder in a path. A hook there would run outside any sandbox.
+fn check_version_control(declared: &[Pattern], path: &str) -> Result<(), Protected> {
+    let names = Vec::from_iter(path.split('/'));
+    let spelled_out = |pattern: &Pattern| pattern.as_str().split('/').filter(|name| is_version_control(name)).count();
+    let named_count = declared.iter().filter(|pattern| pattern.matches(path)).map(spelled_out).max().unwrap_or(0);
+    let unnamed = (0..names.len()).filter(|at| is_version_control(names[*at])).nth(named_count);
+    unnamed.map_or(Ok(()), |at| Err(Protected(names[..=at].join("/"))))
 }
 
 /// Returns a pattern that matches what an `--output` stands for in any task.
@@ -394,6 +418,17 @@ mod tests {
         );
         assert!(!accepts("Makefile", "Makefile") && !accepts("a.json", "Makefile"));
         assert!(!accepts(".vscode/tasks.json", ".vscode/tasks.json") && accepts("plots/.zarray", "plots/.zarray"));
+    }
+
+    #[test]
+    fn version_control_folder_has_to_be_spelled_out() {
+        let declared = ["*", ".*", "{name}", "mine/.git"].map(pattern_for_any_task);
+        for path in [".git/hooks/a", "a/b/.GIT/config", "a/.git", "mine/.hg/hgrc", "mine/.git/a/.git/config"] {
+            assert!(check_version_control(&declared, path).is_err(), "{path}");
+        }
+        for path in ["mine/.git/config", "a/.gitignore"] {
+            assert!(check_version_control(&declared, path).is_ok(), "{path}");
+        }
     }
 
     #[test]
