@@ -430,7 +430,7 @@ class Client:
 
     # Existing jobs
 
-    def job(self, job: str) -> Job[Any]:
+    def job(self, job: str, *, trust: str | Iterable[str] = ()) -> Job[Any]:
         """Attach to a job, also to one that another process submitted.
 
         Parameters
@@ -438,6 +438,8 @@ class Client:
         job : str
             An ID such as ``j1842``, a name, which selects your newest job of that name, or ``"last"`` for your newest
             job. A colleague's job needs its ID.
+        trust : str or iterable of str
+            The names or IDs of other users whose Python values may be unpickled, which lets them run any code as you.
 
         Raises
         ------
@@ -449,7 +451,15 @@ class Client:
             if found is None:
                 raise NotFoundError(f"none of your jobs matches `{job}`", "not-found", ["`hub.jobs()` lists the jobs"])
             job = found["id"]
-        return self._attach(self._transport.json("GET", f"/v1/jobs/{job}"))
+        status = self._transport.json("GET", f"/v1/jobs/{job}")
+        attached = self._attach(status)
+        if isinstance(attached, PythonJob):
+            trusted = [trust] if isinstance(trust, str) else trust
+            # A user must not pass for another by taking that one's ID as a name.
+            attached._is_trusted = any(
+                user == status.get("owner_id" if re.fullmatch(r"u\d+", user) else "owner") for user in trusted
+            )
+        return attached
 
     def jobs(
         self,

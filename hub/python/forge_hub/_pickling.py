@@ -193,7 +193,7 @@ class Pickler(RecordingPickler):
                 raise UnpicklableError(
                     f"a `{obj.kind}` job cannot be an argument", "unpicklable", ["pass its `result()`"]
                 )
-            obj._check_project()
+            obj._check_trust()
             self.imported |= obj._imported
             self._packed.jobs[obj.id] = obj
             return _remote.result_of, (obj.id, obj._is_single)

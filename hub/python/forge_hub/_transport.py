@@ -80,6 +80,8 @@ class Link:
     url: str
     #: The URLs that were given, followed by those that the cluster advertises.
     urls: tuple[str, ...]
+    #: The ID of the API key's user, once it has been looked up.
+    user_id: str | None = None
     is_closed: bool = False
     has_answered: bool = False
     #: The time of the quickest recent response.

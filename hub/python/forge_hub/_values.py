@@ -70,8 +70,8 @@ class PythonJob(TaskJob[T]):
         self._known_count: int | None = None
         #: The number of the next call to be added, unless another client has added some.
         self._next_task: int = status["progress"]["planned"]
-        #: Whether the job is known to belong to the project of the API key.
-        self._is_own = False
+        #: Whether this process has submitted the job, or has been told to trust its owner.
+        self._is_trusted = False
         self._is_pool = self._is_read = self._is_in_place = False
         self._warnings: set[str] = set()
         self._output: Output | None = Output(self._transport, self.id, not self._is_single)
@@ -89,7 +89,10 @@ class PythonJob(TaskJob[T]):
 
     def _own(self, count: int | None, logs: bool, folder: Path | None, is_pool: bool) -> None:
         """Record how this process has submitted the job."""
-        self._is_own, self._known_count, self._folder, self._is_pool = True, count, folder, is_pool
+        self._is_trusted = True
+        self._known_count = count
+        self._folder = folder
+        self._is_pool = is_pool
         self._output = Output(self._transport, self.id, not (self._is_single or is_pool)) if logs else None
 
     def result(
@@ -114,6 +117,8 @@ class PythonJob(TaskJob[T]):
             If a call crashed or exceeded a limit, or its exception or value could not be unpickled.
         JobFailedError, JobCancelledError
             If the job ended before all calls did.
+        AuthenticationError
+            If the job is another user's. See `trust` in `Client.job`.
         TimeoutError
             If they have not finished in time. They keep running.
         """
@@ -166,7 +171,6 @@ class PythonJob(TaskJob[T]):
     def _save(self, folder: Path) -> None:
         if self._is_in_place:
             raise ForgeError("with `local()`, calls write straight to your folder, so there is nothing to download")
-        self._check_project()
         tasks = [row["task"] for row in self._transport.items(f"{self._path}/tasks") if row["output_count"]]
         entries = [(entry["saved_path"], entry) for outputs in self._outputs(tasks) for entry in outputs]
         _saving.save(self._transport, folder, entries)
@@ -190,6 +194,7 @@ class PythonJob(TaskJob[T]):
 
     def _retried(self, status: Mapping[str, Any]) -> Self:
         job = super()._retried(status)
+        job._is_trusted = self._is_trusted
         job._folder = self._folder
         job._declared = self._declared
         job._imported = self._imported
@@ -201,15 +206,18 @@ class PythonJob(TaskJob[T]):
             self._known_count = int(self.status()["metadata"].get("items", 0))
         return self._known_count
 
-    def _check_project(self) -> None:
-        """Refuse the pickles of other projects, whose jobs an operator's key can read too."""
-        if self._is_own:
+    def _check_trust(self) -> None:
+        """Refuse the pickles of another user, whether this process would load them or one of its calls."""
+        if self._is_trusted:
             return
-        key_id, project = str(self._transport.context.key).split("_")[-2], self._status["project"]
-        if self._transport.json("GET", f"/v1/keys/{key_id}")["project"] != project:
-            detail = f"job {self.id} belongs to another project, and unpickling its values could run any code"
-            raise AuthenticationError(detail, "forbidden", [f"if you trust project {project}, use one of its keys"])
-        self._is_own = True
+        link = self._transport.link
+        if link.user_id is None:
+            link.user_id = self._transport.json("GET", "/v1/users/self")["id"]
+        if self._status.get("owner_id") != link.user_id:
+            owner = self._status.get("owner")
+            detail = f"job {self.id} belongs to {owner}, and unpickling its values could run any code as you"
+            fix = f"if you trust {owner}, use `hub.job({self.id!r}, trust={owner!r})`"
+            raise AuthenticationError(detail, "untrusted-owner", [fix])
 
 
 class _Seen:
@@ -260,7 +268,7 @@ class Reader:
 
     def _read_page(self, watch: Watch, wait: float, kept: dict[int, Outcome] | None) -> list[Outcome]:
         job = self._job
-        job._check_project()
+        job._check_trust()
         self._look_at_running(watch)
         wait = max(0, min(wait, self._refreshed + REFRESH_SECONDS - time.monotonic()))
         query = {"page_token": self._page_token}

@@ -186,7 +186,7 @@ def test_operator_does_not_unpickle_the_values_of_another_project(hub: forge_hub
     request = {"project": project, "label": "operator", "scopes": ["jobs:read", "cluster:admin"]}
     with Client(hub.url, hub.request("POST", "/v1/keys", request)["key"]) as operator:
         foreign = operator.job(job.id)
-        with pytest.raises(forge_hub.AuthenticationError, match="another project"):
+        with pytest.raises(forge_hub.AuthenticationError, match="unpickling its values"):
             foreign.result()
 
 

@@ -11,6 +11,7 @@ import pytest
 
 import forge_hub
 from forge_hub import ForgeWarning, _environment, _private
+from forge_hub._transport import Transport
 
 MANUAL = Path(__file__).parents[2] / "docs/reference/private-files.md"
 WAYS = ["cli", "python", "snakemake"]
@@ -131,3 +132,63 @@ def test_wildcard_of_a_call_reaches_no_hidden_file_even_through_a_link(lab):
     said = run(lab, "python", "mkdir hooks; touch hooks/pre-commit .bashrc", outputs=["*"])
     assert not Path("hooks/pre-commit").exists() and not Path(".bashrc").exists()
     assert "`hooks` (version control)" in said and "`.bashrc` (hidden)" in said
+
+
+def test_pickles_of_a_colleague_need_trust(hub, tmp_path):
+    marker = tmp_path / "ran"
+
+    class Payload:
+        def __reduce__(self):
+            return Path.touch, (marker,)
+
+    def attack(raises):
+        if raises:
+            raise ValueError(Payload())
+        return Payload()
+
+    job = hub.map_async(attack, [False, True]).wait()
+    status = job.status()
+    request = {"project": status["project"], "label": "colleague", "scopes": ["jobs:read", "jobs:write", "blobs"]}
+    with forge_hub.Client(hub.url, hub.request("POST", "/v1/keys", request)["key"]) as colleague:
+        for read in (
+            lambda: colleague.job(job.id).result(return_exceptions=True),
+            lambda: colleague.job(job.id, trust="someone else").result(),
+            lambda: next(colleague.jobs(limit=1)[0].as_completed()),
+            lambda: colleague.submit(repr, colleague.job(job.id)).result(),
+            lambda: colleague.job(job.id).retry().result(),
+        ):
+            with pytest.raises(forge_hub.ForgeError, match=r"trust|owner|belongs"):
+                read()
+        assert len(colleague.job(job.id).tasks()) == 2 and not marker.exists()
+        for trust in (status["owner"], [status["owner_id"]]):
+            colleague.job(job.id, trust=trust).result(return_exceptions=True)
+            marker.unlink()
+
+
+def test_own_user_is_looked_up_only_to_attach_and_only_once(client, monkeypatch):
+    paths = []
+    request = Transport.request
+
+    def record(self, method, path, **options):
+        paths.append(path)
+        return request(self, method, path, **options)
+
+    monkeypatch.setattr(Transport, "request", record)
+    job = client.submit(abs, -1)
+    assert job.result() == 1 and "/v1/users/self" not in paths
+    assert [client.job(job.id).result() for _ in range(2)] == [1, 1]
+    assert paths.count("/v1/users/self") == 1
+
+
+def test_volume_hides_credentials_and_takes_no_setuid_file(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    create(f"volume/{name}" for name in ("data", "a/.env", "hub/node.key", "hub/node.toml", "hub/admin.key"))
+    Path("volume").chmod(0o777)
+    with Lab(tmp_path, options=f"--volume v={tmp_path}/volume:rw") as lab:
+        if not {"sandbox-full", "sandbox-namespaces"} & set(lab.software):
+            pytest.skip("this machine lacks namespaces")
+        assert "volume/a/.env" in lab.log.read_text()
+        script = "cp /bin/true v/p; chmod 4755 v/p; chmod 2755 v/p; ln v/a/.env v/b; mv v/hub v/c; grep -rlx text v/"
+        for volume in ("v", "v:rw"):
+            assert lab.sh(f"forge run --volume {volume} -- sh -c '{script}'") == "v/data\n"
+    assert Path("volume/p").stat().st_mode & 0o6000 == 0
