@@ -62,6 +62,7 @@ pub struct TaskConfig {
 /// Adds the executors of the [`TASK_KINDS`] to an agent's registry, unless that has its own. They have no kernel,
 /// because their executors belong to one agent.
 pub(crate) fn register_tasks(registry: &mut Registry, config: &TaskConfig, sandbox: Sandbox) {
+    runner::private_files::survey(sandbox.isolation(), &config.volumes.mounts());
     let commands = command::Commands::new(config, sandbox);
     registry.add_fallback(python::Calls::new(config, &commands));
     registry.add_fallback(commands);

@@ -63,6 +63,10 @@ impl Volumes {
         self.0.keys().cloned().collect()
     }
 
+    pub(crate) fn mounts(&self) -> Vec<Mount> {
+        self.0.values().cloned().collect()
+    }
+
     /// Returns the volumes that a job asks for, each with its name.
     pub(crate) fn select(&self, wanted: &[String], attempt: &Attempt) -> Result<Vec<(String, Mount)>, Stop> {
         let find = |wanted: &String| {

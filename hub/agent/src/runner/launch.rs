@@ -94,6 +94,7 @@ impl Sandbox {
         let profile = Profile {
             isolation: self.isolation,
             limits,
+            private: super::private_files::find(self.isolation, &readable, &[]),
             readable,
             input_inodes,
             commands: None,

@@ -15,6 +15,7 @@ use rustix::process::WaitStatus;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -45,6 +46,8 @@ pub struct Profile {
     pub limits: Limits,
     /// Absolute paths that tasks may read and execute. None lies beneath another.
     pub readable: Vec<String>,
+    /// What to hide within the readable paths and the mounts: as tasks see it or, without namespaces, by its real path.
+    pub private: Vec<OsString>,
     /// The inode numbers of the files and directories in [`WORK`] that do not count as scratch space.
     pub input_inodes: BTreeSet<u64>,
     /// Set for users' programs, which need more of the system than ffmpeg and the NetCDF-4 reader do.

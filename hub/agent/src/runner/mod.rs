@@ -25,6 +25,7 @@ pub(crate) mod netcdf4;
 #[cfg_attr(target_os = "linux", path = "linux/mod.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "portable.rs")]
 mod platform;
+pub(crate) mod private_files;
 mod process;
 pub(crate) mod readable;
 mod request;

@@ -80,6 +80,17 @@ impl Drop for Shared {
     }
 }
 
+/// Returns whether a real path belongs to the system or to a job's own software, and so has none of the owner's files.
+pub fn is_public(path: &Path) -> bool {
+    let contains = |folders: &Mutex<BTreeSet<PathBuf>>| {
+        folders.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|folder| path.starts_with(folder))
+    };
+    // Of a hidden directory, a sandbox only ever gets the software that the agent has installed there.
+    SYSTEM.split(' ').chain(COMMANDS.split(' ')).any(|system| path == Path::new(system))
+        || contains(&SHARED)
+        || contains(&HIDDEN)
+}
+
 /// Returns the paths that the agent's owner has granted, or listed in its environment.
 pub fn granted() -> Vec<PathBuf> {
     let granted = GRANTED.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -216,7 +227,7 @@ fn resolve_without(paths: impl Iterator<Item = PathBuf>, hidden: &[PathBuf]) -> 
 
 /// Adds `path`, which resolves to `real`. Landlock cannot exclude part of a directory, so one that contains something
 /// hidden is replaced by its other entries.
-fn add_visible(path: PathBuf, real: &Path, hidden: &[PathBuf], found: &mut Vec<PathBuf>) {
+pub(super) fn add_visible(path: PathBuf, real: &Path, hidden: &[PathBuf], found: &mut Vec<PathBuf>) {
     if hidden.iter().any(|hidden| real.starts_with(hidden)) {
         return;
     }

@@ -119,6 +119,7 @@ impl Workspace {
             profile: Profile {
                 isolation,
                 limits,
+                private: super::private_files::find(isolation, &readable, &mounts),
                 readable,
                 input_inodes: BTreeSet::new(),
                 commands: None,

@@ -4,6 +4,7 @@ mod mounts;
 mod seccomp;
 
 use super::message::{Context, HOME, NOBODY, Profile, TMP, WORK};
+use super::readable::add_visible;
 use super::request::Isolation;
 use landlock::{
     ABI, Access, AccessFs, Ruleset, RulesetAttr, RulesetCreatedAttr, RulesetError, RulesetStatus, Scope,
@@ -181,10 +182,19 @@ fn restrict_files(profile: &Profile) -> Result<RulesetStatus, RulesetError> {
         let path = if is_mounted { &mount.target } else { &mount.source };
         if mount.is_writable { writable.push(path.clone()) } else { readable.push(path) }
     }
+    // Without mounts to cover them, private files are cut out. Their folders can still be listed, which imports need.
+    let private = Vec::from_iter(profile.private.iter().filter(|_| !is_mounted).map(PathBuf::from));
+    let mut visible = Vec::new();
+    let mut listable = Vec::new();
+    for real in readable.into_iter().filter_map(|path| fs::canonicalize(path).ok()) {
+        add_visible(real.clone(), &real, &private, &mut visible);
+        listable.extend(real.is_dir().then_some(real));
+    }
     let all = AccessFs::from_all(LANDLOCK);
     let ruleset = Ruleset::default().handle_access(all)?.scope(Scope::from_all(LANDLOCK))?.create()?;
     let ruleset = ruleset
-        .add_rules(path_beneath_rules(readable, AccessFs::from_read(LANDLOCK)))?
+        .add_rules(path_beneath_rules(visible, AccessFs::from_read(LANDLOCK)))?
+        .add_rules(path_beneath_rules(listable, AccessFs::ReadDir))?
         .add_rules(path_beneath_rules(devices(profile), AccessFs::ReadFile | AccessFs::WriteFile | AccessFs::IoctlDev))?
         .add_rules(path_beneath_rules(writable.iter().map(String::as_str).chain(["."]), all))?;
     Ok(ruleset.restrict_self()?.ruleset)

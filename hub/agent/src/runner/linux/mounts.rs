@@ -7,7 +7,7 @@ use rustix::mount::{
     MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind_recursive, mount_change, mount_remount, unmount,
 };
 use rustix::process::{getegid, geteuid};
-use std::ffi::CString;
+use std::ffi::{CString, OsString};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -48,6 +48,7 @@ pub fn enter_private_root(profile: &Profile) -> io::Result<()> {
         };
         bound.context(&format!("mount {target}"))?;
     }
+    cover(&profile.private)?;
     for path in devices(profile) {
         bind(path, &inside(path)).context(&format!("mount {path}"))?;
     }
@@ -66,6 +67,28 @@ pub fn enter_private_root(profile: &Profile) -> io::Result<()> {
     unmount(".", UnmountFlags::DETACH).context("detach the old root directory")?;
     std::env::set_current_dir(MOUNTED_BASE)?;
     make_read_only(Path::new("/")).context("make the root read-only")
+}
+
+/// Mounts an empty, read-only file or directory over each of these paths of the new root.
+fn cover(paths: &[OsString]) -> io::Result<()> {
+    let empty = inside(MOUNTED_BASE).join("empty");
+    fs::write(&empty, "")?;
+    for path in paths.iter().map(Path::new) {
+        let target = Path::new(ROOT).join(path.strip_prefix("/").unwrap_or(path));
+        let covered = target.metadata().and_then(|found| {
+            if found.is_dir() {
+                return Ok(mount("tmpfs", &target, "tmpfs", RESTRICTED | MountFlags::RDONLY, c"mode=755")?);
+            }
+            mount_bind_recursive(&empty, &target)?;
+            make_read_only(&target)
+        });
+        match covered {
+            // The path has been deleted, lies in a folder that is covered already, or is closed to tasks too.
+            Err(_) if !target.exists() => {}
+            covered => covered.context(&format!("hide {}", path.display()))?,
+        }
+    }
+    fs::remove_file(empty)
 }
 
 /// Adds what users' programs expect of a system, and protects their inputs.

@@ -57,6 +57,27 @@ fn hidden_files_stay_hidden_beneath_a_readable_path() {
 }
 
 #[test]
+fn credentials_and_a_hubs_data_are_hidden_beneath_a_readable_path() {
+    let granted = tempfile::tempdir().expect("create a directory");
+    let root = granted.path();
+    let private = ".env a/b/.ssh/key a/hub/node.key a/hub/node.toml a/hub/log/raft dotfiles/netrc";
+    for name in private.split(' ').chain(["a/public", "a/.env/pyvenv.cfg"]) {
+        let file = root.join(name);
+        fs::create_dir_all(file.parent().expect("a parent")).expect("create a directory");
+        fs::write(&file, "text").expect("write a file");
+        file.ancestors().take_while(|path| path.starts_with(root)).for_each(open_to_all);
+    }
+    std::os::unix::fs::symlink("dotfiles/netrc", root.join(".netrc")).expect("create a link");
+    std::os::unix::fs::symlink(".env", root.join("alias")).expect("create a link");
+    runner::grant(root);
+    let spec = with(script("cd $R; grep -Rl text . | sort -r"), "env", json!({"R": root.to_str(), "LC_ALL": "C"}));
+    for sandbox in confining() {
+        let ended = Job::new(sandbox, spec.clone(), &[]).run(0);
+        assert_eq!(ended.stdout, "./a/public\n./a/.env/pyvenv.cfg\n", "{:?}: {}", sandbox.isolation(), ended.stderr);
+    }
+}
+
+#[test]
 fn a_task_sees_nothing_of_the_previous_one() {
     let places = ". $HOME $TMPDIR $([ $PPID = 1 ] && echo /dev/shm)";
     let litter = "mkdir -p $d/a/b; echo > $d/a/b/c; ln -s / $d/link; (umask 777; mkdir $d/locked); chmod 0 $d/a $d";

@@ -1,0 +1,177 @@
+//! Finds the credentials and data directories within the paths that a sandbox is given, so that it can hide them.
+
+use super::message::Mount;
+use super::readable;
+use super::request::Isolation;
+use forge_api::private::{CREDENTIALS, holds_credentials};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
+
+/// How many entries are searched in a volume or a path that the owner has granted.
+const GRANTED_ENTRIES_MAX: usize = 20_000;
+/// How many entries are searched in each folder that a search path leads to. Every sandbox has dozens of these.
+const SOFTWARE_ENTRIES_MAX: usize = 500;
+/// A search is reused for this many times as long as it took, so a small folder is searched for nearly every sandbox.
+const REUSE_FACTOR: u32 = 100;
+/// Maximum number of different messages that one process logs.
+const MESSAGES_MAX: usize = 1024;
+
+/// The recent searches, by their folder and their limit.
+static SEARCHES: Mutex<BTreeMap<(PathBuf, usize), Search>> = Mutex::new(BTreeMap::new());
+static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+#[derive(Clone)]
+struct Search {
+    found: Vec<PathBuf>,
+    is_complete: bool,
+    expires: Instant,
+}
+
+/// Returns the value for [`Profile::private`](super::message::Profile::private), and logs each finding once.
+pub fn find(isolation: Isolation, readable: &[String], mounts: &[Mount]) -> Vec<OsString> {
+    if isolation == Isolation::Host {
+        return Vec::new();
+    }
+    let granted = Vec::from_iter(readable::granted().iter().filter_map(|path| path.canonicalize().ok()));
+    // The owner's own credentials are found however large a folder is, and wherever their links lead.
+    let in_home = Vec::from_iter(std::env::home_dir().iter().flat_map(|home| listed_in(home)));
+    let software = readable.iter().map(|path| (Mount::in_place(path.clone(), false), false));
+    let mut private = BTreeSet::new();
+    for (mount, is_volume) in software.chain(mounts.iter().map(|mount| (mount.clone(), true))) {
+        let Ok(root) = fs::canonicalize(&mount.source) else { continue };
+        if readable::is_public(&root) {
+            continue;
+        }
+        let is_granted = is_volume || granted.iter().any(|path| root.starts_with(path));
+        for path in find_below(&root, is_granted, &in_home) {
+            report(&path, isolation, mount.is_writable);
+            let mut seen = if isolation.has_namespaces() { PathBuf::from(&mount.target) } else { root.clone() };
+            seen.extend(path.components().skip(root.components().count()));
+            private.insert(seen.into_os_string());
+        }
+    }
+    private.into_iter().collect()
+}
+
+/// Tells the owner of an agent that is starting what its tasks will not see, and what cannot be kept from them.
+pub fn survey(isolation: Isolation, volumes: &[Mount]) {
+    if !isolation.confines_files() {
+        let level = isolation.name();
+        warn_once(format!("{level} cannot hide credentials or a hub's data: tasks can read all that their user can"));
+    }
+    if !isolation.has_seccomp() {
+        warn_once(format!("{} cannot keep tasks from leaving setuid files", isolation.name()));
+    }
+    find(isolation, &readable::resolve(readable::for_commands().into_iter()), volumes);
+}
+
+/// Returns the private paths in `root`, or `root` itself. None of these paths contains a link.
+fn find_below(root: &Path, is_granted: bool, in_home: &[PathBuf]) -> Vec<PathBuf> {
+    let is_private = |step: &Path| in_home.iter().any(|own| own == step) || holds_credentials(step, step.is_dir());
+    if root.ancestors().any(is_private) {
+        return vec![root.into()];
+    }
+    let search = recent_search(root, if is_granted { GRANTED_ENTRIES_MAX } else { SOFTWARE_ENTRIES_MAX });
+    if is_granted && !search.is_complete {
+        warn_once(format!(
+            "only the first {GRANTED_ENTRIES_MAX} entries of {} are searched for credentials; tasks can read any beyond them",
+            root.display()
+        ));
+    }
+    search.found.iter().chain(in_home).filter(|path| path.starts_with(root)).cloned().collect()
+}
+
+/// Returns the real paths of the well-known credentials directly in a folder, without listing it.
+fn listed_in(folder: &Path) -> Vec<PathBuf> {
+    let existing = |name: &&str| {
+        let path = folder.join(name);
+        path.metadata().ok().filter(|found| found.is_dir() == name.ends_with('/'))?;
+        path.canonicalize().ok()
+    };
+    CREDENTIALS.iter().filter_map(existing).collect()
+}
+
+fn recent_search(root: &Path, entries_max: usize) -> Search {
+    let searches = || SEARCHES.lock().unwrap_or_else(PoisonError::into_inner);
+    let key = (root.to_owned(), entries_max);
+    let now = Instant::now();
+    searches().retain(|_, search| now < search.expires);
+    let recent = searches().get(&key).cloned();
+    // A file that is gone may have moved with its folder.
+    recent.filter(|search| search.found.iter().all(|path| path.exists())).unwrap_or_else(|| {
+        let fresh = search(root, entries_max);
+        searches().insert(key, fresh.clone());
+        fresh
+    })
+}
+
+/// Searches breadth first, because credentials are usually near the top.
+fn search(root: &Path, entries_max: usize) -> Search {
+    let started = Instant::now();
+    let mut found = Vec::new();
+    let mut folders = VecDeque::from([root.to_owned()]);
+    let mut entries_left = entries_max;
+    while entries_left > 0
+        && let Some(folder) = folders.pop_front()
+    {
+        for entry in fs::read_dir(&folder).into_iter().flatten().flatten().take(entries_left) {
+            entries_left -= 1;
+            let Ok(kind) = entry.file_type() else { continue };
+            let path = entry.path();
+            if holds_credentials(&path, kind.is_dir() || kind.is_symlink() && path.is_dir()) {
+                found.extend(path.canonicalize());
+            } else if kind.is_dir() {
+                folders.push_back(path);
+            }
+        }
+        if entries_left == 0 {
+            found.extend(listed_in(&folder));
+        }
+    }
+    Search { found, is_complete: entries_left > 0, expires: started + started.elapsed() * REUSE_FACTOR }
+}
+
+fn report(path: &Path, isolation: Isolation, is_writable: bool) {
+    let path = path.display();
+    let level = isolation.name();
+    if !isolation.confines_files() {
+        warn_once(format!("{level} cannot hide {path} from tasks"));
+    } else if is_writable && !isolation.has_namespaces() {
+        warn_once(format!("{level} cannot hide {path} from tasks; move it out of the writable volume"));
+    } else if is_writable {
+        warn_once(format!("hiding {path}, but tasks can rearrange a writable volume to uncover it; move it elsewhere"));
+    } else if is_new(path.to_string()) {
+        tracing::info!("hiding {path} from tasks");
+    }
+}
+
+fn warn_once(message: String) {
+    if is_new(message.clone()) {
+        tracing::warn!("{message}");
+    }
+}
+
+fn is_new(message: String) -> bool {
+    let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
+    logged.len() < MESSAGES_MAX && logged.insert(message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn search_that_is_cut_short_still_finds_the_credentials_at_the_top() {
+        let folder = tempfile::tempdir().expect("create a directory");
+        let root = folder.path().canonicalize().expect("the directory exists");
+        for name in ["a", "b", ".env", "c", "d"] {
+            fs::write(root.join(name), "").expect("write a file");
+        }
+        let Search { found, is_complete, .. } = search(&root, 1);
+        assert!(!is_complete && found.contains(&root.join(".env")), "{found:?}");
+    }
+}
