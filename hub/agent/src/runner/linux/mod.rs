@@ -14,6 +14,7 @@ use rustix::fs::Mode;
 use rustix::net::{AddressFamily, SocketType};
 use rustix::process::{self, DumpableBehavior, Gid, Signal, Uid};
 use rustix::thread::{self, CapabilitySet, CapabilitySets, UnshareFlags};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::{fs, io};
 
@@ -81,6 +82,7 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
     if is_root {
         std::os::unix::fs::chown(WORK, Some(NOBODY), Some(NOBODY)).context("hand the scratch directory to `nobody`")?;
     }
+    let may_set_group = allows_setgid(profile);
     let is_offline = profile.commands.as_ref().is_some_and(|commands| !commands.has_network);
     // Some machines allow every namespace but this one. Sockets are then denied, as they are without namespaces.
     let has_loopback = isolation.has_namespaces() && is_offline && enter_private_network().is_ok();
@@ -118,6 +120,7 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
                 Some(_) if is_root => seccomp::Permissions::Allowed,
                 _ => seccomp::Permissions::Denied,
             },
+            setgid: may_set_group,
             internet_sockets: has_sockets,
             // Outside a mount namespace, these would reach the machine's services, such as Docker and systemd.
             unix_sockets: has_sockets && isolation.has_namespaces(),
@@ -126,6 +129,15 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
         seccomp::apply(allowed).context("install the seccomp filter")?;
     }
     Ok(())
+}
+
+/// Returns whether `chmod` may set the setgid bit: if no file outlasts the task where others can reach it, or if a
+/// volume is a group's shared folder. All folders in that have the bit, so `cp -a` and `chmod -R` would fail.
+fn allows_setgid(profile: &Profile) -> bool {
+    let is_shared = |folder: &str| fs::metadata(folder).is_ok_and(|found| found.mode() & libc::S_ISGID != 0);
+    let is_installer = profile.commands.as_ref().is_some_and(|commands| commands.is_installer);
+    let is_contained = profile.isolation.confines_files() && profile.mounts().all(|mount| !mount.is_writable);
+    is_installer || is_contained || profile.mounts().any(|mount| is_shared(&mount.source))
 }
 
 /// Makes this process adopt the task's orphans, and end with its supervisor.

@@ -13,6 +13,8 @@ const SETXATTRAT: i64 = 463;
 #[derive(Clone, Copy)]
 pub struct Allowed {
     pub permissions: Permissions,
+    /// Setting the setgid bit with `chmod`. A filter cannot tell a program from a folder, where the bit is harmless.
+    pub setgid: bool,
     pub internet_sockets: bool,
     pub unix_sockets: bool,
     /// Signalling the confined process and changing its scheduling, which the next task would inherit.
@@ -54,22 +56,44 @@ const DENIED: &[i64] = &[
 ];
 
 /// Landlock does not control these, and they could alter the blobs in the cache.
-const PERMISSIONS: &[i64] = &[
+/// Each has the position of its mode.
+const PERMISSIONS: &[(i64, u8)] = &[
     #[cfg(target_arch = "x86_64")]
-    libc::SYS_chmod,
-    libc::SYS_fchmod,
-    libc::SYS_fchmodat,
-    FCHMODAT2,
+    (libc::SYS_chmod, 1),
+    (libc::SYS_fchmod, 1),
+    (libc::SYS_fchmodat, 2),
+    (FCHMODAT2, 2),
 ];
+
+/// The calls that always create a file, each with the position of its mode.
+const CREATING: &[(i64, u8)] = &[
+    #[cfg(target_arch = "x86_64")]
+    (libc::SYS_creat, 1),
+    #[cfg(target_arch = "x86_64")]
+    (libc::SYS_mknod, 1),
+    (libc::SYS_mknodat, 2),
+];
+
+/// The calls that may create a file, each with the position of its mode, which follows its flags.
+const OPENING: &[(i64, u8)] = &[
+    #[cfg(target_arch = "x86_64")]
+    (libc::SYS_open, 2),
+    (libc::SYS_openat, 3),
+];
+
+/// The modes with which a program runs as its owner, and as its group.
+const SETUID: u32 = libc::S_ISUID;
+const SETGID: u32 = libc::S_ISGID | libc::S_IXGRP;
 
 /// Access control lists are permissions too, and `fallocate` takes disk space faster than it is measured. Programs
 /// expect some file systems to lack both.
 const UNSUPPORTED: &[i64] =
     &[libc::SYS_setxattr, libc::SYS_lsetxattr, libc::SYS_fsetxattr, SETXATTRAT, libc::SYS_fallocate];
 
-/// The flags of `clone3` are out of a filter's reach, and the supervisor would miss the memory that the others hold.
-/// Programs expect some kernels to lack these.
-const MISSING: &[i64] = &[libc::SYS_clone3, libc::SYS_memfd_create, libc::SYS_memfd_secret, libc::SYS_vmsplice];
+/// The arguments of `clone3` and `openat2` are out of a filter's reach, and the supervisor would miss the memory that
+/// the others hold. Programs expect some kernels to lack these.
+const MISSING: &[i64] =
+    &[libc::SYS_clone3, libc::SYS_openat2, libc::SYS_memfd_create, libc::SYS_memfd_secret, libc::SYS_vmsplice];
 
 /// The calls whose first argument is the process that they affect.
 const CONTROL: [i64; 9] = [
@@ -107,7 +131,8 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
     if allowed.permissions != Permissions::Allowed {
         // Landlock has controlled it only since Linux 6.2.
         rules.extend(always(&[libc::SYS_truncate]));
-        deny(always(PERMISSIONS), if allowed.permissions == Permissions::Ignored { 0 } else { libc::EPERM })?;
+        let calls = PERMISSIONS.iter().map(|(call, _)| (*call, Vec::new())).collect();
+        deny(calls, if allowed.permissions == Permissions::Ignored { 0 } else { libc::EPERM })?;
     }
     if allowed.internet_sockets {
         let families = [libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK].into_iter();
@@ -136,9 +161,31 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
             rules.insert(call, vec![when(0, Ne, process)?, when(1, Eq, runner)?]);
         }
     }
+    rules.extend(setuid_rules(allowed)?);
     deny(rules, libc::EPERM)?;
     deny(always(UNSUPPORTED), libc::EOPNOTSUPP)?;
     deny(always(MISSING), libc::ENOSYS)
+}
+
+/// Matches the calls that would leave a program with which anyone on the machine could act as the task's user or group.
+fn setuid_rules(allowed: Allowed) -> Result<BTreeMap<i64, Vec<SeccompRule>>, seccompiler::Error> {
+    let has = |argument: u8, bits: u32| {
+        SeccompCondition::new(argument, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(bits.into()), bits.into())
+    };
+    let mut rules: BTreeMap<i64, Vec<SeccompRule>> = BTreeMap::new();
+    for bits in [SETUID, SETGID] {
+        let checks_chmod = allowed.permissions == Permissions::Allowed && !(bits == SETGID && allowed.setgid);
+        for &(call, mode) in CREATING.iter().chain(PERMISSIONS.iter().filter(|_| checks_chmod)) {
+            rules.entry(call).or_default().push(SeccompRule::new(vec![has(mode, bits)?])?);
+        }
+        for &(call, mode) in OPENING {
+            for flags in [libc::O_CREAT, libc::O_TMPFILE] {
+                let conditions = vec![has(mode - 1, flags as u32)?, has(mode, bits)?];
+                rules.entry(call).or_default().push(SeccompRule::new(conditions)?);
+            }
+        }
+    }
+    Ok(rules)
 }
 
 fn deny(mut rules: BTreeMap<i64, Vec<SeccompRule>>, errno: i32) -> Result<(), seccompiler::Error> {

@@ -78,6 +78,25 @@ fn credentials_and_a_hubs_data_are_hidden_beneath_a_readable_path() {
 }
 
 #[test]
+fn a_task_cannot_create_a_setuid_file() {
+    if runner::ProcessSpec::find("perl").is_none() {
+        return skip("needs perl");
+    }
+    let attacks = [
+        "touch a; chmod u+s a",
+        "install -m 4755 /bin/true b",
+        "perl -e 'open F, q(>c); chmod 04755, *F or die'",
+        "perl -MFcntl -e 'sysopen F, q(d), O_CREAT | O_WRONLY, 04755 or die'",
+        "perl -MFcntl -e 'sysopen F, q(e), O_CREAT | O_WRONLY, 02755 or die'",
+        "perl -MFcntl -e 'sysopen F, q(f), O_CREAT | O_WRONLY, 0755 or die'",
+    ];
+    for sandbox in SANDBOXES.iter().filter(|sandbox| sandbox.isolation().has_seccomp()) {
+        let ended = Job::new(sandbox, script(&attempts(&attacks)), &[]).run(0);
+        assert_eq!(ended.stdout.trim_end(), attacks[5], "{:?}: {}", sandbox.isolation(), ended.stderr);
+    }
+}
+
+#[test]
 fn a_task_sees_nothing_of_the_previous_one() {
     let places = ". $HOME $TMPDIR $([ $PPID = 1 ] && echo /dev/shm)";
     let litter = "mkdir -p $d/a/b; echo > $d/a/b/c; ln -s / $d/link; (umask 777; mkdir $d/locked); chmod 0 $d/a $d";
