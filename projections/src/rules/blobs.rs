@@ -140,7 +140,14 @@ fn move_added_to_disk(world: &mut World, job: JobId) {
     let now = world.now();
     let owner = world.tenants.user_of(world.jobs[job].by.key);
     while let Some((digest, evicted)) = world.tenants.blobs_mut().evict_added(project, job, owner, now) {
-        let blob = TaskBlob { digest, bytes: evicted.bytes, job, recorded: now.index, is_private: evicted.is_private };
+        let blob = TaskBlob {
+            digest,
+            bytes: evicted.bytes,
+            job,
+            recorded: now.index,
+            is_private: evicted.is_private,
+            is_from_agent: false,
+        };
         world.batch.retired_changes.push(RetiredChange::AddBlob(blob));
     }
 }
@@ -185,13 +192,19 @@ pub(super) fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRe
     };
     let blobs = world.tenants.blobs_mut();
     let assigned = assigned.expect("admitted with this lease");
-    let is_new = blobs.count_upload(lease.job, (assigned, lease.shard), e);
+    let is_new = blobs.count_upload(lease.job, (assigned, lease.shard), e, now);
     if !has_tasks {
         blobs.record(e, owner, false, now);
     } else if is_new {
         blobs.record_of_task(e.project, lease.job, owner, e.bytes);
-        let blob =
-            TaskBlob { digest: e.digest, bytes: e.bytes, job: lease.job, recorded: now.index, is_private: false };
+        let blob = TaskBlob {
+            digest: e.digest,
+            bytes: e.bytes,
+            job: lease.job,
+            recorded: now.index,
+            is_private: false,
+            is_from_agent: true,
+        };
         world.batch.retired_changes.push(RetiredChange::AddBlob(blob));
     }
 }

@@ -1,6 +1,7 @@
 //! What a shard's earlier attempts mean for its next one.
 
 use crate::demand::{Demand, Sharing};
+use crate::tenants::Upload;
 use alloc::borrow::Cow;
 use alloc::vec::Vec;
 use forge_event::{AgentId, AttemptLimit, AttemptNumber, Digest, DurationMs, RequeueReason, Resources};
@@ -50,8 +51,8 @@ pub struct Setbacks {
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub(crate) struct SavedState {
     pub digest: Digest,
-    /// The blob's size, if the attempt is known to have uploaded it. Only then is the blob deleted before its job is.
-    pub uploaded_bytes: Option<u64>,
+    /// The attempt's own upload of the blob, which is all that is deleted when the task is done with it.
+    pub upload: Option<Upload>,
 }
 
 /// The history of a shard that has had at most its first attempt.
@@ -136,7 +137,8 @@ impl History {
         if duration >= PROGRESS_MIN {
             self.counts[AttemptLimit::Preemptions as usize] = 0;
         }
-        self.checkpoint.replace(saved).filter(|old| old.digest != saved.digest)
+        let needs_old_upload = saved.upload.is_none() && self.checkpoint.is_some_and(|old| old.digest == saved.digest);
+        if needs_old_upload { None } else { self.checkpoint.replace(saved) }
     }
 }
 

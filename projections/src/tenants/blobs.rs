@@ -12,8 +12,8 @@
 //! What tasks upload is only counted here; see [`TaskBlobs`]. The same goes for all but the latest blobs of the
 //! additions to an open job.
 
-use super::TaskBlobs;
 use super::user_storage::UserStorage;
+use super::{TaskBlobs, Upload};
 use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
@@ -118,8 +118,8 @@ pub struct Blobs {
     unlisted: CowMap<(ProjectId, JobId), ()>,
     /// The spared blobs, each with the newest of the jobs that may need it.
     spared: CowMap<(ProjectId, Digest), JobId>,
-    /// The sizes of the blobs that each running attempt has uploaded, whether or not they were new.
-    uploads: CowMap<(JobId, (Attempt, Digest)), u64>,
+    /// The blobs that each running attempt has uploaded, whether or not they were new.
+    uploads: CowMap<(JobId, (Attempt, Digest)), Upload>,
     upload_totals: CowMap<(JobId, Attempt), BlobUsage>,
     removed_count: u64,
 }
@@ -233,30 +233,27 @@ impl Blobs {
         self.known.of(*digest).map(|(project, blob)| (*project, blob))
     }
 
-    /// Returns the digests and sizes of the blobs that an attempt has uploaded.
-    fn uploads(&self, job: JobId, attempt: Attempt) -> impl Iterator<Item = (Digest, u64)> + '_ {
+    /// Returns the digests of the blobs that an attempt has uploaded.
+    fn uploads(&self, job: JobId, attempt: Attempt) -> impl Iterator<Item = Digest> + '_ {
         let from = self.uploads.range_from(&(job, (attempt, Digest::default())));
-        from.map_while(move |((of, (by, digest)), bytes)| ((*of, *by) == (job, attempt)).then_some((*digest, *bytes)))
+        from.map_while(move |((of, (by, digest)), _)| ((*of, *by) == (job, attempt)).then_some(*digest))
     }
 
     /// Counts a blob against the upload limit of its attempt. Returns `false` if the attempt has uploaded it before.
-    pub(crate) fn count_upload(&mut self, job: JobId, attempt: Attempt, e: &BlobRecorded) -> bool {
-        let is_new = self.uploads.insert((job, (attempt, e.digest)), e.bytes).is_none();
+    pub(crate) fn count_upload(&mut self, job: JobId, attempt: Attempt, e: &BlobRecorded, now: Now) -> bool {
+        let is_new = !self.uploads.contains(&(job, (attempt, e.digest)));
         if is_new {
+            self.uploads.insert((job, (attempt, e.digest)), Upload { bytes: e.bytes, recorded: now.index });
             self.upload_totals.get_or_default((job, attempt)).add(e.bytes);
         }
         is_new
     }
 
-    /// Returns what an attempt has uploaded besides `digest`, and the size of that if it has uploaded it too.
-    pub(crate) fn other_uploads(&self, job: JobId, attempt: Attempt, digest: Digest) -> (BlobUsage, Option<u64>) {
+    /// Returns what an attempt has uploaded besides `digest`, and its upload of that, if there is one.
+    pub(crate) fn other_uploads(&self, job: JobId, attempt: Attempt, digest: Digest) -> (BlobUsage, Option<Upload>) {
         let total = self.upload_totals.get(&(job, attempt)).copied().unwrap_or_default();
-        match self.uploads.get(&(job, (attempt, digest))) {
-            Some(bytes) => {
-                (BlobUsage { bytes: total.bytes.saturating_sub(*bytes), count: total.count - 1 }, Some(*bytes))
-            }
-            None => (total, None),
-        }
+        let Some(upload) = self.uploads.get(&(job, (attempt, digest))) else { return (total, None) };
+        (BlobUsage { bytes: total.bytes.saturating_sub(upload.bytes), count: total.count - 1 }, Some(*upload))
     }
 
     pub(crate) fn record_of_task(&mut self, project: ProjectId, job: JobId, owner: Option<UserId>, bytes: u64) {
@@ -283,7 +280,7 @@ impl Blobs {
 
     /// Drops the count of what an attempt has uploaded. Its job still holds the blobs.
     pub(crate) fn forget_uploads(&mut self, job: JobId, attempt: Attempt) {
-        for (digest, _) in Vec::from_iter(self.uploads(job, attempt)) {
+        for digest in Vec::from_iter(self.uploads(job, attempt)) {
             self.upload_totals.remove(&(job, attempt));
             self.uploads.remove(&(job, (attempt, digest)));
         }

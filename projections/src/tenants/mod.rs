@@ -11,6 +11,7 @@ pub use blobs::{Blob, BlobUsage, Blobs, UNCLAIMED_TIME_MAX};
 pub(crate) use project::next_midnight;
 pub use project::{ACCUMULATOR_BYTES_MAX, BLOB_BYTES_MAX, BLOB_COUNT_MAX, Project};
 pub use task_blobs::TaskBlobs;
+pub(crate) use task_blobs::Upload;
 pub use users::{Key, User, Users};
 
 use crate::adapter::UploadLimit;

@@ -7,8 +7,16 @@ use super::BlobUsage;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use alloc::vec::Vec;
-use forge_event::{JobId, ProjectId, UserId};
+use forge_event::{EventIndex, JobId, ProjectId, UserId};
 use serde::{Deserialize, Serialize};
+
+/// One attempt's upload of a blob.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub(crate) struct Upload {
+    pub bytes: u64,
+    /// The `blob.recorded` event, which tells it from other attempts' uploads of the same contents.
+    pub recorded: EventIndex,
+}
 
 /// A *source* is a job whose tasks have uploaded blobs. Its *holders* are itself and the jobs that reuse it.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]

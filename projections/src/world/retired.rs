@@ -29,6 +29,8 @@ pub struct TaskBlob {
     pub recorded: EventIndex,
     /// Whether only the job's own tasks may read the blob. See [`BlobRecorded::is_private`].
     pub is_private: bool,
+    /// Whether an attempt has uploaded the blob. Each upload has its own record, so that none can remove another.
+    pub is_from_agent: bool,
 }
 
 /// A change to the projection of retired jobs.
@@ -39,8 +41,8 @@ pub enum RetiredChange {
     AddRows(Arc<[TaskRow]>),
     AddBlob(TaskBlob),
     AddAddition(Arc<Addition>),
-    /// Removes a checkpoint that is no longer needed.
-    RemoveBlob(JobId, Digest),
+    /// Removes the upload of a checkpoint that is no longer needed, by its [`TaskBlob::recorded`].
+    RemoveBlob(JobId, Digest, EventIndex),
     /// Adds or replaces the record of an attempt.
     AddAttempt(Arc<EndedAttempt>),
     /// Removes a job with its rows and blobs, if they are there.

@@ -66,8 +66,22 @@ impl Reader {
     /// Returns the records of a blob that tasks have uploaded, newest job first. Some of the jobs may have been deleted.
     pub fn blobs(&self, digest: &Digest) -> io::Result<impl Iterator<Item = io::Result<TaskBlob>> + use<>> {
         let table = self.transaction.open_table(BLOBS).map_err(failure)?;
-        let entries = table.range((digest.0, 0)..=(digest.0, u64::MAX)).map_err(failure)?;
-        Ok(entries.rev().map(|entry| decode(entry.map_err(failure)?.1.value())))
+        let digest = digest.0;
+        let mut job = u64::MAX;
+        let mut records: Vec<TaskBlob> = Vec::new();
+        let mut next = move || -> io::Result<Option<TaskBlob>> {
+            if records.is_empty() {
+                let last = table.range((digest, 0, 0)..(digest, job, 0)).map_err(failure)?.next_back();
+                let Some(last) = last else { return Ok(None) };
+                job = last.map_err(failure)?.0.value().1;
+                // A million tasks may upload the same blob. An addition's record and the oldest upload stand for all.
+                for entry in table.range((digest, job, 0)..(digest, job + 1, 0)).map_err(failure)?.take(2) {
+                    records.push(decode(entry.map_err(failure)?.1.value())?);
+                }
+            }
+            Ok(records.pop())
+        };
+        Ok(std::iter::from_fn(move || next().transpose()))
     }
 
     /// Returns whether a job has a table. The rows of a deleted job stay while others refer to them.

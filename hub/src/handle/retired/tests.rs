@@ -282,3 +282,26 @@ fn projection_of_a_different_log_is_rejected() {
         assert!(error.contains("different log"), "{error}");
     }
 }
+
+#[test]
+fn removing_an_upload_leaves_the_other_records_of_its_blob() {
+    let jobs = RetiredJobs::default();
+    let digest = Digest::of(b"output");
+    let add = |job, event, is_from_agent| {
+        let recorded = EventIndex(event);
+        RetiredChange::AddBlob(TaskBlob {
+            digest,
+            bytes: 6,
+            job: JobId(job),
+            recorded,
+            is_private: false,
+            is_from_agent,
+        })
+    };
+    let remove = |job, event| RetiredChange::RemoveBlob(JobId(job), digest, EventIndex(event));
+    queue(&jobs, [add(1, 10, true), add(1, 11, true), remove(1, 11)]);
+    queue(&jobs, [add(2, 20, true), add(2, 21, false), remove(2, 20)]);
+    queue(&jobs, [add(3, 30, true), remove(3, 30)]);
+    let left: Vec<TaskBlob> = jobs.scan(|reader| reader.blobs(&digest)?.collect()).expect("read");
+    assert_eq!(Vec::from_iter(left.iter().map(|blob| blob.recorded.0)), [21, 10]);
+}

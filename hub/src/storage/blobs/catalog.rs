@@ -13,7 +13,9 @@ pub enum Owner {
     Project(ProjectId),
     /// What a job holds.
     Job(ProjectId, JobId),
-    /// What a job's tasks may read: that, its private blobs, and what the tasks of its dependencies have written.
+    /// What a job holds whatever its agents say. A task's upload is deleted if it turns out to be a checkpoint.
+    KeptBy(ProjectId, JobId),
+    /// What a job's tasks may read: what it holds, its private blobs, and what the tasks of its dependencies have written.
     TasksOf(ProjectId, JobId),
 }
 
@@ -22,8 +24,12 @@ impl Owner {
         let blobs = world.tenants.blobs();
         match self {
             Owner::Cluster => blobs.bytes_of(digest),
-            Owner::Job(project, job) | Owner::TasksOf(project, job) if !blobs.is_held_by(project, digest, job) => None,
-            Owner::Project(project) | Owner::Job(project, _) => {
+            Owner::Job(project, job) | Owner::KeptBy(project, job) | Owner::TasksOf(project, job)
+                if !blobs.is_held_by(project, digest, job) =>
+            {
+                None
+            }
+            Owner::Project(project) | Owner::Job(project, _) | Owner::KeptBy(project, _) => {
                 blobs.get(project, digest).filter(|blob| !blob.is_private).map(|blob| blob.bytes)
             }
             Owner::TasksOf(project, _) => blobs.get(project, digest).map(|blob| blob.bytes),
@@ -39,6 +45,7 @@ impl Owner {
             _ if blob.is_private => false,
             Owner::Project(project) => blobs.project(blob.job) == Some(project),
             Owner::Job(_, job) => blobs.is_held_by(blob.job, job),
+            Owner::KeptBy(_, job) => !blob.is_from_agent && blobs.is_held_by(blob.job, job),
             Owner::TasksOf(_, job) => {
                 let after = world.jobs.get(job).into_iter().flat_map(|job| &job.submitted.after);
                 let providers = after.filter(|dependency| dependency.folder.is_some()).map(|dependency| dependency.job);

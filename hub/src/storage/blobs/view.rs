@@ -268,7 +268,7 @@ impl Blobs for View<'_> {
         };
         let mut reservation = self.store.reserve(project, Writer::Hub);
         let (digest, bytes) = self.write(project, &mut reservation, parts)?;
-        if Owner::Job(project, job)
+        if Owner::KeptBy(project, job)
             .bytes_of(&self.store.hub, &digest)
             .map_err(|error| unreadable(self.noted(error.into())))?
             .is_none()

@@ -111,9 +111,9 @@ fn adopt_checkpoint(world: &mut World, e: &AttemptSalvaged, assigned: EventIndex
         && work.history(e.shard).last_attempt == e.attempt
         && let Some(TaskOutcome { verdict: TaskVerdict::Checkpointed(digest), duration, .. }) =
             outcome_of(world, e.job, &e.result[..].into(), adapters)
-        && let uploaded_bytes @ Some(_) = world.tenants.blobs().other_uploads(e.job, (assigned, e.shard), digest).1
+        && let upload @ Some(_) = world.tenants.blobs().other_uploads(e.job, (assigned, e.shard), digest).1
     {
-        let saved = SavedState { digest, uploaded_bytes };
+        let saved = SavedState { digest, upload };
         super::rows::save_checkpoint(world, e.job, e.shard, saved, duration);
     }
 }

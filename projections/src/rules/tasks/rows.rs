@@ -11,6 +11,7 @@ use crate::rules::payments::release_escrow;
 use crate::rules::scheduling::apply::amend_history;
 use crate::rules::scheduling::retry::{LAST_ATTEMPT, candidates_for};
 use crate::scheduler::{LeaseEnd, Rerun, SavedState, ShardState};
+use crate::tenants::Upload;
 use crate::world::{EndedAttempt, RetiredChange, RowOutcome, TaskRow, World};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -23,8 +24,8 @@ const RERUNS_PER_BATCH_MAX: usize = 1024;
 pub struct Finished {
     /// The outcomes of each lease, which cover no more tasks than the lease has.
     pub outcomes: Vec<Vec<TaskOutcome>>,
-    /// The checkpoints that these attempts have uploaded, with their sizes.
-    checkpoints: BTreeMap<Digest, u64>,
+    /// The checkpoints that these attempts have uploaded, by task.
+    checkpoints: BTreeMap<ShardIndex, Upload>,
 }
 
 impl Finished {
@@ -48,8 +49,8 @@ impl Finished {
             if let (TaskVerdict::Checkpointed(digest), Some(assigned)) =
                 (parts[0].verdict, world.upload_grant(e.agent, *lease))
             {
-                let (_, bytes) = world.tenants.blobs().other_uploads(e.job, (assigned, lease.shard), digest);
-                finished.checkpoints.extend(bytes.map(|bytes| (digest, bytes)));
+                let (_, upload) = world.tenants.blobs().other_uploads(e.job, (assigned, lease.shard), digest);
+                finished.checkpoints.extend(upload.map(|upload| (lease.shard, upload)));
             }
             finished.outcomes.push(parts);
         }
@@ -129,7 +130,7 @@ impl Finished {
         for shard in first.shard..first.shard + outcome.count {
             let lease = LeaseId { shard, ..first };
             if let TaskVerdict::Checkpointed(digest) = outcome.verdict {
-                let saved = SavedState { digest, uploaded_bytes: self.checkpoints.remove(&digest) };
+                let saved = SavedState { digest, upload: self.checkpoints.remove(&shard) };
                 save_checkpoint(world, id, shard, saved, outcome.duration);
             } else if reason == RequeueReason::OutOfMemory {
                 let raised = Self::with_more_memory(world, lease);
@@ -167,9 +168,9 @@ pub(super) fn save_checkpoint(
 }
 
 fn drop_checkpoint(world: &mut World, job: JobId, checkpoint: Option<SavedState>) {
-    if let Some(SavedState { digest, uploaded_bytes: Some(bytes) }) = checkpoint {
+    if let Some(SavedState { digest, upload: Some(Upload { bytes, recorded }) }) = checkpoint {
         world.tenants.blobs_mut().remove_of_task(world.jobs[job].project(), job, bytes);
-        world.batch.retired_changes.push(RetiredChange::RemoveBlob(job, digest));
+        world.batch.retired_changes.push(RetiredChange::RemoveBlob(job, digest, recorded));
     }
 }
 

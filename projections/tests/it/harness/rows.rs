@@ -3,7 +3,7 @@
 use forge_event::*;
 use forge_projections::jobs::JobState;
 use forge_projections::{RetiredChange, TaskRow, World};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub struct Rows {
@@ -11,6 +11,8 @@ pub struct Rows {
     /// The rows of all tasks that have run, including those of deleted jobs.
     originals: BTreeMap<(JobId, ShardIndex), TaskRow>,
     last_sequence: u64,
+    /// The records of tasks' blobs, including those of deleted jobs.
+    pub blobs: BTreeSet<(JobId, Digest, EventIndex)>,
 }
 
 impl Rows {
@@ -32,7 +34,11 @@ impl Rows {
     pub fn record(&mut self, world: &World) {
         for change in world.retired_changes() {
             match change {
-                RetiredChange::AddBlob(_) | RetiredChange::RemoveBlob(..) | RetiredChange::AddAttempt(_) => {}
+                RetiredChange::AddBlob(blob) => drop(self.blobs.insert((blob.job, blob.digest, blob.recorded))),
+                RetiredChange::RemoveBlob(job, digest, upload) => {
+                    assert!(self.blobs.remove(&(*job, *digest, *upload)), "an upload should be removed only once")
+                }
+                RetiredChange::AddAttempt(_) => {}
                 RetiredChange::AddRows(rows) => {
                     rows.iter().cloned().flat_map(TaskRow::each_task).for_each(|row| self.add(&row))
                 }

@@ -1,6 +1,7 @@
 //! Jobs with tasks in random histories, and at scale. The harness checks their rows after every batch.
 
 use super::metering;
+use crate::harness::cluster::Cluster;
 use crate::harness::{Hub, fake};
 use forge_event::*;
 use forge_projections::adapter::TaskVerdict;
@@ -101,4 +102,31 @@ fn job_starts_no_new_tasks_while_too_many_are_requeued() {
     assert_eq!(hub.leader.jobs[job].in_flight_count, 0);
     hub.advance(250, |_| ());
     assert_eq!(hub.leader.jobs[job].in_flight_count, 6 * 4096);
+}
+
+#[test]
+fn checkpoint_takes_only_its_own_upload_with_it() {
+    let mut cluster = Cluster::new();
+    let agent = cluster.agent(1, 1);
+    let job = cluster.job(2, 1);
+    let project = cluster.project;
+    let digest = Digest([0; 32]);
+    let upload = |cluster: &mut Cluster| {
+        let uploader = Some((agent, cluster.hub.leases(agent)[0]));
+        cluster.commit(BlobRecorded { project, digest, bytes: 5, job: Some(job), uploader, ..Default::default() })
+    };
+    let output = upload(&mut cluster);
+    cluster.finish(agent, TaskVerdict::Succeeded);
+    for upload_count in [2, 1, 0] {
+        assert!(cluster.await_lease(agent, job));
+        for _ in 0..upload_count {
+            upload(&mut cluster);
+        }
+        cluster.finish(agent, TaskVerdict::Checkpointed(digest));
+        assert_eq!(cluster.hub.rows.blobs.len(), 2, "the output and the latest checkpoint");
+    }
+    assert!(cluster.await_lease(agent, job));
+    cluster.finish(agent, TaskVerdict::Succeeded);
+    assert_eq!(cluster.hub.rows.blobs, [(job, digest, output)].into());
+    assert_eq!(cluster.hub.leader.tenants.blobs().usage(project).bytes, 5);
 }

@@ -40,7 +40,7 @@ pub fn blobs(
 ) -> io::Result<()> {
     walk(transaction, BLOBS, on_damage, |key, bytes| {
         let blob: TaskBlob = decode(bytes)?;
-        visit(blob).and(ensure(key == (blob.digest.0, blob.job.0)))
+        visit(blob).and(ensure(key == super::blob_key(&blob)))
     })
 }
 

@@ -54,15 +54,22 @@ pub const BY_SEQUENCE: TableDefinition<(u64, u64), u64> = TableDefinition::new("
 pub const ATTEMPTS: TableDefinition<AttemptKey, &[u8]> = TableDefinition::new("attempts");
 /// Each addition to an open job by its job and first task, in a frame.
 pub const ADDITIONS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("additions");
-/// Each blob of a task by its digest and job, in a frame.
-pub const BLOBS: TableDefinition<([u8; 32], u64), &[u8]> = TableDefinition::new("blobs");
-const BLOBS_BY_JOB: TableDefinition<(u64, [u8; 32]), ()> = TableDefinition::new("blobs_by_job");
+/// Each blob of a task by its [`blob_key`], in a frame.
+pub const BLOBS: TableDefinition<BlobKey, &[u8]> = TableDefinition::new("blobs");
+const BLOBS_BY_JOB: TableDefinition<(u64, [u8; 32], u64), ()> = TableDefinition::new("blobs_by_job");
 /// Each job with a *source*, which is a job whose rows and blobs it has: the job itself, or one that it reuses.
 pub const SOURCES: TableDefinition<(u64, u64), ()> = TableDefinition::new("sources");
 /// The same pairs with the source first.
 const USERS: TableDefinition<(u64, u64), ()> = TableDefinition::new("users");
 /// The jobs whose rows have yet to be purged, because they are no longer a source.
 const GARBAGE: TableDefinition<u64, ()> = TableDefinition::new("garbage");
+
+pub type BlobKey = ([u8; 32], u64, u64);
+
+/// Returns a blob's digest, its job, and the event of an agent's upload or else 0.
+fn blob_key(blob: &TaskBlob) -> BlobKey {
+    (blob.digest.0, blob.job.0, if blob.is_from_agent { blob.recorded.0 } else { 0 })
+}
 
 /// Returns the range of all keys that start with a job.
 fn keys_of(job: u64) -> RangeInclusive<(u64, u64)> {
@@ -179,7 +186,7 @@ pub fn write(
                 tables.add_source(addition.job.0, addition.job.0)?;
                 tables.add_addition(addition, &encode(&**addition))?;
             }
-            RetiredChange::RemoveBlob(job, digest) => tables.remove_blob(job.0, digest.0)?,
+            RetiredChange::RemoveBlob(job, digest, upload) => tables.remove_blob((digest.0, job.0, upload.0))?,
             RetiredChange::AddAttempt(attempt) => {
                 tables.add_source(attempt.lease.job.0, attempt.lease.job.0)?;
                 tables.add_attempt(attempt, &encode(&**attempt))?;
@@ -269,8 +276,8 @@ struct Tables<'t> {
     sources: Table<'t, (u64, u64), ()>,
     users: Table<'t, (u64, u64), ()>,
     garbage: Table<'t, u64, ()>,
-    blobs: Table<'t, ([u8; 32], u64), &'static [u8]>,
-    blobs_by_job: Table<'t, (u64, [u8; 32]), ()>,
+    blobs: Table<'t, BlobKey, &'static [u8]>,
+    blobs_by_job: Table<'t, (u64, [u8; 32], u64), ()>,
 }
 
 impl<'t> Tables<'t> {
@@ -335,25 +342,27 @@ impl<'t> Tables<'t> {
         self.by_sequence.insert((row.job.0, row.sequence), task).map(drop).map_err(failure)
     }
 
-    /// Several tasks of a job may upload the same blob, which then keeps its first record.
+    /// Several additions to a job may bring the same blob, which then keeps its first record.
     fn add_blob(&mut self, blob: &TaskBlob, encoded: &[u8]) -> io::Result<()> {
-        if self.blobs.get((blob.digest.0, blob.job.0)).map_err(failure)?.is_none() {
-            self.blobs.insert((blob.digest.0, blob.job.0), encoded).map_err(failure)?;
-            self.blobs_by_job.insert((blob.job.0, blob.digest.0), ()).map_err(failure)?;
+        let key @ (digest, job, upload) = blob_key(blob);
+        if self.blobs.get(key).map_err(failure)?.is_none() {
+            self.blobs.insert(key, encoded).map_err(failure)?;
+            self.blobs_by_job.insert((job, digest, upload), ()).map_err(failure)?;
         }
         Ok(())
     }
 
     /// Returns `false` if the job has no blobs left.
     fn remove_one_blob(&mut self, job: u64) -> io::Result<bool> {
-        let first = self.blobs_by_job.range((job, [0; 32])..=(job, [u8::MAX; 32])).map_err(failure)?.next();
-        let Some(digest) = first.transpose().map_err(failure)?.map(|(key, _)| key.value().1) else { return Ok(false) };
-        self.remove_blob(job, digest).map(|()| true)
+        let first = self.blobs_by_job.range((job, [0; 32], 0)..(job + 1, [0; 32], 0)).map_err(failure)?.next();
+        let first = first.transpose().map_err(failure)?.map(|(key, _)| key.value());
+        let Some((_, digest, upload)) = first else { return Ok(false) };
+        self.remove_blob((digest, job, upload)).map(|()| true)
     }
 
-    fn remove_blob(&mut self, job: u64, digest: [u8; 32]) -> io::Result<()> {
-        self.blobs_by_job.remove((job, digest)).map_err(failure)?;
-        self.blobs.remove((digest, job)).map(drop).map_err(failure)
+    fn remove_blob(&mut self, key @ (digest, job, upload): BlobKey) -> io::Result<()> {
+        self.blobs_by_job.remove((job, digest, upload)).map_err(failure)?;
+        self.blobs.remove(key).map(drop).map_err(failure)
     }
 
     fn add_attempt(&mut self, attempt: &EndedAttempt, encoded: &[u8]) -> io::Result<()> {

@@ -151,7 +151,7 @@ async fn new_to_job(
     let look_up = move |_: &Meter| -> std::io::Result<Vec<Digest>> {
         let mut new = Vec::new();
         for digest in &digests {
-            if Owner::Job(project, job).bytes_of(&hub, digest)?.is_none() {
+            if Owner::KeptBy(project, job).bytes_of(&hub, digest)?.is_none() {
                 new.push(*digest);
             }
         }
