@@ -41,6 +41,7 @@ pub mod ledger;
 pub mod overview;
 pub mod page;
 pub mod plan;
+pub mod prices;
 pub mod private;
 pub mod problem;
 pub mod project;

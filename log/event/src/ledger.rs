@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub struct PricesChanged {
     /// The price table's version, starting at 1.
     pub version: u32,
-    /// Prices in micro-credits, sorted by key. The key names the kind and unit, as in `blas/core-second`.
+    /// The price of each kind in micro-credits per core-second, sorted by kind.
     pub prices: Vec<(String, Rate)>,
     /// The provider's share of a charge. The three shares sum to at most 1, and the remainder after rounding down
     /// goes to `hub:rounding`.

@@ -30,7 +30,9 @@ impl Ledger {
 
     fn admit_prices(&self, e: &PricesChanged, adapters: &dyn Adapters) -> Admitted {
         let next = self.prices().map_or(1, |table| table.version + 1);
-        ensure(e.version == next, || Rejection::internal("price table versions must be consecutive"))?;
+        ensure(e.version == next, || {
+            Rejection::invalid_transition("set the prices", "they have just been changed; try again")
+        })?;
         let is_valid = |rate: &Rate| rate.den > 0 && rate.num < 1 << 27 && rate.den < 1 << 27;
         let are_known = e.prices.iter().all(|(kind, rate)| adapters.newest(kind).is_some() && is_valid(rate));
         ensure(are_known && e.prices.is_sorted_by(|a, b| a.0 < b.0), || {

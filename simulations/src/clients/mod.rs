@@ -265,9 +265,16 @@ impl Client {
         let name = format!("c{} money {number}", self.number);
         let issued = CreditsIssued { project: PROJECT, amount: Credits(1_000_000), reference: name.clone() };
         self.send(&name, &issued.into()).await;
-        // Only the first client to get here raises the prices, because the others repeat the version.
-        let mut prices = PricesChanged { version: 2, ..forge_projections::genesis::prices(&Registry) };
-        prices.prices.iter_mut().for_each(|(_, rate)| rate.num *= 2);
+        self.change_prices(&name).await;
+    }
+
+    /// Switches between two prices that have no common divisor per millisecond, so that a charge reveals which one applied.
+    async fn change_prices(&mut self, name: &str) {
+        let version = self.oracle.read(|world| world.ledger.prices().map_or(0, |table| table.version)) + 1;
+        let mut prices = PricesChanged { version, ..forge_projections::genesis::prices(&Registry) };
+        if version.is_multiple_of(2) {
+            prices.prices.iter_mut().for_each(|(_, rate)| rate.num = 19_000);
+        }
         self.send(&format!("{name} prices"), &prices.into()).await;
     }
 

@@ -19,6 +19,7 @@ impl Client {
             if let Response::Done(committed) = self.send(&format!("tasks {number}"), &submitted.into()).await {
                 jobs.push((JobId::from_event(committed.index), spec));
             }
+            self.change_prices(&format!("tasks {number}")).await;
             for step in 0..3 {
                 tokio::time::sleep(self.rng.ms(0, self.pause_ms)).await;
                 let Some((job, spec)) = jobs.get(self.rng.below(number + 1) as usize) else { continue };

@@ -19,6 +19,7 @@ mod files_read_back;
 mod hub_trouble_costs_nothing;
 mod idempotent_submissions;
 mod job_limits_are_exact;
+mod jobs_keep_their_prices;
 mod jobs_stay_until_deleted;
 mod leader_is_stable;
 mod leases_exclusive_and_fenced;
@@ -144,6 +145,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(credits_paid_once::CreditsPaidOnce::default()),
         Box::new(earnings_within_payments::EarningsWithinPayments::default()),
         Box::new(charges_within_quote::ChargesWithinQuote::default()),
+        Box::new(jobs_keep_their_prices::JobsKeepTheirPrices::default()),
         Box::new(one_final_result::OneFinalResult::default()),
         Box::new(one_outcome_per_task::OneOutcomePerTask::default()),
         Box::new(no_success_lost::NoSuccessLost::default()),

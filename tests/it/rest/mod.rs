@@ -26,6 +26,7 @@ mod lists;
 mod monitoring;
 mod permissions;
 mod point_in_time;
+mod prices;
 mod provider_keys;
 mod response_fields;
 mod retirement;

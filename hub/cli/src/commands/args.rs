@@ -102,7 +102,7 @@ Without a terminal, it prints one snapshot.")]
     /// Manage API keys
     #[command(subcommand)]
     Key(key::Verb),
-    /// Show credit balances and statements
+    /// Show credit balances and statements, and set prices
     #[command(subcommand)]
     Ledger(ledger::Verb),
     /// Manage contexts (saved hub URLs and credentials)

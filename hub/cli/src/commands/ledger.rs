@@ -8,6 +8,7 @@ use crate::terminal::output::{self, Column, Format, column, field};
 use clap::Subcommand;
 use forge_api::cluster::Pruning;
 use forge_api::ledger::{AccountBalance, LedgerEntry, Statement, TrialBalance};
+use forge_api::prices::{KindPrice, Prices, PricesRequest};
 use forge_client::{Body, Request, path};
 use std::path::PathBuf;
 
@@ -46,6 +47,19 @@ pub enum Verb {
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
+    /// Show or set the prices for new jobs; a job keeps the prices of its submission
+    #[command(after_help = "Examples:
+  forge ledger prices
+  forge ledger prices --set 20
+  forge ledger prices --set 50 --kind command,python")]
+    Prices {
+        /// Set the price, in credits per core-hour
+        #[arg(long, value_name = "CREDITS")]
+        set: Option<String>,
+        /// Set it only for these kinds (comma-separated)
+        #[arg(long, requires = "set", value_delimiter = ',')]
+        kind: Option<Vec<String>>,
+    },
     /// Show the sum of all accounts, which should always be zero
     TrialBalance,
 }
@@ -58,6 +72,8 @@ const ENTRIES: &[Column<LedgerEntry>] = &[
     field!("AMOUNT", amount),
     field!("BALANCE", balance),
 ];
+
+const PRICES: &[Column<KindPrice>] = &[field!("KIND", kind), field!("CREDITS PER CORE-HOUR", credits_per_core_hour)];
 
 const TOTALS: &[Column<Statement>] =
     &[field!("account", account), field!("opening balance", opening), field!("closing balance", closing)];
@@ -110,6 +126,16 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 journal = Journal::opening_with(balances.iter().map(|balance| &**balance));
             }
             export(session, &file, (Some(pruned + 1), None), "ndjson", |chunk| journal.convert(chunk)).await?;
+        }
+        Verb::Prices { set, kind: kinds } => {
+            let request = match set {
+                Some(credits_per_core_hour) => {
+                    Request::patch("/v1/prices", &PricesRequest { credits_per_core_hour, kinds })
+                }
+                None => Request::get("/v1/prices"),
+            };
+            let prices: Body<Prices> = client.json(request).await?;
+            output::list(format, &prices, &prices.kinds, PRICES);
         }
         Verb::TrialBalance => {
             let request = Request::get("/v1/ledger/trial-balance");

@@ -28,6 +28,7 @@ mod ledger;
 mod log;
 mod payouts;
 mod plan;
+mod prices;
 mod project_consent;
 mod project_retention;
 mod projects;
@@ -145,6 +146,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(blob_upload::put, blob_download::get, blobs::delete))
         .routes(routes!(blob_download::block_hashes))
         .routes(routes!(ledger::accounts))
+        .routes(routes!(prices::show, prices::change))
         .routes(routes!(ledger::trial_balance))
         .routes(routes!(statements::entries))
         .routes(routes!(statements::statement))

@@ -1,0 +1,103 @@
+//! The price table, in credits per core-hour.
+
+use crate::fields::formats::{format, valid};
+use crate::fields::{self, Request, request};
+use core::ops::RangeInclusive;
+use forge_adapters::faults::{Faults, excerpt, suggestion};
+use forge_adapters::fields::{Type, list};
+use forge_contract::ledger::Price;
+use forge_contract::{Adapters, FieldFault};
+use forge_event::limits::WORDS_MAX;
+use forge_event::{Credits, FailureCode, PricesChanged, Rate};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use utoipa::ToSchema;
+
+/// The micro-credits that a core-hour may cost. Nothing is free, because fair share is measured in credits.
+const PRICES: RangeInclusive<u128> = 1_000_000..=9_999_999_000;
+/// A price is a multiple of this many micro-credits, which divides an hour's seconds and keeps its rate small.
+const STEP: u64 = 200;
+const HOUR_SECONDS: u64 = 3600;
+
+/// What a job that is submitted now pays. A job keeps the prices of its submission until it ends.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Prices {
+    /// Increases with every change.
+    pub version: u32,
+    /// In alphabetical order.
+    pub kinds: Vec<KindPrice>,
+    /// The percentage of each charge that the agent's provider earns.
+    #[schema(example = 90)]
+    pub provider_percent: u64,
+}
+
+/// The price of one kind of job.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct KindPrice {
+    #[schema(example = "command")]
+    pub kind: String,
+    #[schema(example = "36.000000")]
+    pub credits_per_core_hour: String,
+}
+
+impl Prices {
+    pub fn of(table: &PricesChanged, adapters: &dyn Adapters) -> Prices {
+        let kinds = rates(table, adapters).into_iter().map(|(kind, rate)| KindPrice {
+            kind,
+            credits_per_core_hour: Credits(rate.of(HOUR_SECONDS.into())).to_string(),
+        });
+        Prices { version: table.version, kinds: kinds.collect(), provider_percent: table.payout.of(100) as u64 }
+    }
+}
+
+/// Returns the rate of every kind in alphabetical order, including the kinds that the table does not list.
+fn rates(table: &PricesChanged, adapters: &dyn Adapters) -> Vec<(String, Rate)> {
+    let mut kinds = adapters.kinds();
+    kinds.sort_unstable();
+    kinds.into_iter().filter_map(|kind| Some((kind.into(), Price::of(table, kind)?.0))).collect()
+}
+
+fn price() -> Type {
+    let keywords = json!({"pattern": r"^[1-9][0-9]{0,3}(\.[0-9]{1,3}0{0,3})?$"});
+    format("at least 1 and less than 10000 credits, with at most 3 decimal places", "36", keywords, |text| {
+        text.parse().is_ok_and(|Credits(amount)| PRICES.contains(&amount) && amount.is_multiple_of(1000))
+    })
+}
+
+request! {
+    /// Body of `PATCH /v1/prices`.
+    pub struct PricesRequest {
+        /// The new price.
+        credits_per_core_hour: String = required(price()),
+        /// The kinds that get this price. By default, all do.
+        kinds: Option<Vec<String>> = optional(list(fields::formats::line("command"), 1..=WORDS_MAX)),
+    }
+}
+
+/// Returns the table that a [`PricesRequest`] turns the `current` one into, or `None` if it changes nothing.
+///
+/// # Errors
+/// One fault per invalid field.
+pub fn read(
+    body: &Value,
+    current: &PricesChanged,
+    adapters: &dyn Adapters,
+) -> Result<Option<PricesChanged>, Vec<FieldFault>> {
+    let PricesRequest { credits_per_core_hour, kinds } = Request::read(body)?;
+    let known = adapters.kinds();
+    let mut faults = Faults::default();
+    for (at, kind) in kinds.iter().flatten().enumerate().filter(|(_, kind)| !known.contains(&kind.as_str())) {
+        let detail = format!("unknown kind `{}`", excerpt(kind));
+        faults.add(format!("/kinds/{at}"), FailureCode::UnknownKind, detail, &suggestion(kind, &known));
+    }
+    fields::finish(faults, Some(()))?;
+
+    let Credits(amount) = valid(&credits_per_core_hour);
+    let mut prices = rates(current, adapters);
+    let mut has_changed = false;
+    for (_, rate) in prices.iter_mut().filter(|(kind, _)| kinds.as_ref().is_none_or(|kinds| kinds.contains(kind))) {
+        has_changed |= rate.of(HOUR_SECONDS.into()) != amount;
+        *rate = Rate { num: amount as u64 / STEP, den: HOUR_SECONDS / STEP };
+    }
+    Ok(has_changed.then(|| PricesChanged { version: current.version + 1, prices, ..*current }))
+}
