@@ -41,6 +41,6 @@ pub use rejection::{FieldFault, Rejection};
 pub use remedy::Remedy;
 pub use rules::{Incompatible, RULES_VERSION, RecordedBatch};
 pub use world::{
-    AccumulatorUsage, EndedAttempt, EventMetadata, RetiredChange, RetiredJob, RowOutcome, ShardPart, StateDigest,
-    TaskBlob, TaskRow, World, job_of,
+    AccumulatorUsage, EndedAttempt, EventMetadata, Relabelling, RetiredChange, RetiredJob, RowOutcome, ShardPart,
+    StateDigest, TaskBlob, TaskRow, World, job_of,
 };

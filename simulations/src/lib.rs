@@ -61,7 +61,7 @@ pub struct Options {
 }
 
 /// The workloads besides plain jobs. A large enough set of seeds must include each of them.
-pub const WORKLOADS: [&str; 28] = [
+pub const WORKLOADS: [&str; 29] = [
     "wide-area network",
     "task moved",
     "calls batched",
@@ -85,6 +85,7 @@ pub const WORKLOADS: [&str; 28] = [
     "retired job deleted",
     "job deleted before it retired",
     "job deletion rejected",
+    "retired job labelled",
     "job expired",
     "blob deleted",
     "deletion of an input rejected",

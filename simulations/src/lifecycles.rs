@@ -13,6 +13,8 @@ pub(crate) struct Lifecycles {
 
 pub(crate) struct Lifecycle {
     pub submitted: JobSubmitted,
+    /// The values that the job's only label was given, with their events.
+    pub labels: BTreeMap<EventIndex, (String, String)>,
     pub end: Option<End>,
     pub retired: Option<EventIndex>,
     pub deleted: Option<EventIndex>,
@@ -38,7 +40,13 @@ impl Lifecycles {
         for (index, event) in batch.events() {
             self.payments.apply(index, event);
             if let Event::JobSubmitted(e) = event {
-                let job = Lifecycle { submitted: (**e).clone(), end: None, retired: None, deleted: None };
+                let job = Lifecycle {
+                    submitted: (**e).clone(),
+                    labels: BTreeMap::new(),
+                    end: None,
+                    retired: None,
+                    deleted: None,
+                };
                 self.jobs.insert(JobId::from_event(index), job);
             }
             let Some(job) = job_of(event).and_then(|id| self.jobs.get_mut(&id)) else { continue };
@@ -49,8 +57,12 @@ impl Lifecycles {
                 Event::JobCancelled(_) => job.end = end(JobState::Cancelled, None),
                 Event::JobChanged(e) => {
                     for change in &e.changes {
-                        if let JobChange::Priority(priority) = change {
-                            job.submitted.priority = *priority;
+                        match change {
+                            JobChange::Priority(priority) => job.submitted.priority = *priority,
+                            JobChange::Label(name, Some(value)) => {
+                                drop(job.labels.insert(index, (name.clone(), value.clone())))
+                            }
+                            _ => {}
                         }
                     }
                 }

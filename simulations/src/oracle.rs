@@ -156,6 +156,9 @@ impl Inner {
         trace.note_events(batch);
         for Fact { origin, event } in &batch.facts {
             match event {
+                Event::JobChanged(e) if before.jobs.get(e.job).is_none() => {
+                    trace.count_workload("retired job labelled")
+                }
                 Event::JobDeleted(_) if origin.is_none() => trace.count_workload("job expired"),
                 Event::JobDeleted(e) if before.jobs.get(e.job).is_none() => trace.count_workload("retired job deleted"),
                 Event::JobDeleted(_) => trace.count_workload("job deleted before it retired"),

@@ -27,7 +27,7 @@ pub fn trace_and_span(traceparent: &str) -> Option<(&str, &str)> {
     (fits && is_id(trace) && is_id(span) && is_hex(flags)).then_some((trace, span))
 }
 
-/// A merge patch of the settings of an active job.
+/// A merge patch of the settings of a job.
 #[derive(Debug, Deserialize)]
 pub struct ChangeRequest(Map<String, Value>);
 

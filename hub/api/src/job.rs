@@ -174,6 +174,9 @@ pub struct Job {
     pub wrong_results: Option<u64>,
     pub created_index: u64,
     pub updated_index: u64,
+    /// Absent until the job finishes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended_index: Option<u64>,
     pub created_at: String,
     pub updated_at: String,
     /// Absent until the job finishes. `updated_at` can be later, for example after a payment is voided.
@@ -230,6 +233,7 @@ impl Job {
             wrong_results: None,
             created_index: id.0,
             updated_index: id.0,
+            ended_index: None,
             created_at: at.to_string(),
             updated_at: at.to_string(),
             ended_at: None,

@@ -125,6 +125,7 @@ pub fn routes(node: Node) -> Router {
         .route("/jobs/{id}", get(pages::job::show))
         .route("/jobs/{id}/cancel", post(pages::job::cancel))
         .route("/jobs/{id}/delete", post(pages::job::delete))
+        .route("/jobs/{id}/labels", post(pages::labels::save))
         .route("/jobs/{id}/pause", post(pages::job::pause))
         .route("/jobs/{id}/resume", post(pages::job::resume))
         .route("/jobs/{id}/retry", post(pages::job::retry))

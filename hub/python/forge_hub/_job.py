@@ -105,8 +105,14 @@ class Job(Generic[T]):
         return self.wait(progress=False).state == "cancelled"
 
     def update(self, **options: Any) -> None:
-        """Change an active job's `name`, `labels`, `priority` or limits, such as `deadline`. See `JobOptions`."""
+        """Change the `name` or `labels` of any job, or an active one's `priority` or limits. See `JobOptions`.
+
+        Labels that are not given stay as they are, and a value of None removes a label.
+        """
         body = _options.place({}, options, _options.UPDATE_OPTIONS)
+        for name, value in dict(options.get("labels") or {}).items():
+            if value is None:
+                body["labels"][name] = None
         self._status = self._transport.json("PATCH", self._path, body=body)
 
     def retry(self, **options: Any) -> Self:

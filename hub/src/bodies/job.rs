@@ -44,6 +44,7 @@ pub fn job(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, r
         }),
         wrong_results: job.ended.map(|_| job.wrong_result_count),
         updated_index: last_change(job, world).0,
+        ended_index: job.ended.map(|index| index.0),
         updated_at: job.updated_at.to_string(),
         ended_at: job.ended_at.map(|at| at.to_string()),
         ..submitted

@@ -36,12 +36,12 @@ pub(super) async fn run(peers: &Peers) {
             let unchanged = earlier.get(&id).filter(|silence| silence.task_count == job.shard_count);
             let lasted = DurationMs(unchanged.map_or(0, |silence| silence.lasted.0 + INTERVAL.0));
             silences.insert(id, Silence { task_count: job.shard_count, lasted });
-            due.extend((lasted >= timeout).then_some(id));
+            due.extend((lasted >= timeout).then_some((job.project(), id)));
         }
         drop(world);
-        for job in due {
+        for (project, job) in due {
             let reason = Some("its client was silent for the idle timeout".into());
-            let closed = JobChanged { job, changes: vec![JobChange::Closed], reason };
+            let closed = JobChanged { project, job, changes: vec![JobChange::Closed], reason };
             if let Err(error) = hub.command_as_leader(Command::Fact(closed.into())).await {
                 tracing::debug!(%job, ?error, "failed to close an idle job; will retry");
             }

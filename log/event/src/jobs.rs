@@ -125,6 +125,11 @@ pub enum JobChange {
 }
 
 impl JobChange {
+    /// Returns whether the change only describes the job. No rule depends on it, so it is allowed after the job's end.
+    pub fn is_descriptive(&self) -> bool {
+        matches!(self, JobChange::Name(_) | JobChange::Label(..))
+    }
+
     /// The sort key within a [`JobChanged`], which contains each setting at most once.
     pub fn order(&self) -> (u8, &str) {
         match self {
@@ -138,9 +143,10 @@ impl JobChange {
     }
 }
 
-/// The client updated an unfinished job. Settings that are not listed keep their values.
+/// The client updated a job, which may have retired. Settings that are not listed keep their values.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobChanged {
+    pub project: ProjectId,
     pub job: JobId,
     /// Non-empty and sorted by [`JobChange::order`].
     pub changes: Vec<JobChange>,

@@ -168,23 +168,8 @@ impl Jobs {
 
     pub(crate) fn change(&mut self, e: &JobChanged, index: EventIndex) {
         self.set_deadline_indexed(e.job, false);
-        let job = self.job_mut(e.job);
-        let submitted = Arc::make_mut(&mut job.submitted);
-        for change in &e.changes {
-            match change {
-                JobChange::Name(name) => submitted.name = name.clone(),
-                JobChange::Label(name, value) => {
-                    submitted.labels.retain(|(known, _)| known != name);
-                    submitted.labels.extend(value.clone().map(|value| (name.clone(), value)));
-                    submitted.labels.sort_unstable();
-                }
-                JobChange::Priority(priority) => submitted.priority = *priority,
-                JobChange::Limit(limit, amount) => submitted.limits.set(*limit, *amount),
-                JobChange::Paused(is_paused) => job.paused = is_paused.then(|| job.paused.unwrap_or(index)),
-                JobChange::Closed => job.execution.close(),
-            }
-        }
-        self.set_deadline_indexed(e.job, true);
+        self.job_mut(e.job).change(&e.changes, index);
+        self.set_deadline_indexed(e.job, self[e.job].ended.is_none());
     }
 
     fn set_deadline_indexed(&mut self, id: JobId, is_indexed: bool) {

@@ -176,6 +176,24 @@ impl Job {
         self.submitted.project
     }
 
+    pub(crate) fn change(&mut self, changes: &[JobChange], index: EventIndex) {
+        let submitted = Arc::make_mut(&mut self.submitted);
+        for change in changes {
+            match change {
+                JobChange::Name(name) => submitted.name = name.clone(),
+                JobChange::Label(name, value) => {
+                    submitted.labels.retain(|(known, _)| known != name);
+                    submitted.labels.extend(value.clone().map(|value| (name.clone(), value)));
+                    submitted.labels.sort_unstable();
+                }
+                JobChange::Priority(priority) => submitted.priority = *priority,
+                JobChange::Limit(limit, amount) => submitted.limits.set(*limit, *amount),
+                JobChange::Paused(is_paused) => self.paused = is_paused.then(|| self.paused.unwrap_or(index)),
+                JobChange::Closed => self.execution.close(),
+            }
+        }
+    }
+
     /// Returns the state of a job of tasks, or `None` for a built-in kind.
     pub fn tasks(&self) -> Option<&Tasks> {
         match &self.execution {

@@ -31,7 +31,7 @@ mod verification;
 
 pub use deletion::undeletable;
 pub use jobs::admit::{
-    OPEN_JOBS_MIN, REMAINING_SHARDS_MAX, check_inputs_exist, check_project_limits, check_verifiable,
+    OPEN_JOBS_MIN, REMAINING_SHARDS_MAX, check_changes, check_inputs_exist, check_project_limits, check_verifiable,
 };
 pub use jobs::dependencies::check_dependency;
 pub(crate) use jobs::escrow::Escrow;

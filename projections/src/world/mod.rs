@@ -8,7 +8,7 @@ pub use crate::jobs::{EndedAttempt, RowOutcome, TaskRow};
 pub use batch::EventMetadata;
 pub(crate) use batch::{BatchContext, EndedLease, LostRace, PendingFailure, UnpaidResults};
 pub use queries::{AccumulatorUsage, ShardPart, job_of};
-pub use retired::{RetiredChange, RetiredJob, TaskBlob};
+pub use retired::{Relabelling, RetiredChange, RetiredJob, TaskBlob};
 
 use crate::agents::Agents;
 use crate::aggregation::Aggregation;

@@ -79,6 +79,7 @@ impl World {
             Event::BlobRecorded(e) => Some(e.project),
             Event::BlobDeleted(e) => Some(e.project),
             Event::BlobsClaimed(e) => Some(e.project),
+            Event::JobChanged(e) => Some(e.project),
             Event::JobDeleted(e) => Some(e.project),
             Event::ProjectRetentionSet(e) => Some(e.project),
             Event::ProjectConsentSet(e) => Some(e.project),

@@ -7,7 +7,7 @@ use alloc::sync::Arc;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
-/// Everything that the state knew about a job when it retired. It never changes afterwards.
+/// Everything that the state knew about a job when it retired. Only its name and labels can change afterwards.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct RetiredJob {
     pub id: JobId,
@@ -15,6 +15,28 @@ pub struct RetiredJob {
     pub retired: EventIndex,
     pub job: Job,
     pub checks: JobChecks,
+}
+
+/// New labels or a new name for a retired job.
+#[derive(Clone, Debug)]
+pub struct Relabelling {
+    pub job: JobId,
+    pub changes: Arc<[JobChange]>,
+    /// The `job.changed` event.
+    pub index: EventIndex,
+    pub at: Timestamp,
+}
+
+impl RetiredJob {
+    /// Returns the record with a change applied, unless it already includes that change.
+    pub fn relabelled(mut self, change: &Relabelling) -> RetiredJob {
+        if change.index > self.job.updated {
+            self.job.change(&change.changes, change.index);
+            self.job.updated = change.index;
+            self.job.updated_at = change.at;
+        }
+        self
+    }
 }
 
 /// A blob that a task has uploaded, or that an addition has brought along.
@@ -37,6 +59,8 @@ pub struct TaskBlob {
 #[derive(Clone, Debug)]
 pub enum RetiredChange {
     Add(Arc<RetiredJob>),
+    /// Changes the record of a job, if it is there.
+    Relabel(Relabelling),
     /// Adds rows of one job, in the order of [`TaskRow::sequence`].
     AddRows(Arc<[TaskRow]>),
     AddBlob(TaskBlob),

@@ -177,7 +177,7 @@ fn leases_and_deadlines_run_on_elapsed_time() {
     for jump_ms in [3 * DAY_MS, -3 * DAY_MS] {
         let (mut cluster, [_, _, dead], job) = Cluster::busy::<3>();
         let changes = vec![JobChange::Limit(JobLimit::Deadline, Some(600_000))];
-        cluster.commit(cluster.hub.api_fact(JobChanged { job, changes, reason: None }));
+        cluster.commit(cluster.hub.changed(job, changes, None));
         cluster.lose(dead);
         cluster.hub.jump(jump_ms);
         cluster.run(9);

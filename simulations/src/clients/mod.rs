@@ -111,7 +111,7 @@ impl Client {
                 6 => self.issue(number).await,
                 7 | 8 => self.delete_job(&acked).await,
                 9 | 10 => self.delete_upload(number).await,
-                _ => {}
+                _ => self.label(&acked, number).await,
             }
         }
         // Acknowledged requests must still be visible at the end.
@@ -259,6 +259,14 @@ impl Client {
         let job = JobId::from_event(one.index);
         let name = format!("cancel {}", one.name);
         self.send(&name, &JobCancelRequested { job, reason: None }.into()).await;
+    }
+
+    /// Labels a job, which may be active, finished, retired or deleted.
+    async fn label(&mut self, acked: &[AckedRequest], number: u64) {
+        let Some(one) = pick(&mut self.rng, acked) else { return };
+        let changes = vec![JobChange::Label("seen".into(), Some(number.to_string()))];
+        let changed = JobChanged { project: PROJECT, job: JobId::from_event(one.index), changes, reason: None };
+        self.send(&format!("c{} label {number}", self.number), &changed.into()).await;
     }
 
     async fn issue(&mut self, number: u64) {

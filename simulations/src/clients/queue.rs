@@ -3,6 +3,7 @@
 
 use super::{Client, Response, submission};
 use forge_event::{JobCancelRequested, JobChange, JobChanged, JobId, JobSubmitted};
+use forge_projections::genesis::PROJECT;
 use serde_json::json;
 
 const JOB_COUNT: u64 = 3;
@@ -16,7 +17,8 @@ impl Client {
             let Some(job) = self.submit_command(&format!("sized {number}"), cores).await else { continue };
             for is_paused in [true, false] {
                 tokio::time::sleep(self.rng.ms(0, 3 * self.pause_ms)).await;
-                let change = JobChanged { job, changes: vec![JobChange::Paused(is_paused)], reason: None };
+                let change =
+                    JobChanged { project: PROJECT, job, changes: vec![JobChange::Paused(is_paused)], reason: None };
                 self.send(&format!("pause {job} {is_paused}"), &change.into()).await;
             }
         }

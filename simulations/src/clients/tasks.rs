@@ -5,6 +5,7 @@ use super::{Client, Response, submission};
 use forge_adapters::python::{Python, Source};
 use forge_event::*;
 use forge_projections::adapter::{NoBlobs, TaskAdapter};
+use forge_projections::genesis::PROJECT;
 use forge_projections::jobs::spec_patch;
 use serde_json::{Value, json};
 
@@ -43,7 +44,7 @@ impl Client {
             }
             self.send(
                 &format!("close {job}"),
-                &JobChanged { job, changes: vec![JobChange::Closed], reason: None }.into(),
+                &JobChanged { project: PROJECT, job, changes: vec![JobChange::Closed], reason: None }.into(),
             )
             .await;
         }
@@ -135,7 +136,13 @@ impl Client {
                 let first = self.rng.below(if is_python { 36 } else { 2 }) as u32;
                 TasksCancelRequested { job, tasks: Runs::span(first, first + self.rng.below(4) as u32) }.into()
             }
-            _ => JobChanged { job, changes: vec![JobChange::Priority(self.rng.below(10) as u8)], reason: None }.into(),
+            _ => JobChanged {
+                project: PROJECT,
+                job,
+                changes: vec![JobChange::Priority(self.rng.below(10) as u8)],
+                reason: None,
+            }
+            .into(),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Every node's projection of retired jobs has exactly the jobs that retired and were not deleted, as they ended.
+//! Every node's projection of retired jobs has exactly the jobs that retired and were not deleted, as they ended and
+//! with their latest labels.
 //!
 //! It is read after every restart and every installed snapshot, at intervals, and at the end. It may be ahead of the
 //! node's state, but never behind it. Nor may the part that would survive a crash be behind a snapshot.
@@ -57,7 +58,9 @@ impl ProjectionMatchesLog {
             state: stored.state,
             result,
         });
-        let found = (Some(retired), end, stored.charged, *stored.submitted == job.submitted);
+        let label = job.labels.range(..=applied.max(stored.updated)).next_back().map(|(_, label)| label.clone());
+        let submitted = JobSubmitted { labels: Vec::from_iter(label), ..job.submitted.clone() };
+        let found = (Some(retired), end, stored.charged, *stored.submitted == submitted);
         let expected = (job.retired, job.end, self.0.charged(id), true);
         ensure(found == expected, || format!("{id} is stored as {found:?}; expected {expected:?}"))
     }

@@ -45,6 +45,7 @@ impl RetiredJobsLeaveNoTrace {
         let Some((id, job)) = job_of(event).and_then(|id| self.0.jobs.get_key_value(&id)) else { return Ok(()) };
         match event {
             Event::JobRetired(_) => ensure(job.end.is_some(), || format!("{id} retired before it finished")),
+            Event::JobChanged(e) if e.changes.iter().all(JobChange::is_descriptive) => Ok(()),
             // A result that arrives this late is still recorded, to keep its agent's chain of results intact.
             Event::JobDeleted(_) | Event::ResultReceived(_) | Event::ResultRejected(_) => Ok(()),
             _ => ensure(job.retired.is_none_or(|retired| index < retired), || {

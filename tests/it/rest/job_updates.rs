@@ -91,3 +91,26 @@ async fn failed_job_is_retried_with_new_limits() {
     let done = client.post(&format!("/v1/jobs/{}/retry", new.id), json!({})).await.is(409);
     assert_eq!(done.problem(), "invalid-transition");
 }
+
+#[tokio::test]
+async fn only_the_name_and_labels_of_a_finished_or_retired_job_can_change() {
+    let cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    let job = Job::submit(&client, null_job(1, 0)).await;
+    client.post(&format!("/v1/jobs/{}/cancel", job.id), json!({})).await.is(200);
+    for (count, stage) in [(1, "finished"), (2, "retired")] {
+        let changed = patch(&client, &job, json!({"name": stage, "labels": {"stage": stage}})).await.is(200);
+        assert_eq!(changed.text("name"), stage);
+        let found = client.get(&format!("/v1/jobs?label.stage={stage}")).await.is(200).json();
+        assert_eq!(found["data"][0]["name"], stage);
+        let events = client.get(&format!("/v1/jobs/{}/events?type=job.changed", job.id)).await.is(200).json();
+        assert_eq!(events["data"].as_array().map(Vec::len), Some(count), "{events}");
+
+        patch(&client, &job, json!({"name": "other", "priority": 1})).await.is(409);
+        let too_many: Value = (0..64).map(|number| (number.to_string(), "")).collect();
+        patch(&client, &job, json!({"labels": too_many})).await.is(422);
+        super::retirement::retire_at_once(&client).await;
+        super::retirement::wait_until_retired(&client, 1).await;
+    }
+    assert_eq!(client.get("/v1/jobs/summary").await.is(200).json()["total"], 1);
+}

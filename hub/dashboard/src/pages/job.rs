@@ -160,6 +160,7 @@ fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
         html! { form method="post" action=(url(verb)) { button class=(class) { (label(verb)) } } }
     };
     html! {
+        (super::labels::menu(job))
         @match job.state {
             JobState::Planning | JobState::Queued | JobState::Running => (button("pause", "")),
             JobState::Paused => (button("resume", "primary")),

@@ -15,6 +15,7 @@ pub mod failure;
 pub mod files;
 pub mod job;
 pub mod jobs;
+pub mod labels;
 pub mod latency;
 pub mod ledger;
 pub mod log;

@@ -22,7 +22,7 @@ const AGENTS_MAX: usize = 12;
 
 /// Renders the attempts of the job's latest shards by agent. Returns `None` if there are none, or too many events.
 pub async fn section(session: &Session, job: &Job) -> Result<Option<Markup>, Problem> {
-    if job.progress.planned == 0 || job.updated_index - job.created_index > EVENTS_MAX {
+    if job.progress.planned == 0 || job.ended_index.unwrap_or(job.updated_index) - job.created_index > EVENTS_MAX {
         return Ok(None);
     }
     // Most shards of a running job have not started yet.

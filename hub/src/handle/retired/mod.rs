@@ -228,6 +228,7 @@ impl RetiredJobs {
     pub fn get(&self, id: JobId) -> io::Result<Option<RetiredJob>> {
         let concerns = |change: &&RetiredChange| match change {
             RetiredChange::Add(record) => record.id == id,
+            RetiredChange::Relabel(change) => change.job == id,
             RetiredChange::RemoveJob(job) => *job == id,
             _ => false,
         };
@@ -235,8 +236,9 @@ impl RetiredJobs {
         let queued: Vec<_> =
             lock(&self.0.queue).changes.iter().map(|(_, change)| change).filter(concerns).cloned().collect();
         let stored = self.watched(|| self.reader()?.get(id))?;
-        Ok(queued.into_iter().fold(stored, |_, change| match change {
+        Ok(queued.into_iter().fold(stored, |known, change| match change {
             RetiredChange::Add(record) => Some(Arc::unwrap_or_clone(record)),
+            RetiredChange::Relabel(change) => known.map(|record| record.relabelled(&change)),
             _ => None,
         }))
     }
@@ -345,7 +347,7 @@ impl RetiredJobs {
     }
 
     /// Removes the jobs that retired after `position`, which reads all of them, and the rows that were added after it.
-    /// Jobs deleted since then stay deleted.
+    /// Jobs deleted or relabelled since then stay so.
     fn rewind(&self, position: Position) -> io::Result<()> {
         self.write(true)?;
         let _writing = lock(&self.0.writing);

@@ -126,7 +126,7 @@ fn subjects<'w>(
 ) -> io::Result<impl Iterator<Item = io::Result<Subject>> + use<'w>> {
     let is_own = move |id: ProjectId| project.is_none_or(|own| own == id);
     let projects = after.tenants.projects().map(|(id, _)| id).filter(move |id| is_own(*id));
-    // A job that had already retired from `before` cannot have changed.
+    // A job that had already retired from `before` can only have been relabelled, and its old labels are unknown.
     let new_ids = before.head.events + 1..after.head.events + 1;
     let mut jobs: Vec<Ids<'w>> = retired.ids(&retired.classes(project)?, new_ids, true)?;
     for world in [before, after] {

@@ -17,15 +17,16 @@ use forge_api::requests::{self, ReasonRequest};
 use forge_api::{Code, Problem, submit};
 use forge_event::*;
 use forge_projections::jobs::{Job as JobRecord, JobState};
-use forge_projections::{FieldFault, Rejection, World};
+use forge_projections::{FieldFault, Rejection, World, rules};
 use serde_json::Value;
 use std::time::Duration;
 
 /// How long a cancel request waits for the job to stop.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Updates the name, labels, priority or limits of an active job.
+/// Updates the name, labels, priority or limits of a job.
 ///
+/// Once a job has finished, only its name and labels can change.
 /// A new priority applies to queued shards immediately. Limits are measured from the job's submission.
 #[utoipa::path(patch, path = "/v1/jobs/{id}", operation_id = "changeJob", tag = "jobs", params(("id" = String, Path)),
     request_body = ChangeRequest, responses((status = 200, body = Job)), security(("key" = ["change-jobs"])))]
@@ -93,20 +94,21 @@ async fn apply(
 ) -> ApiResult {
     let view = request.wait_for_consistency().await?.with_job(id)?;
     let mut replayed = request.earlier_commit(body)?.is_some();
-    let (job, etag, changes, open) = view.find(|world| {
+    let (project, job, etag, changes, checked) = view.find(|world| {
         let (job, known) = request.job(world, id)?;
         let mut changes = read(known).map_err(Problem::fields)?;
         let is_paused = world.jobs[job].paused.is_some();
         // Drop a redundant pause or resume, unless the job has finished, which is an error.
         changes.retain(|change| known.ended.is_some() || *change != JobChange::Paused(is_paused));
-        Ok((job, bodies::job_etag(job, known, world), changes, known.require_open("change the job")))
+        let checked = rules::check_changes(known, &changes, world.at);
+        Ok((known.project(), job, bodies::job_etag(job, known, world), changes, checked))
     })?;
     if !replayed {
         request.check_if_match(&etag)?;
         if !changes.is_empty() {
-            // The leader would not find a job that has retired.
-            open?;
-            replayed = request.commit(body, JobChanged { job, changes, reason }).await?.replayed;
+            // The leader cannot check a job that has retired.
+            checked?;
+            replayed = request.commit(body, JobChanged { project, job, changes, reason }).await?.replayed;
         }
     }
     let shown = |known: &JobRecord, world: &World| {

@@ -107,7 +107,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         let changed = |w: &World| match (wait.since, w.jobs.get(number)) {
             (None, _) => w.jobs.has_ended(number),
             (Some(since), Some(job)) => bodies::last_change(job, w).0 > since,
-            // A retired job changes only if it is recalled.
+            // The state shows whether a retired job is recalled. New labels do not end the wait.
             (Some(since), None) => known.ended.is_none() || bodies::last_change(&known, w).0 > since,
         };
         in_time = wait.until(&request, changed).await;

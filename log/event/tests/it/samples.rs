@@ -365,6 +365,7 @@ pub fn events() -> Vec<Event> {
         AgentRemoved { agent, reason: TrustReason::ProvenWrong }.into(),
         TrustLevelRequested { agent, to: TrustLevel::Quarantined, reason: "clock is wrong".into() }.into(),
         JobChanged {
+            project: ProjectId(3),
             job,
             changes: vec![
                 JobChange::Name(Some("night run".into())),

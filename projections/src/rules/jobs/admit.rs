@@ -282,25 +282,51 @@ pub fn open_job<'w>(
     job.require_open(action).map(|()| job)
 }
 
+/// The project and the labels of a retired job cannot be checked here. The node that proposes the fact reads them from disk.
 pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Timestamp) -> Admitted {
-    let job = open_job(world, by, e.job, "change the job")?;
+    let missing = || Rejection::not_found(e.job);
+    world.tenants.require_access(by, e.project).map_err(|_| missing())?;
     let is_sorted = !e.changes.is_empty() && e.changes.is_sorted_by(|a, b| a.order() < b.order());
     ensure(is_sorted, || Rejection::internal("changes must be sorted and unique"))?;
+    let Some(job) = world.jobs.get(e.job) else {
+        ensure(world.jobs.may_be_retired(e.job) && e.changes.iter().all(JobChange::is_descriptive), missing)?;
+        return check_description(&[], &e.changes);
+    };
+    ensure(job.project() == e.project, missing)?;
+    check_changes(job, &e.changes, at)?;
     let may_time_out = job.accepts_tasks() && job.idle_timeout().is_some();
-    ensure(by.is_some() || may_time_out, || Rejection::internal("the hub closes only jobs with an idle timeout"))?;
-    let mut label_count = job.submitted.labels.len();
-    for change in &e.changes {
+    ensure(by.is_some() || may_time_out, || Rejection::internal("the hub closes only jobs with an idle timeout"))
+}
+
+/// Checks changes to a job, which may be one that was read from disk.
+///
+/// # Errors
+/// If a value is invalid, or if the job has finished and more than its name and labels would change.
+pub fn check_changes(job: &Job, changes: &[JobChange], at: Timestamp) -> Admitted {
+    for change in changes.iter().filter(|change| !change.is_descriptive()) {
+        job.require_open("change the job")?;
+        match change {
+            JobChange::Priority(priority) => check_priority(*priority)?,
+            JobChange::Limit(limit, Some(amount)) => {
+                check_limit(*limit, *amount)?;
+                check_not_exceeded(job, *limit, *amount, at)?;
+            }
+            _ => {}
+        }
+    }
+    check_description(&job.submitted.labels, changes)
+}
+
+/// Checks the new name and labels of a job that has `labels` so far.
+fn check_description(labels: &[(String, String)], changes: &[JobChange]) -> Admitted {
+    let mut label_count = labels.len();
+    for change in changes {
         match change {
             JobChange::Name(Some(name)) => check_name("/name", name)?,
             JobChange::Label(name, value) => {
                 check_label(name, value.as_deref().unwrap_or_default())?;
                 label_count += usize::from(value.is_some());
-                label_count -= job.submitted.labels.iter().filter(|(known, _)| known == name).count();
-            }
-            JobChange::Priority(priority) => check_priority(*priority)?,
-            JobChange::Limit(limit, Some(amount)) => {
-                check_limit(*limit, *amount)?;
-                check_not_exceeded(job, *limit, *amount, at)?;
+                label_count -= labels.iter().filter(|(known, _)| known == name).count();
             }
             _ => {}
         }

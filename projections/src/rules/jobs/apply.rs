@@ -4,7 +4,7 @@ use super::funding;
 use crate::adapter::{Adapters, Inputs, Plan, Reliance, TaskNeeds};
 use crate::jobs::{JobState, Progress, Stage};
 use crate::verification::{ordered_checks_percent, quoted_checks_percent};
-use crate::world::{PendingFailure, World};
+use crate::world::{PendingFailure, Relabelling, RetiredChange, World};
 use alloc::collections::BTreeSet;
 use forge_event::*;
 
@@ -21,8 +21,16 @@ pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted
 }
 
 pub fn changed(world: &mut World, e: &JobChanged) {
-    let was_open = world.jobs[e.job].accepts_tasks();
+    let Some(job) = world.jobs.get(e.job) else {
+        let relabelling =
+            Relabelling { job: e.job, changes: e.changes[..].into(), index: world.batch.index, at: world.at };
+        return world.batch.retired_changes.push(RetiredChange::Relabel(relabelling));
+    };
+    let was_open = job.accepts_tasks();
     world.jobs.change(e, world.batch.index);
+    if world.jobs[e.job].ended.is_some() {
+        return;
+    }
     if was_open {
         world.jobs.conclude_tasks(e.job, world.batch.index);
     }

@@ -15,7 +15,7 @@ pub fn admit_settings(e: &RetentionChanged) -> Admitted {
     })
 }
 
-/// Re-evaluates whether a job is *settled*: it has finished, and no event can change it any more, because it has no
+/// Re-evaluates whether a job is *settled*: it has finished, and no rule can change it any more, because it has no
 /// lease left to revoke and no payment left to void. Call it whenever one of those ends.
 pub fn refresh(world: &mut World, id: JobId) {
     if world.jobs[id].ended.is_some() {

@@ -269,6 +269,11 @@ impl Hub {
         self.leader.agents.get(agent).map_or(0, |a| a.epoch)
     }
 
+    pub fn changed(&self, job: JobId, changes: Vec<JobChange>, reason: Option<String>) -> Fact {
+        let project = self.leader.jobs.get(job).map(|job| job.project()).unwrap_or_default();
+        self.api_fact(JobChanged { project, job, changes, reason })
+    }
+
     pub fn submission(project: ProjectId, shards: u64) -> JobSubmitted {
         JobSubmitted {
             project,

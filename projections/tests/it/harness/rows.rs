@@ -43,7 +43,7 @@ impl Rows {
                     rows.iter().cloned().flat_map(TaskRow::each_task).for_each(|row| self.add(&row))
                 }
                 RetiredChange::RemoveJob(job) => drop(self.tables.remove(job)),
-                RetiredChange::Add(_) | RetiredChange::AddAddition(_) => {}
+                RetiredChange::Add(_) | RetiredChange::Relabel(_) | RetiredChange::AddAddition(_) => {}
             }
         }
         for (id, job) in world.jobs.iter().filter(|(_, job)| job.has_tasks() && job.shard_count > 0) {

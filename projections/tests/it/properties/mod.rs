@@ -203,10 +203,10 @@ impl Driver {
                     1 => JobChange::Limit(JobLimit::Deadline, (value > 50).then_some(number * 300)),
                     2 => JobChange::Limit(JobLimit::MaxCredits, (value > 50).then_some(number * 200_000)),
                     3 => JobChange::Limit(JobLimit::MaxAttempts, (value > 50).then_some(1 + number % 4)),
+                    4 => JobChange::Label("run".into(), (value > 50).then(|| value.to_string())),
                     _ => JobChange::Paused(value % 2 == 0),
                 };
-                let changed = |job| JobChanged { job, changes: vec![change], reason: None };
-                pick(&self.jobs, job).map(|job| self.hub.api_fact(changed(job))).into_iter().collect()
+                pick(&self.jobs, job).map(|job| self.hub.changed(job, vec![change], None)).into_iter().collect()
             }
             Action::Issue { project, credits } => {
                 let project = pick(&self.projects, project).unwrap();

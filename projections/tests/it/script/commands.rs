@@ -116,9 +116,7 @@ impl Runner {
                 })
             }
             ["reuse", "for", job] => self.hub.reused(self.jobs[job]).expect("the job should be a retry"),
-            ["close", job] => {
-                self.hub.api_fact(JobChanged { job: self.jobs[job], changes: vec![JobChange::Closed], reason: None })
-            }
+            ["close", job] => self.hub.changed(self.jobs[job], vec![JobChange::Closed], None),
             ["cancel", job] => {
                 self.hub.api_fact(JobCancelRequested { job: self.jobs[job], reason: command.text("reason") })
             }
@@ -127,7 +125,7 @@ impl Runner {
                 let limits = limits(command).0.into_iter().map(|(limit, amount)| JobChange::Limit(limit, Some(amount)));
                 let paused = (verb != "set").then_some(JobChange::Paused(verb == "pause"));
                 let changes = priority.into_iter().chain(limits).chain(paused).collect();
-                self.hub.api_fact(JobChanged { job: self.jobs[job], changes, reason: command.text("reason") })
+                self.hub.changed(self.jobs[job], changes, command.text("reason"))
             }
             [verb @ ("quarantine" | "release" | "remove"), agent] => {
                 let to = match verb {

@@ -140,7 +140,7 @@ pub enum Verb {
     Cancel(cancel::Cancel),
     /// Close an open job, which then ends with its last task
     Close(IdArgument),
-    /// Change the name, labels, priority or limits of an active job
+    /// Change the name or labels of any job, or the priority or limits of an active one
     #[command(after_help = "Examples:
   forge job set last --priority 9
   forge job set j1842 --deadline 4h --label team=ocean

@@ -12,7 +12,7 @@ use super::{FILE, Position};
 use forge_event::codec::{FRAME_HEADER_BYTES, frame, unframe};
 use forge_event::{AttemptNumber, ShardIndex};
 use forge_projections::jobs::Addition;
-use forge_projections::{EndedAttempt, RetiredChange, RetiredJob, TaskBlob, TaskRow};
+use forge_projections::{EndedAttempt, Relabelling, RetiredChange, RetiredJob, TaskBlob, TaskRow};
 use redb::{
     Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition, TableError, WriteTransaction,
 };
@@ -167,6 +167,7 @@ pub fn write(
     for (_, change) in changes.iter().filter(|(events, _)| *events > stored.head.events) {
         match change {
             RetiredChange::Add(record) => tables.add(record, &encode(&**record))?,
+            RetiredChange::Relabel(change) => tables.relabel(change)?,
             RetiredChange::AddRows(rows) => {
                 if let Some(first) = rows.first() {
                     tables.add_source(first.job.0, first.job.0)?;
@@ -308,6 +309,15 @@ impl<'t> Tables<'t> {
             self.by_sweep.insert(key, ()).map_err(failure)?;
         }
         self.adjust_sums(class_key(record), |(count, charged)| (count + 1, charged + record.job.charged))
+    }
+
+    /// A corrupt record stays as it is until it is repaired, so that it does not block other writes.
+    fn relabel(&mut self, change: &Relabelling) -> io::Result<()> {
+        let stored = self.jobs.get(change.job.0).map_err(failure)?.map(|bytes| decode::<RetiredJob>(bytes.value()));
+        let Some(Ok(record)) = stored else { return Ok(()) };
+        let record = record.relabelled(change);
+        self.remove(record.id.0)?;
+        self.add(&record, &encode(&record))
     }
 
     fn remove(&mut self, id: u64) -> io::Result<()> {
