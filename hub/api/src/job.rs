@@ -261,8 +261,13 @@ pub struct JobFilterParams {
     pub name_prefix: Option<String>,
     pub created_after: Option<String>,
     pub created_before: Option<String>,
-    /// A job ID, a label such as `team=ocean`, a spec value such as `european`, or part of a name, kind or label.
+    /// A job ID, a label such as `team=ocean`, a spec value such as `european`, or part of a name, kind, label, owner,
+    /// command or file name.
     pub search: Option<String>,
+    /// Part of the command line, or of the name of the Python function, in any case.
+    pub command: Option<String>,
+    /// Part of the path of an input file or of a declared output, in any case.
+    pub file: Option<String>,
     /// Only jobs whose label NAME has this value.
     #[param(rename = "label.NAME")]
     pub label: Option<String>,

@@ -226,6 +226,7 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
         after: request.after.into_iter().flatten().map(|dependency| dependency.into_dependency(adapter)).collect(),
         verify: request.verify.map(Verify::from),
         inputs: checked.inputs,
+        input_paths: Vec::new(),
         is_open: filled(request.open),
     };
     Ok(Submission { fact, expect_plan: request.expect_plan.map(|prefix| hex_of(&prefix).into()) })

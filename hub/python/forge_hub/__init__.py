@@ -10,6 +10,7 @@ from . import _joblib_hook
 from ._calls import Caller, CallOptions
 from ._client import Client
 from ._executor import Executor
+from ._filters import JobFilters
 from ._job import Job
 from ._local import LocalClient, local
 from ._options import JobOptions, TaskOptions
@@ -50,6 +51,7 @@ __all__ = [
     "JobCancelledError",
     "JobError",
     "JobFailedError",
+    "JobFilters",
     "JobOptions",
     "LocalClient",
     "Losses",

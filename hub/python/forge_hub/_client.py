@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 from . import _context, _display, _kinds, _pool, _run
 from ._calls import Caller, CallOptions
 from ._executor import Executor
+from ._filters import JobFilters, job_query
 from ._host import Host
 from ._job import Job
 from ._options import JobOptions, TaskOptions
@@ -461,18 +462,9 @@ class Client:
             )
         return attached
 
-    def jobs(
-        self,
-        *,
-        state: str | None = None,
-        kind: str | None = None,
-        name: str | None = None,
-        labels: Mapping[str, str] | None = None,
-        limit: int | None = 50,
-    ) -> list[Job[Any]]:
-        """Return the project's jobs that match all filters, newest first. With ``limit=None``, return all of them."""
-        query = {"state": state, "kind": kind, "name": name, "limit": min(limit or PAGE_ITEMS_MAX, PAGE_ITEMS_MAX)}
-        query |= {f"label.{label}": value for label, value in (labels or {}).items()}
+    def jobs(self, *, limit: int | None = 50, **filters: Unpack[JobFilters]) -> list[Job[Any]]:
+        """Return the project's jobs that match all `JobFilters`, newest first. With ``limit=None``, return them all."""
+        query = job_query(filters) | {"limit": min(limit or PAGE_ITEMS_MAX, PAGE_ITEMS_MAX)}
         return [self._attach(status) for status in itertools.islice(self._transport.items("/v1/jobs", query), limit)]
 
     def request(self, method: str, path: str, body: Any = None, **query: Any) -> Any:

@@ -98,6 +98,8 @@ pub struct JobSubmitted {
     pub verify: Option<Verify>,
     /// The blobs that `spec` references.
     pub inputs: Vec<Digest>,
+    /// Paths from the manifest of a job with tasks, by which the job can be found. No rule depends on them.
+    pub input_paths: Vec<String>,
     /// Whether tasks can be added until [`JobChange::Closed`].
     pub is_open: bool,
 }

@@ -30,6 +30,8 @@ pub const LISTED_INPUTS_MAX: usize = 1024;
 pub const DEPENDENCIES_MAX: usize = 1024;
 /// Maximum number of labels on a job.
 pub const LABELS_MAX: usize = 64;
+/// Maximum total length of the paths by which a job can be found.
+pub const INPUT_PATH_BYTES_MAX: usize = 4096;
 /// Maximum number of entries in a list of regions or software.
 pub const WORDS_MAX: usize = 64;
 

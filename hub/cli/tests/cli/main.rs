@@ -7,6 +7,7 @@ mod credentials;
 mod daemon;
 mod deletion;
 mod files;
+mod finding;
 mod fleet;
 mod interruption;
 mod pruning;

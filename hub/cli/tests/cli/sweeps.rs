@@ -3,7 +3,7 @@
 use crate::{Home, Running};
 use forge_adapters::npy::{Dtype, Header};
 
-fn start() -> (Home, Running) {
+pub fn start() -> (Home, Running) {
     let home = Home::new();
     let mut dev = home.start_dev(1);
     dev.line();

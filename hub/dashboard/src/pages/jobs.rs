@@ -11,11 +11,13 @@ use crate::spec_form::KINDS;
 use axum::extract::Query;
 use axum::response::{IntoResponse, Redirect};
 use forge_api::job::{Job, JobState, JobSummary};
-use forge_api::page;
 use forge_api::readable::{counted, credits, grouped};
+use forge_api::user::User;
+use forge_api::{Problem, page};
 use forge_event::{JobId, Permission, Timestamp};
 use maud::{Markup, html};
 use serde::Deserialize;
+use std::collections::BTreeSet;
 
 /// The default for the `limit` parameter.
 const PAGE_SIZE: &str = "100";
@@ -56,6 +58,7 @@ const COLUMNS: [(&str, &str); 10] = [
 #[serde(default)]
 pub struct Params {
     search: String,
+    owner: String,
     kind: String,
     since: String,
     until: String,
@@ -66,13 +69,22 @@ pub struct Params {
 
 impl Params {
     fn is_filtered(&self) -> bool {
-        [&self.search, &self.kind, &self.since, &self.until, &self.state].iter().any(|value| !value.is_empty())
+        [&self.search, &self.owner, &self.kind, &self.since, &self.until, &self.state]
+            .iter()
+            .any(|value| !value.is_empty())
     }
 
     /// Returns the URL of `path` with the current filters and the given `state`.
     fn url(&self, path: &str, state: &str) -> String {
-        let Params { search, kind, since, until, limit, .. } = self;
-        let kept = [("search", &**search), ("kind", kind), ("since", since), ("until", until), ("limit", limit)];
+        let Params { search, owner, kind, since, until, limit, .. } = self;
+        let kept = [
+            ("search", &**search),
+            ("owner", owner),
+            ("kind", kind),
+            ("since", since),
+            ("until", until),
+            ("limit", limit),
+        ];
         with_query(path, kept.into_iter().chain([("state", state)]))
     }
 
@@ -92,17 +104,31 @@ impl Params {
     }
 
     /// Returns the filters as parameters of `GET /v1/jobs`, with `state` first.
-    pub fn filters<'a>(&'a self, [after, before]: &'a [String; 2]) -> [(&'static str, &'a str); 5] {
+    pub fn filters<'a>(&'a self, [after, before]: &'a [String; 2]) -> [(&'static str, &'a str); 6] {
         let state = &self.state;
         let search = self.search.trim();
         let kind = &self.kind;
-        [("state", state), ("search", search), ("kind", kind), ("created_after", after), ("created_before", before)]
+        [
+            ("state", state),
+            ("search", search),
+            ("owner", &self.owner),
+            ("kind", kind),
+            ("created_after", after),
+            ("created_before", before),
+        ]
     }
 
     /// Returns the filters under the names that this page and the CLI use.
-    fn options<'a>(&'a self, [since, until]: &'a [String; 2]) -> [(&'static str, &'a str); 5] {
-        let Params { search, kind, state, .. } = self;
-        [("search", search.trim()), ("kind", kind), ("state", state), ("since", since), ("until", until)]
+    fn options<'a>(&'a self, [since, until]: &'a [String; 2]) -> [(&'static str, &'a str); 6] {
+        let Params { search, owner, kind, state, .. } = self;
+        [
+            ("search", search.trim()),
+            ("owner", owner),
+            ("kind", kind),
+            ("state", state),
+            ("since", since),
+            ("until", until),
+        ]
     }
 
     /// Returns the URL of the next page. A page token is valid only for the same timestamps, so it pins `period`.
@@ -138,6 +164,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     let limit = if params.limit.is_empty() { PAGE_SIZE } else { &params.limit };
     let query = filters.into_iter().chain([("limit", limit), ("page_token", &params.page)]);
     let jobs: page::Page<Job> = session.api.get(with_query("/v1/jobs", query)).await?;
+    let owners = owners(&session, &params).await?;
     let tabs = TABS.map(|(name, states)| {
         (name, state_filter(states), if states.is_empty() { summary.total } else { count(&summary, states) })
     });
@@ -152,7 +179,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     };
     let main = html! {
         (page_header("Jobs", (summary.total > 0).then_some(details), actions))
-        (search_form(&params))
+        (search_form(&params, &owners))
         nav class="tabs" aria-label="States" {
             @for (name, state, total) in &tabs {
                 a href=(params.url("/jobs", state)) aria-current=[(*state == params.state).then_some("true")] {
@@ -178,14 +205,28 @@ pub fn new_job_button(session: &Session) -> Markup {
     html! { @if session.may_change(Permission::SubmitJobs) { a class="btn primary" href="/jobs/new" { "New job" } } }
 }
 
-fn search_form(params: &Params) -> Markup {
+/// Returns the names that the owner filter offers.
+async fn owners(session: &Session, params: &Params) -> Result<BTreeSet<String>, Problem> {
+    let users: Option<page::Page<User>> = session.api.get_if_allowed("/v1/users?limit=500").await?;
+    let names = users.into_iter().flat_map(|page| page.data).map(|user| user.name);
+    Ok(names.chain([params.owner.clone()]).filter(|name| !name.is_empty()).collect())
+}
+
+fn search_form(params: &Params, owners: &BTreeSet<String>) -> Markup {
     html! {
         form class="form" role="search" action="/jobs" {
             @if !params.state.is_empty() { input type="hidden" name="state" value=(params.state); }
             label class="wide" {
                 "Search"
                 input type="search" name="search" value=(params.search) spellcheck="false"
-                    placeholder="Name, ID, model or label, such as team=ocean";
+                    placeholder="Name, ID, command, file or label, such as team=ocean";
+            }
+            label {
+                "Owner"
+                select name="owner" {
+                    option value="" { "Anyone" }
+                    @for name in owners { option value=(name) selected[*name == params.owner] { (name) } }
+                }
             }
             label {
                 "Kind"

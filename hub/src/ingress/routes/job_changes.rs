@@ -136,7 +136,7 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     let adapters = request.hub().adapters();
     let (job, known) = view.find(|world| request.job(world, &id).map(|(job, known)| (job, known.clone())))?;
     let env = super::variables::reveal(&request, job, &known).await?;
-    let submission = view.find(|world| {
+    let mut submission = view.find(|world| {
         let owner = world.tenants.user_of(known.by.key);
         // The caller's client would trust the new job's pickles, which someone else's code has written.
         if known.submitted.kind == "python" && owner != request.user {
@@ -169,7 +169,7 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
         Ok(submission)
     })?;
     if request.earlier_commit(&body)?.is_none() {
-        check_inputs(&request, &submission).await?;
+        submission.fact.input_paths = check_inputs(&request, &submission).await?;
     }
     let (committed, job) = submit_fact(&request, &body, &submission.fact).await?;
     Ok(request.created(&committed, Some(format!("/v1/jobs/{}", job.id)), &job))

@@ -1,5 +1,6 @@
 //! Lists and summaries of a project's jobs, which combine those in the state with the retired ones on disk.
 
+use super::job_search::SearchText;
 use crate::handle::retired::{Class, Ids, Reader, merge};
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
@@ -27,8 +28,9 @@ struct JobFilter {
     kind: Option<String>,
     name: Option<String>,
     name_prefix: Option<String>,
-    /// Lowercased.
-    search: Option<String>,
+    search: Option<SearchText>,
+    command: Option<SearchText>,
+    file: Option<SearchText>,
     key: Option<KeyId>,
     /// A name can stand for several users, since that of a removed one can be given again.
     owner: Option<Vec<UserId>>,
@@ -38,8 +40,19 @@ struct JobFilter {
 }
 
 impl JobFilter {
-    const PARAMETERS: [&'static str; 9] =
-        ["state", "kind", "name", "name_prefix", "search", "key", "owner", "created_after", "created_before"];
+    const PARAMETERS: [&'static str; 11] = [
+        "state",
+        "kind",
+        "name",
+        "name_prefix",
+        "search",
+        "command",
+        "file",
+        "key",
+        "owner",
+        "created_after",
+        "created_before",
+    ];
 
     fn parse(request: &ApiRequest) -> Result<JobFilter, ApiError> {
         let project = request.project()?;
@@ -52,7 +65,9 @@ impl JobFilter {
             kind: request.parameter("kind").map(String::from),
             name: request.parameter("name").map(String::from),
             name_prefix: request.parameter("name_prefix").map(String::from),
-            search: request.parameter("search").map(str::to_lowercase),
+            search: request.parameter("search").map(SearchText::new),
+            command: request.parameter("command").map(SearchText::new),
+            file: request.parameter("file").map(SearchText::new),
             key: request.parse_parameter("key", |text| match text {
                 "self" => Ok(request.key),
                 id => id.parse::<KeyId>().map_err(|_| "expected an API key ID such as k9, or `self`"),
@@ -66,7 +81,8 @@ impl JobFilter {
 
     /// Whether the indexes of retired jobs decide all of the filter.
     fn is_indexed(&self) -> bool {
-        [&self.name, &self.name_prefix, &self.search].into_iter().all(Option::is_none)
+        [&self.name, &self.name_prefix].into_iter().all(Option::is_none)
+            && [&self.search, &self.command, &self.file].into_iter().all(Option::is_none)
             && self.key.is_none()
             && self.owner.is_none()
             && self.labels.is_empty()
@@ -93,7 +109,9 @@ impl JobFilter {
             && self.labels.iter().all(|label| fact.labels.contains(label))
             && self.created_after.is_none_or(|time| job.created_at > time)
             && self.created_before.is_none_or(|time| job.created_at < time)
-            && self.search.as_ref().is_none_or(|text| is_found(text, id, fact))
+            && self.search.as_ref().is_none_or(|text| text.is_in_job(id, job, world.tenants.owner(job.by.key)))
+            && self.command.as_ref().is_none_or(|text| text.is_in_command(job))
+            && self.file.as_ref().is_none_or(|text| text.is_in_files(job))
     }
 
     /// Returns the classes and the range of ids in which a job that has retired from `world` can match.
@@ -127,16 +145,10 @@ impl JobFilter {
     }
 }
 
-/// Whether `text` is the job's ID, one of its labels (`team=ocean`) or a string value in its spec, or a substring of
-/// its name, kind or a label.
-fn is_found(text: &str, id: JobId, fact: &JobSubmitted) -> bool {
-    let has = |field: &str| field.to_lowercase().contains(text);
-    let has_label = |label: String| if text.contains('=') { label.to_lowercase() == text } else { has(&label) };
-    fact.name.as_deref().is_some_and(has)
-        || has(&fact.kind)
-        || fact.labels.iter().any(|(name, value)| has_label(format!("{name}={value}")))
-        || id.to_string() == text
-        || str::from_utf8(&fact.spec).is_ok_and(|spec| spec.to_lowercase().contains(&format!(":\"{text}\"")))
+/// Returns how much a retired job counts towards [`SCANNED_JOBS_MAX`]: once, and again for every 2 KiB to search.
+fn scan_weight(job: &JobRecord) -> usize {
+    let path_bytes: usize = job.submitted.input_paths.iter().map(String::len).sum();
+    1 + (job.submitted.spec.len() + path_bytes) / 2048
 }
 
 /// Runs `query` on a thread, with a pinned state so that it does not block the log, and responds with the result.
@@ -159,7 +171,7 @@ async fn respond<T: Serialize + Send + 'static>(
 
 /// Lists jobs, newest first.
 ///
-/// A search by name, label, key or text reads a limited number of jobs per request, so a page can be short or empty
+/// A search by name, label, owner or text reads a limited number of jobs per request, so a page can be short or empty
 /// and still have a `next_page_token`.
 #[utoipa::path(get, path = "/v1/jobs", operation_id = "listJobs", tag = "jobs",
     params(JobFilterParams, PageParams),
@@ -185,9 +197,9 @@ fn page(
         let id = id?;
         if let Some(job) = world.jobs.get(id) {
             found.extend(filter.matches(world, id, job).then_some(id));
-        } else {
-            scanned_count += 1;
-            if let Some(record) = retired.get(id)?.filter(|record| filter.matches(world, id, &record.job)) {
+        } else if let Some(record) = retired.get(id)? {
+            scanned_count += scan_weight(&record.job);
+            if filter.matches(world, id, &record.job) {
                 shown.reinstate(record);
                 found.push(id);
             }
@@ -236,13 +248,15 @@ fn summarize(filter: &JobFilter, world: &World, retired: &Reader) -> io::Result<
             add(&class.kind, class.state, totals.count, totals.charged.0);
         }
     } else {
-        for (scanned_count, id) in merge(retired.ids(&classes, ids, true)?, true).enumerate() {
+        let mut scanned_count = 0;
+        for id in merge(retired.ids(&classes, ids, true)?, true) {
             let id = id?;
             let Some(record) = retired.get(id)?.filter(|_| world.jobs.get(id).is_none()) else { continue };
             if scanned_count >= SCANNED_JOBS_MAX {
                 summary.complete_after = Some(record.job.created_at.to_string());
                 break;
             }
+            scanned_count += scan_weight(&record.job);
             if filter.matches(world, id, &record.job) {
                 add(&record.job.submitted.kind, record.job.state, 1, record.job.charged);
             }

@@ -33,9 +33,9 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     }
     let body = request.json_body(body).await?;
     let wait = LongPoll::parse(&request)?;
-    let submission = dependencies::read_submission(&request, project, &body).await?;
+    let mut submission = dependencies::read_submission(&request, project, &body).await?;
     if request.earlier_commit(&body)?.is_none() {
-        check_inputs(&request, &submission).await?;
+        submission.fact.input_paths = check_inputs(&request, &submission).await?;
     }
     if let Some(expected) = &submission.expect_plan
         && request.earlier_commit(&body)?.is_none()

@@ -22,6 +22,7 @@ mod hidden_events;
 mod job_changes;
 mod job_deletion;
 mod job_list;
+mod job_search;
 mod jobs;
 mod keys;
 mod ledger;

@@ -1,6 +1,6 @@
 //! Dry runs that estimate a job's shard count, duration and cost.
 
-use super::dependencies;
+use super::{dependencies, job_search};
 use crate::budget::Meter;
 use crate::ingress::dry_run::DryRun;
 use crate::ingress::request::ApiRequest;
@@ -54,19 +54,21 @@ pub async fn planned(request: &ApiRequest, submission: &Submission) -> Result<Fi
     let slots = request.hub().read(|w| w.slots_for(&Demand::of_job(&submission.fact)));
     with_adapter(request, submission, None, move |adapter, fact, blobs| {
         let hints = PlanHints { shard_cells: fact.shard_cells, slots };
-        adapter.plan(&JobProgress::new(&fact.spec), hints, blobs).map_err(|Fault { code, detail, .. }| {
-            let fix = Some(adapter.advice(code).into());
-            vec![SpecFault { pointer: "/spec".into(), code, detail, fix }]
-        })
+        adapter.plan(&JobProgress::new(&fact.spec), hints, blobs).map_err(|fault| in_spec(adapter, fault))
     })
     .await
 }
 
-/// Validates a submission's input blobs before anything is committed.
+fn in_spec(adapter: &dyn Adapter, Fault { code, detail, .. }: Fault) -> Vec<SpecFault> {
+    let fix = Some(adapter.advice(code).into());
+    vec![SpecFault { pointer: "/spec".into(), code, detail, fix }]
+}
+
+/// Validates a submission's input blobs before anything is committed, and returns its [`JobSubmitted::input_paths`].
 ///
 /// # Errors
 /// 422 with every error, each pointing at the field that refers to the blob.
-pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Result<(), ApiError> {
+pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Result<Vec<String>, ApiError> {
     let JobSubmitted { kind, adapter_version, spec, inputs, .. } = &submission.fact;
     let adapter = request.hub().adapters().adapter(kind, *adapter_version);
     if !inputs.is_empty() {
@@ -74,14 +76,17 @@ pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Resu
         request.hub().read(|w| rules::check_inputs_exist(w, &submission.fact))?;
     } else if adapter.is_none_or(|adapter| adapter.policy(spec).tasks.is_none()) {
         // The parameters of tasks are checked here even if they are all in the spec, because that can take a while.
-        return Ok(());
+        return Ok(Vec::new());
     }
     with_adapter(request, submission, None, |adapter, fact, blobs| {
         let mut faults = adapter.check_inputs(&fact.spec, blobs).err().unwrap_or_default();
         // The files of earlier jobs are known only when this one is planned.
         let expects_files = fact.after.iter().any(|dependency| dependency.folder.is_some());
         faults.retain(|fault| !expects_files || fault.code != FailureCode::InputMissing);
-        if faults.is_empty() { Ok(()) } else { Err(faults) }
+        if !faults.is_empty() {
+            return Err(faults);
+        }
+        job_search::input_paths(adapter, &fact.spec, blobs).map_err(|fault| in_spec(adapter, fault))
     })
     .await
 }

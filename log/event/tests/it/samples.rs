@@ -52,6 +52,7 @@ fn submitted() -> JobSubmitted {
         }],
         verify: Some(Verify::Adaptive { assurance: Assurance::Standard }),
         inputs: vec![digest(9)],
+        input_paths: vec!["reads/a.fq".into()],
         is_open: false,
     }
 }

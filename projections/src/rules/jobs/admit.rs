@@ -17,7 +17,9 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_contract::limits::QUORUM_COPIES_MAX;
-use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX, LABELS_MAX, NAME_BYTES_MAX, SLOTS_MAX, WORDS_MAX};
+use forge_event::limits::{
+    INLINE_BYTES_MAX, INPUT_PATH_BYTES_MAX, JOB_SHARDS_MAX, LABELS_MAX, NAME_BYTES_MAX, SLOTS_MAX, WORDS_MAX,
+};
 use forge_event::*;
 
 /// The number of open jobs that every project may have. It may have more while fewer than this are waiting for a plan.
@@ -42,6 +44,8 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
         )
     })?;
     ensure(e.requirements.cpus <= SLOTS_MAX, || Rejection::out_of_range("/requirements/cpus", "must be at most 4096"))?;
+    let path_bytes: usize = e.input_paths.iter().map(String::len).sum();
+    ensure(path_bytes <= INPUT_PATH_BYTES_MAX, || Rejection::internal("too many input paths"))?;
     check_priority(e.priority)?;
     ensure(e.limits.0.is_sorted_by(|a, b| a.0 < b.0), || Rejection::internal("limits must be sorted and unique"))?;
     e.limits.0.iter().try_for_each(|(limit, amount)| check_limit(*limit, *amount))?;

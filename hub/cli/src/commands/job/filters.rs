@@ -3,6 +3,7 @@
 use crate::arguments::time::time;
 use crate::terminal::fail::Failure;
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use forge_client::{encode, path};
 use forge_event::Timestamp;
 use std::collections::BTreeMap;
@@ -21,6 +22,12 @@ pub struct Filters {
     /// Only the jobs of this sweep, including those that were retried
     #[arg(long, value_name = "ID")]
     sweep: Option<String>,
+    /// Filter by part of the command line, or of the Python function's name
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = NonEmptyStringValueParser::new())]
+    command: Option<String>,
+    /// Filter by part of the path of an input file or a declared output
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    file: Option<String>,
     /// Filter by job kind
     #[arg(long)]
     kind: Option<String>,
@@ -33,7 +40,8 @@ pub struct Filters {
     /// Only jobs submitted before this timestamp, date or duration
     #[arg(long, value_name = "TIME", value_parser = time)]
     until: Option<Timestamp>,
-    /// Search by job ID, label (team=ocean), parameter value (european), or part of a name, kind or label
+    /// Search by job ID, label (team=ocean), parameter value (european), or part of a name, kind, label, owner,
+    /// command or file name
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
 }
@@ -63,6 +71,8 @@ impl Filters {
             ("name", self.name.clone().filter(|name| !name.ends_with('*'))),
             ("name_prefix", self.name.as_ref().and_then(|name| name.strip_suffix('*')).map(String::from)),
             ("owner", self.owner.clone().filter(|owner| owner != "*")),
+            ("command", self.command.clone()),
+            ("file", self.file.clone()),
             ("kind", self.kind.clone()),
             ("state", self.state.clone()),
             ("created_after", self.since.map(|since| since.to_string())),

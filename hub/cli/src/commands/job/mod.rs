@@ -45,7 +45,7 @@ pub enum Verb {
   forge job wait --label run=7 -o csv > results.csv")]
     Wait {
         /// Job or sweep IDs, name prefixes, or `last`
-        #[arg(required_unless_present_any = ["name", "owner", "labels", "sweep", "kind", "state", "since", "until", "search"])]
+        #[arg(required_unless_present = "Filters")]
         ids: Vec<String>,
         #[command(flatten)]
         filters: Filters,
@@ -187,6 +187,7 @@ pub enum Verb {
 #[command(after_help = "Examples:
   forge job list --state running
   forge job list --since yesterday --until today
+  forge job list --owner anna --command bwa --file sample7.fq
   forge job list --label team=ocean --since 2d
   forge job list --name strike --all -o csv > results.csv")]
 pub struct List {
