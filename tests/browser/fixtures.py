@@ -109,7 +109,7 @@ def add_commands(hub, option):
     jobs = [hub.submit("one-task", "command", {"argv": ["sh", "-c", "seq 100; echo warning >&2"]}, requirements=small)]
     for strike in (95, 100, 105):
         spec = {**option, "params": {**option["params"], "strike": strike}, "samples": 10_000}
-        jobs.append(hub.submit(f"strike-{strike}", "monte_carlo", spec, labels={"sweep": "s0123456789", "each.strike": str(strike)}))
+        jobs.append(hub.submit(f"strike-{strike}", "monte_carlo", spec, group="strikes", labels={"each.strike": str(strike)}))
     assert [hub.wait(job) for job in [hub.study, *jobs]] == ["failed"] + ["succeeded"] * len(jobs)
 
 

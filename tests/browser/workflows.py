@@ -138,8 +138,8 @@ def tasks_without_javascript(page, hub):
     page.get_by_role("button", name="Open").click()
     expect(page.locator("#stdout")).to_contain_text("fitting secant")
     page.get_by_role("link", name="Jobs", exact=True).click()
-    page.get_by_role("link", name="strike-95").click()
-    page.get_by_role("link", name="s0123456789", exact=True).click()
+    expect(page.get_by_role("link", name="strike-95")).to_have_count(0)
+    page.get_by_role("link", name="strikes", exact=True).click()
     expect(page.get_by_role("img", name="against strike")).to_be_visible()
 
 

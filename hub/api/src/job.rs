@@ -3,6 +3,7 @@
 use crate::dependency::JobDependency;
 use crate::explain::Reason;
 use crate::file::InputFile;
+use crate::group::{GroupSummary, Membership};
 use crate::remedy::Suggestion;
 use crate::resources::Resources;
 use crate::schema;
@@ -144,6 +145,9 @@ pub struct Job {
     pub owner_id: Option<String>,
     pub kind: String,
     pub name: Option<String>,
+    /// Absent if the job belongs to no group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<Membership>,
     #[schema(value_type = schema::JobState)]
     pub state: JobState,
     pub waiting_reason: Option<WaitingReason>,
@@ -208,6 +212,12 @@ pub struct WaitOutcome {
 }
 
 impl Job {
+    /// Returns the group that this job stands for in a collapsed list.
+    pub fn collapsed(&self) -> Option<(&Membership, &GroupSummary)> {
+        let group = self.group.as_ref()?;
+        Some((group, group.summary.as_ref()?))
+    }
+
     /// Builds the response to `POST /v1/jobs`. It depends only on the submission, so a retry gets identical bytes.
     pub fn at_submission(id: JobId, submitted: &JobSubmitted, at: Timestamp) -> Job {
         Job {
@@ -218,6 +228,7 @@ impl Job {
             owner_id: None,
             kind: submitted.kind.clone(),
             name: submitted.name.clone(),
+            group: submitted.group.as_ref().map(Membership::from),
             state: if submitted.after.is_empty() { JobState::Planning } else { JobState::Queued },
             waiting_reason: None,
             after: submitted.after.iter().map(JobDependency::from).collect(),
@@ -268,6 +279,8 @@ pub struct JobFilterParams {
     pub command: Option<String>,
     /// Part of the path of an input file or of a declared output, in any case.
     pub file: Option<String>,
+    /// Only the jobs of this group: its ID, or its name among the groups of `owner`, by default your own.
+    pub group: Option<String>,
     /// Only jobs whose label NAME has this value.
     #[param(rename = "label.NAME")]
     pub label: Option<String>,

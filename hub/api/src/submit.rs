@@ -31,6 +31,9 @@ request! {
         spec: Value = required(Type::Variants),
         /// Display name.
         name: Option<String> = optional(line("nightly")),
+        /// Add the job to your group of this name, one row in job lists. A group can be shown, cancelled and deleted
+        /// as a whole.
+        group: Option<String> = optional(formats::group_name()),
         /// Shard size in cells, the kind's smallest unit of work. Affects the plan, never the result.
         shard_cells: Option<u64> = optional(Type::Integer(1..=u64::MAX)),
         /// Constraints on the agents that may run the job.
@@ -216,6 +219,8 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
         kind: adapter.kind().into(),
         adapter_version: adapter.version(),
         name: request.name,
+        // The node that commits the submission fills in the owner.
+        group: request.group.map(|name| JobGroup { owner: UserId::default(), name }),
         labels: request.labels.into_iter().flatten().collect(),
         spec: checked.spec,
         shard_cells: request.shard_cells,
@@ -266,6 +271,9 @@ pub fn request_of(fact: &JobSubmitted) -> Map<String, Value> {
     request["spec"].as_object_mut().and_then(|spec| spec.remove("env_values"));
     if let Some(name) = &fact.name {
         request.insert("name".into(), name.as_str().into());
+    }
+    if let Some(group) = &fact.group {
+        request.insert("group".into(), group.name.as_str().into());
     }
     if !fact.labels.is_empty() {
         let labels = fact.labels.iter().map(|(name, value)| (name.clone(), Value::from(value.as_str())));

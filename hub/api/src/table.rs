@@ -1,18 +1,18 @@
-//! The table of a parameter study, whose rows are the tasks of a job or the jobs of a sweep.
+//! The table of a parameter study, whose rows are the tasks of a job or the jobs of a group.
 //!
 //! CSV, the terminal and the dashboard all show these columns: a row's ID, its parameters, its outcome, its results and
 //! its measurements.
 
 use crate::csv;
+use crate::group::{Group, GroupRow};
 use crate::job::JobState;
 use crate::readable::{binary_bytes, credits, rounded_to, span};
-use crate::sweep::{Sweep, SweepRow};
 use crate::task::{Cause, ColumnSource, Task, TaskSummary};
 use forge_adapters::command::number;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// Number of a sweep's results that are not [`Column::is_wide`].
+/// Number of a group's results that are not [`Column::is_wide`].
 const RESULTS_MAX: usize = 4;
 /// Significant digits of a readable [`Cell::Result`].
 const DIGITS: i32 = 6;
@@ -230,30 +230,39 @@ fn outputs(task: &Task) -> Option<Cell> {
     }
 }
 
-impl Table<SweepRow> {
-    /// Returns the table of a sweep's jobs.
-    pub fn of_sweep(sweep: &Sweep) -> Table<SweepRow> {
+impl Table<GroupRow> {
+    /// Returns the table of a group's jobs.
+    pub fn of_group(group: &Group) -> Table<GroupRow> {
         let mut table = Self(Vec::new());
         let status = Column::status;
         let measurement = Column::measurement;
         table.add(status("job", Some("JOB")), |row| Cell::of(&*row.job));
-        for name in sweep.parameters.clone() {
+        // The jobs of a sweep are told apart by their parameters.
+        if group.rows.iter().any(|row| row.params.is_empty()) {
+            let column = Column::new(Role::Parameter, "name".into(), "name", false);
+            table.add(Column { heading: Some("NAME".into()), label: "Name".into(), ..column }, |row| {
+                Cell::of(row.name.clone())
+            });
+        }
+        for name in group.parameters.clone() {
             let is_numeric =
-                sweep.rows.iter().filter_map(|row| row.params.get(&name)).all(|value| number(value).is_some());
+                group.rows.iter().filter_map(|row| row.params.get(&name)).all(|value| number(value).is_some());
             let column = Column::new(Role::Parameter, format!("params.{name}"), &name, is_numeric);
             table.add(column, move |row| Cell::of(row.params.get(&name).cloned()));
         }
         table.add(status("state", Some("STATE")), |row| Some(Cell::State(row.state.name())));
-        for (at, name) in sweep.results.iter().cloned().enumerate() {
+        for (at, name) in group.results.iter().cloned().enumerate() {
             let mut column = Column::new(Role::Result, format!("result.{name}"), &name, true);
             column.is_wide = at >= RESULTS_MAX;
             table.add(column, move |row| row.results.get(&name).copied().map(Cell::Result));
         }
         let spent = measurement("credits", "CREDITS", "Credits", "").wide();
-        table.add(spent, |row| Some(Cell::Credits(row.credits_spent.clone())));
+        if !group.unlimited {
+            table.add(spent, |row| Some(Cell::Credits(row.credits_spent.clone())));
+        }
         let elapsed = measurement("elapsed_ms", "ELAPSED", "Duration", "s").wide();
         table.add(elapsed, |row| row.elapsed_ms.map(Cell::DurationMs));
-        let has_errors = sweep.rows.iter().any(|row| row.recalled || row.state == JobState::Failed);
+        let has_errors = group.rows.iter().any(|row| row.recalled || row.state == JobState::Failed);
         table.add(status("error", has_errors.then_some("ERROR")), |row| {
             Cell::of(row.error.as_ref().map(|error| error.code.to_string()).or(row.recalled.then(|| "recalled".into())))
         });

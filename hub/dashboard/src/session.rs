@@ -109,8 +109,8 @@ impl FromRequestParts<Arc<Site>> for Session {
             Some(id) => api.get_if_allowed(format!("/v1/jobs/{id}")).await?,
             None => None,
         };
-        let of_sweep = project_of_sweep(&parts.uri);
-        let chosen = job.as_ref().map(|job| job.project.as_str()).or(of_sweep.as_deref());
+        let of_group = project_of_group(&parts.uri);
+        let chosen = job.as_ref().map(|job| job.project.as_str()).or(of_group.as_deref());
         let chosen = chosen.or(cookie(&parts.headers, &names.project)).or(key.project.as_deref());
         let is_chosen = |project: &Project| Some(project.id.as_str()) == chosen;
         // The selected project may be beyond the first page of the list.
@@ -178,9 +178,9 @@ fn job_of_page(path: &str) -> Option<JobId> {
     path.strip_prefix("/jobs/")?.split('/').next()?.parse().ok()
 }
 
-/// Returns the project that the URL of a sweep names. A sweep's ID is unique only within its project.
-fn project_of_sweep(uri: &Uri) -> Option<String> {
-    let query = uri.query().filter(|_| uri.path().starts_with("/sweeps/"))?;
+/// Returns the project that the URL of a group names. A group's ID is unique only within its project.
+fn project_of_group(uri: &Uri) -> Option<String> {
+    let query = uri.query().filter(|_| uri.path().starts_with("/groups/"))?;
     form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "project").map(|(_, id)| id.into_owned())
 }
 

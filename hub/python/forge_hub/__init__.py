@@ -11,6 +11,7 @@ from ._calls import Caller, CallOptions
 from ._client import Client
 from ._executor import Executor
 from ._filters import JobFilters
+from ._group import Group
 from ._job import Job
 from ._local import LocalClient, local
 from ._options import JobOptions, TaskOptions
@@ -45,6 +46,7 @@ __all__ = [
     "Executor",
     "ForgeError",
     "ForgeWarning",
+    "Group",
     "Histogram",
     "InvalidRequestError",
     "Job",

@@ -13,6 +13,7 @@ from . import _context, _display, _kinds, _pool, _run
 from ._calls import Caller, CallOptions
 from ._executor import Executor
 from ._filters import JobFilters, job_query
+from ._group import Group
 from ._host import Host
 from ._job import Job
 from ._options import JobOptions, TaskOptions
@@ -466,6 +467,10 @@ class Client:
         """Return the project's jobs that match all `JobFilters`, newest first. With ``limit=None``, return them all."""
         query = job_query(filters) | {"limit": min(limit or PAGE_ITEMS_MAX, PAGE_ITEMS_MAX)}
         return [self._attach(status) for status in itertools.islice(self._transport.items("/v1/jobs", query), limit)]
+
+    def group(self, group: str) -> Group:
+        """Return the jobs that were submitted with ``group=NAME``, by that name. A colleague's group needs its ID."""
+        return Group(self._transport, group, self._attach)
 
     def request(self, method: str, path: str, body: Any = None, **query: Any) -> Any:
         """Call any JSON endpoint of the REST API, with this client's retries, and return the parsed response.

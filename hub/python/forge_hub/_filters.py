@@ -15,6 +15,8 @@ class JobFilters(TypedDict, total=False):
     labels : mapping of str to str
     owner : str
         A user's name or ID, or ``"self"``.
+    group : str
+        A group's ID, or its name among the groups of `owner`, by default your own.
     command : str
         Part of the command line, or of the function's name.
     file : str
@@ -28,6 +30,7 @@ class JobFilters(TypedDict, total=False):
     name: str
     labels: Mapping[str, str]
     owner: str
+    group: str
     command: str
     file: str
     search: str

@@ -123,7 +123,7 @@ class Job(Generic[T]):
         Parameters
         ----------
         **options
-            What to change: the `TaskOptions` other than `verify`, `env` and `seed`.
+            What to change: the `TaskOptions` other than `group`, `verify`, `env` and `seed`.
         """
         body = _options.place(self._retry_request(), options, _options.RETRY_OPTIONS)
         body |= body.pop("spec", {})

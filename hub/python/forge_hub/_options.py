@@ -33,6 +33,8 @@ class JobOptions(TypedDict, total=False):
     Attributes
     ----------
     name : str
+    group : str
+        Add the job to your group of this name, which is one row in job lists. See `Client.group`.
     labels : mapping of str to str
     priority : int
         0 to 9, by default 5. Each step doubles the job's part of its owner's share.
@@ -63,6 +65,7 @@ class JobOptions(TypedDict, total=False):
     """
 
     name: str
+    group: str
     labels: Mapping[str, str]
     priority: int
     cpus: int | str
@@ -191,6 +194,7 @@ def _same(value: Any) -> Any:
 #: For each option, its path in the submission and the conversion of its value.
 _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "name": ("name", _same),
+    "group": ("group", _same),
     "labels": ("labels", _strings),
     "priority": ("priority", _same),
     "cpus": ("requirements.cpus", _same),
@@ -228,7 +232,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
 }
 OPTIONS = frozenset(_FIELDS)
 JOB_OPTIONS = JobOptions.__optional_keys__
-RETRY_OPTIONS = OPTIONS - {"verify", "env", "seed", "open", "image", "conda"}
+RETRY_OPTIONS = OPTIONS - {"group", "verify", "env", "seed", "open", "image", "conda"}
 UPDATE_OPTIONS = {"name", "labels", "priority"} | {name for name in OPTIONS if _FIELDS[name][0].startswith("limits.")}
 
 

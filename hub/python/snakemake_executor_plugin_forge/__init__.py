@@ -68,6 +68,8 @@ class Executor(RealExecutor):
         self._threads, self._lock = ThreadPoolExecutor(JOBS_MAX), threading.Lock()
         self._processes: set[subprocess.Popen[bytes]] = set()
         self._is_cancelled = False
+        # Each run of the workflow is a group of its own.
+        self._group = f"{Path.cwd().name[:32] or 'snakemake'}-{os.urandom(4).hex()}"
 
     def _check_hub(self) -> None:
         """Fail if the hub cannot be reached at the start, when a wrong URL is likelier than an outage."""
@@ -95,7 +97,7 @@ class Executor(RealExecutor):
         self.report_job_submission(info)
         try:
             task = self._new_task(job, Path(tempfile.mkdtemp(dir=self._folder.name)), self.executor_settings.options)
-            options = [*task.options(), *self._software(task), *(f"--env={name}" for name in self.envvars())]
+            options = [*task.options(self._group), *self._software(task), *(f"--env={name}" for name in self.envvars())]
             options += task.prepare(self._sources, self._spawn_arguments(job) if task.needs_snakemake else [])
         except (WorkflowError, OSError) as error:
             self.report_job_error(info, str(error))

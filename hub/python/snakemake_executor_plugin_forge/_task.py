@@ -102,11 +102,12 @@ class Task:
             return "--conda", pins if os.path.exists(pins) else str(self._workflow.sourcecache.get_path(conda.file))
         return ("--image", job.container_img_url) if job.container_img_url else ()
 
-    def options(self) -> Iterator[str]:
+    def options(self, group: str) -> Iterator[str]:
         """Yield the options of `forge run`, other than the software."""
         job, known = self._job, {name: value for name, value in self._job.resources.items() if isinstance(value, int)}
         wildcards = {} if job.is_group() else job.wildcards_dict
         own = {"--name": " ".join([job.name, *wildcards.values()])[:60], "--cpus": str(max(job.threads, 1))}
+        own["--group"] = group
         if "mem_mb" in known:
             own["--memory"] = f"{max(known['mem_mb'], MEMORY_MB_MIN[self.needs_snakemake])}MB"
         if known.get("disk_mb") and any(map(self._declares_disk, self._members)):

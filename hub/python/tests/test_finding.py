@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from forge_hub import Client
+from forge_hub import Client, ConflictError, NotFoundError
 
 
 def test_finished_job_is_labelled_and_found(hub: Client) -> None:
@@ -18,3 +18,18 @@ def test_finished_job_is_labelled_and_found(hub: Client) -> None:
     assert [found.id for found in hub.jobs(owner="self", command="rare_func", labels={"paper": "2027"})] == [job.id]
     with pytest.raises(TypeError, match="unknown filter `user`"):
         hub.jobs(user="anna")  # type: ignore[call-arg]
+
+
+def test_group_is_cancelled_and_deleted_as_one(hub: Client) -> None:
+    done = hub.map_async(abs, [-1], group="fits").wait()
+    waiting = hub.run(["true"], group="fits", regions="nowhere", allow_wait=True)
+    group = hub.group("fits")
+    assert [job.id for job in group.jobs()] == [done.id, waiting.id]
+    with pytest.raises(ConflictError, match="1 active job"):
+        group.delete()
+    group.cancel()
+    assert group.counts() == {"succeeded": 1, "cancelled": 1}
+    group.delete()
+    for name in ("fits", ""):
+        with pytest.raises(NotFoundError):
+            hub.group(name)

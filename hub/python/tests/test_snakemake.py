@@ -101,6 +101,9 @@ def test_rules_get_their_software_resources_and_files(lab, tmp_path_factory):
 
     lab.sh(f"{SNAKEMAKE} -- broken", 1)
     assert Path("logs/broken").read_text() == "why\n" and not Path("half").exists()
+    newest = json.loads(lab.sh("forge jobs --limit 3 -o json"))["data"]
+    broken, gather, contained = (job["group"]["id"] for job in newest)
+    assert broken != gather == contained, "each run should be one group"
 
 
 def test_new_workflow_does_not_wait_for_an_unreachable_hub(lab):

@@ -78,6 +78,14 @@ named! {
     }
 }
 
+/// The group that a job belongs to. Each user has their own groups, so a colleague's job can never be among them.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct JobGroup {
+    /// The user who submits the job.
+    pub owner: UserId,
+    pub name: String,
+}
+
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct JobSubmitted {
     pub project: ProjectId,
@@ -85,6 +93,7 @@ pub struct JobSubmitted {
     /// Version of the adapter that plans, checks and reduces the job.
     pub adapter_version: u16,
     pub name: Option<String>,
+    pub group: Option<JobGroup>,
     /// Sorted by key, with unique keys.
     pub labels: Vec<(String, String)>,
     /// Canonical JSON with all defaults filled in.

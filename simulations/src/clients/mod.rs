@@ -174,6 +174,10 @@ impl Client {
         };
         let mut job = submission(kind, &spec, shard_cells);
         job.name = Some(format!("job {number} of client {}", self.number));
+        // Every other job is in a group, and now and then it is somebody else's.
+        let user = self.oracle.read(|world| world.tenants.user_of(origin("").key)).unwrap_or_default();
+        let owner = UserId(user.0 + u64::from(number % 16 == 10));
+        job.group = number.is_multiple_of(2).then(|| JobGroup { owner, name: format!("group {}", self.number) });
         job.priority = rng.below(10) as u8;
         job.verify = match number % 8 {
             3 => Some(Verify::Adaptive { assurance: Assurance::High }),

@@ -16,6 +16,7 @@ mod earnings_within_payments;
 mod every_job_ends;
 mod files_match_blobs;
 mod files_read_back;
+mod groups_have_one_owner;
 mod hub_trouble_costs_nothing;
 mod idempotent_submissions;
 mod job_limits_are_exact;
@@ -146,6 +147,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(earnings_within_payments::EarningsWithinPayments::default()),
         Box::new(charges_within_quote::ChargesWithinQuote::default()),
         Box::new(jobs_keep_their_prices::JobsKeepTheirPrices::default()),
+        Box::new(groups_have_one_owner::GroupsHaveOneOwner),
         Box::new(one_final_result::OneFinalResult::default()),
         Box::new(one_outcome_per_task::OneOutcomePerTask::default()),
         Box::new(no_success_lost::NoSuccessLost::default()),

@@ -1,4 +1,4 @@
-//! The dashboard's pages for command jobs, sweeps and dependencies.
+//! The dashboard's pages for command jobs, groups and dependencies.
 
 use super::dashboard::{Browser, values};
 use forge_tests::*;
@@ -58,49 +58,53 @@ async fn command_is_tabulated_plotted_and_retried_without_trusting_its_output() 
 }
 
 #[tokio::test]
-async fn jobs_link_to_their_sweep_and_their_dependencies() {
+async fn jobs_link_to_their_group_and_their_dependencies() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let mut ids = Vec::new();
     for size in ["10", "9"] {
         let mut body = null_job(1, 0);
-        body["labels"] = json!({"sweep": "s01", "each.size": size});
+        body["group"] = "s01".into();
+        body["labels"] = json!({"each.size": size});
         body["after"] = ids.iter().map(|id| json!({"job": id})).collect();
         ids.push(Job::submit(&client, body).await.id);
     }
+    let page = format!("/groups/{}", super::groups::id_of(&client, "s01").await);
     let browser = Browser::log_in(&client).await;
     let waiting = browser.get(&format!("/jobs/{}", ids[1])).await.text;
     assert!(
         waiting.contains("Waiting for 1 of 1") && waiting.contains(&format!("id=\"after-{}\"", ids[0])),
         "{waiting}"
     );
-    assert!(values(&waiting, "href").contains(&"/sweeps/s01".into()), "{waiting}");
+    assert!(values(&waiting, "href").contains(&page), "{waiting}");
     let clone = browser.get(&format!("/jobs/new?from={}", ids[1])).await.text;
     assert!(clone.contains(&format!("name=\"after\" value=\"{}\"", ids[0])) && !clone.contains("s01"), "{clone}");
 
-    assert_eq!(rows(&browser.get("/sweeps/s01?sort=params.size").await.text), [&*ids[1], &*ids[0]]);
-    assert!(browser.get("/sweeps/s01/jobs.csv").await.text.starts_with("job,size,state,"));
+    assert_eq!(rows(&browser.get(&format!("{page}?sort=params.size")).await.text), [&*ids[1], &*ids[0]]);
+    assert!(browser.get(&format!("{page}/jobs.csv")).await.text.starts_with("job,size,state,"));
     let other = cluster.project("other").await;
-    assert_eq!(browser.get(&format!("/sweeps/s01?project={other}")).await.status, 404);
+    assert_eq!(browser.get(&format!("{page}?project={other}")).await.status, 404);
 }
 
 #[tokio::test]
-async fn sweep_is_cancelled_and_retried_as_a_whole() {
+async fn group_is_cancelled_and_retried_as_a_whole() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     for size in ["1", "2"] {
         let mut body = null_job(1, 0);
-        body["labels"] = json!({"sweep": "s01", "each.size": size});
+        body["group"] = "s01".into();
+        body["labels"] = json!({"each.size": size});
         Job::submit(&client, body).await;
     }
+    let page = format!("/groups/{}", super::groups::id_of(&client, "s01").await);
     let browser = Browser::log_in(&client).await;
     for (verb, cancelled) in [("cancel", json!(2)), ("retry", json!(null))] {
-        let mut actions = values(&browser.get("/sweeps/s01").await.text, "action");
-        actions.retain(|action| action.starts_with("/sweeps/s01/"));
-        assert_eq!(actions, [format!("/sweeps/s01/{verb}")]);
+        let mut actions = values(&browser.get(&page).await.text, "action");
+        actions.retain(|action| action.starts_with(&page));
+        assert_eq!(actions[0], format!("{page}/{verb}"));
         let sent = browser.send(Method::POST, &actions[0], &[("origin", &*client.url)], "").await;
-        assert_eq!((sent.status, &*sent.location), (303, "/sweeps/s01"), "{}", sent.text);
-        let sweep = client.get("/v1/sweeps/s01").await.is(200).json();
-        assert!(sweep["by_state"]["cancelled"] == cancelled && sweep["size"] == 2, "{sweep}");
+        assert_eq!((sent.status, &*sent.location), (303, &*page), "{}", sent.text);
+        let group = client.get(&format!("/v1{page}")).await.is(200).json();
+        assert!(group["by_state"]["cancelled"] == cancelled && group["size"] == 2, "{group}");
     }
 }

@@ -36,6 +36,14 @@ pub fn line(example: &'static str) -> Type {
     format("1 to 255 bytes without control characters", example, keywords, |s| !s.is_empty() && is_short_line(s))
 }
 
+/// The name of a group, which must not be mistaken for an ID.
+pub fn group_name() -> Type {
+    let keywords = json!({"minLength": 1, "maxLength": NAME_BYTES_MAX, "pattern": SINGLE_LINE});
+    format("a group's name rather than its ID, of 1 to 255 bytes", "nightly", keywords, |s| {
+        !s.is_empty() && is_short_line(s) && s.parse::<crate::group::GroupId>().is_err()
+    })
+}
+
 /// Job labels. With `nullable`, a null value is allowed and removes the label.
 pub fn labels(nullable: bool) -> Type {
     let keywords = json!({"maxLength": NAME_BYTES_MAX, "pattern": SINGLE_LINE});

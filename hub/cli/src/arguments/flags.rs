@@ -95,6 +95,7 @@ impl Flag {
             Type::Map(_) => (if *removes { "K" } else { "K=V" }, " (repeatable)".into()),
             Type::List(..) => ("NAME", " (repeatable)".into()),
             Type::Enum(values) => ("NAME", format!(": {}", values.join(", "))),
+            _ if name == "group" => ("NAME", String::new()),
             _ if name == "gpu" => ("GPU", ", or a count".into()),
             _ if field.is_duration() => ("DURATION", ", e.g. 90s or 2h".into()),
             _ if field.unit == "bytes" => ("SIZE", if self.is_reservation() { ", e.g. 4GiB" } else { "" }.into()),

@@ -1,6 +1,6 @@
 //! `forge job delete`, `forge project delete` and `forge project retention`.
 
-use crate::jobs::sweep;
+use crate::jobs::group;
 use crate::session::{Session, ids};
 use crate::submission::input_files;
 use crate::terminal::fail::{CONFLICT, CommandResult, Failure, NOT_FOUND};
@@ -25,43 +25,39 @@ struct Deleted<'a> {
 /// Deletes the object `id` of a REST resource, and prints its ID.
 pub async fn delete(session: &Session, resource: &str, id: &str) -> Result<(), Failure> {
     session.client.send(Request::delete(format!("/v1/{resource}/{id}"))).await?;
+    print_deleted(session, id);
+    Ok(())
+}
+
+fn print_deleted(session: &Session, id: &str) {
     match session.global.output {
         format if format.is_json() => output::json(&Deleted { deleted: id }),
         format if format.is_table() => output::out(&format!("deleted {id}\n")),
         _ => output::out(&format!("{id}\n")),
     }
-    Ok(())
 }
 
-/// Deletes jobs and sweeps, the latter including the jobs that were retried.
-pub async fn jobs_and_sweeps(session: &Session, names: Vec<String>, with_inputs: bool) -> CommandResult {
-    let mut jobs = Vec::new();
-    for name in names {
-        if !ids::is_sweep(&name) {
-            jobs.push(name);
-            continue;
-        }
-        let sweep = sweep::get(&session.client, &name).await?.into_inner();
-        if let active @ 1.. = sweep.active_count() {
-            let detail = format!("sweep {name} has {}", counted(active, "active job"));
-            let failure = Failure::new(CONFLICT, forge_api::Code::InvalidTransition.name(), detail);
-            return Err(failure.with_fix(format!("wait for it, or run `forge job cancel {name}`")));
-        }
-        jobs.extend(sweep.rows.into_iter().flat_map(|row| row.replaces.into_iter().chain([row.job])));
-    }
-    self::jobs(session, &jobs, with_inputs).await
-}
-
-/// Deletes jobs and, `with_inputs`, those of their inputs that nothing else holds.
-pub async fn jobs(session: &Session, names: &[String], with_inputs: bool) -> CommandResult {
+/// Deletes jobs and groups by their IDs and, `with_inputs`, those of their inputs that nothing else holds.
+pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> CommandResult {
     let client = &session.client;
     let format = session.global.output;
+    let get = async |id: &str| client.json::<Body<Job>>(Request::get(format!("/v1/jobs/{id}"))).await;
+    // A group is represented by its row in a collapsed list.
     let mut jobs: Vec<Body<Job>> = Vec::new();
-    for name in names {
-        let id = ids::JOB.find(client, name).await?;
-        if jobs.iter().all(|job| job.id != id) {
-            let job: Body<Job> = client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
-            jobs.push(job);
+    let mut files = Vec::new();
+    let mut seen = BTreeSet::new();
+    for id in targets.iter().filter(|id| seen.insert(*id)) {
+        if !ids::is_group(id) {
+            let job = get(id).await?;
+            files.extend(job.inputs.clone());
+            jobs.extend(job.group.as_ref().is_none_or(|group| !targets.contains(&group.id)).then_some(job));
+            continue;
+        }
+        jobs.extend(group::row(client, id).await?.data);
+        if with_inputs {
+            for member in client.list::<Job>(&format!("/v1/jobs?group={id}"), usize::MAX).await?.data {
+                files.extend(get(&member.id).await?.into_inner().inputs);
+            }
         }
     }
     if let Some([one, other]) = jobs.windows(2).find(|pair| pair[0].project != pair[1].project) {
@@ -74,13 +70,14 @@ pub async fn jobs(session: &Session, names: &[String], with_inputs: bool) -> Com
         client.select_project(&job.project);
     }
     let mut listed = join(jobs.iter().take(NAMED_JOBS_MAX), ", ", |job| match &job.name {
+        _ if job.collapsed().is_some() => group::describe(job),
         Some(name) => format!("{} \"{name}\"", job.id),
         None => job.id.clone(),
     });
     if jobs.len() > NAMED_JOBS_MAX {
         listed += &format!(" and {} more", jobs.len() - NAMED_JOBS_MAX);
     }
-    let named = jobs.iter().flat_map(|job| &job.inputs).filter(|input| input.bytes.is_some());
+    let named = files.iter().filter(|input| input.bytes.is_some());
     let mut inputs: BTreeSet<String> = named.clone().map(|input| input.digest.clone()).collect();
     let mut files = "results, outputs and the files that were submitted with them".to_string();
     if with_inputs {
@@ -91,7 +88,13 @@ pub async fn jobs(session: &Session, names: &[String], with_inputs: bool) -> Com
     }
     confirm(session.global.yes, &format!("Delete {listed}, including {files}"))?;
     for job in &jobs {
-        delete(session, "jobs", &job.id).await?;
+        match job.collapsed() {
+            Some((group, _)) => {
+                group::change(client, || Request::delete(format!("/v1/groups/{}", group.id))).await?;
+                print_deleted(session, &group.id);
+            }
+            None => delete(session, "jobs", &job.id).await?,
+        }
     }
     if !with_inputs {
         return Ok(0);

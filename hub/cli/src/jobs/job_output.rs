@@ -13,7 +13,7 @@ use forge_api::submit::limit_fields;
 use forge_api::text::time;
 use forge_client::Body;
 use forge_event::Timestamp;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 /// Line width at which parameters are wrapped.
@@ -60,6 +60,7 @@ const DETAILS: &[Column<View>] = &[
     field!("job", job.id),
     column("name", |view| view.job.name.clone().unwrap_or_default()),
     column("owner", |view| view.job.owner.clone().unwrap_or_default()),
+    column("group", |view| join(&view.job.group, "", |group| format!("{} ({})", group.name, group.id))),
     column("labels", labels),
     field!("kind", job.kind),
     column("command", |view| join(command_output::spec(&view.job), "", |spec| command_output::command(&spec))),
@@ -107,20 +108,75 @@ const DETAILS: &[Column<View>] = &[
     wide(field!("last event", job.updated_index)),
 ];
 
-const LIST: &[Column<View>] = &[
-    field!("ID", job.id),
-    field!("NAME", job.name),
-    field!("OWNER", job.owner),
-    field!("KIND", job.kind),
-    with_symbol(field!("STATE", job.state)),
-    column("PROGRESS", percent),
-    column("RESULT", |view| outcome(&view.job)),
-    wide_if(column("CREDITS", |view| credits(&view.job.credits.spent)), |view| view.job.credits.unlimited),
-    column("AGE", |view| ago(ms_since(&view.job.created_at, view.now))),
-    wide(column("LABELS", labels)),
-    wide(column("SHARDS", |view| format!("{}/{}", view.job.progress.verified, view.job.progress.planned))),
-    wide(field!("SUBMITTED", job.created_at)),
-    wide(column("PROJECT", project)),
+/// A line of a list, which stands for a job or for its whole group. Serializes as the job alone.
+struct Row {
+    view: View,
+    id: String,
+    name: Option<String>,
+    kind: String,
+    state: JobState,
+    percent: u64,
+    outcome: String,
+    credits_spent: String,
+    created_at: String,
+    labels: String,
+    shards: String,
+}
+
+impl Serialize for Row {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.view.serialize(serializer)
+    }
+}
+
+impl Row {
+    fn of(view: View) -> Row {
+        let job = &view.job;
+        match job.collapsed() {
+            Some((group, summary)) => Row {
+                id: group.id.clone(),
+                name: Some(group.name.clone()),
+                kind: "group".into(),
+                state: summary.state(),
+                percent: summary.percent(),
+                outcome: summary.to_string(),
+                credits_spent: credits(&summary.credits_spent),
+                created_at: summary.created_at.clone(),
+                labels: String::new(),
+                shards: NONE.into(),
+                view,
+            },
+            None => Row {
+                id: job.id.clone(),
+                name: job.name.clone(),
+                kind: job.kind.clone(),
+                state: job.state,
+                percent: job.progress.percent,
+                outcome: outcome(job),
+                credits_spent: credits(&job.credits.spent),
+                created_at: job.created_at.clone(),
+                labels: labels(&view),
+                shards: format!("{}/{}", job.progress.verified, job.progress.planned),
+                view,
+            },
+        }
+    }
+}
+
+const LIST: &[Column<Row>] = &[
+    field!("ID", id),
+    field!("NAME", name),
+    field!("OWNER", view.job.owner),
+    field!("KIND", kind),
+    with_symbol(field!("STATE", state)),
+    column("PROGRESS", |row| format!("{}%", row.percent)),
+    field!("RESULT", outcome),
+    wide_if(field!("CREDITS", credits_spent), |row| row.view.job.credits.unlimited),
+    column("AGE", |row| ago(ms_since(&row.created_at, row.view.now))),
+    wide(field!("LABELS", labels)),
+    wide(field!("SHARDS", shards)),
+    wide(field!("SUBMITTED", created_at)),
+    wide(column("PROJECT", |row| project(&row.view))),
 ];
 
 pub fn print(session: &Session, job: &Body<Job>) {
@@ -148,7 +204,7 @@ pub fn print_list(session: &Session, page: &Page<Body<Job>>) {
     if session.global.output == Format::Csv {
         return output::out(&format!("{}{}", csv::JOB_HEADING, join(&page.data, "", |job| csv::job_row(job))));
     }
-    let rows: Vec<View> = page.data.iter().map(|job| View::new(session, job)).collect();
+    let rows: Vec<Row> = page.data.iter().map(|job| Row::of(View::new(session, job))).collect();
     output::list(session.global.output, page, &rows, LIST);
 }
 

@@ -1,12 +1,12 @@
-//! Follows, shows and saves jobs that exist, with their tasks and sweeps.
+//! Follows, shows and saves jobs that exist, with their tasks and groups.
 
 pub mod command_output;
 pub mod diagnosis;
 pub mod explain;
+pub mod group;
 pub mod job_output;
 pub mod results;
 pub mod save;
-pub mod sweep;
 mod table;
 pub mod tasks;
 pub mod wait_all;

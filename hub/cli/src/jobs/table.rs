@@ -1,4 +1,4 @@
-//! Formats the table of a job's tasks or of a sweep's jobs, as its rows arrive.
+//! Formats the table of a job's tasks or of a group's jobs, as its rows arrive.
 
 use crate::terminal::output::{self, Format, NONE, join};
 use forge_api::table::{Cell, Table};

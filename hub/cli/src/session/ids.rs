@@ -2,10 +2,12 @@
 //!
 //! Only an ID can refer to somebody else's job.
 
-use crate::terminal::fail::Failure;
+use crate::terminal::fail::{Failure, NOT_FOUND};
 use crate::terminal::output::join;
+use forge_api::group::GroupId;
+use forge_api::job::Job;
 use forge_client::{Client, path};
-use forge_event::{Digest, ShardId};
+use forge_event::ShardId;
 use serde::Deserialize;
 
 /// Maximum number of candidates listed for an ambiguous name.
@@ -13,17 +15,27 @@ const CANDIDATES_MAX: usize = 10;
 /// How many of the newest objects are searched for a name to suggest.
 const SUGGESTED_FROM_MAX: usize = 200;
 
-/// Number of random bytes in a sweep's ID, which is `s` followed by their hex digits.
-const SWEEP_ID_BYTES: usize = 5;
-
-/// Returns the ID of the sweep that a command submits. Repeating the command with its idempotency key continues the sweep.
-pub fn sweep(idempotency_key: &str) -> String {
-    format!("s{}", forge_event::digest::hex(&Digest::of(idempotency_key.as_bytes()).0[..SWEEP_ID_BYTES]))
+pub fn is_group(text: &str) -> bool {
+    text.parse::<GroupId>().is_ok()
 }
 
-pub fn is_sweep(text: &str) -> bool {
-    let is_hex = |digits: &str| digits.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
-    text.strip_prefix('s').is_some_and(|digits| digits.len() == 2 * SWEEP_ID_BYTES && is_hex(digits))
+/// Resolves an argument that can be a job or a group. A name means a group only if no job has it.
+pub async fn job_or_group(client: &Client, text: &str) -> Result<String, Failure> {
+    if is_group(text) {
+        return Ok(text.into());
+    }
+    or_group(client, text, JOB.find(client, text).await).await
+}
+
+/// Falls back on the caller's group that is named `text`, if no job was `found`.
+pub async fn or_group(client: &Client, text: &str, found: Result<String, Failure>) -> Result<String, Failure> {
+    match found {
+        Err(missing) if missing.exit == NOT_FOUND => {
+            let newest = client.list::<Job>(&path("/v1/jobs", &[("group", Some(text.into()))]), 1).await?.data.pop();
+            newest.and_then(|job| job.into_inner().group).map(|group| group.id).ok_or(missing)
+        }
+        found => found,
+    }
 }
 
 /// A REST resource whose objects can be looked up.
@@ -71,9 +83,9 @@ impl Resource {
         if text.trim().is_empty() {
             return Err(Failure::usage(format!("the {name}'s name or ID is empty")));
         }
-        if is_job && is_sweep(text) {
-            let fix = format!("name one of the jobs in `forge jobs --sweep {text}`");
-            return Err(Failure::usage(format!("{text} is a sweep, but this needs a single job")).with_fix(fix));
+        if is_job && is_group(text) {
+            let fix = format!("name one of the jobs in `forge jobs --group {text}`");
+            return Err(Failure::usage(format!("{text} is a group, but this needs a single job")).with_fix(fix));
         }
         let newest = async |filter: &str, value: Option<&str>, count: usize| {
             let path = path(

@@ -1,6 +1,6 @@
 //! `--after`, which `forge submit`, `forge run` and `forge job retry` share.
 
-use crate::jobs::sweep;
+use crate::jobs::group;
 use crate::session::ids;
 use crate::terminal::fail::{AUTH, Failure, NOT_FOUND, USAGE};
 use clap::Args;
@@ -10,8 +10,8 @@ use forge_client::{Client, Request};
 
 #[derive(Args, Default)]
 pub struct After {
-    /// Start once this job or sweep has succeeded (repeatable); a command finds its output files in FOLDER, which
-    /// defaults to its ID and may be `.`, or empty for no files
+    /// Start once this job or group has succeeded (repeatable); its output files are in FOLDER (default: its ID; empty
+    /// for none)
     #[arg(long = "after", value_name = "JOB[=FOLDER]")]
     after: Vec<String>,
     /// Like --after, but if that job fails, go on with what succeeded
@@ -22,14 +22,14 @@ pub struct After {
 impl After {
     /// Looks up the jobs, and returns the `after` field of a submission, or `None` if there are none.
     ///
-    /// A sweep stands for all of its jobs, each with a subfolder that is named after it.
+    /// A group stands for all of its jobs, each with a subfolder that is named after it.
     pub async fn resolve(&self, client: &Client) -> Result<Option<Vec<DependencyRequest>>, Failure> {
         let mut dependencies = Vec::new();
         let lenient = self.after_any.iter().map(|text| (text, Some(true)));
         for (text, accepts_failure) in self.after.iter().map(|text| (text, None)).chain(lenient) {
             let (name, folder) = split(text);
-            if !ids::is_sweep(name) {
-                let job = ids::JOB.find(client, name).await?;
+            let job = ids::job_or_group(client, name).await?;
+            if !ids::is_group(&job) {
                 if accepts_failure.is_none() {
                     check_can_succeed(client, &job).await?;
                 }
@@ -41,16 +41,16 @@ impl After {
                 });
                 continue;
             }
-            let sweep = sweep::get(client, name).await?.into_inner();
-            if let Some(shortfall) = sweep::shortfall(&sweep) {
+            let group = group::get(client, &job).await?.into_inner();
+            if let Some(shortfall) = group::shortfall(&group) {
                 let fix = "submit the rest, or name each job with its own `--after`";
-                return Err(Failure::usage(format!("sweep {name} is incomplete: {shortfall}")).with_fix(fix));
+                return Err(Failure::usage(format!("group {name} is incomplete: {shortfall}")).with_fix(fix));
             }
-            if let Some(row) = sweep.rows.iter().find(|row| is_unsuccessful(row.state) && accepts_failure.is_none()) {
+            if let Some(row) = group.rows.iter().find(|row| is_unsuccessful(row.state) && accepts_failure.is_none()) {
                 let fix = format!("run `forge job retry {name}`, then repeat this command");
-                return Err(dependency_failed(&format!("{} of sweep {name}", row.job), row.state).with_fix(fix));
+                return Err(dependency_failed(&format!("{} of group {name}", row.job), row.state).with_fix(fix));
             }
-            dependencies.extend(sweep.rows.into_iter().map(|row| {
+            dependencies.extend(group.rows.into_iter().map(|row| {
                 let folder = folder.map(|folder| subfolder(folder, &row.job));
                 DependencyRequest { job: row.job, folder, accepts_failure, reuse: None }
             }));

@@ -1,25 +1,27 @@
-//! Validates, previews and submits the jobs of a sweep.
+//! Validates, previews and submits the jobs of a sweep, which form a group.
 
 use super::grid::{self, Combination};
 use super::submit::Submit;
-use crate::jobs::sweep::{REQUESTS_MAX, table};
-use crate::session::{Session, ids};
+use crate::jobs::group::{REQUESTS_MAX, table};
+use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED};
 use crate::terminal::output::{self, Column, column, field, wide, wide_if};
 use crate::terminal::progress::Progress;
 use crate::terminal::retry_command::retry_command;
+use forge_api::group::{Group, SIZE_LABEL};
 use forge_api::job::Job;
 use forge_api::plan::Plan;
 use forge_api::readable::counted;
-use forge_api::sweep::{LABEL, SIZE_LABEL, Sweep};
 use forge_client::{Body, Request};
-
+use forge_event::Digest;
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// How much of the jobs' name becomes part of their group's.
+const NAME_CHARS_MAX: usize = 32;
 /// How long a submission is retried. A large sweep has to wait until the project may have more open jobs.
 const RETRY_FOR: Duration = Duration::from_secs(600);
 
@@ -42,8 +44,14 @@ const PLANS: &[Column<Member>] = &[
     column("WARNINGS", |member| member.plan.warnings.join("; ")),
 ];
 
+/// Returns a name for a new group. Repeating the command with its idempotency key continues that group.
+fn group_name(body: &Value, idempotency_key: &str) -> String {
+    let start: String = body["name"].as_str().unwrap_or("sweep").chars().take(NAME_CHARS_MAX).collect();
+    format!("{start}-{}", &Digest::of(idempotency_key.as_bytes()).hex()[..10])
+}
+
 /// Uploads the inputs of all jobs, and has the hub plan each of them without submitting it.
-async fn validate(session: &Session, request: &Submit, id: &str) -> Result<Vec<Member>, Failure> {
+async fn validate(session: &Session, request: &Submit) -> Result<Vec<Member>, Failure> {
     if request.expect_plan.is_some() {
         return Err(Failure::usage("`--expect-plan` cannot be combined with `--each`: each job has its own plan"));
     }
@@ -60,8 +68,10 @@ async fn validate(session: &Session, request: &Submit, id: &str) -> Result<Vec<M
     }
 
     let check = async |(at, (combination, mut body)): (usize, (Combination, Value))| {
-        let group = [(LABEL.to_owned(), id.to_owned()), (SIZE_LABEL.to_owned(), size.to_string())];
-        for (name, value) in group.into_iter().chain(combination.labels()) {
+        if body["group"].is_null() {
+            body["group"] = group_name(&body, session.client.idempotency_key()).into();
+        }
+        for (name, value) in [(SIZE_LABEL.to_owned(), size.to_string())].into_iter().chain(combination.labels()) {
             if !(body["labels"].is_object() || body["labels"].is_null()) || !body["labels"][&name].is_null() {
                 return Err(Failure::usage(format!("a sweep sets the label `{name}` itself")).with_fix("remove it"));
             }
@@ -79,7 +89,7 @@ async fn validate(session: &Session, request: &Submit, id: &str) -> Result<Vec<M
 
 /// `forge job plan --each`
 pub async fn plan(session: &Session, request: &Submit) -> CommandResult {
-    let members = validate(session, request, &ids::sweep(session.client.idempotency_key())).await?;
+    let members = validate(session, request).await?;
     output::list(session.global.output, &BTreeMap::from([("data", &members)]), &members, PLANS);
     Ok(0)
 }
@@ -87,8 +97,7 @@ pub async fn plan(session: &Session, request: &Submit) -> CommandResult {
 /// `forge submit --each`
 pub async fn submit(session: &Session, request: &Submit) -> CommandResult {
     let format = session.global.output;
-    let id = ids::sweep(session.client.idempotency_key());
-    let members = validate(session, request, &id).await?;
+    let members = validate(session, request).await?;
     if request.should_wait() {
         session.stay_with_job();
     }
@@ -101,16 +110,21 @@ pub async fn submit(session: &Session, request: &Submit) -> CommandResult {
         outcome = submit_all(session, &members, &mut jobs, &mut progress) => outcome,
     };
     progress.clear();
+    // Until a job has been accepted, only the group's name is known.
+    let id = match jobs.first().and_then(|job| job.group.as_ref()) {
+        Some(group) => group.id.clone(),
+        None => output::join(members.first(), "", |member| output::text(&member.body["group"])),
+    };
     if let Err(failure) = outcome {
         return Err(incomplete(session, request.with_fixes(failure, format), &id, &members, &jobs));
     }
     if request.should_wait() {
-        output::hint(format, &format!("submitted sweep {id} with {}", counted(jobs.len() as u64, "job")));
-        return crate::jobs::sweep::wait(session, &id, request.save.as_deref()).await;
+        output::hint(format, &format!("submitted group {id} with {}", counted(jobs.len() as u64, "job")));
+        return crate::jobs::group::wait(session, &id, request.save.as_deref()).await;
     }
     let as_of_index = jobs.iter().map(|job| job.created_index).max().unwrap_or_default();
-    let sweep = Sweep::of(&id, jobs.into_iter().map(|job| (job, Vec::new())).collect(), as_of_index);
-    table::print(format, &sweep, &sweep);
+    let group = Group::of(jobs.into_iter().map(|job| (job, Vec::new())).collect(), as_of_index);
+    table::print(format, &group, &group);
     output::hint(format, &format!("wait for the results with `forge job wait {id}`"));
     Ok(0)
 }
@@ -140,13 +154,13 @@ fn incomplete(session: &Session, failure: Failure, id: &str, members: &[Member],
     }
     let next = members.get(jobs.len()).map(|member| member.combination.to_string()).unwrap_or_default();
     let context = format!(
-        "sweep {id} has the first {} of its {} jobs, and the next one ({next}) {}",
+        "group {id} has the first {} of its {} jobs, and the next one ({next}) {}",
         jobs.len(),
         members.len(),
         if is_unknown { "may have been submitted" } else { "was not submitted" }
     );
     let key = session.client.idempotency_key();
     let resume = format!("submit the rest with: {}", retry_command(key));
-    let others = format!("list its jobs with `forge jobs --sweep {id}`, or cancel them with `forge job cancel {id}`");
+    let others = format!("list its jobs with `forge jobs --group {id}`, or cancel them with `forge job cancel {id}`");
     failure.with_context(&context).with_fix(others).with_retry_command(key, resume)
 }

@@ -23,3 +23,25 @@ fn job_is_found_by_its_command_and_its_files() {
     // An unset shell variable must not select every job.
     home.run(&["job", "cancel", "--file", ""]).with(2);
 }
+
+#[test]
+fn group_is_one_row_and_is_addressed_by_its_name() {
+    let (home, _dev) = start();
+    let run = |rest: &[&str]| {
+        home.run(&[&["run", "--detach", "-o", "id", "--group", "flow.1"], rest].concat()).with(0).stdout
+    };
+    let done = run(&["--stdout", "a.txt", "--", "echo", "hello"]);
+    home.run(&["job", "wait", "flow.1"]).with(0);
+    run(&["--region", "nowhere", "--allow-wait", "--", "true"]);
+    let line_count = |arguments: &[&str]| home.run(arguments).with(0).stdout.lines().count();
+    assert_eq!([line_count(&["jobs"]), line_count(&["jobs", "--expand"])], [2, 3]);
+    assert_eq!(home.run(&["jobs", "--state", "succeeded", "-o", "id"]).with(0).stdout, done);
+
+    let row = home.run(&["job", "cancel", "flow.1"]).with(0).stdout;
+    assert!(row.contains("2 jobs: 1 succeeded, 1 cancelled"), "{row}");
+    home.run(&["job", "result", "flow.1", "--save", &home.path("out")]).with(0);
+    let saved = std::fs::read_to_string(home.path(&format!("out/{}/a.txt", done.trim())));
+    assert_eq!(saved.expect("the output"), "hello\n");
+    home.run(&["job", "delete", "flow.1", done.trim(), "--inputs"]).with(0);
+    assert_eq!(line_count(&["jobs", "-o", "id"]), 0);
+}

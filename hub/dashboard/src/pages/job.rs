@@ -2,7 +2,7 @@
 
 use super::command::{self, Command};
 use super::result::ResultView;
-use super::{convergence, dependencies, events, explanation, failure, sweep, timeline};
+use super::{convergence, dependencies, events, explanation, failure, group, timeline};
 use crate::api::with_query;
 use crate::components::{
     MISSING, Properties, confirmation, label, link, name_of, page_header, progress_bar, status, unit_of,
@@ -76,7 +76,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         (status(job.state.name()))
         span class="id" { (job.id) }
         span { "Submitted " (session.clock.minutes(&job.created_at)) @if let Some(owner) = &job.owner { " by " (owner) } }
-        @if let Some(sweep) = sweep::link_from(&session, &job) { span { (sweep) } }
+        @if let Some(group) = group::link_from(&session, &job) { span { (group) } }
     };
     let actions = if session.may_change_job(&job) {
         actions(&job, command.as_ref())

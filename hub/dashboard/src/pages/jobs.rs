@@ -1,9 +1,9 @@
 //! The job list, with search and filters.
 
-use super::job::{duration, label_links};
+use super::job_row::JobRow;
 use crate::api::with_query;
 use crate::clock::Clock;
-use crate::components::{self, cli_options, empty_state, job_summary, link, name_of, page_header, pagination, status};
+use crate::components::{self, cli_options, empty_state, link, page_header, pagination, status};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
@@ -59,6 +59,7 @@ const COLUMNS: [(&str, &str); 10] = [
 pub struct Params {
     search: String,
     owner: String,
+    group: String,
     kind: String,
     since: String,
     until: String,
@@ -69,17 +70,18 @@ pub struct Params {
 
 impl Params {
     fn is_filtered(&self) -> bool {
-        [&self.search, &self.owner, &self.kind, &self.since, &self.until, &self.state]
+        [&self.search, &self.owner, &self.group, &self.kind, &self.since, &self.until, &self.state]
             .iter()
             .any(|value| !value.is_empty())
     }
 
     /// Returns the URL of `path` with the current filters and the given `state`.
     fn url(&self, path: &str, state: &str) -> String {
-        let Params { search, owner, kind, since, until, limit, .. } = self;
+        let Params { search, owner, group, kind, since, until, limit, .. } = self;
         let kept = [
             ("search", &**search),
             ("owner", owner),
+            ("group", group),
             ("kind", kind),
             ("since", since),
             ("until", until),
@@ -104,7 +106,7 @@ impl Params {
     }
 
     /// Returns the filters as parameters of `GET /v1/jobs`, with `state` first.
-    pub fn filters<'a>(&'a self, [after, before]: &'a [String; 2]) -> [(&'static str, &'a str); 6] {
+    pub fn filters<'a>(&'a self, [after, before]: &'a [String; 2]) -> [(&'static str, &'a str); 7] {
         let state = &self.state;
         let search = self.search.trim();
         let kind = &self.kind;
@@ -112,6 +114,7 @@ impl Params {
             ("state", state),
             ("search", search),
             ("owner", &self.owner),
+            ("group", &self.group),
             ("kind", kind),
             ("created_after", after),
             ("created_before", before),
@@ -119,11 +122,12 @@ impl Params {
     }
 
     /// Returns the filters under the names that this page and the CLI use.
-    fn options<'a>(&'a self, [since, until]: &'a [String; 2]) -> [(&'static str, &'a str); 6] {
-        let Params { search, owner, kind, state, .. } = self;
+    fn options<'a>(&'a self, [since, until]: &'a [String; 2]) -> [(&'static str, &'a str); 7] {
+        let Params { search, owner, group, kind, state, .. } = self;
         [
             ("search", search.trim()),
             ("owner", owner),
+            ("group", group),
             ("kind", kind),
             ("state", state),
             ("since", since),
@@ -162,7 +166,8 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     let [_, filters_without_state @ ..] = filters;
     let summary: JobSummary = session.api.get(with_query("/v1/jobs/summary", filters_without_state)).await?;
     let limit = if params.limit.is_empty() { PAGE_SIZE } else { &params.limit };
-    let query = filters.into_iter().chain([("limit", limit), ("page_token", &params.page)]);
+    let collapse = if params.search.trim().is_empty() && params.group.is_empty() { "true" } else { "" };
+    let query = filters.into_iter().chain([("collapse", collapse), ("limit", limit), ("page_token", &params.page)]);
     let jobs: page::Page<Job> = session.api.get(with_query("/v1/jobs", query)).await?;
     let owners = owners(&session, &params).await?;
     let tabs = TABS.map(|(name, states)| {
@@ -194,7 +199,11 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
         } @else {
             (table(&session, &jobs.data))
         }
-        (pagination(jobs.data.len(), total, "job", next_url))
+        @if jobs.data.iter().any(|job| job.collapsed().is_some()) {
+            (pagination(jobs.data.len(), None, "row", next_url))
+        } @else {
+            (pagination(jobs.data.len(), total, "job", next_url))
+        }
     };
     let command = format!("forge job list{}", cli_options(params.options(&period)));
     let is_live = params.page.is_empty();
@@ -216,6 +225,7 @@ fn search_form(params: &Params, owners: &BTreeSet<String>) -> Markup {
     html! {
         form class="form" role="search" action="/jobs" {
             @if !params.state.is_empty() { input type="hidden" name="state" value=(params.state); }
+            @if !params.group.is_empty() { label { "Group" input name="group" value=(params.group); } }
             label class="wide" {
                 "Search"
                 input type="search" name="search" value=(params.search) spellcheck="false"
@@ -264,18 +274,19 @@ pub fn table(session: &Session, jobs: &[Job]) -> Markup {
 }
 
 fn row(session: &Session, job: &Job) -> Markup {
-    let spent = credits(&job.credits.spent);
-    let submitted = session.clock.minutes(&job.created_at);
+    let job = JobRow::of(session, job);
+    let spent = credits(job.credits_spent);
+    let submitted = session.clock.minutes(job.created_at);
     html! {
         tr #(job.id) {
-            th scope="row" { a href={ "/jobs/" (job.id) } { (name_of(job)) } }
+            th scope="row" { a href=(job.url) { (job.name) } }
             td class="id muted hide-sm" { (job.id) }
             td { (status(job.state.name())) }
-            td class="wrap" { (job_summary(job)) small class="show-sm" { (spent) " credits, " (submitted) } }
-            td class="hide-sm" { (job.owner.as_deref().unwrap_or_default()) }
+            td class="wrap" { (job.summary) small class="show-sm" { (spent) " credits, " (submitted) } }
+            td class="hide-sm" { (job.owner) }
             td class="hide-sm" { (job.kind) }
-            td class="hide-md" { (label_links(job)) }
-            td class="num hide-sm" { (duration(session, job)) }
+            td class="hide-md" { (job.labels) }
+            td class="num hide-sm" { (job.duration(session)) }
             td class="num hide-sm" { (spent) }
             td class="num hide-sm" { (submitted) }
         }

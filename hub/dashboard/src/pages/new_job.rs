@@ -19,7 +19,7 @@ use forge_api::job::Job;
 use forge_api::plan::Plan;
 use forge_api::readable::{grouped, span};
 use forge_api::submit::{JobRequest, PRIORITY_DEFAULT, RequirementsRequest, VerifyRequest};
-use forge_api::{Code, Problem, sweep, text};
+use forge_api::{Code, Problem, group, text};
 use forge_event::{Digest, JobId};
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -88,10 +88,10 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
         {
             request.spec = follow_up.spec;
         }
-        // The new job is not part of the original's trace or sweep.
-        let is_inherited = |name: &str| {
-            [TRACEPARENT, sweep::LABEL, sweep::SIZE_LABEL].contains(&name) || name.starts_with(sweep::PARAMETER_PREFIX)
-        };
+        // The new job is not part of the original's trace or group.
+        let is_inherited =
+            |name: &str| [TRACEPARENT, group::SIZE_LABEL].contains(&name) || name.starts_with(group::PARAMETER_PREFIX);
+        request.group = None;
         request.labels.get_or_insert_default().retain(|name, _| !is_inherited(name));
         request
     };

@@ -1,10 +1,11 @@
 //! The overview page: issues that need attention, what is free and what waits, active jobs and recent results.
 
+use super::job_row::JobRow;
 use super::jobs::{self, RUNNING, WAITING, count, state_filter};
-use super::{job, usage};
+use super::usage;
 use crate::api::with_query;
 use crate::charts::time_series;
-use crate::components::{Properties, capitalize, inline_code, job_summary, link, name_of, page_header, status, table};
+use crate::components::{Properties, capitalize, inline_code, link, page_header, status, table};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
@@ -20,6 +21,7 @@ use forge_api::readable::{counted, grouped, rounded_to};
 use forge_api::{Problem, page};
 use forge_event::{Permission, Timestamp};
 use maud::{Markup, html};
+use std::collections::BTreeSet;
 
 const DAY_MS: u64 = 86_400_000;
 const MINUTE_MS: u64 = 60_000;
@@ -53,7 +55,7 @@ pub async fn show(session: Session) -> PageResult {
     };
     let api = &session.api;
     let list = async |states: &[JobState], limit| {
-        let path = with_query("/v1/jobs", [("state", &*state_filter(states)), ("limit", limit)]);
+        let path = with_query("/v1/jobs", [("state", &*state_filter(states)), ("limit", limit), ("collapse", "true")]);
         api.get::<page::Page<Job>>(path).await.map(|page| page.data)
     };
     let running = list(RUNNING, "100").await?;
@@ -87,9 +89,16 @@ pub async fn show(session: Session) -> PageResult {
         @if let Some(amount) = session.credits(&project.available) { span { (amount) " credits available" } }
     };
     let usage = usage::load(&session).await?;
-    let active: Vec<&Job> = running.iter().chain(&waiting).take(ROWS_MAX).collect();
-    let unlisted = count(&unfinished, &[WAITING, RUNNING].concat()).saturating_sub(active.len() as u64);
-    let mut finished = list(FINISHED, FINISHED_SEEN_MAX).await?;
+    // A group can have running, waiting and finished jobs, and is listed once.
+    let mut listed = BTreeSet::new();
+    let mut active = Vec::from_iter(running.iter().chain(&waiting).map(|job| JobRow::of(&session, job)));
+    active.retain(|row| listed.insert(row.id));
+    active.truncate(ROWS_MAX);
+    let unlisted = count(&unfinished, &[WAITING, RUNNING].concat())
+        .saturating_sub(active.iter().map(|row| row.active_count).sum());
+    let finished = list(FINISHED, FINISHED_SEEN_MAX).await?;
+    let mut finished = Vec::from_iter(finished.iter().map(|job| JobRow::of(&session, job)));
+    finished.retain(|row| !listed.contains(row.id) && row.active_count == 0);
     finished.sort_by(|one, other| other.ended_at.cmp(&one.ended_at));
     finished.truncate(ROWS_MAX);
     let main = html! {
@@ -119,7 +128,7 @@ pub async fn show(session: Session) -> PageResult {
                 @if active.is_empty() {
                     p class="muted" { "Nothing is running or waiting." }
                 } @else {
-                    (job_table(&session, active.iter().copied(), ["Progress", "Elapsed", "Submitted"]))
+                    (job_table(&session, &active, ["Progress", "Elapsed", "Submitted"]))
                 }
                 @if unlisted > 0 {
                     @let url = with_query("/jobs", [("state", &*state_filter(&[WAITING, RUNNING].concat()))]);
@@ -130,7 +139,7 @@ pub async fn show(session: Session) -> PageResult {
         @if !finished.is_empty() {
             section #results {
                 h2 { "Recent results" }
-                (job_table(&session, finished.iter(), ["Result", "Duration", "Finished"]))
+                (job_table(&session, &finished, ["Result", "Duration", "Finished"]))
             }
         }
         div class=(if activity.is_some() { "with-sidebar" } else { "two-columns" }) {
@@ -144,11 +153,7 @@ pub async fn show(session: Session) -> PageResult {
 }
 
 /// Renders active or finished jobs. The labels are those of the columns that differ between the two.
-fn job_table<'j>(
-    session: &Session,
-    jobs: impl Iterator<Item = &'j Job>,
-    [summary, duration, time]: [&str; 3],
-) -> Markup {
+fn job_table(session: &Session, jobs: &[JobRow<'_>], [summary, duration, time]: [&str; 3]) -> Markup {
     let columns = [
         ("Job", "name"),
         ("State", "state"),
@@ -157,18 +162,18 @@ fn job_table<'j>(
         (duration, "brief num hide-sm"),
         (time, "brief num hide-sm"),
     ];
-    let rows = jobs.map(|job| {
+    let rows = jobs.iter().map(|job| {
         html! {
             tr #(job.id) {
                 th scope="row" {
-                    a href={ "/jobs/" (job.id) } { (name_of(job)) }
-                    @if job.name.is_some() { " " span class="id muted hide-sm" { (job.id) } }
+                    a href=(job.url) { (job.name) }
+                    @if job.name != job.id { " " span class="id muted hide-sm" { (job.id) } }
                 }
                 td { (status(job.state.name())) }
-                td class="wrap" { (job_summary(job)) }
+                td class="wrap" { (job.summary) }
                 td class="hide-md" { (job.kind) }
-                td class="num hide-sm" { (job::duration(session, job)) }
-                td class="num hide-sm" { (session.clock.minutes(job.ended_at.as_ref().unwrap_or(&job.created_at))) }
+                td class="num hide-sm" { (job.duration(session)) }
+                td class="num hide-sm" { (session.clock.minutes(job.ended_at.unwrap_or(job.created_at))) }
             }
         }
     });

@@ -1,4 +1,4 @@
-//! The table of a parameter study, and its plot. A row is a task of a command job or a job of a sweep.
+//! The table of a parameter study, and its plot. A row is a task of a command job or a job of a group.
 //!
 //! The URL holds the whole [`View`], so every control is a link or a `GET` form, and a view can be shared.
 
@@ -28,7 +28,7 @@ pub struct View {
     /// The page that shows this view.
     #[serde(skip)]
     pub path: String,
-    /// The project of a sweep, if the API key can see several.
+    /// The project of a group, if the API key can see several.
     pub project: String,
     pub state: String,
     pub cause: String,

@@ -7,12 +7,14 @@
 //! the state, as it is after a restart, but never behind a snapshot: it is made durable before one is written.
 
 mod damage;
+mod member;
 mod reader;
 mod tables;
 #[cfg(test)]
 mod tests;
 
 pub use damage::Condition;
+pub use member::Member;
 pub use reader::{Class, Ids, Reader, Rows, Totals, merge};
 
 use forge_event::{Abandonment, Digest, Head, JobId};

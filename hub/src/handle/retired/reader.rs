@@ -1,11 +1,13 @@
 //! Queries over retired jobs and the rows of tasks. None of them reads more than it returns, apart from a bounded
 //! number of index entries.
 
+use super::Member;
 use super::damage::Alarm;
 use super::tables::{
-    ADDITIONS, ATTEMPTS, BLOBS, BUCKET_IDS, BUCKETS, BY_CLASS, BY_END, BY_SEQUENCE, BY_SWEEP, CLASSES, ClassKey, JOBS,
+    ADDITIONS, ATTEMPTS, BLOBS, BUCKET_IDS, BUCKETS, BY_CLASS, BY_END, BY_GROUP, BY_SEQUENCE, CLASSES, ClassKey, JOBS,
     ROWS, SOURCES, Sums, corrupt, decode, failure, listed_row,
 };
+use forge_api::group::GroupId;
 use forge_event::{AttemptNumber, Credits, Digest, JobId, ProjectId, ShardIndex, Timestamp};
 use forge_projections::jobs::{Addition, JobState};
 use forge_projections::{EndedAttempt, RetiredJob, TaskBlob, TaskRow, World};
@@ -260,11 +262,17 @@ impl Reader {
         })
     }
 
-    /// Returns up to `limit` of the jobs of a project's sweep, oldest first.
-    pub fn of_sweep(&self, project: ProjectId, sweep: &str, limit: usize) -> io::Result<Vec<JobId>> {
-        let table = self.transaction.open_table(BY_SWEEP).map_err(failure)?;
-        let entries = table.range((project.0, sweep, 0)..=(project.0, sweep, u64::MAX)).map_err(failure)?;
-        entries.take(limit).map(|entry| entry.map(|(key, _)| JobId(key.value().2)).map_err(failure)).collect()
+    /// Returns the jobs of a project's group within `ids`, oldest first.
+    pub fn members(
+        &self,
+        project: ProjectId,
+        group: GroupId,
+        ids: Range<u64>,
+    ) -> io::Result<impl DoubleEndedIterator<Item = io::Result<Member>> + use<>> {
+        let table = self.transaction.open_table(BY_GROUP).map_err(failure)?;
+        let key = |id: u64| (project.0, group.owner.0, group.hash, id);
+        let entries = table.range(key(ids.start)..key(ids.end.max(ids.start))).map_err(failure)?;
+        Ok(entries.map(|entry| decode(entry.map_err(failure)?.1.value())))
     }
 
     /// Returns up to `limit` of a project's jobs that ended at or before `time` with their end times, oldest first.

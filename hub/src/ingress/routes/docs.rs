@@ -81,7 +81,9 @@ fn describe_permission(operation: &mut Value) {
 fn common_parameters(method: &str, path: &str) -> Vec<Value> {
     let is_read = method == "get";
     // These writes bypass the idempotency table: they are idempotent anyway or record nothing.
-    let ignores_key = path.starts_with("/v1/blobs") || matches!(path, "/v1/plans" | "/v1/cluster/leader/transfer");
+    let ignores_key = path.starts_with("/v1/blobs")
+        || path.starts_with("/v1/groups")
+        || matches!(path, "/v1/plans" | "/v1/cluster/leader/transfer");
     let mut parameters = Vec::new();
     let has_no_past = ["/v1/backup", "/v1/jobs/{id}/tasks"].iter().any(|prefix| path.starts_with(prefix));
     if is_read && path.starts_with("/v1/") && !has_no_past && !WITHOUT_AT.contains(&path) {

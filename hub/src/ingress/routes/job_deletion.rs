@@ -10,7 +10,7 @@ use forge_event::{DurationMs, JobDeleted};
 use serde_json::Value;
 
 /// How long to wait for agents to sign the last results of a job that has only just ended.
-const SETTLE_TIMEOUT: DurationMs = DurationMs(5000);
+pub(super) const SETTLE_TIMEOUT: DurationMs = DurationMs(5000);
 
 /// Deletes a finished job with its result and its output files.
 ///

@@ -1,12 +1,14 @@
 //! Lists and summaries of a project's jobs, which combine those in the state with the retired ones on disk.
 
+use super::group_members::{self, Groups, MEMBERS_MAX};
 use super::job_search::SearchText;
-use crate::handle::retired::{Class, Ids, Reader, merge};
+use crate::handle::retired::{Class, Ids, Member, Reader, merge};
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::{View, retired_problem};
 use axum::http::StatusCode;
+use forge_api::group::GroupId;
 use forge_api::job::{Job, JobFilterParams, JobSummary};
 use forge_api::page::{Page, PageParams};
 use forge_api::text;
@@ -15,11 +17,15 @@ use forge_projections::World;
 use forge_projections::explain::Explainer;
 use forge_projections::jobs::{Job as JobRecord, JobState};
 use serde::Serialize;
+use std::borrow::Cow;
+use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::ops::Range;
 
 /// Maximum number of retired jobs that one request reads. Only filters without an index can reach it.
 const SCANNED_JOBS_MAX: usize = 100_000;
+/// Maximum number of jobs that the groups on one page of a collapsed list stand for. Only their index entries are read.
+const COLLAPSED_JOBS_MAX: usize = 5 * MEMBERS_MAX;
 
 /// The filter parameters of a job list or summary.
 struct JobFilter {
@@ -34,13 +40,15 @@ struct JobFilter {
     key: Option<KeyId>,
     /// A name can stand for several users, since that of a removed one can be given again.
     owner: Option<Vec<UserId>>,
+    /// A name stands for one group of each owner.
+    groups: Option<Vec<GroupId>>,
     labels: Vec<(String, String)>,
     created_after: Option<Timestamp>,
     created_before: Option<Timestamp>,
 }
 
 impl JobFilter {
-    const PARAMETERS: [&'static str; 11] = [
+    const PARAMETERS: [&'static str; 13] = [
         "state",
         "kind",
         "name",
@@ -48,6 +56,8 @@ impl JobFilter {
         "search",
         "command",
         "file",
+        "group",
+        "collapse",
         "key",
         "owner",
         "created_after",
@@ -58,6 +68,16 @@ impl JobFilter {
         let project = request.project()?;
         request.parameter_list_of("kind", &request.hub().adapters().kinds())?;
         let states = request.parameter_list_of("state", &JobState::ALL.map(JobState::name))?;
+        let owner = request.parameter("owner").map(|text| super::users::owners(request, project, text)).transpose()?;
+        let groups = request.parameter("group").map(|text| match text.parse() {
+            Ok(id) => vec![id],
+            Err(_) => owner
+                .as_deref()
+                .unwrap_or(request.user.as_slice())
+                .iter()
+                .map(|user| GroupId::new(*user, text))
+                .collect(),
+        });
         Ok(JobFilter {
             project,
             states: states
@@ -72,7 +92,8 @@ impl JobFilter {
                 "self" => Ok(request.key),
                 id => id.parse::<KeyId>().map_err(|_| "expected an API key ID such as k9, or `self`"),
             })?,
-            owner: request.parameter("owner").map(|text| super::users::owners(request, project, text)).transpose()?,
+            owner,
+            groups,
             labels: request.parameters_with_prefix("label.").map(|(name, value)| (name.into(), value.into())).collect(),
             created_after: request.parse_parameter("created_after", text::time)?,
             created_before: request.parse_parameter("created_before", text::time)?,
@@ -85,6 +106,7 @@ impl JobFilter {
             && [&self.search, &self.command, &self.file].into_iter().all(Option::is_none)
             && self.key.is_none()
             && self.owner.is_none()
+            && self.groups.is_none()
             && self.labels.is_empty()
     }
 
@@ -106,6 +128,7 @@ impl JobFilter {
                 .owner
                 .as_deref()
                 .is_none_or(|owners| world.tenants.user_of(job.by.key).is_some_and(|owner| owners.contains(&owner)))
+            && self.groups.as_ref().is_none_or(|groups| GroupId::of(fact).is_some_and(|id| groups.contains(&id)))
             && self.labels.iter().all(|label| fact.labels.contains(label))
             && self.created_after.is_none_or(|time| job.created_at > time)
             && self.created_before.is_none_or(|time| job.created_at < time)
@@ -121,6 +144,25 @@ impl JobFilter {
         let first = self.created_after.map_or(Ok(0), |time| retired.first_id_since(time.after(DurationMs(1))))?;
         let end = self.created_before.map_or(Ok(u64::MAX), |time| retired.first_id_since(time))?;
         Ok((classes, first..end.min(world.head.events + 1)))
+    }
+
+    /// Returns the retired jobs that may match, from the narrowest index that applies.
+    fn retired_ids(
+        &self,
+        retired: &Reader,
+        classes: &[Class],
+        ids: Range<u64>,
+        descending: bool,
+    ) -> io::Result<Vec<Ids<'static>>> {
+        let Some(groups) = self.groups.as_ref().filter(|_| !classes.is_empty()) else {
+            return retired.ids(classes, ids, descending);
+        };
+        let of_group = |group: &GroupId| -> io::Result<Ids<'static>> {
+            let found =
+                retired.members(self.project, *group, ids.clone())?.map(|member| member.map(|member| member.id));
+            Ok(if descending { Box::new(found.rev()) } else { Box::new(found) })
+        };
+        groups.iter().map(of_group).collect()
     }
 
     /// Returns the ids of the project's jobs that may match, in the state or retired, starting after the job `after`.
@@ -139,7 +181,7 @@ impl JobFilter {
             let first = after.map_or(0, |after| after.saturating_add(1));
             (Box::new(world.jobs.of_project_from(self.project, JobId(first)).map(Ok)), ids.start.max(first)..ids.end)
         };
-        let mut sequences: Vec<Ids<'w>> = retired.ids(&classes, ids, descending)?;
+        let mut sequences: Vec<Ids<'w>> = self.retired_ids(retired, &classes, ids, descending)?;
         sequences.push(in_state);
         Ok(merge(sequences, descending))
     }
@@ -174,45 +216,99 @@ async fn respond<T: Serialize + Send + 'static>(
 /// A search by name, label, owner or text reads a limited number of jobs per request, so a page can be short or empty
 /// and still have a `next_page_token`.
 #[utoipa::path(get, path = "/v1/jobs", operation_id = "listJobs", tag = "jobs",
-    params(JobFilterParams, PageParams),
+    params(JobFilterParams, PageParams,
+        ("collapse" = Option<bool>, Query, description = "List only the first matching job of each group, with the totals of its whole group in `group.summary`")),
     responses((status = 200, body = Page<Job>)), security(("key" = ["read-jobs"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let filter = JobFilter::parse(&request)?;
     let paging = PageRequest::parse(&request, &JobFilter::PARAMETERS, true)?;
-    respond(&request, filter, move |filter, view, world, retired| page(&paging, filter, view, world, retired)).await
+    let collapses = request.parse_parameter("collapse", str::parse::<bool>)?.unwrap_or(false);
+    respond(&request, filter, move |filter, view, world, retired| {
+        let groups = collapses.then(|| Groups::of(world, filter.project));
+        Scan { paging: &paging, filter, world, retired, scanned_count: 0 }.page(view, groups.as_ref())
+    })
+    .await
 }
 
-fn page(
-    paging: &PageRequest,
-    filter: &JobFilter,
-    view: &View,
-    world: &World,
-    retired: &Reader,
-) -> io::Result<Page<Job>> {
-    let mut shown = world.clone();
-    let mut found = Vec::new();
-    let mut scanned_count = 0;
-    let mut stopped_at = None;
-    for id in filter.candidates(world, retired, paging.after, paging.descending)? {
-        let id = id?;
-        if let Some(job) = world.jobs.get(id) {
-            found.extend(filter.matches(world, id, job).then_some(id));
-        } else if let Some(record) = retired.get(id)? {
-            scanned_count += scan_weight(&record.job);
-            if filter.matches(world, id, &record.job) {
-                shown.reinstate(record);
-                found.push(id);
+/// The search for one page of a list.
+struct Scan<'a> {
+    paging: &'a PageRequest,
+    filter: &'a JobFilter,
+    world: &'a World,
+    retired: &'a Reader,
+    /// The sum of [`scan_weight`] over the records that have been read.
+    scanned_count: usize,
+}
+
+impl<'a> Scan<'a> {
+    /// Returns the page. With `groups`, the first matching job of each group stands for all of its jobs.
+    fn page(mut self, view: &View, groups: Option<&Groups<'_>>) -> io::Result<Page<Job>> {
+        let Scan { paging, filter, world, retired, .. } = self;
+        let mut found = Vec::new();
+        let mut seen_groups = BTreeSet::new();
+        let mut collapsed = HashSet::new();
+        let mut stopped_at = None;
+        for id in filter.candidates(world, retired, paging.after, paging.descending)? {
+            let id = id?;
+            if collapsed.contains(&id.0) {
+                continue;
+            }
+            if let Some(shown) = self.state_with_match(id)? {
+                let mut job = view.job(id, &shown.jobs[id], &shown);
+                match groups.zip(GroupId::of(&shown.jobs[id].submitted)) {
+                    None => found.push((id.0, job)),
+                    Some((groups, group)) if seen_groups.insert(group) => {
+                        let members = groups.members(group, retired)?;
+                        collapsed.extend(members.iter().map(|member| member.id.0));
+                        if let Some(membership) = &mut job.group
+                            && !self.was_listed(&members)?
+                        {
+                            membership.summary = Some(group_members::summary(&members));
+                            found.push((id.0, job));
+                        }
+                    }
+                    Some(_) => {}
+                }
+            }
+            if found.len() > paging.limit || self.is_exhausted() || collapsed.len() >= COLLAPSED_JOBS_MAX {
+                stopped_at = Some(id);
+                break;
             }
         }
-        if found.len() > paging.limit || scanned_count >= SCANNED_JOBS_MAX {
-            stopped_at = Some(id);
-            break;
-        }
+        let mut page = paging.page_of(found, world.head.events);
+        page.next_page_token = page.next_page_token.or_else(|| stopped_at.map(|id| paging.token(id.0)));
+        Ok(page)
     }
-    let jobs = found.into_iter().map(|id| (id.0, view.job(id, &shown.jobs[id], &shown)));
-    let mut page = paging.page_of(jobs, world.head.events);
-    page.next_page_token = page.next_page_token.or_else(|| stopped_at.map(|id| paging.token(id.0)));
-    Ok(page)
+
+    fn is_exhausted(&self) -> bool {
+        self.scanned_count >= SCANNED_JOBS_MAX
+    }
+
+    /// Returns a state that has the job, if the job matches the filter.
+    fn state_with_match(&mut self, id: JobId) -> io::Result<Option<Cow<'a, World>>> {
+        let world = self.world;
+        if let Some(job) = world.jobs.get(id) {
+            return Ok(self.filter.matches(world, id, job).then_some(Cow::Borrowed(world)));
+        }
+        let Some(record) = self.retired.get(id)? else { return Ok(None) };
+        self.scanned_count += scan_weight(&record.job);
+        Ok(self.filter.matches(world, id, &record.job).then(|| {
+            let mut shown = world.clone();
+            shown.reinstate(record);
+            Cow::Owned(shown)
+        }))
+    }
+
+    /// Returns whether an earlier page has listed a group. If that takes too long to find out, it is listed again.
+    fn was_listed(&mut self, members: &[Member]) -> io::Result<bool> {
+        for member in members {
+            if !self.paging.includes(member.id.0) && !self.is_exhausted() && self.state_with_match(member.id)?.is_some()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
 }
 
 /// Counts jobs by state, kind and waiting reason, and totals their cost.
@@ -249,7 +345,7 @@ fn summarize(filter: &JobFilter, world: &World, retired: &Reader) -> io::Result<
         }
     } else {
         let mut scanned_count = 0;
-        for id in merge(retired.ids(&classes, ids, true)?, true) {
+        for id in merge(filter.retired_ids(retired, &classes, ids, true)?, true) {
             let id = id?;
             let Some(record) = retired.get(id)?.filter(|_| world.jobs.get(id).is_none()) else { continue };
             if scanned_count >= SCANNED_JOBS_MAX {

@@ -78,7 +78,8 @@ impl SearchText {
     pub fn is_in_job(&self, id: JobId, job: &Job, owner: Option<&str>) -> bool {
         let SearchText(text) = self;
         let fact = &job.submitted;
-        let names = [fact.name.as_deref(), Some(&fact.kind), owner];
+        let group = fact.group.as_ref().map(|group| group.name.as_str());
+        let names = [fact.name.as_deref(), group, Some(&fact.kind), owner];
         let has_label =
             |label: String| if text.contains('=') { label.to_lowercase() == *text } else { self.is_in(&label) };
         names.into_iter().flatten().any(|name| self.is_in(name))

@@ -66,6 +66,9 @@ pub async fn submit_fact(
     fact: &JobSubmitted,
 ) -> Result<(Committed, Job), ApiError> {
     let mut fact = fact.clone();
+    if let Some(group) = &mut fact.group {
+        group.owner = request.user.unwrap_or_default();
+    }
     if request.earlier_commit(body)?.is_none() {
         super::variables::hide(request, &mut fact).await?;
     }

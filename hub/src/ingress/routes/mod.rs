@@ -17,6 +17,9 @@ pub(super) mod docs;
 mod enrolments;
 mod events;
 mod explain;
+mod group_changes;
+mod group_members;
+mod groups;
 mod health;
 mod hidden_events;
 mod job_changes;
@@ -42,7 +45,6 @@ mod schemas;
 mod shards;
 mod statements;
 mod stream;
-mod sweeps;
 mod task_log;
 mod tasks;
 mod usage;
@@ -81,7 +83,8 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(plan::plan))
         .routes(routes!(jobs::submit, job_list::list))
         .routes(routes!(job_list::summary))
-        .routes(routes!(sweeps::show))
+        .routes(routes!(groups::show, group_changes::delete))
+        .routes(routes!(group_changes::cancel))
         .routes(routes!(activity::show))
         .routes(routes!(jobs::show, job_changes::change, job_deletion::delete))
         .routes(routes!(job_changes::cancel))

@@ -24,6 +24,7 @@ fn submitted() -> JobSubmitted {
         kind: "null".into(),
         adapter_version: 1,
         name: Some("call".into()),
+        group: Some(JobGroup { owner: UserId(4), name: "nightly".into() }),
         labels: vec![("team".into(), "ocean".into())],
         spec: br#"{"shards":4,"sleep_us":0,"payload_bytes":0}"#.to_vec(),
         shard_cells: None,

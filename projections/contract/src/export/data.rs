@@ -179,6 +179,7 @@ event_data! { |e, cx|
 
     JobSubmitted "job.submitted" {
         kind: String, name: Option<String>,
+        group: Option<String> = e.group.as_ref().map(|group| group.name.clone()),
         labels: BTreeMap<String, String> = e.labels.iter().cloned().collect(),
         spec: Digest = Digest::of(&e.spec),
         request: Digest = Digest::of(canonical_request(e).as_bytes()),

@@ -33,6 +33,11 @@ const STAGES_MAX: usize = 1024;
 pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
     world.tenants.require_access(by, e.project)?;
     e.name.as_deref().map_or(Ok(()), |name| check_name("/name", name))?;
+    if let Some(group) = &e.group {
+        check_name("/group", &group.name)?;
+        let is_own = world.tenants.user_of(by.and_then(|by| by.key)) == Some(group.owner);
+        ensure(is_own, || Rejection::out_of_range("/group", "belongs to another user"))?;
+    }
     check_label_count(e.labels.len())?;
     ensure(e.labels.is_sorted_by(|a, b| a.0 < b.0), || Rejection::internal("labels must be sorted and unique"))?;
     e.labels.iter().try_for_each(|(name, value)| check_label(name, value))?;

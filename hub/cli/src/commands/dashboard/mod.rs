@@ -26,7 +26,7 @@ use std::process::{Command, Stdio};
 This relays the hub's pages to 127.0.0.1 with your API key, until Ctrl-C. Other users of this
 machine cannot connect. $BROWSER selects the browser.")]
 pub struct Options {
-    /// Job, sweep or agent ID, job name prefix, or `last` [default: the home page]
+    /// Job, group or agent ID, job name prefix, or `last` [default: the home page]
     id: Option<String>,
     /// Print the link without opening it
     #[arg(long)]
@@ -41,9 +41,11 @@ pub async fn run(session: &Session, options: &Options) -> CommandResult {
     let format = session.global.output;
     let page = match options.id.as_deref() {
         None => None,
-        Some(id) if ids::is_sweep(id) => Some(format!("sweeps/{id}")),
         Some(id) if id.parse::<AgentId>().is_ok() => Some(format!("agents/{id}")),
-        Some(id) => Some(format!("jobs/{}", ids::JOB.find(client, id).await?)),
+        Some(name) => {
+            let id = ids::job_or_group(client, name).await?;
+            Some(if ids::is_group(&id) { format!("groups/{id}") } else { format!("jobs/{id}") })
+        }
     };
     if page.is_none() && session.global.in_project.is_some() {
         output::warn("`--in-project` does not carry over; switch projects in the menu at the top right");

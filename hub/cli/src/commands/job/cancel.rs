@@ -1,7 +1,7 @@
 //! `forge job cancel`: jobs by name or by filter, and single tasks.
 
 use super::filters::Filters;
-use crate::jobs::{job_output, sweep};
+use crate::jobs::{group, job_output};
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::join;
@@ -26,7 +26,7 @@ const REQUESTS_MAX: usize = 8;
   forge job cancel last --task 3,17
   forge job cancel --label run=7       your active jobs that have this label")]
 pub struct Cancel {
-    /// Job, task or sweep IDs, name prefixes, or `last`
+    /// Job, task or group IDs, name prefixes, or `last`
     #[arg(required_unless_present = "Filters", conflicts_with = "Filters")]
     ids: Vec<String>,
     /// Cancel only these tasks of the job (comma-separated)
@@ -41,16 +41,22 @@ pub struct Cancel {
 
 pub async fn run(session: &Session, Cancel { ids: names, task, reason, filters }: Cancel) -> CommandResult {
     let client = &session.client;
-    if let [id] = &names[..]
-        && ids::is_sweep(id)
+    let mut named = Vec::new();
+    for name in &names {
+        named.push(match ids::is_group(name) {
+            true => name.clone(),
+            false => ids::or_group(client, name, ids::job_or_shard(client, name).await).await?,
+        });
+    }
+    if let [id] = &named[..]
+        && ids::is_group(id)
         && task.is_empty()
     {
-        return sweep::transition(session, id, "cancel", reason).await;
+        return group::cancel(session, id, reason).await;
     }
     // For each job, its tasks to cancel, or `None` for all of it.
     let mut targets: BTreeMap<String, Option<Vec<u32>>> = BTreeMap::new();
-    for name in sweep::expand(client, &names).await? {
-        let id = ids::job_or_shard(client, &name).await?;
+    for id in group::expand(client, &named).await? {
         let (job, tasks) = id
             .parse()
             .map_or((id, task.clone()), |ShardId { job, shard }| (job.to_string(), [&task[..], &[shard]].concat()));

@@ -2,7 +2,7 @@
 
 use crate::arguments::flags::Flags;
 use crate::commands::run;
-use crate::jobs::{job_output, sweep, watch};
+use crate::jobs::{group, job_output, watch};
 use crate::session::{Session, ids};
 use crate::submission::after::After;
 use crate::terminal::fail::{CommandResult, Failure};
@@ -34,7 +34,7 @@ pub async fn set(session: &Session, id: &str, changes: &Changes) -> CommandResul
   forge job retry last --failed --memory 8GiB --wait    only the tasks that did not succeed
   forge job retry last --failed --input sim.py          the same, after fixing a bug in sim.py")]
 pub struct Retry {
-    /// Job or sweep ID, name prefix, or `last`
+    /// Job or group ID, name prefix, or `last`
     id: String,
     /// Run only the tasks that did not succeed; the new job has the complete table
     #[arg(long)]
@@ -57,18 +57,18 @@ pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
     if let Some(after) = after.resolve(&session.client).await? {
         body["after"] = to_json(&after);
     }
-    // Only the failed jobs of a sweep are ever retried.
-    if ids::is_sweep(id) {
+    let id = ids::job_or_group(&session.client, id).await?;
+    // Only the failed jobs of a group are ever retried.
+    if ids::is_group(&id) {
         if !inputs.is_empty() {
-            let failure = Failure::usage(format!("`--input` needs a command job, but {id} is a sweep"));
-            return Err(failure.with_fix("submit a new sweep with the other files"));
+            let failure = Failure::usage(format!("`--input` needs a command job, but {id} is a group"));
+            return Err(failure.with_fix(format!("retry one of the jobs in `forge jobs --group {id}`")));
         }
-        return sweep::retry(session, id, &body, *wait).await;
+        return group::retry(session, &id, &body, *failed, *wait).await;
     }
     if *failed {
         body["failed_only"] = true.into();
     }
-    let id = ids::JOB.find(&session.client, id).await?;
     if !inputs.is_empty() {
         body["inputs"] = run::update_inputs(session, &id, inputs).await?.to_string().into();
     }

@@ -19,9 +19,9 @@ pub struct Filters {
     /// Filter by label; if repeated, all labels must match
     #[arg(long = "label", value_name = "K=V")]
     labels: Vec<String>,
-    /// Only the jobs of this sweep, including those that were retried
-    #[arg(long, value_name = "ID")]
-    sweep: Option<String>,
+    /// Only the jobs of this group, by its ID or name, including those that were retried
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    group: Option<String>,
     /// Filter by part of the command line, or of the Python function's name
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = NonEmptyStringValueParser::new())]
     command: Option<String>,
@@ -47,14 +47,20 @@ pub struct Filters {
 }
 
 impl Filters {
+    /// Returns whether the filters look for particular jobs, which a list must not hide in their groups.
+    pub fn is_search(&self) -> bool {
+        [&self.name, &self.group, &self.command, &self.file, &self.search].into_iter().any(Option::is_some)
+            || !self.labels.is_empty()
+    }
+
     /// Selects these comma-separated states, unless others were given.
     pub fn or_in_states(self, states: String) -> Filters {
         Filters { state: self.state.or(Some(states)), ..self }
     }
 
-    /// Selects the caller's own jobs, unless an owner or a sweep was given.
+    /// Selects the caller's own jobs, unless an owner or a group was given.
     pub fn or_own(self) -> Filters {
-        Filters { owner: self.owner.or(self.sweep.is_none().then(|| "self".into())), ..self }
+        Filters { owner: self.owner.or(self.group.is_none().then(|| "self".into())), ..self }
     }
 
     /// Appends the filters to the query of `base`.
@@ -65,7 +71,6 @@ impl Filters {
             let (name, value) = pair.split_once('=').ok_or_else(invalid)?;
             labels.insert(name.to_owned(), value.to_owned());
         }
-        labels.extend(self.sweep.clone().map(|id| (forge_api::sweep::LABEL.into(), id)));
         let labels = labels.into_iter().map(|(name, value)| (format!("label.{}", encode(&name)), Some(value)));
         let others = [
             ("name", self.name.clone().filter(|name| !name.ends_with('*'))),
@@ -73,6 +78,7 @@ impl Filters {
             ("owner", self.owner.clone().filter(|owner| owner != "*")),
             ("command", self.command.clone()),
             ("file", self.file.clone()),
+            ("group", self.group.clone()),
             ("kind", self.kind.clone()),
             ("state", self.state.clone()),
             ("created_after", self.since.map(|since| since.to_string())),

@@ -11,7 +11,7 @@ mod trace;
 pub use crate::submission::submit::Submit;
 
 use crate::jobs::tasks::logs::Selection;
-use crate::jobs::{diagnosis, explain, job_output, results, save, sweep, tasks, wait_all, watch};
+use crate::jobs::{diagnosis, explain, group, job_output, results, save, tasks, wait_all, watch};
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, exit_of_state};
 use crate::terminal::output::{self, Column, Format, column, field, join, text, wide, wide_if, with_symbol};
@@ -31,9 +31,9 @@ pub enum Verb {
     Plan(Submit),
     /// Submit a job
     Submit(Submit),
-    /// List jobs, newest first
+    /// List jobs, newest first, with one row for each group
     List(List),
-    /// Show a job
+    /// Show a job or a group
     Show(IdArgument),
     /// Follow a job's progress until it finishes; Ctrl-C detaches without cancelling it
     Watch(IdArgument),
@@ -41,10 +41,10 @@ pub enum Verb {
     #[command(after_help = "Examples:
   forge job wait last --timeout 90s
   forge job wait j47 j52 j60
-  forge job wait s4b1d90aa41                  a sweep, as one table
+  forge job wait g7-4b1d90aa41                a group, as one table
   forge job wait --label run=7 -o csv > results.csv")]
     Wait {
-        /// Job or sweep IDs, name prefixes, or `last`
+        /// Job or group IDs, name prefixes, or `last`
         #[arg(required_unless_present = "Filters")]
         ids: Vec<String>,
         #[command(flatten)]
@@ -59,7 +59,7 @@ pub enum Verb {
   forge job result last -o csv         one row for each task
   forge job result last --failed       only the tasks that have failed")]
     Result {
-        /// Job or sweep ID, name prefix, or `last`
+        /// Job or group ID, name prefix, or `last`
         id: String,
         /// Save the result document and the output files to this directory; for a command, the outputs of the tasks that succeeded
         #[arg(long, value_name = "DIR")]
@@ -153,7 +153,7 @@ pub enum Verb {
     },
     /// Pause a job; shards that are already running will finish
     Pause {
-        /// Job or sweep ID, name prefix, or `last`
+        /// Job or group ID, name prefix, or `last`
         id: String,
         /// Reason to record in the log
         #[arg(long)]
@@ -161,7 +161,7 @@ pub enum Verb {
     },
     /// Resume a paused job
     Resume {
-        /// Job or sweep ID, name prefix, or `last`
+        /// Job or group ID, name prefix, or `last`
         id: String,
     },
     /// Resubmit a failed, cancelled or recalled job as a new job
@@ -172,7 +172,7 @@ pub enum Verb {
   forge job delete last --inputs
   forge job list --state failed --until 30d --all -o id | xargs -r forge job delete")]
     Delete {
-        /// Job or sweep IDs, name prefixes, or `last`
+        /// Job or group IDs, name prefixes, or `last`
         #[arg(required = true)]
         ids: Vec<String>,
         /// Also delete the files that their specs or manifests name, unless another job holds them
@@ -199,6 +199,9 @@ pub struct List {
     /// Show all matching jobs
     #[arg(long)]
     all: bool,
+    /// Show each job of a group, as searches and formats other than tables always do
+    #[arg(long)]
+    expand: bool,
 }
 
 #[derive(Args)]
@@ -229,7 +232,7 @@ const SHARDS: &[Column<Shard>] = &[
     wide(column("STARTED", |shard| text(&shard.attempts.last().map(|attempt| &attempt.started)))),
 ];
 
-pub async fn run(session: &Session, verb: Verb) -> CommandResult {
+pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
     if let Verb::Wait { .. }
     | Verb::Result { save: Some(_), .. }
     | Verb::Events { follow: true, .. }
@@ -238,17 +241,27 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     {
         session.stay_with_job();
     }
-    match verb {
-        Verb::Show(IdArgument { id }) if ids::is_sweep(&id) => sweep::show(session, &id, None).await,
-        Verb::Result { id, save, failed: false } if ids::is_sweep(&id) => {
-            sweep::show(session, &id, save.as_deref()).await
+    let jobs_or_groups = match &mut verb {
+        Verb::Show(IdArgument { id }) | Verb::Result { id, .. } | Verb::Pause { id, .. } | Verb::Resume { id } => {
+            std::slice::from_mut(id)
         }
-        Verb::Pause { id, reason } if ids::is_sweep(&id) => sweep::transition(session, &id, "pause", reason).await,
-        Verb::Resume { id } if ids::is_sweep(&id) => sweep::transition(session, &id, "resume", None).await,
+        Verb::Delete { ids, .. } => ids,
+        _ => &mut [],
+    };
+    for name in jobs_or_groups {
+        *name = ids::job_or_group(&session.client, name).await?;
+    }
+    match verb {
+        Verb::Show(IdArgument { id }) if ids::is_group(&id) => group::show(session, &id, None).await,
+        Verb::Result { id, save, failed: false } if ids::is_group(&id) => {
+            group::show(session, &id, save.as_deref()).await
+        }
+        Verb::Pause { id, reason } if ids::is_group(&id) => group::transition(session, &id, "pause", reason).await,
+        Verb::Resume { id } if ids::is_group(&id) => group::transition(session, &id, "resume", None).await,
 
         Verb::Plan(request) => plan::run(session, request).await,
         Verb::Submit(request) => submit(session, request).await,
-        Verb::List(List { filters, limit, all }) => list(session, &filters, if all { usize::MAX } else { limit }).await,
+        Verb::List(options) => list(session, options).await,
         Verb::Show(argument) => show(session, &argument.id).await,
         Verb::Watch(argument) => watch(session, &argument.id).await,
         Verb::Wait { ids, filters, timeout } => {
@@ -276,7 +289,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Pause { id, reason } => transition(session, &id, "pause", reason).await,
         Verb::Resume { id } => transition(session, &id, "resume", None).await,
         Verb::Retry(options) => change::retry(session, &options).await,
-        Verb::Delete { ids, inputs } => super::deletion::jobs_and_sweeps(session, ids, inputs).await,
+        Verb::Delete { ids, inputs } => super::deletion::jobs(session, &ids, inputs).await,
         Verb::Summary(filters) => session.print(Request::get(filters.apply("/v1/jobs/summary")?), SUMMARY).await,
     }
 }
@@ -315,9 +328,16 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
     code.ok_or_else(|| watch::timed_out(id))
 }
 
-async fn list(session: &Session, filters: &Filters, limit: usize) -> CommandResult {
-    let page = session.client.list(&filters.apply("/v1/jobs")?, limit).await?;
+async fn list(session: &Session, List { filters, limit, all, expand }: List) -> CommandResult {
+    let limit = if all { usize::MAX } else { limit };
+    // A script that deletes the failed jobs must not be handed their whole groups.
+    let collapses = session.global.output.is_table() && !expand && !filters.is_search();
+    let url = filters.apply(if collapses { "/v1/jobs?collapse=true" } else { "/v1/jobs" })?;
+    let page = session.client.list::<Job>(&url, limit).await?;
     job_output::print_list(session, &page);
+    if let Some((group, _)) = page.data.iter().find_map(|job| job.collapsed()) {
+        output::hint(session.global.output, &format!("list a group's jobs with `forge jobs --group {}`", group.id));
+    }
     if page.next_page_token.is_some() {
         output::hint(session.global.output, &format!("showing the {limit} most recent jobs; use --all to see more"));
     }
@@ -327,13 +347,17 @@ async fn list(session: &Session, filters: &Filters, limit: usize) -> CommandResu
 /// Waits for the named jobs and for those that match the filters.
 async fn wait(session: &Session, names: &[String], filters: &Filters) -> CommandResult {
     let has_filters = *filters != Filters::default();
-    match (names, has_filters) {
-        ([id], false) if ids::is_sweep(id) => return sweep::wait(session, id, None).await,
-        ([name], false) => return watch::wait(session, &ids::JOB.find(&session.client, name).await?).await,
-        _ => {}
+    let mut named = Vec::new();
+    for name in names {
+        named.push(ids::job_or_group(&session.client, name).await?);
+    }
+    if let [id] = &named[..]
+        && !has_filters
+    {
+        return if ids::is_group(id) { group::wait(session, id, None).await } else { watch::wait(session, id).await };
     }
     let mut jobs = Vec::new();
-    for name in &sweep::expand(&session.client, names).await? {
+    for name in &group::expand(&session.client, &named).await? {
         jobs.push(get(session, name).await?);
     }
     if has_filters {
@@ -360,10 +384,10 @@ async fn show(session: &Session, id: &str) -> CommandResult {
 
 pub async fn watch(session: &Session, id: &str) -> CommandResult {
     session.stay_with_job();
-    if ids::is_sweep(id) {
-        return sweep::wait(session, id, None).await;
+    let id = ids::job_or_group(&session.client, id).await?;
+    if ids::is_group(&id) {
+        return group::wait(session, &id, None).await;
     }
-    let id = ids::JOB.find(&session.client, id).await?;
     if session.global.output.is_json() { watch::watch(session, &id).await } else { watch::finish(session, &id).await }
 }
 

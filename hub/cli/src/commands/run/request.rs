@@ -104,7 +104,7 @@ fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Fa
         || job.as_object().is_some_and(|given| given.values().any(|value| *value != json!({})))
     {
         return Err(Failure::usage(
-            "added tasks have the name, labels, limits, requirements and software of their job",
+            "added tasks have the name, group, labels, limits, requirements and software of their job",
         )
         .with_fix("set those when you open the job, or use a column, as in `--each n=4 --cpus '{n}'`"));
     }

@@ -1,4 +1,4 @@
-//! `--save`: downloads the files of a job, of its tasks or of a sweep into a folder, or copies them to a bucket.
+//! `--save`: downloads the files of a job, of its tasks or of a group into a folder, or copies them to a bucket.
 
 mod folder;
 mod links;

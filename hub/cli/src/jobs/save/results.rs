@@ -1,4 +1,4 @@
-//! Saves the result documents and output files of built-in kinds, for one job or for a sweep.
+//! Saves the result documents and output files of built-in kinds, for one job or for a group.
 
 use super::{DOWNLOADS_MAX, Existing, Save};
 use crate::jobs::results;
@@ -7,10 +7,10 @@ use crate::terminal::fail::Failure;
 use crate::terminal::output;
 use forge_adapters::command::TreeEntry;
 use forge_api::file::{output_name, sanitize};
-use forge_api::job::JobState;
+use forge_api::group::Group;
+use forge_api::job::{Job, JobState};
 use forge_api::readable::counted;
-use forge_api::sweep::Sweep;
-use forge_api::task::TaskOutput;
+use forge_api::task::{TaskOutput, TaskState};
 use forge_client::Request;
 use forge_event::JobId;
 use futures::{StreamExt, TryStreamExt};
@@ -31,16 +31,27 @@ pub async fn job(session: &Session, id: &str, folder: &Path) -> Result<Vec<PathB
     save(session, id, folder, None, vec![fetch(session, id).await?]).await
 }
 
-/// Writes `SWEEP.csv`, and `JOB.json` and the output files of each job that has succeeded. Returns their paths.
-pub async fn sweep(session: &Session, sweep: &Sweep, folder: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let succeeded = futures::stream::iter(sweep.rows.iter().filter(|row| row.state == JobState::Succeeded));
-    let mut jobs: Vec<_> = succeeded.map(|row| fetch(session, &row.job)).buffered(DOWNLOADS_MAX).try_collect().await?;
-    if let skipped @ 1.. = sweep.rows.len() - jobs.len() {
-        output::warn(&format!("no results to save for {skipped} of {}", counted(sweep.rows.len() as u64, "job")));
+/// Writes `GROUP.csv`, and `JOB.json` and the output files of each job that has succeeded. Returns their paths,
+/// apart from the outputs of tasks, which go into a folder for each job.
+pub async fn group(session: &Session, group: &Group, folder: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let succeeded = group.rows.iter().filter(|row| row.state == JobState::Succeeded);
+    let (with_tasks, built_in): (Vec<_>, Vec<_>) = succeeded.partition(|row| forge_adapters::has_tasks(&row.kind));
+    let mut jobs: Vec<_> = futures::stream::iter(built_in)
+        .map(|row| fetch(session, &row.job))
+        .buffered(DOWNLOADS_MAX)
+        .try_collect()
+        .await?;
+    if let skipped @ 1.. = group.rows.len() - jobs.len() - with_tasks.len() {
+        output::warn(&format!("no results to save for {skipped} of {}", counted(group.rows.len() as u64, "job")));
+    }
+    for row in with_tasks {
+        let job: Job = session.client.json(Request::get(format!("/v1/jobs/{}", row.job))).await?;
+        let save = Save::new(&folder.join(parse_id(&row.job)?.to_string()), Existing::Keep).await?;
+        crate::jobs::tasks::save_all(session, &job, save, TaskState::Succeeded).await?;
     }
     separate(&mut jobs);
-    let name = sanitize(&format!("{}.csv", sweep.id)).unwrap_or_else(|| "sweep.csv".into());
-    save(session, &sweep.id, folder, Some((name, sweep.to_csv().into())), jobs).await
+    let name = sanitize(&format!("{}.csv", group.id)).unwrap_or_else(|| "group.csv".into());
+    save(session, &group.id, folder, Some((name, group.to_csv().into())), jobs).await
 }
 
 async fn save(
@@ -67,9 +78,13 @@ async fn save(
     save.finish(id).await.map(|()| names.map(|name| folder.join(name)).collect())
 }
 
+/// Checks an ID that becomes part of a path.
+fn parse_id(id: &str) -> Result<JobId, Failure> {
+    Ok(id.parse().map_err(|_| anyhow::anyhow!("the hub sent the invalid job ID `{id}`"))?)
+}
+
 async fn fetch(session: &Session, id: &str) -> Result<Outputs, Failure> {
-    // The ID becomes part of a path.
-    let job: JobId = id.parse().map_err(|_| anyhow::anyhow!("the hub sent the invalid job ID `{id}`"))?;
+    let job = parse_id(id)?;
     let document = session.client.send(Request::get(format!("/v1/jobs/{job}/result"))).await?.bytes.to_vec();
     let (report, inputs) = results::report(&session.client, id, &document).await?;
     let files = report.files.iter().map(|output| {

@@ -56,7 +56,7 @@ pub async fn result(session: &Session, job: &Job, failed_only: bool, save: Optio
 }
 
 /// Saves the outputs of all tasks in a state, and says so.
-async fn save_all(session: &Session, job: &Job, save: Save, state: TaskState) -> Result<(), Failure> {
+pub async fn save_all(session: &Session, job: &Job, save: Save, state: TaskState) -> Result<(), Failure> {
     let mut pages = rows::Pages::new(&job.id, Some(state));
     while let Some(tasks) = pages.next(&session.client).await? {
         save.add_tasks(session, &job.id, &tasks).await?;

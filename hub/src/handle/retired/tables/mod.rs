@@ -8,7 +8,8 @@
 
 pub mod dump;
 
-use super::{FILE, Position};
+use super::{FILE, Member, Position};
+use forge_api::group::GroupId;
 use forge_event::codec::{FRAME_HEADER_BYTES, frame, unframe};
 use forge_event::{AttemptNumber, ShardIndex};
 use forge_projections::jobs::Addition;
@@ -31,6 +32,8 @@ pub const BUCKET_IDS: u64 = 1 << 16;
 pub type ClassKey = (u64, &'static str, u8, u64);
 /// A number of jobs, and the micro-credits that they were charged.
 pub type Sums = (u64, u128);
+/// A project, the two parts of a [`GroupId`], and a job.
+type GroupKey = (u64, u64, [u8; 5], u64);
 type AttemptKey = (u64, ShardIndex, AttemptNumber);
 
 const POSITION: TableDefinition<(), &[u8]> = TableDefinition::new("position");
@@ -44,8 +47,8 @@ pub const BUCKETS: TableDefinition<ClassKey, Sums> = TableDefinition::new("bucke
 pub const CLASSES: TableDefinition<ClassKey, Sums> = TableDefinition::new("classes");
 /// Each job's project, end time and id.
 pub const BY_END: TableDefinition<(u64, u64, u64), ()> = TableDefinition::new("by_end");
-/// The project, sweep and id of each job that belongs to a sweep.
-pub const BY_SWEEP: TableDefinition<(u64, &str, u64), ()> = TableDefinition::new("by_sweep");
+/// Each [`Member`] of a group, in a frame.
+pub const BY_GROUP: TableDefinition<GroupKey, &[u8]> = TableDefinition::new("by_group");
 /// Each row by its job and task, in a frame.
 pub const ROWS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("rows");
 /// Each row's task by its job and [`TaskRow::sequence`].
@@ -269,7 +272,7 @@ struct Tables<'t> {
     buckets: Table<'t, ClassKey, Sums>,
     classes: Table<'t, ClassKey, Sums>,
     by_end: Table<'t, (u64, u64, u64), ()>,
-    by_sweep: Table<'t, (u64, &'static str, u64), ()>,
+    by_group: Table<'t, GroupKey, &'static [u8]>,
     rows: Table<'t, (u64, u64), &'static [u8]>,
     by_sequence: Table<'t, (u64, u64), u64>,
     attempts: Table<'t, AttemptKey, &'static [u8]>,
@@ -289,7 +292,7 @@ impl<'t> Tables<'t> {
             buckets: transaction.open_table(BUCKETS).map_err(failure)?,
             classes: transaction.open_table(CLASSES).map_err(failure)?,
             by_end: transaction.open_table(BY_END).map_err(failure)?,
-            by_sweep: transaction.open_table(BY_SWEEP).map_err(failure)?,
+            by_group: transaction.open_table(BY_GROUP).map_err(failure)?,
             rows: transaction.open_table(ROWS).map_err(failure)?,
             by_sequence: transaction.open_table(BY_SEQUENCE).map_err(failure)?,
             attempts: transaction.open_table(ATTEMPTS).map_err(failure)?,
@@ -305,8 +308,8 @@ impl<'t> Tables<'t> {
     fn add(&mut self, record: &RetiredJob, encoded: &[u8]) -> io::Result<()> {
         self.jobs.insert(record.id.0, encoded).map_err(failure)?;
         self.by_end.insert(end_key(record), ()).map_err(failure)?;
-        if let Some(key) = sweep_key(record) {
-            self.by_sweep.insert(key, ()).map_err(failure)?;
+        if let Some(key) = group_key(record) {
+            self.by_group.insert(key, encode(&Member::of(record.id, &record.job)).as_slice()).map_err(failure)?;
         }
         self.adjust_sums(class_key(record), |(count, charged)| (count + 1, charged + record.job.charged))
     }
@@ -328,8 +331,8 @@ impl<'t> Tables<'t> {
             Some(Err(_)) => return self.remove_from_indexes(id),
         };
         self.by_end.remove(end_key(&record)).map_err(failure)?;
-        if let Some(key) = sweep_key(&record) {
-            self.by_sweep.remove(key).map_err(failure)?;
+        if let Some(key) = group_key(&record) {
+            self.by_group.remove(key).map_err(failure)?;
         }
         self.adjust_sums(class_key(&record), |(count, charged)| (count - 1, charged - record.job.charged))
     }
@@ -337,7 +340,7 @@ impl<'t> Tables<'t> {
     /// Searches the indexes for a job whose record is corrupt.
     fn remove_from_indexes(&mut self, id: u64) -> io::Result<()> {
         self.by_end.retain(|key, ()| key.2 != id).map_err(failure)?;
-        self.by_sweep.retain(|key, ()| key.2 != id).map_err(failure)?;
+        self.by_group.retain(|key, _| key.3 != id).map_err(failure)?;
         let found = self.by_class.iter().map_err(failure)?.map_while(Result::ok).find_map(|(key, sums)| {
             let (project, kind, state, job) = key.value();
             (job == id).then(|| (project, kind.to_owned(), state, sums.value().1))
@@ -449,8 +452,8 @@ fn class_key(RetiredJob { id, job, .. }: &RetiredJob) -> (u64, &str, u8, u64) {
     (job.project().0, job.submitted.kind.as_str(), job.state as u8, id.0)
 }
 
-fn sweep_key(RetiredJob { id, job, .. }: &RetiredJob) -> Option<(u64, &str, u64)> {
-    Some((job.project().0, forge_api::sweep::id_of(&job.submitted)?, id.0))
+fn group_key(RetiredJob { id, job, .. }: &RetiredJob) -> Option<GroupKey> {
+    GroupId::of(&job.submitted).map(|group| (job.project().0, group.owner.0, group.hash, id.0))
 }
 
 fn end_key(RetiredJob { id, job, .. }: &RetiredJob) -> (u64, u64, u64) {

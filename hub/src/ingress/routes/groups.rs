@@ -1,5 +1,6 @@
-//! The table of a sweep, which is built from the jobs that have its label.
+//! The table of a group.
 
+use super::group_members::{Groups, not_found};
 use crate::budget::Meter;
 use crate::handle::retired::Reader;
 use crate::ingress::long_poll::LongPoll;
@@ -11,25 +12,24 @@ use crate::job_files;
 use crate::storage::blobs::View as BlobView;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use forge_adapters::faults::excerpt;
-use forge_api::sweep::{self, JOBS_MAX, Sweep};
+use forge_api::group::{Group, GroupId, JOBS_MAX};
 use forge_api::{Code, Problem};
 use forge_event::{JobId, ProjectId};
 use forge_projections::World;
 use forge_projections::adapter::Blobs;
 use forge_projections::jobs::{Job, JobState};
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-/// Returns a sweep as a table, with the varied parameters and the numeric results of each job.
+/// Returns a group as a table, with the varied parameters and the numeric results of each job.
 ///
-/// A sweep consists of the project's jobs whose label `sweep` is its ID. Their labels `each.NAME` are the parameters.
-#[utoipa::path(get, path = "/v1/sweeps/{id}", operation_id = "getSweep", tag = "jobs",
+/// A group consists of the jobs that one user has submitted with the same `group`. Their labels `each.NAME` are the parameters.
+#[utoipa::path(get, path = "/v1/groups/{id}", operation_id = "getGroup", tag = "jobs",
     params(("id" = String, Path), ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for all of its jobs to finish. Cannot be combined with `at`")),
-    responses((status = 200, body = Sweep)), security(("key" = ["read-jobs"])))]
+    responses((status = 200, body = Group)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let project = request.project()?;
+    let id: GroupId = id.parse().map_err(|_| not_found(&id))?;
     let wait = LongPoll::parse(&request)?;
     let view = request.view().await?;
     if let Some(wait) = wait {
@@ -37,7 +37,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
             return Err(Problem::bad_parameter("wait", "cannot be combined with `at`").into());
         }
         let world = view.read(World::clone);
-        let mut open: Vec<JobId> = in_state(&world, project, &id).collect();
+        let mut open = Groups::of(&world, project).in_state(id).to_vec();
         drop(world);
         let have_ended = |world: &World| {
             open.retain(|job| !world.jobs.has_ended(*job));
@@ -53,39 +53,31 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let runtime = tokio::runtime::Handle::current();
     let build = move |meter: &Meter| {
         let blobs = BlobView::new(&store, runtime.clone(), meter, project, None);
-        let built = hub.retired().scan(|retired| table(&id, project, &pinned, retired, &meter.watch(&blobs)));
+        let built = hub.retired().scan(|retired| table(id, project, &pinned, retired, &meter.watch(&blobs)));
         built.map_err(retired_problem)?
     };
-    let sweep = work::run(&request, Some(project), build).await??;
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &sweep), view.index())))
-}
-
-/// Returns the sweep's jobs that have not retired.
-fn in_state<'a>(world: &'a World, project: ProjectId, id: &'a str) -> impl Iterator<Item = JobId> {
-    let jobs = world.jobs.of_project_from(project, JobId(0));
-    jobs.filter(move |job| sweep::id_of(&world.jobs[*job].submitted) == Some(id))
+    let group = work::run(&request, Some(project), build).await??;
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &group), view.index())))
 }
 
 fn table(
-    id: &str,
+    id: GroupId,
     project: ProjectId,
     view: &View,
     retired: &Reader,
     blobs: &dyn Blobs,
-) -> io::Result<Result<Sweep, Problem>> {
+) -> io::Result<Result<Group, Problem>> {
     let world = view.read(World::clone);
-    let mut ids: BTreeSet<JobId> = in_state(&world, project, id).take(JOBS_MAX + 1).collect();
-    // The projection may be ahead of the state.
-    ids.extend(retired.of_sweep(project, id, JOBS_MAX + 1)?.into_iter().filter(|job| world.jobs.may_be_retired(*job)));
-    if ids.is_empty() {
-        return Ok(Err(Problem::not_found(format!("sweep {}", excerpt(id)))));
+    let members = Groups::of(&world, project).members(id, retired)?;
+    if members.is_empty() {
+        return Ok(Err(not_found(&id.to_string())));
     }
-    if ids.len() > JOBS_MAX {
-        let problem = Problem::new(Code::NotSupported, format!("the sweep has more than {JOBS_MAX} jobs"));
-        return Ok(Err(problem.with_fix("list its jobs by their label instead, or delete some")));
+    if members.len() > JOBS_MAX {
+        let problem = Problem::new(Code::NotSupported, format!("the group has more than {JOBS_MAX} jobs"));
+        return Ok(Err(problem.with_fix("list its jobs with the filter `group` instead, or delete some")));
     }
     let mut jobs = Vec::new();
-    for job in ids {
+    for job in members.iter().map(|member| member.id) {
         // One record at a time, since each may have a large spec and result.
         let mut shown = world.clone();
         if world.jobs.get(job).is_none() {
@@ -98,11 +90,11 @@ fn table(
             Err(problem) => return Ok(Err(problem)),
         }
     }
-    Ok(Ok(Sweep::of(id, jobs, world.head.events)))
+    Ok(Ok(Group::of(jobs, world.head.events)))
 }
 
 fn numbers(id: JobId, job: &Job, blobs: &dyn Blobs) -> Result<Vec<(String, f64)>, Problem> {
-    let result = job.result.as_ref().filter(|_| job.state == JobState::Succeeded);
+    let result = job.result.as_ref().filter(|_| job.state == JobState::Succeeded && !job.has_tasks());
     let Some((result, format)) = result.zip(forge_adapters::result_format(&job.submitted.kind)) else {
         return Ok(Vec::new());
     };

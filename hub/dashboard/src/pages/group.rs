@@ -1,7 +1,7 @@
-//! The sweep page: the jobs of a sweep as one table, and its plot.
+//! The group page: the jobs of a group as one table, and its plot.
 
 use super::files;
-use crate::api::with_query;
+use crate::api::{self, with_query};
 use crate::components::{Properties, confirmation, link, page_header, percent_bar};
 use crate::form::Form;
 use crate::layout::{self, Page};
@@ -9,78 +9,95 @@ use crate::result_table::plot::{POINTS_MAX, Sample};
 use crate::result_table::{Cell, Columns, PAGE_SIZE, Row, Table, View, state_tabs};
 use crate::security::PageResult;
 use crate::session::Session;
+use axum::body::Body;
 use axum::extract::{Path, Query};
+use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Redirect};
+use forge_api::group::{Group, GroupChange, GroupId, GroupRow};
 use forge_api::job::{Job, JobState};
-use forge_api::readable::{counted, credits, grouped};
+use forge_api::readable::{counted, grouped};
 use forge_api::requests::ReasonRequest;
-use forge_api::sweep::{self, Sweep, SweepRow};
 use forge_api::table::{self, Column};
 use forge_api::{Code, Problem};
-use forge_event::Permission;
+use forge_event::{Permission, Reach};
 use futures::future::try_join_all;
 use maud::{Markup, html};
 use serde::de::IgnoredAny;
 use serde_json::json;
 use std::cmp::Ordering;
 
-/// Maximum number of concurrent requests about the jobs of a sweep.
+/// Maximum number of concurrent requests about the jobs of a group.
 const REQUESTS_MAX: usize = 16;
 
-/// Renders a link to the job's sweep, if it has one. Sweeps have no history.
-pub fn link_from(session: &Session, job: &Job) -> Option<Markup> {
-    // A client can give the label any value.
-    let is_id = |id: &&String| id.starts_with('s') && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    let id = job.labels.get(sweep::LABEL).filter(is_id).filter(|_| session.past.is_none())?;
+/// Returns the page of a job's group. That page has no history, so a past state lists the group's jobs instead.
+pub fn url(session: &Session, job: &Job, id: &str) -> String {
     let project = if session.projects.is_empty() { "" } else { job.project.as_str() };
-    Some(html! { "Sweep " a class="id" href=(with_query(&format!("/sweeps/{id}"), [("project", project)])) { (id) } })
+    match session.past {
+        Some(_) => with_query("/jobs", [("group", id)]),
+        None => with_query(&format!("/groups/{id}"), [("project", project)]),
+    }
+}
+
+/// Renders a link to the job's group, if it has one.
+pub fn link_from(session: &Session, job: &Job) -> Option<Markup> {
+    job.group.as_ref().map(|group| html! { "Group " (link(&url(session, job, &group.id), &group.name)) })
 }
 
 pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Query<View>) -> PageResult {
-    view.path = format!("/sweeps/{id}");
-    let sweep: Sweep = session.api.get(format!("/v1/sweeps/{id}")).await?;
-    let count = sweep.rows.len() as u64;
-    let active = sweep.active_count();
-    let in_state = |state: JobState| sweep.by_state.get(&state).copied().unwrap_or(0);
+    view.path = format!("/groups/{id}");
+    let list_url = with_query("/jobs", [("group", &*id)]);
+    let group: Group = match session.api.get(format!("/v1/groups/{id}")).await {
+        // The group is too large for one table.
+        Err(problem) if problem.code == Code::NotSupported => return Ok(Redirect::to(&list_url).into_response()),
+        group => group?,
+    };
+    let count = group.rows.len() as u64;
+    let active = group.active_count();
+    let in_state = |state: JobState| group.by_state.get(&state).copied().unwrap_or(0);
     let stats = Properties::new()
-        .add("Finished", format!("{} of {}", grouped(count - active), grouped(sweep.size)))
+        .add("Finished", format!("{} of {}", grouped(count - active), grouped(group.size)))
         .add("Succeeded", grouped(in_state(JobState::Succeeded)))
         .add("Failed", grouped(in_state(JobState::Failed)))
-        .add("Credits spent", credits(&sweep.credits_spent));
+        .add_if_some("Credits spent", session.credits(&group.credits_spent));
     let details = html! {
-        span { (counted(count, &format!("{} job", sweep.kind))) }
-        span { "Varies " (sweep.parameters.join(", ")) }
-        (link(&with_query("/jobs", [("search", &*format!("{}={id}", sweep::LABEL))]), "View in job list"))
+        span class="id" { (group.id) }
+        span { "Group of " (counted(count, "job")) @if let Some(owner) = &group.owner { " by " (owner) } }
+        @if !group.parameters.is_empty() { span { "Varies " (group.parameters.join(", ")) } }
+        (link(&list_url, "View in job list"))
     };
-    let title = format!("Sweep {id}");
-    let columns = Columns::new(table::Table::of_sweep(&sweep));
+    let title = group.name.clone();
+    let columns = Columns::new(table::Table::of_group(&group));
     let main = html! {
-        (page_header(&title, Some(details), actions(&session, &sweep, &view)))
+        (page_header(&title, Some(details), actions(&session, &group, &view)))
         div #progress class="progress" {
             (stats.stats())
-            @if active > 0 { (percent_bar((count - active) * 100 / sweep.size.max(1))) }
+            @if active > 0 { (percent_bar((count - active) * 100 / group.size.max(1))) }
         }
-        @if count < sweep.size {
+        @if count < group.size {
             p #shortfall class="muted intro" {
-                "The sweep has " (grouped(count)) " of its " (counted(sweep.size, "job"))
+                "The group has " (grouped(count)) " of its " (counted(group.size, "job"))
                 ". The others have not been submitted yet, or were deleted."
             }
         }
-        (plot(&sweep, &columns, &view))
-        (table(&sweep, &columns, &view))
+        @if !group.parameters.is_empty() { (plot(&group, &columns, &view)) }
+        (table(&group, &columns, &view))
     };
     let command = format!("forge job result {id}");
-    let is_live = active > 0 || count < sweep.size;
+    // A workflow, which has no parameters, may submit its next job at any time.
+    let is_live = active > 0 || count < group.size || group.parameters.is_empty();
     Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
 }
 
-fn actions(session: &Session, sweep: &Sweep, view: &View) -> Markup {
+fn actions(session: &Session, group: &Group, view: &View) -> Markup {
     let url = |verb: &str| with_query(&format!("{}/{verb}", view.path), [("project", &*view.project)]);
-    let active = sweep.active_count();
-    let due = sweep.rows.iter().filter(|row| row.can_be_retried()).count() as u64;
+    let active = group.active_count();
+    let due = group.rows.iter().filter(|row| row.can_be_retried()).count() as u64;
+    let is_own = group.id.parse().is_ok_and(|id: GroupId| session.key.user == Some(id.owner.to_string()));
+    let covers_all = session.key.credential().reach(Permission::ChangeJobs) == Reach::Everything;
     html! {
-        @if session.may_change(Permission::SubmitJobs) {
-            @if due > 0 {
+        @if session.may_change(Permission::ChangeJobs) && (is_own || covers_all) {
+            // Anyone else's retries would not join this group.
+            @if due > 0 && is_own {
                 form method="post" action=(url("retry")) {
                     button class="primary" { "Retry " (counted(due, "unsuccessful job")) }
                 }
@@ -89,7 +106,15 @@ fn actions(session: &Session, sweep: &Sweep, view: &View) -> Markup {
                 (confirmation("Cancel", "danger", &url("cancel"), html! {
                     p { "This cancels " (counted(active, "active job")) ". The results of finished jobs are kept." }
                     label { "Reason (optional)" input name="reason"; }
-                    button class="danger" { "Cancel sweep" }
+                    button class="danger" { "Cancel group" }
+                }))
+            } @else {
+                (confirmation("Delete", "danger", &url("delete"), html! {
+                    p {
+                        "This deletes " (counted(group.rows.len() as u64, "job"))
+                        " with their results and output files, and cannot be undone."
+                    }
+                    button class="danger" { "Delete group" }
                 }))
             }
         }
@@ -98,27 +123,25 @@ fn actions(session: &Session, sweep: &Sweep, view: &View) -> Markup {
 
 /// Cancels the active jobs. If that fails halfway, sending the form again cancels the rest.
 pub async fn cancel(session: Session, Path(id): Path<String>, Query(view): Query<View>, form: Form) -> PageResult {
-    let sweep: Sweep = session.api.get(format!("/v1/sweeps/{id}")).await?;
     let request = ReasonRequest { reason: form.non_empty("reason") };
-    let active: Vec<&SweepRow> = sweep.rows.iter().filter(|row| !row.state.is_final()).collect();
-    for rows in active.chunks(REQUESTS_MAX) {
-        try_join_all(rows.iter().map(|row| cancel_job(&session, &row.job, &request))).await?;
-    }
+    while !session.api.post::<GroupChange>(format!("/v1/groups/{id}/cancel"), &request, None).await?.complete {}
     back_to(&id, &view)
 }
 
-async fn cancel_job(session: &Session, id: &str, request: &ReasonRequest) -> Result<(), Problem> {
-    match session.api.post::<IgnoredAny>(format!("/v1/jobs/{id}/cancel"), request, None).await {
-        // The job has finished in the meantime.
-        Err(problem) if problem.code == Code::InvalidTransition => Ok(()),
-        done => done.map(drop),
+pub async fn delete(session: Session, Path(id): Path<String>) -> PageResult {
+    loop {
+        let response =
+            session.api.send(Method::DELETE, &format!("/v1/groups/{id}"), HeaderMap::new(), Body::empty()).await?;
+        if api::json::<GroupChange>(response).await?.complete {
+            return Ok(Redirect::to("/jobs").into_response());
+        }
     }
 }
 
 /// Resubmits the unsuccessful jobs. If that fails halfway, sending the form again resubmits the rest.
 pub async fn retry(session: Session, Path(id): Path<String>, Query(view): Query<View>) -> PageResult {
-    let sweep: Sweep = session.api.get(format!("/v1/sweeps/{id}")).await?;
-    let due: Vec<&SweepRow> = sweep.rows.iter().filter(|row| row.can_be_retried()).collect();
+    let group: Group = session.api.get(format!("/v1/groups/{id}")).await?;
+    let due: Vec<&GroupRow> = group.rows.iter().filter(|row| row.can_be_retried()).collect();
     for rows in due.chunks(REQUESTS_MAX) {
         try_join_all(rows.iter().map(|row| retry_job(&session, &row.job))).await?;
     }
@@ -131,16 +154,16 @@ async fn retry_job(session: &Session, id: &str) -> Result<IgnoredAny, Problem> {
 }
 
 fn back_to(id: &str, view: &View) -> PageResult {
-    Ok(Redirect::to(&with_query(&format!("/sweeps/{id}"), [("project", &*view.project)])).into_response())
+    Ok(Redirect::to(&with_query(&format!("/groups/{id}"), [("project", &*view.project)])).into_response())
 }
 
 /// Downloads the whole table.
 pub async fn csv(session: Session, Path(id): Path<String>) -> PageResult {
-    let sweep: Sweep = session.api.get(format!("/v1/sweeps/{id}")).await?;
-    Ok(files::csv(&format!("{id}.csv"), sweep.to_csv().into()))
+    let group: Group = session.api.get(format!("/v1/groups/{id}")).await?;
+    Ok(files::csv(&format!("{id}.csv"), group.to_csv().into()))
 }
 
-fn row(columns: &Columns<SweepRow>, job: &SweepRow) -> Row {
+fn row(columns: &Columns<GroupRow>, job: &GroupRow) -> Row {
     Row {
         id: job.job.clone(),
         url: format!("/jobs/{}", job.job),
@@ -150,8 +173,8 @@ fn row(columns: &Columns<SweepRow>, job: &SweepRow) -> Row {
     }
 }
 
-fn plot(sweep: &Sweep, columns: &Columns<SweepRow>, view: &View) -> Markup {
-    let succeeded = || sweep.rows.iter().filter(|job| job.state == JobState::Succeeded && !job.recalled);
+fn plot(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Markup {
+    let succeeded = || group.rows.iter().filter(|job| job.state == JobState::Succeeded && !job.recalled);
     let rows: Vec<Row> = succeeded().take(POINTS_MAX).map(|job| row(columns, job)).collect();
     let all = counted(succeeded().count() as u64, "succeeded job");
     let description = match succeeded().count() > POINTS_MAX {
@@ -161,9 +184,9 @@ fn plot(sweep: &Sweep, columns: &Columns<SweepRow>, view: &View) -> Markup {
     Sample { noun: "job", columns: &columns.all, rows: &rows, description }.section(view)
 }
 
-/// The API returns a sweep whole, so it is filtered, sorted and paged here. A page is named by its first row.
-fn table(sweep: &Sweep, columns: &Columns<SweepRow>, view: &View) -> Markup {
-    let matching = sweep.rows.iter().filter(|job| view.state.is_empty() || job.state.name() == view.state);
+/// The API returns a group whole, so it is filtered, sorted and paged here. A page is named by its first row.
+fn table(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Markup {
+    let matching = group.rows.iter().filter(|job| view.state.is_empty() || job.state.name() == view.state);
     let mut rows: Vec<Row> = matching.map(|job| row(columns, job)).collect();
     sort(&mut rows, &columns.all, view);
     let first = view.page.parse::<usize>().unwrap_or(0).min(rows.len());
@@ -177,7 +200,7 @@ fn table(sweep: &Sweep, columns: &Columns<SweepRow>, view: &View) -> Markup {
         next_page: (end < rows.len()).then(|| end.to_string()),
     };
     let csv = with_query(&format!("{}/jobs.csv", view.path), [("project", &*view.project)]);
-    let counts: Vec<(&str, u64)> = sweep.by_state.iter().map(|(state, count)| (state.name(), *count)).collect();
+    let counts: Vec<(&str, u64)> = group.by_state.iter().map(|(state, count)| (state.name(), *count)).collect();
     html! {
         section #table {
             div class="row between" { h2 { "Jobs" } a href=(csv) download { "Download CSV" } }

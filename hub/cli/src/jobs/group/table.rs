@@ -1,0 +1,41 @@
+//! Prints a group as a table.
+
+use crate::jobs::table::Printer;
+use crate::terminal::output::{self, Format, join};
+use forge_api::group::Group;
+use forge_api::readable::credits;
+use forge_api::table::{Role, Table};
+use serde::Serialize;
+use std::collections::BTreeSet;
+
+/// Prints a group. `-o json` prints `document`, the response that contains it.
+pub fn print(format: Format, document: &impl Serialize, group: &Group) {
+    match format {
+        Format::Json => output::json(document),
+        Format::Ndjson => group.rows.iter().for_each(output::json),
+        Format::Id => output::out(&format!("{}\n", group.id)),
+        Format::Csv => output::out(&group.to_csv()),
+        Format::Table | Format::Wide => print_text(format, group),
+    }
+    if let Some(shortfall) = super::shortfall(group).filter(|_| !format.is_json()) {
+        output::err(&format!("warning: group {} is incomplete: {shortfall}", group.id));
+    }
+}
+
+fn print_text(format: Format, group: &Group) {
+    let spent = credits(&group.credits_spent);
+    output::lines(&[
+        ("group", group.id.clone()),
+        ("name", group.name.clone()),
+        ("owner", group.owner.clone().unwrap_or_default()),
+        ("kind", join(BTreeSet::from_iter(group.rows.iter().map(|row| &row.kind)), ", ", String::clone)),
+        ("jobs", join(&group.by_state, ", ", |(state, count)| format!("{count} {state}"))),
+        ("cost", if spent == "0" || group.unlimited { String::new() } else { format!("{spent} credits") }),
+    ]);
+    let table = Table::of_group(group);
+    let hidden = table.columns().filter(|column| column.role == Role::Result && column.is_wide).count();
+    output::out(&format!("\n{}", Printer::new(format, table, usize::MAX).lines(&group.rows)));
+    if hidden > 0 && format != Format::Wide {
+        output::hint(format, &format!("`-o wide` and `-o csv` show all results ({hidden} more)"));
+    }
+}
