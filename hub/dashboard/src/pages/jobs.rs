@@ -11,7 +11,7 @@ use crate::spec_form::KINDS;
 use axum::extract::Query;
 use axum::response::{IntoResponse, Redirect};
 use forge_api::job::{Job, JobState, JobSummary};
-use forge_api::readable::{counted, credits, grouped};
+use forge_api::readable::{counted, grouped};
 use forge_api::user::User;
 use forge_api::{Problem, page};
 use forge_event::{JobId, Permission, Timestamp};
@@ -175,7 +175,11 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     });
     let total = tabs.iter().find(|(_, state, _)| *state == params.state).map(|(.., total)| *total);
     let next_url = jobs.next_page_token.as_deref().map(|token| params.next_url(&period, token));
-    let details = html! { (counted(summary.total, "job")) ", " (credits(&summary.credits_spent)) " credits spent" @if summary.complete_after.is_some() { " among the most recent jobs" } };
+    let details = html! {
+        (counted(summary.total, "job"))
+        @if let Some(spent) = session.credits(&summary.credits_spent) { ", " (spent) " credits spent" }
+        @if summary.complete_after.is_some() { " among the most recent jobs" }
+    };
     let actions = html! {
         @if !jobs.data.is_empty() {
             a class="btn" href=(params.url("/jobs.csv", &params.state)) download { "Export CSV" }
@@ -260,7 +264,8 @@ fn search_form(params: &Params, owners: &BTreeSet<String>) -> Markup {
 /// Renders a table of jobs, or the empty state of a project that has none.
 pub fn table(session: &Session, jobs: &[Job]) -> Markup {
     if !jobs.is_empty() {
-        return components::table(&COLUMNS, jobs.iter().map(|job| row(session, job)));
+        let columns = COLUMNS.into_iter().filter(|(name, _)| *name != "Credits" || session.shows_credits());
+        return components::table(&Vec::from_iter(columns), jobs.iter().map(|job| row(session, job)));
     }
     let hint = html! {
         @if session.may_change(Permission::SubmitJobs) {
@@ -275,19 +280,22 @@ pub fn table(session: &Session, jobs: &[Job]) -> Markup {
 
 fn row(session: &Session, job: &Job) -> Markup {
     let job = JobRow::of(session, job);
-    let spent = credits(job.credits_spent);
+    let spent = session.credits(job.credits_spent);
     let submitted = session.clock.minutes(job.created_at);
     html! {
         tr #(job.id) {
             th scope="row" { a href=(job.url) { (job.name) } }
             td class="id muted hide-sm" { (job.id) }
             td { (status(job.state.name())) }
-            td class="wrap" { (job.summary) small class="show-sm" { (spent) " credits, " (submitted) } }
+            td class="wrap" {
+                (job.summary)
+                small class="show-sm" { @if let Some(spent) = &spent { (spent) " credits, " } (submitted) }
+            }
             td class="hide-sm" { (job.owner) }
             td class="hide-sm" { (job.kind) }
             td class="hide-md" { (job.labels) }
             td class="num hide-sm" { (job.duration(session)) }
-            td class="num hide-sm" { (spent) }
+            @if let Some(spent) = &spent { td class="num hide-sm" { (spent) } }
             td class="num hide-sm" { (submitted) }
         }
     }

@@ -59,7 +59,7 @@ pub async fn show(session: Session) -> PageResult {
         api.get::<page::Page<Job>>(path).await.map(|page| page.data)
     };
     let running = list(RUNNING, "100").await?;
-    let waiting = list(WAITING, "400").await?;
+    let waiting = list(WAITING, "100").await?;
     let unfinished = state_filter(&[WAITING, RUNNING].concat());
     let unfinished: JobSummary = api.get(with_query("/v1/jobs/summary", [("state", &*unfinished)])).await?;
     // Round to the minute, so that open pages share one cached response.
@@ -79,7 +79,9 @@ pub async fn show(session: Session) -> PageResult {
     let mut issues = cluster.as_ref().map(cluster_issues).unwrap_or_default();
     issues.extend(agent_issues(&session, agents.as_ref()).await?);
     issues.extend(balance_issue(project));
+    let usage = usage::load(&session).await?;
     let health = match issues.len() as u64 {
+        0 if usage.agent_count == 0 => html! {},
         0 => html! { span class="status ok" { "Healthy" } },
         count => html! { span class="status warn" { (counted(count, "issue")) } },
     };
@@ -88,7 +90,6 @@ pub async fn show(session: Session) -> PageResult {
         span { (counted(count(&unfinished, RUNNING), "job")) " running, " (grouped(count(&unfinished, WAITING))) " waiting" }
         @if let Some(amount) = session.credits(&project.available) { span { (amount) " credits available" } }
     };
-    let usage = usage::load(&session).await?;
     // A group can have running, waiting and finished jobs, and is listed once.
     let mut listed = BTreeSet::new();
     let mut active = Vec::from_iter(running.iter().chain(&waiting).map(|job| JobRow::of(&session, job)));
@@ -158,7 +159,7 @@ fn job_table(session: &Session, jobs: &[JobRow<'_>], [summary, duration, time]: 
         ("Job", "name"),
         ("State", "state"),
         (summary, ""),
-        ("Kind", "brief hide-md"),
+        ("Owner", "brief hide-md"),
         (duration, "brief num hide-sm"),
         (time, "brief num hide-sm"),
     ];
@@ -171,7 +172,7 @@ fn job_table(session: &Session, jobs: &[JobRow<'_>], [summary, duration, time]: 
                 }
                 td { (status(job.state.name())) }
                 td class="wrap" { (job.summary) }
-                td class="hide-md" { (job.kind) }
+                td class="hide-md" { (job.owner) }
                 td class="num hide-sm" { (job.duration(session)) }
                 td class="num hide-sm" { (session.clock.minutes(job.ended_at.unwrap_or(job.created_at))) }
             }

@@ -1,5 +1,6 @@
 //! What is free, who is using the rest and what waits: the top of the overview, and a page with the full lists.
 
+use crate::api::with_query;
 use crate::components::{MISSING, capitalize, link, page_header, sentence, table};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
@@ -168,7 +169,11 @@ pub fn users(usage: &ProjectUsage, rows_max: Option<usize>) -> Markup {
             tr {
                 th scope="row" {
                     @match &user.id {
-                        Some(id) => (link(&format!("/jobs?owner={id}"), name_of(user))),
+                        Some(id) => {
+                            // A removed user's name may belong to someone else by now.
+                            @let owner = if user.removed { id } else { &user.name };
+                            (link(&with_query("/jobs", [("owner", owner.as_str())]), name_of(user)))
+                        }
                         None => (user.name),
                     }
                 }
