@@ -55,7 +55,7 @@ pub enum TopLevel {
     Watch(job::IdArgument),
     /// Explain why a job, task, shard or agent is waiting, or why a job failed
     Explain {
-        /// Job ID, name prefix or `last`, with .N for one of its tasks or shards; or an agent ID
+        /// Job ID, name or `last`, with .N for one of its tasks or shards; or an agent ID
         id: String,
     },
     /// Show what is free, who is using the rest, what waits, and each user's core-hours and storage

@@ -26,7 +26,7 @@ use std::process::{Command, Stdio};
 This relays the hub's pages to 127.0.0.1 with your API key, until Ctrl-C. Other users of this
 machine cannot connect. $BROWSER selects the browser.")]
 pub struct Options {
-    /// Job, group or agent ID, job name prefix, or `last` [default: the home page]
+    /// Job, group or agent ID, job name, or `last` [default: the home page]
     id: Option<String>,
     /// Print the link without opening it
     #[arg(long)]

@@ -26,7 +26,7 @@ const REQUESTS_MAX: usize = 8;
   forge job cancel last --task 3,17
   forge job cancel --label run=7       your active jobs that have this label")]
 pub struct Cancel {
-    /// Job, task or group IDs, name prefixes, or `last`
+    /// Job, task or group IDs, names, or `last`
     #[arg(required_unless_present = "Filters", conflicts_with = "Filters")]
     ids: Vec<String>,
     /// Cancel only these tasks of the job (comma-separated)

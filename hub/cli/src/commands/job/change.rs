@@ -34,7 +34,7 @@ pub async fn set(session: &Session, id: &str, changes: &Changes) -> CommandResul
   forge job retry last --failed --memory 8GiB --wait    only the tasks that did not succeed
   forge job retry last --failed --input sim.py          the same, after fixing a bug in sim.py")]
 pub struct Retry {
-    /// Job or group ID, name prefix, or `last`
+    /// Job or group ID, name, or `last`
     id: String,
     /// Run only the tasks that did not succeed; the new job has the complete table
     #[arg(long)]

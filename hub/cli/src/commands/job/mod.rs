@@ -44,7 +44,7 @@ pub enum Verb {
   forge job wait g7-4b1d90aa41                a group, as one table
   forge job wait --label run=7 -o csv > results.csv")]
     Wait {
-        /// Job or group IDs, name prefixes, or `last`
+        /// Job or group IDs, names, or `last`
         #[arg(required_unless_present = "Filters")]
         ids: Vec<String>,
         #[command(flatten)]
@@ -59,7 +59,7 @@ pub enum Verb {
   forge job result last -o csv         one row for each task
   forge job result last --failed       only the tasks that have failed")]
     Result {
-        /// Job or group ID, name prefix, or `last`
+        /// Job or group ID, name, or `last`
         id: String,
         /// Save the result document and the output files to this directory; for a command, the outputs of the tasks that succeeded
         #[arg(long, value_name = "DIR")]
@@ -71,14 +71,14 @@ pub enum Verb {
     /// Plot a job's result as SVG: a histogram, loss curve, map or heatmap
     #[command(after_help = "Examples:\n  forge job plot last values.svg")]
     Plot {
-        /// Job ID, name prefix, or `last`
+        /// Job ID, name, or `last`
         id: String,
         /// Destination path, ending in .svg
         file: PathBuf,
     },
     /// List a job's events
     Events {
-        /// Job ID, name prefix, or `last`
+        /// Job ID, name, or `last`
         id: String,
         /// Filter by event type (comma-separated); a trailing `*` matches any suffix
         #[arg(long)]
@@ -116,7 +116,7 @@ pub enum Verb {
   forge job trace last --to http://localhost:4318
   forge job trace --to http://localhost:4318       export every job as it finishes, until Ctrl-C")]
     Trace {
-        /// Job ID, name prefix, or `last`
+        /// Job ID, name, or `last`
         #[arg(required_unless_present = "to")]
         id: Option<String>,
         /// Send the trace to this OTLP/HTTP collector instead of printing it
@@ -125,7 +125,7 @@ pub enum Verb {
     },
     /// List a job's shards
     Shards {
-        /// Job ID, name prefix, or `last`
+        /// Job ID, name, or `last`
         id: String,
         /// Filter by state
         #[arg(long)]
@@ -146,14 +146,14 @@ pub enum Verb {
   forge job set j1842 --deadline 4h --label team=ocean
   forge job set j1842 --max-credits none    removes the limit")]
     Set {
-        /// Job ID, name prefix, or `last`
+        /// Job ID, name, or `last`
         id: String,
         #[command(flatten)]
         changes: change::Changes,
     },
     /// Pause a job; shards that are already running will finish
     Pause {
-        /// Job or group ID, name prefix, or `last`
+        /// Job or group ID, name, or `last`
         id: String,
         /// Reason to record in the log
         #[arg(long)]
@@ -161,7 +161,7 @@ pub enum Verb {
     },
     /// Resume a paused job
     Resume {
-        /// Job or group ID, name prefix, or `last`
+        /// Job or group ID, name, or `last`
         id: String,
     },
     /// Resubmit a failed, cancelled or recalled job as a new job
@@ -172,7 +172,7 @@ pub enum Verb {
   forge job delete last --inputs
   forge job list --state failed --until 30d --all -o id | xargs -r forge job delete")]
     Delete {
-        /// Job or group IDs, name prefixes, or `last`
+        /// Job or group IDs, names, or `last`
         #[arg(required = true)]
         ids: Vec<String>,
         /// Also delete the files that their specs or manifests name, unless another job holds them
@@ -206,7 +206,7 @@ pub struct List {
 
 #[derive(Args)]
 pub struct IdArgument {
-    /// ID (e.g. j1842), name prefix, or `last`
+    /// ID (e.g. j1842), name, or `last`
     pub id: String,
 }
 
