@@ -18,7 +18,7 @@ fn details(data: EventData) -> Option<String> {
         }
         JobInputsListed { digests, .. } => format!("{} recorded", counted(digests.len() as u64, "input file")),
         JobSubmitted { kind, .. } => format!("Job submitted ({kind})"),
-        JobAdmitted { reserved, .. } => format!("Admitted; {} credits reserved", credits(&reserved)),
+        JobAdmitted { .. } => "Admitted to the queue".into(),
         JobFailed { detail, .. } | EffectFailed { detail, .. } => capitalize(&detail),
         JobCancelled { reason, .. } => with_reason("Job cancelled", reason),
         JobRetired { job } => format!("Job {job} moved from memory to disk"),
