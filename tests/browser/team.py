@@ -69,7 +69,8 @@ def first_page(page, hub, monitor, screenshots):
         answers = {
             "#free-memory p": "48 GiB of 96 GiB",
             "#free-gpus p": "2 of 2",
-            "#free-cores ul": re.compile("anna 12.*chris 6"),
+            "#free-cores li:has-text('anna')": "anna 12",
+            "#free-cores li:has-text('chris')": "chris 6",
             "#machines tr:has-text('node1')": re.compile("anna.*4 of 16"),
             "#waiting tbody": re.compile(r"alignment.*ben \(you\).*matching agent is busy.*needs 10 cores"),
         }
@@ -82,6 +83,9 @@ def first_page(page, hub, monitor, screenshots):
         for path in paths:
             visit(page, path)
             inspect(page, monitor, "member" + re.sub(r"[\W\d]+", "-", path).rstrip("-"), screenshots)
+
+        visit(page, "/agents")
+        expect(page.locator(f"#agents a[href='{machine}']")).to_be_visible()
 
         visit(page, "/")
         anna.run("forge job cancel assembly")

@@ -85,10 +85,11 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                 }
                 @if let Some(explanation) = &explanation { (explanation::section(explanation)) }
                 @if !agent.rates.is_empty() { (class_speed(&agent.rates)) }
+                @if !may_inspect { (machine(&agent)) }
             }
             div {
                 (reservations(&agent))
-                (machine(&agent))
+                @if may_inspect { (machine(&agent)) }
                 @if let Some(provider) = provider.as_ref().filter(|_| session.shows_credits()) {
                     @let name = link(&format!("/providers/{}", provider.id), &provider.name);
                     (providers::earnings(Properties::new().add("Name", name), provider).section("provider", "Provider"))

@@ -5,7 +5,7 @@ use super::log::FAILED_CHECKS;
 use crate::api::with_query;
 use crate::charts::bar;
 use crate::components::{
-    MISSING, Properties, empty_state, id_link, label, link, page_header, pagination, sentence, status, table,
+    MISSING, Properties, empty_state, label, link, page_header, pagination, sentence, status, table,
 };
 use crate::layout::{self, Page};
 use crate::security::PageResult;
@@ -241,7 +241,11 @@ fn row(session: &Session, agent: &Agent) -> Markup {
     let change = agent.trust_level_change.as_ref().filter(|_| agent.trust_level != TrustLevel::Trusted);
     html! {
         tr #(agent.id) {
-            th scope="row" { (id_link(session, &agent.id)) @if agent.anchor { small { "anchor" } } }
+            th scope="row" {
+                a class="id" href={ "/agents/" (agent.id) } { (agent.id) }
+                @if agent.anchor { small { "anchor" } }
+                small class="show-sm" { (agent.host) }
+            }
             td class="hide-sm" { (agent.host) }
             td class="muted hide-sm" { (agent.provider_name) }
             td class="hide-sm" { (region_and_class(agent)) }

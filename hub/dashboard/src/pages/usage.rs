@@ -56,7 +56,7 @@ fn shares(usage: &ProjectUsage) -> Vec<Share> {
     let (own, mut colleagues): (Vec<&UserUsage>, Vec<&UserUsage>) = active.partition(|user| user.own);
     let rest = colleagues.split_off(colleagues.len().min(COLORS.len()));
     // A person keeps their color when another overtakes them.
-    colleagues.sort_by(|a, b| a.id.cmp(&b.id));
+    colleagues.sort_by(|a, b| a.name.cmp(&b.name));
     let named = own.into_iter().zip(["series-0"]).chain(colleagues.into_iter().zip(COLORS));
     let named = named.map(|(user, color)| Share { name: name_of(user), color, parts: vec![user.in_use] });
     let parts = rest.iter().map(|user| user.in_use).collect();
