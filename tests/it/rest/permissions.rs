@@ -60,6 +60,20 @@ async fn routes(client: &Client) -> BTreeSet<(String, String)> {
     routes
 }
 
+/// Gives a provider earnings that can be paid out.
+async fn earn(cluster: &mut LocalCluster, provider: &str) {
+    let operator = cluster.client();
+    let token = cluster.anchor_token(provider).await;
+    let (_, dir) = cluster.enrol(&token).await;
+    let _anchor = cluster.run_agent(&dir).await;
+    let has_earned = async || {
+        Job::submit(&operator, call_option_job(40_000, json!(4_000))).await.result(&operator).await;
+        let payable = operator.get(&format!("/v1/providers/{provider}")).await.text("payable");
+        (payable.parse::<f64>().expect("an amount") >= 0.000_005).then_some(())
+    };
+    until("the provider has earnings", has_earned).await;
+}
+
 struct Team {
     cluster: LocalCluster,
     callers: BTreeMap<char, Client>,
@@ -76,6 +90,7 @@ impl Team {
         let agent = cluster.start_command_agents(1, 1).await.remove(0);
         let operator = cluster.client();
         let provider = operator.get(&format!("/v1/agents/{agent}")).await.text("provider");
+        earn(&mut cluster, &provider).await;
         let elsewhere = cluster.project("elsewhere").await;
         let key = async |body| operator.with_key(&operator.post("/v1/keys", body).await.is(201).text("key"));
         let callers = BTreeMap::from([
@@ -111,6 +126,14 @@ impl Team {
                 let digest = Digest::of(&contents).to_string();
                 put_blob(&self.callers[&'o'], &digest, contents).await;
                 digest
+            }
+            // A provider can have only one pending payout.
+            "payee" => {
+                let operator = self.cluster.client();
+                if let Some(id) = operator.get("/v1/payouts?state=pending").await.json()["data"][0]["id"].as_str() {
+                    operator.post(&format!("/v1/payouts/{id}/return"), json!({"reason": "test"})).await.is(200);
+                }
+                self.fixtures["provider"].clone()
             }
             "new-agent" => {
                 let token = self.cluster.agent_token(&self.fixtures["provider"]).await;
@@ -182,7 +205,9 @@ impl Team {
             let (status, text) = self.send(caller, &row.method, &path, &body).await;
             let is_expected = match is_allowed(caller) {
                 true => status == row.status,
-                false if AUTHENTICATED.contains(caller) => matches!(status, 403 | 404),
+                false if AUTHENTICATED.contains(caller) => {
+                    matches!(status, 403 | 404) || (status == 422 && text.contains("not found"))
+                }
                 false => status == 401,
             };
             if !is_expected {

@@ -120,7 +120,8 @@ async fn colleague_gains_nothing_by_repeating_a_name_an_upload_or_an_idempotency
 
     let digest = Digest::of(b"data").to_string();
     put_blob(&anna, &digest, b"data".into()).await;
-    put_blob(&ben, &digest, b"data".into()).await;
+    let again = ben.try_send(Method::PUT, &format!("/v1/blobs/{digest}"), &[], Some(b"data".into())).await;
+    again.expect("a response").is(200);
     for client in [&anna, &ben] {
         client.delete(&format!("/v1/blobs/{digest}")).await.is(403);
     }
