@@ -130,8 +130,8 @@ pub struct Key {
     pub user_name: Option<String>,
     #[schema(value_type = Option<schema::UserRole>)]
     pub role: Option<UserRole>,
-    /// ID of the user who created the key. Null if a node did.
-    pub created_by: Option<String>,
+    /// ID of the user who issued this key, or the one with which its own user created it. Null if a node did.
+    pub issued_by: Option<String>,
 }
 
 impl Key {

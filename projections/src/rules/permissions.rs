@@ -102,7 +102,14 @@ fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<S
             if let Some(own_end) = by.expires_at.filter(|own_end| end.is_none_or(|end| end > *own_end)) {
                 return Some(format!("it expires at {own_end}, and cannot create a key that lasts longer"));
             }
-            lacking(&e.scopes).or_else(|| lacking_for_user(e.user.filter(|_| e.user != by.user)?))
+            let other = e.user.filter(|_| e.user != by.user);
+            // With such a key, an administrator could act in their name unnoticed, also after being removed.
+            if other.is_some_and(|user| world.tenants.users().is_active(user, at)) {
+                return Some(
+                    "that user has a key, with which they can create others; if it is lost, revoke it first".into(),
+                );
+            }
+            lacking(&e.scopes).or_else(|| lacking_for_user(other?))
         }
         Event::KeyRevoked(e) => lacking(&world.tenants.key(e.key)?.scopes),
         Event::UserChanged(UserChanged { user, .. }) | Event::UserRemoved(UserRemoved { user }) => {

@@ -16,7 +16,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
 
 pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event) {
     let index = world.batch.index;
-    let by = world.tenants.user_of(by.and_then(|by| by.key));
+    let by = by.and_then(|by| by.key);
     world.tenants.users_mut().apply(event, by, index);
     let Event::UserRemoved(removed) = event else { return };
     // An operator's jobs can be in any project.

@@ -34,8 +34,8 @@ pub struct Key {
     pub label: String,
     /// `None` for a provider key.
     pub user: Option<UserId>,
-    /// `None` if a node created the key.
-    pub created_by: Option<UserId>,
+    /// Who let its user in, or `None` for a node. A key that users create for themselves inherits this.
+    pub issued_by: Option<UserId>,
     /// Whether the key has yet to be accepted. Until then, its scopes do not apply.
     pub is_invitation: bool,
     pub scopes: Vec<Scope>,
@@ -174,6 +174,12 @@ impl Users {
                 let action = "revoke the key";
                 let key = self.key(e.key).ok_or_else(|| Rejection::not_found(e.key))?;
                 ensure(key.revoked.is_none(), || Rejection::invalid_transition(action, "it is already revoked"))?;
+                // An operator can give the administrator another key.
+                if let Some(user) = key.user.filter(|_| !by.is_some_and(|by| by.has(Scope::ClusterAdmin)))
+                    && self.keys_of(user).all(|(id, other)| id == e.key || !other.is_live(at) || other.is_invitation)
+                {
+                    self.check_admin_remains(action, user, at)?;
+                }
                 self.check_operator_remains(action, &[e.key])
             }
             Event::UserChanged(e) => {
@@ -264,8 +270,8 @@ impl Users {
         })
     }
 
-    /// Applies an event about users or keys, which the user `by` has caused.
-    pub(crate) fn apply(&mut self, event: &Event, by: Option<UserId>, index: EventIndex) {
+    /// Applies an event about users or keys, which the key `by` has caused.
+    pub(crate) fn apply(&mut self, event: &Event, by: Option<KeyId>, index: EventIndex) {
         match event {
             Event::KeyCreated(e) => self.create_key(e, by, index),
             Event::KeyRevoked(e) => self.change_key(e.key, |key| key.revoked = Some(index)),
@@ -297,7 +303,9 @@ impl Users {
         }
     }
 
-    fn create_key(&mut self, e: &KeyCreated, created_by: Option<UserId>, index: EventIndex) {
+    fn create_key(&mut self, e: &KeyCreated, by: Option<KeyId>, index: EventIndex) {
+        let creator = by.and_then(|id| self.key(id));
+        let issued_by = creator.and_then(|key| if key.user == e.user { key.issued_by } else { key.user });
         let KeyCreated { label, mut user, role, is_invitation, scopes, project, provider, expires_at, digest } =
             e.clone();
         if user.is_none() && provider.is_none() {
@@ -308,18 +316,8 @@ impl Users {
             self.revoke_where(index, |key| key.is_invitation && key.user == user);
         }
         let id = KeyId::from_event(index);
-        let key = Key {
-            label,
-            user,
-            created_by,
-            is_invitation,
-            scopes,
-            project,
-            provider,
-            expires_at,
-            digest,
-            revoked: None,
-        };
+        let key =
+            Key { label, user, issued_by, is_invitation, scopes, project, provider, expires_at, digest, revoked: None };
         self.permanent_admins.set_member(id, key.is_permanent_admin());
         self.keys.insert(id, key);
         if let Some(user) = user {
@@ -336,7 +334,7 @@ impl Users {
 
     /// Keeps a former administrator from returning with an invitation that they have put aside.
     fn revoke_invitations_from(&mut self, user: UserId, index: EventIndex) {
-        self.revoke_where(index, |key| key.is_invitation && key.created_by == Some(user) && key.user != Some(user));
+        self.revoke_where(index, |key| key.is_invitation && key.issued_by == Some(user) && key.user != Some(user));
     }
 
     pub(super) fn revoke_where(&mut self, index: EventIndex, is_ended: impl Fn(&Key) -> bool) {

@@ -63,11 +63,12 @@ async fn routes(client: &Client) -> BTreeSet<(String, String)> {
 /// Gives a provider earnings that can be paid out.
 async fn earn(cluster: &mut LocalCluster, provider: &str) {
     let operator = cluster.client();
-    let token = cluster.anchor_token(provider).await;
-    let (_, dir) = cluster.enrol(&token).await;
-    let _anchor = cluster.run_agent(&dir).await;
+    // Earnings are held until an agent of another provider has confirmed later results.
+    cluster.start_agents(1, 1).await;
+    let mut job = call_option_job(40_000, json!(2_000));
+    job["verify"] = json!({"mode": "adaptive", "assurance": "critical"});
     let has_earned = async || {
-        Job::submit(&operator, call_option_job(40_000, json!(4_000))).await.result(&operator).await;
+        Job::submit(&operator, job.clone()).await.result(&operator).await;
         let payable = operator.get(&format!("/v1/providers/{provider}")).await.text("payable");
         (payable.parse::<f64>().expect("an amount") >= 0.000_005).then_some(())
     };

@@ -60,6 +60,8 @@ async fn removal_ends_keys_invitations_and_jobs_but_keeps_results() {
     let unfinished = Job::submit(&laptop, waiting_job()).await;
     let mut stream = EventStream::open(&laptop, "/v1/events", None).await;
 
+    let keys = laptop.get("/v1/keys?label=christina").await.json();
+    assert_eq!(keys["data"][1]["issued_by"], "u5", "{keys}");
     let near_miss = operator.delete("/v1/users/chris").await.is(404).json().to_string();
     assert!(near_miss.contains("did you mean `christina`?"), "{near_miss}");
     operator.delete("/v1/users/christina").await.is(200);
@@ -91,6 +93,8 @@ async fn project_keeps_an_administrator_and_cluster_an_operator() {
     operator.delete("/v1/users/self").await.is(409);
     ben.delete("/v1/users/admin").await.is(403);
     change(&operator, "self", json!({"role": "member"})).await.is(200);
+    let key = ben.get("/v1/users/self").await.json()["keys"][0].take();
+    ben.delete(&format!("/v1/keys/{}", key.as_str().expect("an ID"))).await.is(409);
     for client in [&ben, &operator] {
         assert!(client.delete("/v1/users/ben").await.is(409).text("detail").contains("last administrator"));
     }

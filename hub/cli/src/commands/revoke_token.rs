@@ -49,6 +49,9 @@ pub async fn run(session: &Session, options: Options, columns: &[Column<Enrolmen
             Failure::from(error).with_fix("the token is revoked; repeat the command to remove its agents")
         })?;
         output::note(session.global.output, &format!("removed {}", describe(&agents)));
+        if !agents.is_empty() {
+            output::warn("their earlier results are kept; do not load Python results from a machine that you distrust");
+        }
     }
     Ok(0)
 }

@@ -5,6 +5,7 @@ use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, column, field, join};
 use crate::terminal::prompt::{confirm, some_of};
 use clap::Subcommand;
+use forge_api::agent::Enrolment;
 use forge_api::job::{Job, JobState};
 use forge_api::project::{Key, KeyState};
 use forge_api::user::{User, UserChangeRequest};
@@ -90,7 +91,7 @@ async fn remove(session: &Session, name: &str, is_dry_run: bool) -> CommandResul
     let User { id, name, .. } = &user;
     let keys = client.list::<Key>("/v1/keys?state=active,invited", usize::MAX).await?.data;
     let issued = |state| {
-        let is_issued = |key: &&Body<Key>| key.created_by.as_ref() == Some(id) && key.user.as_ref() != Some(id);
+        let is_issued = |key: &&Body<Key>| key.issued_by.as_ref() == Some(id) && key.user.as_ref() != Some(id);
         let keys = keys.iter().filter(is_issued).filter(|key| key.state == state);
         Vec::from_iter(keys.map(|key| format!("{} ({})", key.id, key.user_name.as_ref().unwrap_or(&key.label))))
     };
@@ -106,11 +107,16 @@ async fn remove(session: &Session, name: &str, is_dry_run: bool) -> CommandResul
     if !remaining.is_empty() {
         output::err(&format!("What they issued to others stays valid: {}", some_of(&remaining, "API key")));
     }
+    // Only operators see the tokens, but anyone may have a copy of one.
+    let tokens = client.list::<Enrolment>("/v1/agents/enrolments?state=active", usize::MAX).await;
+    let tokens = Vec::from_iter(tokens.iter().flat_map(|page| &page.data).map(|token| token.id.clone()));
+    if !tokens.is_empty() {
+        output::err(&format!("Machines can still join with {}", some_of(&tokens, "token")));
+        output::err("If they know one, run `forge agents revoke-token ID`.");
+    }
     if is_dry_run {
         return Ok(0);
     }
     confirm(session.global.yes, &format!("Remove {name}"))?;
-    session.print(Request::delete(path_of(id)?), COLUMNS).await?;
-    output::hint(session.global.output, "if they have a line for machines, revoke it too; see `forge agents tokens`");
-    Ok(0)
+    session.print(Request::delete(path_of(id)?), COLUMNS).await
 }

@@ -22,7 +22,7 @@ fn missing(id: &str) -> Problem {
 
 /// Creates an API key. The secret is returned only in this response.
 ///
-/// Members can create keys for themselves, and administrators for any user of their project. Only `cluster:admin` can
+/// Members can create keys for themselves, and administrators for a user who has none. Only `cluster:admin` can
 /// create a key that has more scopes, or lasts longer, than the caller's.
 #[utoipa::path(post, path = "/v1/keys", operation_id = "createKey", tag = "keys", request_body = KeyRequest,
     responses((status = 201, body = NewKey)), security(("key" = ["manage-keys"])))]
