@@ -243,6 +243,9 @@ fn allow(request: &BlobRequest, reservation: &mut Reservation, bytes: u64) -> Re
         let detail = format!("the upload exceeds the limit of {BLOB_BYTES_MAX} bytes for one blob");
         return Err(Problem::new(Code::PayloadTooLarge, detail).into());
     }
+    if request.lease().is_none() && request.has_lost_access() {
+        return Err(Problem::new(Code::Unauthenticated, "the API key was revoked during the upload").into());
+    }
     let reserved = if request.lease_has_ended() { Err(LimitError::LeaseEnded) } else { reservation.grow_to(bytes) };
     reserved.map_err(|error| {
         let code = match error {
