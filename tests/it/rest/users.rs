@@ -137,3 +137,17 @@ async fn colleague_gains_nothing_by_repeating_a_name_an_upload_or_an_idempotency
     assert!(ben.post(&cancel, json!({})).await.is(403).text("detail").contains("belongs to anne"));
     anna.post(&cancel, json!({})).await.is(200);
 }
+
+#[tokio::test]
+async fn backlog_holds_up_only_the_submissions_of_its_owner() {
+    let cluster = LocalCluster::start().await;
+    let ben = join(&cluster.client(), "ben", "member").await;
+    let mut job = waiting_job();
+    job["spec"]["shards"] = json!(10_000);
+    let is_refused = async || {
+        let responses = futures::future::join_all([(); 10].map(|()| ben.post("/v1/jobs", job.clone()))).await;
+        responses.iter().any(|one| one.status == 429 && one.text("detail").contains("open jobs")).then_some(())
+    };
+    until("the project has too many jobs", is_refused).await;
+    cluster.client().post("/v1/jobs", job).await.is(201);
+}

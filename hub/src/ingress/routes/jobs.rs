@@ -29,7 +29,7 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
     // Shed load before reading the body. Not with an Idempotency-Key, because a retry must get the original response.
     if !request.headers.contains_key("idempotency-key") {
-        request.hub().read(|w| forge_projections::rules::check_project_limits(w, project, 0, true))?;
+        request.hub().read(|w| forge_projections::rules::check_project_limits(w, project, request.user, 0, true))?;
     }
     let body = request.json_body(body).await?;
     let wait = LongPoll::parse(&request)?;

@@ -24,6 +24,8 @@ use forge_event::*;
 
 /// The number of open jobs that every project may have. It may have more while fewer than this are waiting for a plan.
 pub const OPEN_JOBS_MIN: u64 = 100;
+/// The number of open jobs that every user may have, whatever their colleagues have submitted.
+const USER_OPEN_JOBS_MIN: usize = 20;
 /// Beyond [`OPEN_JOBS_MIN`] jobs, a project may submit only while fewer shards than this remain. The limit is on their
 /// number rather than their length, because the number determines the hub's own load.
 pub const REMAINING_SHARDS_MAX: u64 = 200_000;
@@ -75,6 +77,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     check_project_limits(
         world,
         e.project,
+        world.tenants.user_of(by.and_then(|by| by.key)),
         adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_expected(&e.spec)),
         e.allow_wait,
     )?;
@@ -236,14 +239,23 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
 ///
 /// # Errors
 /// [`Rejection::TooManyJobs`] if other jobs are in the way, or [`Rejection::QuotaExceeded`] if waiting for them would not help.
-pub fn check_project_limits(world: &World, id: ProjectId, accumulator_bytes: u64, may_wait: bool) -> Admitted {
+pub fn check_project_limits(
+    world: &World,
+    id: ProjectId,
+    user: Option<UserId>,
+    accumulator_bytes: u64,
+    may_wait: bool,
+) -> Admitted {
     let project = world.tenants.require(id)?;
     let load = world.jobs.load(id);
     let ProjectLoad { open_count, unplanned_count, remaining_count, .. } = load;
     let name = &project.name;
     let too_many = |detail| Err(Rejection::TooManyJobs { detail });
     let over_quota = |detail| Err(Rejection::QuotaExceeded { detail });
-    if open_count >= OPEN_JOBS_MIN && (unplanned_count >= OPEN_JOBS_MIN || remaining_count >= REMAINING_SHARDS_MAX) {
+    let is_backlogged = unplanned_count >= OPEN_JOBS_MIN || remaining_count >= REMAINING_SHARDS_MAX;
+    let newest = world.jobs.of_project_before(id, JobId(u64::MAX)).map(|job| &world.jobs[job]);
+    let mut own = newest.filter(|job| job.ended.is_none() && world.tenants.user_of(job.by.key) == user);
+    if open_count >= OPEN_JOBS_MIN && is_backlogged && own.nth(USER_OPEN_JOBS_MIN - 1).is_some() {
         return too_many(format!(
             "project `{name}` has {open_count} open jobs, with {remaining_count} shards remaining and {unplanned_count} jobs \
              not yet planned; retry when some have finished"
