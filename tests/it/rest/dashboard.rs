@@ -159,7 +159,7 @@ async fn jobs_of_other_projects_are_hidden() {
     let other = cluster.project("other").await;
     let outsider = Browser::log_in(&admin.with_key(&cluster.key(&other, &CLIENT).await)).await;
     let chosen = outsider.with_project(PROJECT);
-    for path in ["/", "/jobs", "/jobs?search=hidden", "/log", "/ledger"] {
+    for path in ["/", "/jobs", "/jobs?search=hidden", "/usage", "/agents", "/log", "/ledger"] {
         let page = chosen.get(path).await;
         assert_eq!(page.status, 200, "{path}");
         assert!(
@@ -172,7 +172,7 @@ async fn jobs_of_other_projects_are_hidden() {
     {
         assert_eq!(chosen.get(&path).await.status, 404, "{path}");
     }
-    for path in ["/agents", "/agents/new", "/cluster"] {
+    for path in ["/agents/new", "/cluster"] {
         assert_eq!(chosen.get(path).await.status, 403, "{path}");
     }
 }

@@ -6,7 +6,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 async fn member(admin: &Client, project: &str, name: &str) -> Client {
-    let request = json!({"label": name, "scopes": ["jobs:read", "jobs:write"], "project": project});
+    let request = json!({"label": name, "scopes": ["jobs:read", "jobs:write", "blobs"], "project": project});
     admin.with_key(&admin.post("/v1/keys", request).await.is(201).text("key"))
 }
 
@@ -66,8 +66,10 @@ async fn usage_names_colleagues_and_puts_the_callers_waiting_jobs_first() {
     let admin = cluster.client();
     let anna = member(&admin, PROJECT, "anna").await;
     let ben = member(&admin, PROJECT, "ben").await;
-    let stranger = member(&admin, &cluster.project("other").await, "mallory").await;
-    Job::submit(&stranger, null_job(1, 60_000_000)).await;
+    let other = cluster.project("other").await;
+    admin.post(&format!("/v1/projects/{other}/credits"), json!({"amount": "100"})).await.is(201);
+    let stranger = member(&admin, &other, "mallory").await;
+    Job::submit(&stranger, null_job(1, 600_000_000)).await;
     Job::submit(&anna, command("sleep 600", 2)).await;
     until("both jobs run", async || (usage(&ben).await["free"]["cpus"] == 1).then_some(())).await;
     for client in [&anna, &ben, &ben] {
