@@ -152,7 +152,7 @@ impl RecoveryAdvice {
                 let backup = format!(
                     "if this was the only node: put the missing data back into {dir}, or use `forge backup restore`"
                 );
-                let fix = vec![replace, backup];
+                let fix = vec!["if the disk is full, free some space and start the node again".into(), replace, backup];
                 (format!("nothing in {dir} was modified, and {others}"), fix)
             }
         };

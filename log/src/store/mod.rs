@@ -20,7 +20,7 @@ pub use space::Space;
 pub use table::create;
 
 use crate::encoding::EncodedVote;
-use crate::files::Files;
+use crate::files::{Files, RESERVE_FILE};
 use crate::log::Fault;
 use crate::options::{Executor, FsyncObserver, Options};
 use crate::types::{Entry, LogId, Types, Vote, term_of};
@@ -94,6 +94,9 @@ impl LogStore {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, text));
             }
         }
+        // Opening the table writes to it, so an existing reserve has to make room first.
+        let open_space = || Arc::new(Space::new(options.files.clone(), options.reserve_bytes));
+        let space = options.files.length(RESERVE_FILE).is_ok_and(|bytes| bytes > 0).then(open_space);
         let (table, journal, recovered) =
             catch_panic(|| Table::open(&options.disk, options.node.0, options.public_key))?;
         let mut log = LogCache::default();
@@ -102,7 +105,7 @@ impl LogStore {
         log.purged = recovered.purged.log_id;
         log.last = recovered.tail.log_id;
         log.first = recovered.first;
-        let space = Arc::new(Space::new(options.files.clone(), options.reserve_bytes));
+        let space = space.unwrap_or_else(open_space);
         let shared = Arc::new(Shared {
             table,
             ends: watch::Sender::new(LogEnds { written: log.end(), committed: 0 }),
