@@ -132,6 +132,9 @@ pub struct Key {
     pub role: Option<UserRole>,
     /// ID of the user who issued this key, or the one with which its own user created it. Null if a node did.
     pub issued_by: Option<String>,
+    /// ID of the key that created this one. Revoking that revokes its open invitations too.
+    pub created_with: Option<String>,
+    pub created_at: String,
 }
 
 impl Key {

@@ -90,6 +90,8 @@ pub fn key(id: KeyId, key: &KeyRecord, world: &World, at: Timestamp) -> Key {
         user: key.user.map(|user| user.to_string()),
         user_name: world.tenants.owner(Some(id)).map(String::from),
         role: world.tenants.users().role_of(key),
+        created_with: key.created_with.map(|key| key.to_string()),
+        created_at: key.created_at.to_string(),
         issued_by: key.issued_by.map(|user| user.to_string()),
         scopes: key.scopes.clone(),
         project: key.project.map(|p| p.to_string()),

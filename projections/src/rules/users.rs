@@ -15,14 +15,14 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
 }
 
 pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event) {
-    let index = world.batch.index;
+    let now = world.now();
     let by = by.and_then(|by| by.key);
-    world.tenants.users_mut().apply(event, by, index);
+    world.tenants.users_mut().apply(event, by, now);
     let Event::UserRemoved(removed) = event else { return };
     // An operator's jobs can be in any project.
     for (id, job) in world.jobs.iter() {
         if job.ended.is_none() && world.tenants.user_of(job.by.key) == Some(removed.user) {
-            world.tenants.users_mut().add_orphan(id, index);
+            world.tenants.users_mut().add_orphan(id, now.index);
         }
     }
 }

@@ -252,7 +252,7 @@ mod tests {
         let scopes = Scope::ALL.to_vec();
         tenants.apply(&ProjectCreated { name: "p".into(), quota: None, weight: 1 }.into(), EventIndex(index));
         let key = KeyCreated { label: "k".into(), scopes, project: Some(project), ..KeyCreated::default() };
-        tenants.users.apply(&key.into(), None, EventIndex(index + 1));
+        tenants.users.apply(&key.into(), None, Now { index: EventIndex(index + 1), ..Now::default() });
         (project, KeyId(index + 1))
     }
 

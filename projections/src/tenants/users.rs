@@ -2,6 +2,7 @@
 //!
 //! Neither is ever forgotten, because jobs and events refer to them. Requests can therefore create only so many.
 
+use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
@@ -36,6 +37,8 @@ pub struct Key {
     pub user: Option<UserId>,
     /// Who let its user in, or `None` for a node. A key that users create for themselves inherits this.
     pub issued_by: Option<UserId>,
+    pub created_with: Option<KeyId>,
+    pub created_at: Timestamp,
     /// Whether the key has yet to be accepted. Until then, its scopes do not apply.
     pub is_invitation: bool,
     pub scopes: Vec<Scope>,
@@ -271,10 +274,14 @@ impl Users {
     }
 
     /// Applies an event about users or keys, which the key `by` has caused.
-    pub(crate) fn apply(&mut self, event: &Event, by: Option<KeyId>, index: EventIndex) {
+    pub(crate) fn apply(&mut self, event: &Event, by: Option<KeyId>, now: Now) {
+        let index = now.index;
         match event {
-            Event::KeyCreated(e) => self.create_key(e, by, index),
-            Event::KeyRevoked(e) => self.change_key(e.key, |key| key.revoked = Some(index)),
+            Event::KeyCreated(e) => self.create_key(e, by, now),
+            Event::KeyRevoked(e) => {
+                self.change_key(e.key, |key| key.revoked = Some(index));
+                self.revoke_where(index, |key| key.is_invitation && key.created_with == Some(e.key));
+            }
             Event::InvitationAccepted(e) => self.change_key(e.key, |key| {
                 key.is_invitation = false;
                 key.expires_at = None;
@@ -303,7 +310,8 @@ impl Users {
         }
     }
 
-    fn create_key(&mut self, e: &KeyCreated, by: Option<KeyId>, index: EventIndex) {
+    fn create_key(&mut self, e: &KeyCreated, by: Option<KeyId>, now: Now) {
+        let index = now.index;
         let creator = by.and_then(|id| self.key(id));
         let issued_by = creator.and_then(|key| if key.user == e.user { key.issued_by } else { key.user });
         let KeyCreated { label, mut user, role, is_invitation, scopes, project, provider, expires_at, digest } =
@@ -316,8 +324,20 @@ impl Users {
             self.revoke_where(index, |key| key.is_invitation && key.user == user);
         }
         let id = KeyId::from_event(index);
-        let key =
-            Key { label, user, issued_by, is_invitation, scopes, project, provider, expires_at, digest, revoked: None };
+        let key = Key {
+            label,
+            user,
+            issued_by,
+            created_with: by,
+            created_at: now.at,
+            is_invitation,
+            scopes,
+            project,
+            provider,
+            expires_at,
+            digest,
+            revoked: None,
+        };
         self.permanent_admins.set_member(id, key.is_permanent_admin());
         self.keys.insert(id, key);
         if let Some(user) = user {

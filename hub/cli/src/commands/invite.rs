@@ -5,7 +5,7 @@ use crate::session::contexts::{self, Context, Contexts};
 use crate::session::invitation::{self, Invitation, TEAM};
 use crate::session::{Session, ids};
 use crate::terminal::fail::{AUTH, CommandResult, Failure};
-use crate::terminal::output::{self, shell_word};
+use crate::terminal::output;
 use anyhow::Context as _;
 use forge_api::key;
 use forge_api::project::{Key, NewKey, Project};
@@ -86,8 +86,7 @@ async fn for_person(
     let known = users.iter().find(|user| user.name == name && user.state != UserState::Removed);
     // A second Chris must not become the first by accident.
     if !options.again && known.is_some_and(|user| user.state == UserState::Active && user.id != own.id) {
-        let fix =
-            format!("choose another name or, for the same person, run `forge invite {} --again`", shell_word(name));
+        let fix = "choose another name or, for the same person, add `--again`";
         return Err(Failure::usage(format!("{name} has already joined")).with_fix(fix));
     }
     if options.again && known.is_none() {
@@ -95,10 +94,16 @@ async fn for_person(
             Failure::not_found(format!("user `{name}` not found")).with_fix("`forge user list` shows the names")
         );
     }
+    let mut scopes = options.operator.then(|| Scope::ALL.to_vec());
+    // Your other computer can do what this one can.
+    if scopes.is_none() && known.is_some_and(|user| user.id == own.id) {
+        let id = key::parse(context.key.as_deref().unwrap_or_default()).map_err(Failure::usage)?.id;
+        scopes = Some(client.json::<Key>(Request::get(format!("/v1/keys/{id}"))).await?.scopes);
+    }
     let request = InvitationRequest {
         name: name.into(),
         role: (options.admin || options.operator).then(|| UserRole::Admin.to_string()),
-        scopes: options.operator.then(|| Scope::ALL.map(|scope| scope.to_string()).into()),
+        scopes: scopes.map(|scopes| scopes.iter().map(Scope::to_string).collect()),
         ttl: options.ttl.clone(),
     };
     let NewKey { id, key, expires_at, .. } = client.post("/v1/invitations", &request).await?;

@@ -41,7 +41,7 @@ pub enum Verb {
         #[arg(long)]
         expires_at: Option<String>,
     },
-    /// Permanently revoke an API key
+    /// Permanently revoke an API key, and the open invitations that it has created
     #[command(after_help = "The last key that has cluster:admin and does not expire cannot be revoked.")]
     Revoke {
         /// Key ID or label
@@ -56,6 +56,8 @@ const COLUMNS: &[Column<Key>] = &[
     field!("PROJECT", project_name),
     field!("PROVIDER", provider_name),
     field!("SCOPES", scopes),
+    field!("CREATED", created_at),
+    field!("WITH", created_with),
     field!("EXPIRES", expires_at),
     with_symbol(field!("STATE", state)),
 ];
@@ -91,8 +93,15 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     }
 }
 
-/// Warns if the user of a revoked key is not locked out by that.
+/// Warns of the keys and jobs that outlast a revoked key.
 async fn name_what_remains(session: &Session, key: &Key) -> Result<(), Failure> {
+    let keys = session.client.list::<Key>("/v1/keys?state=active", usize::MAX).await?.data;
+    let created = keys.iter().filter(|other| other.created_with.as_ref() == Some(&key.id));
+    let created =
+        Vec::from_iter(created.map(|key| format!("{} ({})", key.id, key.user_name.as_ref().unwrap_or(&key.label))));
+    if !created.is_empty() {
+        output::warn(&format!("what {} has created stays valid: {}", key.id, some_of(&created, "API key")));
+    }
     let Some(id) = &key.user else { return Ok(()) };
     let user: User = session.client.json(Request::get(format!("/v1/users/{id}"))).await?;
     let jobs = super::user::unfinished_jobs(&session.client, &user).await?;

@@ -116,6 +116,13 @@ fn removals_name_what_they_end_and_never_guess() {
     sh(&anna, "forge user remove christina").with(0).and_error("tmp-keep");
     assert_eq!(anna.json(&["jobs"])["data"][0]["state"], "cancelled");
 
+    let laptop = Home::new();
+    let invited = anna.json(&["invite", "self"]);
+    sh(&laptop, invited["command"].as_str().expect("a line")).with(0);
+    let thief = laptop.run(&["invite", "thief", "--operator"]).with(0).stdout;
+    anna.run(&["key", "revoke", invited["id"].as_str().expect("an ID")]).with(0);
+    sh(&laptop, &thief).with(6);
+
     let revoke = "forge agents revoke-token $(forge agents tokens -o id)";
     sh(&anna, revoke).with(0).and_error("node7");
     sh(&anna, &format!("forge run -- true; {revoke} --with-agents")).with(0).and_error("removed 1 agent");

@@ -36,18 +36,16 @@ pub(super) fn find(
     })
 }
 
-/// Resolves the owner in a filter. Unlike [`find`], it falls back on removed users, whose results are kept.
+/// Resolves the owner in a filter. Unlike [`find`], it includes removed users, whose results are kept.
 pub(super) fn owners(request: &ApiRequest, project: ProjectId, name: &str) -> Result<Vec<UserId>, Problem> {
     // An operator from elsewhere can own jobs in this project too.
     if let Ok(id) = name.parse() {
         return Ok(vec![id]);
     }
     request.hub().read(|world| {
-        find(request, world, Some(project), name).map(|id| vec![id]).or_else(|missing| {
-            let former = world.tenants.users().of_project(project).filter(|(_, user)| user.name == name);
-            let former: Vec<UserId> = former.map(|(id, _)| id).collect();
-            if former.is_empty() { Err(missing) } else { Ok(former) }
-        })
+        let named = world.tenants.users().of_project(project).filter(|(_, user)| user.name == name);
+        let named: Vec<UserId> = named.map(|(id, _)| id).collect();
+        if named.is_empty() { Ok(vec![find(request, world, Some(project), name)?]) } else { Ok(named) }
     })
 }
 
