@@ -213,7 +213,10 @@ fn unavailable(failed: &FailedAttempts) -> Failure {
             "if a majority of nodes is permanently lost, see `forge hub recover --help`",
         ],
         None if failed.problem.is_some() => &[],
-        None => &["start a hub with `forge dev` or `forge hub start`, or switch hubs with `forge context use NAME`"],
+        None => &[
+            "check that the hub is running, or set FORGE_WAIT_FOR_HUB=1 to wait for it",
+            "for another one, start a hub with `forge dev`, or switch with `forge context use NAME`",
+        ],
     };
     let code = if failed.is_leaderless() { Code::NoLeader.name() } else { UNREACHABLE };
     let failure =
