@@ -34,7 +34,7 @@ fn failure_is_stated_once_with_a_fix() {
     assert!(!shown.contains("tasks-failed"), "{shown}");
 
     let events = home.run(&["log", "tail", "--no-follow", "--subject", &id, "-n", "100"]).with(0).stdout;
-    assert!(events.contains("Job submitted (command) (by API key k") && !events.contains('{'), "{events}");
+    assert!(events.contains("Job submitted (command) (by dev, with API key k") && !events.contains('{'), "{events}");
     let agent = home.run(&["agents", "list", "-o", "id"]).with(0).stdout;
     let top = home.run(&["top"]).with(0).stdout;
     assert!(top.contains("2 of 2 tasks failed") && top.contains(&format!("\n {} ", agent.trim())), "{top}");
