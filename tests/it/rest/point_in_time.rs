@@ -168,7 +168,7 @@ async fn point_in_time_reads_enforce_current_permissions() {
             "the job belongs to another project"
         );
         assert_eq!(outsider.get(&at("/v1/jobs", point)).await.is(200).json()["data"], json!([]));
-        assert_eq!(outsider.get(&at("/v1/agents", point)).await.is(403).problem(), "forbidden");
+        assert_eq!(outsider.get(&at("/v1/providers", point)).await.is(403).problem(), "forbidden");
     }
     // Current permissions apply, not those at the requested index.
     let key = outsider.key.split('_').nth(2).expect("a key contains its ID").to_owned();
