@@ -273,6 +273,12 @@ impl LocalCluster {
         self.client().post("/v1/keys", body).await.is(201).text("key")
     }
 
+    /// Makes the user who holds a project's [keys](Self::key) an administrator.
+    pub async fn promote(&self, project: &str) {
+        let path = format!("/v1/users/test?project={project}");
+        self.client().send(reqwest::Method::PATCH, &path, &[], Some(json!({"role": "admin"}))).await.is(200);
+    }
+
     /// Creates a project without credits.
     pub async fn project(&self, name: &str) -> String {
         self.client().post("/v1/projects", json!({"name": name})).await.is(201).text("id")

@@ -23,7 +23,11 @@ async fn project_decides_which_providers_run_its_commands() {
     let path = format!("/v1/projects/{PROJECT}/providers/{provider}");
     let member = admin.with_key(&cluster.key(PROJECT, &["jobs:read", "jobs:write"]).await);
     let reader = admin.with_key(&cluster.key(PROJECT, &["jobs:read"]).await);
-    let stranger = admin.with_key(&cluster.key(&cluster.project("other").await, &["jobs:write"]).await);
+    let other = cluster.project("other").await;
+    let stranger = admin.with_key(&cluster.key(&other, &["jobs:write"]).await);
+    member.delete(&path).await.is(403);
+    cluster.promote(PROJECT).await;
+    cluster.promote(&other).await;
     reader.delete(&path).await.is(403);
     stranger.delete(&path).await.is(404);
     assert_eq!(member.delete(&path).await.is(200).json()["allowed_providers"], json!([]));

@@ -117,6 +117,7 @@ async fn jobs_and_uploads_expire_and_a_deleted_project_is_emptied() {
         let id = cluster.project(name).await;
         admin.post(&format!("/v1/projects/{id}/credits"), json!({"amount": "5"})).await.is(201);
         let client = admin.with_key(&cluster.key(&id, &["jobs:read", "jobs:write", "blobs"]).await);
+        cluster.promote(&id).await;
         upload(&client, name.into()).await;
         let job = Job::submit(&client, null_job(1, 0)).await;
         admin.delete(&format!("/v1/projects/{id}")).await.is(409);
@@ -128,7 +129,7 @@ async fn jobs_and_uploads_expire_and_a_deleted_project_is_emptied() {
     let period = Some(json!({"period": "1s"}));
     doomed_client.send(Method::PUT, &path, &[], period.clone()).await.is(404);
     admin
-        .with_key(&cluster.key(brief, &["jobs:write"]).await)
+        .with_key(&cluster.key(brief, &["jobs:read"]).await)
         .send(Method::PUT, &path, &[], period.clone())
         .await
         .is(403);

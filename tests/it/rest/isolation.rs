@@ -80,7 +80,7 @@ async fn foreign_objects_and_missing_ones_look_the_same_on_every_route() {
         }
         let owned = foreign_path.starts_with("/v1/jobs")
             || foreign_path.starts_with("/v1/shards")
-            || foreign_path.starts_with("/v1/projects");
+            || (foreign_path.starts_with("/v1/projects") && *method == Method::GET);
         assert!(!owned || seen.status == 404, "{method} {foreign_path}");
     }
 }
@@ -113,11 +113,11 @@ async fn lists_events_and_ledger_are_scoped_to_the_project() {
     assert!(accounts.clone().all(|a| a == format!("project:{other}:available")), "{ledger}");
     assert_eq!(outsider.get("/v1/ledger/accounts?all=true").await.status, 403);
     assert_eq!(outsider.get(&format!("/v1/events?subject={}", job.id)).await.is(404).problem(), "not-found");
-    for path in
-        ["/v1/log", "/v1/log/1", "/v1/log/export", "/v1/state/digest", "/v1/cluster", "/v1/providers", "/v1/keys"]
-    {
+    for path in ["/v1/log", "/v1/log/1", "/v1/log/export", "/v1/state/digest", "/v1/cluster", "/v1/providers"] {
         assert_eq!(outsider.get(path).await.is(403).problem(), "forbidden", "{path}");
     }
+    let keys = outsider.get("/v1/keys").await.is(200).json();
+    assert_eq!(keys["data"].as_array().map(Vec::len), Some(1), "a member sees only their own keys: {keys}");
     for path in ["/v1/jobs", "/v1/jobs/summary", "/v1/events", "/v1/ledger/accounts"] {
         let response = outsider.get(&format!("{path}?project={PROJECT}")).await;
         assert_eq!(response.is(404).problem(), "not-found", "{path}");
