@@ -53,6 +53,7 @@ def netcdf(latitudes, longitudes, times, value):
 
 def populate(hub):
     """Creates the sample data in the hub."""
+    hub.client_key = hub.call("POST", "/v1/keys", {"label": "desk", "scopes": CLIENT, "project": hub.project})["key"]
     matrix = {"A": hub.upload(npy(60, 40, lambda i, j: (i * j) % 7 - 3)), "B": hub.upload(npy(40, 50, lambda i, j: i - j))}
     tracks, exposure = ((DATA / f"cat_model_{name}.csv").read_bytes() for name in ("tracks", "exposure"))
     waves = netcdf(range(30, 75, 5), range(-20, 45, 5), range(24), lambda t, y, x: math.sin(t + x / 20) + math.cos(t) * y / 50)
@@ -78,7 +79,7 @@ def populate(hub):
         video = {"codec": "libx264", "args": {"preset": "ultrafast", "pix_fmt": "yuv420p"}}
         done.append(hub.submit("video", "ffmpeg", {"input": hub.upload(clip.read_bytes()), "video": video, "container": "mp4"}))
     broken = {"input": matrix["A"], "video": {"codec": "ffv1"}, "container": "mkv"}
-    failed = hub.submit("not-a-video", "ffmpeg", broken)
+    failed = hub.submit("not-a-video", "ffmpeg", broken, hub.client_key)
     cancelled = hub.submit("wrong-strike", "null", {"shards": 1000, "sleep_us": 100_000})
     hub.call("POST", f"/v1/jobs/{cancelled}/cancel", {"reason": "wrong strike price"})
     states = {hub.wait(job) for job in done}
@@ -90,7 +91,6 @@ def populate(hub):
 
     other = hub.call("POST", "/v1/projects", {"name": "ocean"})["id"]
     hub.call("POST", f"/v1/projects/{other}/credits", {"amount": "50", "reference": "invoice 7"}, hub.admin_key)
-    hub.client_key = hub.call("POST", "/v1/keys", {"label": "desk", "scopes": CLIENT, "project": hub.project})["key"]
     add_untrusted_agents(hub)
 
     hub.submit("long-run", "null", {"shards": 3000, "sleep_us": 500_000}, priority=2)
@@ -105,7 +105,7 @@ def add_commands(hub, option):
     each = [{"name": "method", "values": ["newton", "secant", "bisection"]}, {"name": "n", "from": 1, "to": 10}]
     small = {"mem_bytes_min": 64 << 20}
     study = {"argv": ["sh", "-c", STUDY], "each": each, "outputs": ["fit.txt"], "time_limit": "3s"}
-    hub.study = hub.submit("study", "command", study, requirements=small)
+    hub.study = hub.submit("study", "command", study, hub.client_key, requirements=small)
     jobs = [hub.submit("one-task", "command", {"argv": ["sh", "-c", "seq 100; echo warning >&2"]}, requirements=small)]
     for strike in (95, 100, 105):
         spec = {**option, "params": {**option["params"], "strike": strike}, "samples": 10_000}

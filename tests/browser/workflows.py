@@ -41,7 +41,7 @@ def type_into(page, name, text):
 
 def keyboard(page, hub):
     """Logs in, finds a job, cancels it and submits another, using only the keyboard."""
-    hub.submit("by-keyboard", "null", SLOW)
+    hub.submit("by-keyboard", "null", SLOW, hub.client_key)
     page.goto(hub.urls[0])
     expect(page.get_by_label("API key")).to_be_focused()
     page.keyboard.type(hub.client_key)
@@ -68,7 +68,7 @@ def keyboard(page, hub):
 
 def without_javascript(page, hub):
     """Switches the theme, cancels a job and submits another, with JavaScript disabled."""
-    hub.submit("no-js", "null", SLOW)
+    hub.submit("no-js", "null", SLOW, hub.client_key)
     log_in(page, hub.urls[0], hub.client_key)
     page.locator(".menu summary").click()
     page.get_by_role("button", name="Dark").click()
@@ -171,7 +171,7 @@ def upload(page, hub):
 
 def failed_job(page, hub):
     """Finds two failed jobs, and follows the next step that each one suggests."""
-    late = hub.submit("too-late", "null", SLOW, limits={"deadline": "1s"})
+    late = hub.submit("too-late", "null", SLOW, hub.client_key, limits={"deadline": "1s"})
     assert hub.wait(late) == "failed"
     log_in(page, hub.urls[0], hub.client_key)
     page.locator("#results").get_by_role("link", name="too-late").click()
