@@ -256,10 +256,8 @@ impl Users {
         let is_admin = |id| self.get(id).is_some_and(|user| user.role == UserRole::Admin) && self.is_active(id, at);
         let Some(project) = user.project.filter(|_| is_admin(id)) else { return Ok(()) };
         ensure(self.names.of(project).any(|(_, other)| *other != id && is_admin(*other)), || {
-            let reason = format!(
-                "{} is the project's last administrator; appoint another with `forge user change NAME --role admin`",
-                user.name
-            );
+            let reason =
+                format!("{} is the project's last administrator; give another user the role `admin` first", user.name);
             Rejection::invalid_transition(action, reason)
         })
     }
@@ -268,7 +266,7 @@ impl Users {
     fn check_operator_remains(&self, action: &str, ending: &[KeyId]) -> Admitted {
         ensure(self.permanent_admins.keys().any(|key| !ending.contains(key)), || {
             let reason = "that would end the last key with `cluster:admin` that does not expire; create another one \
-                          first, for example with `forge invite NAME --operator`";
+                          first, or invite another operator";
             Rejection::invalid_transition(action, reason)
         })
     }

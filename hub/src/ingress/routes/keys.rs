@@ -58,7 +58,7 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
     let role = request.hub().read(|world| Some(world.tenants.users().get(fact.user?)?.role));
     if let Some(role) = role.filter(|role| *role != fact.role && !body["role"].is_null()) {
         let detail = format!("`{}` is already a user, with the role `{role}`", fact.label);
-        let fix = format!("run `forge user change NAME --role {}`", fact.role);
+        let fix = format!("change that user's role to `{}` first", fact.role);
         return Err(Problem::new(Code::InvalidTransition, detail).with_fix(fix).into());
     }
     issue(&request, &body, fact).await

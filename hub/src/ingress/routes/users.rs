@@ -31,7 +31,7 @@ pub(super) fn find(
     id.filter(is_visible).ok_or_else(|| {
         let known = project.into_iter().flat_map(|project| users.of_project(project));
         let known: Vec<&str> = known.filter(|(_, user)| user.removed.is_none()).map(|(_, user)| &*user.name).collect();
-        let fix = text::near_miss(name, &known).unwrap_or_else(|| "`forge user list` shows the names".into());
+        let fix = text::near_miss(name, &known).unwrap_or_else(|| "list the project's users to see their names".into());
         Problem::not_found(format!("user `{name}`")).with_fix(fix)
     })
 }

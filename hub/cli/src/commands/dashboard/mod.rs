@@ -66,7 +66,7 @@ pub async fn run(session: &Session, options: &Options) -> CommandResult {
         open(&browser, &url);
     }
     output::note(format, "The dashboard is at this link until you press Ctrl-C.");
-    tokio::select! {
+    tokio::select! { biased;
         served = axum::serve(listener, gateway.router()) => served.context("serving the dashboard")?,
         _ = tokio::signal::ctrl_c() => {}
     }
