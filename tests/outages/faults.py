@@ -45,10 +45,10 @@ def cut_off(cluster, node):
 
 
 @contextmanager
-def disk_full(node):
+def disk_full(node, name="filler"):
     """Take the last byte of a node's disk, as another program might."""
     assert os.path.ismount(node), f"{node} has no disk of its own"
-    filler = Path(node, "filler")
+    filler = Path(node, name)
     with filler.open("wb", buffering=0) as file:
         try:
             while True:

@@ -112,6 +112,8 @@ class Cell:
             for node in self.cluster.nodes:
                 outage.enter_context(faults.disk_full(node))
             self.endure(cause="disk")
+            with faults.stopped(self.cluster, "n1"):
+                outage.enter_context(faults.disk_full("n1", "second-filler"))
             for line in ("blob usage", "job cancel unwanted", "job delete finished", "project retention default 1d"):
                 with self.report.checking("the way out"):
                     self.cluster.forge(f"{line} --yes", seconds=20)
