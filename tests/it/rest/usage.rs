@@ -92,9 +92,10 @@ async fn deleting_a_job_frees_its_owners_storage_and_keeps_their_core_time() {
     cluster.start_command_agents(1, 1).await;
     let anna = member(&cluster.client(), PROJECT, "anna").await;
     let ben = member(&cluster.client(), PROJECT, "ben").await;
-    for client in [&anna, &ben] {
-        put_blob(client, &Digest::of(b"shared").to_string(), b"shared".to_vec()).await;
-    }
+    let digest = Digest::of(b"shared").to_string();
+    put_blob(&anna, &digest, b"shared".into()).await;
+    let again = ben.try_send(Method::PUT, &format!("/v1/blobs/{digest}"), &[], Some(b"shared".into())).await;
+    again.expect("a response").is(200);
     let job = Job::submit(&ben, command("seq 100000", 1)).await.finished(&ben).await;
     let before = own_row(&ben).await;
     assert!(before["storage_bytes"].as_u64() > Some(0) && before["core_seconds"].as_f64() > Some(0.0), "{before}");
