@@ -61,10 +61,9 @@ async fn routes(client: &Client) -> BTreeSet<(String, String)> {
 }
 
 /// Gives a provider earnings that can be paid out.
-async fn earn(cluster: &mut LocalCluster, provider: &str) {
+async fn earn(cluster: &LocalCluster, provider: &str) {
     let operator = cluster.client();
-    // Earnings are held until an agent of another provider has confirmed later results.
-    cluster.start_agents(1, 1).await;
+    // Earnings are held until the anchor has confirmed later results.
     let mut job = call_option_job(40_000, json!(2_000));
     job["verify"] = json!({"mode": "adaptive", "assurance": "critical"});
     let has_earned = async || {
@@ -88,10 +87,12 @@ struct Team {
 impl Team {
     async fn start(recipes: BTreeMap<String, Vec<Row>>) -> Team {
         let mut cluster = LocalCluster::start().await;
-        let agent = cluster.start_command_agents(1, 1).await.remove(0);
+        // The first agent is the anchor.
+        cluster.start_agents(1, 1).await;
+        let agent = cluster.start_command_agents(1, 2).await.remove(0);
         let operator = cluster.client();
         let provider = operator.get(&format!("/v1/agents/{agent}")).await.text("provider");
-        earn(&mut cluster, &provider).await;
+        earn(&cluster, &provider).await;
         let elsewhere = cluster.project("elsewhere").await;
         let key = async |body| operator.with_key(&operator.post("/v1/keys", body).await.is(201).text("key"));
         let callers = BTreeMap::from([
