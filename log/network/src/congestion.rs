@@ -44,8 +44,8 @@ impl RecentTraffic {
     fn delivered(&mut self, bytes: u64) {
         self.sent += bytes;
         if self.sent > RECENT_BYTES {
-            self.sent = self.sent / 2;
-            self.lost = self.lost / 2;
+            self.sent /= 2;
+            self.lost /= 2;
         }
     }
 

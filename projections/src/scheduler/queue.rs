@@ -110,7 +110,7 @@ pub(crate) struct Place {
 struct Level<G: Ord + Copy, M: Ord + Copy> {
     /// The waiting members of each shape and group, by the virtual time at which they were listed. A member that has
     /// been served in another shape since is not moved, so that a charge does not have to visit all of its shapes.
-    waiting: CowMap<((Shape, G), (u128, M)), ()>,
+    waiting: CowMap<Listing<G, M>, ()>,
     /// The virtual time under which each member is listed in `waiting`.
     listed_at: CowMap<(Shape, G, M), u128>,
     times: CowMap<(G, M), u128>,
@@ -118,6 +118,7 @@ struct Level<G: Ord + Copy, M: Ord + Copy> {
     clocks: CowMap<G, u128>,
 }
 
+type Listing<G, M> = ((Shape, G), (u128, M));
 type Projects = Level<(), ProjectId>;
 type Owners = Level<ProjectId, UserId>;
 

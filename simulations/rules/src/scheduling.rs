@@ -255,7 +255,7 @@ pub fn optimal_makespan_ms(speeds: &[Speed], shards: u64) -> u64 {
     let mut enough = 1;
     while done_at(enough) < shards {
         too_short = enough;
-        enough = enough * 2;
+        enough *= 2;
     }
     while enough - too_short > 1 {
         let middle = too_short.midpoint(enough);

@@ -94,8 +94,8 @@ impl Storm {
         let mut speed = sqrt(east * east + north * north);
         if speed > TRANSLATION_MS_MAX {
             let fraction = TRANSLATION_MS_MAX / speed;
-            east = east * fraction;
-            north = north * fraction;
+            east *= fraction;
+            north *= fraction;
             speed = TRANSLATION_MS_MAX;
         }
         let drop_hpa = (node.penv - node.pcen).max(DROP_MIN);

@@ -99,8 +99,8 @@ fn wrong_outcome_of_parsing_is_flagged_or_refused() {
         let Payload::Events { tracks, exposure, .. } = &mut payload else {
             panic!("small files need no parsing stage")
         };
-        tracks.wind_max = tracks.wind_max * factors.0;
-        exposure.total_value = exposure.total_value * factors.1;
+        tracks.wind_max *= factors.0;
+        exposure.total_value *= factors.1;
         let outcome = kernel::run(&encode(&payload), &mut MemoryHost::new(&small.blobs));
         assert!(matches!(outcome, Err(Stop::Failed { code: FailureCode::BlobUnreadable, .. })), "{outcome:?}");
     }
