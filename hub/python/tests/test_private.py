@@ -178,7 +178,7 @@ def test_own_user_is_looked_up_only_to_attach_and_only_once(client, monkeypatch)
     job = client.submit(abs, -1)
     assert job.result() == 1 and "/v1/users/self" not in paths
     assert [client.job(job.id).result() for _ in range(2)] == [1, 1]
-    assert str(proxy.requests).count("/v1/users/self") == 1
+    assert paths.count("/v1/users/self") == 1
 
 
 def test_volume_hides_credentials_and_takes_no_setuid_file(tmp_path, monkeypatch):
