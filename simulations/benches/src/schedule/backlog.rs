@@ -9,14 +9,13 @@ use anyhow::{Result, ensure};
 use forge_event::{
     Capabilities, Credits, CreditsIssued, DurationMs, JobSubmitted, ProjectCreated, ProjectId, Requirements, Verify,
 };
+use forge_projections::rules::{OPEN_JOBS_MIN, REMAINING_SHARDS_MAX};
 use serde_json::{Value, json};
 use std::time::Duration;
 
 const AGENT_MEMORY_BYTES: u64 = 32 << 30;
 /// The shards of all jobs together, which outlast the benchmark.
-const SHARD_COUNT: u64 = 10_000_000;
-/// This keeps each project within its limit of unfinished jobs.
-const JOBS_PER_PROJECT: usize = 5_000;
+const SHARD_COUNT: u64 = 2_000_000;
 /// The two clusters take turns of this many batches, so that both see the same load on the machine.
 const TURN_BATCHES: usize = 100;
 
@@ -54,10 +53,17 @@ fn busy_cluster(agent_count: usize, request_count: usize) -> Result<Hub> {
     let mut hub = Hub::bootstrap(agent_count)?;
     // No lease may expire during the set-up.
     hub.batch_ms = DurationMs(0);
-    hub.enrol(agent_count, |_| Capabilities { mem_bytes: AGENT_MEMORY_BYTES, ..Capabilities::default() })?;
+    hub.enrol(agent_count, |_| Capabilities {
+        mem_bytes: AGENT_MEMORY_BYTES,
+        cpu_class: "avx2".into(),
+        ..Capabilities::default()
+    })?;
+    let shard_count = SHARD_COUNT / request_count as u64;
+    // This keeps each project within its limit of unfinished jobs.
+    let jobs_per_project = OPEN_JOBS_MIN.max(REMAINING_SHARDS_MAX / shard_count) as usize;
     let mut project = ProjectId::default();
     for number in 0..request_count {
-        if number.is_multiple_of(JOBS_PER_PROJECT) {
+        if number.is_multiple_of(jobs_per_project) {
             let created = ProjectCreated { name: format!("bench{number}"), quota: None, weight: 100 };
             project = ProjectId::from_event(hub.batch(vec![fact_of(created)])?);
             let amount = Credits(u128::from(SHARD_COUNT) * 1_000_000);
@@ -67,7 +73,7 @@ fn busy_cluster(agent_count: usize, request_count: usize) -> Result<Hub> {
         let half = AGENT_MEMORY_BYTES / 2;
         let mem_bytes_min = half + 1 + number as u64 * 10_617_743_077 % half;
         let requirements = Requirements { mem_bytes_min, ..Requirements::default() };
-        let job = null_job(project, SHARD_COUNT / request_count as u64, requirements);
+        let job = null_job(project, shard_count, requirements);
         hub.submit_one(JobSubmitted { verify: Some(Verify::None), ..job })?;
     }
     hub.fill()?;
