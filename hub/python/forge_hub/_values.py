@@ -72,6 +72,8 @@ class PythonJob(TaskJob[T]):
         self._next_task: int = status["progress"]["planned"]
         #: Whether this process has submitted the job, or has been told to trust its owner.
         self._is_trusted = False
+        #: The ID and the name of the user whose code the job runs. A retry keeps those of the original job.
+        self._author = (status.get("owner_id"), status.get("owner"))
         self._is_pool = self._is_read = self._is_in_place = False
         self._warnings: set[str] = set()
         self._output: Output | None = Output(self._transport, self.id, not self._is_single)
@@ -195,6 +197,7 @@ class PythonJob(TaskJob[T]):
     def _retried(self, status: Mapping[str, Any]) -> Self:
         job = super()._retried(status)
         job._is_trusted = self._is_trusted
+        job._author = self._author
         job._folder = self._folder
         job._declared = self._declared
         job._imported = self._imported
@@ -213,8 +216,8 @@ class PythonJob(TaskJob[T]):
         link = self._transport.link
         if link.user_id is None:
             link.user_id = self._transport.json("GET", "/v1/users/self")["id"]
-        if self._status.get("owner_id") != link.user_id:
-            owner = self._status.get("owner")
+        owner_id, owner = self._author
+        if owner_id != link.user_id:
             detail = f"job {self.id} belongs to {owner}, and unpickling its values could run any code as you"
             fix = f"if you trust {owner}, use `hub.job({self.id!r}, trust={owner!r})`"
             raise AuthenticationError(detail, "untrusted-owner", [fix])
