@@ -240,6 +240,6 @@ mod tests {
                 && !of(io::ErrorKind::ReadOnlyFilesystem).is_storage_failure
         );
         let damaged = of(io::ErrorKind::InvalidData);
-        assert!(damaged.is_storage_failure && damaged.fix[0].contains("forge cluster replace n2"), "{damaged:?}");
+        assert!(damaged.is_storage_failure && damaged.fix[1].contains("forge cluster replace n2"), "{damaged:?}");
     }
 }

@@ -183,7 +183,7 @@ fn each_outcome_has_its_exit_code() {
     home.run(&["job", "cancel", &endless]).with(0);
     home.run(&["job", "wait", &endless]).with(4);
     // Several jobs are printed as one table, and a failed job determines the exit code.
-    home.run(&["job", "wait", "--name", "qui", "--since", "1h"]).with(0);
+    home.run(&["job", "wait", "--name", "qui*", "--since", "1h"]).with(0);
     home.run(&["job", "wait", "quick", &endless]).with(4);
     let table = home.run(&["job", "wait", "quick", &failed, &endless, "-o", "csv"]).with(3).stdout;
     let names: Vec<&str> = table.lines().skip(1).filter_map(|line| line.split(',').nth(3)).collect();
