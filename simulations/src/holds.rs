@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Holds {
     sizes: BTreeMap<Digest, u64>,
     uploads: BTreeSet<Digest>,
-    /// The blobs that were uploaded implicitly, and whether no job has used them since.
-    implicit: BTreeMap<Digest, bool>,
+    /// The blobs that were uploaded implicitly, and how many of those uploads still wait for their job.
+    implicit: BTreeMap<Digest, u32>,
     /// The inputs of each open job and what it has written, and whether it has named them as outputs.
     open: BTreeMap<(JobId, Digest), bool>,
     /// The outputs of the jobs that have succeeded, and the implicit uploads of all that have ended.
@@ -24,7 +24,7 @@ impl Holds {
                 self.sizes.insert(e.digest, e.bytes);
                 match e.job {
                     Some(job) => *self.open.entry((job, e.digest)).or_default() |= e.name.is_some(),
-                    None if e.is_implicit => drop(self.implicit.insert(e.digest, true)),
+                    None if e.is_implicit => *self.implicit.entry(e.digest).or_default() += 1,
                     None => drop(self.uploads.insert(e.digest)),
                 }
             }
@@ -34,7 +34,9 @@ impl Holds {
             }
             Event::JobSubmitted(e) => {
                 self.with_tasks.extend(forge_adapters::has_tasks(&e.kind).then(|| JobId::from_event(index)));
-                self.implicit.iter_mut().for_each(|(digest, is_unclaimed)| *is_unclaimed &= !e.inputs.contains(digest));
+                for digest in &e.inputs {
+                    self.implicit.entry(*digest).and_modify(|waiting| *waiting = waiting.saturating_sub(1));
+                }
                 self.open.extend(e.inputs.iter().map(|digest| ((JobId::from_event(index), *digest), false)));
             }
             Event::JobSucceeded(JobSucceeded { job, .. })
@@ -65,7 +67,7 @@ impl Holds {
     /// Returns the size of every blob that is held, which is 0 if it was never recorded.
     pub fn sizes(&self) -> BTreeMap<Digest, u64> {
         let held = self.open.keys().chain(&self.outputs).map(|(_, digest)| digest).chain(&self.uploads);
-        let unclaimed = self.implicit.iter().filter(|(_, is_unclaimed)| **is_unclaimed).map(|(digest, _)| digest);
+        let unclaimed = self.implicit.iter().filter(|(_, waiting)| **waiting > 0).map(|(digest, _)| digest);
         held.chain(unclaimed).map(|digest| (*digest, self.sizes.get(digest).copied().unwrap_or(0))).collect()
     }
 }
