@@ -13,6 +13,7 @@ use forge_event::*;
 use forge_log::{Appended, Log};
 use forge_projections::RULES_VERSION;
 use forge_projections::jobs::Job;
+use forge_protocol::limits::IDLE_TIMEOUT_MS;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -213,7 +214,11 @@ impl FaultInjector {
                 self.network.cut(*other, here);
             }
         }
-        tokio::time::sleep(Duration::from_millis(for_ms)).await;
+        tokio::time::sleep(Duration::from_millis(for_ms.min(IDLE_TIMEOUT_MS))).await;
+        if for_ms > IDLE_TIMEOUT_MS {
+            others.iter().for_each(|other| self.network.time_out(here, *other));
+            tokio::time::sleep(Duration::from_millis(for_ms - IDLE_TIMEOUT_MS)).await;
+        }
         for other in others {
             self.network.reconnect(here, *other);
             self.network.reconnect(*other, here);

@@ -101,6 +101,18 @@ impl Network {
         lock(&self.0).cut.insert((from, to));
     }
 
+    /// Breaks the connections between two endpoints if they are still cut off, as missing keep-alive packets would.
+    pub fn time_out(&self, one: Endpoint, other: Endpoint) {
+        if !self.is_cut(one, other) && !self.is_cut(other, one) {
+            return;
+        }
+        let inner = lock(&self.0);
+        let between = inner.pipes.iter().filter(|(from, to, _)| [(one, other), (other, one)].contains(&(*from, *to)));
+        for pipe in between.filter_map(|(.., pipe)| pipe.upgrade()) {
+            pipe.end(End::Broken, Instant::now());
+        }
+    }
+
     pub fn reconnect(&self, from: Endpoint, to: Endpoint) {
         lock(&self.0).cut.remove(&(from, to));
     }
