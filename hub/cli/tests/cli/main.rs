@@ -194,7 +194,7 @@ fn each_outcome_has_its_exit_code() {
     for noun in ["agents", "project", "provider"] {
         home.run(&[noun, "show", "last"]).with(0);
     }
-    home.run(&["project", "show", "de"]).with(2).and_error("demo").and_error("default");
+    home.run(&["project", "show", "de"]).with(5).and_error("did you mean `demo`");
     // The hub reads the uploaded file and rejects it as not being an array.
     std::fs::write(home.path("a.npy"), "not an array").expect("the file can be written");
     let file = format!("A=@{}", home.path("a.npy"));
