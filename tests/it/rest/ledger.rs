@@ -66,14 +66,18 @@ async fn payout_is_requested_then_confirmed() {
     let client = cluster.client();
     let mut body = call_option_job(4_000, json!(200));
     body["verify"] = json!({"mode": "adaptive", "assurance": "critical"});
-    Job::submit(&client, body.clone()).await.result(&client).await;
-    // The holdback from the first job is released once later results are confirmed.
-    body["spec"]["seed"] = json!(2);
-    Job::submit(&client, body).await.result(&client).await;
-    let providers = client.get("/v1/providers").await.is(200).json();
-    let has_payable = |provider: &&Value| micro(&provider["payable"]) > 0;
-    let provider = providers["data"].as_array().expect("a list").iter().find(has_payable);
-    let provider = provider.unwrap_or_else(|| panic!("no provider has a payable balance: {providers}"));
+        // Earnings are released once two later results have been confirmed, and spot checks are drawn at random.
+    let mut seeds = 1..=20;
+    let provider = loop {
+        body["spec"]["seed"] = json!(seeds.next().expect("twenty jobs release some earnings"));
+        Job::submit(&client, body.clone()).await.result(&client).await;
+        let providers = client.get("/v1/providers").await.is(200).json();
+        let has_payable = |provider: &&Value| micro(&provider["payable"]) > 0;
+        if let Some(provider) = providers["data"].as_array().expect("a list").iter().find(has_payable) {
+            break provider.clone();
+        }
+    };
+
     let id = provider["id"].as_str().expect("an ID");
     let payable = provider["payable"].clone();
     let payouts = format!("/v1/providers/{id}/payouts");
