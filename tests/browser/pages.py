@@ -93,7 +93,9 @@ def crawl(page, hub, monitor, key, project, role, screenshots):
         kinds[kind] += 1
         is_shown = (kinds[kind] == 1 or link in jobs) and not FILE.search(link)
         response = page.goto(hub.urls[0] + link) if is_shown else page.context.request.get(hub.urls[0] + link)
-        monitor.check(response.ok, f"{link} returned {response.status}")
+        # A step back in time can lead to a moment before the page's job or agent existed.
+        is_too_early = response.status == 404 and re.search(r"/[a-z]\d+\?at=\d{4}-", link)
+        monitor.check(response.ok or is_too_early, f"{link} returned {response.status}")
         if not response.ok or not is_shown:
             continue
         found = page.evaluate(LINKS)
