@@ -124,7 +124,11 @@ impl FaultInjector {
             }
             Fault::PowerCut { down_ms } => {
                 self.trace.count_fault("power cut of all nodes");
+                // Fast disks would rarely have a write in flight.
+                (1..=NODES).for_each(|node| self.cluster.storage(node).set_sync((100, 200)));
+                tokio::time::sleep(Duration::from_millis(500)).await;
                 (1..=NODES).for_each(|node| self.cluster.crash(node));
+                (1..=NODES).for_each(|node| self.cluster.storage(node).set_sync(SYNC_MS));
                 tokio::time::sleep(Duration::from_millis(down_ms)).await;
                 for node in 1..=NODES {
                     self.cluster.start(node).await;
