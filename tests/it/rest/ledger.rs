@@ -66,7 +66,7 @@ async fn payout_is_requested_then_confirmed() {
     let client = cluster.client();
     let mut body = call_option_job(4_000, json!(200));
     body["verify"] = json!({"mode": "adaptive", "assurance": "critical"});
-        // Earnings are released once two later results have been confirmed, and spot checks are drawn at random.
+    // Earnings are released once two later results have been confirmed, and spot checks are drawn at random.
     let mut seeds = 1..=20;
     let provider = loop {
         body["spec"]["seed"] = json!(seeds.next().expect("twenty jobs release some earnings"));

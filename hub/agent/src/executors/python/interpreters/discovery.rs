@@ -2,7 +2,7 @@
 //!
 //! Each candidate is run, because its name proves nothing: pyenv has shims for versions that are not active.
 
-use super::tool;
+use crate::machine::tool;
 use crate::runner::{on_path, readable};
 use serde::Deserialize;
 use std::ops::RangeInclusive;

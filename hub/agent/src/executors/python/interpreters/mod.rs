@@ -5,7 +5,6 @@ mod environment;
 mod settings;
 #[cfg(test)]
 mod tests;
-mod tool;
 
 pub(crate) use discovery::software;
 pub use discovery::{Python, PythonError};

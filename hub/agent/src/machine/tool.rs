@@ -1,4 +1,4 @@
-//! Runs an interpreter of the agent's owner outside the sandbox.
+//! Runs a program of the agent's owner outside the sandbox.
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::ffi::OsStr;
