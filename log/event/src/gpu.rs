@@ -44,10 +44,34 @@ impl<'a> Gpus<'a> {
 
     /// Whether these GPUs satisfy `required`.
     pub fn meet(&self, required: &Gpus<'_>) -> bool {
-        (required.model == Gpus::ANY || required.model == self.model)
-            && required.count <= self.count
-            && required.memory_gib <= self.memory_gib
+        required.names(self.model) && required.count <= self.count && required.memory_gib <= self.memory_gib
     }
+
+    /// Returns whether this requirement's model is a way to write `model`.
+    ///
+    /// Each of its words must be a whole word of `model` in any case, or several that are run together. So `A100` names
+    /// `a100-sxm4-80gb` and `rtx4090` names `geforce-rtx-4090`, but `a10` does not name `a100`.
+    pub fn names(&self, model: &str) -> bool {
+        let is_generic = |word: &str| [Gpus::ANY, "nvidia"].iter().any(|generic| word.eq_ignore_ascii_case(generic));
+        let occurs = |word: &str| (0..words(model).count()).any(|first| spells(word, words(model).skip(first)));
+        self.model == model || words(self.model).all(|word| is_generic(word) || occurs(word))
+    }
+}
+
+fn words(model: &str) -> impl Iterator<Item = &str> {
+    model.split(|letter: char| !letter.is_alphanumeric()).filter(|word| !word.is_empty())
+}
+
+/// Returns whether `text` consists of the first one or more of `words`.
+fn spells<'w>(mut text: &str, words: impl Iterator<Item = &'w str>) -> bool {
+    for word in words {
+        match text.split_at_checked(word.len()).filter(|(head, _)| head.eq_ignore_ascii_case(word)) {
+            Some((_, "")) => return true,
+            Some((_, rest)) => text = rest,
+            None => break,
+        }
+    }
+    false
 }
 
 impl fmt::Display for Gpus<'_> {
@@ -65,6 +89,21 @@ impl fmt::Display for Gpus<'_> {
 mod tests {
     use super::*;
     use alloc::string::ToString;
+
+    #[test]
+    fn models_match_as_people_write_them() {
+        let cases: [(&str, &[&str], &[&str]); 4] = [
+            ("a100-sxm4-80gb", &["a100", "A100", "NVIDIA A100", "a100_80GB", "ANY"], &["a10", "a1000", "a100-40gb"]),
+            ("geforce-rtx-4090", &["4090", "rtx4090", "RTX 4090"], &["rtx409", "4090ti", "rtx-3090"]),
+            ("tesla-t4", &["t4", "Tesla T4"], &["t400", "té"]),
+            ("l40s", &["L40S"], &["l4", "l40"]),
+        ];
+        for (model, matching, others) in cases {
+            for required in matching.iter().chain(others) {
+                assert_eq!(Gpus::of(required).names(model), matching.contains(required), "{required} for {model}");
+            }
+        }
+    }
 
     #[test]
     fn gpus_are_compared_by_model_count_and_memory() {

@@ -163,8 +163,8 @@ impl Explainer<'_> {
         let by = funnel.by.clone().unwrap_or_default();
         let is_unmatched = funnel.stop == Some(Reason::NoMatchingAgent);
         let obstacle = is_unmatched.then(|| Obstacle::find(self, &demand, self.agents.connected())).flatten();
-        let versions = obstacle.as_ref().and_then(|obstacle| obstacle.other_versions.as_ref());
-        let available = versions.map(|versions| format!(" (available: {versions})")).unwrap_or_default();
+        let others = obstacle.as_ref().and_then(|obstacle| obstacle.alternatives.as_ref());
+        let available = others.map(|others| format!(" (available: {others})")).unwrap_or_default();
         let obstacle = obstacle.filter(|_| funnel.lacks_consent);
         let (code, headline) = match funnel.stop {
             Some(Reason::NoAgents) => (Reason::NoAgents, "No agents are enrolled".to_string()),

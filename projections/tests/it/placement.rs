@@ -166,7 +166,26 @@ fn gpu_count_limits_concurrent_shards() {
     fixture.deliver(0, job);
     assert_eq!((count(&fixture, job), count(&fixture, never)), (1, 0), "the freed GPUs should go to the next shard");
     let why = Explainer(&fixture.hub.leader).job(never, false).unwrap();
-    assert_eq!(why.headline, "No connected agent matches gpu=a100:4");
+    assert_eq!(why.headline, "No connected agent matches gpu=a100:4 (available: a100:3:80GiB)");
+}
+
+fn with_gpus(offer: &str) -> Capabilities {
+    Capabilities { gpu: Some(offer.into()), ..Hub::capabilities() }
+}
+
+fn needing_gpus(project: ProjectId, gpu: &str) -> JobSubmitted {
+    let requirements = Requirements { gpu: Some(gpu.into()), ..Requirements::default() };
+    JobSubmitted { requirements, ..Hub::submission(project, 1) }
+}
+
+#[test]
+fn short_model_name_matches_and_a_rejection_lists_the_known_models() {
+    let mut fixture = Fixture::new(&[with_gpus("tesla-t4"), with_gpus("a100-sxm4-80gb:4:80GiB")]);
+    let job = fixture.submit(needing_gpus(fixture.project, "A100"));
+    assert_eq!(fixture.holders(job), [1]);
+    let unknown = fixture.hub.api_fact(needing_gpus(fixture.project, "a10"));
+    let rejection = format!("{:?}", fixture.hub.batch(vec![unknown]));
+    assert!(rejection.contains("gpu=a10 (available: a100-sxm4-80gb:4:80GiB, tesla-t4)"), "{rejection}");
 }
 
 #[test]

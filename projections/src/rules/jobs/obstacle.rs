@@ -15,8 +15,8 @@ use forge_event::{Failure, *};
 /// Maximum number of providers that a message lists.
 const PROVIDERS_LISTED_MAX: usize = 5;
 const VOLUMES_LISTED_MAX: usize = 16;
-/// The same for versions of software.
-const VERSIONS_LISTED_MAX: usize = 8;
+/// Maximum number of software versions or GPU models that a message lists.
+const ALTERNATIVES_LISTED_MAX: usize = 8;
 
 /// What keeps some agents from running a job: the first condition that those who come closest fail.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,8 +24,8 @@ pub struct Obstacle {
     /// A clause that says what is missing.
     pub detail: String,
     pub remedies: Vec<Remedy>,
-    /// If what is missing is a version of some software: the other versions that those agents have, as a list in words.
-    pub other_versions: Option<String>,
+    /// If what is missing is a GPU or a version of some software: what those agents have instead, as a list in words.
+    pub alternatives: Option<String>,
 }
 
 impl Obstacle {
@@ -44,11 +44,10 @@ impl Obstacle {
                 let agent = if closest.len() == passed.len() { "agent" } else { "otherwise eligible agent" };
                 let unit = if demand.consent.is_some() { "task" } else { "shard" };
                 let detail = unmet(world, condition, &closest, agent, unit);
-                let other_versions = other_versions(world, condition, &closest);
-                let available =
-                    other_versions.as_ref().map_or(String::new(), |others| format!(" (available: {others})"));
+                let alternatives = alternatives(world, condition, &closest);
+                let available = alternatives.as_ref().map_or(String::new(), |others| format!(" (available: {others})"));
                 let remedy = Remedy::AddAgent(condition.name.clone(), part.kind.clone(), part.required.clone().into());
-                Obstacle { detail: detail + &available, remedies: vec![remedy], other_versions }
+                Obstacle { detail: detail + &available, remedies: vec![remedy], alternatives }
             }
         })
     }
@@ -114,7 +113,7 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
             vec![Remedy::ReleaseAgent],
         ),
     };
-    Obstacle { detail, remedies, other_versions: None }
+    Obstacle { detail, remedies, alternatives: None }
 }
 
 /// Returns the name of software that is written `NAME-VERSION`, such as `python-3.12`.
@@ -123,15 +122,19 @@ fn without_version(software: &str) -> Option<&str> {
     software.rsplit_once('-').filter(|(_, version)| is_version(version)).map(|(name, _)| name)
 }
 
-/// Lists the versions that the `closest` agents have of the software that `condition` asks for, if there are any.
-fn other_versions(world: &World, condition: &Condition, closest: &[AgentId]) -> Option<String> {
+/// Lists what the `closest` agents have instead of the GPU or the software version that `condition` asks for.
+fn alternatives(world: &World, condition: &Condition, closest: &[AgentId]) -> Option<String> {
     let Test::Meets(part) = &condition.test else { return None };
-    let wanted = without_version(part.required.software.first()?)?;
-    let declared = closest.iter().flat_map(|id| &world.agents[*id].capabilities.software);
-    let others: BTreeSet<&str> =
-        declared.map(String::as_str).filter(|software| without_version(software) == Some(wanted)).collect();
-    let more = if others.len() > VERSIONS_LISTED_MAX { ", …" } else { "" };
-    let listed: Vec<&str> = others.into_iter().take(VERSIONS_LISTED_MAX).collect();
+    let declared = closest.iter().map(|id| &world.agents[*id].capabilities);
+    let others: BTreeSet<&str> = if part.required.gpu.is_some() {
+        declared.filter_map(|agent| agent.gpu.as_deref()).collect()
+    } else {
+        let wanted = without_version(part.required.software.first()?)?;
+        let software = declared.flat_map(|agent| &agent.software).map(String::as_str);
+        software.filter(|software| without_version(software) == Some(wanted)).collect()
+    };
+    let more = if others.len() > ALTERNATIVES_LISTED_MAX { ", …" } else { "" };
+    let listed: Vec<&str> = others.into_iter().take(ALTERNATIVES_LISTED_MAX).collect();
     (!listed.is_empty()).then(|| listed.join(", ") + more)
 }
 
