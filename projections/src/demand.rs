@@ -72,8 +72,8 @@ impl Demand {
         required.mem_bytes_min = required.mem_bytes_min.max(round_up(estimate.memory_bytes));
         required.scratch_bytes_min = required.scratch_bytes_min.max(round_up(estimate.scratch_bytes));
         let gpus = Gpus::of(required.gpu.as_deref().unwrap_or(Gpus::ANY));
-        if estimate.gpus > required.resources().gpus {
-            required.gpu = Some(Gpus { count: estimate.gpus, ..gpus }.to_string());
+        if estimate.gpu_permille > required.resources().gpu_permille {
+            required.gpu = Some(Gpus { permille: estimate.gpu_permille, ..gpus }.to_string());
         }
         demand.sharing = demand.sharing_if(shard_cost_ns <= SHORT_SHARD_NS_MAX && demand.consent.is_none());
         demand

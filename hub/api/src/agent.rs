@@ -155,7 +155,7 @@ impl Agent {
     }
 
     pub fn reserved_cores(&self) -> Reserved {
-        Reserved::Count(self.reserved.cpus, self.capacity.cpus)
+        Reserved::Count(self.reserved.cpus.into(), self.capacity.cpus.into())
     }
 
     pub fn reserved_memory(&self) -> Reserved {

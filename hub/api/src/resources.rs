@@ -11,13 +11,22 @@ pub struct Resources {
     /// Cores.
     pub cpus: u32,
     pub mem_bytes: u64,
-    pub gpus: u32,
+    /// A multiple of 0.125, since tasks can share a GPU.
+    #[serde(serialize_with = "without_zero_fraction")]
+    pub gpus: f64,
     /// Disk space for temporary files.
     pub scratch_bytes: u64,
 }
 
+/// Writes `2` rather than `2.0`.
+fn without_zero_fraction<S: serde::Serializer>(count: &f64, serializer: S) -> Result<S::Ok, S::Error> {
+    if count.fract() == 0.0 { serializer.serialize_u64(*count as u64) } else { serializer.serialize_f64(*count) }
+}
+
 impl From<forge_event::Resources> for Resources {
-    fn from(forge_event::Resources { cores, memory_bytes, gpus, scratch_bytes }: forge_event::Resources) -> Resources {
+    fn from(resources: forge_event::Resources) -> Resources {
+        let forge_event::Resources { cores, memory_bytes, gpu_permille, scratch_bytes } = resources;
+        let gpus = f64::from(gpu_permille) / f64::from(forge_event::gpu::WHOLE_PERMILLE);
         Resources { cpus: cores, mem_bytes: memory_bytes, gpus, scratch_bytes }
     }
 }
@@ -27,7 +36,8 @@ impl fmt::Display for Resources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts = vec![counted(self.cpus.into(), "core")];
         parts.extend((self.mem_bytes > 0).then(|| binary_bytes(self.mem_bytes) + " of memory"));
-        parts.extend((self.gpus > 0).then(|| counted(self.gpus.into(), "GPU")));
+        let noun = if self.gpus == 1.0 { "GPU" } else { "GPUs" };
+        parts.extend((self.gpus > 0.0).then(|| format!("{} {noun}", self.gpus)));
         parts.extend((self.scratch_bytes > 0).then(|| binary_bytes(self.scratch_bytes) + " of scratch space"));
         f.write_str(&parts.join(", "))
     }
@@ -36,7 +46,7 @@ impl fmt::Display for Resources {
 /// How much of one of an agent's resources is reserved.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Reserved {
-    Count(u32, u32),
+    Count(f64, f64),
     Bytes(u64, u64),
 }
 
@@ -44,10 +54,10 @@ impl Reserved {
     /// Returns the reserved fraction of the capacity, or `None` if there is no capacity.
     pub fn share(self) -> Option<f64> {
         let (reserved, capacity) = match self {
-            Reserved::Count(reserved, capacity) => (reserved.into(), capacity.into()),
-            Reserved::Bytes(reserved, capacity) => (reserved, capacity),
+            Reserved::Count(reserved, capacity) => (reserved, capacity),
+            Reserved::Bytes(reserved, capacity) => (reserved as f64, capacity as f64),
         };
-        (capacity > 0).then(|| reserved as f64 / capacity as f64)
+        (capacity > 0.0).then(|| reserved / capacity)
     }
 }
 
@@ -69,9 +79,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_shared_gpu_has_a_fraction() {
+        for (gpu_permille, text) in [(250, "0.25"), (2000, "2")] {
+            let resources =
+                Resources::from(forge_event::Resources { gpu_permille, ..forge_event::Resources::one_core(0) });
+            assert_eq!(serde_json::json!(resources)["gpus"].to_string(), text);
+            assert_eq!(resources.to_string(), format!("1 core, {text} GPUs"));
+            assert_eq!(Reserved::Count(resources.gpus, 4.0).to_string(), format!("{text} of 4"));
+        }
+    }
+
+    #[test]
     fn amounts_are_shown_in_binary_units_and_zeros_are_omitted() {
         let small = Resources { cpus: 1, ..Resources::default() };
-        let large = Resources { cpus: 4, mem_bytes: 1536 << 20, gpus: 1, scratch_bytes: 640 << 20 };
+        let large = Resources { cpus: 4, mem_bytes: 1536 << 20, gpus: 1.0, scratch_bytes: 640 << 20 };
         assert_eq!(small.to_string(), "1 core");
         assert_eq!(large.to_string(), "4 cores, 1.5 GiB of memory, 1 GPU, 640 MiB of scratch space");
         assert_eq!(Reserved::Bytes(0, 16 << 30).to_string(), "0 of 16 GiB");

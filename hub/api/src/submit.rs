@@ -89,7 +89,8 @@ request! {
         cpu_class: Option<String> = optional(Type::Enum(&CPU_CLASSES)),
         /// Cores to reserve for each shard or task.
         cpus: Option<u32> = optional(Type::Integer(0..=limits::SLOTS_MAX.into())),
-        /// GPUs to reserve, as `MODEL` or `MODEL:COUNT:MEMORY`. The memory is per GPU, and the model `any` matches all.
+        /// GPUs to reserve, such as 2, 0.25, a100 or a100:2:40GiB. The form is `MODEL:COUNT:MEMORY`, with the memory of each
+        /// whole GPU. A count of 0.5, 0.25 or 0.125 shares a GPU with other tasks.
         gpu: Option<String> = optional(gpus()),
         /// Memory to reserve for each shard or task. A kind's own estimate applies if it is higher. For a task, this is
         /// also its limit, and defaults to 1 GiB.
@@ -137,8 +138,8 @@ pub(crate) fn amount(limit: JobLimit, value: &Value) -> Option<u128> {
 
 fn gpus() -> Type {
     let keywords = json!({"minLength": 1, "maxLength": limits::NAME_BYTES_MAX});
-    let accepts = |text: &str| Gpus::parse(text).is_some_and(|gpus| gpus.count > 0);
-    format("a GPU model or MODEL:COUNT:MEMORY", "a100:2:40GiB", keywords, accepts)
+    let accepts = |text: &str| Gpus::parse(text).is_some_and(|gpus| gpus.permille > 0);
+    format("a GPU model, a count (whole, 0.5, 0.25 or 0.125) or MODEL:COUNT:MEMORY", "a100:2:40GiB", keywords, accepts)
 }
 
 fn plan_prefix() -> Type {

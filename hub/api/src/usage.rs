@@ -131,32 +131,33 @@ impl Measure {
         }
     }
 
-    pub fn of(self, resources: Resources) -> u64 {
+    pub fn of(self, resources: Resources) -> f64 {
         match self {
             Measure::Cores => resources.cpus.into(),
-            Measure::Memory => resources.mem_bytes,
-            Measure::Gpus => resources.gpus.into(),
+            Measure::Memory => resources.mem_bytes as f64,
+            Measure::Gpus => resources.gpus,
         }
     }
 
-    /// Formats this part of `resources`: `8`, or `16 GiB`.
+    /// Formats this part of `resources`: `8`, `0.25` or `16 GiB`.
     pub fn show(self, resources: Resources) -> String {
-        match self.of(resources) {
-            bytes @ 1.. if self == Measure::Memory => crate::readable::binary_bytes(bytes),
-            count => grouped(count),
+        match self {
+            Measure::Cores => grouped(resources.cpus.into()),
+            Measure::Memory if resources.mem_bytes > 0 => crate::readable::binary_bytes(resources.mem_bytes),
+            Measure::Memory | Measure::Gpus => self.of(resources).to_string(),
         }
     }
 
     /// Formats a part of a whole, such as `3 of 8`. Returns `None` if the whole has none of this resource.
     pub fn show_part(self, part: Resources, whole: Resources) -> Option<String> {
-        (self.of(whole) > 0).then(|| format!("{} of {}", self.show(part), self.show(whole)))
+        (self.of(whole) > 0.0).then(|| format!("{} of {}", self.show(part), self.show(whole)))
     }
 }
 
 impl ProjectUsage {
     /// Returns the resources of which the agents have any.
     pub fn measures(&self) -> impl Iterator<Item = Measure> {
-        [Measure::Cores, Measure::Memory, Measure::Gpus].into_iter().filter(|measure| measure.of(self.capacity) > 0)
+        [Measure::Cores, Measure::Memory, Measure::Gpus].into_iter().filter(|measure| measure.of(self.capacity) > 0.0)
     }
 }
 

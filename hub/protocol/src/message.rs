@@ -206,6 +206,13 @@ pub struct Assign {
     pub task: Option<TaskTerms>,
 }
 
+impl Assign {
+    /// Returns the GPUs that the shard may open. Only a task has any.
+    pub fn gpus(&self) -> GpuSet {
+        self.task.as_ref().map(|terms| terms.gpus).unwrap_or_default()
+    }
+}
+
 /// What differs between the attempts at a task.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct TaskTerms {
@@ -221,6 +228,8 @@ pub struct TaskTerms {
     pub submitter: Option<forge_event::KeyId>,
     /// Set if the task needs secrets, which an owner may provide for a project by its name.
     pub project_name: String,
+    /// The GPUs on which the hub has reserved the task's share.
+    pub gpus: GpuSet,
 }
 
 /// Signed URLs for one attempt's blobs, valid on every node while the agent holds the lease.

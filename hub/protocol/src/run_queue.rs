@@ -1,7 +1,7 @@
 //! The order in which an agent starts its shards.
 
 use alloc::collections::{BTreeMap, VecDeque};
-use forge_event::{JobId, LeaseId, Resources};
+use forge_event::{GpuLoad, GpuSet, JobId, LeaseId, Resources};
 
 use crate::message::Assign;
 
@@ -10,13 +10,14 @@ use crate::message::Assign;
 /// Shards start strictly in order of arrival, so small ones cannot starve a large one. That idles little, because the hub
 /// sends a shard only if nothing but short ones can be in its way.
 ///
-/// Invariant: the running shards together never need more than the capacity.
+/// Invariant: the running shards together never need more than the capacity, or more than the whole of any GPU.
 #[derive(Clone, Debug)]
 pub struct RunQueue {
     capacity: Resources,
     free: Resources,
     waiting: VecDeque<Assign>,
-    running: BTreeMap<LeaseId, Resources>,
+    running: BTreeMap<LeaseId, (Resources, GpuSet)>,
+    gpu_load: GpuLoad,
 }
 
 /// A shard needs more than the agent has.
@@ -26,7 +27,13 @@ pub struct TooLarge;
 
 impl RunQueue {
     pub fn new(capacity: Resources) -> RunQueue {
-        RunQueue { capacity, free: capacity, waiting: VecDeque::new(), running: BTreeMap::new() }
+        RunQueue {
+            capacity,
+            free: capacity,
+            waiting: VecDeque::new(),
+            running: BTreeMap::new(),
+            gpu_load: GpuLoad::default(),
+        }
     }
 
     /// Queues a shard. One that asks for more cores than there are gets all of them.
@@ -44,17 +51,21 @@ impl RunQueue {
 
     /// Returns the next shard if it can start now. Its resources are taken until [`RunQueue::finish`].
     pub fn start_next(&mut self) -> Option<Assign> {
+        self.waiting.front().filter(|next| self.gpu_load.has_room(next.gpus(), next.resources))?;
         // A cancelled run of the same lease may still be stopping.
         let can_start = |next: &mut Assign| self.free.covers(next.resources) && !self.running.contains_key(&next.lease);
         let assign = self.waiting.pop_front_if(can_start)?;
         self.free = self.free.minus(assign.resources);
-        self.running.insert(assign.lease, assign.resources);
+        self.gpu_load.add(assign.gpus(), assign.resources);
+        self.running.insert(assign.lease, (assign.resources, assign.gpus()));
         Some(assign)
     }
 
     /// Frees the resources of a shard that has stopped running.
     pub fn finish(&mut self, lease: LeaseId) {
-        self.free = self.free.plus(self.running.remove(&lease).unwrap_or_default());
+        let (resources, gpus) = self.running.remove(&lease).unwrap_or_default();
+        self.free = self.free.plus(resources);
+        self.gpu_load.remove(gpus, resources);
     }
 
     /// Drops a shard if it has not started.
@@ -122,6 +133,20 @@ mod tests {
         queue.finish(lease(0));
         assert_eq!((started(&mut queue), queue.load_permille()), ([1, 2].into(), 500));
         assert_eq!(queue.push(shard(3, 1, 101)), Err(TooLarge));
+    }
+
+    #[test]
+    fn task_waits_for_its_own_gpu_although_another_is_free() {
+        let mut queue = RunQueue::new(Resources { cores: 4, gpu_permille: 2000, ..Resources::NONE });
+        for number in 0..3 {
+            let mut half = shard(number, 1, 0);
+            half.resources.gpu_permille = 500;
+            half.task = Some(crate::TaskTerms { gpus: GpuSet(0b10), ..Default::default() });
+            queue.push(half).expect("it fits");
+        }
+        assert_eq!(started(&mut queue), [0, 1]);
+        queue.finish(lease(0));
+        assert_eq!(started(&mut queue), [2]);
     }
 
     #[test]

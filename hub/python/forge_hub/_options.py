@@ -42,8 +42,8 @@ class JobOptions(TypedDict, total=False):
         Cores to reserve for each task.
     memory, disk : int or str
         Memory and scratch space to reserve for each task, in bytes or like ``"2G"`` or ``"512MiB"``.
-    gpu : int or str
-        A count, a model, or ``"MODEL:COUNT:MEMORY"``.
+    gpu : int, float or str
+        A count, a share of one GPU (0.5, 0.25 or 0.125), a model, or ``"MODEL:COUNT:MEMORY"``.
     regions, software : str or sequence of str
         Use only agents that are in one of these regions, and have all of this software.
     max_credits : number or str
@@ -71,7 +71,7 @@ class JobOptions(TypedDict, total=False):
     cpus: int | str
     memory: Size
     disk: Size
-    gpu: int | str
+    gpu: float | str
     regions: str | Sequence[str]
     software: str | Sequence[str]
     max_credits: int | float | str | Decimal
@@ -202,7 +202,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "disk": ("requirements.scratch_bytes_min", _reservation),
     "gpu": (
         "requirements.gpu",
-        lambda gpu: (f"any:{gpu:d}" if gpu else None) if isinstance(gpu, numbers.Integral) else gpu,
+        lambda gpu: (f"{float(gpu):g}" if gpu else None) if isinstance(gpu, numbers.Real) else gpu,
     ),
     "regions": ("requirements.regions", _list),
     "software": ("requirements.software", _list),

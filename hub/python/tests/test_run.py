@@ -81,6 +81,14 @@ def test_options_reach_the_hub(hub: forge_hub.Client) -> None:
     assert "\n[3,793 bytes omitted]\n" in first.log()
 
 
+def test_share_of_a_gpu_reaches_the_hub(hub: forge_hub.Client) -> None:
+    job = hub.run("true", gpu=0.25, allow_wait=True)
+    job.cancel()
+    assert job.status()["request"]["requirements"]["gpu"] == "any:0.25"
+    with pytest.raises(forge_hub.InvalidRequestError, match=r"0\.125"):
+        hub.run("true", gpu=0.3)
+
+
 def test_mistakes_are_rejected_before_anything_runs(hub: forge_hub.Client) -> None:
     with pytest.raises(forge_hub.InvalidRequestError, match="rate") as raised:
         hub.run("echo {rat}", each={"rate": [1]})

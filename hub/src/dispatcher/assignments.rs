@@ -70,6 +70,7 @@ impl JobCache {
                 batch_size: work.batch_of(task).count() as u32,
                 time_left: work.time_left(job, task)?,
                 checkpoint: work.checkpoint(task),
+                gpus: world.scheduler.leases().find(agent, lease).map(|grant| grant.gpus).unwrap_or_default(),
             })
         };
         let task = if job.has_tasks { hub.read(terms) } else { None };

@@ -3,7 +3,7 @@
 use crate::digest::Digest;
 use crate::id::*;
 use crate::time::Timestamp;
-use crate::{Gpus, Resources, named};
+use crate::{Gpus, Resources, gpu, named};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -135,8 +135,8 @@ impl CommandConsent {
 impl Capabilities {
     /// Returns the resources of an agent with these capabilities. Each slot is one core.
     pub fn resources(&self, slots: u32) -> Resources {
-        let gpus = Gpus::count_in(self.gpu.as_deref());
-        Resources { cores: slots, memory_bytes: self.mem_bytes, gpus, scratch_bytes: self.scratch_bytes }
+        let gpu_permille = self.gpu.as_deref().map_or(0, |offer| Gpus::of(offer).device_count() * gpu::WHOLE_PERMILLE);
+        Resources { cores: slots, memory_bytes: self.mem_bytes, gpu_permille, scratch_bytes: self.scratch_bytes }
     }
 }
 

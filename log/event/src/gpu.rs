@@ -1,18 +1,58 @@
 //! GPU descriptions, for both agent capabilities and job requirements.
 
+mod load;
+
+pub use load::{GpuLoad, GpuSet};
+
 use crate::limits::NAME_BYTES_MAX;
 use core::fmt;
 
 const GIB: &str = "GiB";
+/// One GPU, in thousandths.
+pub const WHOLE_PERMILLE: u32 = 1000;
+/// Maximum number of GPUs of one agent.
+pub const COUNT_MAX: u32 = u64::BITS;
+/// The parts of a GPU that a shard can reserve, largest first. There are few, because the scheduler keeps a class of agents
+/// for each amount that can be free.
+const SHARES_PERMILLE: [u32; 3] = [500, 250, 125];
 
-/// A number of GPUs of one model.
+/// Thousandths of a GPU, written as a decimal number of GPUs: `2`, or `0.25`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Amount(pub u32);
+
+impl Amount {
+    /// Accepts a whole number, or one of the shares.
+    fn parse(text: &str) -> Option<Amount> {
+        let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+        let permille = match (whole, fraction.trim_end_matches('0')) {
+            (_, "") => whole.parse::<u32>().ok()?.checked_mul(WHOLE_PERMILLE)?,
+            ("" | "0", digits) if digits.len() <= 3 => {
+                let permille = digits.parse::<u32>().ok()? * 10u32.pow(3 - digits.len() as u32);
+                SHARES_PERMILLE.contains(&permille).then_some(permille)?
+            }
+            _ => return None,
+        };
+        Some(Amount(permille))
+    }
+}
+
+impl fmt::Display for Amount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = alloc::format!("{}.{:03}", self.0 / WHOLE_PERMILLE, self.0 % WHOLE_PERMILLE);
+        f.write_str(text.trim_end_matches('0').trim_end_matches('.'))
+    }
+}
+
+/// A number of GPUs of one model, or a share of one.
 ///
-/// Written `MODEL[:COUNT[:MEMORY]]`, as in Slurm: `a100`, or `a100:4:80GiB` for four GPUs with 80 GiB each.
+/// Written `MODEL[:COUNT[:MEMORY]]`, as in Slurm: `a100`, `a100:0.25`, or `a100:4:80GiB` for four GPUs with 80 GiB each.
+/// Without the model, as in `2` or `0.5:40GiB`, it is [`Gpus::ANY`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Gpus<'a> {
     /// In a requirement, [`Gpus::ANY`] matches every model.
     pub model: &'a str,
-    pub count: u32,
+    /// The count, in thousandths.
+    pub permille: u32,
     /// Memory per GPU, or 0 if unknown or unconstrained.
     pub memory_gib: u32,
 }
@@ -22,29 +62,31 @@ impl<'a> Gpus<'a> {
 
     /// Returns `None` if `text` is malformed.
     pub fn parse(text: &'a str) -> Option<Gpus<'a>> {
-        let mut parts = text.split(':');
-        let model = parts.next()?;
-        let count = parts.next();
-        let memory = parts.next();
-        let count = count.map_or(Some(1), |count| count.parse().ok())?;
-        let memory_gib = memory.map_or(Some(0), |memory| memory.strip_suffix(GIB)?.parse().ok())?;
-        let is_name = !model.is_empty() && !model.contains(char::is_control) && text.len() <= NAME_BYTES_MAX;
-        (is_name && parts.next().is_none()).then_some(Gpus { model, count, memory_gib })
+        // A number that is too large to be a count is a model, such as `4090`.
+        let is_model = |part: &&str| {
+            part.contains(char::is_alphabetic) || part.parse::<u32>().is_ok_and(|number| number > COUNT_MAX)
+        };
+        let mut parts = text.split(':').peekable();
+        let model = parts.next_if(is_model).unwrap_or(Gpus::ANY);
+        let Amount(permille) = parts.next().map_or(Some(Amount(WHOLE_PERMILLE)), Amount::parse)?;
+        let memory_gib = parts.next().map_or(Some(0), |memory| memory.strip_suffix(GIB)?.parse().ok())?;
+        let is_name = !model.contains(char::is_control) && text.len() <= NAME_BYTES_MAX;
+        (is_name && parts.next().is_none()).then_some(Gpus { model, permille, memory_gib })
     }
 
     /// Parses leniently, since agents may report any string: a malformed one is taken as the model of a single GPU.
     pub fn of(text: &'a str) -> Gpus<'a> {
-        Gpus::parse(text).unwrap_or(Gpus { model: text, count: 1, memory_gib: 0 })
+        Gpus::parse(text).unwrap_or(Gpus { model: text, permille: WHOLE_PERMILLE, memory_gib: 0 })
     }
 
-    /// Returns the number of GPUs in an optional description.
-    pub fn count_in(text: Option<&str>) -> u32 {
-        text.map_or(0, |text| Gpus::of(text).count)
+    /// Returns the number of devices that an agent has if it offers these GPUs.
+    pub fn device_count(&self) -> u32 {
+        (self.permille / WHOLE_PERMILLE).min(COUNT_MAX)
     }
 
     /// Whether these GPUs satisfy `required`.
     pub fn meet(&self, required: &Gpus<'_>) -> bool {
-        required.names(self.model) && required.count <= self.count && required.memory_gib <= self.memory_gib
+        required.names(self.model) && required.permille <= self.permille && required.memory_gib <= self.memory_gib
     }
 
     /// Returns whether this requirement's model is a way to write `model`.
@@ -76,9 +118,10 @@ fn spells<'w>(mut text: &str, words: impl Iterator<Item = &'w str>) -> bool {
 
 impl fmt::Display for Gpus<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Gpus { model, count, memory_gib } = self;
-        match (count, memory_gib) {
-            (1, 0) => write!(f, "{model}"),
+        let Gpus { model, permille, memory_gib } = *self;
+        let count = Amount(permille);
+        match (permille, memory_gib) {
+            (WHOLE_PERMILLE, 0) => write!(f, "{model}"),
             (_, 0) => write!(f, "{model}:{count}"),
             _ => write!(f, "{model}:{count}:{memory_gib}{GIB}"),
         }
@@ -102,6 +145,17 @@ mod tests {
             for required in matching.iter().chain(others) {
                 assert_eq!(Gpus::of(required).names(model), matching.contains(required), "{required} for {model}");
             }
+        }
+    }
+
+    #[test]
+    fn count_is_whole_or_a_half_a_quarter_or_an_eighth() {
+        let canonical = |text: &str| Gpus::parse(text).map(|gpus| gpus.to_string());
+        let accepted = ["10", "1.0", "0.25", ".50:40GiB", "t4:0.125", "4090"].map(canonical);
+        let expected = ["any:10", "any", "any:0.25", "any:0.5:40GiB", "t4:0.125", "4090"];
+        assert_eq!(accepted, expected.map(|text| Some(text.to_string())));
+        for wrong in ["0.3", "1.5", "0.75", "t4:0.0625", "0.025", "1/4", "-1", ".", "t4:5000000"] {
+            assert_eq!(canonical(wrong), None, "`{wrong}`");
         }
     }
 

@@ -30,7 +30,7 @@ impl Requirements {
         Resources {
             cores: self.cpus.max(1),
             memory_bytes: self.mem_bytes_min,
-            gpus: Gpus::count_in(self.gpu.as_deref()),
+            gpu_permille: self.gpu.as_deref().map_or(0, |required| Gpus::of(required).permille),
             scratch_bytes: self.scratch_bytes_min,
         }
     }

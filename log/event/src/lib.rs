@@ -69,7 +69,7 @@ pub use endings::{AttemptLimit, Blame, Ending, NextAttempt, Payer, RequeueReason
 pub use event::{Category, Event};
 pub use failure::*;
 pub use failure_code::FailureCode;
-pub use gpu::Gpus;
+pub use gpu::{GpuLoad, GpuSet, Gpus};
 pub use id::*;
 pub use job_limits::{JobLimit, LimitUnit, Limits};
 pub use jobs::*;

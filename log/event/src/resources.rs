@@ -18,15 +18,16 @@ use serde::{Deserialize, Serialize};
 pub struct Resources {
     pub cores: u32,
     pub memory_bytes: u64,
-    pub gpus: u32,
+    /// Thousandths of a GPU.
+    pub gpu_permille: u32,
     /// Disk space for temporary files.
     pub scratch_bytes: u64,
 }
 
 impl Resources {
-    pub const NONE: Resources = Resources { cores: 0, memory_bytes: 0, gpus: 0, scratch_bytes: 0 };
+    pub const NONE: Resources = Resources { cores: 0, memory_bytes: 0, gpu_permille: 0, scratch_bytes: 0 };
     pub const MAX: Resources =
-        Resources { cores: u32::MAX, memory_bytes: u64::MAX, gpus: u32::MAX, scratch_bytes: u64::MAX };
+        Resources { cores: u32::MAX, memory_bytes: u64::MAX, gpu_permille: u32::MAX, scratch_bytes: u64::MAX };
 
     /// Returns one core with this much memory.
     pub const fn one_core(memory_bytes: u64) -> Resources {
@@ -79,15 +80,15 @@ impl Resources {
 
     #[inline]
     fn amounts(self) -> [u64; 4] {
-        [self.cores.into(), self.memory_bytes, self.gpus.into(), self.scratch_bytes]
+        [self.cores.into(), self.memory_bytes, self.gpu_permille.into(), self.scratch_bytes]
     }
 
     #[inline]
     fn combine(self, other: Resources, operation: impl Fn(u64, u64) -> u64) -> Resources {
         let left = self.amounts();
         let right = other.amounts();
-        let [cores, memory_bytes, gpus, scratch_bytes] = core::array::from_fn(|i| operation(left[i], right[i]));
+        let [cores, memory_bytes, gpu_permille, scratch_bytes] = core::array::from_fn(|i| operation(left[i], right[i]));
         let narrow = |count| u32::try_from(count).unwrap_or(u32::MAX);
-        Resources { cores: narrow(cores), memory_bytes, gpus: narrow(gpus), scratch_bytes }
+        Resources { cores: narrow(cores), memory_bytes, gpu_permille: narrow(gpu_permille), scratch_bytes }
     }
 }

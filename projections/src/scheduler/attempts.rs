@@ -68,6 +68,8 @@ pub(crate) struct Interrupted {
     pub record: Arc<EndedAttempt>,
     pub assigned: EventIndex,
     pub assigned_at: Clocks,
+    /// The GPUs that the task may still be running on.
+    pub gpus: GpuSet,
 }
 
 type Key = (JobId, (ShardIndex, AttemptNumber));

@@ -28,9 +28,10 @@ impl AgentClass {
         AgentClass { cpu_class, gpu, region, software, kinds, mem_log2, commands }
     }
 
-    pub(super) fn without_gpus(&self, taken: u32) -> AgentClass {
-        let free = self.gpu.as_deref().map(Gpus::of).filter(|own| own.count > taken);
-        AgentClass { gpu: free.map(|own| Gpus { count: own.count - taken, ..own }.to_string()), ..self.clone() }
+    /// Returns the class that has only this much of the GPUs. Even with 0, it differs from that of agents without GPUs.
+    pub(super) fn with_free_gpus(&self, permille: u32) -> AgentClass {
+        let gpu = self.gpu.as_deref().map(|own| Gpus { permille, ..Gpus::of(own) }.to_string());
+        AgentClass { gpu, ..self.clone() }
     }
 
     /// Returns whether agents of this class can meet a demand, if they are large enough and have the consent.
@@ -38,10 +39,10 @@ impl AgentClass {
         self.meets_with_gpus(demand, u32::MAX)
     }
 
-    /// The same if at most `gpus_max` of the GPUs are demanded.
-    pub(super) fn meets_with_gpus(&self, Demand { kind, required, .. }: &Demand, gpus_max: u32) -> bool {
+    /// Returns whether they can meet a demand whose GPUs are capped at `gpu_permille_max`.
+    pub(super) fn meets_with_gpus(&self, Demand { kind, required, .. }: &Demand, gpu_permille_max: u32) -> bool {
         let has_gpus = |needed: Gpus<'_>| {
-            let needed = Gpus { count: needed.count.min(gpus_max), ..needed };
+            let needed = Gpus { permille: needed.permille.min(gpu_permille_max), ..needed };
             self.gpu.as_ref().is_some_and(|own| Gpus::of(own).meet(&needed))
         };
         required.cpu_class.as_ref().is_none_or(|needed| runs_on(needed, &self.cpu_class))

@@ -26,6 +26,8 @@ pub struct Grant {
     /// What each lease reserves on the agent. Nothing if the shards were prefetched, unless they are tasks that
     /// have turned out to be long.
     pub reserved: Resources,
+    /// The GPUs that hold the reservation. A grant that has any is for a single lease.
+    pub gpus: GpuSet,
     /// The expected time from assignment to result.
     pub expected: DurationMs,
     /// The end of the current term or, while the agent is disconnected, of the grace period.
@@ -57,6 +59,8 @@ pub(super) struct Released {
     pub prefetched_count: u64,
     /// The total of the other leases' reservations.
     pub reserved: Resources,
+    /// The GPUs and the reservation of each lease that had GPUs.
+    pub gpus: Vec<(GpuSet, Resources)>,
     pub is_work: bool,
     pub are_tasks: bool,
     /// When the last affected grant was made, and how many leases were competing for the agent's slots then.

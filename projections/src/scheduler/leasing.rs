@@ -81,11 +81,16 @@ impl Scheduler {
         }
 
         let are_tasks = job.has_tasks();
+        assert!(reserved.gpu_permille == 0 || count == 1, "shards with GPUs are assigned one at a time");
+        let worker = &self.workers[e.agent];
+        let gpus =
+            restored.as_ref().map_or_else(|| worker.gpu_load.choose(worker.capacity, reserved), |attempt| attempt.gpus);
         self.workers.update(e.agent, |worker| {
             if are_tasks && restored.is_none() {
                 worker.drop_idle_time(now.clocks());
             }
             worker.take_leases(e.job, count, reserved, are_tasks);
+            worker.gpu_load.add(gpus, reserved);
         });
         let renew_at =
             match are_tasks && reserved == Resources::NONE {
@@ -105,6 +110,7 @@ impl Scheduler {
             are_tasks,
             held: self.workers[e.agent].leases,
             reserved,
+            gpus,
             expected: terms.expected,
             deadline: cluster.deadline(e.deadline),
             renew_at,
@@ -222,6 +228,7 @@ impl Scheduler {
             released.count += count;
             released.prefetched_count += if grant.reserved == Resources::NONE { count } else { 0 };
             released.reserved = released.reserved.plus(grant.reserved.times(count));
+            released.gpus.extend((grant.reserved.gpu_permille > 0).then_some((grant.gpus, grant.reserved)));
             released.is_work = grant.role.is_work();
             released.are_tasks = grant.are_tasks;
             // A shard with a reservation does not wait for the others.

@@ -229,10 +229,11 @@ impl Scheduler {
     /// Starts a session, in which the agent carries on with its leases unless it no longer has room for them.
     pub(crate) fn connect(&mut self, e: &AgentJoined, cluster: &Cluster, now: crate::cluster::Now) {
         let before = &self.workers[e.agent];
-        let has_room =
-            e.capabilities.resources(e.slots).covers(Resources { cores: before.capacity.cores, ..before.reserved });
+        let capacity = e.capabilities.resources(e.slots);
+        // The loss of a GPU ends only the leases that are on it.
+        let has_room = capacity.covers(Resources { cores: before.capacity.cores, gpu_permille: 0, ..before.reserved });
         self.workers.connect(e, now);
-        self.leases.retime(e.agent, |grant| match has_room {
+        self.leases.retime(e.agent, |grant| match has_room && grant.gpus.is_within(capacity) {
             true => grant.renew(cluster, now.at),
             false => grant.deadline = Deadline::default(),
         });

@@ -39,6 +39,8 @@ pub struct Worker {
     pub capacity: Resources,
     /// The sum of the reservations of its leases.
     pub reserved: Resources,
+    /// How those reservations are spread over its GPUs.
+    pub(super) gpu_load: GpuLoad,
     pub link: AgentLink,
     pub load_permille: u16,
     /// Moving share of its attempts that succeeded.
@@ -103,9 +105,18 @@ impl Worker {
         window.saturating_sub(self.prefetched)
     }
 
-    /// Returns the resources that are not reserved.
+    /// Returns the resources that are not reserved. Of the GPUs, it counts only as much as one shard could get.
     pub(super) fn free(&self) -> Resources {
-        self.capacity.minus(self.reserved)
+        let gpu_permille = self.gpu_load.largest_fit_permille(self.capacity);
+        Resources { gpu_permille, ..self.capacity.minus(self.reserved) }
+    }
+
+    /// Returns whether the agent has room for a shard that is already running there, on these GPUs.
+    pub(crate) fn can_take_back(&self, demand: &Demand, gpus: GpuSet) -> bool {
+        let needed = self.reservation_for(demand);
+        self.capacity.covers(self.reserved.plus(needed))
+            && gpus.is_within(self.capacity)
+            && self.gpu_load.has_room(gpus, needed)
     }
 
     /// Returns what a shard would reserve on this agent. A short shard reserves nothing if every slot could run one.
@@ -118,13 +129,15 @@ impl Worker {
         }
     }
 
-    /// Returns the number of shards with this demand that the agent can be given now.
+    /// Returns the number of shards with this demand that the agent can be given now, in one grant.
     pub(crate) fn room_for(&self, demand: &Demand) -> u32 {
         let room = match self.reservation_for(demand) {
             Resources::NONE => self.prefetch_room(self.free().count_of(demand.resources())),
             _ if self.free_leases() == 0 => 0,
             each => self.free().count_of(each),
         };
+        // GPUs are chosen for each grant, so shards that need them cannot share one.
+        let room = if demand.required.gpu.is_some() { room.min(1) } else { room };
         room.min(self.lease_room(demand.consent.is_some()))
     }
 
@@ -209,6 +222,7 @@ impl Worker {
         self.task_leases -= if are_tasks { count as u32 } else { 0 };
         self.prefetched -= prefetched_count as u32;
         self.reserved = self.reserved.minus(reserved);
+        released.gpus.iter().for_each(|(gpus, each)| self.gpu_load.remove(*gpus, *each));
         self.freed_by = freed_by;
     }
 

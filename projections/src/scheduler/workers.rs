@@ -114,10 +114,10 @@ impl Workers {
         self.ready_classes(demand, u32::MAX).map(|class| u64::from(self.ready_counts[class as usize])).sum()
     }
 
-    /// Returns the classes that have agents with room, and that meet a demand if it is for at most `gpus_max` GPUs.
-    fn ready_classes(&self, demand: &Demand, gpus_max: u32) -> impl Iterator<Item = u32> {
+    /// Returns the classes that have agents with room, and that meet a demand whose GPUs are capped at `gpu_permille_max`.
+    fn ready_classes(&self, demand: &Demand, gpu_permille_max: u32) -> impl Iterator<Item = u32> {
         let matches = move |class: &AgentClass| {
-            class.meets_with_gpus(demand, gpus_max) && self.class_refusal(class, demand).is_none()
+            class.meets_with_gpus(demand, gpu_permille_max) && self.class_refusal(class, demand).is_none()
         };
         let ready = self.classes.iter().filter(|(number, _)| self.ready_counts[*number as usize] > 0);
         ready.filter(move |(_, class)| matches(class)).map(|(number, _)| number)
@@ -308,7 +308,7 @@ impl Workers {
         let was_in_grace = is_in_grace(worker);
         let old_ready = worker.ready;
         let old_class = worker.class;
-        let old_gpus = worker.reserved.gpus;
+        let old_gpu_permille = worker.reserved.gpu_permille;
         let old_resources = (worker.reserved, worker.capacity);
         change(worker);
         let lease_limit = if worker.takes_tasks() { u32::MAX } else { worker.lease_limit };
@@ -327,13 +327,13 @@ impl Workers {
         if let Some((class, rank)) = worker.ready.take() {
             self.ready.remove(&(class, rank));
             self.ready_counts[class as usize] -= 1;
-            if old_gpus > 0 {
+            if old_gpu_permille > 0 {
                 self.classes.release(class);
             }
         }
         if let (Some(rank), Some(mut class)) = (rank, worker.class) {
-            if worker.reserved.gpus > 0 {
-                class = self.classes.acquire(self.classes[class].without_gpus(worker.reserved.gpus));
+            if worker.reserved.gpu_permille > 0 {
+                class = self.classes.acquire(self.classes[class].with_free_gpus(worker.free().gpu_permille));
                 self.ready_counts.resize(self.classes.len() as usize, 0);
             }
             worker.ready = Some((class, rank));

@@ -188,6 +188,49 @@ fn short_model_name_matches_and_a_rejection_lists_the_known_models() {
     assert!(rejection.contains("gpu=a10 (available: a100-sxm4-80gb:4:80GiB, tesla-t4)"), "{rejection}");
 }
 
+impl Fixture {
+    /// Connects the first agent again, with eight slots and these GPUs.
+    fn offer_gpus(&mut self, offer: &str) {
+        let joined = self.hub.joined(self.agents[0], NodeId(1), 8, with_gpus(offer));
+        self.hub.batch(vec![joined]).unwrap();
+    }
+
+    /// Returns the numbers of the GPUs that a job has reserved.
+    fn gpus_of(&self, job: JobId) -> Vec<usize> {
+        self.hub.leader.scheduler.leases().of_job(job).flat_map(|(_, grant)| grant.gpus.numbers()).collect()
+    }
+}
+
+#[test]
+fn shares_fill_one_gpu_before_the_next() {
+    let mut fixture = Fixture::new(&[Hub::capabilities()]);
+    fixture.offer_gpus("a100:3");
+    let jobs = ["0.25", "0.5", "2", "0.25", "0.125"].map(|gpu| fixture.submit(needing_gpus(fixture.project, gpu)));
+    assert_eq!(jobs.map(|job| fixture.gpus_of(job)), [vec![0], vec![0], vec![1, 2], vec![0], vec![]]);
+}
+
+#[test]
+fn two_half_free_gpus_are_not_a_free_one_and_later_shares_wait_their_turn() {
+    let mut fixture = Fixture::new(&[Hub::capabilities()]);
+    fixture.offer_gpus("a100:2");
+    let halves = ["0.5"; 3].map(|gpu| fixture.submit(needing_gpus(fixture.project, gpu)));
+    fixture.deliver(0, halves[0]);
+    let waiting = ["1", "0.5"].map(|gpu| fixture.submit(needing_gpus(fixture.project, gpu)));
+    assert_eq!(waiting.map(|job| fixture.gpus_of(job).len()), [0, 0]);
+    fixture.deliver(0, halves[2]);
+    assert_eq!(waiting.map(|job| fixture.gpus_of(job)), [[1], [0]]);
+}
+
+#[test]
+fn lost_gpu_ends_only_its_own_lease() {
+    let mut fixture = Fixture::new(&[Hub::capabilities()]);
+    fixture.offer_gpus("a100:2");
+    let [kept, lost] = ["1"; 2].map(|gpu| fixture.submit(needing_gpus(fixture.project, gpu)));
+    assert_eq!(fixture.gpus_of(lost), [1]);
+    fixture.offer_gpus("a100:1");
+    assert_eq!(fixture.hub.leases(fixture.agents[0]), [LeaseId { job: kept, shard: 0, attempt: 1 }]);
+}
+
 #[test]
 fn unused_requirements_and_agent_classes_are_garbage_collected() {
     let mut fixture = Fixture::new(&[in_region("eu")]);

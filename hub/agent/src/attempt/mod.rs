@@ -75,6 +75,8 @@ pub struct Placement {
     pub project: ProjectId,
     /// What such processes may hold while this shard runs.
     pub room: Resources,
+    /// The GPUs that the hub has chosen for this shard.
+    pub gpus: forge_event::GpuSet,
     /// How long the shard has been in the agent's queue.
     pub waited: Duration,
 }

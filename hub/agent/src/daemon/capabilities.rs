@@ -40,7 +40,7 @@ pub fn detect(config: &AgentConfig) -> Capabilities {
         host: config.host.clone(),
         time_left: config.time_left.map(|left| forge_event::DurationMs(left.as_millis() as u64)),
         cpu_class: cpu_class().into(),
-        gpu: config.gpu.clone(),
+        gpu: config.gpus.offer(),
         mem_bytes: config.memory_bytes,
         scratch_bytes: config.tasks().scratch_bytes,
         region: config.region.clone(),

@@ -1,12 +1,14 @@
 //! Agent configuration.
 
 use super::preferred_hub::PreferredHub;
+use crate::executors::gpus::Inventory;
 use crate::executors::python::interpreters::Python;
 use crate::executors::{Registry, TaskConfig};
 use crate::machine;
 use crate::runner::{self, Isolation, Sandbox};
 use forge_event::CommandConsent;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The settings for [`crate::Fleet::start`].
@@ -39,7 +41,8 @@ pub struct AgentConfig {
     pub pythons: Vec<Python>,
     /// Region that jobs can require; may be empty.
     pub region: String,
-    pub gpu: Option<String>,
+    /// The GPUs to offer, and to hand to tasks.
+    pub gpus: Arc<Inventory>,
     /// Installed software that jobs can require, e.g. `ffmpeg-5.1`.
     pub software: Vec<String>,
     /// What tasks can ask for. Their names replace those in `commands`.
@@ -72,7 +75,7 @@ impl AgentConfig {
             skips_python_sandbox: false,
             pythons: Vec::new(),
             region: String::new(),
-            gpu: None,
+            gpus: Arc::default(),
             software: Vec::new(),
             secrets: Default::default(),
             volumes: Default::default(),
@@ -89,7 +92,7 @@ impl AgentConfig {
             cores: self.slots.max(1),
             scratch_bytes: self.disk_bytes - self.cache_bytes(),
             cache_bytes: self.cache_bytes(),
-            gpu: self.gpu.clone(),
+            gpus: self.gpus.clone(),
             allows_network: self.commands.network,
             secrets: self.secrets.clone(),
             volumes: self.volumes.clone(),

@@ -6,6 +6,7 @@ pub mod command;
 mod dishonest;
 pub(crate) mod environments;
 pub mod ffmpeg;
+pub mod gpus;
 mod idle;
 pub mod null;
 pub mod python;
@@ -50,7 +51,7 @@ pub struct TaskConfig {
     pub(crate) cores: u32,
     pub(crate) scratch_bytes: u64,
     pub(crate) cache_bytes: u64,
-    pub(crate) gpu: Option<String>,
+    pub(crate) gpus: std::sync::Arc<gpus::Inventory>,
     pub(crate) allows_network: bool,
     pub(crate) secrets: Secrets,
     pub(crate) volumes: Volumes,

@@ -1,7 +1,7 @@
 //! The interface between the agent and the code that runs each kind of shard.
 
 use super::{BUILT_IN, Kernel};
-use forge_event::Resources;
+use crate::attempt::Placement;
 use forge_kernels::host::{Host, Stop};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -58,8 +58,8 @@ pub trait Executor: Send + Sync + 'static {
     }
 
     /// Is called before a shard of another executor starts. An executor that keeps anything between its shards has to fit
-    /// that into `room`. May block.
-    fn make_room(&self, _room: Resources) {}
+    /// that into the placement's room, and clear the shard's GPUs. May block.
+    fn make_room(&self, _placement: Placement) {}
 
     /// Runs one shard. May block, but must call [`Host::progress`] every few milliseconds.
     ///
@@ -95,8 +95,8 @@ impl Registry {
     }
 
     /// Has all other executors [make room](Executor::make_room) for a shard of `executor`.
-    pub(crate) fn make_room_for(&self, executor: &Arc<dyn Executor>, room: Resources) {
-        self.0.iter().filter(|other| !Arc::ptr_eq(other, executor)).for_each(|other| other.make_room(room));
+    pub(crate) fn make_room_for(&self, executor: &Arc<dyn Executor>, placement: Placement) {
+        self.0.iter().filter(|other| !Arc::ptr_eq(other, executor)).for_each(|other| other.make_room(placement));
     }
 
     pub fn find(&self, kind: &str, version: u16) -> Option<&Arc<dyn Executor>> {

@@ -4,8 +4,7 @@ pub(crate) mod disk;
 mod processors;
 pub(crate) mod tool;
 
-pub use processors::nvidia_gpus;
-pub(crate) use processors::{cpu_class, gpu_model, has_fma};
+pub(crate) use processors::{cpu_class, has_fma};
 
 use std::fs;
 use std::path::Path;

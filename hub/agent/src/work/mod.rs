@@ -313,15 +313,18 @@ impl Work {
             let arrived = self.waiting_tasks.remove(&assign.lease).map_or_else(Instant::now, |(at, _)| at).into_std();
             self.running_file.add(assign.lease);
             let executor = self.registry.find(&assign.kind, assign.adapter_version).expect("checked in `start`");
+            let gpus = assign.gpus();
             let blobs = assign
                 .blobs
                 .map(|access| ShardBlobs::new(self.blobs.clone(), access).of_job(assign.project, assign.lease.job));
             let checkpoints = Checkpoints::new(assign.lease, self.report_sender.clone(), self.checkpoint_interval);
-            // Shards that start at the same time cannot tell which GPUs the others will free, so each frees all that it can.
-            let free = self.queue.free();
-            let room = if assign.resources.gpus > 0 { Resources { gpus: 0, ..free } } else { free };
-            let placement =
-                Placement { incarnation: self.incarnation, project: assign.project, room, waited: arrived.elapsed() };
+            let placement = Placement {
+                incarnation: self.incarnation,
+                project: assign.project,
+                room: self.queue.free(),
+                gpus,
+                waited: arrived.elapsed(),
+            };
             let host =
                 ShardHost::new(assign.resources, placement, blobs, checkpoints, assign.task, self.shutdown.clone());
             self.running.insert(assign.lease, host.clone());

@@ -82,7 +82,7 @@ impl Pool {
         self.threads.spawn(move || {
             let started = tokio::time::Instant::now();
             if let Some(attempt) = shard.host.attempt() {
-                shard.registry.make_room_for(&shard.executor, attempt.placement().room);
+                shard.registry.make_room_for(&shard.executor, attempt.placement());
             }
             let result = run(&shard);
             delay_if_disk_full(&shard, &result, &disk_full_count);

@@ -8,7 +8,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use forge_adapters::fields::{Field, Presence, Type, duration};
 use forge_api::fields::Request;
 use forge_api::readable::binary_bytes;
-use forge_event::{DurationMs, Gpus};
+use forge_event::DurationMs;
 use serde_json::{Value, json};
 use std::marker::PhantomData;
 
@@ -96,7 +96,7 @@ impl Flag {
             Type::List(..) => ("NAME", " (repeatable)".into()),
             Type::Enum(values) => ("NAME", format!(": {}", values.join(", "))),
             _ if name == "group" => ("NAME", String::new()),
-            _ if name == "gpu" => ("GPU", ", or a count".into()),
+            _ if name == "gpu" => ("GPU", String::new()),
             _ if field.is_duration() => ("DURATION", ", e.g. 90s or 2h".into()),
             _ if field.unit == "bytes" => ("SIZE", if self.is_reservation() { ", e.g. 4GiB" } else { "" }.into()),
             _ if field.unit == "credits" => ("CREDITS", String::new()),
@@ -143,7 +143,6 @@ impl Flag {
                 bytes => bytes.into(),
             },
             Type::Integer(_) => text.parse::<u64>()?.into(),
-            _ if self.name == "gpu" && text.parse::<u32>().is_ok() => format!("{}:{text}", Gpus::ANY).into(),
             // The hub accepts only one unit, so `1h30m` becomes `90m`.
             _ if self.field.is_duration() && duration::parse(text).is_err() => {
                 duration::show(DurationMs(humantime::parse_duration(text)?.as_millis().try_into()?)).into()
@@ -208,7 +207,7 @@ mod tests {
     #[test]
     fn values_are_converted_to_the_syntax_of_the_hub() {
         let body = given::<RetryRequest>("--region eu --region us --mem 2MB --gpus 2 --time-limit 1h30m --network");
-        let requirements = json!({"regions": ["eu", "us"], "mem_bytes_min": 2_000_000, "gpu": "any:2"});
+        let requirements = json!({"regions": ["eu", "us"], "mem_bytes_min": 2_000_000, "gpu": "2"});
         assert_eq!(body.expect("valid"), json!({"requirements": requirements, "time_limit": "90m", "network": true}));
         for line in ["--memory 8", "--label a", "--deadline 5", "--retries many"] {
             assert!(given::<RetryRequest>(line).is_err(), "{line}");

@@ -8,6 +8,7 @@ use crate::terminal::fail::{AUTH, CONFLICT, CommandResult, Failure, UNAVAILABLE}
 use crate::terminal::logging::init_logging;
 use crate::terminal::output;
 use clap::Subcommand;
+use forge_agent::executors::gpus::{Inventory, Machine};
 use forge_agent::{AgentConfig, EnrolError, Registry, ReplaceKeyError, RunError, Stopped, Stored};
 use forge_api::agent::AgentStatus;
 use forge_client::{Body, parse_json};
@@ -63,7 +64,7 @@ pub enum Verb {
         /// Region to advertise, e.g. eu
         #[arg(long)]
         region: Option<String>,
-        /// GPUs to offer, as MODEL:COUNT:MEMORY (e.g. a100:4:80GiB) or `none` (default: detected with nvidia-smi)
+        /// GPUs to offer, as MODEL:COUNT:MEMORY (e.g. a100:4:80GiB) or `none` (default: detected)
         #[arg(long, value_parser = gpus)]
         gpu: Option<String>,
         /// Advertise installed software, e.g. ffmpeg-5.1 (repeatable)
@@ -94,8 +95,10 @@ fn host_name(text: &str) -> Result<String, &'static str> {
 }
 
 fn gpus(text: &str) -> Result<String, &'static str> {
-    let gpus = Gpus::parse(text).filter(|gpus| gpus.count > 0 && gpus.model != Gpus::ANY);
-    gpus.map(|gpus| gpus.to_string()).ok_or("expected MODEL or MODEL:COUNT:MEMORY, such as a100:4:80GiB")
+    let is_whole = |gpus: &Gpus<'_>| gpus.permille == gpus.device_count().max(1) * forge_event::gpu::WHOLE_PERMILLE;
+    let gpus = Gpus::parse(text).filter(|gpus| is_whole(gpus) && gpus.model != Gpus::ANY);
+    gpus.map(|gpus| gpus.to_string())
+        .ok_or("expected MODEL or MODEL:COUNT:MEMORY with 1 to 64 whole GPUs, such as a100:4:80GiB")
 }
 
 pub fn run(global: &Global, verb: Verb) -> CommandResult {
@@ -152,7 +155,9 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
             config.kinds = kinds;
             commands.configure(&mut config)?;
             config.region = region.unwrap_or_default();
-            config.gpu = gpu.or_else(forge_agent::machine::nvidia_gpus).filter(|gpu| gpu != NO_GPU);
+            if gpu.as_deref() != Some(NO_GPU) {
+                config.gpus = Inventory::new(Machine::this(), gpu).into();
+            }
             config.software = software;
             if lie {
                 config.registry = Registry::dishonest();

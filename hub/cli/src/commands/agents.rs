@@ -149,7 +149,7 @@ const LIST_COLUMNS: &[Column<Agent>] = &[
     field!("REGION", region),
     column("CORES", |agent| cell(agent.reserved_cores())),
     column("MEMORY", |agent| cell(agent.reserved_memory())),
-    wide_if(column("GPUS", |agent| cell(agent.reserved_gpus())), |agent| agent.capacity.gpus == 0),
+    wide_if(column("GPUS", |agent| cell(agent.reserved_gpus())), |agent| agent.capacity.gpus == 0.0),
     column("LOAD", |agent| agent.load().unwrap_or(NONE.into())),
     field!("LEASES", leases),
     field!("NODE", node),

@@ -14,7 +14,7 @@ const EXPORTED: &[Column<UserUsage>] = &[
     field!("name", name),
     field!("cpus", in_use.cpus),
     field!("mem_bytes", in_use.mem_bytes),
-    field!("gpus", in_use.gpus),
+    output::column("gpus", |user| user.in_use.gpus.to_string()),
     field!("running_jobs", running_jobs),
     field!("waiting_jobs", waiting_jobs),
     field!("core_seconds_30d", core_seconds_30d),

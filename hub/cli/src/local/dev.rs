@@ -236,7 +236,7 @@ async fn start_agents(
             config.volumes = Volumes::read(&options.volume, &config.commands.projects).map_err(anyhow::Error::msg)?;
             config.pythons = pythons.to_vec();
             config.skips_python_sandbox = options.no_python_sandbox;
-            config.gpu = forge_agent::machine::nvidia_gpus();
+            config.gpus = forge_agent::executors::gpus::Inventory::detected().into();
         }
         agents.push(fleet.start(config).await?);
     }

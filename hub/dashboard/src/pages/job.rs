@@ -255,7 +255,7 @@ fn shard_resources(job: &Job, Resources { cpus, mem_bytes, gpus, scratch_bytes }
     Properties::new()
         .add("Cores", cpus)
         .add_if_some("Memory", size(mem_bytes))
-        .add_if_some("GPUs", (gpus > 0).then_some(gpus))
+        .add_if_some("GPUs", (gpus > 0.0).then_some(gpus))
         .add_if_some("Scratch space", size(scratch_bytes))
         .section("resources", &format!("Resources per {}", unit_of(job)))
 }

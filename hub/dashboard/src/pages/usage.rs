@@ -43,7 +43,7 @@ impl Share {
         let add = |sum: Resources, part: &Resources| Resources {
             cpus: sum.cpus.saturating_add(part.cpus),
             mem_bytes: sum.mem_bytes.saturating_add(part.mem_bytes),
-            gpus: sum.gpus.saturating_add(part.gpus),
+            gpus: sum.gpus + part.gpus,
             ..sum
         };
         self.parts.iter().fold(Resources::default(), add)
@@ -89,8 +89,8 @@ pub fn capacity(usage: &ProjectUsage) -> Markup {
 }
 
 fn gauge(usage: &ProjectUsage, measure: Measure, shares: &[Share]) -> Markup {
-    let shares = Vec::from_iter(shares.iter().filter(|share| measure.of(share.total()) > 0));
-    let width = |share: &&Share| measure.of(share.total()) as f64 / measure.of(usage.capacity) as f64;
+    let shares = Vec::from_iter(shares.iter().filter(|share| measure.of(share.total()) > 0.0));
+    let width = |share: &&Share| measure.of(share.total()) / measure.of(usage.capacity);
     html! {
         div id={ "free-" (measure.name().to_lowercase()) } {
             h2 { "Free " (measure.name()) }

@@ -122,6 +122,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
             write_query: "op=keep&sig=01".into(),
         }),
         task: Some(forge_protocol::TaskTerms {
+            gpus: forge_event::GpuSet(0b100),
             attempt: 1,
             submitter: Some(forge_event::KeyId(5)),
             project_name: "ocean".into(),

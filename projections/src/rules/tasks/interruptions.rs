@@ -34,7 +34,7 @@ pub fn record(
     let agent = end.agent;
     for lease in end.leases() {
         let grant = world.scheduler.leases().find(agent, lease).expect("only live leases can end");
-        let &Grant { number, assigned, assigned_at, .. } = grant;
+        let &Grant { number, assigned, assigned_at, gpus, .. } = grant;
         let record = keep(
             world,
             EndedAttempt {
@@ -49,7 +49,7 @@ pub fn record(
             },
         );
         if has_consent && matches!(reason, Revoked | Expired | Cancelled | Unfunded) {
-            let attempt = Interrupted { record, assigned, assigned_at };
+            let attempt = Interrupted { record, assigned, assigned_at, gpus };
             world.scheduler.attempts_mut().interrupt(attempt);
         }
     }
@@ -159,6 +159,6 @@ fn is_restorable(world: &World, agent: AgentId, lease: LeaseId) -> bool {
         && history.setbacks.lost.contains(&(agent, lease.attempt))
         && world.agents[agent].session.is_some()
         && workers.meets(agent, &demand)
-        && workers[agent].capacity.covers(workers[agent].reserved.plus(workers[agent].reservation_for(&demand)))
+        && workers[agent].can_take_back(&demand, attempt.gpus)
         && startable_count(world, lease.job) > 0
 }

@@ -84,7 +84,8 @@ impl Driver {
                 job.limits.set(JobLimit::MaxAttempts, attempts.map(u128::from));
                 job.limits.set(JobLimit::Deadline, deadline.map(|ms| 1 + u128::from(ms)));
                 job.requirements.cpu_class = (class % 3 == 0).then(|| "avx512".into());
-                job.requirements.gpu = (class % 5 == 0).then(|| "any:2".into());
+                job.requirements.gpu =
+                    (class % 5 == 0).then(|| if class % 2 == 0 { "any:2" } else { "any:0.5" }.into());
                 if class % 7 < 3 {
                     tasks::convert(&mut job, u64::from(shards % 8 + 1), project);
                 }

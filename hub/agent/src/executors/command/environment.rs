@@ -1,8 +1,8 @@
 //! The command line and the environment of a task, and the reason if it does not start.
 
-use super::gpus;
 use crate::attempt::Identity;
 use crate::executors::environments::Installed;
+use crate::executors::gpus;
 use crate::runner::{self, Isolation, ProcessSpec, Workspace, readable, tree};
 use forge_adapters::command::check_path;
 use forge_event::{FailureCode, Resources};
@@ -100,6 +100,7 @@ impl Environment {
     ) -> ProcessSpec {
         let mut variables =
             BTreeMap::from_iter(THREAD_COUNTS.split(' ').map(|name| (name.to_owned(), reserved.cores.to_string())));
+        variables.extend(gpus::share_variables(reserved));
         let is_host = workspace.isolation() == Isolation::Host;
         if is_host {
             let inherited = std::env::vars_os();
@@ -117,7 +118,9 @@ impl Environment {
             variables.extend(["PWD", "HOME", "TMPDIR"].map(String::from).into_iter().zip(workspace.directories()));
         }
         variables.extend(own_variables.iter().cloned());
-        for name in ["PATH", "LD_LIBRARY_PATH"].into_iter().filter(|_| workspace.has_image() && reserved.gpus > 0) {
+        for name in
+            ["PATH", "LD_LIBRARY_PATH"].into_iter().filter(|_| workspace.has_image() && reserved.gpu_permille > 0)
+        {
             let paths = variables.entry(name.into()).or_default();
             *paths = format!("{paths}:{}", gpus::DRIVER_MOUNT).trim_start_matches(':').into();
         }

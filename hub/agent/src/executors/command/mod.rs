@@ -5,7 +5,6 @@
 mod checkpoint;
 pub(super) mod denials;
 mod environment;
-pub(super) mod gpus;
 pub(super) mod outputs;
 mod sandboxes;
 
@@ -181,7 +180,7 @@ impl Executor for Commands {
         let secrets = sandboxes.secrets.select(&options.secrets, attempt_of(host)?)?;
         invocation.env.extend_from_slice(&secrets);
         sandboxes.input_space.check(program.shared_inputs().iter().chain(&invocation.inputs))?;
-        let gpus = sandboxes.gpus.assign(reserved.gpus)?;
+        let gpus = sandboxes.gpus.assigned(attempt_of(host)?.placement().gpus, reserved)?;
         let time_left = terms.map_or(options.time_limit, |terms| terms.time_left);
         if time_left.0 == 0 {
             return Ok(TaskResult { outcome: Outcome::Timeout, ..TaskResult::default() }.encode());

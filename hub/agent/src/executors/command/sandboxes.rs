@@ -1,9 +1,9 @@
 //! What the tasks of all kinds share on one agent.
 
 use super::environment::Environment;
-use super::gpus::{self, Assigned, Gpus};
 use crate::attempt::Identity;
 use crate::executors::environments::{Environments, Installed};
+use crate::executors::gpus::{self, Assigned, Inventory};
 use crate::executors::{TaskConfig, Volumes};
 use crate::machine::disk;
 use crate::runner::{
@@ -33,7 +33,7 @@ pub struct Sandboxes {
     pub scratch: PathBuf,
     pub environment: Environment,
     pub input_space: InputSpace,
-    pub gpus: Gpus,
+    pub gpus: Arc<Inventory>,
     pub secrets: crate::executors::Secrets,
     pub environments: Arc<Environments>,
     volumes: Volumes,
@@ -55,7 +55,7 @@ impl Sandboxes {
             scratch: config.data.join(disk::SCRATCH_FOLDER),
             environment: Environment::new(config.launcher.clone()),
             input_space: InputSpace::new(if scratch_bytes == 0 { u64::MAX } else { scratch_bytes }),
-            gpus: Gpus::detect(config.gpu.as_deref()),
+            gpus: config.gpus.clone(),
             secrets: config.secrets.clone(),
             allows_network: config.allows_network,
             cores: config.cores,
@@ -157,7 +157,7 @@ impl Sandboxes {
         provided: &Provided,
         workspace: &Workspace,
     ) -> ProcessSpec {
-        let visible_gpus = gpus.names(workspace.isolation().confines_files());
+        let visible_gpus = gpus.names(workspace.isolation());
         let reserved = Resources { cores: reserved.cores.clamp(1, self.cores), ..reserved };
         self.environment.program(
             argv,

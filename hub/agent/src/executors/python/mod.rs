@@ -12,14 +12,14 @@ mod warm;
 
 use super::command::{Capture, Commands, Sandboxes, attempt_of, writable_folders};
 use super::{Executor, TaskConfig};
-use crate::attempt::Contents;
+use crate::attempt::{Contents, Placement};
 use crate::blobs::ShardBlobs;
 use crate::runner::{Isolation, SharedInputs, Worker};
 use batch::Batch;
 use forge_adapters::command::{INLINE_VALUE_BYTES_MAX, Pattern, TaskValue};
 use forge_adapters::python::{self, Payload, Spec};
 use forge_contract::adapter::{Adapter, Blobs, Fault};
-use forge_event::{Digest, LeaseId, Resources};
+use forge_event::{Digest, LeaseId};
 use forge_kernels::host::{Host, Stop};
 use interpreters::{Interpreter, Interpreters};
 use process::Process;
@@ -77,10 +77,9 @@ impl Calls {
         secrets: Vec<(String, String)>,
         capture: &mut Capture<'_>,
     ) -> Result<Process, Stop> {
-        let Purpose { placement, reserved, spec, .. } = purpose;
+        let Purpose { placement, reserved, gpus, spec, .. } = purpose;
         let sandboxes = &self.sandboxes;
-        self.warm.shrink_to(placement.room);
-        let gpus = sandboxes.gpus.assign(reserved.gpus)?;
+        self.warm.make_room(*placement);
         let provided = sandboxes.provide(&spec.options, capture.host)?;
         let interpreter = match provided.software.clone() {
             Some(software) => Arc::new(Interpreter::within(software, &spec.python)?),
@@ -114,11 +113,11 @@ impl Calls {
             &variables,
             attempt_of(capture.host)?.identity(),
             *reserved,
-            &gpus,
+            gpus,
             &provided,
             &workspace,
         );
-        Ok(Process::new(Worker::start(workspace, program, capture)?, gpus, interpreter))
+        Ok(Process::new(Worker::start(workspace, program, capture)?, interpreter))
     }
 }
 
@@ -143,8 +142,8 @@ impl Executor for Calls {
         Ok(blobs.fetch(payload.calls(&spec, 1, blobs)?.into_iter().map(slice))?)
     }
 
-    fn make_room(&self, room: Resources) {
-        self.warm.shrink_to(room);
+    fn make_room(&self, placement: Placement) {
+        self.warm.make_room(placement);
     }
 
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
@@ -159,6 +158,7 @@ impl Executor for Calls {
             placement: attempt.placement(),
             submitter: attempt.terms().and_then(|terms| terms.submitter),
             reserved: host.resources(),
+            gpus: self.sandboxes.gpus.assigned(attempt.placement().gpus, host.resources())?,
             spec: spec.clone(),
         };
         let limits = self.sandboxes.limits(purpose.reserved, Duration::MAX, &spec.options);

@@ -7,7 +7,6 @@
 //! The function can write to the socket too, so nothing that arrives is trusted.
 
 use super::interpreters::Interpreter;
-use crate::executors::command::gpus::Assigned;
 use crate::runner::{Halt, Observer, Worker};
 use forge_adapters::python::record::HEADER_BYTES;
 use forge_event::{Digest, JobId};
@@ -38,9 +37,8 @@ pub enum Tag {
 
 #[derive(Debug)]
 pub struct Process {
-    /// Comes first, so that it is gone before its GPUs and its environment are released.
+    /// Comes first, so that it is gone before its environment is released.
     pub worker: Worker,
-    _gpus: Assigned,
     pub interpreter: Arc<Interpreter>,
     /// The job whose function it has loaded, with the digest of its spec. `None` until it has been sent a batch.
     pub job: Option<(JobId, Digest)>,
@@ -60,10 +58,9 @@ impl Process {
         [interpreter.program.as_str(), "-u", "-c", SCRIPT].map(String::from)
     }
 
-    pub fn new(worker: Worker, gpus: Assigned, interpreter: Arc<Interpreter>) -> Process {
+    pub fn new(worker: Worker, interpreter: Arc<Interpreter>) -> Process {
         Process {
             worker,
-            _gpus: gpus,
             interpreter,
             job: None,
             calls: 0,

@@ -5,6 +5,7 @@
 
 use super::process::Process;
 use crate::attempt::Placement;
+use crate::executors::gpus::Assigned;
 use crate::executors::idle::Idle;
 use forge_adapters::python::Spec;
 use forge_event::{Digest, JobId, Resources};
@@ -28,6 +29,7 @@ pub struct Purpose {
     pub placement: Placement,
     pub submitter: Option<forge_event::KeyId>,
     pub reserved: Resources,
+    pub gpus: Assigned,
     pub spec: Arc<Spec>,
 }
 
@@ -40,6 +42,7 @@ impl Purpose {
         let a = &self.spec;
         let b = &other.spec;
         owner(self) == owner(other)
+            && (self.placement.gpus, &self.gpus) == (other.placement.gpus, &other.gpus)
             && (a.options.software(), &a.options.volumes) == (b.options.software(), &b.options.volumes)
             && (&a.outputs, &a.optional_outputs, a.calls_per_worker)
                 == (&b.outputs, &b.optional_outputs, b.calls_per_worker)
@@ -75,11 +78,11 @@ impl Warm {
         }
     }
 
-    /// Keeps the newest processes that together fit into `room`. They need no cores.
-    pub fn shrink_to(&self, mut room: Resources) {
+    /// Keeps the newest processes that together fit beside a shard, and that are not on its GPUs. They need no cores.
+    pub fn make_room(&self, Placement { mut room, gpus, .. }: Placement) {
         self.0.retain(|(purpose, _), _| {
             let held = Resources { cores: 0, ..purpose.reserved };
-            let fits = room.covers(held);
+            let fits = room.covers(held) && !purpose.placement.gpus.overlaps(gpus);
             if fits {
                 room = room.minus(held);
             }

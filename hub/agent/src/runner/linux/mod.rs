@@ -190,6 +190,11 @@ fn restrict_files(profile: &Profile) -> Result<RulesetStatus, RulesetError> {
         (Some(_), true) => vec![format!("../{HOME}"), format!("/{TMP}"), SHARED_MEMORY.into(), "/proc".into()],
         (Some(_), false) => vec![format!("../{HOME}"), format!("../{TMP}")],
     };
+    // CUDA fails unless it can name its threads, and a rule for `/proc/self` would not cover the task's processes. Landlock
+    // still protects the memory, environment and files of other processes, but not their command lines.
+    if !is_mounted && profile.commands.as_ref().is_some_and(|commands| !commands.devices.is_empty()) {
+        writable.push("/proc".into());
+    }
     for mount in profile.mounts() {
         let path = if is_mounted { &mount.target } else { &mount.source };
         if mount.is_writable { writable.push(path.clone()) } else { readable.push(path) }

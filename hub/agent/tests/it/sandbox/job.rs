@@ -2,7 +2,7 @@
 
 use super::runner::SANDBOXES;
 use forge_adapters::command::{self, EntryKind, InputFile, Slice, TaskResult, TreeEntry};
-use forge_agent::attempt::{Attempt, Contents, Stream};
+use forge_agent::attempt::{Attempt, Contents, Placement, Stream};
 use forge_agent::executors::command::Commands;
 use forge_agent::host::{Host, Stop};
 use forge_agent::runner::Sandbox;
@@ -42,6 +42,7 @@ pub struct Job {
     plan: Vec<u8>,
     blobs: MemoryBlobs,
     pub resources: Resources,
+    pub placement: Placement,
     /// The agent's data directory.
     data: TempDir,
 }
@@ -85,7 +86,15 @@ impl Job {
         let mut config = AgentConfig { slots: 4, ..AgentConfig::new(data.path()) };
         configure(&mut config);
         let executor = Commands::new(&config.tasks(), sandbox.clone());
-        Job { executor, spec, plan, blobs, resources: Resources::one_core(256 << 20), data }
+        Job {
+            executor,
+            spec,
+            plan,
+            blobs,
+            resources: Resources::one_core(256 << 20),
+            placement: Placement::default(),
+            data,
+        }
     }
 
     /// Drops the executor, and returns the data directory.
@@ -100,7 +109,7 @@ impl Job {
     /// Runs a task, and cancels it once `is_cancelled`, which gets what it has printed so far.
     pub fn try_run(&self, task: u32, is_cancelled: &dyn Fn(&str) -> bool) -> Result<Finished, Stop> {
         let lease: LeaseId = format!("j7.{task}.1").parse().expect("a lease");
-        let mut host = TaskHost { job: self, attempt: Attempt::new(lease, None), is_cancelled };
+        let mut host = TaskHost { job: self, attempt: Attempt::new(lease, None).placed(self.placement), is_cancelled };
         let result = self.executor.run(&command::Command.payload(&self.spec, &self.plan, task), &mut host)?;
         let outputs = host.attempt.take_outputs().into_iter().map(|output| {
             let mut text = String::new();

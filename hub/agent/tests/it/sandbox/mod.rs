@@ -5,6 +5,8 @@ mod commands;
 #[cfg(target_os = "linux")]
 mod escapes;
 #[cfg(target_os = "linux")]
+mod gpus;
+#[cfg(target_os = "linux")]
 mod job;
 mod netcdf4;
 #[cfg(target_os = "linux")]

@@ -56,7 +56,8 @@ impl Agent {
         };
         let data = tempfile::tempdir().expect("create a directory");
         let pythons = forge_agent::Python::probe_all(&[PYTHON.into()]).expect("the interpreter works");
-        let config = AgentConfig { slots: 4, pythons, ..AgentConfig::new(data.path()) };
+        let config =
+            AgentConfig { slots: 4, pythons, gpus: super::gpus::declared("a100:2"), ..AgentConfig::new(data.path()) };
         let calls = Calls::new(&config.tasks(), &Commands::new(&config.tasks(), sandbox.clone()));
         let placement = Placement { room: RESERVED.times(3), ..Placement::default() };
         Some(Agent { calls, version, placement, submitter: None, _data: data })
@@ -185,13 +186,28 @@ fn worker_serves_only_its_own_project_and_api_key() {
 fn idle_worker_gives_way_to_other_work() {
     let Some(mut agent) = Agent::new(&SANDBOXES[0]) else { return };
     assert_eq!(agent.count(), "1");
-    agent.calls.make_room(Resources { cores: 0, ..RESERVED });
+    agent.calls.make_room(Placement { room: Resources { cores: 0, ..RESERVED }, ..agent.placement });
     assert_eq!(agent.count(), "2", "it fits");
-    agent.calls.make_room(Resources::one_core(RESERVED.memory_bytes - 1));
+    agent.calls.make_room(Placement { room: Resources::one_core(RESERVED.memory_bytes - 1), ..agent.placement });
     assert_eq!(agent.count(), "1", "another executor needed its memory");
     agent.placement.room = Resources::NONE;
     assert_eq!(agent.run(&[COUNT], &[("OTHER", "1")]).expect("the task runs").stdout, "1");
     assert_eq!(agent.count(), "1", "another worker needed its memory");
+}
+
+#[test]
+fn idle_worker_stays_on_its_gpu_until_other_work_needs_that() {
+    let Some(mut agent) = Agent::new(&SANDBOXES[0]) else { return };
+    let count_on_each = |agent: &mut Agent| {
+        [0b01, 0b10].map(|bits| {
+            agent.placement.gpus = forge_event::GpuSet(bits);
+            agent.count()
+        })
+    };
+    assert_eq!(count_on_each(&mut agent), ["1", "1"]);
+    assert_eq!(count_on_each(&mut agent), ["2", "2"]);
+    agent.calls.make_room(agent.placement);
+    assert_eq!(count_on_each(&mut agent), ["3", "1"]);
 }
 
 #[test]

@@ -231,7 +231,7 @@ mod tests {
         let line = "--each a=x,y --each n=1..9..2 --gpu 2 --memory 2GiB --time-limit 1h30m --env A={a} -- echo {n}";
         let Prepared { body, task_count, .. } = prepared(line).expect("valid options");
         assert_eq!((task_count, &body["name"]), (10, &json!("echo {n}")));
-        assert_eq!(body["requirements"], json!({"gpu": "any:2", "mem_bytes_min": 2u64 << 30}));
+        assert_eq!(body["requirements"], json!({"gpu": "2", "mem_bytes_min": 2u64 << 30}));
         let each = json!([{"name": "a", "values": ["x", "y"]}, {"name": "n", "from": 1, "to": 9, "step": 2}]);
         assert_eq!((&body["spec"]["each"], &body["spec"]["time_limit"]), (&each, &json!("90m")));
     }

@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn only_exceeded_limits_are_doubled() {
         let mut job = Job::at_submission(JobId(5), &JobSubmitted::default(), Timestamp(0));
-        job.shard_resources = Some(Resources { cpus: 1, mem_bytes: 100 << 20, gpus: 0, scratch_bytes: 0 });
+        job.shard_resources = Some(Resources { cpus: 1, mem_bytes: 100 << 20, gpus: 0.0, scratch_bytes: 0 });
         let suggested = |spec: &Spec, cause| {
             let group = FailureGroup {
                 cause,

@@ -1,0 +1,147 @@
+//! Asks NVIDIA's driver which GPUs a machine has.
+
+use crate::machine::Finding;
+use crate::machine::tool::{self, ToolError};
+use crate::runner::on_path;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Has a directory for each GPU, named after its PCI address.
+const DRIVER_FOLDER: &str = "proc/driver/nvidia/gpus";
+const QUERY: [&str; 2] = ["--query-gpu=name,memory.total,uuid,mig.mode.current", "--format=csv,noheader,nounits"];
+/// Timeout for a program that uses the driver. Without persistence mode, each GPU takes seconds to wake up.
+pub(super) const TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Where an inventory looks for GPUs.
+#[derive(Debug, Default)]
+pub struct Machine {
+    /// The folder that contains `dev` and `proc`.
+    pub root: PathBuf,
+    /// The agent's `PATH`.
+    pub search_path: String,
+    /// The agent's `LD_LIBRARY_PATH`.
+    pub library_path: String,
+    /// The agent's `CUDA_VISIBLE_DEVICES`.
+    pub visible: Option<String>,
+    /// Whether the agent's command line contains its token.
+    pub has_token_argument: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct Gpu {
+    /// The GPU's position among those that the agent can open.
+    pub index: usize,
+    pub uuid: Option<String>,
+    pub device: PathBuf,
+    pub model: String,
+    /// The GPU's memory, or 0 if that is unknown.
+    pub memory_gib: u32,
+    /// Whether the GPU is divided into MIG instances.
+    pub is_partitioned: bool,
+}
+
+impl Machine {
+    /// Returns the machine as this process sees it.
+    pub fn this() -> Machine {
+        let is_token = |word: &[u8]| word == b"--token" || word.starts_with(b"--token=");
+        Machine {
+            root: "/".into(),
+            search_path: std::env::var("PATH").unwrap_or_default(),
+            library_path: std::env::var("LD_LIBRARY_PATH").unwrap_or_default(),
+            visible: std::env::var(super::VARIABLE).ok(),
+            has_token_argument: std::env::args_os().any(|word| is_token(word.as_encoded_bytes())),
+        }
+    }
+
+    /// Lists the paths that come and go with GPUs and their driver. This is cheap, and wakes no GPU.
+    pub(super) fn footprint(&self) -> Vec<PathBuf> {
+        let mut paths = self.entries(DRIVER_FOLDER, "");
+        paths.extend(self.entries("dev", "nvidia"));
+        paths.extend(self.nvidia_smi());
+        paths
+    }
+
+    fn entries(&self, folder: &str, prefix: &str) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.root.join(folder)).into_iter().flatten().flatten();
+        let matching = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
+        let mut paths = Vec::from_iter(matching.map(|entry| entry.path()));
+        paths.sort();
+        paths
+    }
+
+    fn nvidia_smi(&self) -> Option<PathBuf> {
+        on_path("nvidia-smi", &self.search_path).next()
+    }
+
+    pub(super) fn device(&self, minor: usize) -> PathBuf {
+        self.root.join(format!("dev/nvidia{minor}"))
+    }
+
+    /// Returns what `nvidia-smi` says about each GPU. After a boot, running it also creates their devices.
+    pub(super) fn list(&self) -> Result<Vec<Gpu>, ToolError> {
+        let program = self.nvidia_smi().ok_or_else(|| std::io::Error::other("it is not on the PATH"))?;
+        let output = tool::run(tool::command(program).args(QUERY), TIME_MAX)?;
+        let listed = output.lines().filter_map(parse_row).enumerate();
+        Ok(listed.map(|(index, gpu)| Gpu { index, device: self.device(index), ..gpu }).collect())
+    }
+
+    /// Returns the GPUs that the agent can open, with the details that `nvidia-smi` has `listed`.
+    ///
+    /// Returns `None` if the driver has no GPUs in `/proc`, as is the case under WSL and gVisor.
+    pub(super) fn accessible(&self, listed: &[Gpu], findings: &mut Vec<Finding>) -> Option<Vec<Gpu>> {
+        let folders = Some(self.entries(DRIVER_FOLDER, "")).filter(|folders| !folders.is_empty())?;
+        let mut unmatched = listed.to_vec();
+        let mut gpus = Vec::new();
+        let mut failures = Vec::new();
+        for folder in folders {
+            let information = fs::read_to_string(folder.join("information")).unwrap_or_default();
+            let Some(gpu) = self.parse_information(&information) else {
+                failures.push(format!("{}: no device number", folder.display()));
+                continue;
+            };
+            if let Err(error) = fs::File::open(&gpu.device) {
+                failures.push(format!("{}: {error}", gpu.device.display()));
+                continue;
+            }
+            let is_same = |row: &Gpu| match (&row.uuid, &gpu.uuid) {
+                (Some(listed), Some(own)) => listed == own,
+                _ => row.model == gpu.model,
+            };
+            let row = unmatched.iter().position(is_same).map_or_else(|| gpu.clone(), |at| unmatched.remove(at));
+            gpus.push(Gpu { index: gpus.len(), device: gpu.device, uuid: gpu.uuid.or(row.uuid), ..row });
+        }
+        if !failures.is_empty() {
+            findings.push(Finding::warning(
+                format!("GPUs that cannot be opened are not offered ({})", failures.join("; ")),
+                "unless they belong to other jobs or containers, run `sudo nvidia-smi` and check the devices' permissions",
+            ));
+        }
+        Some(gpus)
+    }
+
+    fn parse_information(&self, text: &str) -> Option<Gpu> {
+        let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        // The driver prints question marks until the GPU has been initialized.
+        let uuid = field("GPU UUID:").filter(|uuid| !uuid.contains('?')).map(String::from);
+        let device = self.device(field("Device Minor:")?.parse().ok()?);
+        Some(Gpu { uuid, device, model: model(field("Model:")?), ..Gpu::default() })
+    }
+}
+
+/// Turns `NVIDIA A100-SXM4-80GB` into `a100-sxm4-80gb`.
+fn model(name: &str) -> String {
+    let name = name.to_lowercase().replace([' ', ':'], "-");
+    name.strip_prefix("nvidia-").unwrap_or(&name).into()
+}
+
+/// Parses a line of the answer to [`QUERY`]. A value that the GPU does not report is in brackets, such as `[N/A]`.
+fn parse_row(line: &str) -> Option<Gpu> {
+    let mut fields = line.split(',').map(str::trim);
+    let model = model(fields.next()?);
+    let memory = fields.next()?;
+    let memory_mib: u32 = if memory.starts_with('[') { 0 } else { memory.parse().ok()? };
+    let uuid = fields.next().filter(|uuid| uuid.starts_with("GPU-")).map(String::from);
+    let is_partitioned = fields.next() == Some("Enabled");
+    Some(Gpu { model, memory_gib: memory_mib.saturating_add(512) / 1024, uuid, is_partitioned, ..Gpu::default() })
+}

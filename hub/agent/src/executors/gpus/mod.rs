@@ -1,0 +1,174 @@
+//! An agent's GPUs. One inventory decides both what is offered and what is handed out.
+//!
+//! The hub chooses a task's GPUs by number, and the run queue holds the task back until they have room. The inventory only
+//! says which device each number stands for.
+
+mod access;
+mod driver;
+mod selection;
+mod self_test;
+
+pub(crate) use access::{Assigned, DRIVER_MOUNT, READABLE, VARIABLE, driver_files, share_variables};
+pub use driver::Machine;
+
+use crate::machine::Finding;
+use crate::runner::{Isolation, Sandbox};
+use driver::Gpu;
+use forge_event::gpu::{COUNT_MAX, WHOLE_PERMILLE};
+use forge_event::{FailureCode, GpuSet, Gpus, Resources};
+use forge_kernels::host::Stop;
+use self_test::Verdict;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How long a probe is trusted unless devices come or go. A driver can also break, or be repaired, in place.
+const PROBE_INTERVAL: Duration = Duration::from_secs(600);
+/// How long a probe that has found no usable GPU is trusted.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The GPUs of one agent. It is empty until its first [refresh](Inventory::refresh), and the default one stays empty.
+#[derive(Debug, Default)]
+pub struct Inventory {
+    machine: Option<Machine>,
+    declared: Option<String>,
+    /// The offered GPUs, by number. Tasks read this, so it is never locked during a probe.
+    offered: Mutex<Vec<Gpu>>,
+    last_probe: Mutex<Probe>,
+}
+
+/// What is remembered from one refresh to the next.
+#[derive(Debug, Default)]
+struct Probe {
+    footprint: Vec<PathBuf>,
+    isolation: Option<Isolation>,
+    valid_until: Option<Instant>,
+    findings: Vec<Finding>,
+    /// The last answer of `nvidia-smi`, so that one failure does not change the offer.
+    listed: Vec<Gpu>,
+    /// Whether the machine has ever shown a sign of NVIDIA's driver.
+    has_had_driver: bool,
+}
+
+impl Inventory {
+    /// Returns the inventory of all that this process can use.
+    pub fn detected() -> Inventory {
+        Inventory::new(Machine::this(), None)
+    }
+
+    /// Returns the inventory of a machine whose owner may have `declared` GPUs, as in `a100:4:80GiB`.
+    ///
+    /// A declaration selects, limits and labels what the driver has. Without NVIDIA's driver, it is taken on trust.
+    pub fn new(machine: Machine, declared: Option<String>) -> Inventory {
+        Inventory { machine: Some(machine), declared, ..Inventory::default() }
+    }
+
+    /// Returns what the agent offers, as in `a100-sxm4-80gb:4:80GiB`.
+    pub fn offer(&self) -> Option<String> {
+        let gpus = lock(&self.offered);
+        let model = &gpus.first()?.model;
+        let memory_gib = gpus.iter().map(|gpu| gpu.memory_gib).min()?;
+        let mut offer = Gpus { model, permille: gpus.len() as u32 * WHOLE_PERMILLE, memory_gib };
+        if let Some(declared) = self.declared() {
+            offer.model = if declared.names(model) { model } else { declared.model };
+            offer.memory_gib = if declared.memory_gib == 0 { memory_gib } else { declared.memory_gib };
+        }
+        Some(offer.to_string())
+    }
+
+    fn declared(&self) -> Option<Gpus<'_>> {
+        self.declared.as_deref().map(Gpus::of)
+    }
+
+    /// Returns the devices that the hub has chosen for a task.
+    ///
+    /// # Errors
+    /// `gpu-unavailable` if the agent has lost one of them since.
+    pub(crate) fn assigned(&self, chosen: GpuSet, reserved: Resources) -> Result<Assigned, Stop> {
+        let offered = lock(&self.offered);
+        let gpus = Vec::from_iter(chosen.numbers().filter_map(|number| offered.get(number).cloned()));
+        if gpus.len() < reserved.gpu_permille.div_ceil(WHOLE_PERMILLE) as usize {
+            return Err(Stop::failed(FailureCode::GpuUnavailable, "the agent no longer has the task's GPUs"));
+        }
+        Ok(Assigned(gpus))
+    }
+
+    /// Brings the inventory up to date, and tries CUDA in the tasks' `sandbox` with a workspace in `scratch`.
+    ///
+    /// Most calls only list two directories. If something has changed or the last probe is old, this blocks for seconds,
+    /// or for minutes if the driver hangs.
+    pub fn refresh(&self, sandbox: Option<&Sandbox>, scratch: &Path) -> Vec<Finding> {
+        let Some(machine) = &self.machine else { return Vec::new() };
+        let mut probe = lock(&self.last_probe);
+        let footprint = machine.footprint();
+        let isolation = sandbox.map(Sandbox::isolation);
+        let is_recent = probe.valid_until.is_some_and(|until| Instant::now() < until);
+        if is_recent && probe.footprint == footprint && probe.isolation == isolation {
+            return probe.findings.clone();
+        }
+        probe.has_had_driver |= !footprint.is_empty();
+        probe.footprint = footprint;
+        probe.isolation = isolation;
+
+        let mut findings = Vec::new();
+        let mut gpus = self.installed(machine, &mut probe, &mut findings);
+        if let Some(variable) = machine.visible.as_ref().filter(|_| !gpus.is_empty()) {
+            gpus = selection::visible(&gpus, variable, &mut findings);
+        }
+        let mut gpus = selection::alike(gpus, self.declared(), &mut findings);
+        let before = lock(&self.offered).clone();
+        selection::keep_numbers(&mut gpus, &before);
+        if !gpus.is_empty() && isolation == Some(Isolation::Landlock) && machine.has_token_argument {
+            gpus.clear();
+            findings.push(Finding::error(
+                "without user namespaces, a task with a GPU could read the token on the agent's command line",
+                "pass the token with --token-file or FORGE_AGENT_TOKEN instead of --token",
+            ));
+        }
+        if !gpus.is_empty() && probe.has_had_driver {
+            let verdict = self_test::run(machine, &gpus, sandbox, scratch);
+            match verdict {
+                Verdict::Passed(_) | Verdict::Skipped(_) => {}
+                // A busy machine can be slow, and withdrawing its GPUs would stop their tasks.
+                Verdict::TimedOut if gpus == before => {}
+                Verdict::TimedOut | Verdict::Failed(..) => gpus.clear(),
+            }
+            findings.push(verdict.into());
+        }
+
+        probe.valid_until = Some(Instant::now() + if gpus.is_empty() { RETRY_INTERVAL } else { PROBE_INTERVAL });
+        *lock(&self.offered) = gpus;
+        findings.push(Finding::ok(
+            self.offer().map_or("no GPUs to offer".into(), |offer| format!("GPUs to offer: {offer}")),
+        ));
+        probe.findings.clone_from(&findings);
+        findings
+    }
+
+    /// Returns the GPUs to select from.
+    fn installed(&self, machine: &Machine, probe: &mut Probe, findings: &mut Vec<Finding>) -> Vec<Gpu> {
+        if !probe.has_had_driver {
+            let Some(declared) = self.declared() else { return Vec::new() };
+            findings.push(Finding::warning(
+                format!("--gpu {declared} cannot be checked, because this machine has no NVIDIA driver"),
+                "omit --gpu to offer GPUs only once they work",
+            ));
+            let assumed =
+                |index| Gpu { index, device: machine.device(index), model: declared.model.into(), ..Gpu::default() };
+            return (0..COUNT_MAX as usize).map(assumed).collect();
+        }
+        let listed = machine.list();
+        match &listed {
+            Ok(listed) => probe.listed.clone_from(listed),
+            Err(error) => findings.push(Finding::warning(
+                format!("`nvidia-smi` {error}"),
+                "check that `nvidia-smi` works for the agent's user; after a driver upgrade, reboot",
+            )),
+        }
+        machine.accessible(&probe.listed, findings).or(listed.ok()).unwrap_or_default()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
