@@ -98,6 +98,12 @@ impl Scheduler {
         let holders =
             holders.filter(|id| workers.meets(*id, demand) && workers[*id].room_for(demand) > 0 && is_eligible(*id));
         candidates.extend(holders.filter_map(|id| workers[id].rank()));
+        // Work that needs no GPU would take the cores and memory without which a machine's GPUs are useless.
+        let has_gpus = |id: AgentId| workers[id].capacity.gpu_permille > 0;
+        let is_alternative = |id: AgentId| !has_gpus(id) && workers[id].is_idle_for(demand) && !workers[id].is_slow();
+        if candidates.iter().any(|(.., id)| has_gpus(*id)) && candidates.iter().any(|(.., id)| is_alternative(*id)) {
+            candidates.retain(|(.., id)| !has_gpus(*id));
+        }
         match candidates[..] {
             [(.., only)] => Some(only),
             _ => candidates

@@ -232,6 +232,12 @@ fn lost_gpu_ends_only_its_own_lease() {
 }
 
 #[test]
+fn cpu_work_goes_to_a_gpu_machine_only_once_the_others_are_busy() {
+    let mut fixture = Fixture::new(&[with_gpus("a100"), Hub::capabilities()]);
+    assert_eq!([(); 3].map(|()| fixture.holders_of_new_job()), [[1], [1], [0]]);
+}
+
+#[test]
 fn unused_requirements_and_agent_classes_are_garbage_collected() {
     let mut fixture = Fixture::new(&[in_region("eu")]);
     for number in 0..20 {
