@@ -122,6 +122,7 @@ async fn open_second_sessions(
 fn capabilities(slots: u32) -> Capabilities {
     Capabilities {
         cpu_class: "avx2".into(),
+        gpu: (slots > 2).then(|| "sim-80gb:2".into()),
         mem_bytes: AGENT_MEMORY_BYTES,
         region: "sim".into(),
         commands: CommandConsent {

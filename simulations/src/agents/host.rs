@@ -79,7 +79,7 @@ impl SimHost {
 
     fn start_waiting(&mut self) {
         while let Some(assign) = self.queue.start_next() {
-            self.observe(&Observation::Started { agent: self.agent.id, lease: assign.lease });
+            self.observe(&Observation::Started { agent: self.agent.id, lease: assign.lease, gpus: assign.gpus() });
             let SimAgent { behaviour, rng, released, long_shards, is_dishonest, .. } = &mut self.agent;
             let estimate_ms = program::result(&assign)
                 .map_or_else(|| work::duration_ms(&assign.kind, &assign.payload), |result| result.duration_ms);

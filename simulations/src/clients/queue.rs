@@ -1,5 +1,5 @@
 //! A client that makes the queue hard to serve: a job that no agent can run stays at its head, while jobs of different
-//! sizes come and go behind it, and are paused and resumed.
+//! sizes come and go behind it, and are paused and resumed. Others compete for shares of GPUs.
 
 use super::{Client, Response, submission};
 use forge_event::{JobCancelRequested, JobChange, JobChanged, JobId, JobSubmitted};
@@ -11,10 +11,13 @@ const JOB_COUNT: u64 = 3;
 impl Client {
     /// Returns once every request has a response, and the job that cannot run has been cancelled.
     pub async fn run_mixed_sizes(mut self) {
-        let too_large = self.submit_command("too large", 1024).await;
+        let too_large = self.submit_command("too large", 1024, None).await;
+        for gpu in ["sim:0.5", "any:0.25", "any", "any:0.5"] {
+            self.submit_command(gpu, 1, Some(gpu)).await;
+        }
         for number in 0..JOB_COUNT {
             let cores = self.rng.between(1, 2) as u32;
-            let Some(job) = self.submit_command(&format!("sized {number}"), cores).await else { continue };
+            let Some(job) = self.submit_command(&format!("sized {number}"), cores, None).await else { continue };
             for is_paused in [true, false] {
                 tokio::time::sleep(self.rng.ms(0, 3 * self.pause_ms)).await;
                 let change =
@@ -27,11 +30,12 @@ impl Client {
         }
     }
 
-    async fn submit_command(&mut self, name: &str, cores: u32) -> Option<JobId> {
+    async fn submit_command(&mut self, name: &str, cores: u32, gpu: Option<&str>) -> Option<JobId> {
         let each = json!([{"name": "n", "from": 1, "to": 2}]);
         let spec = json!({"argv": ["sim"], "each": each, "checkpoint": ["state"], "retries": 2});
         let mut job = JobSubmitted { allow_wait: true, ..submission("command", &spec, None) };
         job.requirements.cpus = cores;
+        job.requirements.gpu = gpu.map(String::from);
         match self.send(name, &job.into()).await {
             Response::Done(committed) => Some(JobId::from_event(committed.index)),
             _ => None,

@@ -16,6 +16,7 @@ mod earnings_within_payments;
 mod every_job_ends;
 mod files_match_blobs;
 mod files_read_back;
+mod gpus_not_overcommitted;
 mod groups_have_one_owner;
 mod hub_trouble_costs_nothing;
 mod idempotent_submissions;
@@ -90,7 +91,7 @@ pub enum Observation<'a> {
     /// An agent took on a shard, to compute it as soon as there is room.
     Computed { agent: u64, start_number: u64, lease: LeaseId },
     /// A shard began to occupy an agent.
-    Started { agent: AgentId, lease: LeaseId },
+    Started { agent: AgentId, lease: LeaseId, gpus: forge_event::GpuSet },
     /// A shard finished, was cancelled, or was lost in a crash.
     Stopped { agent: AgentId, lease: LeaseId },
     /// No agent will have a fault in this run.
@@ -157,6 +158,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(result_matches_oracle::ResultMatchesOracle::default()),
         Box::new(idempotent_submissions::IdempotentSubmissions::default()),
         Box::new(no_resumed_lease_recomputed::NoResumedLeaseRecomputed::default()),
+        Box::new(gpus_not_overcommitted::GpusNotOvercommitted::default()),
         Box::new(resources_within_capacity::ResourcesWithinCapacity::default()),
         Box::new(long_shards_run_once::LongShardsRunOnce::default()),
         Box::new(quota_matches_blobs::QuotaMatchesBlobs::default()),

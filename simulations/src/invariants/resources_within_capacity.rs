@@ -38,7 +38,7 @@ impl Invariant for ResourcesWithinCapacity {
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         match observation {
-            Observation::Started { agent, lease } => {
+            Observation::Started { agent, lease, .. } => {
                 self.running.entry(*agent).or_default().insert(*lease);
                 self.check(*agent, &self.running[agent], "runs")
             }

@@ -3,7 +3,7 @@
 //! The check scans all jobs and agents. It uses neither the queue nor any index of the scheduler.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::{AgentId, DurationMs, Elapsed, JobId, ShardIndex};
+use forge_event::{AgentId, DurationMs, Elapsed, GpuLoad, JobId, ShardIndex};
 use forge_projections::World;
 use forge_projections::demand::{Demand, Sharing};
 use std::collections::BTreeMap;
@@ -83,7 +83,11 @@ fn fits(world: &World, agent: AgentId, demand: &Demand) -> bool {
         let each = if grant.reserved.cores == 0 { demand.resources() } else { grant.reserved };
         sum.plus(each.times(grant.shards.count()))
     });
-    world.scheduler.workers()[agent].capacity.covers(needed)
+    let mut gpu_load = GpuLoad::default();
+    grants.iter().for_each(|grant| gpu_load.add(grant.gpus, grant.reserved));
+    let capacity = world.scheduler.workers()[agent].capacity;
+    capacity.covers(needed)
+        && gpu_load.largest_fit_permille(capacity) >= demand.resources().gpu_permille
         && (grants.is_empty() || demand.sharing != Sharing::Exclusive)
 }
 
