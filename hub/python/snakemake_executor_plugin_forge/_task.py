@@ -114,8 +114,9 @@ class Task:
             own["--disk"] = f"{known['disk_mb']}MB"
         if known.get("runtime"):
             own["--time-limit"] = f"{known['runtime']}m"
-        if known.get("gpu"):
-            own["--gpu"] = f"{job.resources.get('gpu_model', 'any')}:{known['gpu']}"
+        # Snakemake rounds a float, so a share of a GPU has to be a string.
+        if (gpus := job.resources.get("gpu")) and gpus != "0":
+            own["--gpu"] = f"{job.resources.get('gpu_model', 'any')}:{gpus}"
         given = {word.partition("=")[0] for word in self._given}
         yield from (f"{flag}={value}" for flag, value in own.items() if flag not in given)
         yield from (

@@ -112,6 +112,12 @@ def test_new_workflow_does_not_wait_for_an_unreachable_hub(lab):
     assert f"127.0.0.1:{port}" in lab.sh(f"{SNAKEMAKE} --forge-options='--url http://127.0.0.1:{port}'", 1)
 
 
+def test_rule_can_ask_for_a_share_of_a_gpu(lab):
+    rule = 'rule:\n    output: "a"\n    resources: gpu="0.25", gpu_model="z9"\n    shell: "touch a"'
+    Path("Snakefile").write_text(rule)
+    assert "requirement gpu=z9:0.25" in lab.sh(SNAKEMAKE, 1)
+
+
 def test_job_has_the_values_of_the_client_and_changes_only_its_own_files(lab):
     Path("Snakefile").write_text(DERIVED)
     lab.sh(f"mkdir -p analysis/data analysis/logs; (cd analysis; touch data/a.fq data/b.fq logs/old); {SNAKEMAKE}")
