@@ -1,7 +1,7 @@
 //! `forge agent run`.
 
 use crate::terminal::fail::Failure;
-use crate::terminal::output;
+use crate::terminal::{output, systemd};
 use clap::Args;
 use forge_agent::Python;
 use forge_agent::{AgentConfig, Fleet, RunError, RunOptions, Stored, runner};
@@ -197,6 +197,7 @@ pub async fn run(
     stop_requests: impl Stream<Item = ()> + Unpin,
 ) -> Result<(), RunError> {
     let ready = |agent: forge_event::AgentId| {
+        systemd::set_status(systemd::READY);
         output::json(&json!({"ready": true, "agent": agent.to_string(), "pid": std::process::id()}));
     };
     Fleet::default().run(config, options, stop_requests, ready).await

@@ -4,7 +4,7 @@ use super::ready::Ready;
 use super::{signal, team};
 use crate::terminal::fail::{CONFLICT, CommandResult, Failure, INTERRUPTED, OTHER, STORAGE_FAILED};
 use crate::terminal::output::{self, Format};
-use crate::terminal::stdio;
+use crate::terminal::{stdio, systemd};
 use anyhow::{Context, Result};
 use bytesize::ByteSize;
 use forge_hub::budget::WorkMemory;
@@ -277,6 +277,7 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
         node: Some(node.hub.node().to_string()),
         ..Ready::new()
     };
+    systemd::set_status(systemd::READY);
     if output.is_json() {
         output::json(&line);
     } else if is_for_team {

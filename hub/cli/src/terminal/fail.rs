@@ -2,12 +2,14 @@
 
 use super::output::{self, Format};
 use super::retry_command::retry_command;
+use super::systemd;
 use forge_api::job::JobState;
 use forge_api::remedy::Suggestion;
 use forge_api::{Code, Problem};
 use forge_client::{Error, FailedAttempts, Misconfiguration};
 use owo_colors::Style;
 use serde_json::{Value, json};
+use tracing::Level;
 
 pub const OTHER: u8 = 1;
 pub const USAGE: u8 = 2;
@@ -140,16 +142,19 @@ impl Failure {
         if self.code.is_empty() {
             return;
         }
+        let advice = output::join(&self.fixes, "", |fix| format!("; {fix}"));
+        systemd::set_status(&format!("{}{advice}", self.detail));
         if format.is_json() {
-            return output::err(&self.to_json().to_string());
+            return output::styled_at(Level::ERROR, Style::new(), "", &self.to_json().to_string());
         }
-        output::styled(Style::new().red().bold(), &format!("error[{}]", self.code), &format!(": {}", self.detail));
+        let heading = format!("error[{}]", self.code);
+        output::styled_at(Level::ERROR, Style::new().red().bold(), &heading, &format!(": {}", self.detail));
         // The first field error is already in `detail`.
         for error in self.problem.iter().flat_map(|problem| &problem.errors).skip(1) {
             output::err(&format!("  {}: {}", error.pointer, error.detail));
         }
         for fix in &self.fixes {
-            output::styled(Style::new().green(), "  help:", &format!(" {fix}"));
+            output::styled_at(Level::ERROR, Style::new().green(), "  help:", &format!(" {fix}"));
         }
         if self.is_outcome_unknown {
             let advice = if self.idempotency_key.is_some() { "; the command above retries it safely" } else { "" };

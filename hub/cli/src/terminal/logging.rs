@@ -1,6 +1,7 @@
 //! Log lines of the commands that run nodes and agents.
 
-use super::output;
+use super::stdio::LogWriter;
+use super::{output, systemd};
 
 /// Sets up logging to stderr at `level`. Requests are logged only if `verbose`. `FORGE_LOG` overrides both.
 pub fn init_logging(level: &str, verbose: bool) {
@@ -10,8 +11,9 @@ pub fn init_logging(level: &str, verbose: bool) {
     let filter = tracing_subscriber::EnvFilter::try_new(log_filter(chosen.as_deref().unwrap_or(&default)));
     let filter = filter.unwrap_or_else(|_| log_filter(&default).into());
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(output::stderr_has_color());
-    let log = log.with_writer(|| crate::terminal::stdio::LogWriter);
-    let _ = log.try_init();
+    let log = log.with_writer(LogWriter(tracing::Level::INFO));
+    // The journal records the time itself.
+    let _ = if systemd::logs_to_journal() { log.without_time().try_init() } else { log.try_init() };
 }
 
 /// Silences the Raft library unless the filter mentions it. It logs missed heartbeats and even an orderly stop as

@@ -8,3 +8,4 @@ pub mod progress;
 pub mod prompt;
 pub mod retry_command;
 pub mod stdio;
+pub mod systemd;

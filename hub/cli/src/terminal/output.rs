@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde_json::Value;
 use std::borrow::{Borrow, Cow};
 use std::io::{ErrorKind, IsTerminal};
+use tracing::Level;
 use unicode_width::UnicodeWidthStr;
 
 pub use forge_api::readable::shell_word;
@@ -137,8 +138,13 @@ pub fn err(text: &str) {
 
 /// Prints a line to stderr with a styled prefix.
 pub fn styled(style: Style, prefix: &str, text: &str) {
+    styled_at(Level::INFO, style, prefix, text);
+}
+
+/// Like [`styled`], for a line that the journal records at `level`.
+pub fn styled_at(level: Level, style: Style, prefix: &str, text: &str) {
     let style = if stderr_has_color() { style } else { Style::new() };
-    stdio::stderr(format!("{}{}\n", escaped(prefix).style(style), escaped(text)).as_bytes());
+    stdio::log(level, format!("{}{}\n", escaped(prefix).style(style), escaped(text)).as_bytes());
 }
 
 fn exit_if_closed(written: std::io::Result<()>) {
@@ -167,7 +173,7 @@ pub fn note(format: Format, text: &str) {
 }
 
 pub fn warn(text: &str) {
-    styled(Style::new().yellow().bold(), "warning", &format!(": {text}"));
+    styled_at(Level::WARN, Style::new().yellow().bold(), "warning", &format!(": {text}"));
 }
 
 /// Prints suggested commands to stderr, if the output is human-readable.

@@ -3,11 +3,14 @@
 //! After [`detach`], stdout and stderr are each written by a thread of their own, through a bounded buffer. Lines that
 //! do not fit or cannot be written are dropped and counted.
 
+use super::systemd;
 use forge_hub::telemetry::metrics::LOG_LINES_DROPPED;
 use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
+use tracing::{Level, Metadata};
+use tracing_subscriber::fmt::MakeWriter;
 
 /// Maximum size of the lines waiting for one stream.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
@@ -114,7 +117,7 @@ pub fn detach() -> Detached {
         let is_captured = trace.status() == std::backtrace::BacktraceStatus::Captured;
         let trace = if is_captured { trace.to_string() } else { String::new() };
         let thread = std::thread::current();
-        stderr(format!("thread '{}' {panic}\n{trace}", thread.name().unwrap_or("unnamed")).as_bytes());
+        log(Level::ERROR, format!("thread '{}' {panic}\n{trace}", thread.name().unwrap_or("unnamed")).as_bytes());
     }));
     Detached
 }
@@ -147,12 +150,32 @@ pub fn stderr(lines: &[u8]) {
     }
 }
 
+/// Writes whole lines to stderr, with their level if journald reads them.
+pub fn log(level: Level, lines: &[u8]) {
+    match systemd::logs_to_journal() {
+        true => stderr(&systemd::with_priority(level, lines)),
+        false => stderr(lines),
+    }
+}
+
 /// The destination of log lines, each of which arrives in a single write.
-pub struct LogWriter;
+pub struct LogWriter(pub Level);
+
+impl MakeWriter<'_> for LogWriter {
+    type Writer = LogWriter;
+
+    fn make_writer(&self) -> LogWriter {
+        LogWriter(self.0)
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> LogWriter {
+        LogWriter(*event.level())
+    }
+}
 
 impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        stderr(line);
+        log(self.0, line);
         Ok(line.len())
     }
 
