@@ -3,7 +3,7 @@
 use super::agents;
 use super::local::block;
 use crate::arguments::global::Global;
-use crate::local::agent;
+use crate::local::{agent, signal};
 use crate::terminal::fail::{AUTH, CONFLICT, CommandResult, Failure, UNAVAILABLE};
 use crate::terminal::logging::init_logging;
 use crate::terminal::output;
@@ -141,7 +141,7 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
         } => {
             let options = lifecycle.options(data.as_deref())?;
             let runtime = Runtime::new().map_err(anyhow::Error::from)?;
-            let stop_requests = runtime.block_on(async { agent::stop_requests() }).map_err(anyhow::Error::from)?;
+            let stop_requests = runtime.block_on(async { signal::stop_requests() }).map_err(anyhow::Error::from)?;
             let (data, _temporary) = agent::data_directory(data)?;
             if lie && !has_only_local_hubs(&data)? {
                 return Err(Failure::usage("`--lie` can only be used with a cluster on this machine"));

@@ -13,7 +13,6 @@ use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::TempDir;
-use tokio::signal::unix::{SignalKind, signal};
 
 pub const EXAMPLES: &str = "Examples:
   forge agent run --data DIR                            an agent that has enrolled
@@ -170,21 +169,6 @@ pub fn data_directory(chosen: Option<PathBuf>) -> Result<(PathBuf, Option<TempDi
                 .with_fix("set TMPDIR or pass --data")
         })?;
     Ok((temporary.path().into(), Some(temporary)))
-}
-
-/// Yields on every SIGTERM and SIGINT. From this call on, SIGHUP, SIGUSR1 and SIGUSR2 no longer end the process.
-///
-/// # Errors
-/// Fails if the signal handlers cannot be installed.
-pub fn stop_requests() -> std::io::Result<impl Stream<Item = ()> + Unpin> {
-    // An agent has nothing to reload.
-    drop(super::signal::hangups()?);
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    Ok(futures::stream::poll_fn(move |context| match terminate.poll_recv(context) {
-        std::task::Poll::Pending => interrupt.poll_recv(context),
-        ready => ready,
-    }))
 }
 
 /// Runs an agent until it stops. Prints a JSON line once it is connected.

@@ -1,6 +1,17 @@
 //! The signals that daemons handle.
 
+use futures::{Stream, StreamExt, stream};
+use std::path::Path;
+use std::time::Duration;
+use tokio::process::Command;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::{sleep, timeout};
+
+/// How long tasks get to exit when the machine shuts down. By default, systemd waits 90 s for a service.
+const REBOOT_GRACE: Duration = Duration::from_secs(30);
+/// How often a draining agent asks systemd whether the machine is shutting down.
+const REBOOT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const REBOOT_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the stream of SIGHUPs. From now on, neither they nor SIGUSR1 and SIGUSR2, which log rotation often sends,
 /// end the process.
@@ -26,4 +37,44 @@ pub fn shutdown() -> std::io::Result<impl Future<Output = ()>> {
             _ = interrupt.recv() => {}
         }
     })
+}
+
+/// Yields on every SIGTERM and SIGINT, and twice more if the machine is shutting down, since no drain can finish then.
+/// From this call on, SIGHUP, SIGUSR1 and SIGUSR2 no longer end the process.
+///
+/// # Errors
+/// Fails if the signal handlers cannot be installed.
+pub fn stop_requests() -> std::io::Result<impl Stream<Item = ()> + Unpin> {
+    // An agent has nothing to reload.
+    drop(hangups()?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let signals = stream::poll_fn(move |context| match terminate.poll_recv(context) {
+        std::task::Poll::Pending => interrupt.poll_recv(context),
+        ready => ready,
+    });
+    let first_signal = shutdown()?;
+    let stop_tasks = stream::once(async {
+        first_signal.await;
+        machine_shutdown().await;
+        tracing::info!("the machine is shutting down, so running shards will not be finished");
+    });
+    let kill_tasks = stream::once(async { sleep(REBOOT_GRACE).await });
+    Ok(Box::pin(stream::select(signals, stop_tasks.chain(kill_tasks))))
+}
+
+/// Resolves once systemd is rebooting the machine or powering it off. It sends the same signal for an ordinary stop.
+async fn machine_shutdown() {
+    if !Path::new("/run/systemd/system").exists() {
+        return std::future::pending().await;
+    }
+    loop {
+        let mut systemctl = Command::new("systemctl");
+        systemctl.arg("is-system-running").env_remove("NOTIFY_SOCKET").kill_on_drop(true);
+        let state = timeout(REBOOT_CHECK_TIMEOUT, systemctl.output()).await;
+        if matches!(state, Ok(Ok(state)) if state.stdout.trim_ascii() == b"stopping") {
+            return;
+        }
+        sleep(REBOOT_CHECK_INTERVAL).await;
+    }
 }
