@@ -197,7 +197,7 @@ def add_agent(page, hub, monitor, screenshots):
     page.get_by_label("Name of the new provider").fill("basement")
     page.locator("[name=reusable]").select_option(label="Any number")
     page.get_by_role("button", name="Create token").click()
-    token = re.fullmatch(r"FORGE_AGENT_TOKEN=(\S+) forge agent run --data agent", page.locator("#start pre").inner_text())[1]
+    token = re.fullmatch(r"FORGE_AGENT_TOKEN=(\S+) forge agent run", page.locator("#start pre").inner_text())[1]
     inspect(page, monitor, "agent-token", screenshots)
     page.get_by_role("link", name="View new agents").click()
     expect(page.get_by_text("No matching agents")).to_be_visible()

@@ -26,6 +26,7 @@ mod work;
 
 pub use daemon::agent::{AgentHandle, Stopped};
 pub use daemon::capabilities;
+pub use daemon::claim::{ClaimError, DataDir};
 pub use daemon::config::AgentConfig;
 pub use daemon::dial::DialError;
 pub use daemon::enrol::{EnrolError, Enrolled};
@@ -34,7 +35,7 @@ pub use daemon::lifecycle::{RunError, RunOptions};
 pub use daemon::preferred_hub::PreferredHub;
 pub use daemon::replace_key::ReplaceKeyError;
 pub use daemon::status::StatusError;
-pub use data_dir::{StoreError, Stored};
+pub use data_dir::{StoreError, Stored, location};
 pub use executors::python::interpreters::{Python, PythonError};
 pub use executors::{Executor, Registry};
 pub use forge_kernels::host;

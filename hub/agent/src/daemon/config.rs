@@ -26,6 +26,8 @@ pub struct AgentConfig {
     pub memory_bytes: u64,
     /// Disk space for scratch files and cached inputs.
     pub disk_bytes: u64,
+    /// A limit for each cache, besides its share of `disk_bytes`.
+    pub cache_bytes_max: u64,
     /// The kinds of job to accept; empty means all.
     pub kinds: Vec<String>,
     /// Whose commands to run. With `unconfined`, they run even if this machine cannot confine them.
@@ -66,6 +68,7 @@ impl AgentConfig {
             slots: machine::cores(),
             memory_bytes: machine::memory_bytes(),
             disk_bytes: machine::disk_bytes(&data),
+            cache_bytes_max: u64::MAX,
             data,
             hub: None,
             kinds: Vec::new(),
@@ -110,6 +113,6 @@ impl AgentConfig {
 
     /// Returns the part of the disk space that caches inputs. The rest is scratch space.
     pub(crate) fn cache_bytes(&self) -> u64 {
-        self.disk_bytes / 4
+        (self.disk_bytes / 4).min(self.cache_bytes_max)
     }
 }

@@ -4,19 +4,15 @@ use super::agent::{AgentHandle, Stopped};
 use super::config::AgentConfig;
 use super::enrol::EnrolError;
 use super::fleet::{Fleet, StartError};
-use crate::data_dir::{StoreError, Stored};
-use crate::machine::disk::private_folder;
+use crate::data_dir::{KEY_FILE, StoreError, Stored};
 use crate::work::activity::{LOG_INTERVAL, ShardCounts};
 use forge_event::AgentId;
 use forge_protocol::{Token, TokenKind};
 use futures::stream::{Stream, StreamExt};
-use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 
-/// Locked for as long as an agent runs in the data directory.
-const LOCK_FILE: &str = "agent.lock";
 /// How often the agent checks whether it is idle.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for abandoning shards, and again for telling the hub.
@@ -31,6 +27,8 @@ const ASKED: &str = "asked to stop";
 pub struct RunOptions {
     /// Used if the data directory has no agent, or the hub has forgotten it.
     pub token: Option<Token>,
+    /// Whether the token is also used if the directory's agent was removed from the hub before this start.
+    pub replaces_removed: bool,
     /// Exit after this long without a shard, counting from the first connection.
     pub idle_timeout: Option<Duration>,
     /// Be gone this long after the call.
@@ -49,8 +47,6 @@ pub enum RunError {
     Enrol(#[from] EnrolError),
     #[error(transparent)]
     Stopped(Stopped),
-    #[error("another agent is running in {}; give each agent a data directory of its own", .0.display())]
-    InUse(PathBuf),
     #[error("{} belongs to another cluster than the token; choose another data directory", .0.display())]
     OtherCluster(PathBuf),
     #[error("the time limit passed before the agent could connect to a hub")]
@@ -75,6 +71,7 @@ impl Schedule {
 
 impl Fleet {
     /// Runs the agent in `config.data`, enrolling it first if necessary. It waits for as long as no hub is reachable.
+    /// The caller holds that directory's [`DataDir`](crate::DataDir).
     ///
     /// The first of `stop_requests` drains the agent, and the second abandons its shards once tasks have had their
     /// grace period. `on_ready` is called at the first connection, and again if the agent has had to enrol anew.
@@ -92,7 +89,9 @@ impl Fleet {
         let schedule = Schedule::of(&options, Instant::now());
         let data = &config.data;
         let mut needs_enrolment = needs_enrolment(data, options.token.as_ref())?;
-        let _lock = lock(data)?;
+        if options.token.is_some() && !needs_enrolment {
+            tracing::info!("this agent has already enrolled, and keeps its identity and its provider");
+        }
         if let (Some(hub), Some(token)) = (&config.hub, &mut options.token) {
             hub.add_to(&mut token.hubs);
         }
@@ -123,6 +122,14 @@ impl Fleet {
                     tracing::info!(agent = %agent.agent_id(), "the hub does not know this agent; enrolling again");
                     needs_enrolment = true;
                 }
+                Err(RunError::Stopped(Stopped::Removed(reason)))
+                    if options.replaces_removed && options.token.is_some() && !has_connected && !needs_enrolment =>
+                {
+                    tracing::warn!(agent = %agent.agent_id(), reason, "this agent was removed; enrolling a new one");
+                    let path = data.join(KEY_FILE);
+                    std::fs::remove_file(&path).map_err(|source| StartError::from(StoreError::Io { path, source }))?;
+                    needs_enrolment = true;
+                }
                 outcome => {
                     let _ = tokio::time::timeout(STOP_DEADLINE, self.dialer().close()).await;
                     return outcome;
@@ -137,24 +144,10 @@ fn needs_enrolment(data: &Path, token: Option<&Token>) -> Result<bool, RunError>
     match (Stored::load(data), token) {
         (_, Some(token)) if token.kind != TokenKind::Agent => Err(EnrolError::NodeToken.into()),
         (Ok(stored), Some(token)) if stored.cluster != token.cluster => Err(RunError::OtherCluster(data.into())),
-        (Ok(_), _) => Ok(false),
+        (Ok(_), token) => Ok(token.is_some() && !data.join(KEY_FILE).exists()),
         (Err(StoreError::NotEnrolled { .. }), Some(_)) => Ok(true),
         (Err(error), _) => Err(StartError::from(error).into()),
     }
-}
-
-/// Keeps other processes out of a data directory, where they would share one key and delete each other's files.
-fn lock(data: &Path) -> Result<File, RunError> {
-    let path = data.join(LOCK_FILE);
-    let file = private_folder(data).and_then(|()| File::options().create(true).append(true).open(&path));
-    let file = file.map_err(|source| StartError::from(StoreError::Io { path, source }))?;
-    match file.try_lock() {
-        Ok(()) => {}
-        Err(TryLockError::WouldBlock) => return Err(RunError::InUse(data.into())),
-        // Some cluster file systems have no locks.
-        Err(TryLockError::Error(error)) => tracing::warn!(%error, "cannot lock the data directory"),
-    }
-    Ok(file)
 }
 
 /// Waits until it is time for an agent to go, and then drains it.

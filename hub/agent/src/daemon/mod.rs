@@ -2,6 +2,7 @@
 
 pub mod agent;
 pub mod capabilities;
+pub mod claim;
 pub mod config;
 pub mod dial;
 pub mod enrol;

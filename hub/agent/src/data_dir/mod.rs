@@ -1,6 +1,7 @@
 //! The agent's data directory, which contains `agent.key`, `agent.toml`, the last epoch and the running shards.
 
 pub(crate) mod epoch_file;
+pub mod location;
 pub(crate) mod running_file;
 
 use forge_event::digest::{hex, unhex};

@@ -20,6 +20,12 @@ pub fn host_name() -> String {
     NAME.clone()
 }
 
+/// Returns the host name in a form that suits the names of files and systemd units. It has no underscore.
+pub fn host_label() -> String {
+    let label = host_name().replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
+    if label.trim_matches('.').is_empty() { "localhost".into() } else { label }
+}
+
 /// Returns the number of cores, respecting the affinity mask and the cgroup's CPU quota.
 pub fn cores() -> u32 {
     static CORES: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));

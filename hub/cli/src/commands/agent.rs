@@ -7,9 +7,9 @@ use crate::local::{agent, signal};
 use crate::terminal::fail::{AUTH, CONFLICT, CommandResult, Failure, UNAVAILABLE};
 use crate::terminal::logging::init_logging;
 use crate::terminal::output;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use forge_agent::executors::gpus::{Inventory, Machine};
-use forge_agent::{AgentConfig, EnrolError, Registry, ReplaceKeyError, RunError, Stopped, Stored};
+use forge_agent::{AgentConfig, DataDir, EnrolError, Registry, ReplaceKeyError, RunError, Stopped, Stored, location};
 use forge_api::agent::AgentStatus;
 use forge_client::{Body, parse_json};
 use forge_event::Gpus;
@@ -21,6 +21,8 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 
 const AGENT_EXIT_TIMEOUT: Duration = Duration::from_millis(250);
+/// The limit of each cache in a default directory, whose disk nobody has set aside for the agent.
+const DEFAULT_CACHE_BYTES_MAX: u64 = 32 << 30;
 
 #[derive(Subcommand)]
 pub enum Verb {
@@ -35,57 +37,64 @@ pub enum Verb {
     },
     /// Run an agent, enrolling it first if necessary; on SIGTERM or Ctrl-C, it finishes its current shards and exits
     #[command(after_help = agent::EXAMPLES)]
-    Run {
-        /// Data directory, which keeps the agent's identity across restarts [default: a temporary one]
-        #[arg(long)]
-        data: Option<PathBuf>,
-        #[command(flatten)]
-        lifecycle: agent::Lifecycle,
-        /// Address to try first: the URL of a reverse proxy, or the value that `forge backup restore` prints
-        #[arg(long, env = "FORGE_AGENT_HUB", value_name = "ADDRESS", conflicts_with = "lie")]
-        hub: Option<forge_agent::PreferredHub>,
-        /// Host name to report [default: this machine's]
-        #[arg(long, value_name = "NAME", value_parser = host_name)]
-        hostname: Option<String>,
-        /// Cores to offer; most shards take one [default: all that this process may use]
-        #[arg(long, visible_alias = "cpus", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(SLOTS_MAX)))]
-        slots: Option<u32>,
-        /// Memory to offer, e.g. 16GiB [default: the machine's memory or the cgroup's limit]
-        #[arg(long, value_name = "SIZE")]
-        memory: Option<bytesize::ByteSize>,
-        /// Disk space for scratch files and cached inputs, e.g. 100GiB [default: 80% of the free space]
-        #[arg(long, value_name = "SIZE")]
-        disk: Option<bytesize::ByteSize>,
-        /// Accept only jobs of this kind (repeatable) [default: all]
-        #[arg(long = "kind", value_name = "KIND", value_parser = forge_agent::executors::kinds())]
-        kinds: Vec<String>,
-        #[command(flatten)]
-        commands: agent::Commands,
-        /// Region to advertise, e.g. eu
-        #[arg(long)]
-        region: Option<String>,
-        /// GPUs to offer, as MODEL:COUNT:MEMORY (e.g. a100:4:80GiB) or `none` (default: detected)
-        #[arg(long, value_parser = gpus)]
-        gpu: Option<String>,
-        /// Advertise installed software, e.g. ffmpeg-5.1 (repeatable)
-        #[arg(long)]
-        software: Vec<String>,
-        /// Return plausible but wrong results; used by `forge demo` to exercise verification
-        #[arg(long, hide = true, requires = "data")]
-        lie: bool,
-    },
+    Run(Options),
     /// Rotate the key of a stopped agent, for example after a suspected leak
     ReplaceKey {
-        /// Data directory of the agent
+        /// Data directory of the agent [default: that of this machine's only agent]
         #[arg(long)]
-        data: PathBuf,
+        data: Option<PathBuf>,
     },
     /// Show this agent's state, trust level and earnings, and why it is idle
     Status {
-        /// Data directory of the agent
+        /// Data directory of the agent [default: that of this machine's only agent]
         #[arg(long)]
-        data: PathBuf,
+        data: Option<PathBuf>,
     },
+}
+
+/// The options of a running agent.
+#[derive(Args)]
+pub struct Options {
+    /// Data directory, which keeps the agent's identity and caches [default: under ~/.local/state/forge/agents]
+    #[arg(long)]
+    data: Option<PathBuf>,
+    /// Be a new agent, in a temporary directory [default in a batch allocation]
+    #[arg(long, conflicts_with = "data")]
+    ephemeral: bool,
+    #[command(flatten)]
+    lifecycle: agent::Lifecycle,
+    /// Address to try first: the URL of a reverse proxy, or the value that `forge backup restore` prints
+    #[arg(long, env = "FORGE_AGENT_HUB", value_name = "ADDRESS", conflicts_with = "lie")]
+    hub: Option<forge_agent::PreferredHub>,
+    /// Host name to report [default: this machine's]
+    #[arg(long, value_name = "NAME", value_parser = host_name)]
+    hostname: Option<String>,
+    /// Cores to offer; most shards take one [default: all that this process may use]
+    #[arg(long, visible_alias = "cpus", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(SLOTS_MAX)))]
+    slots: Option<u32>,
+    /// Memory to offer, e.g. 16GiB [default: the machine's memory or the cgroup's limit]
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<bytesize::ByteSize>,
+    /// Disk space for scratch files and cached inputs, e.g. 100GiB [default: 80% of the free space]
+    #[arg(long, value_name = "SIZE")]
+    disk: Option<bytesize::ByteSize>,
+    /// Accept only jobs of this kind (repeatable) [default: all]
+    #[arg(long = "kind", value_name = "KIND", value_parser = forge_agent::executors::kinds())]
+    kinds: Vec<String>,
+    #[command(flatten)]
+    commands: agent::Commands,
+    /// Region to advertise, e.g. eu
+    #[arg(long)]
+    region: Option<String>,
+    /// GPUs to offer, as MODEL:COUNT:MEMORY (e.g. a100:4:80GiB) or `none` (default: detected)
+    #[arg(long, value_parser = gpus)]
+    gpu: Option<String>,
+    /// Advertise installed software, e.g. ffmpeg-5.1 (repeatable)
+    #[arg(long)]
+    software: Vec<String>,
+    /// Return plausible but wrong results; used by `forge demo` to exercise verification
+    #[arg(long, hide = true, requires = "data")]
+    lie: bool,
 }
 
 const NO_GPU: &str = "none";
@@ -110,6 +119,7 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
             Ok(0)
         }
         Verb::ReplaceKey { data } => {
+            let data = agent::enrolled_directory(data)?;
             let stored = block(forge_agent::Fleet::default().replace_key(&data))?.map_err(|error| match error {
                 ReplaceKeyError::Hub(error) => enrol_failure(error),
                 ReplaceKeyError::Running => Failure::new(CONFLICT, "agent-connected", error.to_string()),
@@ -120,54 +130,57 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
             Ok(0)
         }
         Verb::Status { data } => {
+            let data = agent::enrolled_directory(data)?;
             let status = block(forge_agent::Fleet::default().status(&data))?.map_err(anyhow::Error::from)?;
             output::object(global.output, &parse_json::<Body<AgentStatus>>(status.as_bytes())?, agents::STATUS);
             Ok(0)
         }
-        Verb::Run {
-            data,
-            lifecycle,
-            hub,
-            hostname,
-            slots,
-            memory,
-            disk,
-            kinds,
-            commands,
-            region,
-            gpu,
-            software,
-            lie,
-        } => {
-            let options = lifecycle.options(data.as_deref())?;
-            let runtime = Runtime::new().map_err(anyhow::Error::from)?;
-            let stop_requests = runtime.block_on(async { signal::stop_requests() }).map_err(anyhow::Error::from)?;
-            let (data, _temporary) = agent::data_directory(data)?;
-            if lie && !has_only_local_hubs(&data)? {
-                return Err(Failure::usage("`--lie` can only be used with a cluster on this machine"));
-            }
-            let mut config = AgentConfig::new(data);
-            config.hub = hub;
-            config.host = hostname.unwrap_or(config.host);
-            config.slots = slots.unwrap_or(config.slots);
-            config.memory_bytes = memory.map_or(config.memory_bytes, |size| size.as_u64());
-            config.disk_bytes = disk.map_or(config.disk_bytes, |size| size.as_u64());
-            config.kinds = kinds;
-            commands.configure(&mut config)?;
-            config.region = region.unwrap_or_default();
-            if gpu.as_deref() != Some(NO_GPU) {
-                config.gpus = Inventory::new(Machine::this(), gpu).into();
-            }
-            config.software = software;
-            if lie {
-                config.registry = Registry::dishonest();
-            }
-            let outcome = runtime.block_on(agent::run(config, options, stop_requests));
-            // A DNS lookup that hangs must not hold up the exit.
-            runtime.shutdown_timeout(AGENT_EXIT_TIMEOUT);
-            outcome.map(|()| 0).map_err(run_failure)
-        }
+        Verb::Run(options) => run_agent(options),
     }
+}
+
+fn run_agent(options: Options) -> CommandResult {
+    let lifecycle = options.lifecycle.options(options.data.as_deref())?;
+    let runtime = Runtime::new().map_err(anyhow::Error::from)?;
+    let stop_requests = runtime.block_on(async { signal::stop_requests() }).map_err(anyhow::Error::from)?;
+    let is_ephemeral = options.ephemeral || location::is_batch_allocation();
+    let data = agent::data_directory(options.data.clone(), is_ephemeral, lifecycle.token.as_ref())?;
+    let config = configure(options, data.path())?;
+    let outcome = runtime.block_on(agent::run(config, lifecycle, stop_requests));
+    // A DNS lookup that hangs must not hold up the exit.
+    runtime.shutdown_timeout(AGENT_EXIT_TIMEOUT);
+    outcome.map(|()| 0).map_err(|error| run_failure(error, &data))
+}
+
+/// Checks the options, and returns the configuration of an agent in the directory `data`.
+fn configure(options: Options, data: &Path) -> Result<AgentConfig, Failure> {
+    let Options { hub, hostname, slots, memory, disk, kinds, commands, region, gpu, software, lie, .. } = options;
+    if lie && !has_only_local_hubs(data)? {
+        return Err(Failure::usage("`--lie` can only be used with a cluster on this machine"));
+    }
+    let state_root = agent::state_root();
+    // That folder has the keys of this user's other agents.
+    forge_agent::runner::hide(&state_root);
+    let mut config = AgentConfig::new(data);
+    config.hub = hub;
+    config.host = hostname.unwrap_or(config.host);
+    config.slots = slots.unwrap_or(config.slots);
+    config.memory_bytes = memory.map_or(config.memory_bytes, |size| size.as_u64());
+    config.disk_bytes = disk.map_or(config.disk_bytes, |size| size.as_u64());
+    if disk.is_none() && data.starts_with(&state_root) {
+        config.cache_bytes_max = DEFAULT_CACHE_BYTES_MAX;
+    }
+    config.kinds = kinds;
+    commands.configure(&mut config)?;
+    config.region = region.unwrap_or_default();
+    if gpu.as_deref() != Some(NO_GPU) {
+        config.gpus = Inventory::new(Machine::this(), gpu).into();
+    }
+    config.software = software;
+    if lie {
+        config.registry = Registry::dishonest();
+    }
+    Ok(config)
 }
 
 /// Returns whether every hub node known to the agent has a loopback address.
@@ -177,15 +190,16 @@ fn has_only_local_hubs(agent: &Path) -> Result<bool, Failure> {
     Ok(stored.hubs.iter().all(|hub| is_local(&hub.address)))
 }
 
-fn run_failure(error: RunError) -> Failure {
+fn run_failure(error: RunError, data: &DataDir) -> Failure {
     let detail = error.to_string();
     match error {
         RunError::Enrol(error) => enrol_failure(error),
         RunError::Stopped(Stopped::Unknown) => Failure::new(AUTH, "agent-unknown", detail)
             .with_fix("run it with --token or --token-file to enrol it again"),
-        RunError::Stopped(Stopped::Removed(_)) => Failure::new(AUTH, "agent-removed", detail),
+        RunError::Stopped(Stopped::Removed(_)) if data.is_ephemeral() => Failure::new(AUTH, "agent-removed", detail),
+        RunError::Stopped(Stopped::Removed(_)) => Failure::new(AUTH, "agent-removed", detail)
+            .with_fix(format!("to join as a new agent, delete {} and use a valid token", data.key_file().display())),
         RunError::Stopped(Stopped::Duplicate { .. }) => Failure::new(CONFLICT, "agent-duplicate", detail),
-        RunError::InUse(_) => Failure::new(CONFLICT, "data-directory-in-use", detail),
         RunError::OtherCluster(_) => Failure::usage(detail),
         RunError::NeverConnected => Failure::new(UNAVAILABLE, "unreachable", detail),
         other => Failure::from(anyhow::Error::from(other)),

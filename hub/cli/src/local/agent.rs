@@ -1,10 +1,10 @@
 //! `forge agent run`.
 
-use crate::terminal::fail::Failure;
+use crate::terminal::fail::{CONFLICT, Failure};
 use crate::terminal::{output, systemd};
 use clap::Args;
 use forge_agent::Python;
-use forge_agent::{AgentConfig, Fleet, RunError, RunOptions, Stored, runner};
+use forge_agent::{AgentConfig, ClaimError, DataDir, Fleet, RunError, RunOptions, Stored, location, runner};
 use forge_event::CommandConsent;
 use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
 use forge_protocol::Token;
@@ -12,21 +12,23 @@ use futures::Stream;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tempfile::TempDir;
+
+pub use location::state_root;
+
+const TOKEN_FIX: &str = "pass --data, or run the line with a token that `forge invite --agent` prints";
 
 pub const EXAMPLES: &str = "Examples:
-  forge agent run --data DIR                            an agent that has enrolled
-  forge agent run --data DIR --token-file FILE          enrol once, and keep the identity
-  forge agent run --data DIR --hub HOST:7401            the hub has a new address
-  forge agent run --data DIR --allow-commands ocean     also run the programs of project ocean
-  FORGE_AGENT_TOKEN=fa_… forge agent run --exit-when-idle 5m --time-limit 4h
+  forge agent run --token-file FILE          enrol once, and keep the identity
+  forge agent run --allow-commands ocean     also run the programs of project ocean
+  forge agent run --hub HOST:7401            the hub has a new address
+  FORGE_AGENT_TOKEN=fa_… forge agent run --ephemeral --exit-when-idle 5m --time-limit 4h
 
 SIGTERM or Ctrl-C drains the agent, and a second one abandons its shards. SIGHUP is ignored.
 The agent needs outbound HTTPS to the hub (port 7400), and honours HTTPS_PROXY. It also uses
 UDP port 7401 where that is open, and a tunnel over HTTPS where it is not.";
 
 /// How an agent enrols and when it exits.
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub struct Lifecycle {
     /// Enrolment token, used if the agent has not enrolled or the hub has forgotten it; other users can see this flag in `ps`
     #[arg(long, env = "FORGE_AGENT_TOKEN", hide_env_values = true)]
@@ -55,8 +57,8 @@ impl Lifecycle {
     ///
     /// # Errors
     /// A usage error that names the flag.
-    pub fn options(self, data: Option<&Path>) -> Result<RunOptions, Failure> {
-        let Lifecycle { token, token_file, exit_when_idle, time_limit, drain_timeout } = self;
+    pub fn options(&self, data: Option<&Path>) -> Result<RunOptions, Failure> {
+        let Lifecycle { token, token_file, exit_when_idle, time_limit, drain_timeout } = self.clone();
         if time_limit.zip(drain_timeout).is_some_and(|(limit, drain)| drain >= limit) {
             return Err(Failure::usage("`--drain-timeout` must be shorter than `--time-limit`"));
         }
@@ -67,7 +69,7 @@ impl Lifecycle {
             // It is good practice to delete the token once the agent has enrolled.
             Some((Err(error), _))
                 if error.kind() == std::io::ErrorKind::NotFound
-                    && data.is_some_and(|data| Stored::load(data).is_ok()) =>
+                    && enrolled_directory(data.map(PathBuf::from)).is_ok() =>
             {
                 None
             }
@@ -76,13 +78,13 @@ impl Lifecycle {
             }
         };
         let token = text.map(|text| text.parse::<Token>()).transpose().map_err(|e| Failure::usage(e.to_string()))?;
-        if token.is_none() && data.is_none() {
-            return Err(Failure::usage(
-                "the agent needs an enrolment token, or a data directory in which it has enrolled",
-            )
-            .with_fix("pass --token, --token-file or --data; `forge invite --agent` prints a line with a token"));
-        }
-        Ok(RunOptions { token, idle_timeout: exit_when_idle, time_limit, drain_timeout })
+        Ok(RunOptions {
+            token,
+            replaces_removed: data.is_none(),
+            idle_timeout: exit_when_idle,
+            time_limit,
+            drain_timeout,
+        })
     }
 }
 
@@ -154,21 +156,45 @@ impl Commands {
     }
 }
 
-/// Returns the data directory. Without `chosen` it is a temporary one, which is deleted when its guard is dropped.
+/// Locks the `chosen` data directory, or else a default one for the cluster of `token`.
 ///
 /// # Errors
-/// Fails if the temporary directory cannot be created.
-pub fn data_directory(chosen: Option<PathBuf>) -> Result<(PathBuf, Option<TempDir>), Failure> {
+/// Fails if the directory is in use or cannot be created, or if there is neither a token nor an enrolled agent.
+pub fn data_directory(chosen: Option<PathBuf>, is_ephemeral: bool, token: Option<&Token>) -> Result<DataDir, Failure> {
+    let claimed = match (chosen, token) {
+        (Some(chosen), Some(_)) => DataDir::open(&chosen),
+        (None, Some(_)) if is_ephemeral => DataDir::ephemeral(&location::scratch_root()),
+        (None, Some(token)) => DataDir::persistent(&state_root(), token.cluster, &[]),
+        (None, None) if is_ephemeral => {
+            return Err(Failure::usage("an ephemeral agent needs an enrolment token").with_fix(TOKEN_FIX));
+        }
+        (chosen, None) => DataDir::open(&enrolled_directory(chosen)?),
+    };
+    claimed.map_err(|error| match error {
+        ClaimError::Io { .. } => anyhow::Error::from(error).into(),
+        _ => Failure::new(CONFLICT, "data-directory-in-use", error.to_string()),
+    })
+}
+
+/// Returns the `chosen` directory, or else the default directory of this host's only agent.
+///
+/// # Errors
+/// Fails if no agent has enrolled there, or if there are several to choose from.
+pub fn enrolled_directory(chosen: Option<PathBuf>) -> Result<PathBuf, Failure> {
     if let Some(chosen) = chosen {
-        return Ok((chosen, None));
+        Stored::load(&chosen).map_err(anyhow::Error::from)?;
+        return Ok(chosen);
     }
-    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-    let temporary =
-        tempfile::Builder::new().prefix("forge-agent-").permissions(private).tempdir().map_err(|error| {
-            Failure::usage(format!("cannot create a temporary data directory: {error}"))
-                .with_fix("set TMPDIR or pass --data")
-        })?;
-    Ok((temporary.path().into(), Some(temporary)))
+    match DataDir::enrolled(&state_root()).as_slice() {
+        [only] => Ok(only.clone()),
+        [] => Err(Failure::usage("the agent needs an enrolment token, or a data directory in which it has enrolled")
+            .with_fix(TOKEN_FIX)),
+        several => {
+            let flag = |path: &PathBuf| format!("--data {}", output::shell_word(&path.to_string_lossy()));
+            let failure = Failure::usage("this machine has several agents; choose one");
+            Err(several.iter().map(flag).fold(failure, Failure::with_fix))
+        }
+    }
 }
 
 /// Runs an agent until it stops. Prints a JSON line once it is connected.

@@ -46,7 +46,7 @@ fn one_token_starts_agents_until_it_is_revoked() {
     std::fs::write(&file, format!("{token}\n")).expect("the token can be written");
     let kept = ["--token-file", &file, "--data", &data, "--hostname", "node17"];
     let (mut agent, mut log) = start_agent(&home, &kept);
-    let (mut brief, _log) = start_agent(&home, &["--token", &token, "--exit-when-idle", "1ms"]);
+    let (mut brief, _log) = start_agent(&home, &["--token", &token, "--ephemeral", "--exit-when-idle", "1ms"]);
     let id = agent.line()["agent"].clone();
     assert_ne!(brief.line()["agent"], id);
     assert_eq!(brief.child.wait().expect("an idle agent exits").code(), Some(0));
@@ -103,4 +103,25 @@ fn agents_say_that_they_need_udp_and_wait_for_their_hub() {
         assert!(line.contains(&address) && line.contains("UDP"), "{line}");
         assert_eq!(agent.stop_with("-TERM"), Some(0));
     }
+}
+
+#[test]
+fn agent_keeps_its_identity_by_default_but_not_in_a_batch_allocation() {
+    let Fleet { home, hub: _hub, token, .. } = Fleet::start();
+    let brief = ["agent", "run", "--token", &token, "--exit-when-idle", "1ms"];
+    let batch = home.command(&brief).env("SLURM_JOB_ID", "7").output().expect("the agent starts");
+    assert!(batch.status.success(), "{batch:?}");
+    home.run(&["agent", "run"]).with(2).and_error("needs an enrolment token");
+
+    let id = home.json(&brief)["agent"].clone();
+    let (mut restarted, _log) = start_agent(&home, &[]);
+    assert_eq!(restarted.line()["agent"], id);
+    home.run(&["agent", "status"]).with(0);
+    let second = home.json(&brief)["agent"].clone();
+    assert_ne!(second, id);
+    assert_eq!(home.json(&brief)["agent"], second);
+    home.run(&["agent", "status"]).with(2).and_error("several agents");
+
+    home.json(&["agents", "remove", second.as_str().expect("an ID"), "--reason", "its token has leaked"]);
+    assert_ne!(home.json(&brief)["agent"], second, "a valid token still adds the machine");
 }

@@ -64,9 +64,10 @@ impl Home {
 
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_forge"));
-        for name in ["FORGE_URL", "FORGE_KEY", "FORGE_CA", "FORGE_CONTEXT"] {
+        for name in ["FORGE_URL", "FORGE_KEY", "FORGE_CA", "FORGE_CONTEXT", "SLURM_JOB_ID"] {
             command.env_remove(name);
         }
+        command.env("XDG_STATE_HOME", self.path("state")).env("XDG_CONFIG_HOME", self.path("config"));
         command.env("FORGE_CONFIG_DIR", self.path("contexts")).args(arguments).stdin(Stdio::null());
         command
     }

@@ -146,7 +146,7 @@ pub async fn create(session: Session, form: Form) -> PageResult {
                 "The token will not be shown again"
                 @if let Some(at) = &token.expires_at { ", and expires at " (session.clock.minutes(at)) } "."
             }
-            pre class="copy" tabindex="0" { "FORGE_AGENT_TOKEN=" (secret) " forge agent run --data agent" }
+            pre class="copy" tabindex="0" { "FORGE_AGENT_TOKEN=" (secret) " forge agent run" }
         }
         section #consent {
             h2 { "Commands and Python" }

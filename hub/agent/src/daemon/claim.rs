@@ -1,0 +1,208 @@
+//! Gives each running agent a data directory of its own, and deletes those that nobody uses any more.
+
+use crate::data_dir::location::{is_own_folder, secure_root_of};
+use crate::data_dir::{KEY_FILE, Stored};
+use crate::machine::disk::private_folder;
+use crate::machine::host_label;
+use crate::runner::tree;
+use forge_event::Digest;
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+/// Locked for as long as an agent runs in the data directory.
+const LOCK_FILE: &str = "agent.lock";
+/// Maximum number of default directories for one user, host and cluster.
+const DIRECTORIES_MAX: u32 = 256;
+/// A default directory is deleted after this long without use. By then, the hub has forgotten its agent.
+const UNUSED_AGE_MAX: Duration = Duration::from_secs(30 * 86_400);
+/// An ephemeral directory that is this old and not locked was left by a killed agent.
+const ABANDONED_AGE_MIN: Duration = Duration::from_secs(600);
+
+/// Why an agent cannot have a data directory.
+#[derive(Debug, thiserror::Error)]
+pub enum ClaimError {
+    #[error("another agent is running in {}; give each agent a data directory of its own", .0.display())]
+    InUse(PathBuf),
+    #[error("{DIRECTORIES_MAX} agents are running in {}; pass --data or --ephemeral to start more", .0.display())]
+    TooMany(PathBuf),
+    #[error("cannot use {path} for the agent's data")]
+    Io { path: PathBuf, source: io::Error },
+}
+
+/// A data directory that no other process uses until this is dropped. Two agents in one directory would share a key
+/// and delete each other's files.
+#[derive(Debug)]
+pub struct DataDir {
+    path: PathBuf,
+    folder: File,
+    _lock: File,
+    is_ephemeral: bool,
+}
+
+impl DataDir {
+    /// Locks a directory, creating it if necessary.
+    ///
+    /// # Errors
+    /// [`ClaimError`].
+    pub fn open(path: &Path) -> Result<DataDir, ClaimError> {
+        let failed = |source| ClaimError::Io { path: path.into(), source };
+        secure_root_of(path).and_then(|()| private_folder(path)).map_err(failed)?;
+        let lock = lock_file(path).map_err(failed)?;
+        match lock.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => return Err(ClaimError::InUse(path.into())),
+            // Some cluster file systems have no locks.
+            Err(TryLockError::Error(error)) => tracing::warn!(%error, "cannot lock the data directory"),
+        }
+        // systemd-tmpfiles skips a directory that is locked itself. NFS shows such a lock to no other host, which is
+        // why there is a lock file too.
+        let folder = File::open(path).map_err(failed)?;
+        let _ = folder.try_lock_shared();
+        Ok(DataDir { path: path.into(), folder, _lock: lock, is_ephemeral: false })
+    }
+
+    /// Locks the first free directory under `root` for this host and `cluster`, and deletes those of this host that
+    /// have long been unused. Neither applies to the `reserved` ones.
+    ///
+    /// # Errors
+    /// [`ClaimError`].
+    pub fn persistent(root: &Path, cluster: Digest, reserved: &[PathBuf]) -> Result<DataDir, ClaimError> {
+        let host = root.join(host_label());
+        let paths = (1..=DIRECTORIES_MAX).map(|number| host.join(format!("{}-{number}", &cluster.hex()[..12])));
+        let mut opened = paths.filter(|path| !reserved.contains(path)).map(|path| DataDir::open(&path));
+        let free = opened.find(|opened| !matches!(opened, Err(ClaimError::InUse(_))));
+        let claimed = free.ok_or_else(|| ClaimError::TooMany(host.clone()))??;
+        delete_unused(entries(&host).filter(|path| *path != claimed.path && !reserved.contains(path)), UNUSED_AGE_MAX);
+        Ok(claimed)
+    }
+
+    /// Creates a directory under `root` that is deleted on drop, and deletes those that killed agents have left.
+    ///
+    /// # Errors
+    /// [`ClaimError::Io`].
+    pub fn ephemeral(root: &Path) -> Result<DataDir, ClaimError> {
+        let prefix = format!("forge-ephemeral-{}_", host_label());
+        let is_ours = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix));
+        delete_unused(entries(root).filter(is_ours), ABANDONED_AGE_MIN);
+        let private = fs::Permissions::from_mode(0o700);
+        let created = tempfile::Builder::new().prefix(&prefix).permissions(private).tempdir_in(root);
+        let created = created.map_err(|source| ClaimError::Io { path: root.into(), source })?;
+        let mut claimed = DataDir::open(&created.keep())?;
+        claimed.is_ephemeral = true;
+        Ok(claimed)
+    }
+
+    /// Lists this host's directories under `root` in which an agent has enrolled.
+    pub fn enrolled(root: &Path) -> Vec<PathBuf> {
+        let own = entries(&root.join(host_label())).filter(|path| is_own_folder(path));
+        let mut paths = Vec::from_iter(own.filter(|path| Stored::load(path).is_ok()));
+        paths.sort();
+        paths
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub fn is_ephemeral(&self) -> bool {
+        self.is_ephemeral
+    }
+
+    /// Returns the path of the agent's key. Without that file, an agent that has a token enrols anew.
+    pub fn key_file(&self) -> PathBuf {
+        self.path.join(KEY_FILE)
+    }
+}
+
+impl Drop for DataDir {
+    fn drop(&mut self) {
+        if self.is_ephemeral {
+            return delete(&self.path);
+        }
+        // The directory's age counts from its last use.
+        let _ = self.folder.set_modified(SystemTime::now());
+    }
+}
+
+fn lock_file(folder: &Path) -> io::Result<File> {
+    File::options().create(true).append(true).open(folder.join(LOCK_FILE))
+}
+
+fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// Deletes those of the data directories that are older than `age_max`, and in which no agent is running.
+fn delete_unused(paths: impl Iterator<Item = PathBuf>, age_max: Duration) {
+    for path in paths.filter(|path| is_own_folder(path) && path.join(LOCK_FILE).exists()) {
+        let age = path.metadata().and_then(|found| found.modified()).ok().and_then(|time| time.elapsed().ok());
+        if age.is_some_and(|age| age > age_max)
+            && let Ok(lock) = lock_file(&path)
+            && lock.try_lock().is_ok()
+        {
+            tracing::info!(directory = %path.display(), "deleting an unused data directory");
+            delete(&path);
+        }
+    }
+}
+
+fn delete(path: &Path) {
+    if let Err(error) = tree::remove(rustix::fs::CWD, path) {
+        tracing::warn!(directory = %path.display(), %error, "failed to delete a data directory");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn claim(root: &Path, cluster: u8, reserved: &[PathBuf]) -> DataDir {
+        DataDir::persistent(root, Digest([cluster; 32]), reserved).expect("a directory is free")
+    }
+
+    /// Makes `path` a data directory that was last used long ago.
+    fn make_old(path: PathBuf) -> PathBuf {
+        fs::create_dir_all(&path).and_then(|()| lock_file(&path)).expect("create the directory");
+        File::open(&path).and_then(|folder| folder.set_modified(SystemTime::UNIX_EPOCH)).expect("set its time");
+        path
+    }
+
+    #[test]
+    fn each_cluster_and_each_running_agent_has_its_own_directory() {
+        let root = tempfile::tempdir().expect("create a temporary directory");
+        let host = root.path().join(host_label());
+        let reserved = [host.join("010101010101-2")];
+        let claimed = [1, 1, 2].map(|cluster| claim(root.path(), cluster, &reserved));
+        let expected = ["010101010101-1", "010101010101-3", "020202020202-1"].map(|name| host.join(name));
+        assert_eq!(claimed.each_ref().map(|data| data.path.clone()), expected);
+        let cleaner = File::open(&expected[0]).expect("open the directory").try_lock();
+        assert!(matches!(cleaner, Err(TryLockError::WouldBlock)), "systemd-tmpfiles would clean it: {cleaner:?}");
+    }
+
+    #[test]
+    fn only_old_directories_of_this_host_that_nobody_needs_are_deleted() {
+        let root = tempfile::tempdir().expect("create a temporary directory");
+        let host = root.path().join(host_label());
+        let agent = claim(root.path(), 1, &[]);
+        let recent = claim(root.path(), 2, &[]).path.clone();
+        let running = make_old(agent.path.clone());
+        let unused = make_old(host.join("unused"));
+        let reserved = make_old(host.join("reserved"));
+        let foreign = make_old(root.path().join("another-host/unused"));
+        claim(root.path(), 3, std::slice::from_ref(&reserved));
+        let exists = [unused, running, recent, reserved, foreign].map(|path| path.exists());
+        assert_eq!(exists, [false, true, true, true, true]);
+    }
+
+    #[test]
+    fn ephemeral_directories_are_deleted_even_after_a_kill() {
+        let root = tempfile::tempdir().expect("create a temporary directory");
+        make_old(root.path().join(format!("forge-ephemeral-{}_killed", host_label())));
+        let unrelated = make_old(root.path().join("forge-agent"));
+        DataDir::ephemeral(root.path()).expect("create a directory");
+        assert_eq!(Vec::from_iter(entries(root.path())), [unrelated]);
+    }
+}

@@ -1,0 +1,90 @@
+//! Where an agent keeps its files if its owner names no directory.
+
+use rustix::fs::Access;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+/// The variables that Slurm, PBS, LSF, Grid Engine, HTCondor, Flux and OAR set in an allocation.
+const BATCH_VARIABLES: &str = "SLURM_JOB_ID PBS_JOBID LSB_JOBID SGE_TASK_ID _CONDOR_SCRATCH_DIR FLUX_JOB_ID OAR_JOB_ID";
+/// The variables in which sites name an allocation's scratch space, the most specific first.
+const SCRATCH_VARIABLES: &str = "SLURM_TMPDIR PBS_JOBFS _CONDOR_SCRATCH_DIR LOCAL_SCRATCH TMPDIR";
+/// The file systems that are in memory or on a network. Source: `statfs(2)`, and the vendors' headers.
+const NOT_LOCAL_DISKS: [u32; 14] = [
+    0x0102_1994, // tmpfs
+    0x8584_58f6, // ramfs
+    0x0000_6969, // NFS
+    0xff53_4d42, // CIFS
+    0xfe53_4d42, // SMB 2
+    0x5346_414f, // AFS
+    0x00c3_6400, // CephFS
+    0x0bd0_0bd0, // Lustre
+    0x4750_4653, // GPFS
+    0x1983_0326, // BeeGFS
+    0xaad7_aaea, // PanFS
+    0x1803_1977, // Weka
+    0x0102_1997, // 9P
+    0x6573_5546, // FUSE, which GlusterFS and SSHFS use
+];
+
+/// Returns whether this process runs in an allocation of a batch scheduler.
+pub fn is_batch_allocation() -> bool {
+    BATCH_VARIABLES.split(' ').any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()))
+}
+
+/// Returns the folder for persistent data directories, which may not exist yet.
+///
+/// It is under `XDG_STATE_HOME` if that is set. Otherwise it is in the home directory, unless only `/var/tmp` is on a
+/// local disk.
+pub fn state_root() -> PathBuf {
+    if let Some(chosen) = path_in("XDG_STATE_HOME") {
+        return chosen.join("forge/agents");
+    }
+    let home = std::env::home_dir().filter(|home| home.is_absolute());
+    let in_home = home.map(|home| home.join(".local/state/forge/agents"));
+    best_of(in_home.into_iter().chain([var_tmp_root()])).unwrap_or_else(var_tmp_root)
+}
+
+/// Returns the folder for ephemeral data directories.
+pub fn scratch_root() -> PathBuf {
+    let named = SCRATCH_VARIABLES.split(' ').filter_map(path_in);
+    let candidates = named.chain(["/tmp", "/var/tmp"].map(PathBuf::from));
+    best_of(candidates.filter(|folder| folder.is_dir())).unwrap_or_else(std::env::temp_dir)
+}
+
+fn var_tmp_root() -> PathBuf {
+    format!("/var/tmp/forge-agents-{}", rustix::process::geteuid().as_raw()).into()
+}
+
+/// If `path` is in this user's folder in `/var/tmp`, creates that folder, and checks that nobody else was faster.
+pub(crate) fn secure_root_of(path: &Path) -> io::Result<()> {
+    let root = var_tmp_root();
+    if !path.starts_with(&root) {
+        return Ok(());
+    }
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
+    match is_own_folder(&root) {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("{} is not this user's own; set XDG_STATE_HOME", root.display()))),
+    }
+}
+
+/// Returns whether a path is a directory of this user, and not a link to one.
+pub(crate) fn is_own_folder(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|found| found.is_dir() && found.uid() == rustix::process::geteuid().as_raw())
+}
+
+fn path_in(variable: &str) -> Option<PathBuf> {
+    std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
+}
+
+/// Returns the first candidate that can be written and is on a local disk, or else the first that can be written.
+fn best_of(candidates: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
+    let writable = candidates.filter_map(|path| {
+        let existing = path.ancestors().find(|folder| folder.exists())?;
+        rustix::fs::access(existing, Access::WRITE_OK).ok()?;
+        let kind = rustix::fs::statfs(existing).ok()?.f_type as u32;
+        Some((NOT_LOCAL_DISKS.contains(&kind), path))
+    });
+    writable.min_by_key(|(is_unsuitable, _)| *is_unsuitable).map(|(_, path)| path)
+}
