@@ -86,6 +86,18 @@ impl Token {
         }
     }
 
+    /// Adds a URL for agents that cannot reach the nodes' own addresses, such as that of a reverse proxy.
+    pub fn add_fallback_url(&mut self, url: String) {
+        let Some(public_key) = self.hubs.first().map(|hub| hub.public_key) else { return };
+        self.hubs.truncate(HUB_ADDRESSES_MAX - 1);
+        self.hubs.push(HubAddress { address: String::new(), url, public_key });
+    }
+
+    /// Returns the URL from [`Token::add_fallback_url`].
+    pub fn fallback_url(&self) -> Option<&str> {
+        self.hubs.last().filter(|hub| hub.address.is_empty()).map(|hub| hub.url.as_str())
+    }
+
     /// Encodes the token as the string handed to the operator.
     pub fn encode(&self) -> String {
         let body = Body { cluster: self.cluster, secret: self.secret, hubs: self.hubs.clone() };

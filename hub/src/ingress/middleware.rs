@@ -2,6 +2,7 @@
 
 use super::body_drain::drain_unread;
 use super::connections::{BusyGuard, Connection, TrackedBody};
+use super::origin::Origin;
 use super::rate_limits::Remaining;
 use super::response::{self, ApiError};
 use super::state::RestState;
@@ -95,6 +96,7 @@ pub struct Caller(Arc<Mutex<CallerState>>);
 #[derive(Clone, Default)]
 struct CallerState {
     connection: Option<Arc<Connection>>,
+    origin: Option<Origin>,
     key: Option<KeyId>,
     /// Whether the request had a valid API key or signed URL.
     is_authenticated: bool,
@@ -123,6 +125,10 @@ impl Caller {
     /// Keeps the caller's connection from being closed as idle while the guard exists.
     pub fn hold_connection(&self) -> Option<BusyGuard> {
         self.state().connection.map(BusyGuard::new)
+    }
+
+    pub fn origin(&self) -> Option<Origin> {
+        self.state().origin
     }
 
     pub fn set_rate_limit(&self, remaining: Remaining) {
@@ -154,6 +160,7 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     let is_surplus = connection.as_ref().is_some_and(|connection| connection.is_surplus);
     let caller = Caller::default();
     caller.set(|state| state.connection = connection);
+    caller.set(|state| state.origin = Origin::of(request.uri(), request.headers(), rest.serves_tls));
     request.extensions_mut().insert(caller.clone());
     let kind = RequestKind::of(request.uri(), request.headers());
     let deadline = started + kind.timeout();

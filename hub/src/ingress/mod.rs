@@ -13,6 +13,7 @@ mod dry_run;
 mod limits;
 mod long_poll;
 mod middleware;
+mod origin;
 mod pagination;
 mod query;
 mod rate_limits;

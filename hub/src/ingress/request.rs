@@ -3,6 +3,7 @@
 use super::access::Access;
 use super::authentication::{authenticate, presented_key, unauthenticated};
 use super::middleware::{Caller, Deadline, RequestKind};
+use super::origin::Origin;
 use super::query;
 use super::response::{self, ApiError};
 use super::state::RestState;
@@ -44,6 +45,8 @@ pub struct ApiRequest {
     pub method: Method,
     pub path: String,
     pub headers: HeaderMap,
+    /// Where the caller has reached this node, directly or through a page of the dashboard.
+    pub reached_at: Option<Origin>,
     pub key: KeyId,
     /// The deadline for anything the request waits on.
     pub deadline: Instant,
@@ -97,6 +100,7 @@ impl FromRequestParts<RestState> for ApiRequest {
             method: parts.method.clone(),
             path: parts.uri.path().to_string(),
             headers: parts.headers.clone(),
+            reached_at: parts.extensions.get::<Caller>().and_then(Caller::origin),
             key: presented.id,
             deadline: parts.extensions.get::<Deadline>().expect("every request has a deadline").0,
             parameters,

@@ -185,6 +185,12 @@ impl NodeFile {
         addresses::published(self.listen, advertised)
     }
 
+    /// Returns the REST URL under the first further name of the certificate, if there is one.
+    pub fn alias_url(&self) -> Option<String> {
+        let name: HostPort = self.tls.names.first()?.parse().ok()?;
+        Some(format!("https://{}", name.with_default_port(self.listen.rest.port())))
+    }
+
     /// Returns `peers` as `HOST:PORT`. The port defaults to the one on which this node listens for peers.
     ///
     /// # Errors

@@ -200,6 +200,7 @@ impl Node {
             login_links: forge_dashboard::LoginLinks::default(),
             sessions_dir: Some(dir.join(data_dir::SESSIONS_DIR)),
             serves_tls,
+            alias_url: file.alias_url(),
             is_export: false,
         };
         // These run on the main runtime, off the log thread.

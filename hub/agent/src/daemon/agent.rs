@@ -238,7 +238,7 @@ impl Host for LocalHost {
     }
 
     fn hubs_changed(&mut self, hubs: &[HubAddress]) {
-        let mut hubs = hubs.to_vec();
+        let mut hubs = self.stored.with_fallback(hubs);
         if hubs.is_empty() {
             return;
         }

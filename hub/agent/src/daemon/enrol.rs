@@ -94,7 +94,9 @@ impl Fleet {
                 let _ = fs::remove_dir(data);
             }
         }
-        save(response?, token.hubs, data)
+        let enrolled = save(response?, token.hubs.clone(), data)?;
+        Stored::add_addresses(data, &token)?;
+        Ok(enrolled)
     }
 
     /// Enrols the key in the existing directory `data`, trying until a hub accepts or rejects the token. An agent that
@@ -148,8 +150,17 @@ fn load_or_generate_key(path: &Path) -> Result<Identity, IdentityError> {
 fn save(response: forge_protocol::Enrolled, dialled: Vec<HubAddress>, data: &Path) -> Result<Enrolled, EnrolError> {
     let forge_protocol::Enrolled { agent, provider, cluster, hubs } = response;
     let hubs = if hubs.is_empty() { dialled } else { hubs };
-    Stored { agent, provider, cluster, hubs, incarnation: EventIndex(0), position: 0, chain: signing::START }
-        .save(data)?;
+    Stored {
+        agent,
+        provider,
+        cluster,
+        hubs,
+        fallback_url: None,
+        incarnation: EventIndex(0),
+        position: 0,
+        chain: signing::START,
+    }
+    .save(data)?;
     Ok(Enrolled { agent, provider })
 }
 

@@ -106,6 +106,9 @@ impl Fleet {
                     enrolled = self.enrol_when_reachable(token, data) => enrolled?,
                 }
             }
+            if let Some(Err(error)) = options.token.as_ref().map(|token| Stored::add_addresses(data, token)) {
+                tracing::warn!(%error, "failed to save the token's addresses");
+            }
             let agent = self
                 .start(AgentConfig { time_left: schedule.drain_at.map(|at| at - Instant::now()), ..config.clone() })
                 .await?;

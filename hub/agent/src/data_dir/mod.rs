@@ -6,7 +6,8 @@ pub(crate) mod running_file;
 
 use forge_event::digest::{hex, unhex};
 use forge_event::{AgentId, Digest, EventIndex, ProviderId};
-use forge_protocol::HubAddress;
+use forge_protocol::limits::HUB_ADDRESSES_MAX;
+use forge_protocol::{HubAddress, Token};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, Write};
@@ -38,6 +39,8 @@ pub struct Stored {
     pub cluster: Digest,
     /// Known hubs.
     pub hubs: Vec<HubAddress>,
+    /// A URL from the token that the cluster does not advertise, such as that of a reverse proxy.
+    pub fallback_url: Option<String>,
     /// The incarnation of the cluster that the chain belongs to.
     pub incarnation: EventIndex,
     /// The length of the chain of acknowledged results; `chain` is its hash.
@@ -54,6 +57,7 @@ struct AgentFile {
     incarnation: u64,
     position: u64,
     chain: String,
+    fallback_url: Option<String>,
     hub: Vec<HubEntry>,
 }
 
@@ -90,10 +94,34 @@ impl Stored {
             provider: file.provider.parse().map_err(|e| damaged(format!("{e}")))?,
             cluster: Digest(key(&file.cluster)?),
             hubs: hubs.collect::<Result<_, _>>()?,
+            fallback_url: file.fallback_url.clone(),
             incarnation: EventIndex(file.incarnation),
             position: file.position,
             chain: key(&file.chain)?,
         })
+    }
+
+    /// Returns `hubs`, followed by an entry for the fallback URL. That entry has a UDP address too, so that the URL is
+    /// used only where UDP fails.
+    pub(crate) fn with_fallback(&self, hubs: &[HubAddress]) -> Vec<HubAddress> {
+        let missing = self.fallback_url.clone().filter(|url| hubs.iter().all(|hub| hub.url != *url));
+        let fallback = missing.zip(hubs.first()).map(|(url, first)| HubAddress { url, ..first.clone() });
+        hubs.iter().cloned().chain(fallback).collect()
+    }
+
+    /// Adds a token's addresses to `agent.toml`, so that a new token leads an agent to a hub that has moved. The token's
+    /// keys are ignored, because it may predate the removal of a node.
+    pub(crate) fn add_addresses(folder: &Path, token: &Token) -> Result<(), StoreError> {
+        let before = Stored::load(folder)?;
+        let Some(public_key) = before.hubs.first().map(|hub| hub.public_key) else { return Ok(()) };
+        let is_known = |address: &String| before.hubs.iter().any(|known| known.address == *address);
+        let new = token.hubs.iter().filter(|hub| !hub.address.is_empty() && !is_known(&hub.address));
+        let mut stored = before.clone();
+        stored.hubs.extend(new.map(|hub| HubAddress { public_key, ..hub.clone() }));
+        stored.hubs.truncate(2 * HUB_ADDRESSES_MAX);
+        stored.fallback_url = token.fallback_url().map(String::from).or(stored.fallback_url);
+        stored.hubs = stored.with_fallback(&stored.hubs);
+        if stored == before { Ok(()) } else { stored.save(folder) }
     }
 
     /// Writes `agent.toml` atomically.
@@ -113,6 +141,7 @@ impl Stored {
             incarnation: self.incarnation.0,
             position: self.position,
             chain: hex(&self.chain),
+            fallback_url: self.fallback_url.clone(),
             hub: self.hubs.iter().map(hub).collect(),
         };
         let path = folder.join(FILE);
@@ -143,6 +172,7 @@ mod tests {
             provider: ProviderId(12),
             cluster: Digest([3; 32]),
             hubs: vec![HubAddress { address: "127.0.0.1:7401".into(), url: String::new(), public_key: [9; 32] }],
+            fallback_url: Some("https://proxy".into()),
             incarnation: EventIndex(1_000_043),
             position: 300,
             chain: [7; 32],

@@ -109,7 +109,8 @@ async fn for_person(
     let NewKey { id, key, expires_at, .. } = client.post("/v1/invitations", &request).await?;
     let key = key.context("the hub's first response was lost; run the command again")?;
     let urls = Context { discovered: client.discovered(), ..context }.nodes();
-    let command = format!("FORGE_INVITATION={} forge join", Invitation { urls, ca_pem, key }.encode());
+    let encoded = Invitation::for_colleague(urls, ca_pem, key).await.encode();
+    let command = format!("FORGE_INVITATION={encoded} forge join");
     let whom = known.map_or(name.into(), |user| format!("{name} (the existing user {})", user.id));
     let notice = format!("Send this line to {whom}, privately. It works once, {}.", invitation::until(&expires_at));
     Ok(invitation::Line { command, id, expires_at, notice })

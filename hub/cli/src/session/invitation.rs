@@ -8,13 +8,18 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use forge_api::agent::Enrolment;
 use forge_api::project::Project;
 use forge_api::requests::EnrolmentRequest;
-use forge_client::Client;
+use forge_client::{Client, Config, Request};
 use forge_event::Digest;
+use futures::future::join_all;
 use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
+use std::time::Duration;
 
 /// The name of the provider that stands for a team's own machines, and of the context for its hub.
 pub const TEAM: &str = "team";
 const PREFIX: &str = "fi_";
+/// Timeout for finding out who has issued the certificate of a URL.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A context that can be pasted. It is as secret as the API key in it.
 #[derive(Serialize, Deserialize)]
@@ -25,6 +30,27 @@ pub struct Invitation {
 }
 
 impl Invitation {
+    /// Returns an invitation with those of `urls` that suit another machine.
+    ///
+    /// A client trusts either the hub's CA or the system's. So if a reverse proxy has a certificate from one of the
+    /// latter, the invitation names only that proxy, and no CA.
+    pub async fn for_colleague(mut urls: Vec<String>, ca_pem: Option<String>, key: String) -> Invitation {
+        if let Some(ca_pem) = &ca_pem {
+            let probes = urls.iter().filter(|url| url.starts_with("https://")).map(|url| async move {
+                let is_public = !responds(url, Some(ca_pem)).await && responds(url, None).await;
+                is_public.then(|| url.clone())
+            });
+            let public = Vec::from_iter(join_all(probes).await.into_iter().flatten());
+            if !public.is_empty() {
+                return Invitation { urls: public, ca_pem: None, key };
+            }
+        }
+        if !urls.iter().all(|url| is_loopback(url)) {
+            urls.retain(|url| !is_loopback(url));
+        }
+        Invitation { urls, ca_pem, key }
+    }
+
     pub fn encode(&self) -> String {
         PREFIX.to_owned() + &BASE64_URL_SAFE_NO_PAD.encode(serde_json::to_vec(self).expect("it consists of strings"))
     }
@@ -52,6 +78,20 @@ impl Invitation {
         }
         Ok(context)
     }
+}
+
+fn is_loopback(url: &str) -> bool {
+    let Ok(url) = reqwest::Url::parse(url) else { return false };
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
+/// Returns whether a hub responds at `url` with a certificate from this CA, or else from one of the system's.
+async fn responds(url: &str, ca_pem: Option<&str>) -> bool {
+    let config = Config { nodes: vec![url.into()], ca_pem: ca_pem.map(Into::into), ..Config::default() };
+    let Ok(client) = Client::new(config) else { return false };
+    client.set_timeout(Some(PROBE_TIMEOUT));
+    client.send(Request { retry_for: Duration::ZERO, ..Request::get("/version") }).await.is_ok()
 }
 
 /// A line that someone can paste to join.

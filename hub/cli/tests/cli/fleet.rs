@@ -125,3 +125,16 @@ fn agent_keeps_its_identity_by_default_but_not_in_a_batch_allocation() {
     home.json(&["agents", "remove", second.as_str().expect("an ID"), "--reason", "its token has leaked"]);
     assert_ne!(home.json(&brief)["agent"], second, "a valid token still adds the machine");
 }
+
+#[test]
+fn token_leads_agents_along_the_route_of_whoever_created_it() {
+    let home = Home::new();
+    // Nothing responds at the advertised address, so the listen address stands for a reverse proxy.
+    let addresses = ["--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:1"];
+    let mut hub = home.start(&[&["hub", "start", "-o", "json", "--data", &home.path("hub")][..], &addresses].concat());
+    hub.line();
+    let token = home.run(&["agents", "invite", "--provider", "team", "-o", "id"]).with(0).stdout;
+    let brief = ["agent", "run", "--exit-when-idle", "1ms", "--time-limit", "3m"];
+    let id = home.json(&[&brief[..], &["--token", &token]].concat())["agent"].clone();
+    assert_eq!(home.json(&brief)["agent"], id, "the agent remembers the route");
+}

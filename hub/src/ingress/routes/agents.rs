@@ -118,7 +118,11 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let hub = request.hub();
-    let (token, now) = new_token(hub, TokenKind::Agent, DurationMs(0));
+    let (mut token, now) = new_token(hub, TokenKind::Agent, DurationMs(0));
+    let proxy = request.reached_at.as_ref().filter(|origin| !token.hubs.iter().any(|hub| origin.is_node(&hub.url)));
+    if let Some(url) = proxy.map(ToString::to_string).or_else(|| request.rest.alias_url.clone()) {
+        token.add_fallback_url(url);
+    }
     let fact = requests::enrolment(&body, now, token.digest())?;
     let committed = request.commit(&body, fact.clone()).await.map_err(|e| e.at_field("provider"))?;
     let id = committed.index;

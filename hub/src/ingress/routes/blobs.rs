@@ -7,7 +7,7 @@ use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::storage::blobs::{Grant, Holder, Operation};
 use axum::body::Body;
 use axum::extract::Path;
-use axum::http::{StatusCode, header};
+use axum::http::StatusCode;
 use forge_api::blob::{self, Blob, ExistsRequest, MissingBlobs, SignRequest, SignedOperation, SignedUrl};
 use forge_api::page::{Page, PageParams};
 use forge_api::{Code, Problem};
@@ -139,13 +139,13 @@ fn is_lost(request: &ApiRequest, digest: &Digest) -> bool {
 
 /// Returns the base URL that the caller used to reach this node.
 fn base(request: &ApiRequest) -> String {
+    if let Some(origin) = &request.reached_at {
+        return origin.to_string();
+    }
     let scheme = if request.rest.serves_tls { "https" } else { "http" };
-    let named = request.headers.get(header::HOST).and_then(|host| host.to_str().ok());
-    let advertised = || {
-        let hub = request.hub();
-        hub.read(|w| w.cluster.node(hub.node()).map(|n| n.addresses.rest.clone())).unwrap_or_default()
-    };
-    format!("{scheme}://{}", named.map_or_else(advertised, String::from))
+    let hub = request.hub();
+    let advertised = hub.read(|w| w.cluster.node(hub.node()).map(|n| n.addresses.rest.clone()));
+    format!("{scheme}://{}", advertised.unwrap_or_default())
 }
 
 /// Parses the digest in a path.

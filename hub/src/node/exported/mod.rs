@@ -78,6 +78,7 @@ pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, S
         login_links: LoginLinks::default(),
         sessions_dir: None,
         serves_tls: false,
+        alias_url: None,
         is_export: true,
     };
     Ok((services, key::compose(label, id, &secret)))
