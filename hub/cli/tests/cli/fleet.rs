@@ -138,3 +138,18 @@ fn token_leads_agents_along_the_route_of_whoever_created_it() {
     let id = home.json(&[&brief[..], &["--token", &token]].concat())["agent"].clone();
     assert_eq!(home.json(&brief)["agent"], id, "the agent remembers the route");
 }
+
+#[test]
+fn task_gets_a_share_of_a_declared_gpu() {
+    let Fleet { home, hub: _hub, token, .. } = Fleet::start();
+    home.json(&["project", "allow", "demo", "fleet"]);
+    let file = home.path("token");
+    std::fs::write(&file, token).expect("the token can be written");
+    let options = ["--token-file", &file, "--allow-commands=demo", "--sandbox=auto", "--gpu=z100-80gb"];
+    let (mut agent, _log) = start_agent(&home, &options);
+    agent.line();
+    let check = r#"test "$FORGE_GPUS" = 0.25 && test -n "$CUDA_VISIBLE_DEVICES""#;
+    home.run(&["run", "--gpu", "Z100:0.25", "--", "sh", "-c", check]).with(0);
+    home.run(&["run", "--gpu", "z10", "--", "true"]).and_error("available: z100-80gb");
+    home.run(&["run", "--gpu", "0.3", "--", "true"]).and_error("0.5, 0.25 or 0.125");
+}
