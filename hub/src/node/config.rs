@@ -66,6 +66,9 @@ pub struct NodeFile {
     /// The `HOST` or `HOST:PORT` that others use to reach this node. Defaults to the listen address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
+    /// Whether `advertise` was detected, and is to be replaced when this machine no longer has that address.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub follow_address: bool,
     /// Overrides `advertise` for agents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise_agents: Option<String>,
@@ -108,7 +111,7 @@ fn is_default<T: Default + PartialEq>(table: &T) -> bool {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The directory has not been initialised.
-    #[error("{path} does not exist; run `forge hub init --data {dir}` first")]
+    #[error("{path} does not exist; run `forge hub init --data {dir}` first, or mount the disk that has the node")]
     NoNode { path: PathBuf, dir: PathBuf },
     /// The directory contains node data but no configuration file.
     #[error("{path} is missing; it holds this node's id and addresses")]
@@ -183,6 +186,19 @@ impl NodeFile {
         }
         let advertised = [&self.advertise, &self.advertise_agents, &self.advertise_peers].map(Option::as_deref);
         addresses::published(self.listen, advertised)
+    }
+
+    /// Returns the REST URL to show: the listen address if a client can use that, and otherwise the advertised one.
+    ///
+    /// # Errors
+    /// See [`NodeFile::addresses`].
+    pub fn url(&self) -> Result<String, AddressError> {
+        let scheme = if self.plain_rest { "http" } else { "https" };
+        // The operator's certificate need not cover the listen address.
+        match self.listen.rest.ip().is_unspecified() || self.tls.certificate.is_some() {
+            true => Ok(format!("{scheme}://{}", self.addresses()?.rest)),
+            false => Ok(format!("{scheme}://{}", self.listen.rest)),
+        }
     }
 
     /// Returns the REST URL under the first further name of the certificate, if there is one.

@@ -35,6 +35,7 @@ use std::sync::Arc;
 pub struct Settings {
     pub listen: Listen,
     pub advertise: Option<String>,
+    pub follow_address: bool,
     pub advertise_agents: Option<String>,
     pub advertise_peers: Option<String>,
     pub plain_rest: bool,
@@ -193,6 +194,7 @@ pub(super) fn node_file(node: String, cluster_name: String, settings: Settings) 
         cluster_name,
         listen: choose_free_ports(settings.listen),
         advertise: settings.advertise,
+        follow_address: settings.follow_address,
         advertise_agents: settings.advertise_agents,
         advertise_peers: settings.advertise_peers,
         peers: Vec::new(),

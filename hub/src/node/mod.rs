@@ -17,7 +17,7 @@ pub mod restore;
 
 use self::addresses::AddressError;
 use self::certificates::{CertificateError, Certificates};
-use self::config::{ConfigError, Listen, NodeFile, TlsConfig};
+use self::config::{ConfigError, Listen, NodeFile};
 use self::core::{CoreParts, NodeResources, run_until};
 use self::data_dir::{DataDirError, IDENTITY_FILE, LOG_DIR, RecoveryAdvice};
 use self::log_thread::LogThread;
@@ -131,7 +131,7 @@ pub struct Node {
     /// The bound addresses.
     pub listen: Listen,
     /// The addresses that others use.
-    pub addresses: Addresses,
+    addresses: watch::Sender<Addresses>,
     pub plain_rest: bool,
     file: NodeFile,
     certificates: Certificates,
@@ -232,10 +232,10 @@ impl Node {
         let limits = RestLimits::of(&file.limits, descriptors);
         let tls = Some(certificates.tls.clone());
         listen.rest = serve_rest(services.clone(), listen.rest, tls, limits, listeners.clone(), &mut servers)?;
-        let addresses = NodeFile { listen, ..file.clone() }.addresses()?;
+        let file = NodeFile { listen, ..file };
+        let (addresses, announced) = watch::channel(file.addresses()?);
         let (refuse, refusal) = watch::channel(None);
         let peers = services.peers.clone();
-        let announced = addresses.clone();
         let seeds: Vec<NodeId> = seed_nodes(&file).iter().map(|seed| seed.node).collect();
         tasks.spawn(run_until(listeners.clone(), async move {
             refuse.send_replace(Some(peers.announce(announced, seeds).await));
@@ -263,22 +263,22 @@ impl Node {
         })
     }
 
-    /// Returns a URL of the REST API that works on this machine.
+    /// Returns the URL of the REST API at the node's start. See [`NodeFile::url`].
     pub fn url(&self) -> String {
-        let scheme = if self.plain_rest { "http" } else { "https" };
-        // The operator's certificate need not cover the listen address.
-        match self.listen.rest.ip().is_unspecified() || self.file.tls.certificate.is_some() {
-            true => format!("{scheme}://{}", self.addresses.rest),
-            false => format!("{scheme}://{}", self.listen.rest),
-        }
+        self.file.url().expect("the addresses were checked at start-up")
     }
 
-    /// Reads the CA and the certificate again, and uses them for new connections, assignments and joining nodes.
+    /// Applies the advertised host and the TLS settings of `changed`. Reads the CA and the certificate again, and uses
+    /// them for new connections, assignments and joining nodes.
     ///
     /// # Errors
-    /// [`CertificateError`]. The node keeps its current certificates.
-    pub fn reload_certificates(&self, tls: TlsConfig) -> Result<(), CertificateError> {
-        self.certificates.reload(&self.dir, &NodeFile { tls, ..self.file.clone() })
+    /// [`CertificateError`]. The node keeps its current address and certificates.
+    pub fn reload(&self, changed: NodeFile) -> Result<(), CertificateError> {
+        let file = NodeFile { tls: changed.tls, advertise: changed.advertise, ..self.file.clone() };
+        let addresses = file.addresses()?;
+        self.certificates.reload(&self.dir, &file)?;
+        self.addresses.send_replace(addresses);
+        Ok(())
     }
 
     /// Resolves if the cluster refuses this process as its node. The process must then exit without draining.

@@ -37,6 +37,12 @@ Examples:
         #[arg(long)]
         project: Option<String>,
     },
+    /// Change the URL of the current context, after its hub has moved
+    SetUrl {
+        /// The hub's new URL
+        #[arg(value_name = "URL")]
+        address: reqwest::Url,
+    },
     /// Remove a context
     Remove {
         /// Context name
@@ -81,6 +87,16 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
                 contexts.current = Some(name);
                 true
             })?;
+        }
+        Verb::SetUrl { address } => {
+            if !matches!(address.scheme(), "https" | "http") {
+                return Err(Failure::usage("expected a URL such as https://HOST:7400"));
+            }
+            let (name, _) = contexts::resolve(global)?;
+            let urls = vec![address.as_str().trim_end_matches('/').to_owned()];
+            let moved = Context { urls, discovered: Vec::new(), ..contexts.named(&name)?.clone() };
+            Contexts::change(|contexts| contexts.contexts.insert(name.clone(), moved).is_some())?;
+            output::note(global.output, &format!("context \"{name}\" now uses {address}"));
         }
         Verb::Add { name, project } => {
             if global.url.is_empty() {

@@ -1,5 +1,6 @@
 //! `forge hub init`, `forge hub start` and `forge hub run`.
 
+use super::address::{self, Watcher};
 use super::ready::Ready;
 use super::{signal, team};
 use crate::terminal::fail::{CONFLICT, CommandResult, Failure, INTERRUPTED, OTHER, STORAGE_FAILED};
@@ -15,8 +16,10 @@ use forge_hub::node::init::{self, Settings};
 use forge_hub::node::{Node, NodeError, STORAGE_EXIT};
 use forge_protocol::token::Token;
 use serde::Serialize;
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use tokio::signal::unix::Signal;
 
 /// Listen address options.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -93,6 +96,7 @@ impl InitFlags {
         Settings {
             listen: self.addresses.apply_to(Listen::default()),
             advertise: self.addresses.advertise.clone(),
+            follow_address: false,
             advertise_agents: self.addresses.advertise_agents.clone(),
             advertise_peers: self.addresses.advertise_peers.clone(),
             plain_rest: self.plain_rest,
@@ -204,6 +208,7 @@ pub fn settings(data: &Path, flags: &RunFlags) -> Result<NodeFile> {
     let mut file = NodeFile::load(data)?;
     file.listen = flags.addresses.apply_to(file.listen);
     file.advertise = flags.addresses.advertise.clone().or(file.advertise);
+    file.follow_address &= flags.addresses.advertise.is_none();
     file.advertise_agents = flags.addresses.advertise_agents.clone().or(file.advertise_agents);
     file.advertise_peers = flags.addresses.advertise_peers.clone().or(file.advertise_peers);
     file.peers.extend_from_slice(&flags.peer);
@@ -243,27 +248,24 @@ pub fn storage_failed(what: &str, advice: &RecoveryAdvice) -> Failure {
 /// Fails if the node cannot start, or the cluster refuses it.
 pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: bool) -> CommandResult {
     let mut shutdown = std::pin::pin!(signal::shutdown().context("installing signal handlers")?);
-    let mut hangups = signal::hangups().context("installing signal handlers")?;
+    let hangups = signal::hangups().context("installing signal handlers")?;
     let file = settings(data, flags).map_err(|error| startup_failure(error, "NODE", data))?;
     let name = file.node.clone();
+    let mut watcher = Watcher::new(file);
+    let start = async {
+        address::wait_for(watcher.file.listen).await;
+        watcher.check(data);
+        Node::start(data, watcher.file.clone()).await
+    };
     let node = tokio::select! { biased;
         // Replaying a long log takes a while, and nothing is being served yet.
         () = &mut shutdown => exit_now(0),
-        node = Node::start(data, file) => node.map_err(|error| startup_failure(error.into(), &name, data))?,
-    };
-    let reload = async {
-        while hangups.recv().await.is_some() {
-            match settings(data, flags).and_then(|file| Ok(node.reload_certificates(file.tls)?)) {
-                Ok(()) => tracing::info!("reloaded certificates"),
-                Err(error) => tracing::error!("failed to reload certificates; keeping the current ones: {error:#}"),
-            }
-        }
-        std::future::pending::<std::convert::Infallible>().await
+        node = start => node.map_err(|error| startup_failure(error.into(), &name, data))?,
     };
     let set_up = tokio::select! {
         biased;
         () = &mut shutdown, if is_for_team => exit_now(0),
-        set_up = team::set_up(data, node.url()), if is_for_team => set_up?,
+        set_up = team::set_up(data, node.listen.rest, node.url()), if is_for_team => set_up?,
         else => None,
     };
     let line = Ready {
@@ -301,7 +303,7 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
             let id = node.hub.node();
             output::err(&format!("{id} was removed from the cluster; shutting down (its data can be deleted)"));
         }
-        never = reload => match never {},
+        never = keep_current(&node, data, flags, watcher, hangups) => match never {},
     }
     let again = signal::shutdown().context("installing signal handlers")?;
     tokio::select! { biased;
@@ -310,6 +312,39 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
         () = node.drain() => tracing::info!("stopped"),
     }
     Ok(0)
+}
+
+/// Keeps a running node up to date with the machine's address and, at each SIGHUP, with its certificates.
+async fn keep_current(
+    node: &Node,
+    data: &Path,
+    flags: &RunFlags,
+    mut watcher: Watcher,
+    mut hangups: Signal,
+) -> Infallible {
+    let reload = || -> Result<Watcher> {
+        let mut watcher = Watcher::new(settings(data, flags)?);
+        watcher.check(data);
+        node.reload(watcher.file.clone())?;
+        Ok(watcher)
+    };
+    loop {
+        tokio::select! { biased;
+            Some(()) = hangups.recv() => match reload() {
+                Ok(reloaded) => {
+                    watcher = reloaded;
+                    tracing::info!("reloaded certificates");
+                }
+                Err(error) => tracing::error!("failed to reload certificates; keeping the current ones: {error:#}"),
+            },
+            () = tokio::time::sleep(address::CHECK_INTERVAL) => {
+                if watcher.check(data) && let Err(error) = node.reload(watcher.file.clone()) {
+                    let error = anyhow::Error::from(error);
+                    tracing::error!("failed to advertise the new address; send SIGHUP to try again: {error:#}");
+                }
+            }
+        }
+    }
 }
 
 /// Exits without waiting for any task or thread. Like a crash, this loses nothing that was acknowledged.

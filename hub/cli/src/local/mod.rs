@@ -1,5 +1,6 @@
 //! What runs on this machine: nodes, agents, the dev cluster, the demo, and the replay of an exported log.
 
+mod address;
 pub mod agent;
 pub mod demo;
 pub mod dev;

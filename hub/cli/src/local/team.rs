@@ -1,5 +1,6 @@
 //! What `forge hub start` adds to `forge hub run`: it creates the hub, and sets it up for one team.
 
+use super::address::Network;
 use crate::session::contexts::Contexts;
 use crate::session::invitation::{self, Invitation, TEAM};
 use crate::terminal::fail::Failure;
@@ -13,13 +14,11 @@ use forge_event::{Scope, UserId};
 use forge_hub::node::data_dir::{ADMIN_KEY_FILE, CA_FILE};
 use forge_hub::node::init::{self, Settings};
 use forge_projections::genesis::PROJECT;
-use std::net::{IpAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 /// Exists in the data directory until the set-up is complete, so that an interrupted one is repeated.
 const PENDING_FILE: &str = "setup-pending";
-/// An address outside every local network (RFC 5737).
-const ELSEWHERE: &str = "192.0.2.1:9";
 
 pub fn default_directory() -> Result<PathBuf, Failure> {
     let chosen = std::env::var_os("XDG_DATA_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
@@ -29,19 +28,12 @@ pub fn default_directory() -> Result<PathBuf, Failure> {
         .join("forge/hub"))
 }
 
-/// Returns this machine's address on its default route or, without one, on its first network.
-fn own_address() -> Option<IpAddr> {
-    // Connecting a UDP socket sends nothing.
-    let routed =
-        UdpSocket::bind("0.0.0.0:0").and_then(|socket| socket.connect(ELSEWHERE).and_then(|()| socket.local_addr()));
-    let others = if_addrs::get_if_addrs().into_iter().flatten().map(|interface| interface.ip());
-    routed.into_iter().map(|address| address.ip()).chain(others).find(|ip| ip.is_ipv4() && !ip.is_loopback())
-}
-
 /// Creates a hub whose set-up is pending.
 pub async fn create(data: &Path, mut settings: Settings) -> anyhow::Result<()> {
-    if settings.listen.rest.ip().is_unspecified() {
-        settings.advertise = settings.advertise.or(own_address().map(|ip| ip.to_string()));
+    if settings.listen.rest.ip().is_unspecified() && settings.advertise.is_none() {
+        let own = Network::detect().choose(None).unwrap_or(Ipv4Addr::LOCALHOST.into());
+        settings.advertise = Some(own.to_string());
+        settings.follow_address = true;
     }
     // The address would otherwise be recorded in a hub that cannot start.
     let rest = settings.listen.rest;
@@ -60,15 +52,17 @@ pub struct SetUp {
     agent_notice: String,
 }
 
-/// Completes the set-up of the hub that is running at `url`, if it is pending.
-pub async fn set_up(data: &Path, url: String) -> Result<Option<SetUp>, Failure> {
+/// Completes the set-up of the hub that is listening on `listen`, and known to others as `url`, if it is pending.
+pub async fn set_up(data: &Path, listen: SocketAddr, url: String) -> Result<Option<SetUp>, Failure> {
     if !data.join(PENDING_FILE).exists() {
         return Ok(None);
     }
     let read = |name| {
         std::fs::read_to_string(data.join(name)).with_context(|| format!("reading {name} in {}", data.display()))
     };
-    let urls = vec![url];
+    // Loopback works whatever becomes of the machine's address, and whatever a proxy does with the advertised one.
+    let local = if listen.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, listen.port()).into() } else { listen };
+    let urls = vec![format!("https://{local}")];
     let ca_pem = read(CA_FILE)?;
     let config = forge_client::Config {
         nodes: urls.clone(),
@@ -77,14 +71,13 @@ pub async fn set_up(data: &Path, url: String) -> Result<Option<SetUp>, Failure> 
         ..Default::default()
     };
     let client = forge_client::Client::new(config)?;
-    let project: Project = client.json(Request::get(format!("/v1/projects/{PROJECT}"))).await.map_err(|error| {
-        Failure::from(error).with_fix("this machine has to reach the hub too; start it with another `--advertise HOST`")
-    })?;
+    let project: Project = client.json(Request::get(format!("/v1/projects/{PROJECT}"))).await?;
     let machines = invitation::for_machines(&client, &project, None).await?;
     let unlimited = ProjectChangeRequest { name: None, weight: None, unlimited: Some(true) };
     client.send(Request::patch(format!("/v1/projects/{PROJECT}"), &unlimited)).await?;
     let key = adopt_first_user(&client).await?;
     let mut context = Invitation { urls, ca_pem: Some(ca_pem), key }.into_context()?;
+    context.discovered = vec![url];
     context.project = Some(project.id.clone());
     let context = Contexts::add(TEAM, context)?;
     std::fs::remove_file(data.join(PENDING_FILE)).context("completing the set-up")?;

@@ -286,3 +286,15 @@ fn volume_is_seen_only_on_request_and_written_only_if_both_sides_say_so() {
         sh(&home, &format!("forge run --volume out -- cat {}", shared.path("ref/genome"))).with(1);
     }
 }
+
+#[test]
+fn printed_commands_lead_people_and_machines_to_a_hub_that_has_moved() {
+    let home = Home::new();
+    drop(start(&home, ""));
+    let (_hub, ready) = daemon(&home, "forge hub start --listen 127.0.0.2:0 -o json");
+    home.run(&["context", "set-url", ready["url"].as_str().expect("a hub has a URL")]).with(0);
+    home.wait_for(&["cluster", "status"], "the new address", |cluster| cluster.to_string().contains("127.0.0.2"));
+    let line = home.run(&["invite", "--agent"]).with(0).stdout;
+    let (_agent, ready) = daemon(&home, &format!("{} --data agent --time-limit 3m", line.trim()));
+    assert_eq!(ready["agent"], "a1");
+}

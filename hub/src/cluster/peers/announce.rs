@@ -13,6 +13,7 @@ use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
@@ -84,9 +85,10 @@ impl Refusal {
 
 impl Peers {
     /// Announces this node to the members and to `seeds`, until one of them refuses it.
-    pub async fn announce(&self, addresses: Addresses, seeds: Vec<NodeId>) -> Refusal {
+    pub async fn announce(&self, current: watch::Receiver<Addresses>, seeds: Vec<NodeId>) -> Refusal {
         let own = self.hub.node();
         loop {
+            let addresses = current.borrow().clone();
             let (head, mut nodes) = self.hub.read(|w| {
                 let unknown = seeds.iter().copied().filter(|seed| w.cluster.node(*seed).is_none());
                 (w.head, w.cluster.members().map(|(id, _)| id).chain(unknown).collect::<BTreeSet<_>>())
