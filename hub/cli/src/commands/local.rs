@@ -3,7 +3,7 @@
 use crate::arguments::global::Global;
 use crate::local::dev::{Dev, DevOptions};
 use crate::local::hub::{self, InitFlags, RunFlags};
-use crate::local::{agent, demo, signal};
+use crate::local::{agent, demo, signal, team};
 use crate::session::Session;
 use crate::session::contexts::{Context, Contexts};
 use crate::terminal::fail::{AUTH, CONFLICT, CommandResult, Failure, OTHER, UNAVAILABLE};
@@ -45,7 +45,8 @@ that is started by mistake shuts down.";
 pub enum HubVerb {
     /// Start a hub for your team, creating it the first time, and print how machines and colleagues join
     #[command(
-        after_help = "A new hub listens on all networks, with TLS, and remembers the addresses that it was created with.
+        after_help = "A new hub listens on all networks, with TLS, and remembers the options that it was created with.
+Without --advertise, it follows this machine's IP address.
 
 Examples:
   forge hub start
@@ -263,7 +264,8 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             Ok(0)
         }
         HubVerb::Start { data, addresses } => {
-            let data = data.map_or_else(crate::local::team::default_directory, Ok)?;
+            let data = data.map_or_else(team::default_directory, Ok)?;
+            team::check_not_missing(&data)?;
             let mut flags = RunFlags { addresses, ..RunFlags::default() };
             block(hub::create_if_missing(&data, &mut flags))?.map_err(init_failure)?;
             block_on(forge_hub::node::log_thread::node_runtime(), hub::run(&data, &flags, global.output, true))?

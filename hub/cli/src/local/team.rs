@@ -3,7 +3,7 @@
 use super::address::Network;
 use crate::session::contexts::Contexts;
 use crate::session::invitation::{self, Invitation, TEAM};
-use crate::terminal::fail::Failure;
+use crate::terminal::fail::{Failure, UNAVAILABLE};
 use crate::terminal::output;
 use anyhow::Context;
 use forge_api::project::{NewKey, Project};
@@ -11,7 +11,7 @@ use forge_api::requests::{KeyRequest, ProjectChangeRequest};
 use forge_api::user::{User, UserChangeRequest};
 use forge_client::Request;
 use forge_event::{Scope, UserId};
-use forge_hub::node::data_dir::{ADMIN_KEY_FILE, CA_FILE};
+use forge_hub::node::data_dir::{ADMIN_KEY_FILE, CA_FILE, holds_a_node};
 use forge_hub::node::init::{self, Settings};
 use forge_projections::genesis::PROJECT;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -26,6 +26,19 @@ pub fn default_directory() -> Result<PathBuf, Failure> {
     Ok(base
         .ok_or_else(|| Failure::usage("this user has no home directory").with_fix("pass `--data DIR`"))?
         .join("forge/hub"))
+}
+
+/// Fails if `data` had a hub and has none now, so that a disk that is not mounted does not lead to a second hub.
+pub fn check_not_missing(data: &Path) -> Result<(), Failure> {
+    if holds_a_node(data) {
+        return Ok(());
+    }
+    let data = std::path::absolute(data).context("finding the data directory")?;
+    let known = Contexts::load()?.contexts.into_iter().find(|(_, context)| context.hub_data.as_ref() == Some(&data));
+    let Some((name, _)) = known else { return Ok(()) };
+    Err(Failure::new(UNAVAILABLE, "data-missing", format!("the hub that was in {} is missing", data.display()))
+        .with_fix("if its disk is not mounted, mount it and run this command again")
+        .with_fix(format!("to create a new hub there, first run `forge context remove {name}`")))
 }
 
 /// Creates a hub whose set-up is pending.
@@ -78,6 +91,8 @@ pub async fn set_up(data: &Path, listen: SocketAddr, url: String) -> Result<Opti
     let key = adopt_first_user(&client).await?;
     let mut context = Invitation { urls, ca_pem: Some(ca_pem), key }.into_context()?;
     context.discovered = vec![url];
+    // The default directory is mounted together with the contexts, so it can only be missing on purpose.
+    context.hub_data = std::path::absolute(data).ok().filter(|data| default_directory().ok().as_ref() != Some(data));
     context.project = Some(project.id.clone());
     let context = Contexts::add(TEAM, context)?;
     std::fs::remove_file(data.join(PENDING_FILE)).context("completing the set-up")?;

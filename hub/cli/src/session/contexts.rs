@@ -27,6 +27,9 @@ pub struct Context {
     /// Path to the CA certificate, in PEM format.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<PathBuf>,
+    /// The `--data` directory of the hub, if this user has created it there with `forge hub start`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hub_data: Option<PathBuf>,
 }
 
 impl Context {
@@ -229,6 +232,7 @@ mod tests {
             key: Some("fk".into()),
             project: None,
             ca: Some("ca.pem".into()),
+            hub_data: None,
         };
         let contexts = Contexts { current: Some("dev".into()), contexts: [("dev".to_string(), context)].into() };
         let text = toml::to_string(&contexts).expect("contexts serialize");

@@ -298,3 +298,13 @@ fn printed_commands_lead_people_and_machines_to_a_hub_that_has_moved() {
     let (_agent, ready) = daemon(&home, &format!("{} --data agent --time-limit 3m", line.trim()));
     assert_eq!(ready["agent"], "a1");
 }
+
+#[test]
+fn missing_disk_does_not_lead_to_a_second_hub() {
+    let home = Home::new();
+    let line = "forge hub start --data disk --listen 127.0.0.1:0 -o json";
+    drop(daemon(&home, line));
+    sh(&home, &format!("mv disk unmounted; timeout 60 {line}")).with(8).and_error("forge context remove team");
+    sh(&home, "forge context remove team").with(0);
+    assert!(daemon(&home, line).1["agent_command"].is_string());
+}
