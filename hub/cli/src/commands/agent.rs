@@ -1,7 +1,7 @@
 //! `forge agent …`: commands for the agent on this machine.
 
-use super::agents;
 use super::local::block;
+use super::{agents, service};
 use crate::arguments::global::Global;
 use crate::local::{agent, signal};
 use crate::terminal::fail::{AUTH, CONFLICT, CommandResult, Failure, UNAVAILABLE};
@@ -38,6 +38,16 @@ pub enum Verb {
     /// Run an agent, enrolling it first if necessary; on SIGTERM or Ctrl-C, it finishes its current shards and exits
     #[command(after_help = agent::EXAMPLES)]
     Run(Options),
+    /// Run an agent as a user service, which survives logout and reboot
+    #[command(after_help = service::AGENT_HELP)]
+    Install {
+        #[command(flatten)]
+        name: service::Name,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// Stop and remove the agent's user service, and keep its data
+    Uninstall(service::Name),
     /// Rotate the key of a stopped agent, for example after a suspected leak
     ReplaceKey {
         /// Data directory of the agent [default: that of this machine's only agent]
@@ -57,12 +67,12 @@ pub enum Verb {
 pub struct Options {
     /// Data directory, which keeps the agent's identity and caches [default: under ~/.local/state/forge/agents]
     #[arg(long)]
-    data: Option<PathBuf>,
+    pub data: Option<PathBuf>,
     /// Be a new agent, in a temporary directory [default in a batch allocation]
     #[arg(long, conflicts_with = "data")]
-    ephemeral: bool,
+    pub ephemeral: bool,
     #[command(flatten)]
-    lifecycle: agent::Lifecycle,
+    pub lifecycle: agent::Lifecycle,
     /// Address to try first: the URL of a reverse proxy, or the value that `forge backup restore` prints
     #[arg(long, env = "FORGE_AGENT_HUB", value_name = "ADDRESS", conflicts_with = "lie")]
     hub: Option<forge_agent::PreferredHub>,
@@ -82,7 +92,7 @@ pub struct Options {
     #[arg(long = "kind", value_name = "KIND", value_parser = forge_agent::executors::kinds())]
     kinds: Vec<String>,
     #[command(flatten)]
-    commands: agent::Commands,
+    pub commands: agent::Commands,
     /// Region to advertise, e.g. eu
     #[arg(long)]
     region: Option<String>,
@@ -136,6 +146,8 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
             Ok(0)
         }
         Verb::Run(options) => run_agent(options),
+        Verb::Install { name, options } => service::install_agent(global.output, &name, options),
+        Verb::Uninstall(name) => service::uninstall_agent(global.output, &name),
     }
 }
 
@@ -144,8 +156,15 @@ fn run_agent(options: Options) -> CommandResult {
     let runtime = Runtime::new().map_err(anyhow::Error::from)?;
     let stop_requests = runtime.block_on(async { signal::stop_requests() }).map_err(anyhow::Error::from)?;
     let is_ephemeral = options.ephemeral || location::is_batch_allocation();
-    let data = agent::data_directory(options.data.clone(), is_ephemeral, lifecycle.token.as_ref())?;
-    let config = configure(options, data.path())?;
+    let claim = |chosen| agent::data_directory(chosen, is_ephemeral, lifecycle.token.as_ref());
+    let (config, data) = if let Some(chosen) = options.data.clone() {
+        // A mistake in the options leaves the owner's directory untouched.
+        let config = configure(options, &chosen)?;
+        (config, claim(Some(chosen))?)
+    } else {
+        let data = claim(None)?;
+        (configure(options, data.path())?, data)
+    };
     let outcome = runtime.block_on(agent::run(config, lifecycle, stop_requests));
     // A DNS lookup that hangs must not hold up the exit.
     runtime.shutdown_timeout(AGENT_EXIT_TIMEOUT);
@@ -153,7 +172,7 @@ fn run_agent(options: Options) -> CommandResult {
 }
 
 /// Checks the options, and returns the configuration of an agent in the directory `data`.
-fn configure(options: Options, data: &Path) -> Result<AgentConfig, Failure> {
+pub(super) fn configure(options: Options, data: &Path) -> Result<AgentConfig, Failure> {
     let Options { hub, hostname, slots, memory, disk, kinds, commands, region, gpu, software, lie, .. } = options;
     if lie && !has_only_local_hubs(data)? {
         return Err(Failure::usage("`--lie` can only be used with a cluster on this machine"));

@@ -1,5 +1,6 @@
 //! `forge dev` and `forge hub …`: commands that run a hub on this machine.
 
+use super::service;
 use crate::arguments::global::Global;
 use crate::local::dev::{Dev, DevOptions};
 use crate::local::hub::{self, InitFlags, RunFlags};
@@ -59,6 +60,19 @@ Examples:
         #[command(flatten)]
         addresses: hub::ListenFlags,
     },
+    /// Like `start`, but as a user service, which survives logout and reboot
+    #[command(after_help = "It needs systemd, but not root. Stop a hub that runs in a terminal first.")]
+    Install {
+        /// Data directory [default: ~/.local/share/forge/hub]
+        #[arg(long)]
+        data: Option<PathBuf>,
+        #[command(flatten)]
+        addresses: hub::ListenFlags,
+        #[command(flatten)]
+        name: service::Name,
+    },
+    /// Stop and remove the hub's user service, and keep its data
+    Uninstall(service::Name),
     /// Initialize a new cluster, or a node that joins an existing one
     #[command(after_help = "Examples:
   forge hub init --data D1 && forge hub run --data D1
@@ -270,6 +284,8 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             block(hub::create_if_missing(&data, &mut flags))?.map_err(init_failure)?;
             block_on(forge_hub::node::log_thread::node_runtime(), hub::run(&data, &flags, global.output, true))?
         }
+        HubVerb::Install { data, addresses, name } => service::install_hub(global.output, &name, data, addresses),
+        HubVerb::Uninstall(name) => service::uninstall_hub(global.output, &name),
         HubVerb::Key { data } => {
             let key = block(admin_key::create(&data))?.map_err(anyhow::Error::from)?;
             let created = AdminKey { key, admin_key: data.join(ADMIN_KEY_FILE) };
@@ -315,7 +331,7 @@ fn add_context(data: &Path, name: &str) -> Result<String, Failure> {
     Ok(format!("forge context add {name} --url {url} --key \"$(cat {})\"", of(ADMIN_KEY_FILE)))
 }
 
-fn init_failure(error: anyhow::Error) -> Failure {
+pub(super) fn init_failure(error: anyhow::Error) -> Failure {
     let detail = format!("{error:#}");
     match error.downcast_ref::<InitError>() {
         Some(InitError::Join(JoinError::Spent)) => Failure::new(AUTH, "enrolment-spent", detail),

@@ -23,6 +23,7 @@ pub mod provider;
 mod prune;
 mod revoke_token;
 pub mod run;
+mod service;
 mod top;
 mod usage;
 pub mod user;

@@ -1,5 +1,6 @@
 //! `forge agent run`.
 
+use super::service;
 use crate::terminal::fail::{CONFLICT, Failure};
 use crate::terminal::{output, systemd};
 use clap::Args;
@@ -134,6 +135,12 @@ pub fn pythons(programs: &[PathBuf]) -> Result<Vec<Python>, Failure> {
 }
 
 impl Commands {
+    /// Returns the names of the environment variables that `--secret` reads.
+    pub fn secret_variables(&self) -> Vec<String> {
+        let named = self.secret.iter().filter(|secret| !secret.contains('='));
+        named.filter_map(|secret| secret.rsplit(':').next()).map(String::from).collect()
+    }
+
     /// # Errors
     /// A usage error if there are too many projects, a path does not exist, or an interpreter is unsuitable.
     pub fn configure(self, config: &mut AgentConfig) -> Result<(), Failure> {
@@ -164,7 +171,10 @@ pub fn data_directory(chosen: Option<PathBuf>, is_ephemeral: bool, token: Option
     let claimed = match (chosen, token) {
         (Some(chosen), Some(_)) => DataDir::open(&chosen),
         (None, Some(_)) if is_ephemeral => DataDir::ephemeral(&location::scratch_root()),
-        (None, Some(token)) => DataDir::persistent(&state_root(), token.cluster, &[]),
+        (None, Some(token)) => {
+            let reserved = Vec::from_iter(service::installed().into_iter().map(|(_, data)| data));
+            DataDir::persistent(&state_root(), token.cluster, &reserved)
+        }
         (None, None) if is_ephemeral => {
             return Err(Failure::usage("an ephemeral agent needs an enrolment token").with_fix(TOKEN_FIX));
         }

@@ -9,5 +9,6 @@ pub mod hub;
 pub mod offline;
 pub mod ready;
 pub mod serve;
+pub mod service;
 pub mod signal;
 pub mod team;

@@ -113,7 +113,13 @@ async fn adopt_first_user(client: &forge_client::Client) -> Result<String, Failu
 
 /// Tells the user what is running, and what to do next.
 pub fn print_banner(url: &str, data: &Path, set_up: Option<&SetUp>) {
-    output::err(&format!("Forge Hub is running at {url}, with its data in {}. Ctrl-C stops it.\n", data.display()));
+    output::err(&format!("Forge Hub is running at {url}, with its data in {}. Ctrl-C stops it.", data.display()));
+    output::err("With `install` instead of `start`, it survives logout and reboot.\n");
+    print_next_steps(set_up);
+}
+
+/// Tells the user how machines and colleagues join.
+pub fn print_next_steps(set_up: Option<&SetUp>) {
     if let Some(SetUp { agent_command, agent_notice, .. }) = set_up {
         output::err(&format!(
             "On each machine that should compute, run this line:\n\n  {agent_command}\n\n{agent_notice}\n"

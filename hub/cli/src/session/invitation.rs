@@ -131,7 +131,8 @@ pub async fn for_machines(client: &Client, project: &Project, ttl: Option<String
     let token = token.context("the hub returned no token")?;
     let command = format!("FORGE_AGENT_TOKEN={token} forge agent run --allow-commands {}", shell_word(&project.name));
     let notice = format!(
-        "Treat this line like a password: its holder can read your jobs' data and run code in your Python clients.\n\
+        "With `install` instead of `run`, the agent survives logout and reboot.\n\
+         Treat this line like a password: its holder can read your jobs' data and run code in your Python clients.\n\
          It adds machines {}. If it leaks, run `forge agents revoke-token {id} --with-agents`.",
         until(&expires_at)
     );

@@ -13,7 +13,7 @@ use std::io::Read;
 use std::path::PathBuf;
 
 /// The variables of the agent that tasks inherit, besides [those that locate software](readable::software_variables).
-const INHERITED: &str = "AR CC CFLAGS CONDA_PREFIX CPPFLAGS CXX CXXFLAGS FC FFLAGS JAVA_HOME LANG LC_ALL LDFLAGS \
+pub(crate) const INHERITED: &str = "AR CC CFLAGS CONDA_PREFIX CPPFLAGS CXX CXXFLAGS FC FFLAGS JAVA_HOME LANG LC_ALL LDFLAGS \
     LOADEDMODULES PATH PYENV_VERSION TZ VIRTUAL_ENV";
 const DEFAULTS: [(&str, &str); 5] = [
     ("LANG", "C.UTF-8"),

@@ -4,7 +4,7 @@
 
 mod checkpoint;
 pub(super) mod denials;
-mod environment;
+pub(super) mod environment;
 pub(super) mod outputs;
 mod sandboxes;
 

@@ -1,0 +1,241 @@
+//! `install` and `uninstall`, of `forge hub` and of `forge agent`.
+
+use super::agent::{Options, configure};
+use super::help;
+use super::local::{block, init_failure};
+use crate::local::hub::{self, ListenFlags, RunFlags};
+use crate::local::service::{self, Role, Service, Unit};
+use crate::local::{agent, team};
+use crate::terminal::fail::{CommandResult, Failure};
+use crate::terminal::output::{self, Format};
+use anyhow::Context;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command};
+use forge_agent::{Stored, location};
+use forge_hub::node::data_dir::holds_a_node;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The enrolment token of an agent's service. It is in the data directory, so that the service cannot enrol a second
+/// agent while that directory's disk is not mounted.
+const TOKEN_FILE: &str = "service.token";
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
+/// The options that an installation does not pass on as they are.
+const REPLACED_OPTIONS: [&str; 3] = ["data", "token", "token_file"];
+/// How the names of the variables begin that every service gets from the shell, in any case.
+const VARIABLES: &str = "FORGE_LOG FORGE_CONFIG_DIR XDG_CONFIG_HOME XDG_STATE_HOME SSL_CERT_ HTTP_PROXY HTTPS_PROXY \
+    ALL_PROXY NO_PROXY";
+
+pub const AGENT_HELP: &str = "\
+It takes the options of `forge agent run`, and keeps this shell's PATH and other software
+settings. Run it again to change them. It needs systemd, but not root.
+
+Examples:
+  FORGE_AGENT_TOKEN=fa_… forge agent install --allow-commands default
+  forge agent install --allow-commands default --cpus 4    change the options";
+
+/// Tells several services on one machine apart.
+#[derive(Args)]
+pub struct Name {
+    /// Name of the service, if this machine is to have more than one
+    #[arg(long, value_parser = name)]
+    name: Option<String>,
+}
+
+fn name(text: &str) -> Result<String, &'static str> {
+    let is_valid = (1..=64).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+    is_valid.then(|| text.into()).ok_or("expected up to 64 letters, digits and hyphens")
+}
+
+impl Name {
+    /// Prints the commands that manage the service of a `hub` or an `agent`.
+    fn print_commands(&self, role: &str, service: &Service) {
+        let flag = output::join(&self.name, "", |name| format!(" --name {name}"));
+        output::err(&format!("It starts at boot. `forge {role} uninstall{flag}` removes it, and this shows its log:"));
+        output::err(&format!("\n  {}\n", service.log_command()));
+    }
+}
+
+pub fn install_hub(format: Format, name: &Name, data: Option<PathBuf>, addresses: ListenFlags) -> CommandResult {
+    let service = Service::hub(name.name.as_deref())?;
+    let data = absolute(&data.or(service.data()).map_or_else(team::default_directory, Ok)?)?;
+    team::check_not_missing(&data)?;
+    service::enable_linger()?;
+    // A new hub saves its addresses in `node.toml`.
+    let options = if holds_a_node(&data) { given_options::<ListenFlags>(&own_matches())? } else { Vec::new() };
+    let mut flags = RunFlags { addresses, ..RunFlags::default() };
+    block(hub::create_if_missing(&data, &mut flags))?.map_err(init_failure)?;
+    let has_bucket = hub::settings(&data, &flags)?.blobs.is_some();
+    let variables = variables(|name| has_bucket && name.starts_with("AWS_"));
+    output::note(format, &format!("starting {}", service.name));
+    service.install(&Unit { role: Role::Hub, data: data.clone(), options, variables })?;
+
+    // The set-up runs in this process, which keeps the token for machines out of the journal.
+    let file = hub::settings(&data, &flags)?;
+    let url = file.url().map_err(anyhow::Error::from)?;
+    let set_up = block(team::set_up(&data, file.listen.rest, url.clone()))??;
+    if format.is_json() {
+        let agent_command = set_up.map(|set_up| set_up.agent_command);
+        output::json(&json!({"service": service.name, "data": data, "url": url, "agent_command": agent_command}));
+    } else {
+        output::err(&format!("Forge Hub is running at {url}, with its data in {}.", data.display()));
+        name.print_commands("hub", &service);
+        team::print_next_steps(set_up.as_ref());
+    }
+    Ok(0)
+}
+
+pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResult {
+    if given.ephemeral || location::is_batch_allocation() {
+        return Err(Failure::usage("an ephemeral agent, or one in a batch allocation, cannot be a service")
+            .with_fix("use `forge agent run`"));
+    }
+    let service = Service::agent(name.name.as_deref())?;
+    let installed = service.data();
+    let chosen = given.data.as_deref().map(absolute).transpose()?.or(installed.clone());
+    let lifecycle = given.lifecycle.options(chosen.as_deref())?;
+    let token = lifecycle.token.as_ref();
+    service::enable_linger()?;
+    let data = match chosen {
+        // The service itself has locked this directory.
+        Some(chosen) if Some(&chosen) == installed.as_ref() && chosen.exists() => chosen,
+        chosen => agent::data_directory(chosen, false, token)?.path().to_owned(),
+    };
+    if token.zip(Stored::load(&data).ok()).is_some_and(|(token, stored)| token.cluster != stored.cluster) {
+        return Err(Failure::usage(format!("{} belongs to another hub than the token", data.display()))
+            .with_fix("add a second service with `--name NAME`, or run `forge agent uninstall` first"));
+    }
+    let mut needed = given.commands.secret_variables();
+    needed.extend(forge_agent::executors::variable_names());
+    // A mistake in the options must not replace a service that works.
+    configure(given, &data)?;
+
+    let token_file = data.join(TOKEN_FILE);
+    if let Some(token) = token {
+        service::write(&token_file, &token.encode())?;
+    }
+    let mut options = given_options::<Options>(&own_matches())?;
+    options.push(format!("--token-file={}", token_file.display()));
+    if lifecycle.drain_timeout.is_none() && lifecycle.time_limit.is_none() {
+        options.push(format!("--drain-timeout={}", humantime::format_duration(DRAIN_TIMEOUT)));
+    }
+    let role = Role::Agent { drain_timeout: lifecycle.drain_timeout.unwrap_or(DRAIN_TIMEOUT) };
+    let variables = variables(|name| needed.iter().any(|needed| needed == name));
+    match installed {
+        Some(_) => output::note(format, &format!("restarting {}, once it has drained", service.name)),
+        None => output::note(format, &format!("starting {}, and waiting for it to connect", service.name)),
+    }
+    service.install(&Unit { role, data: data.clone(), options, variables })?;
+
+    let agent = Stored::load(&data).map_err(anyhow::Error::from)?.agent.to_string();
+    if format.is_json() {
+        output::json(&json!({"service": service.name, "data": data, "agent": agent}));
+    } else {
+        output::err(&format!("Agent {agent} is connected, with its data in {}.", data.display()));
+        name.print_commands("agent", &service);
+    }
+    Ok(0)
+}
+
+pub fn uninstall_hub(format: Format, name: &Name) -> CommandResult {
+    uninstall(format, &Service::hub(name.name.as_deref())?)
+}
+
+pub fn uninstall_agent(format: Format, name: &Name) -> CommandResult {
+    uninstall(format, &Service::agent(name.name.as_deref())?)
+}
+
+fn uninstall(format: Format, service: &Service) -> CommandResult {
+    let Some(data) = service.data() else {
+        let failure = Failure::not_found(format!("the service {} is not installed", service.name));
+        let others = service::installed().into_iter().map(|(file, _)| format!("there is {}", file.display()));
+        return Err(others.fold(failure, Failure::with_fix));
+    };
+    output::note(format, &format!("stopping {}, once it has drained", service.name));
+    service.remove()?;
+    service::delete(&data.join(TOKEN_FILE))?;
+    match format.is_json() {
+        true => output::json(&json!({"service": service.name, "data": data})),
+        false => output::err(&format!("removed the service; its data is still in {}", data.display())),
+    }
+    Ok(0)
+}
+
+/// Returns the variables of this process that every service needs, and those for which `is_needed` holds.
+fn variables(is_needed: impl Fn(&str) -> bool) -> BTreeMap<String, String> {
+    let all = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    let is_common = |name: &str| VARIABLES.split(' ').any(|start| name.to_uppercase().starts_with(start));
+    all.filter(|(name, _)| is_common(name) || is_needed(name)).collect()
+}
+
+/// Returns the arguments of the subcommand that this process runs.
+fn own_matches() -> ArgMatches {
+    let mut matches = help::command().get_matches();
+    while let Some((_, inner)) = matches.remove_subcommand() {
+        matches = inner;
+    }
+    matches
+}
+
+/// Returns the options of `T` that were given as flags or variables, as words that mean the same in any directory.
+fn given_options<T: Args>(matches: &ArgMatches) -> Result<Vec<String>, Failure> {
+    let mut words = Vec::new();
+    for argument in T::augment_args(Command::new("options")).get_arguments() {
+        let id = argument.get_id().as_str();
+        let is_given = matches.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
+        let Some(flag) = argument.get_long().filter(|_| is_given && !REPLACED_OPTIONS.contains(&id)) else { continue };
+        if !argument.get_action().takes_values() {
+            words.extend(matches.get_flag(id).then(|| format!("--{flag}")));
+            continue;
+        }
+        for value in matches.get_raw(id).into_iter().flatten() {
+            let value = value.to_str().ok_or_else(|| Failure::usage(format!("`--{flag}` is not valid UTF-8")))?;
+            words.push(format!("--{flag}={}", with_absolute_path(flag, value)?));
+        }
+    }
+    Ok(words)
+}
+
+/// Makes the path in an option's value absolute, if it has one.
+fn with_absolute_path(flag: &str, value: &str) -> Result<String, Failure> {
+    let start = match flag {
+        "sandbox-read" => Some(0),
+        // A bare name is looked up on the PATH.
+        "python" => value.contains('/').then_some(0),
+        "volume" => value.find('=').map(|at| at + 1),
+        "secret" => value.find("=@").map(|at| at + 2),
+        _ => None,
+    };
+    let Some((prefix, path)) = start.map(|start| value.split_at(start)) else { return Ok(value.into()) };
+    Ok(format!("{prefix}{}", absolute(Path::new(path))?.display()))
+}
+
+/// Returns an absolute path that can be written into a unit file.
+fn absolute(path: &Path) -> Result<PathBuf, Failure> {
+    let path = std::path::absolute(path).with_context(|| format!("resolving {}", path.display()))?;
+    match path.to_str() {
+        Some(text) if !text.contains(char::is_control) => Ok(path),
+        _ => Err(Failure::usage(format!("a service cannot use the path {path:?}; choose one that is plain text"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn service_gets_absolute_paths_and_no_token() {
+        let line = "install --token fa_x --data d --cpus 2 --allow-commands p --allow-network --python python3 \
+            --python env/python --secret A --secret B=@b --volume v=data:rw --sandbox-read /opt";
+        let matches = Options::augment_args(Command::new("install")).get_matches_from(line.split(' '));
+        let here = std::env::current_dir().expect("there is a working directory");
+        let words = given_options::<Options>(&matches).expect("the options are valid").join(" ");
+        assert_eq!(
+            words.replace(&*here.to_string_lossy(), "HERE"),
+            "--slots=2 --allow-commands=p --allow-network --python=python3 --python=HERE/env/python --secret=A \
+             --secret=B=@HERE/b --volume=v=HERE/data:rw --sandbox-read=/opt"
+        );
+    }
+}
