@@ -1,0 +1,140 @@
+#!/usr/bin/env bash
+# The part of check.sh that runs in the virtual machine.
+#   guest.sh FUNCTION [ARGUMENT…]
+set -Eeuo pipefail
+[ -f /etc/ssh/vm_keys ] || { echo "this is not the test machine; run check.sh instead" >&2; exit 2; }
+trap 'echo "FAIL guest.sh, line $LINENO: $BASH_COMMAND" >&2' ERR
+cd /opt/hosts
+user_agent=forge-agent-$HOSTNAME
+
+# within SECONDS COMMAND…: repeats the command until it succeeds.
+within() {
+    local end=$((SECONDS + $1))
+    until "${@:2}" > /dev/null 2>&1; do
+        [ $SECONDS -lt $end ] || { echo "timed out: ${*:2}" >&2; return 1; }
+        sleep 3
+    done
+}
+# expect WHAT ACTUAL PATTERN
+expect() {
+    [[ $2 =~ $3 ]] || { echo "FAIL $1: expected /$3/, but got: $2"; exit 1; }
+    echo "ok $1"
+}
+run() { timeout 240 forge run "$@"; }
+as() { sudo --user "$1" --set-home "${@:2}"; }
+agent_log() { journalctl --invocation 0 --unit forge-agent --output cat "$@"; }
+is_connected() { [[ $(agent_log) = *'"ready":true'* ]]; }
+restart_agent() { systemctl restart forge-agent && within 180 is_connected; }
+main_pid() { systemctl show --property MainPID --value "$@"; }
+
+# check_host PID DATA: what must hold on every host. The current context's only agent has this process and directory.
+check_host() {
+    expect 'ordinary programs work' "$(run --input probe.py -- python3 probe.py)" $'^(ok [^\n]*\n?){9}$'
+    local call='import forge_hub; print(forge_hub.Client().map(lambda n: n * n, [7], packages=False))'
+    expect 'a Python function runs' "$(timeout 240 python3 -c "$call")" '^\[49\]$'
+
+    test -s "$2/agent.key"
+    local steal="cat $2/agent.key || cat /proc/$1/root$2/agent.key || cat $2/service.token || cat /etc/forge/token"
+    expect 'the key and the token are unreadable' "$(run -- sh -c "exec 2> /dev/null; $steal || echo denied")" '^denied$'
+
+    local neighbour task code=0
+    neighbour=$(run --detach -o id --memory 64MiB -- sleep 3400)
+    within 120 pgrep -fx 'sleep 3400'
+    task=$(pgrep -fx 'sleep 3400')
+    run --memory 32MiB -- python3 -S -c 'import time; held = b"x" * (300 << 20); time.sleep(60)' 2> /dev/null || code=$?
+    expect 'a task that exceeds its memory fails' $code '^123$'
+    expect 'the agent and its other task survive' "$(ps -o pid= -p "$1,$task" | wc -l)" '^2$'
+    limits=$(cd "/sys/fs/cgroup$(cut -d : -f 3 "/proc/$task/cgroup")" && grep -s . {cpu,memory,pids}.max cpuset.cpus || true)
+    forge job cancel "$neighbour" > /dev/null 2>&1
+}
+
+# check_limits FILE…: the kernel enforced these limits on a task of check_host.
+check_limits() {
+    for file; do expect "a task has $file" "$limits" "$file:[0-9]"; done
+}
+
+install_package() {
+    dpkg --install forge-hub.deb > /dev/null
+    as forge-node forge hub init --data /var/lib/forge-node --listen 0.0.0.0:7400 --advertise 10.0.2.15 -o json > /dev/null
+    systemctl --quiet enable --now forge-node
+    within 180 curl --insecure --fail https://10.0.2.15:7400/readyz
+    {
+        forge context add hub --url https://10.0.2.15:7400 --ca /var/lib/forge-node/ca.pem --key "$(< /var/lib/forge-node/admin.key)"
+        forge project credits default 1000000
+        forge provider create lab
+        forge project allow default lab
+    } > /dev/null
+    forge agents invite --provider lab --reusable -o id > /etc/forge/token
+    echo 'AGENT_OPTIONS="--drain-timeout 5m --allow-commands default --cpus 2"' >> /etc/default/forge-agent
+    systemctl --quiet enable forge-agent
+    as ben sh -c "$(forge invite ben)"
+    install -o ben -m 600 /etc/forge/token ~ben/token
+}
+
+packaged() {
+    restart_agent
+    check_host "$(main_pid forge-agent)" /var/lib/forge-agent
+    check_limits cpu.max cpuset.cpus memory.max pids.max
+}
+
+# Ubuntu 24.04 lets a program without a profile of its own create a user namespace, but denies it all capabilities there.
+ubuntu() {
+    echo 'profile like-ubuntu /usr/bin/forg* flags=(attach_disconnected,mediate_deleted) {
+        file, network, unix, signal, ptrace, deny capability,
+    }' > like-ubuntu
+    apparmor_parser --replace --skip-cache like-ubuntu
+    trap 'apparmor_parser --remove --skip-cache like-ubuntu' EXIT
+    restart_agent
+    check_host "$(main_pid forge-agent)" /var/lib/forge-agent
+}
+
+only_other_agents() { systemctl stop forge-agent; }
+
+login_shell() {
+    FORGE_AGENT_TOKEN=$(< ~/token) forge agent run --allow-commands default --cpus 2 > ~/agent.log 2>&1 &
+    agent=$!
+    trap 'kill -KILL $agent' EXIT
+    within 180 grep '"ready":true' ~/agent.log
+    check_host $agent ~/.local/state/forge/agents/"$HOSTNAME"/*-1
+}
+
+install_services() {
+    expect 'a service that cannot start says why' "$(forge hub install --name bad --data ~/bad --listen 127.0.0.1:0 \
+        --listen-agents 0.0.0.0:7401 --advertise localhost 2>&1 || true)" 'another process is using this port'
+    expect 'the journal has its level' "$(journalctl --user --priority err --output cat)" 'failed to listen'
+    local line
+    line=$(forge hub install --listen 0.0.0.0:7500 -o json | jq --raw-output .agent_command)
+    ODD='a "b" \ $c %h' sh -c "${line/agent run/agent install} --cpus 2 --secret ODD"
+}
+
+user_service() {
+    check_host "$(main_pid --user "$user_agent")" ~/.local/state/forge/agents/"$HOSTNAME"/*-1
+    # systemd does not delegate cpuset to users.
+    check_limits cpu.max memory.max pids.max
+    expect 'variables reach the service unchanged' "$(run --secret ODD -- sh -c 'printenv ODD | cksum')" \
+        "^$(cksum <<< 'a "b" \ $c %h')$"
+}
+
+both_tasks_run() { pgrep -u forge-agent -fx 'sleep 3500' && pgrep -u anna -fx 'sleep 3500'; }
+
+start_long_tasks() {
+    systemctl start forge-agent
+    for user in root anna; do as $user forge run --detach -o id --name long -- sleep 3500; done
+    within 180 both_tasks_run
+}
+
+# Anna has not logged in since the reboot.
+back_at_work() {
+    within 300 both_tasks_run
+    echo "ok both services are back at work"
+    expect 'the agent has kept its identity' "$(as anna forge agents -o id)" '^a1$'
+    for user in root anna; do as $user forge job cancel long > /dev/null; done
+}
+
+uninstall_services() {
+    forge agent uninstall
+    forge hub uninstall
+    expect 'nothing is left but data' "$(pgrep -u anna -x forge || true; find ~ -name 'forge-*' -o -name '*.token')" '^$'
+}
+
+"$@"
