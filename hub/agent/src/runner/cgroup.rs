@@ -1,120 +1,245 @@
-//! A memory cgroup for each runner, where the agent may create them.
+//! A cgroup for each runner, where the agent may create them. It limits memory, CPU time and the number of processes.
 //!
 //! The kernel then counts all resident memory, and at once. The supervisor samples all the same, for the peak and for swap.
 //!
-//! Source: the Linux kernel's `admin-guide/cgroup-v2.rst` and `admin-guide/cgroup-v1/memory.rst`, and systemd's
+//! Source: the Linux kernel's `admin-guide/cgroup-v2.rst` and `admin-guide/cgroup-v1/`, and systemd's
 //! `CGROUP_DELEGATION.md`.
 
 use super::Limits;
 use super::message::Context;
+use crate::machine::{Finding, tool};
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 use std::time::Duration;
 use std::{fs, io};
 
+const ROOT: &str = "/sys/fs/cgroup";
 const PREFIX: &str = "forge-task-";
 /// Room for the program's code and the files that it is reading, which samples do not count.
 const PAGE_CACHE_BYTES: u64 = 32 << 20;
+/// The kernel's default period for CPU quotas.
+const CPU_PERIOD_US: u64 = 100_000;
+/// Threads count as processes.
+const PROCESSES_PER_CORE_MAX: u64 = 1024;
 /// An empty cgroup of this age has lost its supervisor.
 const STALE_AFTER: Duration = Duration::from_secs(60);
+const SYSTEMCTL_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// The cgroup in which this process can create others.
+static PARENT: LazyLock<io::Result<Cgroup>> = LazyLock::new(claim);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+enum Controller {
+    Memory,
+    Cpu,
+    Pids,
+}
+
+impl Controller {
+    const ALL: [Controller; 3] = [Controller::Memory, Controller::Cpu, Controller::Pids];
+
+    fn name(self) -> &'static str {
+        match self {
+            Controller::Memory => "memory",
+            Controller::Cpu => "cpu",
+            Controller::Pids => "pids",
+        }
+    }
+
+    fn limit_file(self, is_v2: bool) -> &'static str {
+        match (self, is_v2) {
+            (Controller::Memory, true) => "memory.max",
+            (Controller::Memory, false) => "memory.limit_in_bytes",
+            (Controller::Cpu, true) => "cpu.max",
+            (Controller::Cpu, false) => "cpu.cfs_quota_us",
+            (Controller::Pids, _) => "pids.max",
+        }
+    }
+
+    fn limit(self, limits: Limits) -> Option<u64> {
+        match self {
+            Controller::Memory => limits.memory_bytes.map(|bytes| bytes.saturating_add(PAGE_CACHE_BYTES)),
+            Controller::Cpu => limits.cores.map(|cores| u64::from(cores) * CPU_PERIOD_US),
+            Controller::Pids => limits.cores.map(|cores| u64::from(cores) * PROCESSES_PER_CORE_MAX),
+        }
+    }
+}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Cgroup {
-    path: PathBuf,
+    /// In version 2, all controllers have the same folder.
+    folders: BTreeMap<Controller, PathBuf>,
     is_v2: bool,
-    memory_bytes: u64,
 }
 
 /// Returns the cgroup in which this process can create others. The first call finds it.
 pub fn parent() -> Option<&'static Cgroup> {
-    static PARENT: OnceLock<Option<Cgroup>> = OnceLock::new();
-    let find = || {
-        let found =
-            claim().inspect_err(|reason| tracing::info!(%reason, "no cgroup is available; memory limits are sampled"));
-        found.ok().inspect(|parent| tracing::info!(path = %parent.path.display(), "memory limits use cgroups"))
+    PARENT.as_ref().ok()
+}
+
+/// Reports which limits the kernel enforces for the tasks of this process.
+pub fn findings() -> Vec<Finding> {
+    let has_systemd = Path::new("/run/systemd/system").exists();
+    let parent = match &*PARENT {
+        Ok(parent) => parent,
+        Err(reason) => {
+            let summary = format!("memory limits are sampled, and CPU time is not limited: {reason}");
+            let remedy = match has_systemd {
+                true => "install the agent as a service, or start it with `systemd-run --user --scope -p Delegate=yes`",
+                false => "give the agent a writable cgroup of its own, or limit its container as a whole",
+            };
+            return vec![Finding::warning(summary, remedy)];
+        }
     };
-    PARENT.get_or_init(find).as_ref()
+    let missing = Controller::ALL.into_iter().filter(|controller| !parent.folders.contains_key(controller));
+    let missing = Vec::from_iter(missing.map(Controller::name)).join(", ");
+    if missing.is_empty() {
+        return vec![Finding::ok("the kernel limits each task's memory, CPU time and processes")];
+    }
+    let remedy = "set `Delegate=cpu memory pids` in the agent's unit and, for a user service, in `user@.service`";
+    vec![Finding::warning(format!("tasks have cgroups, but not these controllers: {missing}"), remedy)]
 }
 
 fn claim() -> io::Result<Cgroup> {
-    let groups = fs::read_to_string("/proc/self/cgroup")?;
-    let own = |controller| {
-        groups.lines().find_map(|line| line.split_once(':')?.1.strip_prefix(controller)?.strip_prefix(":/"))
-    };
-    let (path, is_v2) = match own("memory") {
-        Some(own) => (Path::new("/sys/fs/cgroup/memory").join(own), false),
-        None => (Path::new("/sys/fs/cgroup").join(own("").ok_or(io::ErrorKind::NotFound)?), true),
-    };
-    if is_v2 {
-        // Only a cgroup without processes can pass a controller on, so the agent moves into a child.
-        if fs::read_to_string(path.join("cgroup.procs"))?.trim() != std::process::id().to_string() {
-            return Err(io::Error::other("the agent shares its cgroup with other processes"));
+    let groups = fs::read_to_string("/proc/self/cgroup").context("find this process's cgroup")?;
+    let mut parent = match own_group(&groups, "") {
+        Some(own) if own_group(&groups, "memory").is_none() => claim_v2(own)?,
+        _ => {
+            let folder = |name| Some(Path::new(ROOT).join(name).join(own_group(&groups, name)?));
+            let folders = Controller::ALL.into_iter().filter_map(|each| Some((each, folder(each.name())?)));
+            Cgroup { folders: folders.collect(), is_v2: false }
         }
-        if !fs::read_to_string(path.join("cgroup.controllers"))?.split_whitespace().any(|name| name == "memory") {
-            return Err(io::Error::other("the memory controller is not delegated to the agent's cgroup"));
-        }
-        fs::create_dir_all(path.join("agent")).context("create a cgroup")?;
-        fs::write(path.join("agent/cgroup.procs"), "0")?;
-        fs::write(path.join("cgroup.subtree_control"), "+memory")?;
+    };
+    parent.distinct_folders().into_iter().for_each(remove_stale);
+    let trial = parent.child();
+    parent.folders.retain(|controller, _| {
+        let folder = &trial.folders[controller];
+        fs::create_dir_all(folder).is_ok() && folder.join(controller.limit_file(trial.is_v2)).exists()
+    });
+    trial.remove();
+    if parent.folders.is_empty() { Err(io::Error::other("this process cannot create cgroups")) } else { Ok(parent) }
+}
+
+/// Returns this process's group in the hierarchy of a controller. That of version 2 has an empty name.
+fn own_group<'g>(groups: &'g str, controller: &str) -> Option<&'g str> {
+    groups.lines().find_map(|line| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+        controllers.split(',').any(|name| name == controller).then_some(group)
+    })
+}
+
+fn claim_v2(own: &str) -> io::Result<Cgroup> {
+    let path = Path::new(ROOT).join(own);
+    let members = fs::read_to_string(path.join("cgroup.procs")).context("read this process's cgroup")?;
+    if members.trim() != std::process::id().to_string() {
+        return Err(io::Error::other("this process shares its cgroup with others"));
     }
-    for entry in fs::read_dir(&path)?.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX))
-    {
-        if entry
-            .metadata()
-            .and_then(|found| found.modified())
-            .is_ok_and(|at| at.elapsed().is_ok_and(|age| age > STALE_AFTER))
-        {
+    check_delegation(own)?;
+    // Only a cgroup without processes can pass a controller on, so the agent moves into a child.
+    fs::create_dir_all(path.join("agent")).context("create a cgroup")?;
+    fs::write(path.join("agent/cgroup.procs"), "0").context("enter a cgroup")?;
+    let enable =
+        |each: &Controller| fs::write(path.join("cgroup.subtree_control"), format!("+{}", each.name())).is_ok();
+    let folders = Controller::ALL.into_iter().filter(enable).map(|each| (each, path.clone())).collect();
+    Ok(Cgroup { folders, is_v2: true })
+}
+
+/// Checks that systemd does not manage the inside of a cgroup. Permissions cannot tell: a user can write to those of all
+/// their units, but unless one is delegated, systemd stops all of it when the kernel kills a task for its memory.
+fn check_delegation(group: &str) -> io::Result<()> {
+    let unit = group.rsplit('/').next().unwrap_or_default();
+    if !unit.ends_with(".service") && !unit.ends_with(".scope") {
+        return Ok(());
+    }
+    let manager = if group.contains("/user@") { "--user" } else { "--system" };
+    let arguments = [manager, "show", "--property=Delegate", "--", unit];
+    match tool::run(tool::command("systemctl").args(arguments), SYSTEMCTL_TIME_MAX) {
+        Ok(output) if output.ends_with("Delegate=yes") => Ok(()),
+        Ok(_) => Err(io::Error::other(format!("{unit} does not have `Delegate=yes`"))),
+        Err(error) => Err(io::Error::other(format!("`systemctl show {unit}` {error}"))),
+    }
+}
+
+fn remove_stale(parent: &Path) {
+    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+        let age = entry.metadata().and_then(|found| found.modified()).ok().and_then(|at| at.elapsed().ok());
+        if entry.file_name().to_string_lossy().starts_with(PREFIX) && age.is_some_and(|age| age > STALE_AFTER) {
             let _ = fs::remove_dir(entry.path());
         }
     }
-    let parent = Cgroup { path, is_v2, memory_bytes: u64::MAX };
-    let trial = parent.child(0);
-    let created = trial.create();
-    trial.remove();
-    created.map(|()| parent)
 }
 
 impl Cgroup {
-    /// Names a cgroup for a runner, if its memory is limited and the agent has cgroups.
+    /// Names a cgroup for a runner, if the agent has a controller for any of its limits.
     pub fn new(limits: Limits) -> Option<Cgroup> {
-        limits.memory_bytes.and_then(|bytes| Some(parent()?.child(bytes)))
+        let mut child = parent()?.child();
+        child.folders.retain(|controller, _| controller.limit(limits).is_some());
+        (!child.folders.is_empty()).then_some(child)
     }
 
-    fn child(&self, memory_bytes: u64) -> Cgroup {
-        Cgroup {
-            path: self.path.join(format!("{PREFIX}{:016x}", rand::random::<u64>())),
-            is_v2: self.is_v2,
-            memory_bytes,
-        }
+    fn child(&self) -> Cgroup {
+        let name = format!("{PREFIX}{:016x}", rand::random::<u64>());
+        let folders = self.folders.iter().map(|(controller, folder)| (*controller, folder.join(&name)));
+        Cgroup { folders: folders.collect(), is_v2: self.is_v2 }
     }
 
-    fn create(&self) -> io::Result<()> {
-        // A runner that was killed leaves its cgroup behind, with its counters.
-        self.remove();
-        fs::create_dir_all(&self.path)?;
-        let limit = self.path.join(if self.is_v2 { "memory.max" } else { "memory.limit_in_bytes" });
-        fs::write(limit, self.memory_bytes.saturating_add(PAGE_CACHE_BYTES).to_string())
+    fn distinct_folders(&self) -> BTreeSet<&Path> {
+        self.folders.values().map(PathBuf::as_path).collect()
     }
 
     /// Creates the cgroup and moves this process, which has a single thread, into it.
-    pub fn enter(&self) -> io::Result<()> {
+    pub fn enter(&self, limits: Limits) -> io::Result<()> {
+        // A runner that was killed leaves its cgroup behind, with its counters.
+        self.remove();
+        for (controller, folder) in &self.folders {
+            fs::create_dir_all(folder).context("create a cgroup")?;
+            let Some(limit) = controller.limit(limits) else { continue };
+            match fs::write(folder.join(controller.limit_file(self.is_v2)), limit.to_string()) {
+                // The kernel rejects a limit above its own or, in version 1, a parent's. The lower one then applies.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+                written => written.context("set a cgroup's limit")?,
+            }
+        }
         // Moving a thread takes no global lock, but only version 1 allows it.
-        let members = self.path.join(if self.is_v2 { "cgroup.procs" } else { "tasks" });
-        self.create().and_then(|()| fs::write(members, "0")).context("enter a cgroup")
+        let members = if self.is_v2 { "cgroup.procs" } else { "tasks" };
+        self.distinct_folders()
+            .iter()
+            .try_for_each(|folder| fs::write(folder.join(members), "0"))
+            .context("enter a cgroup")
     }
 
     /// Returns whether the kernel has been unable to stay within the limit by reclaiming memory.
     pub fn is_out_of_memory(&self) -> bool {
-        let (file, counter) = if self.is_v2 { ("memory.events", "oom ") } else { ("memory.oom_control", "oom_kill ") };
-        let events = fs::read_to_string(self.path.join(file)).unwrap_or_default();
-        events.lines().any(|line| line.strip_prefix(counter).is_some_and(|count| count != "0"))
-// Version 1 also counts kills for which the whole machine was out of memory.
-&& !fs::read_to_string(self.path.join("memory.failcnt")).is_ok_and(|count| count.trim() == "0")
+        let Some(folder) = self.folders.get(&Controller::Memory) else { return false };
+        let has_counted = |file: &str, counter: &str| {
+            let text = fs::read_to_string(folder.join(file)).unwrap_or_default();
+            text.lines().any(|line| line.strip_prefix(counter).is_some_and(|count| count != "0"))
+        };
+        match self.is_v2 {
+            true => has_counted("memory.events", "oom "),
+            // Version 1 also counts kills for which the whole machine was out of memory.
+            false => has_counted("memory.oom_control", "oom_kill ") && has_counted("memory.failcnt", ""),
+        }
     }
 
     /// Removes the cgroup if it is empty.
     pub fn remove(&self) {
-        let _ = fs::remove_dir(&self.path);
+        for folder in self.distinct_folders() {
+            let _ = fs::remove_dir(folder);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn controllers_that_share_a_hierarchy_are_found() {
+        let groups = "4:cpuset:/\n3:cpu,cpuacct:/batch/7\n0::/user.slice\n";
+        let found = ["cpu", "", "pids"].map(|controller| own_group(groups, controller));
+        assert_eq!(found, [Some("batch/7"), Some("user.slice"), None]);
     }
 }

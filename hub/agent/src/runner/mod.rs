@@ -37,6 +37,7 @@ mod usage;
 mod worker;
 mod workspace;
 
+pub use cgroup::findings as cgroup_findings;
 pub(crate) use input_space::InputSpace;
 pub use launch::{LOG, STDOUT, Sandbox};
 pub(crate) use message::{End, Mount, NOBODY, Report, USER, Usage};

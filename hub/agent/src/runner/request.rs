@@ -61,6 +61,8 @@ impl Isolation {
 /// What a task may use, together with all its descendants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Limits {
+    /// CPU time per second. The number of processes is limited in proportion. Both need a cgroup.
+    pub cores: Option<u32>,
     /// Anonymous memory, resident or swapped.
     pub memory_bytes: Option<u64>,
     /// The size of the scratch directory, not counting inputs.
@@ -76,6 +78,7 @@ impl Limits {
     pub fn new(reserved: Resources, time: Duration) -> Limits {
         let limit = |bytes: u64| (bytes > 0).then_some(bytes);
         Limits {
+            cores: (reserved.cores > 0).then_some(reserved.cores),
             memory_bytes: limit(reserved.memory_bytes),
             scratch_bytes: limit(reserved.scratch_bytes),
             time,

@@ -13,5 +13,7 @@ mod netcdf4;
 mod python;
 #[cfg(target_os = "linux")]
 mod runner;
+#[cfg(target_os = "linux")]
+mod shares;
 
 const RUNNER: &str = env!("CARGO_BIN_EXE_forge-runner");

@@ -15,7 +15,8 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 const WAIT: Duration = Duration::from_secs(120);
-const UNLIMITED: Limits = Limits { memory_bytes: None, scratch_bytes: None, time: WAIT, grace_period: Duration::ZERO };
+const UNLIMITED: Limits =
+    Limits { cores: None, memory_bytes: None, scratch_bytes: None, time: WAIT, grace_period: Duration::ZERO };
 
 pub static SANDBOXES: LazyLock<Vec<Sandbox>> = LazyLock::new(|| {
     let works = |sandbox: &Sandbox| {

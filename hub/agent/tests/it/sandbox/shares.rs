@@ -1,0 +1,34 @@
+//! A task gets its share of the machine, and no more.
+
+use super::job::{Job, script};
+use super::runner::SANDBOXES;
+use forge_adapters::command::Outcome;
+use rustix::fs::{Access, access};
+
+/// Returns whether this process can use a controller. That takes version 1, because a test has no cgroup to itself.
+fn has_controller(name: &str) -> bool {
+    let is_writable = access(format!("/sys/fs/cgroup/{name}/tasks"), Access::WRITE_OK).is_ok();
+    if !is_writable {
+        eprintln!("SKIPPED: no writable `{name}` cgroup; tests/hosts checks this limit");
+    }
+    is_writable
+}
+
+#[test]
+fn a_task_gets_the_cpu_time_of_its_cores() {
+    if has_controller("cpu") {
+        let spin = "for n in 1 2 3 4; do timeout 2 sh -c 'while :; do :; done' & done; wait";
+        let result = Job::new(&SANDBOXES[0], script(spin), &[]).run(0).result;
+        assert!(result.cpu_ms <= result.duration_ms + 250, "{result:?}");
+    }
+}
+
+#[test]
+fn a_task_cannot_start_threads_without_end() {
+    if has_controller("pids") {
+        let start =
+            "import threading as t; [t.Thread(target=t.Event().wait, daemon=True).start() for _ in range(1100)]";
+        let ended = Job::new(&SANDBOXES[0], script(&format!("python3 -c '{start}'")), &[]).run(0);
+        assert!(ended.stderr.contains("can't start new thread"), "{ended:?}");
+    }
+}
