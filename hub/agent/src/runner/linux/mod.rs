@@ -23,6 +23,8 @@ const DEVICES: [&str; 5] = ["/dev/full", "/dev/null", "/dev/random", "/dev/urand
 const SHARED_MEMORY: &str = "/dev/shm";
 /// What a task may read of `/proc` outside a PID namespace, where the rest would expose the user's other processes.
 const PROC_FILES: [&str; 3] = ["/proc/cpuinfo", "/proc/meminfo", "/proc/stat"];
+/// The default of `nice`, which gives a task a tenth of a core that it has to share.
+const NICENESS: i32 = 10;
 /// The newest Landlock version that the rules were written for. An older kernel enforces the part that it knows.
 const LANDLOCK: ABI = ABI::V6;
 
@@ -77,6 +79,11 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
     if isolation == Isolation::Host {
         return std::env::set_current_dir(WORK).context("enter the scratch directory").and_then(|()| adopt_task());
     }
+    if isolation.has_namespaces() {
+        // A process group spans PID namespaces, so `kill(0, SIGSTOP)` would otherwise reach the supervisor.
+        process::setsid().context("start a session")?;
+    }
+    lower_priority();
     process::umask(Mode::from_raw_mode(0o022));
     let is_root = process::geteuid().is_root();
     if is_root {
@@ -106,10 +113,7 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
     process::set_dumpable_behavior(DumpableBehavior::NotDumpable).context("protect the runner's memory")?;
     // A change of user clears the death signal, so it is set afterwards.
     adopt_task()?;
-    if isolation.has_namespaces() {
-        // A process group spans PID namespaces, so `kill(0, SIGSTOP)` would otherwise reach the supervisor.
-        process::setsid().context("start a session")?;
-    }
+
     if isolation.has_seccomp() {
         let has_sockets = has_loopback || profile.commands.is_some() && !is_offline;
         let allowed = seccomp::Allowed {
@@ -121,6 +125,8 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
                 _ => seccomp::Permissions::Denied,
             },
             setgid: may_set_group,
+            // Programs such as `mpirun` assume that the machine is theirs, so they would all choose its first cores.
+            pinning: has_all_cores(profile),
             internet_sockets: has_sockets,
             // Outside a mount namespace, these would reach the machine's services, such as Docker and systemd.
             unix_sockets: has_sockets && isolation.has_namespaces(),
@@ -129,6 +135,18 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
         seccomp::apply(allowed).context("install the seccomp filter")?;
     }
     Ok(())
+}
+
+/// Lets the machine's own users go first, for the disk as well as for the cores.
+fn lower_priority() {
+    let _ = process::nice(NICENESS);
+    // Without a CPU cgroup, the kernel divides time among sessions first. Source: sched(7), "The autogroup feature".
+    let _ = fs::write("/proc/self/autogroup", NICENESS.to_string());
+}
+
+fn has_all_cores(profile: &Profile) -> bool {
+    let available = thread::sched_getaffinity(None).map_or(u32::MAX, |cores| cores.count());
+    profile.limits.cores.is_some_and(|cores| cores >= available)
 }
 
 /// Returns whether `chmod` may set the setgid bit: if no file outlasts the task where others can reach it, or if a

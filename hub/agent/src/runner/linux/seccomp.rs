@@ -15,6 +15,8 @@ pub struct Allowed {
     pub permissions: Permissions,
     /// Setting the setgid bit with `chmod`. A filter cannot tell a program from a folder, where the bit is harmless.
     pub setgid: bool,
+    /// Binding to particular cores. Otherwise that reports success, but has no effect.
+    pub pinning: bool,
     pub internet_sockets: bool,
     pub unix_sockets: bool,
     /// Signalling the confined process and changing its scheduling, which the next task would inherit.
@@ -133,6 +135,9 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
         rules.extend(always(&[libc::SYS_truncate]));
         let calls = PERMISSIONS.iter().map(|(call, _)| (*call, Vec::new())).collect();
         deny(calls, if allowed.permissions == Permissions::Ignored { 0 } else { libc::EPERM })?;
+    }
+    if !allowed.pinning {
+        deny(always(&[libc::SYS_sched_setaffinity]), 0)?;
     }
     if allowed.internet_sockets {
         let families = [libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK].into_iter();

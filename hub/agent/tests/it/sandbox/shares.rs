@@ -32,3 +32,23 @@ fn a_task_cannot_start_threads_without_end() {
         assert!(ended.stderr.contains("can't start new thread"), "{ended:?}");
     }
 }
+
+#[test]
+fn only_a_task_with_all_cores_can_pin_itself() {
+    let available = rustix::thread::sched_getaffinity(None).expect("read the affinity").count();
+    let pin = "import os; os.sched_setaffinity(0, [min(os.sched_getaffinity(0))]); print(len(os.sched_getaffinity(0)))";
+    for sandbox in SANDBOXES.iter().filter(|sandbox| sandbox.isolation().has_seccomp()) {
+        let mut job = Job::new(sandbox, script(&format!("python3 -c '{pin}'")), &[]);
+        assert_eq!(job.run(0).stdout, format!("{available}\n"), "{sandbox:?}");
+        job.resources.cores = available;
+        assert_eq!(job.run(1).stdout, "1\n", "{sandbox:?}");
+    }
+}
+
+#[test]
+fn a_task_has_a_lower_priority_than_its_agent() {
+    let own = rustix::process::getpriority_process(None).expect("read the priority");
+    for sandbox in &*SANDBOXES {
+        assert_eq!(Job::new(sandbox, script("nice"), &[]).run(0).stdout, format!("{}\n", 19.min(own + 10)));
+    }
+}
