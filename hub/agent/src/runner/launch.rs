@@ -70,7 +70,7 @@ impl Sandbox {
 
     /// Runs a task in `scratch` and returns its exit code. None of its processes is left when this returns.
     ///
-    /// `tick` is called every few milliseconds, and stops the task by returning an error.
+    /// `tick` is called several times per second, and stops the task by returning an error.
     ///
     /// # Errors
     /// The error from `tick`, or one of these codes:

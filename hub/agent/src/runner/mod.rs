@@ -22,6 +22,7 @@ mod launch;
 pub(crate) mod layers;
 mod message;
 pub(crate) mod netcdf4;
+mod pace;
 #[cfg_attr(target_os = "linux", path = "linux/mod.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "portable.rs")]
 mod platform;

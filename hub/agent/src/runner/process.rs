@@ -2,6 +2,7 @@
 
 use super::SUPERVISE;
 use super::message::{self, NOBODY, Order, Profile, Ready, Report, Status};
+use super::pace::Pace;
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 use rustix::fs::{OFlags, fcntl_setfl};
@@ -16,8 +17,6 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-/// How often [`Observer::tick`] is called at least.
-pub const TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a supervisor may take to kill its descendants.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 const READ_BYTES: usize = 64 << 10;
@@ -26,7 +25,7 @@ const FINAL_READS_MAX: usize = 256;
 
 /// Follows a running task. An error from either method stops the task.
 pub trait Observer {
-    /// Is called every few milliseconds.
+    /// Is called several times per second.
     fn tick(&mut self) -> Result<(), Stop>;
 
     /// Once the task has to stop in an orderly way, returns how much of its grace period it can have at most.
@@ -57,6 +56,8 @@ pub struct Runner {
     is_reaped: bool,
     /// Whether the supervisor has been asked to stop its task. It then takes no other.
     is_terminating: bool,
+    /// How often [`Observer::tick`] is called at least.
+    pub pace: Pace,
 }
 
 impl Runner {
@@ -100,7 +101,15 @@ impl Runner {
         let mut command = Command::new(program);
         command.arg0("forge-runner").arg(SUPERVISE).env_clear().current_dir(base);
         let process = command.stdin(OwnedFd::from(theirs)).stdout(stdout).stderr(stderr).spawn()?;
-        Ok(Runner { process, socket, pipes, buffer: vec![0; READ_BYTES], is_reaped: false, is_terminating: false })
+        Ok(Runner {
+            process,
+            socket,
+            pipes,
+            buffer: vec![0; READ_BYTES],
+            is_reaped: false,
+            is_terminating: false,
+            pace: Pace::start(),
+        })
     }
 
     /// Whether the runner accepts another task.
@@ -132,6 +141,7 @@ impl Runner {
     }
 
     fn exchange(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
+        self.pace.note_activity();
         message::send(&self.socket, order).map_err(lost)?;
         while !self.poll(observer)? {
             if let Some(time_max) = observer.stop_within() {
@@ -171,7 +181,7 @@ impl Runner {
 
     /// Waits for one tick at most, and returns whether the supervisor has sent a message or exited.
     fn poll(&mut self, observer: &mut dyn Observer) -> Result<bool, Stop> {
-        let has_input = message::await_input(&Vec::from_iter(self.sources()), TICK_INTERVAL).map_err(lost)?;
+        let has_input = message::await_input(&Vec::from_iter(self.sources()), self.pace.interval()).map_err(lost)?;
         if !has_input[0] {
             self.read_pipes(&has_input[1..], observer)?;
             observer.tick()?;

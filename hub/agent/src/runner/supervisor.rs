@@ -3,6 +3,7 @@
 use super::cgroup::Cgroup;
 use super::held::{Held, HeldMemory};
 use super::message::{self, Context, End, HOME, Order, Profile, Ready, Report, Request, Status, TMP, Usage, WORK};
+use super::pace::{ACTIVITY_BYTES_MIN, INTERVAL_MIN, Pace};
 use super::{CONFINE, platform, usage};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, setsid, wait, waitpid};
 use std::io;
@@ -14,13 +15,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// The interval between memory samples. A sample would add noticeably to the cost of a shorter task.
-const INTERVAL: Duration = Duration::from_millis(20);
-/// The interval grows to this multiple of what a sample takes, but not beyond [`SLOW_INTERVAL_MAX`].
+/// The interval between memory samples grows to this multiple of what a sample takes, but not beyond [`SLOW_INTERVAL_MAX`].
 const SAMPLE_COST_FACTOR: u32 = 20;
 const SLOW_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// Scratch space is measured less often, because it takes a walk of the directory.
 const SCRATCH_INTERVAL: Duration = Duration::from_millis(200);
+/// Replaces [`SCRATCH_INTERVAL`] while neither the task's memory nor the free disk space changes.
+const QUIET_SCRATCH_INTERVAL: Duration = Duration::from_secs(3);
 /// How long the confined process may take to finish a report that it has begun to send.
 const REPORT_DEADLINE: Duration = Duration::from_secs(1);
 const FIRST_INHERITED_FD: i32 = 3;
@@ -45,7 +46,7 @@ pub fn main() -> io::Result<()> {
 
 /// Returns how long to wait after a sample that took `cost`.
 pub fn sample_interval(cost: Duration) -> Duration {
-    (cost * SAMPLE_COST_FACTOR).clamp(INTERVAL, SLOW_INTERVAL_MAX)
+    (cost * SAMPLE_COST_FACTOR).clamp(INTERVAL_MIN, SLOW_INTERVAL_MAX)
 }
 
 /// The confined process.
@@ -177,10 +178,17 @@ impl Confined {
         // A worker's files are checked with each sample if that is cheap, so that the call that wrote them is blamed.
         let scratch_interval = if order.is_worker { Duration::ZERO } else { SCRATCH_INTERVAL };
         let mut scratch_due = start + scratch_interval;
-        let mut interval = INTERVAL;
+        let mut last_walk = start;
+        let mut free_bytes_at_walk = self.free_bytes;
+        let mut interval = INTERVAL_MIN;
+        let mut pace = Pace::start();
         let mut held_memory = HeldMemory::default();
         loop {
-            let timeout = if order.is_worker && self.stopping.is_none() { SLOW_INTERVAL_MAX } else { interval };
+            let timeout = match self.stopping {
+                Some(_) => interval,
+                None if order.is_worker => SLOW_INTERVAL_MAX,
+                None => interval.max(pace.interval()).min(limits.time.saturating_sub(start.elapsed())),
+            };
             let has_input = message::await_input(&[agent.as_fd(), self.socket.as_fd()], timeout)?;
             let request = has_input[0]
                 .then(|| message::receive(agent))
@@ -199,6 +207,7 @@ impl Confined {
             *peak_memory_bytes =
                 usage::peak_memory_bytes(*peak_memory_bytes, has_shared_memory.then_some(self.pid), held_memory);
             interval = sample_interval(sampled.elapsed());
+            pace.note_memory(*peak_memory_bytes);
             if limits.memory_bytes.is_some_and(|limit| *peak_memory_bytes > limit) || self.is_out_of_memory() {
                 return Ok(Report::new(End::MemoryExceeded, false));
             }
@@ -209,7 +218,11 @@ impl Confined {
                 return Ok(Report::new(End::Signalled(Signal::KILL.as_raw()), false));
             }
             let walked = Instant::now();
-            if walked > scratch_due {
+            let is_quiet =
+                || pace.is_slowest() && usage::free_bytes().abs_diff(free_bytes_at_walk) < ACTIVITY_BYTES_MIN;
+            if walked > scratch_due && (walked > last_walk + QUIET_SCRATCH_INTERVAL || !is_quiet()) {
+                last_walk = walked;
+                free_bytes_at_walk = usage::free_bytes();
                 let held = Held::scan(
                     usage::descendants().into_iter().filter(|pid| *pid != self.pid),
                     &self.profile.input_inodes,

@@ -4,7 +4,8 @@
 //! memory and scratch space, but samples at the full rate only because the agent asks it to while it waits for a reply.
 
 use super::message::{self, End, Order, Status, Usage};
-use super::process::{Observer, Runner, TICK_INTERVAL, lost, unavailable};
+use super::pace::INTERVAL_MIN;
+use super::process::{Observer, Runner, lost, unavailable};
 use super::request::{Action, ProcessSpec};
 use super::supervisor::sample_interval;
 use super::workspace::Workspace;
@@ -43,6 +44,7 @@ pub struct Worker {
     pub is_interrupted: bool,
     /// Since the last call of [`Worker::take_usage`].
     usage: Usage,
+    /// When the next sample is due at the fastest pace.
     measure_at: Instant,
     /// When the agent last attended to the program. The time since then does not count towards `measure_at`.
     attended: Instant,
@@ -91,6 +93,7 @@ impl Worker {
     /// # Errors
     /// See [`Halt`].
     pub fn send(&mut self, mut bytes: &[u8], deadline: Instant, observer: &mut dyn Observer) -> Result<(), Halt> {
+        self.runner.pace.note_activity();
         while let Some(channel) = self.channel.as_mut().filter(|_| !bytes.is_empty() && self.end.is_none()) {
             match channel.write(bytes) {
                 Ok(count) => bytes = &bytes[count..],
@@ -125,7 +128,7 @@ impl Worker {
         }
     }
 
-    /// Waits a few milliseconds at most, and returns whether the channel is ready for `events`.
+    /// Waits for one tick at most, and returns whether the channel is ready for `events`.
     fn wait(&mut self, events: PollFlags, deadline: Instant, observer: &mut dyn Observer) -> Result<bool, Halt> {
         observer.tick()?;
         let now = Instant::now();
@@ -137,7 +140,8 @@ impl Worker {
         if let Some(time_max) = observer.stop_within() {
             return Err(Halt::Ended(self.terminate(time_max, observer)?));
         }
-        if now >= self.measure_at {
+        let interval = self.runner.pace.interval();
+        if now + INTERVAL_MIN >= self.measure_at + interval {
             self.measure(observer)?;
         }
         if self.end.is_some() {
@@ -145,8 +149,11 @@ impl Worker {
         }
         let mut sources = Vec::from_iter(self.runner.sources().map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
         sources.extend(self.channel.iter().map(|channel| PollFd::new(channel, events)));
-        let mut is_ready = message::await_events(sources, TICK_INTERVAL).map_err(lost)?;
+        let mut is_ready = message::await_events(sources, interval.min(deadline - now)).map_err(lost)?;
         let is_channel_ready = self.channel.is_some() && is_ready.pop() == Some(true);
+        if is_channel_ready {
+            self.runner.pace.note_activity();
+        }
         self.runner.read_pipes(&is_ready[1..], observer)?;
         if is_ready[0] {
             self.receive_status(observer)?;
@@ -194,6 +201,7 @@ impl Worker {
                 Usage { cpu_time: report.cpu_time, peak_memory_bytes: report.peak_memory_bytes }
             }
         };
+        self.runner.pace.note_memory(usage.peak_memory_bytes);
         self.usage.add(usage);
         Ok(())
     }

@@ -52,3 +52,17 @@ fn a_task_has_a_lower_priority_than_its_agent() {
         assert_eq!(Job::new(sandbox, script("nice"), &[]).run(0).stdout, format!("{}\n", 19.min(own + 10)));
     }
 }
+
+#[test]
+fn limits_hold_for_a_task_that_has_been_quiet() {
+    // This stays below the cgroup's ceiling, so only a sample can notice it.
+    let allocate = "python3 -c 'import time; held = b\"x\" * (70 << 20); time.sleep(100)'";
+    let write = "for n in 1 2 3; do head -c 3000000 /dev/zero > $n; done; sleep 100";
+    for (excess, outcome) in [(allocate, Outcome::OutOfMemory), (write, Outcome::OutOfDisk)] {
+        let mut job = Job::new(&SANDBOXES[0], script(&format!("sleep 3; {excess}; echo unnoticed")), &[]);
+        job.resources.memory_bytes = 64 << 20;
+        job.resources.scratch_bytes = 4 << 20;
+        let ended = job.run(0);
+        assert!(ended.result.outcome == outcome && ended.stdout.is_empty(), "{ended:?}");
+    }
+}
