@@ -55,7 +55,7 @@ def first_page(page, hub, monitor, screenshots):
         anna, ben, chris = (Person(name, hub.forge, hub.directory, cleanup) for name in ("anna", "ben", "chris"))
         agent = anna.start("forge hub start --listen 127.0.0.1:0 --data hub")["agent_command"]
         for host, offer in [("node1", "--cpus 16 --memory 64GiB --gpu none"), ("gpu-box", "--cpus 8 --memory 32GiB --gpu a100:2:80GiB")]:
-            anna.start(f"{agent} --allow-unconfined --hostname {host} --data {host} {offer}")
+            anna.start(f"{agent} --sandbox auto --hostname {host} --data {host} {offer}")
         ben.run(anna.run("forge invite ben"))
         chris.run(anna.run("forge invite chris"))
         ben.run("forge run --name warm-up --each n=1,2 -- seq 1000")

@@ -5,7 +5,7 @@
 //! hub recover [--force] --data DIR      recovers a stopped node; prints {"Ok": REMOVED NODES} or {"Err": MESSAGE}
 //! agent run --slots SLOTS --data DIR    runs an agent; prints {"agent"} once its first session is up
 //! ```
-//! Before `--data`, an agent accepts `--allow-commands PROJECT`, followed by `--allow-network` or `--allow-unconfined`.
+//! Before `--data`, an agent accepts `--allow-commands PROJECT`, optionally followed by `--allow-network`.
 //! Writing `drain` to stdin triggers a graceful shutdown.
 //! `FORGE_TEST_LOG` is the log filter for stderr, with the same syntax as `FORGE_LOG`.
 
@@ -106,11 +106,13 @@ async fn agent(dir: &Path, slots: u32, flags: &[&str]) -> anyhow::Result<ExitCod
             volumes: Vec::new(),
             projects: vec![project.to_string()],
             network: terms.contains(&"--allow-network"),
-            unconfined: terms.contains(&"--allow-unconfined"),
+            unconfined: false,
         },
         _ => bail!("unknown flags: {flags:?}"),
     };
-    let config = AgentConfig { slots, commands, checkpoint_interval: CHECKPOINT_INTERVAL, ..AgentConfig::new(dir) };
+    let sandbox = forge_agent::runner::SandboxMode::Auto;
+    let config =
+        AgentConfig { slots, commands, sandbox, checkpoint_interval: CHECKPOINT_INTERVAL, ..AgentConfig::new(dir) };
     let agent = forge_agent::Fleet::default().start(config).await?;
     let mut line = first_line();
     let ready = tokio::select! {

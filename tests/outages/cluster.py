@@ -144,7 +144,7 @@ class Cluster:
 
     def _add_agent(self, name):
         token = self.forge("agents invite --provider owner --anchor -o id")
-        options = f"--data {name} --token {token} --cpus 8 --memory 8GiB --allow-commands default --allow-unconfined"
+        options = f"--data {name} --token {token} --cpus 8 --memory 8GiB --allow-commands default --sandbox auto"
         paths = [f"--python={sys.executable}", f"--volume=shared={os.path.abspath('shared')}:rw"]
         self.spawn(name, "agent", [FORGE, "agent", "run", "--region", name, *options.split(), *paths])
         wait_for(f"{name} to start", Path(f"{name}.out").read_text)

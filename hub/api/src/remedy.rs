@@ -349,7 +349,7 @@ impl From<Remedy> for Suggestion {
                 let project = shell_word(&project);
                 row!(
                     "start an agent that accepts them, unconfined if it has no sandbox",
-                    "forge agent run --allow-commands {project} [--allow-unconfined]"
+                    "forge agent run --allow-commands {project} [--sandbox auto]"
                 )
             }
             ProvideSecret(name) => {

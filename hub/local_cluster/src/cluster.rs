@@ -343,7 +343,7 @@ impl LocalCluster {
         let mut arguments = vec!["agent", "run", "--slots", &slots];
         if let Some(project) = &project {
             self.client()?.allow_provider(project, &provider).await?;
-            arguments.extend(["--allow-commands", project, "--allow-network", "--allow-unconfined"]);
+            arguments.extend(["--allow-commands", project, "--allow-network", "--sandbox=auto"]);
         }
         arguments.extend(["--data", utf8(&directory)?]);
         arguments.extend(options.is_dishonest.then_some("--lie"));

@@ -133,7 +133,7 @@ class LocalClient(Client):
     _pins_packages = False
 
     def __init__(self, options: list[str], data: str | os.PathLike[str] | None, isolate: bool) -> None:
-        self._process = _Process(options if isolate else [*options, "--no-python-sandbox"], data)
+        self._process = _Process([*options, "--sandbox=auto" if isolate else "--sandbox=off"], data)
         self._host = None if isolate else Host(self._process.environment)
         try:
             ready = self._process.ready()
@@ -200,8 +200,8 @@ def local(
     secrets : sequence of str
         Environment variables of this process, or ``NAME=@FILE``, to provide to the jobs that ask for them.
     isolate : bool
-        Run functions in a sandbox, as a cluster would, to check that they name all their `inputs` and `outputs`.
-        Programs always run in one.
+        Run functions and programs in a sandbox, as a cluster would, to check that they name all their `inputs` and
+        `outputs`.
 
     Examples
     --------
@@ -209,6 +209,6 @@ def local(
     ...     hub.map(abs, [-1, -2])
     [1, 2]
     """
-    options = [f"--agents={agents}", f"--nodes={nodes}", "--allow-unconfined", f"--python={sys.executable}"]
+    options = [f"--agents={agents}", f"--nodes={nodes}", f"--python={sys.executable}"]
     options += [f"--secret={secret}" for secret in secrets]
     return LocalClient(options + ([] if slots is None else [f"--slots={slots}"]), data, isolate)

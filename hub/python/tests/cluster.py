@@ -48,7 +48,7 @@ class Cluster:
         provider = self._post("/v1/providers", name="tests")["id"]
         self._admin.request("PUT", f"/v1/projects/{project}/providers/{provider}")
         token = self._post("/v1/agents/enrolments", provider=provider, anchor=True)["token"]
-        consent = [f"--allow-commands={project}", "--allow-unconfined", f"--python={sys.executable}"]
+        consent = [f"--allow-commands={project}", "--sandbox=auto", f"--python={sys.executable}"]
         self._spawn(
             "agent", "agent", "run", f"--data={self._folder / 'agent'}", f"--token={token}", "--slots=2", *consent
         )

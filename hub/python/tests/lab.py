@@ -36,7 +36,7 @@ class Lab(contextlib.ExitStack):
             "XDG_CACHE_HOME": str(folder / "cache"),
         }
         line = json.loads(self.start("forge hub start --listen 127.0.0.1:0 -o json").readline())["agent_command"]
-        options += f" --data {folder}/agent --slots 2 --allow-unconfined"
+        options += f" --data {folder}/agent --slots 2 --sandbox auto"
         assert self.start(f"{wrapper} env {line} {options}").readline()
         self.variables["PYTHONPATH"] = str(Path(forge_hub.__file__).parent.parent)
         self.software: list[str] = json.loads(self.sh("forge agents -o json"))["data"][0]["software"]

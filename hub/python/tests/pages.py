@@ -155,7 +155,7 @@ class Reader:
         if script.split()[:2] == ["forge", "dev"]:
             # The reader leaves this running in another terminal. Its banner appears when it is ready.
             log = shlex.quote(str(self.scripts / "dev.log"))
-            self.run(language, f"{script} --listen 127.0.0.1:0 --allow-unconfined > {log} 2>&1 &")
+            self.run(language, f"{script} --listen 127.0.0.1:0 --sandbox auto > {log} 2>&1 &")
             script = f"cat {log}"
             self.check(language, script, "Next: …", "eventually")
         expected = int(directive.removeprefix("exit ")) if directive.startswith("exit") else 0

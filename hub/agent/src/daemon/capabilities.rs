@@ -23,18 +23,21 @@ pub(crate) fn kinds_without_fma(config: &AgentConfig) -> Option<Vec<String>> {
 
 /// Detects the capabilities and merges in those that the operator configured.
 pub fn detect(config: &AgentConfig) -> Capabilities {
-    let isolation = config
-        .task_sandbox()
-        .map(|sandbox| if config.skips_python_sandbox { Isolation::Host } else { sandbox.isolation() });
+    let isolation = config.task_sandbox().map(|sandbox| sandbox.isolation());
     let sandbox = isolation.map(|isolation| isolation.name().into());
     let commands = offered_commands(
-        &CommandConsent { secrets: config.secrets.names(), volumes: config.volumes.names(), ..config.commands.clone() },
+        &CommandConsent {
+            secrets: config.secrets.names(),
+            volumes: config.volumes.names(),
+            unconfined: config.sandbox.allows_unconfined(),
+            ..config.commands.clone()
+        },
         isolation,
     );
     let mut for_tasks = Vec::new();
     if let Some(sandbox) = config.task_sandbox().filter(|_| !commands.projects.is_empty()) {
         for_tasks.extend(interpreters::software(&config.pythons));
-        for_tasks.extend(environments::capabilities(sandbox.isolation(), !config.launcher.is_empty()));
+        for_tasks.extend(environments::capabilities(sandbox.for_software().isolation(), !config.launcher.is_empty()));
     }
     Capabilities {
         host: config.host.clone(),
@@ -75,7 +78,7 @@ fn offered_commands(allowed: &CommandConsent, isolation: Option<Isolation>) -> C
     } else {
         tracing::warn!(
             isolation,
-            "this agent accepts no commands, because this machine cannot confine them; pass --allow-unconfined to run \
+            "this agent accepts no commands, because this machine cannot confine them; pass --sandbox auto to run \
              them anyway"
         );
         return CommandConsent::default();

@@ -5,7 +5,7 @@ use crate::executors::gpus::Inventory;
 use crate::executors::python::interpreters::Python;
 use crate::executors::{Registry, TaskConfig};
 use crate::machine;
-use crate::runner::{self, Isolation, Sandbox};
+use crate::runner::{self, Sandbox, SandboxMode};
 use forge_event::CommandConsent;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,15 +30,11 @@ pub struct AgentConfig {
     pub cache_bytes_max: u64,
     /// The kinds of job to accept; empty means all.
     pub kinds: Vec<String>,
-    /// Whose commands to run. With `unconfined`, they run even if this machine cannot confine them.
+    /// Whose commands to run. The agent sets `unconfined` itself.
     pub commands: CommandConsent,
     /// Words to put before every command, such as `apptainer exec image.sif`.
     pub launcher: Vec<String>,
-    /// Whether commands run at [`Isolation::Process`] whatever this machine supports,
-    /// which a container runtime as the launcher needs. They are then unconfined, so `commands` must allow that.
-    pub skips_command_sandbox: bool,
-    /// Whether Python functions run at [`Isolation::Host`], which suits only an agent whose owner is its only client.
-    pub skips_python_sandbox: bool,
+    pub sandbox: SandboxMode,
     /// The interpreters for Python functions, which need the same consent as commands; empty means those on the `PATH`.
     pub pythons: Vec<Python>,
     /// Region that jobs can require; may be empty.
@@ -74,8 +70,7 @@ impl AgentConfig {
             kinds: Vec::new(),
             commands: CommandConsent::default(),
             launcher: Vec::new(),
-            skips_command_sandbox: false,
-            skips_python_sandbox: false,
+            sandbox: SandboxMode::Required,
             pythons: Vec::new(),
             region: String::new(),
             gpus: Arc::default(),
@@ -101,14 +96,13 @@ impl AgentConfig {
             volumes: self.volumes.clone(),
             launcher: self.launcher.clone(),
             pythons: self.pythons.clone(),
-            skips_python_sandbox: self.skips_python_sandbox,
         }
     }
 
     /// Returns the sandbox in which the agent runs commands and Python calls, if it has one.
     pub(crate) fn task_sandbox(&self) -> Option<Sandbox> {
         let strongest = runner::sandbox(&std::env::temp_dir()).ok()?;
-        Some(strongest.at(if self.skips_command_sandbox { Isolation::Process } else { strongest.isolation() }))
+        Some(self.sandbox.select(strongest))
     }
 
     /// Returns the part of the disk space that caches inputs. The rest is scratch space.

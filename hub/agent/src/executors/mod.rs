@@ -57,7 +57,6 @@ pub struct TaskConfig {
     pub(crate) volumes: Volumes,
     pub(crate) launcher: Vec<String>,
     pub(crate) pythons: Vec<Python>,
-    pub(crate) skips_python_sandbox: bool,
 }
 
 /// Adds the executors of the [`TASK_KINDS`] to an agent's registry, unless that has its own. They have no kernel,

@@ -34,17 +34,24 @@ const CRASHES: [(Signal, &str); 7] = [
 pub struct Sandbox {
     program: PathBuf,
     isolation: Isolation,
+    /// The level with which the sandbox was created.
+    strongest: Isolation,
 }
 
 impl Sandbox {
     /// `program` is an executable that calls [`init`](super::init). See also [`sandbox`](super::sandbox).
     pub fn new(program: impl Into<PathBuf>, isolation: Isolation) -> Sandbox {
-        Sandbox { program: program.into(), isolation }
+        Sandbox { program: program.into(), isolation, strongest: isolation }
     }
 
     /// Returns a sandbox with the same runner and another level.
     pub fn at(&self, isolation: Isolation) -> Sandbox {
-        Sandbox::new(&self.program, isolation)
+        Sandbox { isolation, ..self.clone() }
+    }
+
+    /// Returns the sandbox for installers, and for tasks that bring their own software. Neither can do without one.
+    pub fn for_software(&self) -> Sandbox {
+        self.at(if self.isolation == Isolation::Host { self.strongest } else { self.isolation })
     }
 
     pub(super) fn program(&self) -> &Path {

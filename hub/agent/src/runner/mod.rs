@@ -16,11 +16,13 @@
 
 mod cgroup;
 mod confined;
+mod container;
 mod held;
 mod input_space;
 mod launch;
 pub(crate) mod layers;
 mod message;
+mod mode;
 pub(crate) mod netcdf4;
 mod pace;
 #[cfg_attr(target_os = "linux", path = "linux/mod.rs")]
@@ -42,6 +44,7 @@ pub use cgroup::findings as cgroup_findings;
 pub(crate) use input_space::InputSpace;
 pub use launch::{LOG, STDOUT, Sandbox};
 pub(crate) use message::{End, Mount, NOBODY, Report, USER, Usage};
+pub use mode::{SandboxMode, findings as sandbox_findings};
 pub(crate) use process::{Observer, killed};
 pub use readable::{grant, hide};
 pub(crate) use request::on_path;
@@ -60,6 +63,8 @@ use std::sync::OnceLock;
 /// The argument of a supervisor and of a confined process.
 const SUPERVISE: &str = "--runner-supervise";
 const CONFINE: &str = "--runner-confine";
+
+const NO_PROGRAM: &str = "the program does not call `forge_agent::runner::init`";
 
 /// An executable whose `main` calls [`init`].
 static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
@@ -87,32 +92,30 @@ pub fn use_program(path: impl Into<PathBuf>) {
 /// # Errors
 /// Fails with `sandbox-unavailable` if no level works.
 pub fn sandbox(folder: &Path) -> Result<&'static Sandbox, Stop> {
-    static SANDBOX: OnceLock<Result<Sandbox, String>> = OnceLock::new();
     let unavailable =
         |reason: &str| Stop::failed(FailureCode::SandboxUnavailable, format!("the agent has no sandbox: {reason}"));
-    let program = PROGRAM.get().ok_or_else(|| unavailable("its program does not call `forge_agent::runner::init`"))?;
-    SANDBOX.get_or_init(|| probe(program, folder)).as_ref().map_err(|reason| unavailable(reason))
+    let probed = probed(folder).ok_or_else(|| unavailable(NO_PROGRAM))?;
+    probed.strongest.as_ref().ok_or_else(|| unavailable(&probed.obstacles))
 }
 
-fn probe(program: &Path, folder: &Path) -> Result<Sandbox, String> {
+struct Probed {
+    strongest: Option<Sandbox>,
+    /// Why the stronger levels do not work.
+    obstacles: String,
+}
+
+fn probed(folder: &Path) -> Option<&'static Probed> {
+    static PROBED: OnceLock<Probed> = OnceLock::new();
+    let program = PROGRAM.get()?;
+    Some(PROBED.get_or_init(|| probe(program, folder)))
+}
+
+fn probe(program: &Path, folder: &Path) -> Probed {
     // This has to come before the first child process.
     cgroup::parent();
     let mut reasons: Vec<String> = Vec::new();
-    for isolation in Isolation::ALL {
-        let sandbox = Sandbox::new(program, isolation);
-        match sandbox.check(folder) {
-            Ok(()) if reasons.is_empty() => tracing::info!(isolation = isolation.name(), "sandbox ready"),
-            Ok(()) => {
-                tracing::warn!(isolation = isolation.name(), reason = reasons.join("; "), "sandbox is degraded");
-            }
-            Err(reason) => {
-                reasons.extend(Some(reason).filter(|reason| !reasons.contains(reason)));
-                continue;
-            }
-        }
-        return Ok(sandbox);
-    }
-    let reason = reasons.join("; ");
-    tracing::warn!(reason, "no sandbox is available; this agent cannot run commands or ffmpeg, or read NetCDF-4 files");
-    Err(reason)
+    let mut sandboxes = Isolation::ALL.into_iter().map(|isolation| Sandbox::new(program, isolation));
+    let strongest = sandboxes.find(|sandbox| sandbox.check(folder).map_err(|reason| reasons.push(reason)).is_ok());
+    reasons.dedup();
+    Probed { strongest, obstacles: reasons.join("; ") }
 }

@@ -58,6 +58,11 @@ pub fn overlapping_hidden(folder: &Path) -> Option<PathBuf> {
     all.find(|hidden| hidden.starts_with(folder) || folder.starts_with(hidden))
 }
 
+/// Returns a path in a directory that was passed to [`hide`]. `folder` has no links.
+pub(super) fn hidden_in(folder: &Path) -> Option<PathBuf> {
+    HIDDEN.lock().unwrap_or_else(PoisonError::into_inner).iter().find(|hidden| hidden.starts_with(folder)).cloned()
+}
+
 /// A directory that a sandbox can be given by its exact path, even if it lies beneath a hidden one.
 #[derive(Debug)]
 pub struct Shared(PathBuf);

@@ -16,6 +16,9 @@ pub enum Isolation {
     Namespaces,
     /// Landlock and seccomp.
     Landlock,
+    /// Like `Landlock`, but commands share `/tmp`, `/dev/shm` and `/proc`, and may use `chmod` and Unix sockets. The agent
+    /// deletes what appears in those folders, so it has to have a container to itself.
+    Container,
     Seccomp,
     /// None of them.
     Process,
@@ -34,6 +37,7 @@ impl Isolation {
             Isolation::Full => "sandbox-full",
             Isolation::Namespaces => "sandbox-namespaces",
             Isolation::Landlock => "sandbox-landlock",
+            Isolation::Container => "sandbox-container",
             Isolation::Seccomp => "sandbox-seccomp",
             Isolation::Process => "sandbox-process",
             Isolation::Host => "sandbox-none",
@@ -45,7 +49,7 @@ impl Isolation {
     }
 
     pub fn has_landlock(self) -> bool {
-        matches!(self, Isolation::Full | Isolation::Landlock)
+        matches!(self, Isolation::Full | Isolation::Landlock | Isolation::Container)
     }
 
     /// Whether a task can open only the files that it was granted.

@@ -2,6 +2,7 @@
 //!
 //! The inputs that all tasks share are staged once. Between tasks, everything else is removed.
 
+use super::container::SharedFolders;
 use super::input_space::{Claim, InputSpace};
 use super::launch::Sandbox;
 use super::message::{CommandProfile, HOME, MOUNTED_BASE, Mount, NOBODY, Order, Profile, Report, TMP, WORK};
@@ -72,6 +73,7 @@ pub struct Workspace {
     /// Absolute.
     path: PathBuf,
     _scratch: Scratch,
+    _shared_folders: Option<SharedFolders>,
     space: InputSpace,
     /// Of the shared inputs and of the current task's.
     shared_claims: Vec<Claim>,
@@ -93,6 +95,7 @@ impl Workspace {
         host: &mut dyn Host,
     ) -> Result<Workspace, Stop> {
         let isolation = sandbox.isolation();
+        let shared_folders = (isolation == Isolation::Container).then(SharedFolders::join);
         // Programs use absolute paths, and without a root of its own, `nobody` cannot pass through the data directory.
         let is_public = is_root() && !isolation.has_namespaces() && isolation != Isolation::Host;
         let scratch = Scratch::new(&if is_public { std::env::temp_dir() } else { folder.to_owned() })?;
@@ -134,6 +137,7 @@ impl Workspace {
             base,
             path,
             _scratch: scratch,
+            _shared_folders: shared_folders,
             space: space.clone(),
             shared_claims: Vec::new(),
             own_claims: Vec::new(),
@@ -150,8 +154,11 @@ impl Workspace {
         workspace.profile.commands = Some(CommandProfile { has_network, is_installer, devices, inputs, mounts, image });
         // The runner creates mount points in the temporary directory, which belong in the snapshot.
         workspace.runner(&mut || host.progress(0, 1))?;
+        // Where a task can change its inputs, the snapshot has to notice that before the next task gets them.
+        let are_protected = isolation.has_namespaces() || denies_chmod(isolation) || is_public;
+        let read_only = if are_protected { workspace.profile.input_inodes.clone() } else { BTreeSet::new() };
         for name in [WORK, HOME, TMP] {
-            let snapshot = Snapshot::take(workspace.base.as_fd(), name.as_ref(), &workspace.profile.input_inodes);
+            let snapshot = Snapshot::take(workspace.base.as_fd(), name.as_ref(), &read_only);
             workspace.snapshots.push((name, snapshot.map_err(unwritable)?));
         }
         Ok(workspace)
@@ -192,13 +199,18 @@ impl Workspace {
         // seccomp alone, it cannot change the mode.
         let isolation = self.profile.isolation;
         let is_protected = (is_root() && isolation != Isolation::Host) || (is_shared && isolation.has_namespaces());
-        let may_link = is_protected || (isolation.has_seccomp() && !isolation.has_namespaces());
+        let may_link = is_protected || denies_chmod(isolation);
         if may_link && is_shared && self.has_other_tasks && staging::link(&input.entry, path, host)? {
             return Ok(());
         }
         let claims = if is_shared { &mut self.shared_claims } else { &mut self.own_claims };
         claims.push(self.space.claim(input)?);
-        let file = staging::copy(&input.entry, path, is_protected || input.is_writable, host)?;
+        let file = staging::copy(
+            &input.entry,
+            path,
+            is_protected || input.is_writable || isolation == Isolation::Container,
+            host,
+        )?;
         if input.is_writable && is_root() {
             fchown(&file, Some(NOBODY), Some(NOBODY)).map_err(unwritable)?;
         }
@@ -248,8 +260,10 @@ impl Workspace {
         let is_sealed = |path: &&str| !inputs.writable_folders.contains(*path);
         let paths = || inputs.files.iter().map(InputFile::path);
         let empty = inputs.files.iter().filter(|file| file.entry.kind == EntryKind::Folder).map(InputFile::path);
-        // Copies and archives inherit the mode, so it is read-only just where neither ownership nor a mount protects a folder.
-        let mode = if is_root() || self.profile.isolation.has_namespaces() { 0o755 } else { 0o555 };
+        // Copies and archives inherit the mode, so it is read-only just where nothing else protects the next task.
+        let isolation = self.profile.isolation;
+        let mode =
+            if is_root() || isolation.has_namespaces() || isolation == Isolation::Container { 0o755 } else { 0o555 };
         for folder in BTreeSet::from_iter(paths().flat_map(parents).chain(empty).filter(is_sealed)) {
             fchmod(tree::open_folders(self.work.as_fd(), folder)?, Mode::from_raw_mode(mode))?;
         }
@@ -340,6 +354,10 @@ impl Workspace {
         let restore = |(name, snapshot): &(&str, Snapshot)| snapshot.restore(self.base.as_fd(), name.as_ref()).is_ok();
         self.snapshots.iter().all(restore).then_some(self)
     }
+}
+
+fn denies_chmod(isolation: Isolation) -> bool {
+    matches!(isolation, Isolation::Landlock | Isolation::Seccomp)
 }
 
 fn is_root() -> bool {

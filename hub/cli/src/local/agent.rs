@@ -98,9 +98,10 @@ pub struct Commands {
     /// Let commands use the network if their job asks for it
     #[arg(long, requires = "allow_commands")]
     allow_network: bool,
-    /// Run commands even if this machine cannot confine them; they can then access everything that their user can
-    #[arg(long, requires = "allow_commands")]
-    allow_unconfined: bool,
+    /// How to confine commands and Python functions: `required`, `auto` (run them even if this machine cannot), `container` (one that exists only for this agent) or `off`
+    #[arg(long, env = "FORGE_SANDBOX", value_name = "MODE", default_value_t)]
+    sandbox: runner::SandboxMode,
+
     /// Run Python functions with this interpreter (repeatable, one per version) [default: python3 and each python3.N on the PATH]
     #[arg(long, value_name = "PATH", requires = "allow_commands")]
     python: Vec<PathBuf>,
@@ -113,12 +114,9 @@ pub struct Commands {
     /// Let sandboxed programs read this file or directory too (repeatable); FORGE_SANDBOX_READ lists more, separated by colons
     #[arg(long, value_name = "PATH")]
     sandbox_read: Vec<PathBuf>,
-    /// Put these words, separated by spaces, before every command, e.g. 'conda run -n analysis'; a container runtime needs --no-command-sandbox
+    /// Put these words, separated by spaces, before every command, e.g. 'conda run -n analysis'; a container runtime needs `--sandbox off`
     #[arg(long, value_name = "WORDS", requires = "allow_commands")]
     launcher: Option<String>,
-    /// Do not confine commands, so that a launcher such as 'apptainer exec image.sif' can start a container
-    #[arg(long, requires = "allow_unconfined")]
-    no_command_sandbox: bool,
 }
 
 fn project(text: &str) -> Result<String, &'static str> {
@@ -144,7 +142,7 @@ impl Commands {
     /// # Errors
     /// A usage error if there are too many projects, a path does not exist, or an interpreter is unsuitable.
     pub fn configure(self, config: &mut AgentConfig) -> Result<(), Failure> {
-        let Commands { allow_commands: projects, allow_network: network, allow_unconfined: unconfined, .. } = self;
+        let Commands { allow_commands: projects, allow_network: network, .. } = self;
         if projects.len() > WORDS_MAX {
             return Err(Failure::usage(format!("`--allow-commands` can be given at most {WORDS_MAX} times")));
         }
@@ -155,9 +153,12 @@ impl Commands {
         config.secrets = forge_agent::executors::Secrets::read(&self.secret, &projects).map_err(Failure::usage)?;
         runner::hide(&config.data);
         config.volumes = forge_agent::executors::Volumes::read(&self.volume, &projects).map_err(Failure::usage)?;
-        config.commands = CommandConsent { projects, network, unconfined, ..CommandConsent::default() };
+        config.commands = CommandConsent { projects, network, ..CommandConsent::default() };
         config.launcher = self.launcher.iter().flat_map(|words| words.split_whitespace()).map(String::from).collect();
-        config.skips_command_sandbox = self.no_command_sandbox;
+        config.sandbox = self.sandbox;
+        if !config.commands.projects.is_empty() {
+            config.sandbox.check().map_err(Failure::usage)?;
+        }
         config.pythons = pythons(&self.python)?;
         Ok(())
     }

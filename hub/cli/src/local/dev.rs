@@ -48,12 +48,10 @@ pub struct DevOptions {
     /// Cores that each agent offers [default: all for the first agent, and 1 for the others]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pub slots: Option<u32>,
-    /// Run commands even if this machine cannot confine them; they can then access everything that their user can
-    #[arg(long)]
-    pub allow_unconfined: bool,
-    /// Run Python functions like a process pool: as you, with your files, environment and network
-    #[arg(long, requires = "allow_unconfined")]
-    pub no_python_sandbox: bool,
+    /// How to confine commands and Python functions: `required`, `auto` (run them even if this machine cannot), `container` (one that exists only for this agent) or `off`
+    #[arg(long, value_name = "MODE", default_value_t)]
+    pub sandbox: forge_agent::runner::SandboxMode,
+
     /// Run Python functions with this interpreter (repeatable, one per version) [default: python3 and each python3.N on the PATH]
     #[arg(long, value_name = "PATH")]
     pub python: Vec<PathBuf>,
@@ -230,13 +228,13 @@ async fn start_agents(
         if number == 1 {
             client.allow_provider(project, &Stored::load(&config.data)?.provider.to_string()).await?;
             let projects = vec![project.into()];
-            let unconfined = options.allow_unconfined;
-            config.commands = CommandConsent { projects, network: true, unconfined, ..CommandConsent::default() };
+            config.commands = CommandConsent { projects, network: true, ..CommandConsent::default() };
             config.secrets = Secrets::read(&options.secret, &config.commands.projects).map_err(anyhow::Error::msg)?;
             config.volumes = Volumes::read(&options.volume, &config.commands.projects).map_err(anyhow::Error::msg)?;
             config.pythons = pythons.to_vec();
-            config.skips_python_sandbox = options.no_python_sandbox;
             config.gpus = forge_agent::executors::gpus::Inventory::detected().into();
+            config.sandbox = options.sandbox;
+            config.sandbox.check().map_err(anyhow::Error::msg)?;
         }
         agents.push(fleet.start(config).await?);
     }

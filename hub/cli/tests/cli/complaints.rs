@@ -85,7 +85,7 @@ impl Lab {
     fn agent_with_path(&self, name: &str, path: &str) -> (Running, String) {
         let token = text(&self.home.json(&["agents", "invite", "--provider", "lab"])["token"]);
         let arguments = ["agent", "run", "--token", &token, "--data", &self.home.path(name), "--slots", "2"];
-        let consent = ["--memory", "8GiB", "--allow-commands", self.project, "--allow-unconfined"];
+        let consent = ["--memory", "8GiB", "--allow-commands", self.project, "--sandbox=auto"];
         let mut command = self.home.command(&[&arguments[..], &consent].concat());
         command.env("PATH", format!("{path}/usr/bin:/bin"));
         let mut agent = spawn(command);

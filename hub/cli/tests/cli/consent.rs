@@ -6,7 +6,7 @@ use super::*;
 fn dev_hub_runs_a_task_on_the_whole_machine_while_its_project_consents() {
     let home = Home::new();
     let data = home.path("dev");
-    let mut dev = home.start(&["dev", "--allow-unconfined", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"]);
+    let mut dev = home.start(&["dev", "--sandbox=auto", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"]);
     let project = dev.line()["project"].as_str().expect("a dev hub has a project").to_owned();
     let cores = std::thread::available_parallelism().expect("the number of cores").to_string();
     let run = ["run", "--cpus", &cores, "--", "true"];

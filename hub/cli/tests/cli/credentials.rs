@@ -13,7 +13,7 @@ fn secrets_and_variables_reach_only_their_tasks() {
     let secret = format!("TOKEN=@{token}");
     let mut dev = home.start(&[
         "dev",
-        "--allow-unconfined",
+        "--sandbox=auto",
         "--agents=1",
         "--secret",
         &secret,

@@ -22,7 +22,7 @@ fn fleet(home: &Home) -> (Running, impl Fn(&[&str]) -> Running) {
             "2",
             "--allow-commands",
             "demo",
-            "--allow-unconfined",
+            "--sandbox=auto",
             "--kind",
             "command",
         ];

@@ -40,7 +40,7 @@ fn daemon(home: &Home, line: &str) -> (Running, Value) {
 fn start(home: &Home, variables: &str) -> [Running; 2] {
     let (hub, ready) = daemon(home, "forge hub start --listen 127.0.0.1:0 -o json");
     let line = ready["agent_command"].as_str().expect("a new hub prints the next command");
-    [hub, daemon(home, &format!("{variables} {line} --data agent --hostname node7 --allow-unconfined")).0]
+    [hub, daemon(home, &format!("{variables} {line} --data agent --hostname node7 --sandbox auto")).0]
 }
 
 #[test]

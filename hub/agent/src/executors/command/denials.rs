@@ -10,23 +10,29 @@ use forge_contract::adapter::Fault;
 
 /// How much of the end of stderr is searched.
 const TAIL_BYTES: u64 = 4096;
-const NOTE: &str = "forge: this agent cannot create user namespaces, so its sandbox denies /tmp, /dev/shm (which multiprocessing \
+const LANDLOCK_NOTE: &str = "forge: this agent cannot create user namespaces, so its sandbox denies /tmp, /dev/shm (which multiprocessing \
 needs) and, unless it runs as root, chmod (which compilers need). If that is the cause, require the software `sandbox-full`, or \
-allow namespaces on the agent: on Ubuntu, with an AppArmor profile for forge that has the rule `userns`.\n";
+have the agent's owner run `forge doctor`, which prints the remedy.\n";
+const CONTAINER_NOTE: &str = "forge: this agent runs in a container, where its sandbox cannot tell localhost from the network. \
+If the task was denied a socket, the job needs `--network`, and the agent `--allow-network`.\n";
 
 /// Adds a note to the stderr of a task that has failed for lack of a permission.
 pub fn explain(isolation: Isolation, outcome: &Outcome, logs: &Logs) -> Result<(), Fault> {
-    if isolation != Isolation::Landlock || outcome.is_success() {
-        return Ok(());
-    }
+    let (note, denials): (&str, &[&str]) = match isolation {
+        _ if outcome.is_success() => return Ok(()),
+        Isolation::Landlock => (LANDLOCK_NOTE, &["Permission denied", "Operation not permitted"]),
+        Isolation::Container => (CONTAINER_NOTE, &["Operation not permitted"]),
+        _ => return Ok(()),
+    };
+
     let stderr = logs.of(Stream::Stderr);
     let mut text =
         String::from_utf8_lossy(&stderr.read(stderr.written().saturating_sub(TAIL_BYTES))?.bytes).into_owned();
     if let Outcome::Raised(exception) = outcome {
         text += exception;
     }
-    if ["Permission denied", "Operation not permitted"].iter().any(|denial| text.contains(denial)) {
-        stderr.append(NOTE.as_bytes())?;
+    if denials.iter().any(|denial| text.contains(denial)) {
+        stderr.append(note.as_bytes())?;
     }
     Ok(())
 }

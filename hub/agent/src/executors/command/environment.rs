@@ -103,7 +103,8 @@ impl Environment {
         variables.extend(gpus::share_variables(reserved));
         let is_host = workspace.isolation() == Isolation::Host;
         if is_host {
-            let inherited = std::env::vars_os();
+            variables.insert("PYTHONUNBUFFERED".into(), "1".into());
+            let inherited = std::env::vars_os().filter(|(name, _)| name != "FORGE_AGENT_TOKEN");
             variables
                 .extend(inherited.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())));
         } else {

@@ -103,7 +103,7 @@ impl Commands {
             writable_folders: &key.writable_folders,
             has_other_tasks: program.task_count() > 1,
         };
-        self.sandboxes.workspace(self.sandboxes.sandbox.isolation(), key.limits, access, inputs, host)
+        self.sandboxes.workspace(self.sandboxes.isolation(provided), key.limits, access, inputs, host)
     }
 
     /// Turns a report into a result, and finds the outputs.

@@ -49,7 +49,7 @@ impl Sandboxes {
         runner::hide(&config.data);
         let scratch_bytes = config.scratch_bytes;
         Sandboxes {
-            environments: Arc::new(Environments::new(config, sandbox.clone())),
+            environments: Arc::new(Environments::new(config, sandbox.for_software())),
             volumes: config.volumes.clone(),
             sandbox,
             scratch: config.data.join(disk::SCRATCH_FOLDER),
@@ -95,7 +95,7 @@ impl Sandboxes {
         let attempt = super::attempt_of(host)?;
         let project = attempt.placement().project;
         let volumes = self.volumes.select(&options.volumes, attempt)?;
-        if options.image.is_some() && !self.sandbox.isolation().has_namespaces() {
+        if options.image.is_some() && !self.sandbox.for_software().isolation().has_namespaces() {
             return Err(Stop::failed(
                 FailureCode::SandboxUnavailable,
                 "this agent cannot run images, because it cannot create namespaces",
@@ -106,6 +106,11 @@ impl Sandboxes {
             volumes,
             has_network: options.network,
         })
+    }
+
+    /// Returns the level at which a job's tasks run.
+    pub fn isolation(&self, provided: &Provided) -> Isolation {
+        if provided.software.is_some() { self.sandbox.for_software().isolation() } else { self.sandbox.isolation() }
     }
 
     /// Returns what a task may use whose program has this `name` on the `PATH`.

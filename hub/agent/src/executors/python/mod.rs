@@ -37,7 +37,6 @@ pub struct Calls {
     warm: Warm,
     sandboxes: Arc<Sandboxes>,
     interpreters: Interpreters,
-    isolation: Isolation,
     /// Oldest first.
     specs: Mutex<VecDeque<(Digest, Arc<Spec>)>>,
 }
@@ -49,7 +48,7 @@ impl Calls {
         Calls {
             warm: Warm::new(config.cores as usize),
             interpreters: Interpreters::new(config, sandboxes.environments.clone()),
-            isolation: if config.skips_python_sandbox { Isolation::Host } else { sandboxes.sandbox.isolation() },
+
             sandboxes,
             specs: Mutex::default(),
         }
@@ -85,7 +84,7 @@ impl Calls {
             Some(software) => Arc::new(Interpreter::within(software, &spec.python)?),
             None => self.interpreters.get(placement.project, &spec.python, spec.packages.as_deref(), capture.host)?,
         };
-        let isolation = if provided.software.is_some() { sandboxes.sandbox.isolation() } else { self.isolation };
+        let isolation = sandboxes.isolation(&provided);
         let files = spec.module_files(capture.host.blobs())?;
         sandboxes.input_space.check(files.iter())?;
 
@@ -182,7 +181,7 @@ impl Executor for Calls {
         }
         let (mut result, records) = batch.finish()?;
         self.sandboxes.check_disk(&result.outcome)?;
-        super::command::denials::explain(self.isolation, &result.outcome, &logs)?;
+        super::command::denials::explain(self.sandboxes.sandbox.isolation(), &result.outcome, &logs)?;
         match records {
             Contents::Bytes(bytes) if bytes.len() <= INLINE_VALUE_BYTES_MAX => {
                 result.value = Some(TaskValue::Inline(bytes));

@@ -3,6 +3,7 @@
 mod mounts;
 mod seccomp;
 
+use super::container::SHARED_FOLDERS;
 use super::message::{Context, HOME, NOBODY, Profile, TMP, WORK};
 use super::readable::add_visible;
 use super::request::Isolation;
@@ -116,20 +117,22 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
 
     if isolation.has_seccomp() {
         let has_sockets = has_loopback || profile.commands.is_some() && !is_offline;
+        let is_container = isolation == Isolation::Container && profile.commands.is_some();
         let allowed = seccomp::Allowed {
             // Landlock does not control permissions, so only a mount or another owner protects a file from `chmod`.
             permissions: match &profile.commands {
                 Some(_) if isolation.has_namespaces() => seccomp::Permissions::Allowed,
                 Some(commands) if commands.is_installer => seccomp::Permissions::Ignored,
-                Some(_) if is_root => seccomp::Permissions::Allowed,
+                Some(_) if is_root || is_container => seccomp::Permissions::Allowed,
                 _ => seccomp::Permissions::Denied,
             },
+            truncate: profile.commands.is_some() && (isolation.has_namespaces() || is_root),
             setgid: may_set_group,
             // Programs such as `mpirun` assume that the machine is theirs, so they would all choose its first cores.
             pinning: has_all_cores(profile),
             internet_sockets: has_sockets,
             // Outside a mount namespace, these would reach the machine's services, such as Docker and systemd.
-            unix_sockets: has_sockets && isolation.has_namespaces(),
+            unix_sockets: is_container || has_sockets && isolation.has_namespaces(),
             runner_control: profile.commands.is_none(),
         };
         seccomp::apply(allowed).context("install the seccomp filter")?;
@@ -210,8 +213,11 @@ fn restrict_files(profile: &Profile) -> Result<RulesetStatus, RulesetError> {
     };
     // CUDA fails unless it can name its threads, and a rule for `/proc/self` would not cover the task's processes. Landlock
     // still protects the memory, environment and files of other processes, but not their command lines.
-    if !is_mounted && profile.commands.as_ref().is_some_and(|commands| !commands.devices.is_empty()) {
+        let is_container = profile.isolation == Isolation::Container;
+    if !is_mounted && profile.commands.as_ref().is_some_and(|commands| is_container || !commands.devices.is_empty()) {
         writable.push("/proc".into());
+        writable.extend(SHARED_FOLDERS.into_iter().filter(|_| is_container).map(String::from));
+
     }
     for mount in profile.mounts() {
         let path = if is_mounted { &mount.target } else { &mount.source };

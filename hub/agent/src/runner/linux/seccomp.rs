@@ -13,6 +13,8 @@ const SETXATTRAT: i64 = 463;
 #[derive(Clone, Copy)]
 pub struct Allowed {
     pub permissions: Permissions,
+    /// Truncating a file by its path, which Landlock has controlled only since Linux 6.2.
+    pub truncate: bool,
     /// Setting the setgid bit with `chmod`. A filter cannot tell a program from a folder, where the bit is harmless.
     pub setgid: bool,
     /// Binding to particular cores. Otherwise that reports success, but has no effect.
@@ -23,7 +25,7 @@ pub struct Allowed {
     pub runner_control: bool,
 }
 
-/// What `chmod` does. Unless it is allowed, `truncate` is denied.
+/// What `chmod` does.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Permissions {
     Allowed,
@@ -130,17 +132,19 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
     rules.insert(libc::SYS_close_range, vec![when(2, MaskedEq(unshare), unshare)?]);
     // The limits of other processes.
     rules.insert(libc::SYS_prlimit64, vec![when(0, Ne, 0)?]);
-    if allowed.permissions != Permissions::Allowed {
-        // Landlock has controlled it only since Linux 6.2.
+    if !allowed.truncate {
         rules.extend(always(&[libc::SYS_truncate]));
+    }
+    if allowed.permissions != Permissions::Allowed {
         let calls = PERMISSIONS.iter().map(|(call, _)| (*call, Vec::new())).collect();
         deny(calls, if allowed.permissions == Permissions::Ignored { 0 } else { libc::EPERM })?;
     }
     if !allowed.pinning {
         deny(always(&[libc::SYS_sched_setaffinity]), 0)?;
     }
-    if allowed.internet_sockets {
-        let families = [libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK].into_iter();
+    if allowed.internet_sockets || allowed.unix_sockets {
+        let families =
+            [libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK].into_iter().filter(|_| allowed.internet_sockets);
         let families = families.chain(allowed.unix_sockets.then_some(libc::AF_UNIX));
         let other_family = families.map(|family| condition(0, Ne, family as u64)).collect::<Result<_, _>>()?;
         // The C library lists the network interfaces with `NETLINK_ROUTE`.

@@ -15,7 +15,7 @@ use std::any::Any;
 use std::io::Read;
 use tempfile::TempDir;
 
-/// Returns the levels of this machine at which commands run without `--allow-unconfined`.
+/// Returns the levels of this machine at which commands run without `--sandbox auto`.
 pub fn confining() -> impl Iterator<Item = &'static Sandbox> {
     SANDBOXES.iter().filter(|sandbox| sandbox.isolation().confines_files())
 }

@@ -1,0 +1,76 @@
+//! What tasks share in a container that exists only for their agent.
+
+use super::{readable, tree};
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+pub const SHARED_FOLDERS: [&str; 2] = ["/tmp", "/dev/shm"];
+
+static SHARED: Mutex<Shared> = Mutex::new(Shared { user_count: 0, kept: BTreeSet::new() });
+
+struct Shared {
+    user_count: usize,
+    /// What the folders held before the first of their current users.
+    kept: BTreeSet<PathBuf>,
+}
+
+/// A sandbox's use of the [`SHARED_FOLDERS`]. Dropping the last one removes what tasks have left there.
+#[derive(Debug)]
+pub struct SharedFolders(());
+
+impl SharedFolders {
+    pub fn join() -> SharedFolders {
+        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        if shared.user_count == 0 {
+            shared.kept = entries();
+        }
+        shared.user_count += 1;
+        SharedFolders(())
+    }
+}
+
+impl Drop for SharedFolders {
+    fn drop(&mut self) {
+        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        shared.user_count -= 1;
+        if shared.user_count > 0 {
+            return;
+        }
+        for path in entries().difference(&shared.kept) {
+            if let Err(error) = tree::remove(rustix::fs::CWD, path) {
+                tracing::warn!(?path, %error, "failed to remove what a task has left");
+            }
+        }
+    }
+}
+
+fn entries() -> BTreeSet<PathBuf> {
+    SHARED_FOLDERS.into_iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+/// Returns whether this process runs in a container. Source: systemd's `CONTAINER_INTERFACE.md` and `virt.c`.
+pub fn is_inside() -> bool {
+    std::process::id() == 1
+        || ["/.dockerenv", "/run/.containerenv"].iter().any(|marker| Path::new(marker).exists())
+        || ["container", "KUBERNETES_SERVICE_HOST"].iter().any(|name| std::env::var_os(name).is_some())
+}
+
+/// Checks that neither the shared folders nor `/proc` would give away anything of the agent's or its owner's.
+pub fn check() -> Result<(), String> {
+    if !is_inside() {
+        return Err(
+            "this is not a container, and tasks would get all of /tmp; if it is one, set `container=other`".into()
+        );
+    }
+    if std::env::args_os().any(|word| word == "--token" || word.as_encoded_bytes().starts_with(b"--token=")) {
+        return Err("tasks could see `--token` in /proc; use `--token-file` or FORGE_AGENT_TOKEN".into());
+    }
+    for folder in SHARED_FOLDERS.into_iter().flat_map(fs::canonicalize) {
+        if let Some(hidden) = readable::hidden_in(&folder) {
+            return Err(format!("tasks could read {}; keep it outside {}", hidden.display(), folder.display()));
+        }
+    }
+    Ok(())
+}
