@@ -43,7 +43,11 @@ spec:
           volumeMounts:
             - {name: token, mountPath: /etc/forge, readOnly: true}
             - {name: data, mountPath: /var/lib/forge}
+            - {name: shm, mountPath: /dev/shm}
       volumes:
+        # The default of 64 MB is too little for programs such as PyTorch. Its contents count as the pod's memory.
+        - name: shm
+          emptyDir: {medium: Memory, sizeLimit: 2Gi}
         - name: token
           secret: {secretName: forge-token}
         - name: data
