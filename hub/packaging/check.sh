@@ -80,5 +80,5 @@ if compgen -G "$files/*.deb" >/dev/null && "${isolated[@]}" true 2>/dev/null; th
 else
     "$here/../../tests/support/skip" "this requires the package, root and mount namespaces"
 fi
-echo "not checked: the Containerfile, and the units and the manifest under systemd and Kubernetes themselves"
+echo "see tests/hosts for the Containerfile, and the units and the manifest under systemd and Kubernetes themselves"
 echo OK

@@ -9,7 +9,7 @@ as() { VM_LOGIN=1 timeout 900 "$here/vm.sh" ssh "$1" bash /opt/hosts/guest.sh "$
 
 step_install() {
     mkdir "$scratch/hosts"
-    cp -r "$here"/{guest.sh,probe.py} "$here/../../hub/python/forge_hub" "$scratch/hosts"
+    cp -r "$here"/{expect.sh,guest.sh,probe.py} "$here/../../hub/python/forge_hub" "$scratch/hosts"
     "$("$here/../python" "$here/../../hub/python/requirements-test.txt")" -m pip install --quiet --no-compile \
         --target "$scratch/hosts" --python-version 3.13 --only-binary :all: blake3 cloudpickle tqdm urllib3 &&
         mv "$(vm deb)" "$scratch/hosts" && vm put "$scratch/hosts" /opt && as root install_package
