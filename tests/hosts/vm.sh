@@ -54,7 +54,6 @@ deb)
     install -D --strip "${FORGE:?set FORGE to the binary}" "$tree/usr/bin/forge"
     for unit in "$from"/systemd/*.service; do install -D -m 644 -t "$tree/usr/lib/systemd/system" "$unit"; done
     for file in "$from"/systemd/*.default; do install -D -m 644 "$file" "$tree/etc/default/$(basename "$file" .default)"; done
-    install -D -m 644 -t "$tree/etc/apparmor.d" "$from/apparmor/forge"
     install -D -t "$tree/DEBIAN" "$from"/debian/p*
     (cd "$tree" && find etc -type f -printf '/%p\n') > "$tree/DEBIAN/conffiles"
     sed "s/@VERSION@/0.1.0/; s/@ARCHITECTURE@/amd64/; s/@KIB@/1/" "$from/debian/control" > "$tree/DEBIAN/control"

@@ -81,7 +81,9 @@ fn agent_settings(drain_timeout: Duration) -> String {
 KillMode=mixed
 TimeoutStopSec={stop_s}
 OOMPolicy=continue
-Delegate=cpu cpuset memory pids
+Delegate=cpu memory pids
+TasksMax=infinity
+Slice=background.slice
 CPUWeight=20"
     )
 }
@@ -115,7 +117,8 @@ mod tests {
     #[test]
     fn agent_has_the_settings_of_the_packaged_unit() {
         let packaged = include_str!("../../../../packaging/systemd/forge-agent.service");
-        for line in agent_settings(Duration::from_secs(300)).lines().filter(|line| !line.starts_with("Restart")) {
+        let is_shared = |line: &&str| !line.starts_with("Restart") && !line.starts_with("Slice=");
+        for line in agent_settings(Duration::from_secs(300)).lines().filter(is_shared) {
             assert!(packaged.lines().any(|other| other == line), "{line}");
         }
     }
