@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from lab import image, package
+from lab import Lab, image, package
 
 import forge_hub
 
@@ -50,6 +50,30 @@ def test_hostile_image_or_package_touches_nothing_outside(lab):
     assert "2048 entries" in lab.sh(f"forge run --image {crowded} -- true", 127)
     broken = package("broken", {"bin/.broken-post-link.sh": b"exit 3"})
     assert "post-link script of broken failed" in lab.sh(f"forge run --conda {broken} -- true", 127)
+
+
+@pytest.mark.needs("oci", "conda")
+@pytest.mark.usefixtures("lab")
+def test_software_survives_a_crash_and_is_built_again_after_damage(tmp_path):
+    files = {"bin/greet": b"#!/bin/sh\necho hello"}
+    line = f"forge run --image {image('g.tar', files)} -- greet; forge run --conda {package('g', files)} -- greet"
+    with Lab(tmp_path) as own:
+
+        def builds_after_running():
+            assert own.sh(line) == "hello\nhello\n"
+            return own.log.read_text().count("environment is ready")
+
+        def restart():
+            own.last.kill()
+            own.last.wait()
+            assert own.start(own.last.args.removeprefix("exec ")).readline()
+
+        assert builds_after_running() == 2
+        restart()
+        assert builds_after_running() == 2
+        restart()
+        own.sh(f"find {tmp_path}/agent/environments -name greet -delete")
+        assert builds_after_running() == 4
 
 
 @pytest.mark.needs("conda")

@@ -2,6 +2,7 @@
 
 pub(crate) mod disk;
 mod processors;
+pub(crate) mod stamp;
 pub(crate) mod tool;
 
 pub(crate) use processors::{cpu_class, has_fma};

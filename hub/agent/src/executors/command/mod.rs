@@ -94,7 +94,9 @@ impl Commands {
         provided: &Provided,
         host: &mut dyn Host,
     ) -> Result<Workspace, Stop> {
-        if let Some((_, workspace, ..)) = self.idle.take(|(known, ..)| known == key) {
+        if let Some((_, workspace, ..)) =
+            self.idle.take(|(known, .., earlier)| known == key && provided.is_same_as(earlier))
+        {
             return Ok(workspace);
         }
         let access = self.sandboxes.access(key.name.as_deref(), key.devices.clone(), provided);

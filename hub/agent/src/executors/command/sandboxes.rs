@@ -25,6 +25,13 @@ pub struct Provided {
     has_network: bool,
 }
 
+impl Provided {
+    /// Returns whether a sandbox that was set up for an `earlier` task of the same job has the same folders.
+    pub fn is_same_as(&self, earlier: &Provided) -> bool {
+        self.software.as_ref().map(Arc::as_ptr) == earlier.software.as_ref().map(Arc::as_ptr)
+    }
+}
+
 /// Sets up the sandboxes in which an agent runs its clients' own code.
 #[derive(Debug)]
 pub struct Sandboxes {

@@ -1,24 +1,25 @@
 //! The sandbox in which an environment is built, within the reservation of the task that needs it.
 
+use super::Key;
+use super::installed::Installed;
+use super::manifest::{self, Depth, walk};
 use crate::executors::TaskConfig;
 use crate::machine::disk;
-use crate::runner::readable::{self, Shared};
 use crate::runner::{
     Access, Action, End, InputSpace, Limits, NOBODY, Observer, ProcessSpec, Sandbox, SharedInputs, Workspace, staging,
     tree,
 };
 use forge_adapters::command::{InputFile, TreeEntry};
-use forge_event::{Digest, FailureCode};
+use forge_event::{Digest, FailureCode, ProjectId};
 use forge_kernels::host::{Host, Stop};
 use rustix::fs::{CWD, renameat};
 use rustix::process::geteuid;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirEntry, Permissions};
+use std::collections::BTreeSet;
+use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{PermissionsExt, chown, lchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tempfile::TempDir;
 
 /// Timeout for each step of a build.
 const STEP_TIME_MAX: Duration = Duration::from_secs(30 * 60);
@@ -27,32 +28,10 @@ const MEMORY_BYTES_MIN: u64 = 256 << 20;
 /// How much of the end of a step's output is kept.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
-/// An environment on disk. It is deleted on drop.
-#[derive(Debug)]
-pub struct Installed {
-    prefix: Shared,
-    /// Contains the prefix, and keeps the machine's other users out.
-    parent: TempDir,
-    pub bytes: u64,
-    /// Whether it is the root directory of its tasks.
-    pub is_image: bool,
-    /// An image's `ENV`, or what activating a conda environment sets.
-    pub variables: BTreeMap<String, String>,
-}
-
-impl Installed {
-    /// Returns its absolute path.
-    pub fn prefix(&self) -> &Path {
-        self.prefix.path()
-    }
-}
-
-impl Drop for Installed {
-    fn drop(&mut self) {
-        // A package may have made its folders read-only.
-        let _ = tree::remove(CWD, self.prefix());
-    }
-}
+/// The folder for environments in the agent's data directory.
+const FOLDER: &str = "environments";
+/// uv's cache of downloads. In the agent's data directory it has a folder for each project, which a build borrows.
+pub const DOWNLOADS: &str = "uv-cache";
 
 /// The settings for the builds of one agent.
 #[derive(Debug)]
@@ -77,25 +56,46 @@ impl Builder {
         geteuid().is_root() && !self.sandbox.isolation().has_namespaces()
     }
 
+    pub fn downloads(&self, project: ProjectId) -> PathBuf {
+        self.data.join(DOWNLOADS).join(project.to_string())
+    }
+
+    /// Returns the environments of earlier processes, oldest first, and deletes whatever else they have left.
+    pub(super) fn load(&self) -> Vec<(Key, Installed)> {
+        let folders = self.data.join(FOLDER).canonicalize().and_then(fs::read_dir).into_iter().flatten().flatten();
+        let mut saved =
+            Vec::from_iter(folders.filter_map(|entry| Installed::load(entry.path(), self.sandbox.isolation())));
+        saved.sort_by_key(|(_, installed)| installed.built_at);
+        saved
+    }
+
+    /// Keeps an environment for later processes, if it is where they will look.
+    pub(super) fn save(&self, key: &Key, installed: Installed) -> Result<Installed, Stop> {
+        if !self.is_public() {
+            installed.save(key.clone(), self.sandbox.isolation()).map_err(unwritable)?;
+        }
+        Ok(installed)
+    }
+
     /// Creates the empty folder of an environment.
     pub fn create(&self) -> io::Result<Installed> {
-        let folder = if self.is_public() { std::env::temp_dir() } else { self.data.join(disk::SCRATCH_FOLDER) };
+        let folder = if self.is_public() { std::env::temp_dir() } else { self.data.join(FOLDER) };
         fs::create_dir_all(&folder)?;
         let parent = tempfile::Builder::new()
             .prefix("software-")
             .permissions(Permissions::from_mode(0o700))
             .tempdir_in(folder.canonicalize()?)?;
-        let prefix = parent.path().join("env");
-        fs::create_dir(&prefix)?;
-        fs::set_permissions(&prefix, Permissions::from_mode(0o755))?;
+        let installed = Installed::new(parent.keep());
+        fs::create_dir(installed.prefix())?;
+        fs::set_permissions(installed.prefix(), Permissions::from_mode(0o755))?;
         if geteuid().is_root() {
-            chown(&prefix, Some(NOBODY), Some(NOBODY))?;
+            chown(installed.prefix(), Some(NOBODY), Some(NOBODY))?;
         }
         if self.is_public() {
-            chown(parent.path(), None, Some(NOBODY))?;
-            fs::set_permissions(parent.path(), Permissions::from_mode(0o710))?;
+            chown(installed.folder(), None, Some(NOBODY))?;
+            fs::set_permissions(installed.folder(), Permissions::from_mode(0o710))?;
         }
-        Ok(Installed { prefix: readable::share(prefix), parent, bytes: 0, is_image: false, variables: BTreeMap::new() })
+        Ok(installed)
     }
 
     /// Starts a sandbox that has these blobs as files in its working directory.
@@ -164,10 +164,11 @@ impl Build<'_> {
         builder.make_executable(&installed)?;
         if builder.is_public() {
             // No read-only mount protects the files from their owner.
-            walk(installed.parent.path())
+            walk(installed.folder())
                 .try_for_each(|entry| lchown(entry.path(), Some(0), Some(0)))
                 .map_err(unwritable)?;
         }
+        manifest::write(installed.prefix(), Depth::Contents).map_err(unwritable)?;
         Ok(installed)
     }
 
@@ -234,19 +235,6 @@ impl Observer for Output<'_> {
         self.tail.drain(..self.tail.len().saturating_sub(OUTPUT_BYTES_MAX));
         Ok(())
     }
-}
-
-/// Lists everything beneath a directory, without following links.
-fn walk(root: &Path) -> impl Iterator<Item = DirEntry> {
-    let list = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
-    let mut pending = Vec::from_iter(list(root));
-    std::iter::from_fn(move || {
-        let entry = pending.pop()?;
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            pending.extend(list(&entry.path()));
-        }
-        Some(entry)
-    })
 }
 
 /// Returns `u64::MAX` if some of it cannot be measured.

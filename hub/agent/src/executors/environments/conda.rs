@@ -3,7 +3,8 @@
 //! Their link and activation scripts run too, so a build may do no more than the job's tasks, except to write its prefix.
 //! Packages record that path, which is therefore final from the start.
 
-use super::build::{Builder, Installed, failed, unwritable};
+use super::build::{Builder, failed, unwritable};
+use super::installed::Installed;
 use crate::runner::{Access, Mount, readable, tree};
 use forge_adapters::command::check_path;
 use forge_adapters::command::software::{CONFIG_BYTES_MAX, Software, package_urls};

@@ -1,6 +1,7 @@
 //! Unpacks a container image. Of its configuration only `ENV` applies, as with `apptainer exec`.
 
-use super::build::{Builder, Installed, failed, unwritable};
+use super::build::{Builder, failed, unwritable};
+use super::installed::Installed;
 use crate::runner::{Access, Action, layers};
 use forge_adapters::command::software::{CONFIG_BYTES_MAX, Software};
 use forge_kernels::host::{Host, Stop};

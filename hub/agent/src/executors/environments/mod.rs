@@ -1,12 +1,16 @@
 //! The software that an agent installs for its jobs: container images, conda environments and virtual environments.
 //!
-//! Each is built once, in a sandbox, and is then shared read-only by the tasks of one project.
+//! Each is built once, in a sandbox, and is then shared read-only by the tasks of one project. It outlasts a
+//! restart, and is checked before it is used.
 
 mod build;
 mod conda;
 mod image;
+mod installed;
+pub(super) mod manifest;
 
-pub(super) use build::{Build, Builder, Installed, failed, tree_bytes, unwritable};
+pub(super) use build::{Build, Builder, DOWNLOADS, failed, tree_bytes, unwritable};
+pub(super) use installed::Installed;
 
 use super::TaskConfig;
 use crate::runner::{Isolation, Sandbox};
@@ -14,6 +18,7 @@ use forge_adapters::command::TaskOptions;
 use forge_adapters::command::software::{ARCHITECTURE, Format};
 use forge_event::{Digest, FailureCode, ProjectId};
 use forge_kernels::host::{Host, Stop};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
@@ -26,14 +31,20 @@ const FAILURE_LIFETIME: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What an environment is built from.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) enum Recipe {
-    /// A version of Python, and requirements that are sorted and unique.
-    Wheels(String, Vec<String>),
+    Wheels {
+        /// A digest of the interpreter's path and stamp, and of the settings that choose the index.
+        tools: Digest,
+        /// Sorted and unique.
+        packages: Vec<String>,
+    },
     Image(Vec<Digest>),
     Conda {
         blobs: Vec<Digest>,
         has_network: bool,
+        /// The agent's `PATH`, which activation copies into the environment's.
+        search_path: String,
     },
 }
 
@@ -65,14 +76,8 @@ impl Cache {
             .map(|(.., failure)| Err(failure.clone()))
     }
 
-    /// Records the outcome of a build. Returns the environments that no longer fit, which are deleted when dropped.
-    fn insert(
-        &mut self,
-        key: Key,
-        memory_bytes: u64,
-        built: &Result<Arc<Installed>, Stop>,
-        bytes_max: u64,
-    ) -> Vec<Arc<Installed>> {
+    /// Records the outcome of a build.
+    fn insert(&mut self, key: Key, memory_bytes: u64, built: &Result<Arc<Installed>, Stop>) {
         match built {
             Ok(installed) => self.environments.push((key, installed.clone())),
             Err(failure @ Stop::Failed { code: FailureCode::EnvironmentFailed, .. }) => {
@@ -80,7 +85,12 @@ impl Cache {
             }
             Err(_) => {}
         }
-        let mut evicted = Vec::new();
+    }
+
+    /// Removes and returns the unused environments that have expired or do not fit.
+    fn evict(&mut self, bytes_max: u64) -> Vec<Arc<Installed>> {
+        let expired = self.environments.extract_if(.., |(_, held)| Arc::strong_count(held) == 1 && held.has_expired());
+        let mut evicted = Vec::from_iter(expired.map(|(_, held)| held));
         while (self.environments.len() > ENVIRONMENTS_MAX || self.bytes() > bytes_max)
             && let Some(index) = self.environments.iter().position(|(_, held)| Arc::strong_count(held) == 1)
         {
@@ -122,7 +132,26 @@ pub struct Environments {
 
 impl Environments {
     pub(super) fn new(config: &TaskConfig, sandbox: Sandbox) -> Environments {
-        Environments { cache: Mutex::default(), builder: Builder::new(config, sandbox) }
+        let builder = Builder::new(config, sandbox);
+        let saved = builder.load().into_iter().map(|(key, installed)| (key, Arc::new(installed)));
+        let cache = Mutex::new(Cache { environments: saved.collect(), ..Cache::default() });
+        let environments = Environments { cache, builder };
+        environments.prune();
+        environments
+    }
+
+    /// Deletes the unused environments that have expired or do not fit.
+    pub(crate) fn prune(&self) {
+        let evicted = self.cache().evict(self.builder.bytes_max);
+        // Deleting takes a while, so the cache is unlocked by now.
+        evicted.into_iter().for_each(|installed| installed.discard());
+    }
+
+    fn discard_damaged(&self, project: ProjectId, damaged: &Arc<Installed>) {
+        // Its files may be hard links into uv's cache, which is not used without a manifest.
+        let _ = std::fs::remove_file(manifest::path(&self.builder.downloads(project)));
+        self.cache().environments.retain(|(_, held)| !Arc::ptr_eq(held, damaged));
+        damaged.discard();
     }
 
     /// Returns a job's image or conda environment, if it has one. See [`Environments::get`].
@@ -135,18 +164,21 @@ impl Environments {
         let Some((format, software)) = options.software() else { return Ok(None) };
         let blobs = software.blobs().collect();
         let has_network = options.network;
+        let search_path = std::env::var("PATH").unwrap_or_default();
         let installed = match format {
             Format::Image => {
                 self.get((project, Recipe::Image(blobs)), host, |builder, host| image::install(builder, software, host))
             }
-            Format::Conda => self.get((project, Recipe::Conda { blobs, has_network }), host, |builder, host| {
-                conda::install(builder, software, has_network, host)
-            }),
+            Format::Conda => {
+                self.get((project, Recipe::Conda { blobs, has_network, search_path }), host, |builder, host| {
+                    conda::install(builder, software, has_network, host)
+                })
+            }
         };
         installed.map(Some)
     }
 
-    /// Returns an environment, which is not evicted while someone holds it.
+    /// Returns an intact environment, which is not evicted while someone holds it.
     ///
     /// The first call for it runs `build`, which can take minutes. Other calls wait, and if the first is cancelled, one of
     /// them takes over.
@@ -170,6 +202,7 @@ impl Environments {
             };
             let known = self.cache().get(&key, memory_bytes);
             match (known, turn) {
+                (Some(Ok(known)), _) if !known.is_intact() => self.discard_damaged(key.0, &known),
                 (Some(known), _) => return known,
                 (None, Some(turn)) => break turn,
                 (None, None) => host.progress(0, 1)?,
@@ -177,13 +210,12 @@ impl Environments {
             std::thread::sleep(POLL_INTERVAL);
         };
         let began = Instant::now();
-        let built = build(&self.builder, host).map(Arc::new);
+        let built = build(&self.builder, host).and_then(|built| self.builder.save(&key, built)).map(Arc::new);
         if let Ok(built) = &built {
             tracing::info!(mib = built.bytes >> 20, seconds = began.elapsed().as_secs(), "environment is ready");
         }
-        let evicted = self.cache().insert(key, memory_bytes, &built, self.builder.bytes_max);
-        // Deleting takes a while, so the cache is unlocked by now.
-        drop(evicted);
+        self.cache().insert(key, memory_bytes, &built);
+        self.prune();
         built
     }
 

@@ -65,7 +65,7 @@ impl Warm {
         loop {
             let loaded = self.0.take(|(known, process)| known.matches(purpose) && process.job == Some(job));
             let (_, mut process) = loaded.or_else(|| self.0.take(|(known, _)| known.matches(purpose)))?;
-            if process.wake() {
+            if process.interpreter.is_intact() && process.wake() {
                 return Some(process);
             }
         }

@@ -2,6 +2,7 @@
 //!
 //! Each candidate is run, because its name proves nothing: pyenv has shims for versions that are not active.
 
+use crate::machine::stamp::Stamp;
 use crate::machine::tool;
 use crate::runner::{on_path, readable};
 use serde::Deserialize;
@@ -35,6 +36,8 @@ pub struct Python {
     pub(super) version: String,
     /// Absolute. Links are not resolved, because that would leave a virtual environment.
     pub(super) executable: String,
+    /// The stamp that the executable had when it was probed.
+    pub(super) stamp: Option<Stamp>,
     /// What it needs to run with its own packages.
     pub(super) readable: Vec<PathBuf>,
     /// What a virtual environment that is made from it needs.
@@ -67,6 +70,10 @@ impl Python {
         Ok(pythons)
     }
 
+    pub(super) fn is_unchanged(&self) -> bool {
+        Stamp::of(&self.executable) == self.stamp
+    }
+
     fn probe(program: &Path) -> Result<Python, PythonError> {
         let error = |reason: String| PythonError { program: program.into(), reason };
         let output = tool::run(tool::command(program).args(["-I", "-c", PROBE]), PROBE_TIME_MAX);
@@ -87,7 +94,13 @@ impl Python {
         own.extend(
             path.into_iter().filter(|entry| entry.ends_with("site-packages") || entry.ends_with("dist-packages")),
         );
-        Ok(Python { version: format!("{major}.{minor}"), executable, readable: own, base_readable })
+        Ok(Python {
+            version: format!("{major}.{minor}"),
+            stamp: Stamp::of(&executable),
+            executable,
+            readable: own,
+            base_readable,
+        })
     }
 }
 

@@ -5,7 +5,8 @@
 
 use super::discovery::Python;
 use super::settings::Settings;
-use crate::executors::environments::{Build, Builder, Installed, failed, tree_bytes, unwritable};
+use crate::executors::environments::manifest::{self, Depth};
+use crate::executors::environments::{Build, Builder, DOWNLOADS, Installed, failed, tree_bytes, unwritable};
 use crate::runner::{Access, readable, tree};
 use forge_adapters::python::is_requirement;
 use forge_event::ProjectId;
@@ -14,8 +15,6 @@ use rustix::fs::{CWD, renameat};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// uv's cache of downloads. In the agent's data directory it has a folder for each project, which a build borrows.
-const DOWNLOADS: &str = "uv-cache";
 const PREFIX: &str = "venv";
 
 /// Keeps the builds of other projects from the folder with uv's caches.
@@ -46,7 +45,11 @@ pub fn build(
     }
     std::fs::create_dir_all(&downloads).map_err(unwritable)?;
     let mut build = start(builder, uv, python, host)?;
-    let downloads = downloads.join(project.to_string());
+    let downloads = builder.downloads(project);
+    // uv trusts its cache, and would install whatever is left of a package.
+    if manifest::verify(&downloads, Depth::Stamps).is_err() {
+        tree::remove(CWD, &downloads).map_err(unwritable)?;
+    }
     // Without its cache, a build is only slower.
     let _ = renameat(CWD, &downloads, build.workspace.work(), DOWNLOADS);
     drop(lock);
@@ -54,10 +57,14 @@ pub fn build(
     let lock = lock_downloads();
     let _ = build.move_out(DOWNLOADS, &downloads);
     drop(lock);
-    outcome?;
-    let installed = builder.create().map_err(unwritable)?;
-    build.move_out(PREFIX, installed.prefix()).map_err(unwritable)?;
-    build.finish(installed)
+    let installed = outcome.and_then(|()| {
+        let installed = builder.create().map_err(unwritable)?;
+        build.move_out(PREFIX, installed.prefix()).map_err(unwritable)?;
+        build.finish(installed)
+    });
+    // Finishing may change the modes of the files that the environment shares with the cache.
+    let _ = manifest::write(&downloads, Depth::Stamps);
+    installed
 }
 
 fn start<'b>(builder: &'b Builder, uv: &Path, python: &Python, host: &mut dyn Host) -> Result<Build<'b>, Stop> {

@@ -11,8 +11,10 @@ pub use discovery::{Python, PythonError};
 
 use crate::executors::TaskConfig;
 use crate::executors::environments::{Environments, Installed, Recipe};
-use forge_event::{FailureCode, ProjectId};
+use forge_adapters::encoding::encode;
+use forge_event::{Digest, FailureCode, ProjectId};
 use forge_kernels::host::{Host, Stop};
+use settings::Settings;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -24,10 +26,18 @@ pub struct Interpreter {
     /// What the sandbox has to be able to read for it.
     pub readable: Vec<PathBuf>,
     /// `None` for an interpreter of the agent's own.
-    _environment: Option<Arc<Installed>>,
+    environment: Option<Arc<Installed>>,
+    /// The interpreter of the agent that this one is, or is made from.
+    base: Option<Python>,
 }
 
 impl Interpreter {
+    /// Returns whether nothing that it runs from has been replaced or damaged.
+    pub fn is_intact(&self) -> bool {
+        self.base.as_ref().is_none_or(Python::is_unchanged)
+            && self.environment.as_deref().is_none_or(Installed::is_intact)
+    }
+
     /// Finds the interpreter of a `version` such as `3.11` in an image or a conda environment.
     ///
     /// # Errors
@@ -45,7 +55,7 @@ impl Interpreter {
             format!("the job's software has no `python{version}` on its PATH; it needs the client's version of Python");
         let program =
             program.ok_or_else(|| Stop::failed(FailureCode::EnvironmentFailed, detail))?.to_string_lossy().into_owned();
-        Ok(Interpreter { program, readable: Vec::new(), _environment: Some(software) })
+        Ok(Interpreter { program, readable: Vec::new(), environment: Some(software), base: None })
     }
 }
 
@@ -81,18 +91,19 @@ impl Interpreters {
         let Some(packages) = packages else {
             let program = python.executable.clone();
             let readable = python.readable.clone();
-            return Ok(Arc::new(Interpreter { program, readable, _environment: None }));
+            return Ok(Arc::new(Interpreter { program, readable, environment: None, base: Some(python.clone()) }));
         };
         let uv =
             self.uv.as_ref().ok_or_else(|| Stop::failed(FailureCode::UvNotFound, "this agent does not have uv"))?;
         let packages = Vec::from_iter(std::collections::BTreeSet::from_iter(packages.iter().cloned()));
-        let key = (project, Recipe::Wheels(version.into(), packages.clone()));
+        let tools = Digest::of(&encode(&(version, &python.executable, python.stamp, Settings::read())));
+        let key = (project, Recipe::Wheels { tools, packages: packages.clone() });
         let installed = self
             .environments
             .get(key, host, |builder, host| environment::build(builder, uv, project, python, &packages, host))?;
         // What a wheel has put into the environment, such as a `pyvenv.cfg` of its own, must grant nothing.
         let readable = python.base_readable.iter().cloned().chain([installed.prefix().to_owned()]).collect();
         let program = installed.prefix().join("bin/python").to_string_lossy().into_owned();
-        Ok(Arc::new(Interpreter { program, readable, _environment: Some(installed) }))
+        Ok(Arc::new(Interpreter { program, readable, environment: Some(installed), base: Some(python.clone()) }))
     }
 }

@@ -1,5 +1,7 @@
 //! The settings with which an agent's owner tells uv where to find packages. A build gets no others.
 
+use serde::Serialize;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// How the names of the variables begin, in any case.
@@ -8,8 +10,9 @@ const PREFIXES: [&str; 7] =
 /// These name files that a build has its own versions of.
 const REPLACED: [&str; 2] = ["UV_CACHE_DIR", "UV_CONFIG_FILE"];
 
+#[derive(Serialize)]
 pub struct Settings {
-    pub variables: Vec<(String, String)>,
+    pub variables: BTreeMap<String, String>,
     /// Paths in the build's home directory, with their contents. Its user may not be allowed to read the originals.
     pub files: Vec<(&'static str, String)>,
 }
@@ -41,7 +44,7 @@ impl Settings {
     /// Returns the absolute paths that the settings mention, such as certificates and folders of wheels.
     pub fn paths(&self) -> impl Iterator<Item = PathBuf> {
         let quoted = self.files.iter().flat_map(|(_, text)| text.split(['"', '\'']));
-        let listed = self.variables.iter().flat_map(|(_, value)| value.split([',', ' ']).chain([&**value]));
+        let listed = self.variables.values().flat_map(|value| value.split([',', ' ']).chain([&**value]));
         quoted
             .chain(listed)
             .map(|word| PathBuf::from(word.trim_start_matches("file://")))

@@ -16,6 +16,8 @@ echo "$last" >> "$0.log"
 case $last in
 missing) echo "missing was not found" >&2; exit 1 ;;
 hanging) if mkdir "$0.hung"; then exec sleep 600; fi ;;
+cached*) mkdir -p uv-cache/wheel; [ -e uv-cache/index ] || touch uv-cache/index uv-cache/wheel/data
+    cp -r uv-cache/wheel "$prefix" ;;
 link) rm -r "$prefix"; ln -s / "$prefix" ;;
 huge) head -c 2000000 /dev/zero > "$prefix/data" ;;
 large*) head -c 600000 /dev/zero > "$prefix/data" ;;
@@ -50,13 +52,25 @@ impl Agent {
     fn at(isolation: Isolation) -> Agent {
         let folder = tempfile::tempdir().expect("create a directory");
         fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(0o777)).expect("open it to `nobody`");
-        let uv = folder.path().join("uv");
-        let data = folder.path().join("data");
-        script(&uv, UV);
-        let pythons = Python::probe_all(&[python(folder.path(), "python", "cpython", 11)]).expect("an interpreter");
-        let config = TaskConfig { data, cores: 1, cache_bytes: 1 << 20, ..TaskConfig::default() };
+        script(&folder.path().join("uv"), UV);
+        python(folder.path(), "python", "cpython", 11);
+        Agent::start(folder, isolation, 1 << 20)
+    }
+
+    fn start(folder: TempDir, isolation: Isolation, cache_bytes: u64) -> Agent {
+        let pythons = Python::probe_all(&[folder.path().join("python")]).expect("an interpreter");
+        let config = TaskConfig { data: folder.path().join("data"), cores: 1, cache_bytes, ..TaskConfig::default() };
         let environments = Arc::new(Environments::new(&config, sandbox(isolation)));
-        Agent { interpreters: Interpreters { pythons, uv: Some(uv), environments }, folder }
+        Agent { interpreters: Interpreters { pythons, uv: Some(folder.path().join("uv")), environments }, folder }
+    }
+
+    fn restart(self, isolation: Isolation, cache_bytes: u64) -> Agent {
+        drop(self.interpreters);
+        Agent::start(self.folder, isolation, cache_bytes)
+    }
+
+    fn prefix(&self, package: &str) -> PathBuf {
+        prefix(&self.get(package).expect("an environment"))
     }
 
     fn get(&self, package: &str) -> Result<Arc<Interpreter>, Stop> {
@@ -75,7 +89,7 @@ fn sandbox(isolation: Isolation) -> Sandbox {
 }
 
 fn prefix(interpreter: &Interpreter) -> PathBuf {
-    interpreter._environment.as_ref().expect("an environment").prefix().to_owned()
+    interpreter.environment.as_ref().expect("an environment").prefix().to_owned()
 }
 
 #[test]
@@ -188,4 +202,55 @@ fn builds_and_their_environments_are_confined() {
     let wanted = own.readable.iter().cloned().chain([data.clone(), prefix(&other).join("..")]);
     let granted = readable::resolve(wanted).into_iter().map(PathBuf::from).filter(|path| path.starts_with(&data));
     assert_eq!(Vec::from_iter(granted), [prefix(&own)]);
+}
+
+#[test]
+fn environment_survives_a_restart_unless_it_is_incomplete_or_damaged() {
+    if let Err(reason) = sandbox(Isolation::Full).check(&std::env::temp_dir()) {
+        return eprintln!("skipped: {reason}");
+    }
+    let mut agent = Agent::at(Isolation::Full);
+    let built = agent.prefix("large");
+    agent = agent.restart(Isolation::Full, 1 << 20);
+    assert_eq!(agent.prefix("large"), built);
+
+    let faults = [
+        "rm ../record",
+        "truncate -s 9 ../record",
+        "truncate -s 9 ../env.manifest",
+        "rm data",
+        "rmdir bin",
+        "touch -r data time; echo 1 | dd of=data conv=notrunc status=none; touch -r time data",
+    ];
+    for fault in faults {
+        let damaged = agent.prefix("large");
+        assert!(Command::new("sh").args(["-ec", fault]).current_dir(&damaged).status().expect("run sh").success());
+        agent = agent.restart(Isolation::Full, 1 << 20);
+        assert_ne!(agent.prefix("large"), damaged, "{fault}");
+        assert!(!damaged.exists(), "{fault}");
+    }
+
+    let too_large = agent.prefix("large");
+    agent = agent.restart(Isolation::Full, 500_000);
+    assert!(!too_large.exists());
+    let of_other_level = agent.prefix("small");
+    let _agent = agent.restart(Isolation::Namespaces, 1 << 20);
+    assert!(!of_other_level.exists());
+}
+
+#[test]
+fn damaged_environment_is_replaced_while_a_task_still_holds_it() {
+    let agent = Agent::new();
+    let held = agent.get("large").expect("an environment");
+    fs::remove_file(prefix(&held).join("data")).expect("remove a file");
+    assert!(agent.prefix("large").join("data").exists());
+    assert!(!held.is_intact() && prefix(&held).exists());
+}
+
+#[test]
+fn damaged_downloads_are_not_installed() {
+    let agent = Agent::new();
+    agent.prefix("cached1");
+    fs::remove_file(agent.folder.path().join("data/uv-cache/p1/wheel/data")).expect("remove a file");
+    assert!(agent.prefix("cached2").join("wheel/data").exists());
 }

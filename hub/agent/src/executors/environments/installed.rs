@@ -1,0 +1,167 @@
+//! An environment on disk: a folder with its files, their manifest, and a record of what it was built from.
+//!
+//! The record is written last, so a folder without one is an interrupted build. Nothing is synced, because the contents
+//! are hashed before their first use after a restart.
+
+use super::Key;
+use super::manifest::{self, Depth};
+use crate::runner::readable::{self, Shared};
+use crate::runner::{Isolation, tree};
+use forge_adapters::encoding::{decode, encode};
+use rustix::fs::CWD;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+const PREFIX: &str = "env";
+const RECORD: &str = "record";
+/// An environment is built again after this long, so that neither an unpinned version nor a project's files stay for ever.
+const AGE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+/// A comparison of stamps holds for this many times as long as it took, which limits its cost to 1% of a core.
+const REUSE_FACTOR: u32 = 100;
+
+/// An environment. It is deleted on drop, unless it has been saved and not discarded since.
+#[derive(Debug)]
+pub struct Installed {
+    prefix: Shared,
+    /// Contains the prefix, and keeps the machine's other users out.
+    folder: PathBuf,
+    /// systemd's cleaner skips a folder that is locked.
+    _lock: Option<File>,
+    pub bytes: u64,
+    /// Whether it is the root directory of its tasks.
+    pub is_image: bool,
+    /// An image's `ENV`, or what activating a conda environment sets.
+    pub variables: BTreeMap<String, String>,
+    pub built_at: SystemTime,
+    is_saved: AtomicBool,
+    condition: Mutex<Condition>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Condition {
+    /// An earlier process has built the environment.
+    Unverified,
+    IntactUntil(Instant),
+    Damaged,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    origin: Origin,
+    key: Key,
+    bytes: u64,
+    is_image: bool,
+    variables: BTreeMap<String, String>,
+    built_at: SystemTime,
+}
+
+/// What an environment depends on besides its recipe.
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Origin {
+    agent_version: String,
+    /// The isolation level decides the owners and modes of the files, and whether a task could have changed them.
+    isolation: Isolation,
+    /// Packages record their absolute path.
+    folder: OsString,
+}
+
+impl Installed {
+    /// Takes charge of `folder`, whose path is absolute and contains no links.
+    pub(super) fn new(folder: PathBuf) -> Installed {
+        Installed {
+            prefix: readable::share(folder.join(PREFIX)),
+            _lock: File::open(&folder).ok().filter(|folder| folder.try_lock_shared().is_ok()),
+            folder,
+            bytes: 0,
+            is_image: false,
+            variables: BTreeMap::new(),
+            built_at: SystemTime::now(),
+            is_saved: AtomicBool::new(false),
+            condition: Mutex::new(Condition::IntactUntil(Instant::now())),
+        }
+    }
+
+    /// Returns the environment that an earlier process has saved in `folder`. Deletes one that is incomplete or stale.
+    pub(super) fn load(folder: PathBuf, isolation: Isolation) -> Option<(Key, Installed)> {
+        let mut installed = Installed::new(folder);
+        let record = decode::<Record>(&fs::read(installed.folder.join(RECORD)).ok()?)?;
+        if record.origin != installed.origin(isolation) {
+            return None;
+        }
+        installed.bytes = record.bytes;
+        installed.is_image = record.is_image;
+        installed.variables = record.variables;
+        installed.built_at = record.built_at;
+        installed.is_saved = AtomicBool::new(true);
+        installed.condition = Mutex::new(Condition::Unverified);
+        Some((record.key, installed))
+    }
+
+    /// Makes a complete environment outlast this process.
+    pub(super) fn save(&self, key: Key, isolation: Isolation) -> io::Result<()> {
+        let Installed { bytes, is_image, built_at, .. } = *self;
+        let variables = self.variables.clone();
+        let record = Record { origin: self.origin(isolation), key, bytes, is_image, variables, built_at };
+        fs::write(self.folder.join(RECORD), encode(&record))?;
+        self.is_saved.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Has the environment deleted once its last task has ended.
+    pub(super) fn discard(&self) {
+        self.is_saved.store(false, Ordering::Relaxed);
+        let _ = fs::remove_file(self.folder.join(RECORD));
+    }
+
+    fn origin(&self, isolation: Isolation) -> Origin {
+        Origin { agent_version: env!("CARGO_PKG_VERSION").into(), isolation, folder: self.folder.clone().into() }
+    }
+
+    /// Returns its absolute path.
+    pub fn prefix(&self) -> &Path {
+        self.prefix.path()
+    }
+
+    pub(super) fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    pub(super) fn has_expired(&self) -> bool {
+        self.built_at.elapsed().is_ok_and(|age| age > AGE_MAX)
+    }
+
+    /// Returns whether its files are as they were built. Logs the damage when it is first found.
+    pub fn is_intact(&self) -> bool {
+        let mut condition = self.condition.lock().unwrap_or_else(PoisonError::into_inner);
+        let began = Instant::now();
+        let (depth, reuse_factor) = match *condition {
+            Condition::Damaged => return false,
+            Condition::IntactUntil(until) if began < until => return true,
+            Condition::IntactUntil(_) => (Depth::Stamps, REUSE_FACTOR),
+            Condition::Unverified => (Depth::Contents, 0),
+        };
+        if let Err(damage) = manifest::verify(self.prefix(), depth) {
+            tracing::warn!("a cached environment is damaged, and will be built again: {damage}");
+            *condition = Condition::Damaged;
+            return false;
+        }
+        *condition = Condition::IntactUntil(began + began.elapsed() * reuse_factor);
+        true
+    }
+}
+
+impl Drop for Installed {
+    fn drop(&mut self) {
+        if !*self.is_saved.get_mut() {
+            // A package may have made its folders read-only.
+            let _ = tree::remove(CWD, &self.folder);
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The list of a folder's files, by which the agent notices that a cleaner, a person or a power failure has damaged it.
+
+use crate::machine::stamp::Stamp;
+use forge_adapters::encoding::{decode, encode};
+use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
+use std::fs::{self, DirEntry, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The limit for all paths of a manifest together. A hostile image could otherwise take gigabytes of memory.
+const PATH_BYTES_MAX: usize = 128 << 20;
+
+/// How closely files are compared.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Depth {
+    Stamps,
+    Contents,
+}
+
+/// The first difference between a folder and its manifest.
+#[derive(Debug, thiserror::Error)]
+#[error("{} is missing or has changed", .0.display())]
+pub struct Damage(PathBuf);
+
+#[derive(Serialize, Deserialize)]
+struct Entry {
+    /// Relative to the folder.
+    path: OsString,
+    stamp: Stamp,
+    /// Only a regular file that the agent can read has a hash.
+    hash: Option<[u8; 32]>,
+}
+
+/// Returns the path of a folder's manifest, which lies next to it.
+pub fn path(folder: &Path) -> PathBuf {
+    folder.with_extension("manifest")
+}
+
+/// Records what a folder contains. No sandbox may be able to write to it.
+pub fn write(folder: &Path, depth: Depth) -> io::Result<()> {
+    let mut path_bytes = 0;
+    let entry = |found: DirEntry| -> io::Result<Entry> {
+        let file = found.metadata()?;
+        let path = found.path();
+        path_bytes += path.as_os_str().len();
+        if path_bytes > PATH_BYTES_MAX {
+            return Err(io::Error::other(format!("the paths of its files exceed {} MiB", PATH_BYTES_MAX >> 20)));
+        }
+        let hash = if file.is_file() && depth == Depth::Contents { hash(&path) } else { None };
+        Ok(Entry { path: path.strip_prefix(folder).unwrap_or(&path).into(), stamp: Stamp::from(&file), hash })
+    };
+    let entries = walk(folder).map(entry).collect::<io::Result<Vec<_>>>()?;
+    fs::write(path(folder), encode(&entries))
+}
+
+/// Checks that a folder still has everything that was recorded. Additional files are no damage.
+pub fn verify(folder: &Path, depth: Depth) -> Result<(), Damage> {
+    let entries = fs::read(path(folder)).ok().and_then(|bytes| decode::<Vec<Entry>>(&bytes));
+    for entry in entries.ok_or_else(|| Damage(path(folder)))? {
+        let path = folder.join(&entry.path);
+        let is_intact = match path.symlink_metadata() {
+            Ok(file) if Stamp::from(&file) == entry.stamp => {
+                depth == Depth::Stamps || entry.hash.is_none() || entry.hash == hash(&path)
+            }
+            // Python refreshes its bytecode where no sandbox prevents it.
+            Ok(_) => depth == Depth::Stamps && path.parent().is_some_and(|parent| parent.ends_with("__pycache__")),
+            Err(_) => false,
+        };
+        if !is_intact {
+            return Err(Damage(path));
+        }
+    }
+    Ok(())
+}
+
+fn hash(path: &Path) -> Option<[u8; 32]> {
+    Some(blake3::Hasher::new().update_reader(File::open(path).ok()?).ok()?.finalize().into())
+}
+
+/// Lists everything beneath a directory, without following links.
+pub fn walk(root: &Path) -> impl Iterator<Item = DirEntry> {
+    let list = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
+    let mut pending = Vec::from_iter(list(root));
+    std::iter::from_fn(move || {
+        let entry = pending.pop()?;
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            pending.extend(list(&entry.path()));
+        }
+        Some(entry)
+    })
+}
