@@ -65,9 +65,11 @@ impl Workers {
 impl Scheduler {
     /// Makes an agent's leases due for revocation if either side no longer consents to them, because of event `cause`.
     pub(crate) fn withdraw_unconsented(&mut self, agent: AgentId, jobs: &Jobs, cause: EventIndex) {
-        // Quarantine ends no leases, whatever their kind.
+        // Quarantine ends no leases, whatever their kind. Nor does a missing volume, whose server may only be slow.
         let is_refused = |id: &JobId| {
-            self.workers.refusal(agent, &jobs[*id].demand(0)).is_some_and(|refusal| refusal != Refusal::Quarantine)
+            self.workers
+                .refusal(agent, &jobs[*id].demand(0))
+                .is_some_and(|refusal| !matches!(refusal, Refusal::Quarantine | Refusal::Volume))
         };
         let refused: BTreeSet<JobId> = self.leases.of(agent).iter().map(|grant| grant.job).filter(is_refused).collect();
         if refused.is_empty() {
