@@ -94,7 +94,7 @@ pub const WORKLOADS: [&str; 29] = [
 ];
 
 /// All fault types. A large enough set of seeds must trigger each of them.
-pub const FAULTS: [&str; 35] = [
+pub const FAULTS: [&str; 36] = [
     "message lost",
     "message delayed",
     "message reordered",
@@ -122,6 +122,7 @@ pub const FAULTS: [&str; 35] = [
     "blob transfer retried",
     "agent left",
     "agent crashed",
+    "offer changed",
     "crashed shards reported",
     "checkpoint taken",
     "shard resumed",

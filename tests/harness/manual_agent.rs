@@ -56,7 +56,7 @@ impl ManualAgent {
             protocol: PROTOCOL_VERSION,
             agent: stored.agent,
             slots,
-            capabilities: Capabilities { commands, ..forge_agent::capabilities::detect(&AgentConfig::new(dir)) },
+            capabilities: Capabilities { commands, ..forge_agent::capabilities::offer(&AgentConfig::new(dir), []) },
             position: stored.position,
             chain: stored.chain,
             held: Vec::new(),

@@ -44,7 +44,7 @@ fn details(data: EventData) -> Option<String> {
         }
         ShardSkipped { shards, .. } => format!("{} skipped: the stage will be replanned", shard_list(&shards)),
         ShardReportedFailed { shards, agent, code, .. } if code == FailureCode::NotStartedInTime.name() => {
-            format!("{} handed back by {agent}, which had no free core", shard_list(&shards))
+            format!("{} handed back by {agent} before starting", shard_list(&shards))
         }
         ShardReportedFailed { shards, agent, code, .. } => format!("{} failed on {agent}: {code}", shard_list(&shards)),
         ShardVerified { shards, .. } => format!("{} passed a spot check", shard_list(&shards)),

@@ -14,6 +14,8 @@ use crate::message::Assign;
 #[derive(Clone, Debug)]
 pub struct RunQueue {
     capacity: Resources,
+    /// The sum of what the running shards have reserved.
+    used: Resources,
     free: Resources,
     waiting: VecDeque<Assign>,
     running: BTreeMap<LeaseId, (Resources, GpuSet)>,
@@ -29,11 +31,23 @@ impl RunQueue {
     pub fn new(capacity: Resources) -> RunQueue {
         RunQueue {
             capacity,
+            used: Resources::NONE,
             free: capacity,
             waiting: VecDeque::new(),
             running: BTreeMap::new(),
             gpu_load: GpuLoad::default(),
         }
+    }
+
+    /// Changes the capacity for shards that start from now on. The hub cancels those that no longer fit.
+    pub fn resize(&mut self, capacity: Resources) {
+        self.capacity = capacity;
+        self.set_used(self.used);
+    }
+
+    fn set_used(&mut self, used: Resources) {
+        self.used = used;
+        self.free = self.capacity.minus(used);
     }
 
     /// Queues a shard. One that asks for more cores than there are gets all of them.
@@ -55,7 +69,7 @@ impl RunQueue {
         // A cancelled run of the same lease may still be stopping.
         let can_start = |next: &mut Assign| self.free.covers(next.resources) && !self.running.contains_key(&next.lease);
         let assign = self.waiting.pop_front_if(can_start)?;
-        self.free = self.free.minus(assign.resources);
+        self.set_used(self.used.plus(assign.resources));
         self.gpu_load.add(assign.gpus(), assign.resources);
         self.running.insert(assign.lease, (assign.resources, assign.gpus()));
         Some(assign)
@@ -64,7 +78,7 @@ impl RunQueue {
     /// Frees the resources of a shard that has stopped running.
     pub fn finish(&mut self, lease: LeaseId) {
         let (resources, gpus) = self.running.remove(&lease).unwrap_or_default();
-        self.free = self.free.plus(resources);
+        self.set_used(self.used.minus(resources));
         self.gpu_load.remove(gpus, resources);
     }
 
@@ -147,6 +161,16 @@ mod tests {
         assert_eq!(started(&mut queue), [0, 1]);
         queue.finish(lease(0));
         assert_eq!(started(&mut queue), [2]);
+    }
+
+    #[test]
+    fn finished_shard_does_not_bring_back_lost_capacity() {
+        let mut queue = RunQueue::new(Resources::one_core(100));
+        queue.push(shard(0, 1, 90)).expect("it fits");
+        assert_eq!(started(&mut queue), [0]);
+        queue.resize(Resources::one_core(50));
+        queue.finish(lease(0));
+        assert_eq!(queue.free(), Resources::one_core(50));
     }
 
     #[test]

@@ -21,6 +21,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 const SECOND_SESSION_EVERY: Duration = Duration::from_millis(1_500);
+const OFFER_CHANGE_EVERY: Duration = Duration::from_millis(9_000);
+const OFFER_REDUCED_FOR: Duration = Duration::from_millis(2_000);
 
 /// One simulated agent.
 pub(crate) struct SimAgent {
@@ -47,13 +49,17 @@ pub(crate) async fn run(mut agent: SimAgent) {
     let second =
         (agent.network.clone(), agent.number, (agent.id, agent.slots), agent.released.clone(), agent.trace.clone());
     let is_faulty = agent.behaviour.repeats_messages();
+    let (offers, offer) = watch::channel(capabilities(agent.slots));
+    let changes = change_offer(offers, agent.number, agent.released.clone(), agent.trace.clone());
+    let is_changing = agent.number.is_multiple_of(2) && !offer.borrow().commands.volumes.is_empty();
     tokio::select! { biased;
-        () = run_sessions(agent) => {}
+        () = run_sessions(agent, offer) => {}
+        () = changes, if is_changing => {}
         () = open_second_sessions(second, second_rng), if is_faulty => {}
     }
 }
 
-async fn run_sessions(agent: SimAgent) {
+async fn run_sessions(agent: SimAgent, offer: watch::Receiver<Capabilities>) {
     let id = agent.id;
     let slots = agent.slots;
     let identity = agent.identity.clone();
@@ -61,8 +67,7 @@ async fn run_sessions(agent: SimAgent) {
     let number = agent.number;
     let is_faulty = agent.behaviour.repeats_messages();
     let host = SimHost::new(agent, capabilities(slots).resources(slots));
-    let mut state =
-        AgentState::new(AgentSession::new(id, 0, signing::START), host, identity, slots, capabilities(slots));
+    let mut state = AgentState::new(AgentSession::new(id, 0, signing::START), host, identity, slots, offer);
     let (_orders, mut order) = watch::channel(Order::Run);
     loop {
         let rng = &mut state.host.agent.rng;
@@ -96,6 +101,23 @@ async fn run_sessions(agent: SimAgent) {
         }
         state.while_offline(tokio::time::sleep(pause)).await;
     }
+}
+
+/// Periodically takes an agent's volumes and one GPU away for a moment, until the faults are over. Never returns.
+async fn change_offer(offers: watch::Sender<Capabilities>, number: u64, released: watch::Receiver<bool>, trace: Trace) {
+    let whole = offers.borrow().clone();
+    tokio::time::sleep(Duration::from_secs(2 + number % 7)).await;
+    while !*released.borrow() {
+        trace.count_fault("offer changed");
+        offers.send_modify(|offer| {
+            offer.commands.volumes.clear();
+            offer.gpu = offer.gpu.as_ref().map(|_| "sim-80gb:1".into());
+        });
+        tokio::time::sleep(OFFER_REDUCED_FOR).await;
+        offers.send_replace(whole.clone());
+        tokio::time::sleep(OFFER_CHANGE_EVERY).await;
+    }
+    std::future::pending().await
 }
 
 /// Periodically opens and drops a second session, which evicts the agent's first one.

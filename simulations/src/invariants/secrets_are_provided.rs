@@ -1,7 +1,8 @@
-//! A task goes only to an agent whose owner provides all of its job's secrets and volumes.
+//! A task goes only to an agent whose owner provides all of its job's secrets and volumes, and it stays there
+//! if a volume goes missing.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::{AgentId, Event, JobId};
+use forge_event::{AgentId, Event, JobId, RevokeReason};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,6 +48,10 @@ impl Invariant for SecretsAreProvided {
                 }
                 Event::ShardAssigned(e) => ensure(self.needed[&e.job].is_subset(&self.provided[&e.agent]), || {
                     format!("{} got a task of {} without its secrets or volumes", e.agent, e.job)
+                })?,
+                // Nobody in the simulation withdraws their consent.
+                Event::LeaseRevoked(e) => ensure(e.reason != RevokeReason::Disallowed, || {
+                    format!("{} lost a task of {} because its offer changed", e.agent, e.job)
                 })?,
                 _ => {}
             }

@@ -4,14 +4,17 @@ use super::capabilities;
 use super::config::AgentConfig;
 use super::fleet::Fleet;
 use super::preferred_hub::PreferredHub;
+use super::survey::{self, Subject, Survey};
 use crate::attempt::Shutdown;
 use crate::blobs::Blobs;
 use crate::data_dir::running_file::RunningFile;
 use crate::data_dir::{Stored, epoch_file};
+use crate::machine::disk::SCRATCH_FOLDER;
+use crate::machine::mounts::Location;
 use crate::session::{self, AgentState, End, Host, Order, ShardEvent};
 use crate::work::Work;
 use crate::work::activity::{OutageLog, ShardCounts, with_causes};
-use forge_event::{AgentId, AttemptStatus, Digest, LeaseId};
+use forge_event::{AgentId, AttemptStatus, Capabilities, Digest, LeaseId, Resources};
 use forge_network::{Connection, Identity};
 use forge_protocol::limits::attempt_streams_max;
 use forge_protocol::log::{LogPart, LogRequest};
@@ -22,7 +25,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
 /// Bounds of the exponential reconnect backoff. The actual delay is uniformly random up to the current bound.
@@ -146,6 +149,8 @@ impl AgentHandle {
 struct LocalHost {
     work: Work,
     stored: Stored,
+    /// The state as it was last saved, for the survey.
+    saved: watch::Sender<Stored>,
     folder: PathBuf,
     /// The address that the agent last dialled.
     hub: String,
@@ -156,6 +161,7 @@ struct LocalHost {
 impl LocalHost {
     /// Saves `agent.toml`. Failures are logged and otherwise ignored.
     fn save(&self) {
+        self.saved.send_replace(self.stored.clone());
         if let Err(error) = self.stored.save(&self.folder) {
             tracing::warn!(agent = %self.stored.agent, %error, "failed to save the agent's state");
         }
@@ -209,6 +215,10 @@ impl Host for LocalHost {
 
     fn read_log(&self, request: LogRequest) -> LogPart {
         self.work.read_log(request)
+    }
+
+    fn resize(&mut self, capacity: Resources) {
+        self.work.resize(capacity);
     }
 
     fn draining(&mut self) {
@@ -271,10 +281,18 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
     }
     let machine = AgentSession::new(agent, stored.position, stored.chain).after_crash(crashed);
     let machine = machine.after_session(stored.incarnation, epoch_file::load(&config.data));
-    let capabilities = capabilities::detect(&config);
+    let capabilities = capabilities::offer(&config, []);
+    let saved = watch::Sender::new(stored.clone());
+    let mut survey = survey_of(&config, key.clone(), saved.subscribe());
     let mut registry = config.registry.clone();
     if let Some(sandbox) = config.task_sandbox().filter(|_| !capabilities.commands.projects.is_empty()) {
-        crate::executors::register_tasks(&mut registry, &config.tasks(), sandbox);
+        let commands = &capabilities.commands;
+        tracing::info!(projects = commands.projects.join(","), network = commands.network, "accepting commands");
+        let environments = crate::executors::register_tasks(&mut registry, &config.tasks(), sandbox);
+        survey.add(Subject::Scratch, move |_, _| {
+            environments.prune();
+            Vec::new()
+        });
     }
     let capacity = capabilities.resources(slots);
     let blobs = Arc::new(blobs);
@@ -287,17 +305,57 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
     let host = LocalHost {
         work,
         stored,
+        saved,
         preferred_hub: config.hub,
         folder: config.data,
         hub: String::new(),
         phase: phase_sender,
     };
-    let task = tokio::spawn(run(fleet, AgentState::new(machine, host, key, slots, capabilities), order));
+    let (offers, offer) = watch::channel(capabilities);
+    let task = tokio::spawn(run(fleet, AgentState::new(machine, host, key, slots, offer), survey, offers, order));
     AgentHandle { agent, orders, phase, task, counts, shutdown }
 }
 
-async fn run(fleet: Fleet, mut agent: AgentState<LocalHost>, mut order: watch::Receiver<Order>) {
+/// Returns the survey of a running agent, which unlike that of `forge doctor` repairs its data directory.
+fn survey_of(config: &AgentConfig, key: Identity, saved: watch::Receiver<Stored>) -> Survey {
+    let mut survey = Survey::new(config.clone(), &config.data.join(SCRATCH_FOLDER));
+    let data = Location::new(&config.data);
+    survey.add(Subject::Scratch, move |_, _| {
+        let stored = saved.borrow().clone();
+        Vec::from_iter(survey::restore_identity(&data, &key, &stored))
+    });
+    survey
+}
+
+/// Waits until an agent has a session, and returns the nodes that it knows.
+async fn connected_hubs(mut phase: watch::Receiver<Phase>, saved: watch::Receiver<Stored>) -> Vec<HubAddress> {
+    let _ = phase.wait_for(|phase| *phase == Phase::Ready).await;
+    saved.borrow().hubs.clone()
+}
+
+async fn run(
+    fleet: Fleet,
+    mut agent: AgentState<LocalHost>,
+    survey: Survey,
+    offers: watch::Sender<Capabilities>,
+    mut order: watch::Receiver<Order>,
+) {
+    let agent_count = fleet.join();
+    let mut surveys = JoinSet::new();
+    // The agents of a process share its network and its clock.
+    if agent_count() == 1 {
+        let phase = agent.host.phase.subscribe();
+        let saved = agent.host.saved.subscribe();
+        surveys.spawn(survey::network::keep_up(move || connected_hubs(phase.clone(), saved.clone())));
+    }
+    surveys.spawn(survey.keep_up(offers, agent_count));
+    // The hub rejects jobs that no agent can run, so the first offer has to be complete.
+    tokio::select! { biased;
+        Ok(()) = order.changed() => {}
+        _ = agent.offer.changed() => {}
+    }
     let reason = serve_sessions(&fleet, &mut agent, &mut order).await;
+    surveys.shutdown().await;
     agent.host.save_chain(agent.machine.chain());
     let ShardCounts { completed, failed, .. } = *agent.host.work.counts.lock().unwrap_or_else(PoisonError::into_inner);
     tracing::info!(agent = %agent.host.stored.agent, completed, failed, "stopped: {reason}");
@@ -375,6 +433,10 @@ async fn serve_sessions(
                     return Stopped::Duplicate(agent.host.stored.agent);
                 }
                 pause = pause.min(PAUSE_MAX / 4);
+            }
+            End::OfferChanged => {
+                avoided = None;
+                continue;
             }
             End::Closed { code: CloseCode::Rejoin, .. } => avoided = None,
             _ => {}

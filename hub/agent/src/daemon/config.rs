@@ -2,7 +2,7 @@
 
 use super::preferred_hub::PreferredHub;
 use crate::executors::gpus::Inventory;
-use crate::executors::python::interpreters::Python;
+use crate::executors::python::interpreters::Pythons;
 use crate::executors::{Registry, TaskConfig};
 use crate::machine;
 use crate::runner::{self, Sandbox, SandboxMode};
@@ -35,8 +35,8 @@ pub struct AgentConfig {
     /// Words to put before every command, such as `apptainer exec image.sif`.
     pub launcher: Vec<String>,
     pub sandbox: SandboxMode,
-    /// The interpreters for Python functions, which need the same consent as commands; empty means those on the `PATH`.
-    pub pythons: Vec<Python>,
+    /// The interpreters for Python functions, which need the same consent as commands.
+    pub pythons: Pythons,
     /// Region that jobs can require; may be empty.
     pub region: String,
     /// The GPUs to offer, and to hand to tasks.
@@ -71,7 +71,7 @@ impl AgentConfig {
             commands: CommandConsent::default(),
             launcher: Vec::new(),
             sandbox: SandboxMode::Required,
-            pythons: Vec::new(),
+            pythons: Pythons::default(),
             region: String::new(),
             gpus: Arc::default(),
             software: Vec::new(),

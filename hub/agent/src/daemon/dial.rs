@@ -97,9 +97,7 @@ impl Dialer {
         hubs: &'h [HubAddress],
         is_preferred: impl Fn(&HubAddress) -> bool,
     ) -> Result<(Connection, &'h HubAddress), DialError> {
-        let mut config = key.client_config(alpn, &Vec::from_iter(hubs.iter().map(|hub| hub.public_key)));
-        config.transport_config(Arc::new(SETTINGS.transport_config()));
-        let config = &config;
+        let config = &client_config(key, alpn, hubs);
         let has_preference = hubs.iter().any(&is_preferred);
         // Starting at a random node spreads a fleet over those that are equally near.
         let order = hubs.iter().cycle().skip(rand::random_range(0..hubs.len())).take(hubs.len());
@@ -120,6 +118,17 @@ impl Dialer {
             }
         }
         Err(failure.expect("there is at least one hub"))
+    }
+
+    /// Connects to the address of `hub`, where the node may have the key of any of `hubs`.
+    pub async fn connect_to(
+        &self,
+        key: &Identity,
+        alpn: &[u8],
+        hubs: &[HubAddress],
+        hub: &HubAddress,
+    ) -> Result<Connection, DialError> {
+        self.dial(&client_config(key, alpn, hubs), hub).await
     }
 
     async fn dial(
@@ -222,6 +231,12 @@ impl Dialer {
     }
 }
 
+fn client_config(key: &Identity, alpn: &[u8], hubs: &[HubAddress]) -> ClientConfig {
+    let mut config = key.client_config(alpn, &Vec::from_iter(hubs.iter().map(|hub| hub.public_key)));
+    config.transport_config(Arc::new(SETTINGS.transport_config()));
+    config
+}
+
 async fn close(endpoint: &Endpoint) {
     endpoint.close(CloseCode::GoingAway.number().into(), CloseCode::GoingAway.phrase().as_bytes());
     endpoint.wait_idle().await;
@@ -238,15 +253,20 @@ async fn handshake(
     connecting.await.map_err(|source| DialError::Connection { address: name.into(), source })
 }
 
-/// Opens the WebSocket of the node at `url`, through the proxy that the environment names, if any.
-async fn websocket(url: &str) -> Result<WebSocketStream<reqwest::Upgraded>, String> {
+/// Returns an HTTP client that accepts any certificate, and therefore must send nothing that is secret.
+pub(super) fn unverified_client() -> reqwest::Result<reqwest::Client> {
     // Fails if the embedding application has already installed a provider, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
+    let client = reqwest::Client::builder().tls_backend_rustls().tls_danger_accept_invalid_certs(true);
+    client.http1_only().redirect(reqwest::redirect::Policy::none()).build()
+}
+
+/// Opens the WebSocket of the node at `url`, through the proxy that the environment names, if any.
+async fn websocket(url: &str) -> Result<WebSocketStream<reqwest::Upgraded>, String> {
     let cause = |error| cause_of(&error);
     // An agent that enrols does not have the cluster's CA yet, and needs none: this carries nothing but QUIC, whose
     // handshake checks the node's pinned key.
-    let client = reqwest::Client::builder().tls_backend_rustls().tls_danger_accept_invalid_certs(true);
-    let client = client.http1_only().redirect(reqwest::redirect::Policy::none()).build().map_err(cause)?;
+    let client = unverified_client().map_err(cause)?;
     let request = client.get(format!("{url}{TUNNEL_PATH}")).header(CONNECTION, "upgrade").header(UPGRADE, "websocket");
     let request =
         request.header(SEC_WEBSOCKET_VERSION, 13).header(SEC_WEBSOCKET_KEY, handshake::client::generate_key());

@@ -50,6 +50,8 @@ pub struct Fleet(Arc<Shared>);
 struct Shared {
     pool: Pool,
     dialer: Dialer,
+    /// Each running agent holds a clone.
+    members: Arc<()>,
 }
 
 impl Fleet {
@@ -70,6 +72,12 @@ impl Fleet {
             tracing::warn!(kinds, "this CPU lacks AVX2 or FMA, so the agent does not accept these kinds of job");
         }
         Ok(agent::spawn(self.clone(), key, stored, config))
+    }
+
+    /// Counts an agent as running for as long as it keeps the result, which returns the number of such agents.
+    pub(crate) fn join(&self) -> impl Fn() -> u32 + use<> {
+        let members = self.0.members.clone();
+        move || Arc::strong_count(&members) as u32 - 1
     }
 
     pub(crate) fn pool(&self) -> Pool {

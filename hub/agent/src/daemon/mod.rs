@@ -11,3 +11,4 @@ pub mod lifecycle;
 pub mod preferred_hub;
 pub mod replace_key;
 pub mod status;
+pub mod survey;

@@ -21,10 +21,12 @@ pub use volumes::Volumes;
 
 use crate::machine::disk;
 use crate::runner::{self, Sandbox};
+use environments::Environments;
 use forge_adapters::TASK_KINDS;
 use forge_kernels::host::{Host, Stop};
-use python::interpreters::Python;
+use python::interpreters::Pythons;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Computes one shard: payload in, result out.
 pub type Kernel = fn(&[u8], &mut dyn Host) -> Result<Vec<u8>, Stop>;
@@ -51,29 +53,32 @@ pub struct TaskConfig {
     pub(crate) cores: u32,
     pub(crate) scratch_bytes: u64,
     pub(crate) cache_bytes: u64,
-    pub(crate) gpus: std::sync::Arc<gpus::Inventory>,
+    pub(crate) gpus: Arc<gpus::Inventory>,
     pub(crate) allows_network: bool,
     pub(crate) secrets: Secrets,
     pub(crate) volumes: Volumes,
     pub(crate) launcher: Vec<String>,
-    pub(crate) pythons: Vec<Python>,
+    pub(crate) pythons: Pythons,
 }
 
 /// Adds the executors of the [`TASK_KINDS`] to an agent's registry, unless that has its own. They have no kernel,
-/// because their executors belong to one agent.
-pub(crate) fn register_tasks(registry: &mut Registry, config: &TaskConfig, sandbox: Sandbox) {
+/// because their executors belong to one agent. Returns the environments that they share.
+pub(crate) fn register_tasks(registry: &mut Registry, config: &TaskConfig, sandbox: Sandbox) -> Arc<Environments> {
     runner::private_files::survey(sandbox.isolation(), &config.volumes.mounts());
     let commands = command::Commands::new(config, sandbox);
     registry.add_fallback(python::Calls::new(config, &commands));
+    let environments = commands.sandboxes().environments.clone();
     registry.add_fallback(commands);
+    environments
 }
 
 /// Readies the data directory of an agent that is starting: hides it from tasks, removes leftover scratch files and,
-/// once per process, finds out which sandbox works and whether ffmpeg runs in it.
+/// once per process, finds out which sandbox works.
 pub(crate) fn prepare(data: &Path) {
     runner::hide(data);
     runner::sweep(data);
-    ffmpeg::version_text(&data.join(disk::SCRATCH_FOLDER));
+    // The survey reports a failure.
+    let _ = runner::sandbox(&data.join(disk::SCRATCH_FOLDER));
 }
 
 /// Returns the names of the environment variables that decide which software and devices this process would give to

@@ -1,6 +1,8 @@
 //! The secrets that an agent's owner provides for tasks. The hub learns only their names.
 
 use crate::attempt::Attempt;
+use crate::machine::Finding;
+use crate::machine::stamp::Stamp;
 use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
 use forge_event::{CommandConsent, FailureCode};
 use forge_kernels::host::Stop;
@@ -12,13 +14,18 @@ const VALUE_BYTES_MAX: usize = 64 << 10;
 /// A shorter value would turn up in ordinary output, which masking would then garble.
 const VALUE_BYTES_MIN: usize = 8;
 
-/// Values by project, as its owner has listed it, and by name.
+/// The secrets of one agent.
 #[derive(Clone, Default)]
-pub struct Secrets(BTreeMap<(String, String), String>);
+pub struct Secrets {
+    /// By project, as its owner has listed it, and by name.
+    values: BTreeMap<(String, String), String>,
+    /// The files that values were read from, each with its stamp at that time.
+    files: Vec<(String, Option<Stamp>)>,
+}
 
 impl fmt::Debug for Secrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.0.keys()).finish()
+        f.debug_set().entries(self.values.keys()).finish()
     }
 }
 
@@ -37,11 +44,20 @@ impl Secrets {
                 text.split_once('=').map_or((&**text, None), |(target, source)| (target, Some(source)));
             read_one(target, source, projects).map_err(|why| format!("secret `{target}`: {why}"))
         };
-        given.iter().map(read).collect::<Result<_, _>>().map(Secrets)
+        let files =
+            given.iter().filter_map(|text| text.split_once("=@")).map(|(_, path)| (path.into(), Stamp::of(path)));
+        Ok(Secrets { files: files.collect(), values: given.iter().map(read).collect::<Result<_, _>>()? })
+    }
+
+    /// Reports the files that have changed. They are not read again, because warm workers would print the old values unmasked.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        let changed = self.files.iter().filter(|(path, stamp)| Stamp::of(path).is_some_and(|now| Some(now) != *stamp));
+        let remedy = "restart the agent to give tasks the new value";
+        changed.map(|(path, _)| Finding::warning(format!("the secret in {path} has changed"), remedy)).collect()
     }
 
     pub(crate) fn names(&self) -> Vec<(String, String)> {
-        self.0.keys().cloned().collect()
+        self.values.keys().cloned().collect()
     }
 
     /// Returns the secrets with these names for the project of an attempt, as environment variables.
@@ -53,7 +69,7 @@ impl Secrets {
                     format!("this agent has no secret `{name}` for the project"),
                 )
             };
-            Ok((name.clone(), offered(&self.0, name, attempt).ok_or_else(missing)?.clone()))
+            Ok((name.clone(), offered(&self.values, name, attempt).ok_or_else(missing)?.clone()))
         };
         names.iter().map(find).collect()
     }

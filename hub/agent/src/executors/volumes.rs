@@ -1,96 +1,225 @@
-//! The folders that an agent's owner offers to tasks. The hub learns only their names.
+//! The folders that an agent's owner offers to tasks. The hub learns only the names of those that are available.
 
 use super::secrets::{offered, split_project};
 use crate::attempt::Attempt;
+use crate::machine::Finding;
+use crate::machine::mounts::{self, Location, Unavailable};
 use crate::runner::{Mount, readable};
 use forge_adapters::command::{WRITABLE, is_volume_name};
 use forge_event::FailureCode;
 use forge_event::limits::WORDS_MAX;
 use forge_kernels::host::Stop;
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// The volumes of one agent. Clones share which of them are available.
+#[derive(Clone, Debug, Default)]
+pub struct Volumes {
+    declared: Vec<Arc<Declared>>,
+    available: Arc<Mutex<Available>>,
+}
 
 /// By project, as its owner has listed it, and by what a job asks for: `NAME` or `NAME:rw`.
-#[derive(Clone, Debug, Default)]
-pub struct Volumes(BTreeMap<(String, String), Mount>);
+type Available = BTreeMap<(String, String), Volume>;
+
+#[derive(Debug)]
+struct Declared {
+    project: String,
+    name: String,
+    location: Location,
+    is_writable: bool,
+    /// Stays set, because a task could swap links while the path is being checked again.
+    is_nested: AtomicBool,
+}
+
+/// A volume as it was last found.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Volume {
+    pub(crate) name: String,
+    pub(crate) mount: Mount,
+    /// The device and the inode, which change when the folder is unmounted or replaced.
+    identity: (u64, u64),
+}
+
+/// Why a volume is not offered. The message continues a sentence that begins with the volume.
+#[derive(Debug, thiserror::Error)]
+enum Withheld {
+    #[error(transparent)]
+    Unavailable(#[from] Unavailable),
+    #[error("overlaps {}, which tasks must not see", .0.display())]
+    Hidden(PathBuf),
+    #[error("lies inside a writable one")]
+    Nested,
+    #[error("is not a folder with a UTF-8 path")]
+    NotAFolder,
+}
+
+const OTHER_FOLDER: &str = "offer another folder instead";
 
 impl Volumes {
     /// Reads volumes that are given as `[PROJECT:]NAME=PATH[:rw]`. Call it after [`hide`](crate::runner::hide).
     ///
     /// # Errors
-    /// A message that names the volume.
+    /// A message that names the volume. One that is merely unavailable is no error, because its mount may be late.
     pub fn read(given: &[String], projects: &[String]) -> Result<Volumes, String> {
         if given.len() > WORDS_MAX / 2 {
             return Err(format!("an agent can offer at most {} volumes", WORDS_MAX / 2));
         }
         let mut volumes = Volumes::default();
-        let add = |text| volumes.add(text, projects).map_err(|why| format!("volume `{text}`: {why}"));
-        let folders = given.iter().map(String::as_str).map(add).collect::<Result<Vec<_>, _>>()?;
-        match given.iter().zip(folders).find(|(_, folder)| volumes.can_be_redirected(folder)) {
-            Some((text, _)) => Err(format!("volume `{text}` lies inside a writable one; offer only one of them")),
-            None => Ok(volumes),
+        for text in given {
+            volumes.add(text, projects).map_err(|why| format!("volume `{text}`: {why}"))?;
         }
+        for (text, found) in given.iter().zip(volumes.locate()) {
+            match found {
+                Ok(_) | Err(Withheld::Unavailable(_)) => {}
+                Err(why) => return Err(format!("volume `{text}` {why}; {OTHER_FOLDER}")),
+            }
+        }
+        Ok(volumes)
     }
 
-    /// Returns the volume's absolute path, with any links in it.
-    fn add(&mut self, text: &str, projects: &[String]) -> Result<PathBuf, String> {
+    fn add(&mut self, text: &str, projects: &[String]) -> Result<(), String> {
         let (target, folder) =
             text.split_once('=').ok_or("expected NAME=PATH, or NAME=PATH:rw if tasks may change it")?;
         let (project, name) = split_project(target, projects)?;
         if !is_volume_name(name) {
             return Err("a name consists of up to 64 letters, digits, hyphens and underscores".into());
         }
-        let path = Path::new(folder.strip_suffix(WRITABLE).or(folder.strip_suffix(":ro")).unwrap_or(folder));
-        let mount = mount_of(path)?;
-        let path = std::path::absolute(path).map_err(|error| error.to_string())?;
-        if folder.ends_with(WRITABLE) {
-            self.0.insert((project.into(), format!("{name}{WRITABLE}")), Mount { is_writable: true, ..mount.clone() });
+        if self.declared.iter().any(|known| known.project == project && known.name == name) {
+            return Err("the name is used twice".into());
         }
-        self.0.insert((project.into(), name.into()), mount).map_or(Ok(path), |_| Err("the name is used twice".into()))
+        let path = Path::new(folder.strip_suffix(WRITABLE).or(folder.strip_suffix(":ro")).unwrap_or(folder));
+        self.declared.push(Arc::new(Declared {
+            project: project.into(),
+            name: name.into(),
+            location: Location::new(path),
+            is_writable: folder.ends_with(WRITABLE),
+            is_nested: AtomicBool::new(false),
+        }));
+        Ok(())
     }
 
-    /// Returns whether a path passes through a writable volume, where a task could put a link to anywhere.
-    fn can_be_redirected(&self, path: &Path) -> bool {
-        path.ancestors().filter_map(|step| Some((step.parent()?.canonicalize().ok()?, step.file_name()?))).any(
-            |(folder, name)| {
-                self.0.values().any(|volume| volume.is_writable && folder.starts_with(&volume.source))
-                    || folder.join(name).read_link().is_ok_and(|target| self.can_be_redirected(&folder.join(target)))
-            },
-        )
+    /// Looks for each declared volume, and makes available those that it finds.
+    fn locate(&self) -> Vec<Result<Volume, Withheld>> {
+        let sources = Vec::from_iter(self.declared.iter().map(|volume| volume.location.resolve()));
+        let writable = self.declared.iter().zip(&sources).filter(|(volume, _)| volume.is_writable);
+        let writable = Vec::from_iter(writable.filter_map(|(_, source)| source.as_ref().ok().cloned()));
+        let found =
+            Vec::from_iter(self.declared.iter().zip(sources).map(|(volume, source)| volume.at(source?, &writable)));
+        let mut available = Available::new();
+        for (declared, volume) in self.declared.iter().zip(&found) {
+            let Ok(mut volume) = volume.as_ref().cloned() else { continue };
+            available.insert((declared.project.clone(), declared.name.clone()), volume.clone());
+            if declared.is_writable {
+                volume.mount.is_writable = true;
+                available.insert((declared.project.clone(), format!("{}{WRITABLE}", declared.name)), volume);
+            }
+        }
+        *self.available() = available;
+        found
+    }
+
+    /// Brings the available volumes up to date, and returns a finding for each declared one.
+    pub(crate) fn refresh(&self) -> Vec<Finding> {
+        let is_empty =
+            |volume: &Volume| std::fs::read_dir(&volume.mount.source).is_ok_and(|mut all| all.next().is_none());
+        let findings = self.declared.iter().zip(self.locate()).map(|(declared, found)| {
+            let name = format!("volume `{}` at {}", declared.name, declared.location.path.display());
+            match found {
+                Ok(volume) if !declared.is_writable && is_empty(&volume) => {
+                    Finding::warning(format!("{name} is empty"), "if it is a mount point, mount its file system")
+                }
+                Ok(_) => Finding::ok(format!("{name} is available")),
+                Err(Withheld::Unavailable(why)) => why.finding(&name),
+                Err(why) => Finding::error(format!("{name} {why}"), OTHER_FOLDER),
+            }
+        });
+        findings.collect()
+    }
+
+    fn available(&self) -> MutexGuard<'_, Available> {
+        self.available.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn names(&self) -> Vec<(String, String)> {
-        self.0.keys().cloned().collect()
+        self.available().keys().cloned().collect()
     }
 
     pub(crate) fn mounts(&self) -> Vec<Mount> {
-        self.0.values().cloned().collect()
+        self.available().values().map(|volume| volume.mount.clone()).collect()
     }
 
-    /// Returns the volumes that a job asks for, each with its name.
-    pub(crate) fn select(&self, wanted: &[String], attempt: &Attempt) -> Result<Vec<(String, Mount)>, Stop> {
+    /// Returns the volumes that a job asks for. Each is still the folder that the last refresh has approved.
+    pub(crate) fn select(&self, wanted: &[String], attempt: &Attempt) -> Result<Vec<Volume>, Stop> {
         let find = |wanted: &String| {
-            let mount = offered(&self.0, wanted, attempt).filter(|mount| Path::new(&mount.source).is_dir());
-            let missing = || {
-                Stop::failed(
-                    FailureCode::VolumeNotProvided,
-                    format!("the volume `{wanted}` is not available on this agent"),
-                )
-            };
-            Ok((wanted.trim_end_matches(WRITABLE).into(), mount.ok_or_else(missing)?.clone()))
+            let volume = offered(&self.available(), wanted, attempt).cloned();
+            volume.filter(Volume::is_in_place).ok_or_else(|| {
+                let detail = format!("the volume `{wanted}` is not available on this agent");
+                Stop::failed(FailureCode::VolumeNotProvided, detail)
+            })
         };
         wanted.iter().map(find).collect()
     }
 }
 
-/// Tasks see a folder under the path that its users know, which may contain links.
-fn mount_of(folder: &Path) -> Result<Mount, String> {
-    let source = folder.join(".").canonicalize().map_err(|error| error.to_string())?;
-    let is_plain = folder.is_absolute() && !folder.components().any(|part| part == Component::ParentDir);
-    let target: PathBuf = if is_plain { folder.components().collect() } else { source.clone() };
-    if let Some(hidden) = readable::overlapping_hidden(&source) {
-        return Err(format!("it overlaps {}, which tasks must not see; offer a folder next to that", hidden.display()));
+impl Volume {
+    fn is_in_place(&self) -> bool {
+        let source = Path::new(&self.mount.source);
+        mounts::responds(source) && source.metadata().is_ok_and(|folder| (folder.dev(), folder.ino()) == self.identity)
     }
-    let text = |path: PathBuf| path.into_os_string().into_string().map_err(|_| "the path is not UTF-8");
-    Ok(Mount { source: text(source)?, target: text(target)?, is_writable: false })
+}
+
+impl Declared {
+    /// Returns the read-only volume whose path leads to `source`.
+    fn at(&self, source: PathBuf, writable: &[PathBuf]) -> Result<Volume, Withheld> {
+        let path = &self.location.path;
+        let folder = source.metadata().map_err(Unavailable::Io)?;
+        if !folder.is_dir() {
+            return Err(Withheld::NotAFolder);
+        }
+        if let Some(hidden) = readable::overlapping_hidden(&source) {
+            return Err(Withheld::Hidden(hidden));
+        }
+        if self.is_nested.load(Ordering::Relaxed) || can_be_redirected(path, writable) {
+            self.is_nested.store(true, Ordering::Relaxed);
+            return Err(Withheld::Nested);
+        }
+        // Tasks see a folder under the path that its users know, which may contain links.
+        let is_plain = !path.components().any(|part| part == Component::ParentDir);
+        let target: PathBuf = if is_plain { path.components().collect() } else { source.clone() };
+        let text = |path: PathBuf| path.into_os_string().into_string().map_err(|_| Withheld::NotAFolder);
+        let mount = Mount { source: text(source)?, target: text(target)?, is_writable: false };
+        Ok(Volume { name: self.name.clone(), mount, identity: (folder.dev(), folder.ino()) })
+    }
+}
+
+/// Returns whether a path passes through a writable volume, where a task could put a link to anywhere.
+fn can_be_redirected(path: &Path, writable: &[PathBuf]) -> bool {
+    let mut steps = path.ancestors().filter_map(|step| Some((step.parent()?.canonicalize().ok()?, step.file_name()?)));
+    steps.any(|(folder, name)| {
+        writable.iter().any(|volume| folder.starts_with(volume))
+            || folder.join(name).read_link().is_ok_and(|target| can_be_redirected(&folder.join(target), writable))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_volume_is_checked_like_one_that_was_there() {
+        let root = tempfile::tempdir().expect("create a directory");
+        let given =
+            ["inner=@/out/a/link", "out=@/out:rw"].map(|text| text.replace('@', &root.path().to_string_lossy()));
+        let volumes = Volumes::read(&given, &["p".into()]).expect("a volume may be late");
+        assert_eq!(volumes.names(), []);
+        std::fs::create_dir_all(root.path().join("out/a")).expect("create a directory");
+        std::os::unix::fs::symlink("/etc", root.path().join("out/a/link")).expect("create a link");
+        let findings = volumes.refresh();
+        assert!(findings[0].summary.ends_with("inside a writable one"), "{findings:?}");
+        assert_eq!(Vec::from_iter(volumes.names().into_iter().map(|(_, name)| name)), ["out", "out:rw"]);
+    }
 }

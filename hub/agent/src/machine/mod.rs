@@ -1,10 +1,13 @@
 //! This machine's name, and the cores, memory and disk space that this process may use.
 
 pub(crate) mod disk;
+mod finding;
+pub(crate) mod mounts;
 mod processors;
 pub(crate) mod stamp;
 pub(crate) mod tool;
 
+pub use finding::{Finding, Level};
 pub(crate) use processors::{cpu_class, has_fma};
 
 use std::fs;
@@ -37,6 +40,13 @@ pub fn cores() -> u32 {
 pub fn memory_bytes() -> u64 {
     static BYTES: LazyLock<u64> = LazyLock::new(|| memory_limit(|path| fs::read_to_string(path).ok()).unwrap_or(0));
     *BYTES
+}
+
+/// Returns whether this process may use fewer cores, or over a tenth less memory, than when it first looked.
+pub(crate) fn has_shrunk() -> bool {
+    let has_fewer_cores = std::thread::available_parallelism().is_ok_and(|count| count.get() < cores() as usize);
+    has_fewer_cores
+        || memory_limit(|path| fs::read_to_string(path).ok()).is_some_and(|bytes| bytes < memory_bytes() / 10 * 9)
 }
 
 /// Returns four fifths of the free space on the disk of `folder`, or 0 if that is unknown.

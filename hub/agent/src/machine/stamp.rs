@@ -3,7 +3,12 @@
 use serde::{Deserialize, Serialize};
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How long a program that has failed is left alone unless it changes. What it lacked may have been another file.
+pub const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The size, mode and modification time of a file. Unlike its device and inode, they survive a reboot everywhere.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -28,5 +33,30 @@ impl From<&Metadata> for Stamp {
             return Stamp { mode: file.mode(), bytes: 0, modified: (0, 0) };
         }
         Stamp { mode: file.mode(), bytes: file.len(), modified: (file.mtime(), file.mtime_nsec()) }
+    }
+}
+
+/// What running some programs has revealed, kept until one of them changes.
+#[derive(Debug)]
+pub struct Memo<T>(Mutex<Option<Answer<T>>>);
+
+#[derive(Debug)]
+struct Answer<T> {
+    programs: Vec<(PathBuf, Option<Stamp>)>,
+    at: Instant,
+    value: T,
+}
+
+impl<T: Clone> Memo<T> {
+    pub const fn empty() -> Memo<T> {
+        Memo(Mutex::new(None))
+    }
+
+    /// Returns the last answer if `programs` are unchanged and it still `holds` at its age. Otherwise calls `probe`.
+    pub fn get(&self, programs: &[PathBuf], holds: impl Fn(&T, Duration) -> bool, probe: impl FnOnce() -> T) -> T {
+        let programs = Vec::from_iter(programs.iter().map(|path| (path.clone(), Stamp::of(path))));
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        last.take_if(|last| last.programs != programs || !holds(&last.value, last.at.elapsed()));
+        last.get_or_insert_with(|| Answer { programs, value: probe(), at: Instant::now() }).value.clone()
     }
 }

@@ -70,7 +70,7 @@ pub struct CommandProfile {
 }
 
 /// A file or directory of the machine that tasks see. Without a mount namespace, `target` has to lead to it already.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Mount {
     pub source: String,
     pub target: String,

@@ -97,9 +97,14 @@ pub fn is_public(path: &Path) -> bool {
 }
 
 /// Returns the paths that the agent's owner has granted, or listed in its environment.
-pub fn granted() -> Vec<PathBuf> {
+pub fn all_granted() -> Vec<PathBuf> {
     let granted = GRANTED.lock().unwrap_or_else(PoisonError::into_inner).clone();
     granted.into_iter().chain(listed_in(READABLE_VARIABLE)).collect()
+}
+
+/// Returns the granted paths except those on a hung file system, which would block every sandbox.
+pub fn granted() -> Vec<PathBuf> {
+    all_granted().into_iter().filter(|path| crate::machine::mounts::responds(path)).collect()
 }
 
 fn listed_in(variable: &str) -> Vec<PathBuf> {

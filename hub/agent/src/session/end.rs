@@ -19,6 +19,9 @@ pub enum End {
     Protocol(String),
     #[error("{0}")]
     Chain(ChainFault),
+    /// The agent has to start another session, because `Hello` carries its offer. It keeps its leases.
+    #[error("the agent's offer changed")]
+    OfferChanged,
     /// The agent drained and disconnected cleanly.
     #[error("the agent left")]
     Left,

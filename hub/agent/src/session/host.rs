@@ -1,6 +1,6 @@
 //! What a session needs from the machine that it runs on.
 
-use forge_event::{AttemptStatus, Digest, LeaseId};
+use forge_event::{AttemptStatus, Digest, LeaseId, Resources};
 use forge_protocol::log::{LogPart, LogRequest};
 use forge_protocol::{Assign, AttemptOutcome, CachedBlobs, HubAddress, Welcome};
 
@@ -65,6 +65,9 @@ pub trait Host: Send {
 
     /// Removes blobs that have been deleted from the cache.
     fn evict(&self, _: Vec<Digest>) {}
+
+    /// Called when a session starts, with the resources that the agent has offered in it.
+    fn resize(&mut self, _: Resources) {}
 
     /// Called when the agent starts to shut down.
     fn draining(&mut self) {}

@@ -52,13 +52,20 @@ pub struct AgentState<H> {
     pub host: H,
     pub key: Identity,
     pub slots: u32,
-    pub capabilities: Capabilities,
+    /// What the agent offers. A change ends the current session.
+    pub offer: watch::Receiver<Capabilities>,
     started: Instant,
 }
 
 impl<H: Host> AgentState<H> {
-    pub fn new(machine: AgentSession, host: H, key: Identity, slots: u32, capabilities: Capabilities) -> AgentState<H> {
-        AgentState { machine, host, key, slots, capabilities, started: Instant::now() }
+    pub fn new(
+        machine: AgentSession,
+        host: H,
+        key: Identity,
+        slots: u32,
+        offer: watch::Receiver<Capabilities>,
+    ) -> AgentState<H> {
+        AgentState { machine, host, key, slots, offer, started: Instant::now() }
     }
 
     /// Waits for `future` between sessions, and keeps the shards going meanwhile.
@@ -121,9 +128,10 @@ async fn open<'a, C: Connection, H: Host>(
     connection: &'a C,
     agent: &'a mut AgentState<H>,
 ) -> Result<Session<'a, C, H>, End> {
-    let time_left =
-        agent.capabilities.time_left.map(|left| forge_event::DurationMs(left.0.saturating_sub(agent.now().0)));
-    let hello = agent.machine.hello(agent.slots, Capabilities { time_left, ..agent.capabilities.clone() });
+    let offer = agent.offer.borrow_and_update().clone();
+    let capacity = offer.resources(agent.slots);
+    let time_left = offer.time_left.map(|left| forge_event::DurationMs(left.0.saturating_sub(agent.now().0)));
+    let hello = agent.machine.hello(agent.slots, Capabilities { time_left, ..offer });
     let exchange = async {
         let (mut send, recv) = connection.open_stream().await.map_err(|_| End::of(connection, false))?;
         send.write_all(&frame::encode(&AgentToHub::Hello(hello))).await.map_err(|_| End::of(connection, false))?;
@@ -142,6 +150,7 @@ async fn open<'a, C: Connection, H: Host>(
     for lease in agent.machine.handle_welcome(&welcome, now).map_err(End::Chain)? {
         agent.host.cancel(lease);
     }
+    agent.host.resize(capacity);
     agent.host.save_session(&welcome);
     agent.host.connected(&welcome.hubs);
     tracing::debug!(agent = %agent.machine.agent(), epoch = welcome.epoch, "session established");
@@ -207,6 +216,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                         Order::Run => Ok(()),
                     }
                 }
+                Ok(()) = self.agent.offer.changed(), if self.leaving == Leaving::No => Err(End::OfferChanged),
                 message = self.control.next_control(self.connection, true) => self.handle_control(message),
                 Some(result) = self.tasks.next() => self.handle_tasks(result),
                 event = self.agent.host.next() => self.handle_shard(event).await,

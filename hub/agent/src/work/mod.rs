@@ -180,6 +180,11 @@ impl Work {
         }
     }
 
+    pub(crate) fn resize(&mut self, capacity: Resources) {
+        self.queue.resize(capacity);
+        self.start_waiting();
+    }
+
     /// Starts no more tasks, and hands back those that are waiting.
     pub(crate) fn drain(&mut self) {
         self.running_file.disable();

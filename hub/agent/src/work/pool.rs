@@ -21,6 +21,17 @@ const PREFETCH_THREADS_MAX: usize = 32;
 const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A failure report is delayed by at most 2 to this power, in seconds.
 const DELAY_LOG2_MAX: u32 = 3;
+/// The failures of a task that lacks something that the agent has offered.
+const OFFER_OUTDATED: [FailureCode; 5] = [
+    FailureCode::GpuUnavailable,
+    FailureCode::MicromambaNotFound,
+    FailureCode::PythonNotFound,
+    FailureCode::UvNotFound,
+    FailureCode::VolumeNotProvided,
+];
+/// How long such a task is kept before it is handed back, and up to which attempt. Together they outlast several surveys.
+const OFFER_OUTDATED_DELAY: Duration = Duration::from_secs(2);
+const OFFER_OUTDATED_ATTEMPTS_MAX: u16 = 16;
 
 /// A shard to run.
 pub(crate) struct ReadyShard {
@@ -84,7 +95,7 @@ impl Pool {
             if let Some(attempt) = shard.host.attempt() {
                 shard.registry.make_room_for(&shard.executor, attempt.placement());
             }
-            let result = run(&shard);
+            let result = run(&shard).map_err(|stop| hand_back_if_offer_is_outdated(&shard, stop));
             delay_if_disk_full(&shard, &result, &disk_full_count);
             let report = result.and_then(|result| finish(&shard, result, started));
             // The agent may have been dropped.
@@ -125,7 +136,24 @@ fn delay_if_disk_full(shard: &ReadyShard, result: &Result<Vec<u8>, Stop>, disk_f
         return disk_full_count.store(0, Ordering::Relaxed);
     }
     let Some(earlier) = disk_full_count.fetch_add(1, Ordering::Relaxed).checked_sub(1) else { return };
-    let end = Instant::now() + Duration::from_secs(1 << earlier.min(DELAY_LOG2_MAX));
+    delay(shard, Duration::from_secs(1 << earlier.min(DELAY_LOG2_MAX)));
+}
+
+/// Spares a task the failure if the machine has changed and the survey has yet to tell the hub.
+fn hand_back_if_offer_is_outdated(shard: &ReadyShard, stop: Stop) -> Stop {
+    match stop {
+        Stop::Failed { code, detail }
+            if OFFER_OUTDATED.contains(&code) && shard.lease.attempt <= OFFER_OUTDATED_ATTEMPTS_MAX =>
+        {
+            delay(shard, OFFER_OUTDATED_DELAY);
+            Stop::failed(FailureCode::NotStartedInTime, detail)
+        }
+        other => other,
+    }
+}
+
+fn delay(shard: &ReadyShard, time: Duration) {
+    let end = Instant::now() + time;
     while Instant::now() < end && !shard.host.is_cancelled() {
         std::thread::sleep(DELAY_POLL_INTERVAL);
     }

@@ -4,7 +4,7 @@ use super::service;
 use crate::terminal::fail::{CONFLICT, Failure};
 use crate::terminal::{output, systemd};
 use clap::Args;
-use forge_agent::Python;
+use forge_agent::Pythons;
 use forge_agent::{AgentConfig, ClaimError, DataDir, Fleet, RunError, RunOptions, Stored, location, runner};
 use forge_event::CommandConsent;
 use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
@@ -128,8 +128,8 @@ fn project(text: &str) -> Result<String, &'static str> {
 ///
 /// # Errors
 /// A usage error that names the interpreter.
-pub fn pythons(programs: &[PathBuf]) -> Result<Vec<Python>, Failure> {
-    Python::probe_all(programs).map_err(|error| Failure::usage(format!("invalid `--python`: {error}")))
+pub fn pythons(programs: &[PathBuf]) -> Result<Pythons, Failure> {
+    Pythons::named(programs).map_err(|error| Failure::usage(format!("invalid `--python`: {error}")))
 }
 
 impl Commands {
@@ -140,16 +140,13 @@ impl Commands {
     }
 
     /// # Errors
-    /// A usage error if there are too many projects, a path does not exist, or an interpreter is unsuitable.
+    /// A usage error if there are too many projects, or a volume or an interpreter is unsuitable.
     pub fn configure(self, config: &mut AgentConfig) -> Result<(), Failure> {
         let Commands { allow_commands: projects, allow_network: network, .. } = self;
         if projects.len() > WORDS_MAX {
             return Err(Failure::usage(format!("`--allow-commands` can be given at most {WORDS_MAX} times")));
         }
-        for path in &self.sandbox_read {
-            path.metadata().map_err(|error| Failure::usage(format!("`--sandbox-read {}`: {error}", path.display())))?;
-            runner::grant(path);
-        }
+        self.sandbox_read.iter().for_each(|path| runner::grant(path));
         config.secrets = forge_agent::executors::Secrets::read(&self.secret, &projects).map_err(Failure::usage)?;
         runner::hide(&config.data);
         config.volumes = forge_agent::executors::Volumes::read(&self.volume, &projects).map_err(Failure::usage)?;

@@ -4,7 +4,7 @@ use super::hub::{ListenFlags, storage_failed};
 use super::ready::Ready;
 use crate::terminal::fail::Failure;
 use anyhow::{Context, Result, anyhow};
-use forge_agent::Python;
+use forge_agent::Pythons;
 use forge_agent::executors::{Secrets, Volumes};
 use forge_agent::{AgentConfig, AgentHandle, Fleet, Stored};
 use forge_api::agent::{Enrolment, NodeInvite, Provider};
@@ -95,7 +95,7 @@ impl Dev {
     ///
     /// # Errors
     /// Fails if a node or an agent cannot start.
-    pub async fn start(options: &DevOptions, pythons: &[Python], context: &str) -> Result<Dev> {
+    pub async fn start(options: &DevOptions, pythons: &Pythons, context: &str) -> Result<Dev> {
         private_folder(&options.data).with_context(|| format!("opening {}", options.data.display()))?;
         forge_agent::runner::hide(&options.data);
         let mut nodes = vec![start_node(options, 0, None).await?];
@@ -208,7 +208,7 @@ async fn start_agents(
     options: &DevOptions,
     client: &Client,
     project: &str,
-    pythons: &[Python],
+    pythons: &Pythons,
 ) -> Result<Vec<AgentHandle>> {
     let fleet = Fleet::default();
     let mut agents = Vec::new();
@@ -231,7 +231,7 @@ async fn start_agents(
             config.commands = CommandConsent { projects, network: true, ..CommandConsent::default() };
             config.secrets = Secrets::read(&options.secret, &config.commands.projects).map_err(anyhow::Error::msg)?;
             config.volumes = Volumes::read(&options.volume, &config.commands.projects).map_err(anyhow::Error::msg)?;
-            config.pythons = pythons.to_vec();
+            config.pythons = pythons.clone();
             config.gpus = forge_agent::executors::gpus::Inventory::detected().into();
             config.sandbox = options.sandbox;
             config.sandbox.check().map_err(anyhow::Error::msg)?;

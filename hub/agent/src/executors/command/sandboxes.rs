@@ -4,11 +4,10 @@ use super::environment::Environment;
 use crate::attempt::Identity;
 use crate::executors::environments::{Environments, Installed};
 use crate::executors::gpus::{self, Assigned, Inventory};
+use crate::executors::volumes::Volume;
 use crate::executors::{TaskConfig, Volumes};
 use crate::machine::disk;
-use crate::runner::{
-    self, Access, InputSpace, Isolation, Limits, Mount, ProcessSpec, Sandbox, SharedInputs, Workspace,
-};
+use crate::runner::{self, Access, InputSpace, Isolation, Limits, ProcessSpec, Sandbox, SharedInputs, Workspace};
 use forge_adapters::command::{Outcome, TaskOptions};
 use forge_event::{FailureCode, Resources};
 use forge_kernels::host::{Host, Stop};
@@ -20,8 +19,7 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct Provided {
     pub software: Option<Arc<Installed>>,
-    /// Each with its name.
-    volumes: Vec<(String, Mount)>,
+    volumes: Vec<Volume>,
     has_network: bool,
 }
 
@@ -29,6 +27,7 @@ impl Provided {
     /// Returns whether a sandbox that was set up for an `earlier` task of the same job has the same folders.
     pub fn is_same_as(&self, earlier: &Provided) -> bool {
         self.software.as_ref().map(Arc::as_ptr) == earlier.software.as_ref().map(Arc::as_ptr)
+            && self.volumes == earlier.volumes
     }
 }
 
@@ -43,7 +42,7 @@ pub struct Sandboxes {
     pub gpus: Arc<Inventory>,
     pub secrets: crate::executors::Secrets,
     pub environments: Arc<Environments>,
-    volumes: Volumes,
+    pub volumes: Volumes,
     allows_network: bool,
     cores: u32,
     /// All that the agent offers, which limits a task that has reserved no scratch space. 0 if unknown.
@@ -128,8 +127,8 @@ impl Sandboxes {
             readable: gpus::READABLE.iter().filter(|_| has_gpus).map(PathBuf::from).collect(),
             devices,
             has_network: provided.has_network,
-            links: volumes.clone().map(|(name, mount)| (name.clone(), mount.target.clone())).collect(),
-            mounts: volumes.map(|(_, mount)| mount.clone()).collect(),
+            links: volumes.clone().map(|volume| (volume.name.clone(), volume.mount.target.clone())).collect(),
+            mounts: volumes.map(|volume| volume.mount.clone()).collect(),
             ..Access::default()
         };
         match &provided.software {

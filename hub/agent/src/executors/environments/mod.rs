@@ -13,6 +13,7 @@ pub(super) use build::{Build, Builder, DOWNLOADS, failed, tree_bytes, unwritable
 pub(super) use installed::Installed;
 
 use super::TaskConfig;
+use crate::machine::Finding;
 use crate::runner::{Isolation, Sandbox};
 use forge_adapters::command::TaskOptions;
 use forge_adapters::command::software::{ARCHITECTURE, Format};
@@ -104,15 +105,27 @@ impl Cache {
     }
 }
 
-/// Returns the software that an agent declares for the formats that it can install.
-pub(crate) fn capabilities(isolation: Isolation, has_launcher: bool) -> impl Iterator<Item = String> {
+/// Reports on the formats that an agent can install, and adds them to its `software`.
+pub(crate) fn survey(isolation: Isolation, has_launcher: bool, software: &mut Vec<String>) -> Vec<Finding> {
+    if !cfg!(target_os = "linux") {
+        return Vec::new();
+    }
     // An image would not have the launcher.
-    let formats =
-        [(Format::Image, isolation.has_namespaces() && !has_launcher), (Format::Conda, micromamba().is_some())];
-    formats
-        .into_iter()
-        .filter(|(_, works)| *works && cfg!(target_os = "linux"))
-        .map(|(format, _)| format.capability(ARCHITECTURE))
+    let images = if isolation.has_namespaces() && !has_launcher {
+        software.push(Format::Image.capability(ARCHITECTURE));
+        Finding::ok("container images can run")
+    } else {
+        let cause = if has_launcher { "with a launcher" } else { "without user namespaces" };
+        Finding::note(format!("container images cannot run {cause}"), "jobs can use conda environments instead")
+    };
+    let conda = match micromamba() {
+        Some(program) => {
+            software.push(Format::Conda.capability(ARCHITECTURE));
+            Finding::ok(format!("micromamba at {}", program.display()))
+        }
+        None => Finding::note("micromamba is not on the PATH", "install it to run jobs that have conda environments"),
+    };
+    vec![images, conda]
 }
 
 /// Finds micromamba on the `PATH`, or where its shell integration says.

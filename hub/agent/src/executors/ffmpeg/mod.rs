@@ -7,6 +7,7 @@ mod encode;
 mod ffprobe;
 mod findings;
 mod index;
+mod installed;
 mod losses;
 mod mux;
 mod packets;
@@ -17,15 +18,12 @@ mod tool;
 mod tracks;
 mod video;
 
-use crate::machine::cpu_class;
 use forge_adapters::ffmpeg::outline::Outline;
 use forge_adapters::ffmpeg::spec::Spec;
 use forge_adapters::ffmpeg::stages::{Operation, Payload, ProbeResult};
-use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
-use std::sync::OnceLock;
 
-pub(crate) use tool::version_text;
+pub(crate) use installed::survey;
 
 /// Runs a shard.
 ///
@@ -34,14 +32,9 @@ pub(crate) use tool::version_text;
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
     let spec: Spec = serde_json::from_slice(&payload.spec).map_err(|_| Stop::BadPayload)?;
-    let Some(own_class) = agent_class() else {
-        return Err(Stop::failed(
-            FailureCode::FfmpegMissing,
-            "`ffmpeg` or `ffprobe` is not on the agent's PATH, or does not run in its sandbox",
-        ));
-    };
+    let build = installed::build()?;
     match payload.operation {
-        Operation::Probe => probe::run(&spec, own_class, host),
+        Operation::Probe => probe::run(&spec, &build.class, host),
         Operation::Analyse { probed, segments } => {
             encode::analyse(&spec, &outline(&probed, host)?, &probed, &segments, host)
         }
@@ -60,20 +53,5 @@ fn outline(probed: &ProbeResult, host: &dyn Host) -> Result<Outline, Stop> {
 
 /// Whether both `ffmpeg` and `ffprobe` are installed, and run in the sandbox.
 pub fn is_available() -> bool {
-    agent_class().is_some()
-}
-
-/// Identifies the ffmpeg build and CPU instruction set, which together determine the output of lossy encoders.
-/// Returns `None` if ffmpeg is not available.
-pub fn agent_class() -> Option<&'static str> {
-    static CLASS: OnceLock<Option<String>> = OnceLock::new();
-    let text = version_text(&std::env::temp_dir())?;
-    let find = || {
-        let version = text.split_whitespace().nth(2)?;
-        let plain = |c: &char| c.is_ascii_alphanumeric() || "+-.:~_".contains(*c);
-        let version: String = version.chars().filter(plain).take(64).collect();
-        let build = &blake3::hash(text.as_bytes()).to_hex()[..8];
-        Some(format!("ffmpeg-{version}/{build}/{}/threads-1", cpu_class()))
-    };
-    CLASS.get_or_init(find).as_deref()
+    installed::build().is_ok()
 }

@@ -165,7 +165,7 @@ struct Source {
 impl Source {
     fn read(scratch: &Scratch, host: &mut dyn Host) -> Result<Source, Stop> {
         let demuxers = tool::demuxers(scratch, host)?;
-        let media = match Media::probe((INPUT, demuxers), "-show_streams -show_format", scratch, host)? {
+        let media = match Media::probe((INPUT, &demuxers), "-show_streams -show_format", scratch, host)? {
             Ok(media) => media,
             Err(error) if error.0.contains("not on whitelist") => {
                 return Err(Stop::failed(

@@ -56,8 +56,8 @@ impl<'a> Rate<'a> {
     ///
     /// Before ffmpeg 7, libvpx assumes one tick, and spends a fraction of its bitrate.
     pub fn frame_duration(&self, ticks: i64) -> Option<String> {
-        let versions = super::version_text(&std::env::temp_dir())?;
-        let major: u32 = versions.split_once("\nlibavcodec")?.1.split('.').next()?.trim().parse().ok()?;
+        let build = super::installed::build().ok()?;
+        let major: u32 = build.version_text.split_once("\nlibavcodec")?.1.split('.').next()?.trim().parse().ok()?;
         (self.codec == VideoCodec::Vp9 && major < 61).then(|| format!("-ticks_per_frame {}", ticks.clamp(1, 1 << 20)))
     }
 

@@ -10,7 +10,6 @@ use rustix::process::Signal;
 use std::io::{BufRead, BufReader, Read};
 use std::ops::Range;
 use std::path::Path;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 /// A last resort. The hub normally ends an attempt much earlier, based on its estimate for the shard.
@@ -71,17 +70,20 @@ pub fn is_self_contained(demuxer: &str) -> bool {
 ///
 /// # Errors
 /// Fails with `ffmpeg-missing`, or see [`ffmpeg`].
-pub fn demuxers(scratch: &Scratch, host: &mut dyn Host) -> Result<&'static str, Stop> {
-    static NAMES: OnceLock<String> = OnceLock::new();
-    if let Some(names) = NAMES.get() {
-        return Ok(names);
+pub fn demuxers(scratch: &Scratch, host: &mut dyn Host) -> Result<String, Stop> {
+    let build = super::installed::build()?;
+    if let Some(names) = build.demuxers.get() {
+        return Ok(names.clone());
     }
     ffprobe("-v error -demuxers", scratch, host)?.map_err(|error| error.into_stop(FailureCode::FfmpegMissing))?;
     let table = scratch.text(STDOUT)?;
     // After the legend, each row has flags, a name and a description.
     let rows = table.lines().skip_while(|line| !line.trim().starts_with("--")).skip(1);
     let names = rows.filter_map(|row| row.split_whitespace().find(|word| !["D", "DE", "d"].contains(word)));
-    Ok(NAMES.get_or_init(|| names.filter(|name| is_self_contained(name)).collect::<Vec<_>>().join(",")))
+    Ok(build
+        .demuxers
+        .get_or_init(|| names.filter(|name| is_self_contained(name)).collect::<Vec<_>>().join(","))
+        .clone())
 }
 
 /// Returns the arguments that open a scratch file with one of `demuxers`, and decode it on one thread.
@@ -215,30 +217,16 @@ pub fn ffprobe(args: &str, scratch: &Scratch, host: &mut dyn Host) -> Result<Res
     run("ffprobe", args, scratch, Limits::new(host.resources(), TIME_MAX), &mut || host.progress(0, 1))
 }
 
-/// Returns the output of `ffmpeg -version`, or `None` unless both `ffmpeg` and `ffprobe` run in the sandbox. The first
-/// call tries them in `folder`.
-pub fn version_text(folder: &Path) -> Option<&'static str> {
-    static TEXT: OnceLock<Option<String>> = OnceLock::new();
-    runner::sandbox(folder).ok()?;
-    let ask = |tool: &str| -> Result<String, Stop> {
-        let scratch = Scratch::new(folder)?;
-        let limits = Limits::new(Resources::NONE, VERSION_TIME_MAX);
-        run(tool, "-version", &scratch, limits, &mut || Ok(()))?
-            .map_err(|error| error.into_stop(FailureCode::FfmpegMissing))?;
-        Ok(scratch.text(STDOUT)?)
-    };
-    let find = || {
-        ProcessSpec::find("ffmpeg")?;
-        let text = ask("ffprobe").and_then(|_| ask("ffmpeg"));
-        if let Err(Stop::Failed { detail, .. }) = &text {
-            tracing::warn!(
-                reason = detail,
-                "ffmpeg does not run in the sandbox; this agent will not accept video jobs"
-            );
-        }
-        text.ok()
-    };
-    TEXT.get_or_init(find).as_deref()
+/// Runs `ffmpeg` or `ffprobe` with `-version` in a scratch directory in `folder`, and returns its output.
+///
+/// # Errors
+/// Fails if the tool does not run in the sandbox.
+pub fn version_text(tool: &str, folder: &Path) -> Result<String, Stop> {
+    let scratch = Scratch::new(folder)?;
+    let limits = Limits::new(Resources::NONE, VERSION_TIME_MAX);
+    run(tool, "-version", &scratch, limits, &mut || Ok(()))?
+        .map_err(|error| error.into_stop(FailureCode::FfmpegMissing))?;
+    Ok(scratch.text(STDOUT)?)
 }
 
 fn run(

@@ -158,6 +158,7 @@ impl Executor for Calls {
             submitter: attempt.terms().and_then(|terms| terms.submitter),
             reserved: host.resources(),
             gpus: self.sandboxes.gpus.assigned(attempt.placement().gpus, host.resources())?,
+            volumes: self.sandboxes.volumes.select(&spec.options.volumes, attempt)?,
             spec: spec.clone(),
         };
         let limits = self.sandboxes.limits(purpose.reserved, Duration::MAX, &spec.options);

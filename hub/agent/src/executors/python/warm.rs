@@ -7,6 +7,7 @@ use super::process::Process;
 use crate::attempt::Placement;
 use crate::executors::gpus::Assigned;
 use crate::executors::idle::Idle;
+use crate::executors::volumes::Volume;
 use forge_adapters::python::Spec;
 use forge_event::{Digest, JobId, Resources};
 use forge_kernels::host::Stop;
@@ -30,6 +31,7 @@ pub struct Purpose {
     pub submitter: Option<forge_event::KeyId>,
     pub reserved: Resources,
     pub gpus: Assigned,
+    pub volumes: Vec<Volume>,
     pub spec: Arc<Spec>,
 }
 
@@ -43,7 +45,7 @@ impl Purpose {
         let b = &other.spec;
         owner(self) == owner(other)
             && (self.placement.gpus, &self.gpus) == (other.placement.gpus, &other.gpus)
-            && (a.options.software(), &a.options.volumes) == (b.options.software(), &b.options.volumes)
+            && (a.options.software(), &self.volumes) == (b.options.software(), &other.volumes)
             && (&a.outputs, &a.optional_outputs, a.calls_per_worker)
                 == (&b.outputs, &b.optional_outputs, b.calls_per_worker)
             && (&a.python, &a.packages, a.modules, &a.env, a.options.network, &a.options.secrets)

@@ -213,11 +213,10 @@ fn restrict_files(profile: &Profile) -> Result<RulesetStatus, RulesetError> {
     };
     // CUDA fails unless it can name its threads, and a rule for `/proc/self` would not cover the task's processes. Landlock
     // still protects the memory, environment and files of other processes, but not their command lines.
-        let is_container = profile.isolation == Isolation::Container;
+    let is_container = profile.isolation == Isolation::Container;
     if !is_mounted && profile.commands.as_ref().is_some_and(|commands| is_container || !commands.devices.is_empty()) {
         writable.push("/proc".into());
         writable.extend(SHARED_FOLDERS.into_iter().filter(|_| is_container).map(String::from));
-
     }
     for mount in profile.mounts() {
         let path = if is_mounted { &mount.target } else { &mount.source };

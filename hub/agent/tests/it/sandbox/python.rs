@@ -55,7 +55,7 @@ impl Agent {
             return None;
         };
         let data = tempfile::tempdir().expect("create a directory");
-        let pythons = forge_agent::Python::probe_all(&[PYTHON.into()]).expect("the interpreter works");
+        let pythons = forge_agent::Pythons::named(&[PYTHON.into()]).expect("the interpreter works");
         let config =
             AgentConfig { slots: 4, pythons, gpus: super::gpus::declared("a100:2"), ..AgentConfig::new(data.path()) };
         let calls = Calls::new(&config.tasks(), &Commands::new(&config.tasks(), sandbox.clone()));

@@ -2,19 +2,21 @@
 //!
 //! Each candidate is run, because its name proves nothing: pyenv has shims for versions that are not active.
 
-use crate::machine::stamp::Stamp;
-use crate::machine::tool;
+use crate::machine::stamp::{Memo, RETRY_INTERVAL, Stamp};
+use crate::machine::{Finding, mounts, tool};
 use crate::runner::{on_path, readable};
 use serde::Deserialize;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 /// The minor versions of Python 3 that are looked for on the `PATH`. Workers do not run on earlier ones.
 const MINOR_VERSIONS: RangeInclusive<u32> = 10..=30;
 /// Timeout for an interpreter or uv to say which version it is.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(30);
+/// How long a program on the `PATH` that is no interpreter is left alone. pyenv has many, and they are slow.
+const SHIM_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 /// Prints a [`Probe`].
 const PROBE: &str = "import json, sys
 print(json.dumps(dict(implementation=sys.implementation.name, version=sys.version_info[:2], executable=sys.executable,
@@ -45,7 +47,7 @@ pub struct Python {
 }
 
 /// Why a program cannot be one of an agent's interpreters.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[error("`{}` {reason}", .program.display())]
 pub struct PythonError {
     program: PathBuf,
@@ -53,23 +55,6 @@ pub struct PythonError {
 }
 
 impl Python {
-    /// Runs each of `programs`, which are paths or names on the `PATH`, to find out which interpreter it is.
-    ///
-    /// # Errors
-    /// Fails if one is not CPython 3.10 or later, or if two have the same minor version.
-    pub fn probe_all(programs: &[PathBuf]) -> Result<Vec<Python>, PythonError> {
-        let mut pythons: Vec<Python> = Vec::new();
-        for program in programs {
-            let python = Python::probe(program)?;
-            if let Some(Python { version, executable, .. }) = pythons.iter().find(|p| p.version == python.version) {
-                let reason = format!("is Python {version}, and so is `{executable}`; pass one interpreter per version");
-                return Err(PythonError { program: program.clone(), reason });
-            }
-            pythons.push(python);
-        }
-        Ok(pythons)
-    }
-
     pub(super) fn is_unchanged(&self) -> bool {
         Stamp::of(&self.executable) == self.stamp
     }
@@ -104,54 +89,141 @@ impl Python {
     }
 }
 
-/// Returns an agent's interpreters: those that its owner has named, or else those on the `PATH`.
-pub fn pythons(named: &[Python]) -> &[Python] {
-    static ON_PATH: OnceLock<Vec<Python>> = OnceLock::new();
-    if named.is_empty() { ON_PATH.get_or_init(|| search(&search_path())) } else { named }
+/// An agent's interpreters: those that its owner has named, or by default those on the `PATH`.
+///
+/// Each use looks for them again, but runs them only if they have changed.
+#[derive(Clone, Debug)]
+pub struct Pythons {
+    named: Vec<PathBuf>,
+    search_path: String,
+    probed: Arc<Memo<Vec<Result<Python, PythonError>>>>,
+    uv: Arc<Memo<Option<PathBuf>>>,
 }
 
-fn search_path() -> String {
-    std::env::var("PATH").unwrap_or_default()
+impl Default for Pythons {
+    /// Shares its probes with all other agents of this process.
+    fn default() -> Pythons {
+        static ON_PATH: LazyLock<Pythons> = LazyLock::new(|| Pythons::on(&std::env::var("PATH").unwrap_or_default()));
+        ON_PATH.clone()
+    }
 }
 
-/// Returns one interpreter of each minor version. `python3` has priority, so an active virtual environment is chosen.
-pub(super) fn search(search_path: &str) -> Vec<Python> {
-    let names = std::iter::once("python3".to_owned()).chain(MINOR_VERSIONS.map(|minor| format!("python3.{minor}")));
-    let programs = names.filter_map(|name| on_path(&name, search_path).next());
-    let probed: Vec<_> = std::thread::scope(|scope| {
-        let probes = Vec::from_iter(programs.map(|program| scope.spawn(move || Python::probe(&program))));
-        probes.into_iter().map(|probe| probe.join().expect("a probe does not panic")).collect()
-    });
-    let mut pythons: Vec<Python> = Vec::new();
-    for python in probed {
-        match python {
-            Ok(python) if pythons.iter().all(|known| known.version != python.version) => pythons.push(python),
-            Ok(_) => {}
-            Err(error) => tracing::debug!(%error, "skipping an interpreter"),
+impl Pythons {
+    pub(super) fn on(search_path: &str) -> Pythons {
+        Pythons {
+            named: Vec::new(),
+            search_path: search_path.into(),
+            probed: Memo::empty().into(),
+            uv: Memo::empty().into(),
         }
     }
-    pythons
-}
 
-/// Finds uv on the `PATH`, or next to an interpreter, where `pip install uv` puts it.
-pub fn uv(pythons: &[Python]) -> Option<PathBuf> {
-    let neighbours = pythons.iter().map(|python| Path::new(&python.executable).with_file_name("uv"));
-    let candidates = Vec::from_iter(on_path("uv", &search_path()).chain(neighbours));
-    let works = |uv: &PathBuf| tool::run(tool::command(uv).arg("--version"), PROBE_TIME_MAX).is_ok();
-    candidates.into_iter().filter_map(|uv| std::path::absolute(uv).ok()).find(works)
-}
+    /// Takes paths, or names on the `PATH`. None at all means the default.
+    ///
+    /// # Errors
+    /// Fails if one is not CPython 3.10 or later, or if two have the same minor version. One that does not exist is no
+    /// error, because its mount may be late.
+    pub fn named(programs: &[PathBuf]) -> Result<Pythons, PythonError> {
+        if programs.is_empty() {
+            return Ok(Pythons::default());
+        }
+        let pythons = Pythons { named: programs.into(), ..Pythons::on(&Pythons::default().search_path) };
+        if !programs.iter().all(|program| mounts::responds(program)) {
+            return Ok(pythons);
+        }
+        let unsuitable = pythons.probe().into_iter().filter_map(Result::err).find(|error| error.program.exists());
+        unsuitable.map_or(Ok(pythons), Err)
+    }
 
-/// Returns the software that an agent declares for its interpreters, such as `python-3.11` and `uv`, and logs them.
-pub fn software(named: &[Python]) -> Vec<String> {
-    let pythons = pythons(named);
-    if pythons.is_empty() {
-        tracing::info!("this agent runs no Python functions, because it found no interpreter; pass --python");
-        return Vec::new();
+    /// Returns the programs to try. `python3` has priority, so an active virtual environment is chosen.
+    fn candidates(&self) -> Vec<PathBuf> {
+        let find = |name: &str| on_path(name, &self.search_path).next();
+        if self.named.is_empty() {
+            let names =
+                std::iter::once("python3".to_owned()).chain(MINOR_VERSIONS.map(|minor| format!("python3.{minor}")));
+            return names.filter_map(|name| find(&name)).collect();
+        }
+        let locate = |program: &PathBuf| program.to_str().filter(|name| !name.contains('/')).and_then(find);
+        self.named.iter().map(|program| locate(program).unwrap_or_else(|| program.clone())).collect()
     }
-    let has_uv = uv(pythons).is_some();
-    for Python { version, executable, .. } in pythons {
-        tracing::info!(%version, %executable, uv = has_uv, "accepting Python functions");
+
+    /// Returns what each candidate is. Only the first of each minor version is accepted.
+    fn probe(&self) -> Vec<Result<Python, PythonError>> {
+        let programs = self.candidates();
+        let retry = if self.named.is_empty() { SHIM_RETRY_INTERVAL } else { RETRY_INTERVAL };
+        let mut probed = self.probed.get(
+            &programs,
+            |all, age| all.iter().all(|python| python.as_ref().map_or(age < retry, Python::is_unchanged)),
+            || {
+                std::thread::scope(|scope| {
+                    let probes =
+                        Vec::from_iter(programs.iter().map(|program| scope.spawn(move || Python::probe(program))));
+                    probes.into_iter().map(|probe| probe.join().expect("a probe does not panic")).collect()
+                })
+            },
+        );
+        for (at, program) in programs.into_iter().enumerate() {
+            let Ok(Python { version, .. }) = &probed[at] else { continue };
+            if let Some(Python { executable, .. }) =
+                probed[..at].iter().flatten().find(|first| first.version == *version)
+            {
+                let reason = format!("is Python {version}, and so is `{executable}`; pass one interpreter per version");
+                probed[at] = Err(PythonError { program, reason });
+            }
+        }
+        probed
     }
-    let versions = pythons.iter().map(|python| format!("python-{}", python.version));
-    versions.chain(has_uv.then(|| forge_adapters::python::UV.to_owned())).collect()
+
+    /// Returns one interpreter of each minor version.
+    pub(super) fn current(&self) -> Vec<Python> {
+        self.probe().into_iter().flatten().collect()
+    }
+
+    /// Finds uv on the `PATH`, or next to an interpreter, where `pip install uv` puts it.
+    pub(super) fn uv(&self, pythons: &[Python]) -> Option<PathBuf> {
+        let neighbours = pythons.iter().map(|python| Path::new(&python.executable).with_file_name("uv"));
+        let candidates = on_path("uv", &self.search_path).chain(neighbours).filter(|uv| uv.exists());
+        let candidates = Vec::from_iter(candidates.flat_map(std::path::absolute));
+        let works = |uv: &&PathBuf| tool::run(tool::command(uv).arg("--version"), PROBE_TIME_MAX).is_ok();
+        self.uv.get(
+            &candidates,
+            |uv, age| uv.is_some() || age < RETRY_INTERVAL,
+            || candidates.iter().find(works).cloned(),
+        )
+    }
+
+    /// Reports on the interpreters and uv, and adds them to the agent's `software`, as in `python-3.11`.
+    pub(crate) fn survey(&self, software: &mut Vec<String>) -> Vec<Finding> {
+        let probed = self.probe();
+        let pythons = Vec::from_iter(probed.iter().flatten().cloned());
+        let mut findings = Vec::new();
+        for Python { version, executable, .. } in &pythons {
+            software.push(format!("python-{version}"));
+            findings.push(Finding::ok(format!("Python {version} at {executable}")));
+        }
+        let mut errors = probed.into_iter().filter_map(Result::err);
+        if !self.named.is_empty() {
+            findings.extend(errors.map(|error| Finding::error(error.to_string(), "install it, or correct --python")));
+        } else if pythons.is_empty() {
+            let summary = errors.next().map_or("no python3 is on the PATH".into(), |error| error.to_string());
+            findings.push(Finding::note(
+                summary,
+                "to run Python functions, install Python 3.10 or later, or pass --python",
+            ));
+        }
+        if pythons.is_empty() {
+            return findings;
+        }
+        match self.uv(&pythons) {
+            Some(uv) => {
+                software.push(forge_adapters::python::UV.into());
+                findings.push(Finding::ok(format!("uv at {}", uv.display())));
+            }
+            None => findings.push(Finding::note(
+                "no working uv is on the PATH or next to Python",
+                "to run Python functions that need packages, run `pip install uv` or `pipx install uv`",
+            )),
+        }
+        findings
+    }
 }

@@ -6,11 +6,11 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use discovery::software;
-pub use discovery::{Python, PythonError};
+pub use discovery::{PythonError, Pythons};
 
 use crate::executors::TaskConfig;
 use crate::executors::environments::{Environments, Installed, Recipe};
+use discovery::Python;
 use forge_adapters::encoding::encode;
 use forge_event::{Digest, FailureCode, ProjectId};
 use forge_kernels::host::{Host, Stop};
@@ -62,15 +62,13 @@ impl Interpreter {
 /// The interpreters of one agent.
 #[derive(Debug)]
 pub struct Interpreters {
-    pythons: Vec<Python>,
-    uv: Option<PathBuf>,
+    pythons: Pythons,
     environments: Arc<Environments>,
 }
 
 impl Interpreters {
     pub fn new(config: &TaskConfig, environments: Arc<Environments>) -> Interpreters {
-        let pythons = discovery::pythons(&config.pythons).to_vec();
-        Interpreters { uv: discovery::uv(&pythons), pythons, environments }
+        Interpreters { pythons: config.pythons.clone(), environments }
     }
 
     /// Returns the interpreter of a `version` such as `3.11`: with `packages`, in an environment that has only those.
@@ -84,7 +82,8 @@ impl Interpreters {
         packages: Option<&[String]>,
         host: &mut dyn Host,
     ) -> Result<Arc<Interpreter>, Stop> {
-        let Some(python) = self.pythons.iter().find(|python| python.version == version) else {
+        let pythons = self.pythons.current();
+        let Some(python) = pythons.iter().find(|python| python.version == version) else {
             let detail = format!("this agent does not have Python {version}");
             return Err(Stop::failed(FailureCode::PythonNotFound, detail));
         };
@@ -93,14 +92,16 @@ impl Interpreters {
             let readable = python.readable.clone();
             return Ok(Arc::new(Interpreter { program, readable, environment: None, base: Some(python.clone()) }));
         };
-        let uv =
-            self.uv.as_ref().ok_or_else(|| Stop::failed(FailureCode::UvNotFound, "this agent does not have uv"))?;
+        let uv = self
+            .pythons
+            .uv(&pythons)
+            .ok_or_else(|| Stop::failed(FailureCode::UvNotFound, "this agent does not have uv"))?;
         let packages = Vec::from_iter(std::collections::BTreeSet::from_iter(packages.iter().cloned()));
         let tools = Digest::of(&encode(&(version, &python.executable, python.stamp, Settings::read())));
         let key = (project, Recipe::Wheels { tools, packages: packages.clone() });
         let installed = self
             .environments
-            .get(key, host, |builder, host| environment::build(builder, uv, project, python, &packages, host))?;
+            .get(key, host, |builder, host| environment::build(builder, &uv, project, python, &packages, host))?;
         // What a wheel has put into the environment, such as a `pyvenv.cfg` of its own, must grant nothing.
         let readable = python.base_readable.iter().cloned().chain([installed.prefix().to_owned()]).collect();
         let program = installed.prefix().join("bin/python").to_string_lossy().into_owned();

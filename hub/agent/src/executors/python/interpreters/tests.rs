@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 /// Creates the prefix, or records an installation. Some package names make it fail, hang once, or write 600 kB.
 const UV: &str = r#"for last; do [ "$previous" = --python ] && prefix=$last; previous=$last; done
-case "$*" in *" venv --no-project "*) exec mkdir -p "$last/bin" ;; esac
+case "$*" in --version) exit ;; *" venv --no-project "*) exec mkdir -p "$last/bin" ;; esac
 echo "$last" >> "$0.log"
 case $last in
 missing) echo "missing was not found" >&2; exit 1 ;;
@@ -53,15 +53,15 @@ impl Agent {
         let folder = tempfile::tempdir().expect("create a directory");
         fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(0o777)).expect("open it to `nobody`");
         script(&folder.path().join("uv"), UV);
-        python(folder.path(), "python", "cpython", 11);
+        python(folder.path(), "python3", "cpython", 11);
         Agent::start(folder, isolation, 1 << 20)
     }
 
     fn start(folder: TempDir, isolation: Isolation, cache_bytes: u64) -> Agent {
-        let pythons = Python::probe_all(&[folder.path().join("python")]).expect("an interpreter");
+        let pythons = Pythons::on(&folder.path().to_string_lossy());
         let config = TaskConfig { data: folder.path().join("data"), cores: 1, cache_bytes, ..TaskConfig::default() };
         let environments = Arc::new(Environments::new(&config, sandbox(isolation)));
-        Agent { interpreters: Interpreters { pythons, uv: Some(folder.path().join("uv")), environments }, folder }
+        Agent { interpreters: Interpreters { pythons, environments }, folder }
     }
 
     fn restart(self, isolation: Isolation, cache_bytes: u64) -> Agent {
@@ -99,7 +99,7 @@ fn search_prefers_python3_and_skips_what_does_not_run() {
     python(folder.path(), "python3.12", "cpython", 12);
     let other = python(folder.path(), "python3.10", "cpython", 10);
     script(&folder.path().join("python3.13"), "echo 'pyenv: python3.13: command not found'; exit 127");
-    let found = discovery::search(&folder.path().to_string_lossy());
+    let found = Pythons::on(&folder.path().to_string_lossy()).current();
     let versions = Vec::from_iter(found.iter().map(|p| (p.version.as_str(), PathBuf::from(&p.executable))));
     assert_eq!(versions, [("3.12", active), ("3.10", other)]);
     let is_readable = |path: &str| found[0].readable.contains(&PathBuf::from(path));
@@ -114,10 +114,10 @@ fn unsuitable_interpreters_are_rejected() {
         (vec![make("old", "cpython", 9)], "is cpython 3.9; expected CPython 3.10 or later"),
         (vec![make("pypy", "pypy", 11)], "is pypy 3.11"),
         (vec![make("a", "cpython", 11), make("b", "cpython", 11)], "pass one interpreter per version"),
-        (vec!["true".into()], "`true` is not a Python interpreter"),
-        (vec![folder.path().join("absent")], "could not be run"),
+        (vec!["true".into()], "true` is not a Python interpreter"),
+        (vec![folder.path().to_owned()], "could not be run"),
     ] {
-        let error = Python::probe_all(&programs).expect_err("an unsuitable interpreter").to_string();
+        let error = Pythons::named(&programs).expect_err("an unsuitable interpreter").to_string();
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -253,4 +253,28 @@ fn damaged_downloads_are_not_installed() {
     agent.prefix("cached1");
     fs::remove_file(agent.folder.path().join("data/uv-cache/p1/wheel/data")).expect("remove a file");
     assert!(agent.prefix("cached2").join("wheel/data").exists());
+}
+
+#[test]
+fn interpreter_may_be_late_change_and_vanish() {
+    let folder = tempfile::tempdir().expect("create a directory");
+    let pythons = Pythons::named(&[folder.path().join("python")]).expect("an interpreter may be late");
+    let version = || pythons.current().pop().map(|python| python.version);
+    assert_eq!(version(), None);
+    python(folder.path(), "python", "cpython", 11);
+    assert_eq!(version().as_deref(), Some("3.11"));
+    let path = python(folder.path(), "python", "cpython", 100);
+    assert_eq!(version().as_deref(), Some("3.100"));
+    fs::remove_file(path).expect("remove a file");
+    assert_eq!(version(), None);
+}
+
+#[test]
+fn upgraded_interpreter_gets_a_new_environment() {
+    let agent = Agent::new();
+    let before = agent.get("numpy").expect("an environment");
+    let program = fs::File::open(agent.folder.path().join("python3")).expect("open a file");
+    program.set_modified(std::time::UNIX_EPOCH).expect("set its time");
+    assert!(!before.is_intact());
+    assert_ne!(agent.prefix("numpy"), prefix(&before));
 }

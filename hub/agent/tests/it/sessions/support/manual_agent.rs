@@ -2,7 +2,7 @@
 
 use super::TestHub;
 use super::frames::read;
-use forge_agent::capabilities::detect;
+use forge_agent::capabilities::offer;
 use forge_event::*;
 use forge_network::Identity;
 use forge_protocol::limits::{KEEP_ALIVE_MS, attempt_streams_max};
@@ -56,7 +56,7 @@ impl TestHub {
             .expect("complete the handshake");
         let mut machine = AgentSession::new(agent, 0, signing::START);
         let (mut control, mut recv) = connection.open_bi().await.expect("open a stream");
-        let hello = AgentToHub::Hello(machine.hello(1, detect(&forge_agent::AgentConfig::new("."))));
+        let hello = AgentToHub::Hello(machine.hello(1, offer(&forge_agent::AgentConfig::new("."), [])));
         control.write_all(&frame::encode(&hello)).await.expect("write");
         let HubToAgent::Welcome(welcome) = read(&mut recv, &mut Assembler::new()).await else {
             panic!("expected Welcome")

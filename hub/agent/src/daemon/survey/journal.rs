@@ -1,0 +1,65 @@
+//! Logs a finding when it appears, and only once however many agents of this process share it.
+
+use super::{Check, Subject};
+use crate::machine::{Finding, Level};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+/// How many probes currently report each finding.
+static HOLDERS: Mutex<BTreeMap<Check, usize>> = Mutex::new(BTreeMap::new());
+
+/// The current findings of one probe.
+#[derive(Default)]
+pub struct Logged(Vec<Check>);
+
+impl Logged {
+    /// Logs those of `checks` that no probe has at the moment.
+    pub fn replace(&mut self, checks: Vec<Check>) {
+        for Check { subject, finding: Finding { level, summary, remedy } } in self.exchange(checks) {
+            // No login shell has a cgroup to give, so `forge dev` would start with a warning on every laptop.
+            let level = if subject == Subject::Cgroups { Level::Note } else { level };
+            let subject: &str = subject.into();
+            let remedy = remedy.map_or(String::new(), |remedy| format!("; {remedy}"));
+            match level {
+                Level::Ok | Level::Note => {
+                    tracing::info!(target: "forge_agent::survey", "{subject}: {summary}{remedy}")
+                }
+                Level::Warning => tracing::warn!(target: "forge_agent::survey", "{subject}: {summary}{remedy}"),
+                Level::Error => tracing::error!(target: "forge_agent::survey", "{subject}: {summary}{remedy}"),
+            }
+        }
+    }
+
+    /// Returns the findings that are new to this process.
+    fn exchange(&mut self, checks: Vec<Check>) -> Vec<Check> {
+        let mut holders = HOLDERS.lock().unwrap_or_else(PoisonError::into_inner);
+        let new = checks.iter().filter(|check| !holders.contains_key(*check)).cloned().collect();
+        checks.iter().for_each(|check| *holders.entry(check.clone()).or_default() += 1);
+        for check in std::mem::replace(&mut self.0, checks) {
+            if let Some(count @ 2..) = holders.remove(&check) {
+                holders.insert(check, count - 1);
+            }
+        }
+        new
+    }
+}
+
+impl Drop for Logged {
+    fn drop(&mut self) {
+        self.exchange(Vec::new());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finding_is_new_only_while_no_agent_has_it() {
+        let checks = || vec![Check { subject: Subject::Files, finding: Finding::ok("shared") }];
+        let mut agents = [Logged::default(), Logged::default()];
+        assert_eq!([0, 0, 1].map(|at| agents[at].exchange(checks()).len()), [1, 0, 0]);
+        drop(agents);
+        assert_eq!(Logged::default().exchange(checks()), checks());
+    }
+}

@@ -1,0 +1,232 @@
+//! The survey: the probes with which an agent learns about its machine, at start-up and then every few seconds.
+//!
+//! A probe returns findings and names software. The agent logs the findings that are new, and starts another session if
+//! its offer has changed. `forge doctor` runs the same probes once.
+
+mod journal;
+pub mod network;
+mod probes;
+mod storage;
+
+pub(super) use storage::restore_identity;
+
+use super::capabilities;
+use super::config::AgentConfig;
+use crate::machine::Finding;
+use forge_event::Capabilities;
+use futures::future::join_all;
+use futures::stream::{FuturesUnordered, StreamExt};
+use journal::Logged;
+use serde::Serialize;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{oneshot, watch};
+
+/// The pause between two runs of a probe.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// The pause is at least this long for each agent of the process, so that thousands of agents cost no more than ten.
+const INTERVAL_PER_AGENT: Duration = Duration::from_secs(1);
+/// A probe that takes longer counts as hung. The programs that probes run time out sooner.
+const PROBE_DEADLINE: Duration = Duration::from_secs(75);
+
+/// What a probe examines.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(into = "&str")]
+pub enum Subject {
+    Sandbox,
+    Cgroups,
+    Resources,
+    Scratch,
+    Files,
+    Python,
+    Software,
+    Gpus,
+    Network,
+    Clock,
+}
+
+impl From<Subject> for &'static str {
+    fn from(subject: Subject) -> &'static str {
+        match subject {
+            Subject::Sandbox => "sandbox",
+            Subject::Cgroups => "cgroups",
+            Subject::Resources => "resources",
+            Subject::Scratch => "scratch",
+            Subject::Files => "files",
+            Subject::Python => "python",
+            Subject::Software => "software",
+            Subject::Gpus => "gpus",
+            Subject::Network => "network",
+            Subject::Clock => "clock",
+        }
+    }
+}
+
+/// A finding and its subject.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+pub struct Check {
+    pub subject: Subject,
+    #[serde(flatten)]
+    pub finding: Finding,
+}
+
+/// Examines the machine, and adds to the list the software that the agent can offer. May block, even for ever.
+type Examine = dyn Fn(&AgentConfig, &mut Vec<String>) -> Vec<Finding> + Send + Sync;
+
+#[derive(Default)]
+struct Outcome {
+    findings: Vec<Finding>,
+    software: Vec<String>,
+}
+
+struct Probe {
+    subject: Subject,
+    examine: Arc<Examine>,
+    /// The run that has exceeded its deadline. No other starts until it has ended.
+    overdue: Option<oneshot::Receiver<Outcome>>,
+    outcome: Outcome,
+    logged: Logged,
+}
+
+impl Probe {
+    /// Replaces the outcome.
+    async fn run(&mut self, config: &Arc<AgentConfig>) {
+        let mut running = self.overdue.take().unwrap_or_else(|| self.start(config.clone()));
+        match tokio::time::timeout(PROBE_DEADLINE, &mut running).await {
+            Ok(Ok(outcome)) => self.outcome = outcome,
+            Ok(Err(_)) => {
+                let remedy = "check that the agent's user has not reached its limit on processes (`ulimit -u`)";
+                self.outcome.findings = vec![Finding::warning("a probe could not be completed", remedy)];
+            }
+            Err(_) => {
+                let summary = format!("a probe did not finish within {} s", PROBE_DEADLINE.as_secs());
+                let remedy = "look in `dmesg` for a hung driver, or a hung file system that is on the PATH";
+                self.outcome = Outcome { findings: vec![Finding::error(summary, remedy)], software: Vec::new() };
+                self.overdue = Some(running);
+            }
+        }
+    }
+
+    fn start(&self, config: Arc<AgentConfig>) -> oneshot::Receiver<Outcome> {
+        let examine = self.examine.clone();
+        let (sender, receiver) = oneshot::channel();
+        // The runtime would wait for one of its own threads at exit. A failure to spawn closes the channel.
+        let _ = std::thread::Builder::new().name("forge-survey".into()).spawn(move || {
+            let mut software = Vec::new();
+            let findings = examine(&config, &mut software);
+            let _ = sender.send(Outcome { findings, software });
+        });
+        receiver
+    }
+
+    fn checks(&self) -> Vec<Check> {
+        self.outcome.findings.iter().map(|finding| Check { subject: self.subject, finding: finding.clone() }).collect()
+    }
+}
+
+/// The probes of one agent.
+pub struct Survey {
+    config: Arc<AgentConfig>,
+    probes: Vec<Probe>,
+}
+
+impl Survey {
+    /// Returns the survey of an agent with this configuration. Its probes write only to `scratch`.
+    pub fn new(config: AgentConfig, scratch: &Path) -> Survey {
+        let mut survey = Survey { config: Arc::new(config), probes: Vec::new() };
+        probes::add_all(&mut survey, scratch);
+        survey
+    }
+
+    pub(super) fn add(
+        &mut self,
+        subject: Subject,
+        examine: impl Fn(&AgentConfig, &mut Vec<String>) -> Vec<Finding> + Send + Sync + 'static,
+    ) {
+        let examine = Arc::new(examine);
+        self.probes.push(Probe {
+            subject,
+            examine,
+            overdue: None,
+            outcome: Outcome::default(),
+            logged: Logged::default(),
+        });
+    }
+
+    /// Runs all probes at the same time, and returns what they have found.
+    pub async fn run_once(&mut self) -> Vec<Check> {
+        join_all(self.probes.iter_mut().map(|probe| probe.run(&self.config))).await;
+        self.probes.iter().flat_map(Probe::checks).collect()
+    }
+
+    /// Publishes the first offer once all probes have run, and from then on every change. Never returns.
+    pub(super) async fn keep_up(mut self, offers: watch::Sender<Capabilities>, agent_count: impl Fn() -> u32) {
+        self.run_once().await;
+        let Survey { config, mut probes } = self;
+        probes.iter_mut().for_each(|probe| probe.logged.replace(probe.checks()));
+        let mut software = Vec::from_iter(probes.iter().map(|probe| probe.outcome.software.clone()));
+        offers.send_replace(capabilities::offer(&config, software.concat()));
+
+        let repeat = |(at, mut probe): (usize, Probe)| {
+            let pause = INTERVAL.max(INTERVAL_PER_AGENT * agent_count());
+            let config = config.clone();
+            async move {
+                tokio::time::sleep(pause).await;
+                probe.run(&config).await;
+                (at, probe)
+            }
+        };
+        // Each probe keeps its own time, so one that hangs holds up no other.
+        let mut running = FuturesUnordered::from_iter(probes.into_iter().enumerate().map(&repeat));
+        while let Some((at, mut probe)) = running.next().await {
+            probe.logged.replace(probe.checks());
+            software[at].clone_from(&probe.outcome.software);
+            let offer = capabilities::offer(&config, software.concat());
+            if *offers.borrow() != offer {
+                log_change(&offers.send_replace(offer.clone()), &offer);
+            }
+            running.push(repeat((at, probe)));
+        }
+    }
+}
+
+fn log_change(before: &Capabilities, after: &Capabilities) {
+    let items = |offer: &Capabilities| {
+        let volumes = offer.commands.volumes.iter().map(|(_, name)| format!("volume {name}"));
+        let gpus = offer.gpu.iter().map(|gpus| format!("GPUs {gpus}"));
+        BTreeSet::from_iter(offer.software.iter().cloned().chain(volumes).chain(gpus))
+    };
+    let lost = Vec::from_iter(&items(before) - &items(after));
+    let gained = Vec::from_iter(&items(after) - &items(before));
+    if !lost.is_empty() {
+        tracing::warn!("no longer offering {}", lost.join(", "));
+    }
+    if !gained.is_empty() {
+        tracing::info!("now offering {}", gained.join(", "));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Barrier;
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_probe_is_reported_and_awaited_instead_of_repeated() {
+        let mut survey = Survey { config: Arc::new(AgentConfig::new(".")), probes: Vec::new() };
+        let barrier = Arc::new(Barrier::new(2));
+        let hang = barrier.clone();
+        survey.add(Subject::Python, move |_, _| {
+            hang.wait();
+            vec![Finding::ok("back")]
+        });
+        for _ in 0..2 {
+            assert_eq!(survey.run_once().await[0].finding.summary, "a probe did not finish within 75 s");
+        }
+        tokio::time::resume();
+        barrier.wait();
+        assert_eq!(survey.run_once().await[0].finding.summary, "back");
+    }
+}

@@ -1,0 +1,146 @@
+//! The probes of the way to the hub, and of this machine's clock.
+
+use super::journal::Logged;
+use super::{Check, Subject};
+use crate::daemon::dial::unverified_client;
+use crate::daemon::fleet::Fleet;
+use crate::daemon::preferred_hub::PreferredHub;
+use crate::machine::{Finding, Level};
+use crate::work::activity::with_causes;
+use forge_api::readable::span;
+use forge_client::cause_of;
+use forge_network::{Connection, Identity};
+use forge_protocol::{ALPN_ENROL, CloseCode, HubAddress};
+use futures::future::join_all;
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+const RESPONSE_DEADLINE: Duration = Duration::from_secs(10);
+/// A smaller difference between the clocks is not reported. It exceeds the time that a response can take.
+const SKEW_MAX: Duration = Duration::from_secs(60);
+/// How often a running agent repeats [`over_http`], and how often while that finds a problem.
+const INTERVAL: Duration = Duration::from_secs(3600);
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Tries each node as an agent would: for a session, and for files. It neither enrols nor disturbs a running agent.
+pub async fn as_agent(mut hubs: Vec<HubAddress>, preferred: Option<&PreferredHub>) -> Vec<Check> {
+    if let Some(preferred) = preferred.filter(|_| !hubs.is_empty()) {
+        preferred.add_to(&mut hubs);
+    }
+    let fleet = Fleet::default();
+    let urls = urls_of(&hubs);
+    let sessions = join_all(hubs.iter().map(|hub| dial(&fleet, &hubs, hub)));
+    let (sessions, files) = futures::future::join(sessions, over_http(&urls)).await;
+    [any_suffices(sessions), files].concat()
+}
+
+fn urls_of(hubs: &[HubAddress]) -> Vec<String> {
+    BTreeSet::from_iter(hubs.iter().map(|hub| hub.url.clone()).filter(|url| !url.is_empty())).into_iter().collect()
+}
+
+async fn dial(fleet: &Fleet, hubs: &[HubAddress], hub: &HubAddress) -> Finding {
+    match fleet.dialer().connect_to(&Identity::generate(), ALPN_ENROL, hubs, hub).await {
+        Ok(connection) => {
+            let rtt_ms = connection.rtt().as_millis().max(1);
+            let tunnelled = format!("sessions reach {} through a tunnel ({rtt_ms} ms)", hub.url);
+            let finding = match connection.is_tunnelled() {
+                false => Finding::ok(format!("sessions reach {} over UDP ({rtt_ms} ms)", hub.address)),
+                true if hub.address.is_empty() => Finding::ok(tunnelled),
+                true => Finding::note(tunnelled, format!("for less overhead, allow outbound UDP to {}", hub.address)),
+            };
+            connection.close(CloseCode::Done.number().into(), b"done");
+            finding
+        }
+        Err(error) => {
+            Finding::error(with_causes(&error), "if the hub has moved or is behind a proxy, pass --hub with its URL")
+        }
+    }
+}
+
+/// Turns the errors about single nodes into warnings if another node works.
+fn any_suffices(mut findings: Vec<Finding>) -> Vec<Check> {
+    if findings.iter().any(|finding| finding.level < Level::Error) {
+        findings.iter_mut().for_each(|finding| finding.level = finding.level.min(Level::Warning));
+    }
+    findings.into_iter().map(|finding| Check { subject: Subject::Network, finding }).collect()
+}
+
+/// Tries the REST port of each node, through which files travel, and compares the clocks.
+async fn over_http(urls: &[String]) -> Vec<Check> {
+    let answers = join_all(urls.iter().map(|url| ask(url))).await;
+    let findings = urls.iter().zip(&answers).map(|(url, answer)| match answer {
+        Ok(_) => Finding::ok(format!("file transfers reach {url}")),
+        Err(cause) => Finding::error(
+            format!("file transfers cannot reach {url}: {cause}"),
+            "check that the node is running, and allow outbound TCP to it or set HTTPS_PROXY",
+        ),
+    });
+    let mut checks = any_suffices(findings.collect());
+    checks.extend(answers.into_iter().flatten().flatten().next());
+    checks
+}
+
+/// Compares this machine's clock with that of the node at `url`. Returns `None` if the node does not tell its time.
+pub async fn clock(url: &str) -> Option<Check> {
+    ask(url).await.ok()?
+}
+
+/// Sends a request without credentials, and returns what the response says about the clock. The certificate is not
+/// verified, since that is what fails under a wrong clock.
+async fn ask(url: &str) -> Result<Option<Check>, String> {
+    let cause = |error| cause_of(&error);
+    let request = unverified_client().map_err(cause)?.get(format!("{url}/livez")).timeout(RESPONSE_DEADLINE);
+    let response = request.send().await.map_err(cause)?;
+    if !response.status().is_success() {
+        return Err(format!("HTTP {}", response.status()));
+    }
+    let date = response
+        .headers()
+        .get(reqwest::header::DATE)
+        .and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+    Ok(date.map(|date| Check { subject: Subject::Clock, finding: compare(SystemTime::now(), date) }))
+}
+
+fn compare(own: SystemTime, hub: SystemTime) -> Finding {
+    let (skew, direction) =
+        own.duration_since(hub).map_or_else(|behind| (behind.duration(), "behind"), |ahead| (ahead, "ahead of"));
+    if skew <= SKEW_MAX {
+        return Finding::ok("this machine's clock is within a minute of the hub's");
+    }
+    let minutes = (skew.as_secs() + 30) / 60;
+    Finding::warning(
+        format!(
+            "this machine's clock is {} {direction} the hub's, so certificates may be rejected",
+            span(minutes * 60_000)
+        ),
+        "run `sudo timedatectl set-ntp true` on the machine whose clock is wrong",
+    )
+}
+
+/// Logs what [`over_http`] finds. `connected` waits for a session and returns the known nodes: without a session, the
+/// reconnect loop already says what is wrong. Never returns.
+pub(in crate::daemon) async fn keep_up<F: Future<Output = Vec<HubAddress>>>(connected: impl Fn() -> F) {
+    let mut logged = Logged::default();
+    loop {
+        let mut checks = over_http(&urls_of(&connected().await)).await;
+        // Behind a proxy, it is normal that the nodes' own addresses do not work.
+        checks.retain(|check| check.subject != Subject::Network || check.finding.level != Level::Warning);
+        let is_fine = checks.iter().all(|check| check.finding.level == Level::Ok);
+        logged.replace(checks);
+        tokio::time::sleep(if is_fine { INTERVAL } else { RETRY_INTERVAL }).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skew_is_reported_with_its_direction() {
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        for (own, expected) in [(1030, "within a minute"), (400, "behind"), (1600, "ahead of")] {
+            let finding = compare(at(own), at(1000));
+            assert!(finding.summary.contains(expected), "{finding:?}");
+        }
+    }
+}

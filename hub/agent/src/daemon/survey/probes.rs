@@ -1,0 +1,59 @@
+//! The list of what an agent examines. While nothing changes, a probe only reads metadata.
+
+use super::{Subject, Survey, storage};
+use crate::daemon::config::AgentConfig;
+use crate::executors::{environments, ffmpeg};
+use crate::machine::mounts::Location;
+use crate::machine::{self, Finding, Level};
+use crate::runner::{self, readable};
+use forge_api::readable::{bytes, counted};
+use std::path::Path;
+
+pub fn add_all(survey: &mut Survey, scratch: &Path) {
+    // The sandbox claims its cgroup, which has to happen before any probe starts a process.
+    let sandbox = survey.config.task_sandbox();
+    survey.add(Subject::Sandbox, |config, _| confinement(config));
+    survey.add(Subject::Resources, |config, _| resources(config));
+    let data = Location::new(&survey.config.data);
+    survey.add(Subject::Scratch, move |_, _| storage::examine(&data));
+    for path in readable::all_granted() {
+        let location = Location::new(&path);
+        survey.add(Subject::Files, move |_, _| vec![granted(&location)]);
+    }
+    let folder = scratch.to_owned();
+    survey.add(Subject::Software, move |_, software| vec![ffmpeg::survey(&folder, software)]);
+    let folder = scratch.to_owned();
+    survey.add(Subject::Gpus, move |config, _| config.gpus.refresh(config.task_sandbox().as_ref(), &folder));
+
+    let Some(sandbox) = sandbox.filter(|_| !survey.config.commands.projects.is_empty()) else { return };
+    survey.add(Subject::Cgroups, |_, _| runner::cgroup_findings());
+    survey.add(Subject::Files, |config, _| config.volumes.refresh());
+    survey.add(Subject::Files, |config, _| config.secrets.findings());
+    survey.add(Subject::Python, |config, software| config.pythons.survey(software));
+    survey.add(Subject::Software, move |config, software| {
+        environments::survey(sandbox.for_software().isolation(), !config.launcher.is_empty(), software)
+    });
+}
+
+fn confinement(config: &AgentConfig) -> Vec<Finding> {
+    let mut findings = runner::sandbox_findings(config.sandbox);
+    // It is no error that an agent cannot run the commands that its owner has not allowed.
+    if config.commands.projects.is_empty() {
+        findings.iter_mut().for_each(|finding| finding.level = finding.level.min(Level::Warning));
+    }
+    findings
+}
+
+fn resources(config: &AgentConfig) -> Vec<Finding> {
+    let offered = format!("{} and {} of memory", counted(config.slots.into(), "core"), bytes(config.memory_bytes));
+    if machine::has_shrunk() {
+        let summary = format!("the machine's limits have been lowered since the agent started with {offered}");
+        return vec![Finding::warning(summary, "restart the agent if that is now too much")];
+    }
+    vec![Finding::ok(offered)]
+}
+
+fn granted(location: &Location) -> Finding {
+    let name = format!("the readable path {}", location.path.display());
+    location.resolve().map_or_else(|why| why.finding(&name), |_| Finding::ok(format!("{name} is available")))
+}

@@ -1,0 +1,112 @@
+//! The ffmpeg of this machine, which can be installed, upgraded or removed while the agent runs.
+
+use super::tool;
+use crate::machine::stamp::{Memo, RETRY_INTERVAL};
+use crate::machine::{Finding, cpu_class};
+use crate::runner::{self, on_path};
+use forge_event::FailureCode;
+use forge_kernels::host::Stop;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+/// A build of `ffmpeg` and `ffprobe` that runs in the sandbox.
+#[derive(Debug)]
+pub struct Build {
+    /// The output of `ffmpeg -version`.
+    pub version_text: String,
+    /// Identifies the build and the CPU's instruction set, which together determine the output of lossy encoders.
+    pub class: String,
+    /// The result of [`tool::demuxers`], once a shard has needed it.
+    pub demuxers: OnceLock<String>,
+}
+
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Missing {
+    #[error("ffmpeg is not on the PATH")]
+    NotInstalled,
+    #[error("ffmpeg does not run in the sandbox: {0}")]
+    Broken(String),
+}
+
+impl From<Missing> for Stop {
+    fn from(missing: Missing) -> Stop {
+        Stop::failed(FailureCode::FfmpegMissing, missing.to_string())
+    }
+}
+
+impl From<Stop> for Missing {
+    fn from(stop: Stop) -> Missing {
+        match stop {
+            Stop::Failed { detail, .. } => Missing::Broken(detail),
+            other => Missing::Broken(format!("{other:?}")),
+        }
+    }
+}
+
+/// Returns the current build.
+pub fn build() -> Result<Arc<Build>, Missing> {
+    try_in(&std::env::temp_dir())
+}
+
+/// Runs both programs in `folder`, unless they are unchanged since any agent of this process did.
+fn try_in(folder: &Path) -> Result<Arc<Build>, Missing> {
+    static BUILD: Memo<Result<Arc<Build>, Missing>> = Memo::empty();
+    let search_path = std::env::var("PATH").unwrap_or_default();
+    let programs = Vec::from_iter(["ffmpeg", "ffprobe"].into_iter().flat_map(|name| on_path(name, &search_path)));
+    if programs.is_empty() {
+        return Err(Missing::NotInstalled);
+    }
+    runner::sandbox(folder)?;
+    let probe = || {
+        tool::version_text("ffprobe", folder)?;
+        let version_text = tool::version_text("ffmpeg", folder)?;
+        let plain = |c: &char| c.is_ascii_alphanumeric() || "+-.:~_".contains(*c);
+        let version: String =
+            version_text.split_whitespace().nth(2).unwrap_or("").chars().filter(plain).take(64).collect();
+        let hash = &blake3::hash(version_text.as_bytes()).to_hex()[..8];
+        let class = format!("ffmpeg-{version}/{hash}/{}/threads-1", cpu_class());
+        Ok(Arc::new(Build { version_text, class, demuxers: OnceLock::new() }))
+    };
+    BUILD.get(&programs, |build, age| build.is_ok() || age < RETRY_INTERVAL, probe)
+}
+
+/// Reports on ffmpeg, and adds to the agent's `software` its name, its version (`ffmpeg-5.1`) and its build
+/// (`ffmpeg/5.1.9-0+deb12u1/3c5d0a1f/avx2/threads-1`).
+pub fn survey(scratch: &Path, software: &mut Vec<String>) -> Finding {
+    match try_in(scratch) {
+        Ok(build) => {
+            let version = version_in(&build.version_text);
+            software.push("ffmpeg".into());
+            software.extend(version.iter().map(|version| format!("ffmpeg-{version}")));
+            // Only agents with the same build spot-check each other's videos.
+            software.push(build.class.replacen('-', "/", 1));
+            Finding::ok(format!("ffmpeg {} runs in the sandbox", version.as_deref().unwrap_or("(unknown version)")))
+        }
+        Err(missing @ Missing::NotInstalled) => Finding::note(missing.to_string(), "install it to run video jobs"),
+        Err(broken) => Finding::warning(
+            broken.to_string(),
+            "to run video jobs, install both ffmpeg and ffprobe, and grant their libraries with --sandbox-read",
+        ),
+    }
+}
+
+/// Extracts `5.1` from `ffmpeg version 5.1.9-0+deb12u1 Copyright …`.
+fn version_in(text: &str) -> Option<String> {
+    let word = text.strip_prefix("ffmpeg version ")?.split_whitespace().next()?.trim_start_matches('n');
+    let mut numbers = word.split(['.', '-']);
+    let major = numbers.next()?.parse::<u32>().ok()?;
+    let minor = numbers.next()?.parse::<u32>().ok()?;
+    Some(format!("{major}.{minor}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ffmpeg_versions_are_parsed() {
+        assert_eq!(version_in("ffmpeg version 5.1.9-0+deb12u1 Copyright (c)").as_deref(), Some("5.1"));
+        assert_eq!(version_in("ffmpeg version n7.0 Copyright (c)").as_deref(), Some("7.0"));
+        assert_eq!(version_in("ffmpeg version N-113 Copyright"), None);
+    }
+}

@@ -1,0 +1,45 @@
+//! What a probe has found out about this machine. The survey logs findings, and `forge doctor` prints them.
+
+use serde::Serialize;
+
+/// How much a finding matters.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Level {
+    Ok,
+    /// Something optional is absent.
+    Note,
+    /// Tasks run, but less safely or less well than they could.
+    Warning,
+    /// Something that the agent's owner expects does not work.
+    Error,
+}
+
+/// One fact about this machine.
+///
+/// A finding is logged again whenever its text changes, so the text contains no measurement that fluctuates.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+pub struct Finding {
+    pub level: Level,
+    pub summary: String,
+    /// What to do about it. `None` only at [`Level::Ok`].
+    pub remedy: Option<String>,
+}
+
+impl Finding {
+    pub fn ok(summary: impl Into<String>) -> Finding {
+        Finding { level: Level::Ok, summary: summary.into(), remedy: None }
+    }
+
+    pub fn note(summary: impl Into<String>, remedy: impl Into<String>) -> Finding {
+        Finding { level: Level::Note, summary: summary.into(), remedy: Some(remedy.into()) }
+    }
+
+    pub fn warning(summary: impl Into<String>, remedy: impl Into<String>) -> Finding {
+        Finding { level: Level::Warning, summary: summary.into(), remedy: Some(remedy.into()) }
+    }
+
+    pub fn error(summary: impl Into<String>, remedy: impl Into<String>) -> Finding {
+        Finding { level: Level::Error, summary: summary.into(), remedy: Some(remedy.into()) }
+    }
+}

@@ -1,0 +1,167 @@
+//! Paths on file systems that may be mounted late, be unmounted, or stop responding.
+
+use super::Finding;
+use forge_api::readable::shell_word;
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A file system that takes longer than this to answer counts as hung.
+const RESPONSE_DEADLINE: Duration = Duration::from_secs(5);
+
+/// Returns whether the file system of `path` answers in time, if only with an error.
+///
+/// Nothing can interrupt a call into a hung NFS mount, so another thread makes it. A path has at most one such thread,
+/// and while that is overdue, this returns at once.
+pub fn responds(path: &Path) -> bool {
+    // NFS answers `stat` from its cache, but not this.
+    answers_within(path, RESPONSE_DEADLINE, |path| _ = rustix::fs::statvfs(path))
+}
+
+fn answers_within(path: &Path, deadline: Duration, ask: impl FnOnce(&Path) + Send + 'static) -> bool {
+    static ASKED_AT: Mutex<BTreeMap<PathBuf, Instant>> = Mutex::new(BTreeMap::new());
+    static ANSWERED: Condvar = Condvar::new();
+    let mut pending = ASKED_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    if !pending.contains_key(path) {
+        let path = path.to_owned();
+        let thread = std::thread::Builder::new().spawn(move || {
+            ask(&path);
+            ASKED_AT.lock().unwrap_or_else(PoisonError::into_inner).remove(&path);
+            ANSWERED.notify_all();
+        });
+        if thread.is_err() {
+            // A lack of threads says nothing about the file system.
+            return true;
+        }
+    }
+    let asked_at = *pending.entry(path.into()).or_insert_with(Instant::now);
+    let left = deadline.saturating_sub(asked_at.elapsed());
+    let waited = ANSWERED.wait_timeout_while(pending, left, |pending| pending.get(path) == Some(&asked_at));
+    !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+}
+
+/// Why a path cannot be used at the moment. The message continues a sentence that begins with the path.
+#[derive(Debug, thiserror::Error)]
+pub enum Unavailable {
+    #[error("is on a file system that does not respond")]
+    Hung,
+    #[error("is unavailable, because nothing is mounted on {}", .0.display())]
+    Unmounted(PathBuf),
+    #[error("is unavailable: {0}")]
+    Io(#[from] io::Error),
+}
+
+impl Unavailable {
+    /// Returns the finding about a path that is called `name`.
+    pub fn finding(&self, name: &str) -> Finding {
+        let remedy = match self {
+            Unavailable::Hung => "check the file server, and the network to it".into(),
+            Unavailable::Unmounted(point) => format!("run `sudo mount {}`", shell_word(&point.to_string_lossy())),
+            Unavailable::Io(_) => "check the path and its permissions, or mount its file system".into(),
+        };
+        Finding::error(format!("{name} {self}"), remedy)
+    }
+}
+
+/// A line of `/etc/fstab` or `/proc/self/mounts`. Source: fstab(5).
+#[derive(Clone, Debug, Default)]
+pub struct FileSystem {
+    pub point: PathBuf,
+    /// Such as `ext4`.
+    pub kind: String,
+    options: String,
+}
+
+impl FileSystem {
+    pub fn has_option(&self, option: &str) -> bool {
+        self.options.split(',').any(|own| own == option)
+    }
+
+    /// Returns the entries of a table that contain `path`.
+    fn above(path: &Path, table: &str) -> Vec<FileSystem> {
+        let parse = |line: &str| {
+            let mut fields = line.split_whitespace();
+            fields.next().filter(|device| !device.starts_with('#'))?;
+            let point = PathBuf::from(fields.next()?.replace("\\040", " "));
+            Some(FileSystem { point, kind: fields.next()?.into(), options: fields.next().unwrap_or("").into() })
+        };
+        table.lines().filter_map(parse).filter(|entry| path.starts_with(&entry.point)).collect()
+    }
+}
+
+/// A path that the agent depends on.
+#[derive(Debug)]
+pub struct Location {
+    pub path: PathBuf,
+    /// The mount point on which the path was last found.
+    last_mount: Mutex<Option<PathBuf>>,
+}
+
+impl Location {
+    pub fn new(path: &Path) -> Location {
+        Location { path: std::path::absolute(path).unwrap_or_else(|_| path.into()), last_mount: Mutex::default() }
+    }
+
+    /// Returns the file system of the path, which need not exist. Without `/proc`, its fields are empty.
+    ///
+    /// A bare mount point looks like any folder. It is recognised if `/etc/fstab` lists it, or if it was mounted before.
+    pub fn file_system(&self) -> Result<FileSystem, Unavailable> {
+        if !responds(&self.path) {
+            return Err(Unavailable::Hung);
+        }
+        let resolved = |step: &Path| Some(step.canonicalize().ok()?.join(self.path.strip_prefix(step).ok()?));
+        let real = self.path.ancestors().find_map(resolved).unwrap_or_default();
+        let read = |table: &str| String::from_utf8_lossy(&fs::read(table).unwrap_or_default()).into_owned();
+        self.find_in(&real, &read("/proc/self/mounts"), &read("/etc/fstab"))
+    }
+
+    fn find_in(&self, real: &Path, mounts: &str, fstab: &str) -> Result<FileSystem, Unavailable> {
+        let mounted = FileSystem::above(real, mounts).into_iter().max_by_key(|entry| entry.point.components().count());
+        let Some(mounted) = mounted else { return Ok(FileSystem::default()) };
+        let mut last_mount = self.last_mount.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut expected =
+            FileSystem::above(real, fstab).into_iter().map(|entry| entry.point).chain(last_mount.clone());
+        if let Some(point) = expected.find(|point| real.starts_with(point) && !mounted.point.starts_with(point)) {
+            return Err(Unavailable::Unmounted(point));
+        }
+        *last_mount = Some(mounted.point.clone());
+        Ok(mounted)
+    }
+
+    /// Returns the path without links, if it is available.
+    pub fn resolve(&self) -> Result<PathBuf, Unavailable> {
+        self.file_system()?;
+        Ok(self.path.canonicalize()?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bare_mount_point_is_recognised_from_fstab_or_from_earlier() {
+        let root = "/dev/sda / ext4 rw 0 0\n";
+        let both = format!("{root}server:/x /our\\040lab nfs4 rw 0 0\n");
+        let location = Location::new(Path::new("/our lab/genomes"));
+        let kind =
+            |mounts: &str, fstab: &str| location.find_in(&location.path, mounts, fstab).ok().map(|found| found.kind);
+        assert_eq!(kind(root, "#server:/x /our\\040lab nfs4").as_deref(), Some("ext4"));
+        assert_eq!(kind(root, &both), None);
+        assert_eq!(kind(&both, &both).as_deref(), Some("nfs4"));
+        assert_eq!(kind(root, ""), None);
+    }
+
+    #[test]
+    fn hung_path_takes_one_thread_and_recovers() {
+        let path = Path::new("/hung");
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        assert!(!answers_within(path, Duration::ZERO, move |_| _ = released.recv()));
+        assert!(!answers_within(path, Duration::from_millis(20), |_| {}), "the first call is still pending");
+        drop(release);
+        assert!(answers_within(path, Duration::from_secs(60), |_| {}));
+    }
+}
