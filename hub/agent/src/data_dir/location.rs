@@ -78,13 +78,16 @@ fn path_in(variable: &str) -> Option<PathBuf> {
     std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
 }
 
+pub(crate) fn is_on_local_disk(path: &Path) -> bool {
+    rustix::fs::statfs(path).is_ok_and(|found| !NOT_LOCAL_DISKS.contains(&(found.f_type as u32)))
+}
+
 /// Returns the first candidate that can be written and is on a local disk, or else the first that can be written.
 fn best_of(candidates: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
     let writable = candidates.filter_map(|path| {
         let existing = path.ancestors().find(|folder| folder.exists())?;
         rustix::fs::access(existing, Access::WRITE_OK).ok()?;
-        let kind = rustix::fs::statfs(existing).ok()?.f_type as u32;
-        Some((NOT_LOCAL_DISKS.contains(&kind), path))
+        Some((!is_on_local_disk(existing), path))
     });
     writable.min_by_key(|(is_unsuitable, _)| *is_unsuitable).map(|(_, path)| path)
 }

@@ -46,6 +46,11 @@ impl Drop for SharedFolders {
     }
 }
 
+/// Keeps this process from ever cleaning the shared folders, in which another process's tasks may be working.
+pub fn spare_shared_folders() {
+    SHARED.lock().unwrap_or_else(PoisonError::into_inner).user_count += 1;
+}
+
 fn entries() -> BTreeSet<PathBuf> {
     SHARED_FOLDERS.into_iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path()).collect()
 }

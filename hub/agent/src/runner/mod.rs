@@ -41,6 +41,7 @@ mod worker;
 mod workspace;
 
 pub use cgroup::findings as cgroup_findings;
+pub use container::spare_shared_folders;
 pub(crate) use input_space::InputSpace;
 pub use launch::{LOG, STDOUT, Sandbox};
 pub(crate) use message::{End, Mount, NOBODY, Report, USER, Usage};

@@ -35,6 +35,9 @@ pub enum TopLevel {
     /// Enrol or run an agent on this machine
     #[command(subcommand)]
     Agent(super::agent::Verb),
+    /// Check this machine and its way to the hub, and say how to fix what is wrong
+    #[command(after_help = super::doctor::HELP)]
+    Doctor(super::doctor::Options),
     /// Print a line with which a colleague, or a machine, joins the hub
     Invite(super::invite::Invite),
     /// Accept an invitation, and use its hub from now on

@@ -9,6 +9,7 @@ pub mod cluster;
 pub mod context;
 pub mod dashboard;
 mod deletion;
+mod doctor;
 mod export;
 pub mod help;
 pub mod invite;
@@ -58,6 +59,7 @@ pub fn run(cli: Cli) -> CommandResult {
         }
         TopLevel::Log(log::Verb::Serve { file, listen }) => serve::run(global.output, &file, listen),
         TopLevel::Agent(verb) => agent::run(&global, verb),
+        TopLevel::Doctor(options) => doctor::run(&global, options),
         TopLevel::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "forge", &mut script);
@@ -129,6 +131,7 @@ async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
         | TopLevel::Join { .. }
         | TopLevel::Dev(_)
         | TopLevel::Demo(_)
+        | TopLevel::Doctor(_)
         | TopLevel::Hub(_)
         | TopLevel::Backup(_)
         | TopLevel::Agent(_) => unreachable!("handled without a client"),

@@ -63,22 +63,7 @@ impl Lifecycle {
         if time_limit.zip(drain_timeout).is_some_and(|(limit, drain)| drain >= limit) {
             return Err(Failure::usage("`--drain-timeout` must be shorter than `--time-limit`"));
         }
-        token_file.iter().for_each(|file| runner::hide(file));
-        let text = match token_file.map(|file| (std::fs::read_to_string(&file), file)) {
-            None => token,
-            Some((Ok(text), _)) => Some(text),
-            // It is good practice to delete the token once the agent has enrolled.
-            Some((Err(error), _))
-                if error.kind() == std::io::ErrorKind::NotFound
-                    && enrolled_directory(data.map(PathBuf::from)).is_ok() =>
-            {
-                None
-            }
-            Some((Err(error), file)) => {
-                return Err(Failure::usage(format!("cannot read the token file {}: {error}", file.display())));
-            }
-        };
-        let token = text.map(|text| text.parse::<Token>()).transpose().map_err(|e| Failure::usage(e.to_string()))?;
+        let token = read_token(token, token_file, data)?;
         Ok(RunOptions {
             token,
             replaces_removed: data.is_none(),
@@ -87,6 +72,32 @@ impl Lifecycle {
             drain_timeout,
         })
     }
+}
+
+/// Returns the token of `--token` or `--token-file`, for the agent in `data` or in the default directory.
+///
+/// # Errors
+/// A usage error if it cannot be read or is malformed.
+pub fn read_token(
+    token: Option<String>,
+    token_file: Option<PathBuf>,
+    data: Option<&Path>,
+) -> Result<Option<Token>, Failure> {
+    token_file.iter().for_each(|file| runner::hide(file));
+    let text = match token_file.map(|file| (std::fs::read_to_string(&file), file)) {
+        None => token,
+        Some((Ok(text), _)) => Some(text),
+        // It is good practice to delete the token once the agent has enrolled.
+        Some((Err(error), _))
+            if error.kind() == std::io::ErrorKind::NotFound && enrolled_directory(data.map(PathBuf::from)).is_ok() =>
+        {
+            None
+        }
+        Some((Err(error), file)) => {
+            return Err(Failure::usage(format!("cannot read the token file {}: {error}", file.display())));
+        }
+    };
+    text.map(|text| text.parse::<Token>()).transpose().map_err(|e| Failure::usage(e.to_string()))
 }
 
 /// Whose own programs an agent runs, and how.

@@ -137,6 +137,14 @@ impl Failure {
         &self.code
     }
 
+    pub fn detail(&self) -> &str {
+        &self.detail
+    }
+
+    pub fn fixes(&self) -> &[String] {
+        &self.fixes
+    }
+
     /// Prints the failure to stderr, as text or, with `-o json`, as a problem document.
     pub fn print(&self, format: Format) {
         if self.code.is_empty() {
@@ -220,6 +228,7 @@ fn unavailable(failed: &FailedAttempts) -> Failure {
         None if failed.problem.is_some() => &[],
         None => &[
             "check that the hub is running, or set FORGE_WAIT_FOR_HUB=1 to wait for it",
+            "if it has a new address, run `forge context set-url URL`",
             "for another one, start a hub with `forge dev`, or switch with `forge context use NAME`",
         ],
     };

@@ -10,6 +10,7 @@ mod files;
 mod finding;
 mod fleet;
 mod interruption;
+mod machine;
 mod pruning;
 mod run;
 mod sweeps;

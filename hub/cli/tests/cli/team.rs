@@ -295,8 +295,9 @@ fn printed_commands_lead_people_and_machines_to_a_hub_that_has_moved() {
     home.run(&["context", "set-url", ready["url"].as_str().expect("a hub has a URL")]).with(0);
     home.wait_for(&["cluster", "status"], "the new address", |cluster| cluster.to_string().contains("127.0.0.2"));
     let line = home.run(&["invite", "--agent"]).with(0).stdout;
+    let known = home.json(&["agents", "show", "node7"]);
     let (_agent, ready) = daemon(&home, &format!("{} --data agent --time-limit 3m", line.trim()));
-    assert_eq!(ready["agent"], "a1");
+    assert_eq!(ready["agent"], known["id"]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The probes of an agent's data directory, which has its identity, its caches and the scratch space of its tasks.
 
+use crate::data_dir::location::is_on_local_disk;
 use crate::data_dir::{KEY_FILE, StoreError, Stored};
 use crate::machine::mounts::Location;
 use crate::machine::{Finding, disk};
@@ -10,10 +11,6 @@ use std::error::Error;
 use std::path::Path;
 
 const FREE_BYTES_MIN: u64 = 1 << 30;
-const MEMORY_FILE_SYSTEMS: [&str; 2] = ["ramfs", "tmpfs"];
-const NETWORK_FILE_SYSTEMS: [&str; 9] =
-    ["beegfs", "ceph", "cifs", "fuse.sshfs", "gpfs", "lustre", "nfs", "nfs4", "smb3"];
-const MOVE: &str = "pass --data with a folder on a local disk";
 
 /// Reports on the disk of a data directory, which need not exist yet. It writes nothing, so an idle disk can sleep.
 pub fn examine(data: &Location) -> Vec<Finding> {
@@ -43,10 +40,9 @@ pub fn examine(data: &Location) -> Vec<Finding> {
         let summary = format!("{on_disk} is mounted noexec, so a job's own programs and packages cannot run");
         findings.push(Finding::error(summary, "pass --data with a folder on another file system"));
     }
-    if MEMORY_FILE_SYSTEMS.contains(&kind) {
-        findings.push(Finding::warning(format!("{on_disk} is in memory, which tasks need"), MOVE));
-    } else if NETWORK_FILE_SYSTEMS.contains(&kind) {
-        findings.push(Finding::warning(format!("{on_disk} is on the network, which slows tasks down"), MOVE));
+    if !is_on_local_disk(existing) {
+        let summary = format!("{on_disk} is not on a local disk, which costs tasks memory or time");
+        findings.push(Finding::warning(summary, "pass --data with a folder on a local disk"));
     }
     if findings.is_empty() {
         findings.push(Finding::ok(format!("{on_disk} is writable, and has room")));

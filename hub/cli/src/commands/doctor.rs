@@ -1,0 +1,209 @@
+//! `forge doctor`: runs an agent's probes once, and prints what they find.
+
+use crate::arguments::global::Global;
+use crate::local::agent;
+use crate::session::Session;
+use crate::session::contexts::{self, Contexts};
+use crate::terminal::fail::{CommandResult, Failure, OTHER, UNAVAILABLE};
+use crate::terminal::output::{self, Column, Format, column};
+use clap::Args;
+use clap::builder::Resettable;
+use forge_agent::executors::gpus::Inventory;
+use forge_agent::machine::{Finding, Level};
+use forge_agent::survey::{Check, Subject, Survey, network};
+use forge_agent::{AgentConfig, DataDir, Fleet, PreferredHub, StoreError, Stored, location};
+use forge_api::agent::{AgentStatus, TrustLevel};
+use forge_api::readable::{counted, shell_word};
+use forge_protocol::{Token, TokenKind};
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+
+pub const HELP: &str = "Examples:
+  forge doctor                              this machine, its agents and the current context
+  FORGE_AGENT_TOKEN=fa_… forge doctor       before a machine joins; the token is not used up
+  forge doctor --data DIR --volume ref=/lab an enrolled agent, with the flags that it runs with
+
+Run it as the agent's user. It changes nothing, and is safe beside a running agent.
+Exit codes: 0 no errors, 1 an error on this machine, 8 an error only on the way to the hub.";
+
+#[derive(Args)]
+#[command(mut_args = |argument| argument.requires(Resettable::Reset))]
+#[command(mut_arg("allow_commands", |argument| argument.default_value("default")))]
+pub struct Options {
+    /// Data directory of the agent
+    #[arg(long)]
+    data: Option<PathBuf>,
+    /// Check the way to the hub of this enrolment token
+    #[arg(long, env = "FORGE_AGENT_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    /// Read the enrolment token from a file
+    #[arg(long, env = "FORGE_AGENT_TOKEN_FILE", value_name = "FILE", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
+    /// Try this address of the agent's hub too, such as the URL of a reverse proxy
+    #[arg(long, env = "FORGE_AGENT_HUB", value_name = "ADDRESS")]
+    hub: Option<PreferredHub>,
+    #[command(flatten, next_help_heading = "Options of `forge agent run` to check")]
+    commands: agent::Commands,
+}
+
+const COLUMNS: &[Column<Check>] = &[
+    column("SUBJECT", |check| output::text(&check.subject)),
+    column("LEVEL", |check| output::text(&check.finding.level)),
+    column("SUMMARY", |check| check.finding.summary.clone()),
+    column("REMEDY", |check| check.finding.remedy.clone().unwrap_or_default()),
+];
+
+pub fn run(global: &Global, options: Options) -> CommandResult {
+    let Options { data, token, token_file, hub, commands } = options;
+    let token = agent::read_token(token, token_file, data.as_deref())?;
+    if token.as_ref().is_some_and(|token| token.kind != TokenKind::Agent) {
+        return Err(Failure::usage(forge_agent::EnrolError::NodeToken.to_string()));
+    }
+    let default_root = || {
+        if location::is_batch_allocation() { location::scratch_root().join("forge-agent") } else { agent::state_root() }
+    };
+    let mut config = AgentConfig::new(data.clone().unwrap_or_else(default_root));
+    commands.configure(&mut config)?;
+    config.gpus = Inventory::detected().into();
+    forge_agent::runner::spare_shared_folders();
+    let mut survey = Survey::new(config, &std::env::temp_dir());
+
+    let runtime = tokio::runtime::Runtime::new().map_err(anyhow::Error::from)?;
+    let way = way_to_hub(global, data.as_deref(), token, hub.as_ref());
+    let (mut checks, way) = runtime.block_on(futures::future::join(survey.run_once(), way));
+    // A DNS lookup that hangs must not hold up the exit.
+    runtime.shutdown_background();
+    if way.is_empty() {
+        let remedy = "set FORGE_AGENT_TOKEN, pass --data with an agent's data directory, or run `forge join`";
+        checks.push(about_network(Finding::note("not checked, because no hub is configured", remedy)));
+    }
+    checks.extend(way);
+    if checks.iter().all(|check| check.subject != Subject::Clock) {
+        let finding =
+            Finding::note("not checked, because no hub has told its time", "run this again once a hub is reachable");
+        checks.push(Check { subject: Subject::Clock, finding });
+    }
+    checks.sort_by_key(|check| check.subject);
+    checks.dedup();
+    print(global.output, &checks);
+    Ok(exit_code(&checks))
+}
+
+fn exit_code(checks: &[Check]) -> u8 {
+    let errors = checks.iter().filter(|check| check.finding.level == Level::Error);
+    errors.map(|check| if check.subject == Subject::Network { UNAVAILABLE } else { OTHER }).min().unwrap_or(0)
+}
+
+fn about_network(finding: Finding) -> Check {
+    Check { subject: Subject::Network, finding }
+}
+
+/// Checks the hub of the enrolled agent, or else that of the token, or else all that this user has.
+async fn way_to_hub(
+    global: &Global,
+    data: Option<&Path>,
+    token: Option<Token>,
+    hub: Option<&PreferredHub>,
+) -> Vec<Check> {
+    let unusable =
+        |summary: String, remedy| vec![Check { subject: Subject::Scratch, finding: Finding::error(summary, remedy) }];
+    match (data.map(|data| (data, Stored::load(data))), token) {
+        (Some((data, Ok(stored))), Some(token)) if stored.cluster != token.cluster => unusable(
+            format!("{} belongs to another cluster than the token", data.display()),
+            "choose another data directory",
+        ),
+        (Some((data, Ok(stored))), _) => as_enrolled(data, stored, hub).await,
+        (None | Some((_, Err(StoreError::NotEnrolled { .. }))), Some(token)) => {
+            network::as_agent(token.hubs, hub).await
+        }
+        (Some((data, Err(StoreError::NotEnrolled { .. }))), None) => {
+            let summary = format!("not checked, because no agent has enrolled in {}", data.display());
+            vec![about_network(Finding::warning(summary, "check the path, or set FORGE_AGENT_TOKEN"))]
+        }
+        (Some((_, Err(error))), _) => unusable(
+            format!("{:#}", anyhow::Error::from(error)),
+            "run this as the agent's user; if the file is damaged, delete it and enrol the agent again",
+        ),
+        (None, None) => {
+            let mut checks = as_client(global).await.unwrap_or_else(|failure| vec![failed(&failure)]);
+            for data in DataDir::enrolled(&agent::state_root()) {
+                if let Ok(stored) = Stored::load(&data) {
+                    checks.extend(as_enrolled(&data, stored, hub).await);
+                }
+            }
+            checks
+        }
+    }
+}
+
+async fn as_enrolled(data: &Path, stored: Stored, hub: Option<&PreferredHub>) -> Vec<Check> {
+    let (checks, known) = futures::future::join(network::as_agent(stored.hubs, hub), enrolment(data)).await;
+    checks.into_iter().chain(known.map(about_network)).collect()
+}
+
+/// Asks the hub whether it still accepts the agent. Returns `None` if it is unreachable, which other findings explain.
+async fn enrolment(data: &Path) -> Option<Finding> {
+    let status = match Fleet::default().status(data).await {
+        Err(forge_agent::StatusError::Unreachable(_)) => return None,
+        status => status.map_err(anyhow::Error::from).and_then(|text| Ok(serde_json::from_str::<AgentStatus>(&text)?)),
+    };
+    Some(match status.map(|status| status.agent) {
+        Ok(agent) if agent.trust_level == TrustLevel::Removed => Finding::error(
+            format!("the hub has removed agent {}", agent.id),
+            format!("run `forge agent status --data {}` to see why", shell_word(&data.to_string_lossy())),
+        ),
+        Ok(agent) => Finding::ok(format!("the hub knows agent {}, which is {}", agent.id, agent.state.name())),
+        Err(error) => Finding::error(
+            format!("{error:#}"),
+            "if the hub does not know the agent, run it with a token to enrol it again",
+        ),
+    })
+}
+
+async fn as_client(global: &Global) -> Result<Vec<Check>, Failure> {
+    if global.url.is_empty() && global.context.is_none() && global.key.is_none() && Contexts::load()?.current.is_none()
+    {
+        return Ok(Vec::new());
+    }
+    let (_, context) = contexts::resolve(global)?;
+    let client = Session::new(&context, global.clone())?.client;
+    let reached = match client.list::<Value>("/v1/jobs", 1).await.map_err(Failure::from) {
+        // A key that may not list jobs has been recognised all the same.
+        Err(failure) if failure.code() != forge_api::Code::Forbidden.name() => failed(&failure),
+        _ => about_network(Finding::ok(format!("{} responds, and accepts the API key", client.current_node()))),
+    };
+    Ok([reached].into_iter().chain(network::clock(&client.current_url("")).await).collect())
+}
+
+fn failed(failure: &Failure) -> Check {
+    let remedy = match failure.fixes() {
+        [] => "check the URL and the key with `forge context list`".into(),
+        fixes => fixes.join("; "),
+    };
+    about_network(Finding::error(failure.detail(), remedy))
+}
+
+fn print(format: Format, checks: &[Check]) {
+    let count = |level| checks.iter().filter(|check| check.finding.level == level).count() as u64;
+    if !format.is_table() {
+        return output::list(format, &json!({"ok": count(Level::Error) == 0, "findings": checks}), checks, COLUMNS);
+    }
+    let mut text = String::new();
+    for group in checks.chunk_by(|a, b| a.subject == b.subject) {
+        let mut subject: &str = group[0].subject.into();
+        for Finding { level, summary, remedy } in group.iter().map(|check| &check.finding) {
+            text += &format!(
+                "{:<11}{:<9}{}\n",
+                std::mem::take(&mut subject),
+                output::text(level),
+                output::escaped_line(summary)
+            );
+            text.extend(remedy.iter().map(|remedy| format!("{:20}help: {remedy}\n", "")));
+        }
+    }
+    output::out(&format!(
+        "{text}\n{}, {}\n",
+        counted(count(Level::Error), "error"),
+        counted(count(Level::Warning), "warning")
+    ));
+}
