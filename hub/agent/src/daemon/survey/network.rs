@@ -27,11 +27,22 @@ pub async fn as_agent(mut hubs: Vec<HubAddress>, preferred: Option<&PreferredHub
     if let Some(preferred) = preferred.filter(|_| !hubs.is_empty()) {
         preferred.add_to(&mut hubs);
     }
+    // A fallback URL repeats the UDP address of its node, so only its tunnel is left to try.
+    let mut addresses = BTreeSet::new();
+    for hub in hubs.iter_mut().filter(|hub| !addresses.insert(hub.address.clone()) && !hub.url.is_empty()) {
+        hub.address.clear();
+    }
     let fleet = Fleet::default();
     let urls = urls_of(&hubs);
     let sessions = join_all(hubs.iter().map(|hub| dial(&fleet, &hubs, hub)));
     let (sessions, files) = futures::future::join(sessions, over_http(&urls)).await;
-    [any_suffices(sessions), files].concat()
+    let mut checks = [any_suffices(sessions), files].concat();
+    // A single node needs only one route that works. Its host name, for example, is merely a fallback.
+    if hubs.iter().all(|hub| hub.public_key == hubs[0].public_key) {
+        let is_spare = |check: &&mut Check| check.subject == Subject::Network && check.finding.level == Level::Warning;
+        checks.iter_mut().filter(is_spare).for_each(|check| check.finding.level = Level::Note);
+    }
+    checks
 }
 
 fn urls_of(hubs: &[HubAddress]) -> Vec<String> {
@@ -41,10 +52,9 @@ fn urls_of(hubs: &[HubAddress]) -> Vec<String> {
 async fn dial(fleet: &Fleet, hubs: &[HubAddress], hub: &HubAddress) -> Finding {
     match fleet.dialer().connect_to(&Identity::generate(), ALPN_ENROL, hubs, hub).await {
         Ok(connection) => {
-            let rtt_ms = connection.rtt().as_millis().max(1);
-            let tunnelled = format!("sessions reach {} through a tunnel ({rtt_ms} ms)", hub.url);
+            let tunnelled = format!("sessions reach {} through a tunnel", hub.url);
             let finding = match connection.is_tunnelled() {
-                false => Finding::ok(format!("sessions reach {} over UDP ({rtt_ms} ms)", hub.address)),
+                false => Finding::ok(format!("sessions reach {} over UDP", hub.address)),
                 true if hub.address.is_empty() => Finding::ok(tunnelled),
                 true => Finding::note(tunnelled, format!("for less overhead, allow outbound UDP to {}", hub.address)),
             };
