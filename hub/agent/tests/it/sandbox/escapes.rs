@@ -100,7 +100,8 @@ fn a_task_cannot_create_a_setuid_file() {
 fn a_task_sees_nothing_of_the_previous_one() {
     let places = ". $HOME $TMPDIR $([ $PPID = 1 ] && echo /dev/shm)";
     let litter = "mkdir -p $d/a/b; echo > $d/a/b/c; ln -s / $d/link; (umask 777; mkdir $d/locked); chmod 0 $d/a $d";
-    let text = format!("find {places} | sort; for d in {places}; do {litter}; done");
+    // Other tests grant folders in `/tmp`, which come and go.
+    let text = format!("find {places} -name '.tmp*' -prune -o -print | sort; for d in {places}; do {litter}; done");
     for sandbox in &*SANDBOXES {
         // `/dev/shm` would end the runner each time, so every other job leaves it alone.
         for text in [text.clone(), text.replace("/dev/shm", "")] {
