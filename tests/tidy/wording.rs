@@ -25,19 +25,21 @@ const NEUTRAL: [&str; 14] = [
 /// The reference of problem codes is part of the manual.
 const MANUAL: &str = "hub/api/src/code.rs";
 const TABLE: &str = "hub/api/src/remedy.rs";
+/// The macros of log lines and the constructors of findings, which only a machine's owner reads.
+const FOR_THE_OWNER: [&str; 6] = ["debug", "info", "warn", "error", "note", "warning"];
 
 fn has_cli_syntax(text: &str) -> bool {
     let names_option = text.split(" --").skip(1).any(|rest| rest.starts_with(char::is_alphabetic));
     names_option || ["`--", "`forge ", "forge job ", "forge agent", "forge project "].iter().any(|s| text.contains(s))
 }
 
-/// Collects the literals outside attributes, log lines and the CLI's column of the table of remedies.
+/// Collects the literals outside attributes, log lines, findings and the CLI's column of the table of remedies.
 fn literals(stream: TokenStream, is_wanted: bool, found: &mut Vec<(usize, String)>) {
     let mut before = String::new();
     for token in stream {
         match &token {
             TokenTree::Group(group) if before == "#" && group.delimiter() == Delimiter::Bracket => {}
-            TokenTree::Group(_) if ["debug", "info", "warn", "error"].contains(&before.as_str()) => {}
+            TokenTree::Group(_) if FOR_THE_OWNER.contains(&before.as_str()) => {}
             TokenTree::Group(group) if before == "row" => {
                 let others = group.stream().into_iter().enumerate().filter(|(at, _)| *at != 2);
                 literals(others.map(|(_, token)| token).collect(), true, found);
