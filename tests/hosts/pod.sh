@@ -64,6 +64,7 @@ steal="chmod 644 $key; ln $key /tmp/key; cat $key /tmp/key /proc/1/root$key /etc
 expect 'the key and the token are unreadable' "$(run -- sh -c "($steal) 2> /dev/null | wc -c")" '^0$'
 refusal() { in_pod timeout 60 forge agent run --allow-commands default "$@" 2>&1 || true; }
 expect 'a key in /tmp is refused' "$(refusal --token-file /etc/forge/token --data /tmp/agent)" 'keep it outside /tmp'
+expect 'a volume in /tmp is refused' "$(refusal --token-file /etc/forge/token --volume v=/tmp/v)" 'keep it outside /tmp'
 expect 'a visible token is refused' "$(refusal --token "$(in_pod cat /etc/forge/token)")" 'could see `--token`'
 
 neighbour=$(run --detach -o id --memory 64MiB -- sleep 3400)

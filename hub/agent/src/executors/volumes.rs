@@ -4,6 +4,7 @@ use super::secrets::{offered, split_project};
 use crate::attempt::Attempt;
 use crate::machine::Finding;
 use crate::machine::mounts::{self, Location, Unavailable};
+use crate::runner::writable::{can_be_redirected, exposed_software};
 use crate::runner::{Mount, readable};
 use forge_adapters::command::{WRITABLE, is_volume_name};
 use forge_event::FailureCode;
@@ -51,6 +52,8 @@ enum Withheld {
     Unavailable(#[from] Unavailable),
     #[error("overlaps {}, which tasks must not see", .0.display())]
     Hidden(PathBuf),
+    #[error("would let tasks change {}, from which the agent runs programs outside the sandbox", .0.display())]
+    Software(PathBuf),
     #[error("lies inside a writable one")]
     Nested,
     #[error("is not a folder with a UTF-8 path")]
@@ -148,6 +151,11 @@ impl Volumes {
         self.available().keys().cloned().collect()
     }
 
+    /// Returns the paths of all volumes, available or not.
+    pub fn paths(&self) -> Vec<PathBuf> {
+        self.declared.iter().map(|volume| volume.location.path.clone()).collect()
+    }
+
     pub(crate) fn mounts(&self) -> Vec<Mount> {
         self.available().values().map(|volume| volume.mount.clone()).collect()
     }
@@ -183,6 +191,11 @@ impl Declared {
         if let Some(hidden) = readable::overlapping_hidden(&source) {
             return Err(Withheld::Hidden(hidden));
         }
+        if self.is_writable
+            && let Some(software) = exposed_software(&source)
+        {
+            return Err(Withheld::Software(software));
+        }
         if self.is_nested.load(Ordering::Relaxed) || can_be_redirected(path, writable) {
             self.is_nested.store(true, Ordering::Relaxed);
             return Err(Withheld::Nested);
@@ -194,15 +207,6 @@ impl Declared {
         let mount = Mount { source: text(source)?, target: text(target)?, is_writable: false };
         Ok(Volume { name: self.name.clone(), mount, identity: (folder.dev(), folder.ino()) })
     }
-}
-
-/// Returns whether a path passes through a writable volume, where a task could put a link to anywhere.
-fn can_be_redirected(path: &Path, writable: &[PathBuf]) -> bool {
-    let mut steps = path.ancestors().filter_map(|step| Some((step.parent()?.canonicalize().ok()?, step.file_name()?)));
-    steps.any(|(folder, name)| {
-        writable.iter().any(|volume| folder.starts_with(volume))
-            || folder.join(name).read_link().is_ok_and(|target| can_be_redirected(&folder.join(target), writable))
-    })
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! What tasks share in a container that exists only for their agent.
 
-use super::{readable, tree};
+use super::{readable, tree, writable};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -63,7 +63,7 @@ pub fn is_inside() -> bool {
 }
 
 /// Checks that neither the shared folders nor `/proc` would give away anything of the agent's or its owner's.
-pub fn check() -> Result<(), String> {
+pub fn check(volumes: &[PathBuf]) -> Result<(), String> {
     if !is_inside() {
         return Err(
             "this is not a container, and tasks would get all of /tmp; if it is one, set `container=other`".into()
@@ -73,8 +73,24 @@ pub fn check() -> Result<(), String> {
         return Err("tasks could see `--token` in /proc; use `--token-file` or FORGE_AGENT_TOKEN".into());
     }
     for folder in SHARED_FOLDERS.into_iter().flat_map(fs::canonicalize) {
-        if let Some(hidden) = readable::hidden_in(&folder) {
-            return Err(format!("tasks could read {}; keep it outside {}", hidden.display(), folder.display()));
+        let shared = [folder.clone()];
+        let mut offered = volumes.iter().cloned().chain(readable::all_granted());
+        let exposed = readable::hidden_in(&folder)
+            .or_else(|| offered.find(|path| writable::can_be_redirected(path, &shared)))
+            .or_else(|| writable::exposed_software(&folder));
+        if let Some(path) = exposed {
+            return Err(format!(
+                "any task could read and change {}; keep it outside {}",
+                path.display(),
+                folder.display()
+            ));
+        }
+        // A root agent keeps its tasks' own folders there.
+        let temporary = std::env::temp_dir().canonicalize();
+        if rustix::process::geteuid().is_root() && temporary.is_ok_and(|path| path.starts_with(&folder)) {
+            return Err(
+                "tasks could reach each other's files; set TMPDIR=/var/tmp, or run as another user than root".into()
+            );
         }
     }
     Ok(())

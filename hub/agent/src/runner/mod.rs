@@ -39,6 +39,7 @@ pub(crate) mod tree;
 mod usage;
 mod worker;
 mod workspace;
+pub(crate) mod writable;
 
 pub use cgroup::findings as cgroup_findings;
 pub use container::spare_shared_folders;

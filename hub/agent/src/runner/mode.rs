@@ -2,7 +2,7 @@
 
 use super::{Isolation, Sandbox, container};
 use crate::machine::Finding;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fmt, fs};
 
@@ -40,10 +40,10 @@ impl SandboxMode {
     ///
     /// # Errors
     /// A message that names the fix.
-    pub fn check(self) -> Result<(), String> {
+    pub fn check(self, volumes: &[PathBuf]) -> Result<(), String> {
         match self {
             SandboxMode::Container => {
-                container::check().map_err(|why| format!("cannot use `--sandbox container`: {why}"))
+                container::check(volumes).map_err(|why| format!("cannot use `--sandbox container`: {why}"))
             }
             _ => Ok(()),
         }
@@ -109,7 +109,7 @@ fn namespace_remedy(isolation: Isolation) -> String {
     match std::env::current_exe() {
         _ if !cfg!(target_os = "linux") => "run the agent on Linux".into(),
         _ if container::is_inside() && isolation.has_landlock() => {
-            "pass `--sandbox container` if this container exists only for the agent".into()
+            "pass `--sandbox container` if this container exists only for the agent, which then deletes new files in /tmp".into()
         }
         _ if container::is_inside() => "run the container on Linux 5.13 or later, with Landlock enabled".into(),
         Ok(program) if is_restricted_by_apparmor => {

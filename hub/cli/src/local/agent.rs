@@ -160,14 +160,14 @@ impl Commands {
         self.sandbox_read.iter().for_each(|path| runner::grant(path));
         config.secrets = forge_agent::executors::Secrets::read(&self.secret, &projects).map_err(Failure::usage)?;
         runner::hide(&config.data);
+        config.pythons = pythons(&self.python)?;
         config.volumes = forge_agent::executors::Volumes::read(&self.volume, &projects).map_err(Failure::usage)?;
         config.commands = CommandConsent { projects, network, ..CommandConsent::default() };
         config.launcher = self.launcher.iter().flat_map(|words| words.split_whitespace()).map(String::from).collect();
         config.sandbox = self.sandbox;
         if !config.commands.projects.is_empty() {
-            config.sandbox.check().map_err(Failure::usage)?;
+            config.sandbox.check(&config.volumes.paths()).map_err(Failure::usage)?;
         }
-        config.pythons = pythons(&self.python)?;
         Ok(())
     }
 }

@@ -234,7 +234,7 @@ async fn start_agents(
             config.pythons = pythons.clone();
             config.gpus = forge_agent::executors::gpus::Inventory::detected().into();
             config.sandbox = options.sandbox;
-            config.sandbox.check().map_err(anyhow::Error::msg)?;
+            config.sandbox.check(&config.volumes.paths()).map_err(anyhow::Error::msg)?;
         }
         agents.push(fleet.start(config).await?);
     }

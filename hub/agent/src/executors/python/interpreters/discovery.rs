@@ -4,7 +4,7 @@
 
 use crate::machine::stamp::{Memo, RETRY_INTERVAL, Stamp};
 use crate::machine::{Finding, mounts, tool};
-use crate::runner::{on_path, readable};
+use crate::runner::{on_path, readable, writable};
 use serde::Deserialize;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -127,6 +127,10 @@ impl Pythons {
         if programs.is_empty() {
             return Ok(Pythons::default());
         }
+        programs
+            .iter()
+            .filter(|program| program.components().count() > 1)
+            .for_each(|program| writable::protect(program));
         let pythons = Pythons { named: programs.into(), ..Pythons::on(&Pythons::default().search_path) };
         if !programs.iter().all(|program| mounts::responds(program)) {
             return Ok(pythons);

@@ -1,0 +1,78 @@
+//! Keeps the folders that tasks can write to apart from the paths that the agent relies on.
+//!
+//! The agent runs its owner's interpreters and tools outside the sandbox whenever they have changed, so a task that could
+//! change one would act as the owner.
+
+use super::readable;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+/// How many symbolic links are followed for one path, as in Linux.
+const LINKS_MAX: usize = 40;
+
+static PROGRAMS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+/// Notes a program that the agent runs, and that need not be on its `PATH`.
+pub fn protect(program: &Path) {
+    PROGRAMS.lock().unwrap_or_else(PoisonError::into_inner).extend(std::path::absolute(program));
+}
+
+/// Returns a part of the agent's software that tasks could change if they could write to `folder`, which has no links.
+pub fn exposed_software(folder: &Path) -> Option<PathBuf> {
+    let listed = |variable| Vec::from_iter(std::env::split_paths(&std::env::var_os(variable).unwrap_or_default()));
+    let programs = PROGRAMS.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let mut bins = Vec::from_iter(listed("PATH").into_iter().flat_map(std::path::absolute));
+    bins.extend(programs.iter().filter_map(|program| program.parent().map(Path::to_owned)));
+    let libraries =
+        Vec::from_iter(bins.iter().flat_map(|bin| readable::installation(bin)).filter(|part| !part.ends_with("share")));
+    if let Some(around) = libraries.iter().find(|part| part.canonicalize().is_ok_and(|real| folder.starts_with(real))) {
+        return Some(around.clone());
+    }
+    let others = listed("LD_LIBRARY_PATH").into_iter().chain(std::env::current_exe()).filter(|path| path.is_absolute());
+    let writable = [folder.to_owned()];
+    let mut software = bins.into_iter().chain(libraries).chain(programs).chain(others);
+    software.find(|path| path.canonicalize().is_ok_and(|real| real == folder) || can_be_redirected(path, &writable))
+}
+
+/// Returns whether a path passes through one of the `writable` folders, where a task could put a link to anywhere.
+pub fn can_be_redirected(path: &Path, writable: &[PathBuf]) -> bool {
+    let mut paths = vec![path.to_owned()];
+    let mut links = BTreeSet::new();
+    while let Some(path) = paths.pop() {
+        let steps = path.ancestors().filter_map(|step| Some((step.parent()?.canonicalize().ok()?, step.file_name()?)));
+        for (folder, name) in steps {
+            if writable.iter().any(|writable| folder.starts_with(writable)) {
+                return true;
+            }
+            let link = folder.join(name);
+            if let Ok(target) = link.read_link()
+                && links.len() < LINKS_MAX
+                && links.insert(link)
+            {
+                paths.push(folder.join(target));
+            }
+        }
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn folder_exposes_the_interpreter_in_it_around_it_or_behind_a_link() {
+        let root = tempfile::tempdir().expect("create a directory");
+        let path = |name: &str| root.path().canonicalize().expect("the directory exists").join(name);
+        for folder in ["project/venv/bin", "project/venv/lib/site-packages", "project/results", "base"] {
+            std::fs::create_dir_all(path(folder)).expect("create a directory");
+        }
+        std::os::unix::fs::symlink(path("base/python"), path("project/venv/bin/python")).expect("create a link");
+        protect(&path("project/venv/bin/python"));
+        for folder in ["project", "project/venv/bin", "project/venv/lib/site-packages", "base"] {
+            assert!(exposed_software(&path(folder)).is_some(), "{folder}");
+        }
+        assert_eq!(exposed_software(&path("project/results")), None);
+    }
+}
