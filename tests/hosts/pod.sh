@@ -57,6 +57,8 @@ mkdir shared
 echo intact > shared/file
 run --each n=1..4 --input shared --stdout '{n}.txt' --save out -- sh -c 'cat shared/file; echo spoilt >> shared/file' > /dev/null
 expect 'a changed input does not reach the next task' "$(cat out/*.txt | sort -u)" '^intact$'
+fill='for n in 1 2 3; do head -c 3000000 /dev/zero > shared/$n; done'
+expect 'files among the inputs count' "$(run --disk 4MiB --input shared -- sh -c "$fill" 2>&1 || true)" 'out.of.disk'
 
 key=/var/lib/forge/agent/agent.key
 in_pod test -s $key

@@ -150,15 +150,20 @@ impl Workspace {
             let (_, identity) = tree::inspect(&workspace.work, &name).map_err(unwritable)?;
             workspace.sealed_inputs.insert(name, identity);
         }
+        let input_bytes: u64 = inputs.files.iter().map(staged_bytes).sum();
         let inputs = workspace.seal(inputs).map_err(unwritable)?;
+        if !(isolation.has_namespaces() || denies_chmod(isolation) || is_public) {
+            // A task can change these inputs, so they are measured and checked like its other files.
+            workspace.profile.input_inodes.clear();
+            workspace.profile.limits.scratch_bytes =
+                limits.scratch_bytes.map(|bytes| bytes.saturating_add(input_bytes));
+        }
         workspace.profile.commands = Some(CommandProfile { has_network, is_installer, devices, inputs, mounts, image });
         // The runner creates mount points in the temporary directory, which belong in the snapshot.
         workspace.runner(&mut || host.progress(0, 1))?;
-        // Where a task can change its inputs, the snapshot has to notice that before the next task gets them.
-        let are_protected = isolation.has_namespaces() || denies_chmod(isolation) || is_public;
-        let read_only = if are_protected { workspace.profile.input_inodes.clone() } else { BTreeSet::new() };
+
         for name in [WORK, HOME, TMP] {
-            let snapshot = Snapshot::take(workspace.base.as_fd(), name.as_ref(), &read_only);
+            let snapshot = Snapshot::take(workspace.base.as_fd(), name.as_ref(), &workspace.profile.input_inodes);
             workspace.snapshots.push((name, snapshot.map_err(unwritable)?));
         }
         Ok(workspace)
@@ -324,8 +329,7 @@ impl Workspace {
         if input.entry.kind != EntryKind::Folder && !input.is_writable {
             self.own_inputs.insert(input.path().into(), staged);
         }
-        let entries = input.path().split('/').count() as u64;
-        self.own_input_bytes += input.entry.bytes() + 2 * entries * ENTRY_BYTES;
+        self.own_input_bytes += staged_bytes(input);
         Ok(())
     }
 
@@ -354,6 +358,12 @@ impl Workspace {
         let restore = |(name, snapshot): &(&str, Snapshot)| snapshot.restore(self.base.as_fd(), name.as_ref()).is_ok();
         self.snapshots.iter().all(restore).then_some(self)
     }
+}
+
+/// Returns the most scratch space that an input can count as, with its folders.
+fn staged_bytes(input: &InputFile) -> u64 {
+    let entries = input.path().split('/').count() as u64;
+    input.entry.bytes() + 2 * entries * ENTRY_BYTES
 }
 
 fn denies_chmod(isolation: Isolation) -> bool {
