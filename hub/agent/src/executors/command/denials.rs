@@ -10,7 +10,8 @@ use forge_contract::adapter::Fault;
 
 /// How much of the end of stderr is searched.
 const TAIL_BYTES: u64 = 4096;
-const LANDLOCK_NOTE: &str = "forge: this agent cannot create user namespaces, so its sandbox denies /tmp, /dev/shm (which multiprocessing \
+const OPEN_MPI_DENIAL: &str = "socket() failed with errno=1";
+const LANDLOCK_NOTE: &str = "forge: this agent cannot create user namespaces, so its sandbox denies localhost, /tmp, /dev/shm (which multiprocessing \
 needs) and, unless it runs as root, chmod (which compilers need). If that is the cause, require the software `sandbox-full`, or \
 have the agent's owner run `forge doctor`, which prints the remedy.\n";
 const CONTAINER_NOTE: &str = "forge: this agent runs in a container, where its sandbox cannot tell localhost from the network. \
@@ -20,8 +21,8 @@ If the task was denied a socket, the job needs `--network`, and the agent `--all
 pub fn explain(isolation: Isolation, outcome: &Outcome, logs: &Logs) -> Result<(), Fault> {
     let (note, denials): (&str, &[&str]) = match isolation {
         _ if outcome.is_success() => return Ok(()),
-        Isolation::Landlock => (LANDLOCK_NOTE, &["Permission denied", "Operation not permitted"]),
-        Isolation::Container => (CONTAINER_NOTE, &["Operation not permitted"]),
+        Isolation::Landlock => (LANDLOCK_NOTE, &["Permission denied", "Operation not permitted", OPEN_MPI_DENIAL]),
+        Isolation::Container => (CONTAINER_NOTE, &["Operation not permitted", OPEN_MPI_DENIAL]),
         _ => return Ok(()),
     };
 
