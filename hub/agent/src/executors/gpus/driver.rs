@@ -3,9 +3,12 @@
 use crate::machine::Finding;
 use crate::machine::tool::{self, ToolError};
 use crate::runner::on_path;
-use std::fs;
-use std::path::PathBuf;
+use rustix::fs::Access;
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 /// Has a directory for each GPU, named after its PCI address.
 const DRIVER_FOLDER: &str = "proc/driver/nvidia/gpus";
@@ -30,7 +33,8 @@ pub struct Machine {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Gpu {
-    /// The GPU's position among those that the agent can open.
+    /// The GPU's position among those that the agent has been able to open. The loss of another must not change it,
+    /// or `CUDA_VISIBLE_DEVICES` would come to mean someone else's GPU.
     pub index: usize,
     pub uuid: Option<String>,
     pub device: PathBuf,
@@ -54,12 +58,12 @@ impl Machine {
         }
     }
 
-    /// Lists the paths that come and go with GPUs and their driver. This is cheap, and wakes no GPU.
-    pub(super) fn footprint(&self) -> Vec<PathBuf> {
+    /// Lists the paths that come and go with GPUs and their driver, and whether tasks may use each. This wakes no GPU.
+    pub(super) fn footprint(&self) -> Vec<(PathBuf, bool)> {
         let mut paths = self.entries(DRIVER_FOLDER, "");
         paths.extend(self.entries("dev", "nvidia"));
         paths.extend(self.nvidia_smi());
-        paths
+        paths.iter().map(|path| (path.clone(), check_permissions(path).is_ok())).collect()
     }
 
     fn entries(&self, folder: &str, prefix: &str) -> Vec<PathBuf> {
@@ -80,7 +84,7 @@ impl Machine {
 
     /// Returns what `nvidia-smi` says about each GPU. After a boot, running it also creates their devices.
     pub(super) fn list(&self) -> Result<Vec<Gpu>, ToolError> {
-        let program = self.nvidia_smi().ok_or_else(|| std::io::Error::other("it is not on the PATH"))?;
+        let program = self.nvidia_smi().ok_or_else(|| io::Error::other("it is not on the PATH"))?;
         let output = tool::run(tool::command(program).args(QUERY), TIME_MAX)?;
         let listed = output.lines().filter_map(parse_row).enumerate();
         Ok(listed.map(|(index, gpu)| Gpu { index, device: self.device(index), ..gpu }).collect())
@@ -89,7 +93,12 @@ impl Machine {
     /// Returns the GPUs that the agent can open, with the details that `nvidia-smi` has `listed`.
     ///
     /// Returns `None` if the driver has no GPUs in `/proc`, as is the case under WSL and gVisor.
-    pub(super) fn accessible(&self, listed: &[Gpu], findings: &mut Vec<Finding>) -> Option<Vec<Gpu>> {
+    pub(super) fn accessible(
+        &self,
+        listed: &[Gpu],
+        seen: &mut BTreeSet<PathBuf>,
+        findings: &mut Vec<Finding>,
+    ) -> Option<Vec<Gpu>> {
         let folders = Some(self.entries(DRIVER_FOLDER, "")).filter(|folders| !folders.is_empty())?;
         let mut unmatched = listed.to_vec();
         let mut gpus = Vec::new();
@@ -100,7 +109,7 @@ impl Machine {
                 failures.push(format!("{}: no device number", folder.display()));
                 continue;
             };
-            if let Err(error) = fs::File::open(&gpu.device) {
+            if let Err(error) = check_permissions(&gpu.device).and_then(|()| fs::File::open(&gpu.device)) {
                 failures.push(format!("{}: {error}", gpu.device.display()));
                 continue;
             }
@@ -109,7 +118,9 @@ impl Machine {
                 _ => row.model == gpu.model,
             };
             let row = unmatched.iter().position(is_same).map_or_else(|| gpu.clone(), |at| unmatched.remove(at));
-            gpus.push(Gpu { index: gpus.len(), device: gpu.device, uuid: gpu.uuid.or(row.uuid), ..row });
+            let index = seen.iter().filter(|other| **other < folder).count();
+            seen.insert(folder);
+            gpus.push(Gpu { index, device: gpu.device, uuid: gpu.uuid.or(row.uuid), ..row });
         }
         if !failures.is_empty() {
             findings.push(Finding::warning(
@@ -127,6 +138,14 @@ impl Machine {
         let device = self.device(field("Device Minor:")?.parse().ok()?);
         Some(Gpu { uuid, device, model: model(field("Model:")?), ..Gpu::default() })
     }
+}
+
+/// Checks that tasks may read and write a device. Those of an agent that runs as root are `nobody`.
+fn check_permissions(device: &Path) -> io::Result<()> {
+    if rustix::process::geteuid().is_root() && device.metadata()?.mode() & 0o006 != 0o006 {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    Ok(rustix::fs::access(device, Access::READ_OK | Access::WRITE_OK)?)
 }
 
 /// Turns `NVIDIA A100-SXM4-80GB` into `a100-sxm4-80gb`.

@@ -18,6 +18,7 @@ use forge_event::gpu::{COUNT_MAX, WHOLE_PERMILLE};
 use forge_event::{FailureCode, GpuSet, Gpus, Resources};
 use forge_kernels::host::Stop;
 use self_test::Verdict;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -40,12 +41,14 @@ pub struct Inventory {
 /// What is remembered from one refresh to the next.
 #[derive(Debug, Default)]
 struct Probe {
-    footprint: Vec<PathBuf>,
+    footprint: Vec<(PathBuf, bool)>,
     isolation: Option<Isolation>,
     valid_until: Option<Instant>,
     findings: Vec<Finding>,
     /// The last answer of `nvidia-smi`, so that one failure does not change the offer.
     listed: Vec<Gpu>,
+    /// The driver's folders of all GPUs that the agent has ever been able to open.
+    seen: BTreeSet<PathBuf>,
     /// Whether the machine has ever shown a sign of NVIDIA's driver.
     has_had_driver: bool,
 }
@@ -58,7 +61,7 @@ impl Inventory {
 
     /// Returns the inventory of a machine whose owner may have `declared` GPUs, as in `a100:4:80GiB`.
     ///
-    /// A declaration selects, limits and labels what the driver has. Without NVIDIA's driver, it is taken on trust.
+    /// A declaration selects from what the driver has. Without NVIDIA's driver, it is taken on trust.
     pub fn new(machine: Machine, declared: Option<String>) -> Inventory {
         Inventory { machine: Some(machine), declared, ..Inventory::default() }
     }
@@ -67,13 +70,9 @@ impl Inventory {
     pub fn offer(&self) -> Option<String> {
         let gpus = lock(&self.offered);
         let model = &gpus.first()?.model;
-        let memory_gib = gpus.iter().map(|gpu| gpu.memory_gib).min()?;
-        let mut offer = Gpus { model, permille: gpus.len() as u32 * WHOLE_PERMILLE, memory_gib };
-        if let Some(declared) = self.declared() {
-            offer.model = if declared.names(model) { model } else { declared.model };
-            offer.memory_gib = if declared.memory_gib == 0 { memory_gib } else { declared.memory_gib };
-        }
-        Some(offer.to_string())
+        let declared_gib = self.declared().map_or(0, |declared| declared.memory_gib);
+        let memory_gib = gpus.iter().map(|gpu| gpu.memory_gib).min().filter(|gib| *gib > 0).unwrap_or(declared_gib);
+        Some(Gpus { model, permille: gpus.len() as u32 * WHOLE_PERMILLE, memory_gib }.to_string())
     }
 
     fn declared(&self) -> Option<Gpus<'_>> {
@@ -165,7 +164,7 @@ impl Inventory {
                 "check that `nvidia-smi` works for the agent's user; after a driver upgrade, reboot",
             )),
         }
-        machine.accessible(&probe.listed, findings).or(listed.ok()).unwrap_or_default()
+        machine.accessible(&probe.listed, &mut probe.seen, findings).or(listed.ok()).unwrap_or_default()
     }
 }
 

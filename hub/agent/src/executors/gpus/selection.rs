@@ -20,7 +20,7 @@ pub fn visible(gpus: &[Gpu], variable: &str, findings: &mut Vec<Finding>) -> Vec
     // An empty list and -1 are the usual ways to hide all GPUs.
     for name in variable.split(',').map(str::trim).take_while(|name| !["", "-1"].contains(name)) {
         let found = match name.parse::<usize>() {
-            Ok(index) => gpus.get(index),
+            Ok(index) => gpus.iter().find(|gpu| gpu.index == index),
             Err(_) => gpus.iter().find(|gpu| gpu.uuid.as_ref().is_some_and(|uuid| uuid.starts_with(name))),
         };
         match found {
@@ -44,9 +44,10 @@ pub fn alike(mut gpus: Vec<Gpu>, declared: Option<Gpus<'_>>, findings: &mut Vec<
     for gpu in gpus.extract_if(.., |gpu| gpu.is_partitioned) {
         findings.push(mig_is_left_out(&format!("GPU {} ({})", gpu.index, gpu.model)));
     }
-    let is_declared = |gpu: &Gpu| declared.is_some_and(|declared| declared.names(&gpu.model));
+    let found = Vec::from_iter(BTreeSet::from_iter(gpus.iter().map(|gpu| gpu.model.as_str()))).join(", ");
+    gpus.retain(|gpu| declared.is_none_or(|declared| declared.names(&gpu.model)));
     let count_like = |gpu: &Gpu| gpus.iter().filter(|other| other.model == gpu.model).count();
-    let best = gpus.iter().rev().max_by_key(|gpu| (is_declared(gpu), gpu.memory_gib, count_like(gpu)));
+    let best = gpus.iter().rev().max_by_key(|gpu| (gpu.memory_gib, count_like(gpu)));
     let model = best.map(|gpu| gpu.model.clone()).unwrap_or_default();
     let others = BTreeSet::from_iter(gpus.extract_if(.., |gpu| gpu.model != model).map(|gpu| gpu.model));
     for other in others.iter().filter(|_| declared.is_none()) {
@@ -59,8 +60,11 @@ pub fn alike(mut gpus: Vec<Gpu>, declared: Option<Gpus<'_>>, findings: &mut Vec<
     }
     if let Some(declared) = declared.filter(|declared| gpus.len() < declared.device_count() as usize) {
         findings.push(Finding::warning(
-            format!("--gpu {declared} declares more GPUs than the {} that the agent can use", gpus.len()),
-            "lower the count, or omit --gpu",
+            format!("--gpu {declared} declares more such GPUs than the {} that the agent can use", gpus.len()),
+            format!(
+                "correct or omit --gpu (usable models: {})",
+                if found.is_empty() { "none" } else { found.as_str() }
+            ),
         ));
     }
     gpus.truncate(declared.map_or(COUNT_MAX, |declared| declared.device_count()) as usize);

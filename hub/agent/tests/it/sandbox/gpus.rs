@@ -120,8 +120,19 @@ fn model_with_the_most_memory_is_offered() {
 fn declaration_selects_gpus_but_cannot_add_any() {
     let rig = |declared| Rig::configured(&[T400, A100, T400], Some(declared), |_| {});
     rig("T400").assert_offers(None, Some("t400:1:2GiB"), "");
-    rig("a100:4").assert_offers(None, ONE_A100, "declares more GPUs than the 1");
-    rig("large:1:40GiB").assert_offers(None, Some("large:1:40GiB"), "");
+    rig("a100:4").assert_offers(None, ONE_A100, "declares more such GPUs than the 1");
+    rig("a100:1:96GiB").assert_offers(None, ONE_A100, "");
+    rig("h100").assert_offers(None, None, "usable models: a100-sxm4-80gb, t400");
+}
+
+#[test]
+fn gpu_that_loses_its_permissions_is_withdrawn_and_not_replaced_by_a_hidden_one() {
+    let rig = Rig::configured(&[A100; 3], None, |machine| machine.visible = Some("1".into()));
+    rig.assert_offers(None, ONE_A100, "");
+    rig.shell("chmod 0 dev/nvidia1");
+    rig.assert_offers(None, None, "cannot be opened");
+    rig.shell("chmod 666 dev/nvidia1");
+    rig.assert_offers(None, ONE_A100, "");
 }
 
 #[test]
