@@ -138,8 +138,13 @@ pub(crate) fn amount(limit: JobLimit, value: &Value) -> Option<u128> {
 
 fn gpus() -> Type {
     let keywords = json!({"minLength": 1, "maxLength": limits::NAME_BYTES_MAX});
-    let accepts = |text: &str| Gpus::parse(text).is_some_and(|gpus| gpus.permille > 0);
-    format("a GPU model, a count (whole, 0.5, 0.25 or 0.125) or MODEL:COUNT:MEMORY", "a100:2:40GiB", keywords, accepts)
+    let accepts = |text: &str| {
+        let is_model = |name: String| name != "none" && !name.ends_with("gib");
+        Gpus::parse(text).is_some_and(|gpus| gpus.permille > 0 && is_model(gpus.model.to_lowercase()))
+    };
+    let expected = "a model, a count, a share (0.5, 0.25 or 0.125), MODEL:COUNT or, with memory in GiB, COUNT:MEMORY or \
+        MODEL:COUNT:MEMORY (omit it for no GPU)";
+    format(expected, "a100:2:40GiB", keywords, accepts)
 }
 
 fn plan_prefix() -> Type {

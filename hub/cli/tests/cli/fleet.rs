@@ -141,6 +141,10 @@ fn token_leads_agents_along_the_route_of_whoever_created_it() {
 
 #[test]
 fn task_gets_a_share_of_a_declared_gpu() {
+    // A real driver would contradict the declaration.
+    if std::path::Path::new("/proc/driver/nvidia").exists() {
+        return;
+    }
     let Fleet { home, hub: _hub, token, .. } = Fleet::start();
     home.json(&["project", "allow", "demo", "fleet"]);
     let file = home.path("token");
@@ -151,5 +155,7 @@ fn task_gets_a_share_of_a_declared_gpu() {
     let check = r#"test "$FORGE_GPUS" = 0.25 && test -n "$CUDA_VISIBLE_DEVICES""#;
     home.run(&["run", "--gpu", "Z100:0.25", "--", "sh", "-c", check]).with(0);
     home.run(&["run", "--gpu", "z10", "--", "true"]).and_error("available: z100-80gb");
-    home.run(&["run", "--gpu", "0.3", "--", "true"]).and_error("0.5, 0.25 or 0.125");
+    for wrong in ["0.3", "0", "none", "40GiB", "a100:80GB"] {
+        home.run(&["run", "--gpu", wrong, "--", "true"]).and_error("0.5, 0.25 or 0.125");
+    }
 }
