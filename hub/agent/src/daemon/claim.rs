@@ -8,12 +8,14 @@ use crate::runner::tree;
 use forge_event::Digest;
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 /// Locked for as long as an agent runs in the data directory.
 const LOCK_FILE: &str = "agent.lock";
+/// How often a running agent checks that its lock file still exists.
+const LOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of default directories for one user, host and cluster.
 const DIRECTORIES_MAX: u32 = 256;
 /// A default directory is deleted after this long without use. By then, the hub has forgotten its agent.
@@ -39,6 +41,7 @@ pub struct DataDir {
     path: PathBuf,
     folder: File,
     _lock: File,
+    lock_inode: u64,
     is_ephemeral: bool,
 }
 
@@ -61,7 +64,8 @@ impl DataDir {
         // why there is a lock file too.
         let folder = File::open(path).map_err(failed)?;
         let _ = folder.try_lock_shared();
-        Ok(DataDir { path: path.into(), folder, _lock: lock, is_ephemeral: false })
+        let lock_inode = lock.metadata().map_err(failed)?.ino();
+        Ok(DataDir { path: path.into(), folder, _lock: lock, lock_inode, is_ephemeral: false })
     }
 
     /// Locks the first free directory under `root` for this host and `cluster`, and deletes those of this host that
@@ -101,6 +105,32 @@ impl DataDir {
         let mut paths = Vec::from_iter(own.filter(|path| Stored::load(path).is_ok()));
         paths.sort();
         paths
+    }
+
+    /// Locks the directory again whenever it is back after being deleted. Resolves only if another agent has taken it
+    /// in between, in which case this one must stop.
+    pub async fn keep_locked(&mut self) -> ClaimError {
+        loop {
+            tokio::time::sleep(LOCK_CHECK_INTERVAL).await;
+            if let Err(taken @ ClaimError::InUse(_)) = self.renew_lock().await {
+                return taken;
+            }
+        }
+    }
+
+    async fn renew_lock(&mut self) -> Result<(), ClaimError> {
+        let is_lost = match tokio::fs::metadata(self.path.join(LOCK_FILE)).await {
+            Ok(found) => found.ino() != self.lock_inode,
+            // Without a key, this may be the bare mount point of a disk that is away.
+            Err(error) => error.kind() == io::ErrorKind::NotFound && self.key_file().exists(),
+        };
+        if is_lost {
+            // Nothing may delete the directory while it could be another agent's.
+            let is_ephemeral = std::mem::take(&mut self.is_ephemeral);
+            *self = DataDir::open(&self.path)?;
+            self.is_ephemeral = is_ephemeral;
+        }
+        Ok(())
     }
 
     pub fn path(&self) -> &Path {
@@ -195,6 +225,21 @@ mod tests {
         claim(root.path(), 3, std::slice::from_ref(&reserved));
         let exists = [unused, running, recent, reserved, foreign].map(|path| path.exists());
         assert_eq!(exists, [false, true, true, true, true]);
+    }
+
+    #[tokio::test]
+    async fn deleted_directory_has_one_owner_once_it_is_back() {
+        let root = tempfile::tempdir().expect("create a temporary directory");
+        let mut first = claim(root.path(), 1, &[]);
+        delete(&first.path);
+        fs::create_dir(&first.path).and_then(|()| fs::write(first.key_file(), "")).expect("restore the identity");
+        first.renew_lock().await.expect("nobody has taken the directory");
+        assert_ne!(claim(root.path(), 1, &[]).path, first.path);
+
+        delete(&first.path);
+        let _second = claim(root.path(), 1, &[]);
+        let renewed = first.renew_lock().await;
+        assert!(matches!(renewed, Err(ClaimError::InUse(_))), "{renewed:?}");
     }
 
     #[test]

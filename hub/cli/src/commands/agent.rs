@@ -157,7 +157,7 @@ fn run_agent(options: Options) -> CommandResult {
     let stop_requests = runtime.block_on(async { signal::stop_requests() }).map_err(anyhow::Error::from)?;
     let is_ephemeral = options.ephemeral || location::is_batch_allocation();
     let claim = |chosen| agent::data_directory(chosen, is_ephemeral, lifecycle.token.as_ref());
-    let (config, data) = if let Some(chosen) = options.data.clone() {
+    let (config, mut data) = if let Some(chosen) = options.data.clone() {
         // A mistake in the options leaves the owner's directory untouched.
         let config = configure(options, &chosen)?;
         (config, claim(Some(chosen))?)
@@ -165,10 +165,15 @@ fn run_agent(options: Options) -> CommandResult {
         let data = claim(None)?;
         (configure(options, data.path())?, data)
     };
-    let outcome = runtime.block_on(agent::run(config, lifecycle, stop_requests));
+    let outcome = runtime.block_on(async {
+        tokio::select! { biased;
+            ended = agent::run(config, lifecycle, stop_requests) => ended.map_err(|error| run_failure(error, &data)),
+            taken = data.keep_locked() => Err(agent::claim_failure(taken)),
+        }
+    });
     // A DNS lookup that hangs must not hold up the exit.
     runtime.shutdown_timeout(AGENT_EXIT_TIMEOUT);
-    outcome.map(|()| 0).map_err(|error| run_failure(error, &data))
+    outcome.map(|()| 0)
 }
 
 /// Checks the options, and returns the configuration of an agent in the directory `data`.

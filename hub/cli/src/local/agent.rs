@@ -189,10 +189,14 @@ pub fn data_directory(chosen: Option<PathBuf>, is_ephemeral: bool, token: Option
         }
         (chosen, None) => DataDir::open(&enrolled_directory(chosen)?),
     };
-    claimed.map_err(|error| match error {
+    claimed.map_err(claim_failure)
+}
+
+pub fn claim_failure(error: ClaimError) -> Failure {
+    match error {
         ClaimError::Io { .. } => anyhow::Error::from(error).into(),
         _ => Failure::new(CONFLICT, "data-directory-in-use", error.to_string()),
-    })
+    }
 }
 
 /// Returns the `chosen` directory, or else the default directory of this host's only agent.
