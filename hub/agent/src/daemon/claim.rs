@@ -76,9 +76,16 @@ impl DataDir {
     pub fn persistent(root: &Path, cluster: Digest, reserved: &[PathBuf]) -> Result<DataDir, ClaimError> {
         let host = root.join(host_label());
         let paths = (1..=DIRECTORIES_MAX).map(|number| host.join(format!("{}-{number}", &cluster.hex()[..12])));
-        let mut opened = paths.filter(|path| !reserved.contains(path)).map(|path| DataDir::open(&path));
+        let mut opened = paths.clone().filter(|path| !reserved.contains(path)).map(|path| DataDir::open(&path));
         let free = opened.find(|opened| !matches!(opened, Err(ClaimError::InUse(_))));
         let claimed = free.ok_or_else(|| ClaimError::TooMany(host.clone()))??;
+        if let Some(other) = paths.take_while(|path| *path != claimed.path).last() {
+            tracing::warn!(
+                "this machine already has an agent of this hub, in {}; each offers the whole machine, unless you \
+                 divide it with --cpus and --memory",
+                other.display()
+            );
+        }
         delete_unused(entries(&host).filter(|path| *path != claimed.path && !reserved.contains(path)), UNUSED_AGE_MAX);
         Ok(claimed)
     }

@@ -120,6 +120,7 @@ fn agent_keeps_its_identity_by_default_but_not_in_a_batch_allocation() {
     let second = home.json(&brief)["agent"].clone();
     assert_ne!(second, id);
     assert_eq!(home.json(&brief)["agent"], second);
+    home.run(&brief).with(0).and_error("already has an agent");
     home.run(&["agent", "status"]).with(2).and_error("several agents");
 
     home.json(&["agents", "remove", second.as_str().expect("an ID"), "--reason", "its token has leaked"]);
