@@ -1,6 +1,6 @@
 //! Gives each running agent a data directory of its own, and deletes those that nobody uses any more.
 
-use crate::data_dir::location::{is_own_folder, secure_root_of};
+use crate::data_dir::location::{is_own_folder, replaces_home, secure_root_of};
 use crate::data_dir::{KEY_FILE, Stored};
 use crate::machine::disk::private_folder;
 use crate::machine::host_label;
@@ -74,6 +74,13 @@ impl DataDir {
     /// # Errors
     /// [`ClaimError`].
     pub fn persistent(root: &Path, cluster: Digest, reserved: &[PathBuf]) -> Result<DataDir, ClaimError> {
+        if replaces_home(root) {
+            tracing::warn!(
+                "keeping the agent's data in {}, because the home directory is not writable or not on a local disk; \
+                 --data chooses another place",
+                root.display()
+            );
+        }
         let host = root.join(host_label());
         let paths = (1..=DIRECTORIES_MAX).map(|number| host.join(format!("{}-{number}", &cluster.hex()[..12])));
         let mut opened = paths.clone().filter(|path| !reserved.contains(path)).map(|path| DataDir::open(&path));

@@ -4,7 +4,9 @@ use rustix::fs::Access;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
+const VAR_TMP: &str = "/var/tmp";
 /// The variables that Slurm, PBS, LSF, Grid Engine, HTCondor, Flux and OAR set in an allocation.
 const BATCH_VARIABLES: &str = "SLURM_JOB_ID PBS_JOBID LSB_JOBID SGE_TASK_ID _CONDOR_SCRATCH_DIR FLUX_JOB_ID OAR_JOB_ID";
 /// The variables in which sites name an allocation's scratch space, the most specific first.
@@ -45,27 +47,47 @@ pub fn state_root() -> PathBuf {
     best_of(in_home.into_iter().chain([var_tmp_root()])).unwrap_or_else(var_tmp_root)
 }
 
+/// Returns whether `root` is the folder that stands in for an unsuitable home directory.
+pub(crate) fn replaces_home(root: &Path) -> bool {
+    root == var_tmp_root()
+}
+
 /// Returns the folder for ephemeral data directories.
 pub fn scratch_root() -> PathBuf {
     let named = SCRATCH_VARIABLES.split(' ').filter_map(path_in);
-    let candidates = named.chain(["/tmp", "/var/tmp"].map(PathBuf::from));
+    let candidates = named.chain(["/tmp", VAR_TMP].map(PathBuf::from));
     best_of(candidates.filter(|folder| folder.is_dir())).unwrap_or_else(std::env::temp_dir)
 }
 
 fn var_tmp_root() -> PathBuf {
-    format!("/var/tmp/forge-agents-{}", rustix::process::geteuid().as_raw()).into()
+    static ROOT: LazyLock<PathBuf> = LazyLock::new(|| own_root_in(Path::new(VAR_TMP)));
+    ROOT.clone()
+}
+
+/// Returns this user's folder in one that all users can write to. If its name is taken, it gets a random extension.
+fn own_root_in(shared: &Path) -> PathBuf {
+    let plain = shared.join(root_name());
+    let entries = std::fs::read_dir(shared).into_iter().flatten().flatten().map(|entry| entry.path());
+    let named = entries.filter(|path| path.with_extension("") == plain).chain([plain.clone()]);
+    match named.filter(|path| is_own_folder(path)).min() {
+        Some(existing) => existing,
+        None if plain.symlink_metadata().is_err() => plain,
+        None => plain.with_extension(format!("{:016x}", rand::random::<u64>())),
+    }
+}
+
+fn root_name() -> String {
+    format!("forge-agents-{}", rustix::process::geteuid().as_raw())
 }
 
 /// If `path` is in this user's folder in `/var/tmp`, creates that folder, and checks that nobody else was faster.
 pub(crate) fn secure_root_of(path: &Path) -> io::Result<()> {
-    let root = var_tmp_root();
-    if !path.starts_with(&root) {
-        return Ok(());
-    }
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
-    match is_own_folder(&root) {
+    let plain = Path::new(VAR_TMP).join(root_name());
+    let Some(root) = path.ancestors().find(|folder| folder.with_extension("") == plain) else { return Ok(()) };
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(root)?;
+    match is_own_folder(root) {
         true => Ok(()),
-        false => Err(io::Error::other(format!("{} is not this user's own; set XDG_STATE_HOME", root.display()))),
+        false => Err(io::Error::other(format!("{} is not this user's own; choose another directory", root.display()))),
     }
 }
 
@@ -90,4 +112,19 @@ fn best_of(candidates: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
         Some((!is_on_local_disk(existing), path))
     });
     writable.min_by_key(|(is_unsuitable, _)| *is_unsuitable).map(|(_, path)| path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn taken_name_is_skipped_and_its_replacement_is_found_again() {
+        let shared = tempfile::tempdir().expect("create a temporary directory");
+        let plain = own_root_in(shared.path());
+        std::os::unix::fs::symlink(shared.path(), &plain).expect("take the name");
+        let replacement = own_root_in(shared.path());
+        std::fs::create_dir(&replacement).expect("the replacement is free");
+        assert_eq!(own_root_in(shared.path()), replacement);
+    }
 }
