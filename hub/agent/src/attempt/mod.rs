@@ -253,7 +253,7 @@ impl Attempt {
 
     /// Starts the logs, each of which keeps at most `bytes_max` bytes. The hub can read them from now on.
     pub fn capture(&self, bytes_max: u64) -> Logs {
-        let folder = || self.blobs().map_or_else(std::env::temp_dir, |blobs| blobs.scratch_folder().to_owned());
+        let folder = || self.blobs().map_or_else(crate::machine::temp_dir, |blobs| blobs.scratch_folder().to_owned());
         self.logs.get_or_init(|| Logs::new(bytes_max, &folder())).clone()
     }
 

@@ -101,7 +101,7 @@ impl AgentConfig {
 
     /// Returns the sandbox in which the agent runs commands and Python calls, if it has one.
     pub(crate) fn task_sandbox(&self) -> Option<Sandbox> {
-        let strongest = runner::sandbox(&std::env::temp_dir()).ok()?;
+        let strongest = runner::sandbox(&machine::temp_dir()).ok()?;
         Some(self.sandbox.select(strongest))
     }
 

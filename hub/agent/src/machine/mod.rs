@@ -10,9 +10,10 @@ pub(crate) mod tool;
 pub use finding::{Finding, Level};
 pub(crate) use processors::{cpu_class, has_fma};
 
+use rustix::fs::Access;
 use std::fs;
-use std::path::Path;
-use std::sync::LazyLock;
+use std::path::{Path, PathBuf};
+use std::sync::{LazyLock, Once};
 
 /// Returns the host name, or an empty string if it is unknown.
 pub fn host_name() -> String {
@@ -28,6 +29,22 @@ pub fn host_name() -> String {
 pub fn host_label() -> String {
     let label = host_name().replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
     if label.trim_matches('.').is_empty() { "localhost".into() } else { label }
+}
+
+/// Returns the folder for temporary files: `TMPDIR`, or the system's while that cannot be written. Batch jobs and
+/// containers often inherit the variable from another machine.
+pub fn temp_dir() -> PathBuf {
+    static WARNING: Once = Once::new();
+    let named = std::env::temp_dir();
+    let is_usable = |folder: &&Path| folder.is_dir() && rustix::fs::access(*folder, Access::WRITE_OK).is_ok();
+    let candidates = [named.as_path(), Path::new("/tmp"), Path::new("/var/tmp")];
+    let chosen = candidates.into_iter().find(is_usable).unwrap_or(&named);
+    if chosen != named {
+        WARNING.call_once(|| {
+            tracing::warn!("cannot write temporary files to {} (TMPDIR); using {}", named.display(), chosen.display());
+        });
+    }
+    chosen.into()
 }
 
 /// Returns the number of cores, respecting the affinity mask and the cgroup's CPU quota.

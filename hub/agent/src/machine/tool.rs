@@ -48,7 +48,7 @@ impl Drop for Running {
 /// Runs a program, and returns the end of what it printed to stdout and stderr.
 pub fn run(command: &mut Command, time_max: Duration) -> Result<String, ToolError> {
     // Unlike a pipe, a file never blocks the program.
-    let log = tempfile::tempfile()?;
+    let log = tempfile::tempfile_in(super::temp_dir())?;
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?).process_group(0);
     let mut running = Running(command.spawn()?);
     let began = Instant::now();

@@ -86,7 +86,7 @@ pub fn check(volumes: &[PathBuf]) -> Result<(), String> {
             ));
         }
         // A root agent keeps its tasks' own folders there.
-        let temporary = std::env::temp_dir().canonicalize();
+        let temporary = crate::machine::temp_dir().canonicalize();
         if rustix::process::geteuid().is_root() && temporary.is_ok_and(|path| path.starts_with(&folder)) {
             return Err(
                 "tasks could reach each other's files; set TMPDIR=/var/tmp, or run as another user than root".into()

@@ -72,7 +72,7 @@ impl FromStr for SandboxMode {
 
 /// Reports how tasks are confined on this machine.
 pub fn findings(mode: SandboxMode) -> Vec<Finding> {
-    let probed = super::probed(&std::env::temp_dir());
+    let probed = super::probed(&crate::machine::temp_dir());
     let reason = probed.map_or(super::NO_PROGRAM, |probed| &probed.obstacles);
     let Some(strongest) = probed.and_then(|probed| probed.strongest.as_ref()) else {
         let summary = format!("none works, so commands, ffmpeg and NetCDF-4 files are not accepted: {reason}");

@@ -64,7 +64,8 @@ impl Scratch {
     /// # Errors
     /// See [`Scratch::new`].
     pub fn for_shard(host: &dyn Host) -> Result<Scratch, Stop> {
-        let folder = ShardBlobs::of(host).map_or_else(std::env::temp_dir, |blobs| blobs.scratch_folder().to_owned());
+        let folder =
+            ShardBlobs::of(host).map_or_else(crate::machine::temp_dir, |blobs| blobs.scratch_folder().to_owned());
         let mut scratch = Scratch::new(&folder)?;
         if let reserved @ 1.. = host.resources().memory_bytes {
             scratch.read_bytes_max = READ_BYTES_MAX.min(reserved / PARSED_FACTOR);

@@ -98,7 +98,7 @@ impl Workspace {
         let shared_folders = (isolation == Isolation::Container).then(SharedFolders::join);
         // Programs use absolute paths, and without a root of its own, `nobody` cannot pass through the data directory.
         let is_public = is_root() && !isolation.has_namespaces() && isolation != Isolation::Host;
-        let scratch = Scratch::new(&if is_public { std::env::temp_dir() } else { folder.to_owned() })?;
+        let scratch = Scratch::new(&if is_public { crate::machine::temp_dir() } else { folder.to_owned() })?;
         if is_public {
             // The machine's other users must not see the inputs and outputs.
             chown(scratch.base(), None, Some(NOBODY)).map_err(unwritable)?;

@@ -66,7 +66,7 @@ pub fn run(global: &Global, options: Options) -> CommandResult {
     commands.configure(&mut config)?;
     config.gpus = Inventory::detected().into();
     forge_agent::runner::spare_shared_folders();
-    let mut survey = Survey::new(config, &std::env::temp_dir());
+    let mut survey = Survey::new(config, &forge_agent::machine::temp_dir());
 
     let runtime = tokio::runtime::Runtime::new().map_err(anyhow::Error::from)?;
     let way = way_to_hub(global, data.as_deref(), token, hub.as_ref());

@@ -160,3 +160,16 @@ fn task_gets_a_share_of_a_declared_gpu() {
         home.run(&["run", "--gpu", wrong, "--", "true"]).and_error("0.5, 0.25 or 0.125");
     }
 }
+
+#[test]
+fn unusable_tmpdir_costs_neither_the_sandbox_nor_python() {
+    let home = Home::new();
+    let findings = |tmpdir: &str| {
+        let doctor = home.command(&["doctor", "-o", "json"]).env("TMPDIR", tmpdir).output().expect("it starts");
+        let report: serde_json::Value = serde_json::from_slice(&doctor.stdout).expect("it prints JSON");
+        let all = report["findings"].as_array().expect("it has findings").iter();
+        let affected = all.filter(|finding| finding["subject"] == "sandbox" || finding["subject"] == "python");
+        Vec::from_iter(affected.map(|finding| finding["level"].clone()))
+    };
+    assert_eq!(findings("/dev/null/missing"), findings("/tmp"));
+}

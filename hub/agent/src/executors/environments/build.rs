@@ -79,7 +79,7 @@ impl Builder {
 
     /// Creates the empty folder of an environment.
     pub fn create(&self) -> io::Result<Installed> {
-        let folder = if self.is_public() { std::env::temp_dir() } else { self.data.join(FOLDER) };
+        let folder = if self.is_public() { crate::machine::temp_dir() } else { self.data.join(FOLDER) };
         fs::create_dir_all(&folder)?;
         let parent = tempfile::Builder::new()
             .prefix("software-")

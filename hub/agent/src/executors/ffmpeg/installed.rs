@@ -45,7 +45,7 @@ impl From<Stop> for Missing {
 
 /// Returns the current build.
 pub fn build() -> Result<Arc<Build>, Missing> {
-    try_in(&std::env::temp_dir())
+    try_in(&crate::machine::temp_dir())
 }
 
 /// Runs both programs in `folder`, unless they are unchanged since any agent of this process did.
