@@ -5,11 +5,12 @@ use crate::attempt::Attempt;
 use crate::machine::Finding;
 use crate::machine::mounts::{self, Location, Unavailable};
 use crate::runner::writable::{can_be_redirected, exposed_software};
-use crate::runner::{Mount, readable};
+use crate::runner::{Mount, NOBODY, readable};
 use forge_adapters::command::{WRITABLE, is_volume_name};
 use forge_event::FailureCode;
 use forge_event::limits::WORDS_MAX;
 use forge_kernels::host::Stop;
+use rustix::fs::{Access, access};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
@@ -108,15 +109,16 @@ impl Volumes {
     /// Looks for each declared volume, and makes available those that it finds.
     fn locate(&self) -> Vec<Result<Volume, Withheld>> {
         let sources = Vec::from_iter(self.declared.iter().map(|volume| volume.location.resolve()));
-        let writable = self.declared.iter().zip(&sources).filter(|(volume, _)| volume.is_writable);
-        let writable = Vec::from_iter(writable.filter_map(|(_, source)| source.as_ref().ok().cloned()));
+        // A writable volume counts even while it is inaccessible, because its tasks can change its mode.
+        let writable = self.declared.iter().filter(|volume| volume.is_writable).map(|volume| &volume.location.path);
+        let writable = Vec::from_iter(writable.filter(|path| mounts::responds(path)).flat_map(std::fs::canonicalize));
         let found =
             Vec::from_iter(self.declared.iter().zip(sources).map(|(volume, source)| volume.at(source?, &writable)));
         let mut available = Available::new();
         for (declared, volume) in self.declared.iter().zip(&found) {
             let Ok(mut volume) = volume.as_ref().cloned() else { continue };
             available.insert((declared.project.clone(), declared.name.clone()), volume.clone());
-            if declared.is_writable {
+            if declared.is_writable && volume.can_be_written() {
                 volume.mount.is_writable = true;
                 available.insert((declared.project.clone(), format!("{}{WRITABLE}", declared.name)), volume);
             }
@@ -132,6 +134,14 @@ impl Volumes {
         let findings = self.declared.iter().zip(self.locate()).map(|(declared, found)| {
             let name = format!("volume `{}` at {}", declared.name, declared.location.path.display());
             match found {
+                Ok(volume) if declared.is_writable && !volume.can_be_written() => Finding::error(
+                    format!("{name} is offered read-only, because the agent cannot write to it"),
+                    "check its permissions and its mount, or remove `:rw`",
+                ),
+                Ok(volume) if volume.seems_closed_to_nobody(declared.is_writable) => Finding::warning(
+                    format!("{name} has a mode that denies `nobody`, as whom the sandboxed tasks of root run"),
+                    "give `nobody` access, or start the agent as an ordinary user",
+                ),
                 Ok(volume) if !declared.is_writable && is_empty(&volume) => {
                     Finding::warning(format!("{name} is empty"), "if it is a mount point, mount its file system")
                 }
@@ -174,6 +184,19 @@ impl Volumes {
 }
 
 impl Volume {
+    fn can_be_written(&self) -> bool {
+        access(self.mount.source.as_str(), Access::WRITE_OK).is_ok()
+    }
+
+    /// Root passes every check, but its tasks do not. An access control list may grant more than the mode says.
+    fn seems_closed_to_nobody(&self, is_writable: bool) -> bool {
+        let needed = if is_writable { 0o3 } else { 0o1 };
+        let is_closed = |folder: std::fs::Metadata| {
+            folder.uid() != NOBODY && folder.gid() != NOBODY && folder.mode() & needed != needed
+        };
+        rustix::process::geteuid().is_root() && std::fs::metadata(&self.mount.source).is_ok_and(is_closed)
+    }
+
     fn is_in_place(&self) -> bool {
         let source = Path::new(&self.mount.source);
         mounts::responds(source) && source.metadata().is_ok_and(|folder| (folder.dev(), folder.ino()) == self.identity)

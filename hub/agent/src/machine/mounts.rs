@@ -2,6 +2,7 @@
 
 use super::Finding;
 use forge_api::readable::shell_word;
+use rustix::fs::{Access, access};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -131,10 +132,14 @@ impl Location {
         Ok(mounted)
     }
 
-    /// Returns the path without links, if it is available.
+    /// Returns the path without links, if it is available and this user can read it.
     pub fn resolve(&self) -> Result<PathBuf, Unavailable> {
         self.file_system()?;
-        Ok(self.path.canonicalize()?)
+        let real = self.path.canonicalize()?;
+        // The files of a folder that cannot be listed can still be read by name.
+        let needed = if real.is_dir() { Access::EXEC_OK } else { Access::READ_OK };
+        access(&real, needed).map_err(io::Error::from)?;
+        Ok(real)
     }
 }
 
