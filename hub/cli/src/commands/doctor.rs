@@ -8,15 +8,15 @@ use crate::terminal::fail::{CommandResult, Failure, OTHER, UNAVAILABLE};
 use crate::terminal::output::{self, Column, Format, column};
 use clap::Args;
 use clap::builder::Resettable;
-use forge_agent::executors::gpus::Inventory;
 use forge_agent::machine::{Finding, Level};
 use forge_agent::survey::{Check, Subject, Survey, network};
-use forge_agent::{AgentConfig, DataDir, Fleet, PreferredHub, StoreError, Stored, location};
+use forge_agent::{DataDir, Fleet, PreferredHub, StoreError, Stored, location};
 use forge_api::agent::{AgentStatus, TrustLevel};
 use forge_api::readable::{counted, shell_word};
 use forge_protocol::{Token, TokenKind};
 use serde_json::{Value, json};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::path::Path;
 
 pub const HELP: &str = "Examples:
   forge doctor                              this machine, its agents and the current context
@@ -27,23 +27,12 @@ Run it as the agent's user. It changes nothing, and is safe beside a running age
 Exit codes: 0 no errors, 1 an error on this machine, 8 an error only on the way to the hub.";
 
 #[derive(Args)]
+#[group(skip)]
 #[command(mut_args = |argument| argument.requires(Resettable::Reset))]
 #[command(mut_arg("allow_commands", |argument| argument.default_value("default")))]
 pub struct Options {
-    /// Data directory of the agent
-    #[arg(long)]
-    data: Option<PathBuf>,
-    /// Check the way to the hub of this enrolment token
-    #[arg(long, env = "FORGE_AGENT_TOKEN", hide_env_values = true)]
-    token: Option<String>,
-    /// Read the enrolment token from a file
-    #[arg(long, env = "FORGE_AGENT_TOKEN_FILE", value_name = "FILE", conflicts_with = "token")]
-    token_file: Option<PathBuf>,
-    /// Try this address of the agent's hub too, such as the URL of a reverse proxy
-    #[arg(long, env = "FORGE_AGENT_HUB", value_name = "ADDRESS")]
-    hub: Option<PreferredHub>,
     #[command(flatten, next_help_heading = "Options of `forge agent run` to check")]
-    commands: agent::Commands,
+    agent: super::agent::Options,
 }
 
 const COLUMNS: &[Column<Check>] = &[
@@ -53,18 +42,22 @@ const COLUMNS: &[Column<Check>] = &[
     column("REMEDY", |check| check.finding.remedy.clone().unwrap_or_default()),
 ];
 
-pub fn run(global: &Global, options: Options) -> CommandResult {
-    let Options { data, token, token_file, hub, commands } = options;
-    let token = agent::read_token(token, token_file, data.as_deref())?;
+pub fn run(global: &Global, Options { agent: options }: Options) -> CommandResult {
+    let data = options.data.clone();
+    let token = options.lifecycle.options(data.as_deref())?.token;
     if token.as_ref().is_some_and(|token| token.kind != TokenKind::Agent) {
         return Err(Failure::usage(forge_agent::EnrolError::NodeToken.to_string()));
     }
     let default_root = || {
-        if location::is_batch_allocation() { location::scratch_root().join("forge-agent") } else { agent::state_root() }
+        if options.ephemeral || location::is_batch_allocation() {
+            location::scratch_root().join("forge-agent")
+        } else {
+            agent::state_root()
+        }
     };
-    let mut config = AgentConfig::new(data.clone().unwrap_or_else(default_root));
-    commands.configure(&mut config)?;
-    config.gpus = Inventory::detected().into();
+    let folder = data.clone().unwrap_or_else(default_root);
+    let config = super::agent::configure(options, &folder)?;
+    let hub = config.hub.clone();
     forge_agent::runner::spare_shared_folders();
     let mut survey = Survey::new(config, &forge_agent::machine::temp_dir());
 
@@ -84,7 +77,9 @@ pub fn run(global: &Global, options: Options) -> CommandResult {
         checks.push(Check { subject: Subject::Clock, finding });
     }
     checks.sort_by_key(|check| check.subject);
-    checks.dedup();
+    // Several agents may have the same hub.
+    let mut seen = BTreeSet::new();
+    checks.retain(|check| seen.insert(check.clone()));
     print(global.output, &checks);
     Ok(exit_code(&checks))
 }

@@ -78,7 +78,7 @@ impl Lifecycle {
 ///
 /// # Errors
 /// A usage error if it cannot be read or is malformed.
-pub fn read_token(
+fn read_token(
     token: Option<String>,
     token_file: Option<PathBuf>,
     data: Option<&Path>,
