@@ -109,6 +109,11 @@ impl Blobs {
         self.cache.inventory(cursor)
     }
 
+    /// Shrinks the cache if something else has filled its disk.
+    pub(crate) fn trim(&self) {
+        self.cache.evict(0);
+    }
+
     /// Deletes blobs from the cache, in the background.
     pub(crate) fn evict(self: &Arc<Blobs>, digests: Vec<Digest>) {
         let blobs = self.clone();

@@ -4,7 +4,7 @@ use super::capabilities;
 use super::config::AgentConfig;
 use super::fleet::Fleet;
 use super::preferred_hub::PreferredHub;
-use super::survey::{self, Subject, Survey};
+use super::survey::{self, Storage, Subject, Survey};
 use crate::attempt::Shutdown;
 use crate::blobs::Blobs;
 use crate::data_dir::running_file::RunningFile;
@@ -152,6 +152,7 @@ struct LocalHost {
     /// The state as it was last saved, for the survey.
     saved: watch::Sender<Stored>,
     folder: PathBuf,
+    storage: Arc<Storage>,
     /// The address that the agent last dialled.
     hub: String,
     preferred_hub: Option<PreferredHub>,
@@ -170,6 +171,9 @@ impl LocalHost {
 
 impl Host for LocalHost {
     fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
+        if assign.task.is_some() && !self.storage.check() {
+            return Some(crate::work::handed_back("the agent cannot use its scratch space"));
+        }
         self.work.start(assign)
     }
 
@@ -215,6 +219,10 @@ impl Host for LocalHost {
 
     fn read_log(&self, request: LogRequest) -> LogPart {
         self.work.read_log(request)
+    }
+
+    fn readiness(&self) -> watch::Receiver<bool> {
+        self.storage.is_usable.subscribe()
     }
 
     fn resize(&mut self, capacity: Resources) {
@@ -296,6 +304,11 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
     }
     let capacity = capabilities.resources(slots);
     let blobs = Arc::new(blobs);
+    let cache = blobs.clone();
+    survey.add(Subject::Scratch, move |_, _| {
+        cache.trim();
+        Vec::new()
+    });
     let work =
         Work::new(registry, config.kinds, config.checkpoint_interval, capacity, running_file, fleet.pool(), blobs);
     let memory_mib = config.memory_bytes >> 20;
@@ -306,6 +319,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
         work,
         stored,
         saved,
+        storage: survey.storage.clone(),
         preferred_hub: config.hub,
         folder: config.data,
         hub: String::new(),

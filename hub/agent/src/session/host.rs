@@ -3,6 +3,7 @@
 use forge_event::{AttemptStatus, Digest, LeaseId, Resources};
 use forge_protocol::log::{LogPart, LogRequest};
 use forge_protocol::{Assign, AttemptOutcome, CachedBlobs, HubAddress, Welcome};
+use tokio::sync::watch;
 
 /// An event from a running shard.
 #[derive(Debug)]
@@ -68,6 +69,11 @@ pub trait Host: Send {
 
     /// Called when a session starts, with the resources that the agent has offered in it.
     fn resize(&mut self, _: Resources) {}
+
+    /// Returns whether the machine can take work. While it cannot, the session drains without leaving.
+    fn readiness(&self) -> watch::Receiver<bool> {
+        watch::channel(true).1
+    }
 
     /// Called when the agent starts to shut down.
     fn draining(&mut self) {}

@@ -201,6 +201,10 @@ struct Session<'a, C: Connection, H> {
 impl<C: Connection, H: Host> Session<'_, C, H> {
     async fn serve(&mut self, order: &mut watch::Receiver<Order>) -> End {
         order.mark_changed();
+        let mut readiness = self.agent.host.readiness();
+        if !*readiness.borrow() {
+            readiness.mark_changed();
+        }
         loop {
             if let Err(end) = self.send_due().await {
                 return end;
@@ -217,6 +221,11 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                     }
                 }
                 Ok(()) = self.agent.offer.changed(), if self.leaving == Leaving::No => Err(End::OfferChanged),
+                Ok(()) = readiness.changed(), if self.leaving == Leaving::No => {
+                    let is_ready = *readiness.borrow_and_update();
+                    // Only a new session undoes `Draining`.
+                    if is_ready { Err(End::OfferChanged) } else { self.send_control(&AgentToHub::Draining).await }
+                }
                 message = self.control.next_control(self.connection, true) => self.handle_control(message),
                 Some(result) = self.tasks.next() => self.handle_tasks(result),
                 event = self.agent.host.next() => self.handle_shard(event).await,

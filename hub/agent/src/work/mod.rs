@@ -355,7 +355,7 @@ impl Drop for Work {
     }
 }
 
-fn handed_back(why: &str) -> AttemptOutcome {
+pub(crate) fn handed_back(why: &str) -> AttemptOutcome {
     outcome(Err(Stop::failed(FailureCode::NotStartedInTime, why)))
 }
 

@@ -43,6 +43,7 @@ fn doctor_works_with_a_context_a_token_a_data_directory_or_nothing() {
     );
     let absent = ["--volume", "v=/absent", "--python", "/absent", "--sandbox-read", "/absent"];
     assert_has(&doctor(&home, &absent, 1), &["files error volume", "files error the readable", "python error"]);
+    assert_has(&doctor(&home, &["--gpu", "none", "--launcher", "absent -x"], 1), &["software error the launcher"]);
 
     let (hub, token) = hub_and_token(&home);
     assert_has(&doctor(&home, &[], 0), &["network ok", "clock ok"]);
@@ -87,4 +88,19 @@ fn volume_comes_and_goes_without_disturbing_its_task() {
     // A second attempt would find no agent with the volume.
     home.run(&["job", "wait", "last", "--timeout", "2m"]).with(0);
     assert_eq!(fs::read(&key).ok(), Some(identity), "the deleted key should have been restored");
+}
+
+#[test]
+fn job_waits_while_the_scratch_space_is_unusable() {
+    let home = Home::new();
+    let data = home.path("dev");
+    let mut dev =
+        home.start(&["dev", "--agents=1", "--listen=127.0.0.1:0", "--sandbox=auto", "--data", &data, "-o", "json"]);
+    dev.line();
+    let scratch = format!("{data}/a1/scratch");
+    fs::remove_dir_all(&scratch).and_then(|()| fs::write(&scratch, "")).expect("put a file in its place");
+    let mut task = home.start(&["run", "--", "echo", "1"]);
+    home.wait_for(&["agents", "show", "last"], "the agent to pause", |agent| agent["state"] == "draining");
+    fs::remove_file(&scratch).expect("remove a file");
+    assert_eq!(task.line(), 1);
 }

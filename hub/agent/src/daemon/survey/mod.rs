@@ -8,6 +8,7 @@ pub mod network;
 mod probes;
 mod storage;
 
+pub(super) use storage::Storage;
 pub(super) use storage::restore_identity;
 
 use super::capabilities;
@@ -129,13 +130,15 @@ impl Probe {
 /// The probes of one agent.
 pub struct Survey {
     config: Arc<AgentConfig>,
+    pub(super) storage: Arc<Storage>,
     probes: Vec<Probe>,
 }
 
 impl Survey {
-    /// Returns the survey of an agent with this configuration. Its probes write only to `scratch`.
+    /// Returns the survey of an agent with this configuration. Its probes work in `scratch`.
     pub fn new(config: AgentConfig, scratch: &Path) -> Survey {
-        let mut survey = Survey { config: Arc::new(config), probes: Vec::new() };
+        let mut survey =
+            Survey { storage: Storage::new(&config.data).into(), config: Arc::new(config), probes: Vec::new() };
         probes::add_all(&mut survey, scratch);
         survey
     }
@@ -164,7 +167,7 @@ impl Survey {
     /// Publishes the first offer once all probes have run, and from then on every change. Never returns.
     pub(super) async fn keep_up(mut self, offers: watch::Sender<Capabilities>, agent_count: impl Fn() -> u32) {
         self.run_once().await;
-        let Survey { config, mut probes } = self;
+        let Survey { config, mut probes, .. } = self;
         probes.iter_mut().for_each(|probe| probe.logged.replace(probe.checks()));
         let mut software = Vec::from_iter(probes.iter().map(|probe| probe.outcome.software.clone()));
         offers.send_replace(capabilities::offer(&config, software.concat()));
@@ -215,7 +218,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hung_probe_is_reported_and_awaited_instead_of_repeated() {
-        let mut survey = Survey { config: Arc::new(AgentConfig::new(".")), probes: Vec::new() };
+        let mut survey = Survey { probes: Vec::new(), ..Survey::new(AgentConfig::new("."), Path::new(".")) };
         let barrier = Arc::new(Barrier::new(2));
         let hang = barrier.clone();
         survey.add(Subject::Python, move |_, _| {

@@ -1,12 +1,13 @@
 //! The list of what an agent examines. While nothing changes, a probe only reads metadata.
 
-use super::{Subject, Survey, storage};
+use super::{Subject, Survey};
 use crate::daemon::config::AgentConfig;
 use crate::executors::{environments, ffmpeg};
 use crate::machine::mounts::Location;
 use crate::machine::{self, Finding, Level};
 use crate::runner::{self, readable};
-use forge_api::readable::{bytes, counted};
+use forge_api::readable::counted;
+use forge_contract::units::size;
 use std::path::Path;
 
 pub fn add_all(survey: &mut Survey, scratch: &Path) {
@@ -14,21 +15,27 @@ pub fn add_all(survey: &mut Survey, scratch: &Path) {
     let sandbox = survey.config.task_sandbox();
     survey.add(Subject::Sandbox, |config, _| confinement(config));
     survey.add(Subject::Resources, |config, _| resources(config));
-    let data = Location::new(&survey.config.data);
-    survey.add(Subject::Scratch, move |_, _| storage::examine(&data));
+    let storage = survey.storage.clone();
+    survey.add(Subject::Scratch, move |_, _| storage.examine());
     for path in readable::all_granted() {
         let location = Location::new(&path);
         survey.add(Subject::Files, move |_, _| vec![granted(&location)]);
     }
-    let folder = scratch.to_owned();
-    survey.add(Subject::Software, move |_, software| vec![ffmpeg::survey(&folder, software)]);
-    let folder = scratch.to_owned();
-    survey.add(Subject::Gpus, move |config, _| config.gpus.refresh(config.task_sandbox().as_ref(), &folder));
+    let storage = survey.storage.clone();
+    let scratch = scratch.to_owned();
+    // A broken data directory must not make ffmpeg and the GPUs look broken too.
+    let folder = move || if storage.check() { scratch.clone() } else { std::env::temp_dir() };
+    let for_ffmpeg = folder.clone();
+    survey.add(Subject::Software, move |_, software| vec![ffmpeg::survey(&for_ffmpeg(), software)]);
+    survey.add(Subject::Gpus, move |config, _| config.gpus.refresh(config.task_sandbox().as_ref(), &folder()));
 
     let Some(sandbox) = sandbox.filter(|_| !survey.config.commands.projects.is_empty()) else { return };
     survey.add(Subject::Cgroups, |_, _| runner::cgroup_findings());
     survey.add(Subject::Files, |config, _| config.volumes.refresh());
     survey.add(Subject::Files, |config, _| config.secrets.findings());
+    if let Some(program) = survey.config.launcher.first().cloned() {
+        survey.add(Subject::Software, move |_, _| vec![launcher(&program)]);
+    }
     survey.add(Subject::Python, |config, software| config.pythons.survey(software));
     survey.add(Subject::Software, move |config, software| {
         environments::survey(sandbox.for_software().isolation(), !config.launcher.is_empty(), software)
@@ -45,12 +52,22 @@ fn confinement(config: &AgentConfig) -> Vec<Finding> {
 }
 
 fn resources(config: &AgentConfig) -> Vec<Finding> {
-    let offered = format!("{} and {} of memory", counted(config.slots.into(), "core"), bytes(config.memory_bytes));
+    let offered = format!("{} and {} of memory", counted(config.slots.into(), "core"), size(config.memory_bytes));
     if machine::has_shrunk() {
         let summary = format!("the machine's limits have been lowered since the agent started with {offered}");
         return vec![Finding::warning(summary, "restart the agent if that is now too much")];
     }
     vec![Finding::ok(offered)]
+}
+
+fn launcher(program: &str) -> Finding {
+    match runner::on_path(program, &std::env::var("PATH").unwrap_or_default()).next() {
+        Some(path) => Finding::ok(format!("launcher at {}", path.display())),
+        None => Finding::error(
+            format!("the launcher `{program}` is missing or not executable"),
+            "install it, or correct --launcher",
+        ),
+    }
 }
 
 fn granted(location: &Location) -> Finding {

@@ -2,39 +2,91 @@
 
 use crate::data_dir::location::is_on_local_disk;
 use crate::data_dir::{KEY_FILE, StoreError, Stored};
-use crate::machine::mounts::Location;
+use crate::machine::mounts::{FileSystem, Location};
 use crate::machine::{Finding, disk};
 use crate::work::activity::with_causes;
+use forge_api::readable::shell_word;
 use forge_network::Identity;
 use rustix::fs::{Access, access};
 use std::error::Error;
 use std::path::Path;
+use tokio::sync::watch;
 
 const FREE_BYTES_MIN: u64 = 1 << 30;
+const MAKE_ROOM: &str = "free some space, or pass --data with a folder on a larger disk";
+/// The folders of the data directory that tasks need, as far as they exist.
+const FOLDERS: [&str; 3] = [disk::SCRATCH_FOLDER, crate::blobs::FOLDER, crate::executors::environments::FOLDER];
 
-/// Reports on the disk of a data directory, which need not exist yet. It writes nothing, so an idle disk can sleep.
-pub fn examine(data: &Location) -> Vec<Finding> {
-    let directory = format!("the data directory {}", data.path.display());
-    let file_system = match data.file_system() {
-        Ok(file_system) => file_system,
-        Err(why) => return vec![why.finding(&directory)],
-    };
+/// An agent's data directory, which need not exist yet. While it is unusable, the agent takes no work.
+pub struct Storage {
+    data: Location,
+    pub is_usable: watch::Sender<bool>,
+}
+
+impl Storage {
+    pub fn new(data: &Path) -> Storage {
+        Storage { data: Location::new(data), is_usable: watch::Sender::new(true) }
+    }
+
+    /// Reports on the directory and its disk. It writes nothing, so an idle disk can sleep.
+    pub fn examine(&self) -> Vec<Finding> {
+        let file_system = self.data.file_system().map_err(|why| why.finding(&name_of(&self.data)));
+        let usable = file_system.and_then(|file_system| obstacle(&self.data).map_or(Ok(file_system), Err));
+        self.is_usable.send_if_modified(|known| std::mem::replace(known, usable.is_ok()) != usable.is_ok());
+        match usable {
+            Ok(file_system) => describe(&self.data, &file_system),
+            Err(finding) => vec![Finding { summary: format!("no work is accepted: {}", finding.summary), ..finding }],
+        }
+    }
+
+    /// Returns whether the directory can be written right now. Unless something is amiss, that takes microseconds.
+    pub fn check(&self) -> bool {
+        let is_usable = || *self.is_usable.borrow();
+        // The key disappears along with an unmounted disk.
+        if is_usable() && (!self.data.path.join(KEY_FILE).exists() || obstacle(&self.data).is_some()) {
+            self.examine();
+        }
+        is_usable()
+    }
+}
+
+fn name_of(data: &Location) -> String {
+    format!("the data directory {}", data.path.display())
+}
+
+fn nearest_existing(path: &Path) -> &Path {
+    path.ancestors().find(|step| step.exists()).unwrap_or(path)
+}
+
+/// Returns what keeps the agent from writing to a data directory whose disk is mounted.
+fn obstacle(data: &Location) -> Option<Finding> {
+    for folder in FOLDERS.map(|name| data.path.join(name)) {
+        let folder = nearest_existing(&folder);
+        if let Err(error) = access(folder.join("."), Access::WRITE_OK | Access::EXEC_OK) {
+            let word = shell_word(&folder.to_string_lossy()).into_owned();
+            let remedy = match error {
+                rustix::io::Errno::ACCESS => format!("run as the user who owns it, or run `chmod u+rwx {word}`"),
+                _ => "make it a folder on a writable disk, or pass --data with another one".into(),
+            };
+            return Some(Finding::error(format!("{} is not writable: {error}", folder.display()), remedy));
+        }
+        if disk::is_full(folder) {
+            return Some(Finding::error(format!("the disk of {} is full", name_of(data)), MAKE_ROOM));
+        }
+    }
+    None
+}
+
+fn describe(data: &Location, file_system: &FileSystem) -> Vec<Finding> {
     let kind = file_system.kind.as_str();
     let on_disk = match kind {
-        "" => directory.clone(),
+        "" => name_of(data),
         _ => format!("the scratch space on {} ({kind})", file_system.point.display()),
     };
-    let existing = data.path.ancestors().find(|step| step.exists()).unwrap_or(&data.path);
+    let existing = nearest_existing(&data.path);
     let mut findings = Vec::new();
-    if let Err(error) = access(existing, Access::WRITE_OK | Access::EXEC_OK) {
-        let remedy = "run as the user who owns it, or pass --data with another folder";
-        findings.push(Finding::error(format!("{directory} is not writable: {error}"), remedy));
-    }
-    let make_room = "free some space, or pass --data with a folder on a larger disk";
-    if disk::is_full(existing) {
-        findings.push(Finding::error(format!("{on_disk} is full"), make_room));
-    } else if disk::free_bytes(existing).is_some_and(|free| free < FREE_BYTES_MIN) {
-        findings.push(Finding::warning(format!("{on_disk} has less than 1 GiB free"), make_room));
+    if disk::free_bytes(existing).is_some_and(|free| free < FREE_BYTES_MIN) {
+        findings.push(Finding::warning(format!("{on_disk} has less than 1 GiB free"), MAKE_ROOM));
     }
     if file_system.has_option("noexec") {
         let summary = format!("{on_disk} is mounted noexec, so a job's own programs and packages cannot run");

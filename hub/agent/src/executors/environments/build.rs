@@ -29,7 +29,7 @@ const MEMORY_BYTES_MIN: u64 = 256 << 20;
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
 /// The folder for environments in the agent's data directory.
-const FOLDER: &str = "environments";
+pub const FOLDER: &str = "environments";
 /// uv's cache of downloads. In the agent's data directory it has a folder for each project, which a build borrows.
 pub const DOWNLOADS: &str = "uv-cache";
 

@@ -9,6 +9,7 @@ mod image;
 mod installed;
 pub(super) mod manifest;
 
+pub(crate) use build::FOLDER;
 pub(super) use build::{Build, Builder, DOWNLOADS, failed, tree_bytes, unwritable};
 pub(super) use installed::Installed;
 
