@@ -49,7 +49,7 @@ cp "$here/probe.py" .
 expect 'ordinary programs work' "$(run --network --input probe.py -- python3 probe.py)" $'^(ok [^\n]*\n?){9}$'
 expect 'only localhost needs the network' "$(run --input probe.py -- python3 probe.py | grep -v ^ok)" \
     '^FAILED listen on localhost - PermissionError$'
-expect 'the error says so' "$(run -- python3 -c 'import socket; socket.socket()' 2>&1 || true)" --network
+expect 'the error says so' "$(run -- python3 -c 'import socket; socket.socket()' 2>&1 || true)" 'ask for the network'
 within 60 in_pod sh -c '! ls /tmp/probe*'
 echo "ok an idle agent cleans /tmp"
 

@@ -27,6 +27,8 @@ const MANUAL: &str = "hub/api/src/code.rs";
 const TABLE: &str = "hub/api/src/remedy.rs";
 /// The macros of log lines and the constructors of findings, which only a machine's owner reads.
 const FOR_THE_OWNER: [&str; 6] = ["debug", "info", "warn", "error", "note", "warning"];
+/// These check the agent's own settings, and no client sees their messages.
+const OWNERS_FILES: [&str; 3] = ["runner/cgroup.rs", "runner/container.rs", "runner/mode.rs"];
 
 fn has_cli_syntax(text: &str) -> bool {
     let names_option = text.split(" --").skip(1).any(|rest| rest.starts_with(char::is_alphabetic));
@@ -60,6 +62,9 @@ fn only_the_clis_column_of_the_remedies_has_cli_syntax() {
         let sources: Vec<_> = TREE.sources.iter().filter(|source| source.path.starts_with(prefix)).collect();
         assert!(!sources.is_empty(), "{prefix} has moved");
         for source in sources.iter().filter(|source| source.path != MANUAL && !source.path.ends_with("tests.rs")) {
+            if OWNERS_FILES.iter().any(|file| source.path.ends_with(file)) {
+                continue;
+            }
             let mut found = Vec::new();
             literals(tokens(&source.text), source.path != TABLE, &mut found);
             found.retain(|(_, text)| has_cli_syntax(text));

@@ -13,9 +13,9 @@ const TAIL_BYTES: u64 = 4096;
 const OPEN_MPI_DENIAL: &str = "socket() failed with errno=1";
 const LANDLOCK_NOTE: &str = "forge: this agent cannot create user namespaces, so its sandbox denies localhost, /tmp, /dev/shm (which multiprocessing \
 needs) and, unless it runs as root, chmod (which compilers need). If that is the cause, require the software `sandbox-full`, or \
-have the agent's owner run `forge doctor`, which prints the remedy.\n";
+have the agent's owner apply the remedy in its log.\n";
 const CONTAINER_NOTE: &str = "forge: this agent runs in a container, where its sandbox cannot tell localhost from the network. \
-If the task was denied a socket, the job needs `--network`, and the agent `--allow-network`.\n";
+If the task was denied a socket, the job has to ask for the network, and the agent to allow it.\n";
 
 /// Adds a note to the stderr of a task that has failed for lack of a permission.
 pub fn explain(isolation: Isolation, outcome: &Outcome, logs: &Logs) -> Result<(), Fault> {
