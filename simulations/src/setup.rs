@@ -161,6 +161,7 @@ pub async fn agents(
             slots,
             long_shards: plan.long_shards,
             is_dishonest,
+            changes_offer: number % 2 == 0 && !plan.has_only_hub_faults,
             cluster: cluster.clone(),
             network: network.clone(),
             oracle: oracle.clone(),

@@ -34,6 +34,8 @@ pub(crate) struct SimAgent {
     pub long_shards: Option<LongShards>,
     /// Faulty nodes hand this agent other agents' leases, possibly repeatedly, so its computations are not checked.
     pub is_dishonest: bool,
+    /// Whether the agent loses its volumes and a GPU from time to time.
+    pub changes_offer: bool,
     pub cluster: Cluster,
     pub network: Network,
     pub oracle: Oracle,
@@ -51,7 +53,7 @@ pub(crate) async fn run(mut agent: SimAgent) {
     let is_faulty = agent.behaviour.repeats_messages();
     let (offers, offer) = watch::channel(capabilities(agent.slots));
     let changes = change_offer(offers, agent.number, agent.released.clone(), agent.trace.clone());
-    let is_changing = agent.number.is_multiple_of(2) && !offer.borrow().commands.volumes.is_empty();
+    let is_changing = agent.changes_offer && !offer.borrow().commands.volumes.is_empty();
     tokio::select! { biased;
         () = run_sessions(agent, offer) => {}
         () = changes, if is_changing => {}
