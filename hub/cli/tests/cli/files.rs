@@ -135,3 +135,28 @@ fn upload_replaces_a_copy_that_is_corrupt_unnoticed() {
     forge(&home, "blob put dose", "").with(0);
     forge(&home, &format!("blob get {} copy", Digest::of(b"dose=1000")), "").with(0);
 }
+
+#[test]
+fn files_keep_their_names() {
+    let home = Home::new();
+    let mut dev = home.start_dev(1);
+    dev.line();
+    let header = forge_adapters::npy::Header::c_order(forge_adapters::npy::Dtype::F64, &[1, 1]).encode();
+    // The second upload sends only the name.
+    for name in ["draft.npy", "Föhn 1.npy"] {
+        std::fs::write(home.path(name), [&header[..], &2f64.to_le_bytes()].concat()).expect("the file is written");
+        let input = format!("A=@{}", home.path(name));
+        home.run(&["submit", "blas", "op=syrk", "dtype=f64", &input, "--wait"]).with(0);
+        let shown = home.run(&["job", "show", "last"]).with(0).stdout;
+        assert!(shown.contains(&format!("A: {name} (")), "{shown}");
+    }
+    home.run(&["job", "result", "last", "--save", &home.path("out")]).with(0);
+    let output = std::fs::read(home.path("out/C.npy")).expect("the output has its name");
+    let blob = home.json(&["blob", "stat", &Digest::of(&output).to_string()]);
+    assert_eq!((&blob["name"], &blob["media_type"]), (&json!("C.npy"), &json!("application/x-npy")));
+
+    home.run(&["job", "result", "last", "--save", &home.path("out")]).with(0);
+    std::fs::write(home.path("out/C.npy"), "edited").expect("the file is written");
+    home.run(&["job", "result", "last", "--save", &home.path("out")]).with(1).and_error("different contents");
+    assert_eq!(std::fs::read(home.path("out/C.npy")).expect("the file is kept"), b"edited");
+}
