@@ -27,7 +27,7 @@ const MANUAL: &str = "hub/api/src/code.rs";
 const TABLE: &str = "hub/api/src/remedy.rs";
 /// The macros of log lines and the constructors of findings, which only a machine's owner reads.
 const FOR_THE_OWNER: [&str; 6] = ["debug", "info", "warn", "error", "note", "warning"];
-/// These check the agent's own settings, and no client sees their messages.
+/// The files that check the agent's own settings. No client sees their messages.
 const OWNERS_FILES: [&str; 3] = ["runner/cgroup.rs", "runner/container.rs", "runner/mode.rs"];
 
 fn has_cli_syntax(text: &str) -> bool {

@@ -17,7 +17,7 @@ const VALUE_BYTES_MIN: usize = 8;
 /// The secrets of one agent.
 #[derive(Clone, Default)]
 pub struct Secrets {
-    /// By project, as its owner has listed it, and by name.
+    /// The secrets' values, by project (as the owner wrote it) and name.
     values: BTreeMap<(String, String), String>,
     /// The files that values were read from, each with its stamp at that time.
     files: Vec<(String, Option<Stamp>)>,

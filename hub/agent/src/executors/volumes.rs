@@ -24,7 +24,7 @@ pub struct Volumes {
     available: Arc<Mutex<Available>>,
 }
 
-/// By project, as its owner has listed it, and by what a job asks for: `NAME` or `NAME:rw`.
+/// The available volumes, by project (as the owner wrote it) and requested name: `NAME` or `NAME:rw`.
 type Available = BTreeMap<(String, String), Volume>;
 
 #[derive(Debug)]
@@ -33,7 +33,7 @@ struct Declared {
     name: String,
     location: Location,
     is_writable: bool,
-    /// Stays set, because a task could swap links while the path is being checked again.
+    /// Whether the path has ever passed through a writable volume. A task could swap links during a second check.
     is_nested: AtomicBool,
 }
 

@@ -22,7 +22,7 @@ pub enum Level {
 pub struct Finding {
     pub level: Level,
     pub summary: String,
-    /// What to do about it. `None` only at [`Level::Ok`].
+    /// The action that fixes the problem. `None` only at [`Level::Ok`].
     pub remedy: Option<String>,
 }
 

@@ -36,7 +36,7 @@ impl From<&Metadata> for Stamp {
     }
 }
 
-/// What running some programs has revealed, kept until one of them changes.
+/// The result of running some programs, cached until one of them changes.
 #[derive(Debug)]
 pub struct Memo<T>(Mutex<Option<Answer<T>>>);
 

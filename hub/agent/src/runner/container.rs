@@ -12,7 +12,7 @@ static SHARED: Mutex<Shared> = Mutex::new(Shared { user_count: 0, kept: BTreeSet
 
 struct Shared {
     user_count: usize,
-    /// What the folders held before the first of their current users.
+    /// The entries that existed before the current sandboxes started, which cleanup spares.
     kept: BTreeSet<PathBuf>,
 }
 

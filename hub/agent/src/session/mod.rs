@@ -52,7 +52,7 @@ pub struct AgentState<H> {
     pub host: H,
     pub key: Identity,
     pub slots: u32,
-    /// What the agent offers. A change ends the current session.
+    /// The agent's capabilities. A change ends the current session.
     pub offer: watch::Receiver<Capabilities>,
     started: Instant,
 }

@@ -183,7 +183,7 @@ pub(super) fn configure(options: Options, data: &Path) -> Result<AgentConfig, Fa
         return Err(Failure::usage("`--lie` can only be used with a cluster on this machine"));
     }
     let state_root = agent::state_root();
-    // That folder has the keys of this user's other agents.
+    // The state directory has the keys of this user's other agents.
     forge_agent::runner::hide(&state_root);
     let mut config = AgentConfig::new(data);
     config.hub = hub;

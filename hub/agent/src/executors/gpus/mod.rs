@@ -38,7 +38,7 @@ pub struct Inventory {
     last_probe: Mutex<Probe>,
 }
 
-/// What is remembered from one refresh to the next.
+/// The probe results that are kept from one refresh to the next.
 #[derive(Debug, Default)]
 struct Probe {
     footprint: Vec<(PathBuf, bool)>,
