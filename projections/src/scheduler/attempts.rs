@@ -70,6 +70,8 @@ pub(crate) struct Interrupted {
     pub assigned_at: Clocks,
     /// The GPUs that the task may still be running on.
     pub gpus: GpuSet,
+    /// Whether the lease covered several tasks. They are requeued separately, so it cannot be granted again.
+    pub is_batch: bool,
 }
 
 type Key = (JobId, (ShardIndex, AttemptNumber));

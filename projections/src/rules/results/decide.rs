@@ -1,5 +1,6 @@
 //! Decisions about results: accepting, rejecting and voiding them.
 
+use crate::adapter::{Adapters, TaskVerdict};
 use crate::aggregation::{Outcome, UnsignedResult};
 use crate::rules::decide::Decider;
 use crate::rules::scheduling::retry::{requeue, requeue_ended_leases};
@@ -14,10 +15,11 @@ pub fn accept_or_reject(d: &mut Decider<'_>) {
         let mut results = world.aggregation.chains()[agent].unsigned_from(position);
         let first = results.next().expect("an undecided result is in its agent's chain");
         let LeaseId { job, shard, attempt } = first.lease;
-        let verdict = judge(world, agent, first);
+        let verdict = judge(world, agent, first, d.adapters);
         // One event covers the following results of the same delivery that have the same verdict.
         let mut shards = Runs::one(shard);
-        let alike = results.take_while(|next| next.received == first.received && judge(world, agent, next) == verdict);
+        let alike = results
+            .take_while(|next| next.received == first.received && judge(world, agent, next, d.adapters) == verdict);
         alike.for_each(|next| shards.push(next.lease.shard));
         match verdict {
             Ok(class) => d.emit(ResultAccepted { job, agent, attempt, shards, class }),
@@ -30,7 +32,12 @@ pub fn accept_or_reject(d: &mut Decider<'_>) {
 }
 
 /// A result counts only while its agent holds the lease.
-fn judge(world: &World, agent: AgentId, result: &UnsignedResult) -> Result<Class, ResultRejection> {
+fn judge(
+    world: &World,
+    agent: AgentId,
+    result: &UnsignedResult,
+    adapters: &dyn Adapters,
+) -> Result<Class, ResultRejection> {
     let lease = result.lease;
     world.jobs.open(lease.job).ok_or(ResultRejection::Closed)?;
     let is_done = || world.scheduler.work(lease.job).is_some_and(|work| work.is_accepted(lease.shard));
@@ -39,9 +46,25 @@ fn judge(world: &World, agent: AgentId, result: &UnsignedResult) -> Result<Class
         None | Some(true) if is_done() => Err(ResultRejection::Duplicate),
         None => Err(ResultRejection::NoLease),
         Some(_) if result.checks.bits != 0 => Err(ResultRejection::BadResult),
+        Some(true) if exceeds_lease(world, result, adapters) => Err(ResultRejection::BadResult),
         Some(true) => Ok(Class::Structural),
         Some(false) => Ok(Class::Recomputed),
     }
+}
+
+/// Returns whether a result has the values of more tasks than its lease covers.
+fn exceeds_lease(world: &World, result: &UnsignedResult, adapters: &dyn Adapters) -> bool {
+    let job = &world.jobs[result.lease.job];
+    if job.has_tasks()
+        && let Some(adapter) = job.adapter(adapters).tasks()
+        && let Some(work) = world.scheduler.work(result.lease.job)
+        && let Some(inline) = &result.inline
+    {
+        let succeeded = adapter.outcomes(inline).into_iter().filter(|part| part.verdict == TaskVerdict::Succeeded);
+        let value_count: u64 = succeeded.map(|part| u64::from(part.count)).sum();
+        return value_count > work.batch_of(result.lease.shard).count();
+    }
+    false
 }
 
 /// Voids accepted results that their agents did not sign in time, and reverses their payment.

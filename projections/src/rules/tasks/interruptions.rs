@@ -49,7 +49,8 @@ pub fn record(
             },
         );
         if has_consent && matches!(reason, Revoked | Expired | Cancelled | Unfunded) {
-            let attempt = Interrupted { record, assigned, assigned_at, gpus };
+            let is_batch = world.scheduler.work(end.job).is_some_and(|work| work.batch_of(lease.shard).count() > 1);
+            let attempt = Interrupted { record, assigned, assigned_at, gpus, is_batch };
             world.scheduler.attempts_mut().interrupt(attempt);
         }
     }
@@ -154,6 +155,7 @@ fn is_restorable(world: &World, agent: AgentId, lease: LeaseId) -> bool {
     let demand = work.demand(&world.jobs[lease.job], lease.shard);
     let history = work.history(lease.shard);
     attempt.record.reason == RequeueReason::Revoked
+        && !attempt.is_batch
         && work.wait(lease.shard).is_some()
         && history.last_attempt == lease.attempt
         && history.setbacks.lost.contains(&(agent, lease.attempt))

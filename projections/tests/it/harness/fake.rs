@@ -25,8 +25,8 @@ pub static LISTING: Fake = Fake { version: 4 };
 pub static TASKS: Fake = Fake { version: 5 };
 
 /// The options of a job with tasks, in canonical order. `limit` is in seconds, 60 by default, and the last three are 0 or 1.
-pub const TASK_OPTIONS: [&str; 8] =
-    ["limit", "retries", "max_failures", "max_mem_gib", "network", "deterministic", "secret", "mixed"];
+pub const TASK_OPTIONS: [&str; 9] =
+    ["limit", "retries", "max_failures", "max_mem_gib", "batch", "network", "deterministic", "secret", "mixed"];
 
 /// Returns the spec of a job with tasks.
 pub fn task_spec(shards: u64, option: impl Fn(&str) -> Option<u64>) -> Vec<u8> {
@@ -46,6 +46,11 @@ pub const VERDICTS: [TaskVerdict; 6] = [
 /// Returns the result of a task that claims to have run for `ms`.
 pub fn task_result(verdict: TaskVerdict, ms: u32) -> Vec<u8> {
     [&[VERDICTS.iter().position(|known| *known == verdict).unwrap() as u8][..], &ms.to_le_bytes()].concat()
+}
+
+/// Returns the result of a batch of tasks that have all succeeded.
+pub fn batch_result(count: u8, ms: u32) -> Vec<u8> {
+    [task_result(TaskVerdict::Succeeded, ms), vec![count]].concat()
 }
 
 /// Returns a result that passes validation.
@@ -123,7 +128,7 @@ impl Adapter for Fake {
                 retries: spec["retries"].as_u64().unwrap_or(0) as u16,
                 max_failures: spec["max_failures"].as_u64(),
                 max_memory_bytes: spec["max_mem_gib"].as_u64().map(|gib| gib << 30),
-                batch_size_max: 1,
+                batch_size_max: spec["batch"].as_u64().unwrap_or(1) as u32,
             };
             return ExecutionPolicy {
                 reproducibility: Reproducibility::Never,
@@ -214,7 +219,7 @@ impl Adapter for Fake {
 
     fn check_result(&self, spec: &[u8], plan: &[u8], _: ShardIndex, result: &[u8]) -> u32 {
         let fits = match (result, cells_of(spec, plan)) {
-            ([0..=0x7f] | [0..=5, _, _, _, _], None) => true,
+            ([0..=0x7f] | [0..=5, _, _, _, _, ..], None) => true,
             ([0..=0x7f, cells], Some(all)) => u64::from(*cells) == all,
             _ => false,
         };
@@ -232,10 +237,11 @@ impl TaskAdapter for Fake {
 
     fn outcomes(&self, result: &std::sync::Arc<[u8]>) -> Vec<TaskOutcome> {
         let (verdict, ms) = match **result {
-            [verdict, a, b, c, d] => (VERDICTS[usize::from(verdict)], u32::from_le_bytes([a, b, c, d])),
+            [verdict, a, b, c, d, ..] => (VERDICTS[usize::from(verdict)], u32::from_le_bytes([a, b, c, d])),
             _ => (TaskVerdict::Succeeded, 1000),
         };
-        vec![TaskOutcome { count: 1, verdict, duration: DurationMs(ms.into()), result: result.clone() }]
+        let count = result.get(5).map_or(1, |count| u32::from(*count));
+        vec![TaskOutcome { count, verdict, duration: DurationMs(ms.into()), result: result.clone() }]
     }
 
     fn document(&self, task_count: u64) -> Vec<u8> {

@@ -220,6 +220,9 @@ impl Runner {
                 let ms = command.options.get("took").map(|time| milliseconds(time) as u32);
                 let bytes = match () {
                     () if command.has("bad") => fake::bad(),
+                    () if command.number("tasks", 1) > 1 => {
+                        fake::batch_result(command.number("tasks", 1) as u8, ms.unwrap_or(1000))
+                    }
                     () if command.has("failed") => fake::task_result(TaskVerdict::Failed, ms.unwrap_or(1000)),
                     () if command.has("preempted") => fake::task_result(TaskVerdict::Preempted, ms.unwrap_or(1000)),
                     () if command.has("oom") => fake::task_result(TaskVerdict::OutOfMemory, ms.unwrap_or(1000)),
