@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 pub struct ArchiveCoversPurge {
     /// Per node, the last entry replaced by a snapshot from a peer. The node fetches the missing segments later.
     installed: BTreeMap<u64, u64>,
+    /// Per node, the entry that it applied most recently.
+    applied: BTreeMap<u64, u64>,
 }
 
 impl Invariant for ArchiveCoversPurge {
@@ -16,9 +18,17 @@ impl Invariant for ArchiveCoversPurge {
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         match observation {
-            Observation::Restored { node, from_peer: true, entry, .. } => {
-                let installed = self.installed.entry(*node).or_default();
-                *installed = (*installed).max(*entry);
+            Observation::Folded { node, batch, .. } => {
+                self.applied.insert(*node, batch.raft_index);
+                Ok(())
+            }
+            Observation::Restored { node, from_peer, entry, .. } => {
+                // A node that crashed while it was installing a peer's snapshot restarts ahead of where it was.
+                let is_ahead = self.applied.insert(*node, *entry) < Some(*entry);
+                if *from_peer || is_ahead {
+                    let installed = self.installed.entry(*node).or_default();
+                    *installed = (*installed).max(*entry);
+                }
                 Ok(())
             }
             Observation::Purged { node, purged, own, majority } => {
