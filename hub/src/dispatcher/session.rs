@@ -71,6 +71,8 @@ struct Session<'a, C: Connection> {
     submissions: FuturesUnordered<BoxFuture<'static, (SubmissionId, LeaderReply)>>,
     /// Position of the last result acknowledged to the agent.
     position: u64,
+    /// The position up to which the agent has seen its whole chain: at the session's start, or in its last signature.
+    confirmed_position: u64,
     frame_buffer: Vec<u8>,
     started: Instant,
     /// When to free the buffers if the session is idle by then. `None` if they have already been freed.
@@ -122,6 +124,7 @@ impl<'a, C: Connection> Session<'a, C> {
             tasks: FuturesUnordered::new(),
             submissions: FuturesUnordered::new(),
             position,
+            confirmed_position: position,
             frame_buffer: Vec::new(),
             started: Instant::now(),
             release_at: None,
@@ -218,7 +221,8 @@ impl<'a, C: Connection> Session<'a, C> {
         }
         let now = self.now();
         while let Some((id, submission)) = self.machine.poll_submission(now) {
-            let submitted = submit::submit(self.hub.clone(), self.agent, self.epoch, submission);
+            let submitted =
+                submit::submit(self.hub.clone(), self.agent, self.epoch, self.confirmed_position, submission);
             self.submissions.push(async move { (id, submitted.await) }.boxed());
         }
     }
@@ -299,6 +303,7 @@ impl<'a, C: Connection> Session<'a, C> {
         if !forge_network::verify(&self.key, &message, &signed.signature) {
             return self.protocol_error("invalid signature on results");
         }
+        self.confirmed_position = self.confirmed_position.max(signed.upto);
         self.machine.handle_signature(signed);
     }
 

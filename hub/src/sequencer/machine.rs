@@ -35,6 +35,8 @@ struct DeliveryRequest<T> {
     token: T,
     agent: AgentId,
     epoch: Epoch,
+    /// See [`Command::Deliver`].
+    after: u64,
     deliveries: Vec<Delivery>,
 }
 
@@ -138,8 +140,8 @@ impl<T> Machine<T> {
             return self.responses.push((token, Err(CommandError::NoLeader)));
         }
         self.open(now, salt);
-        if let Command::Deliver { agent, epoch, deliveries } = command {
-            return self.submit_deliveries(DeliveryRequest { token, agent, epoch, deliveries });
+        if let Command::Deliver { agent, epoch, after, deliveries } = command {
+            return self.submit_deliveries(DeliveryRequest { token, agent, epoch, after, deliveries });
         }
         let at = self.at();
         if let Command::Flush = command {
@@ -318,6 +320,11 @@ impl<T> Machine<T> {
             let mut fresh: Vec<Delivery> = Vec::new();
             let mut results = Vec::with_capacity(requests.len());
             for request in requests {
+                if self.may_be_signed(&request) {
+                    // If the session is still waiting, it asks again with a later position.
+                    self.responses.push((request.token, Err(CommandError::Unknown)));
+                    continue;
+                }
                 results.push((request.token, request.deliveries.iter().map(|d| (d.lease, d.digest)).collect()));
                 let new = request.deliveries.into_iter().filter(|d| !self.is_recorded(agent, d.lease, &d.digest));
                 fresh.extend(new);
@@ -334,6 +341,12 @@ impl<T> Machine<T> {
                 }
             }
         }
+    }
+
+    /// Returns whether any of a request's results may have been recorded and signed since the request was sent.
+    fn may_be_signed(&self, request: &DeliveryRequest<T>) -> bool {
+        let has_ended = |delivery: &Delivery| !self.head.scheduler.leases().holds(request.agent, delivery.lease);
+        self.head.aggregation.chains()[request.agent].signed > request.after && request.deliveries.iter().any(has_ended)
     }
 
     /// Returns whether the result is already in the log. It cannot be while its lease is live.

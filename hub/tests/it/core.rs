@@ -150,7 +150,9 @@ async fn compute(hub: &Hub, agent: AgentId, epoch: Epoch, count: usize) {
                 checks: Checks { bits: 0 },
             })
             .collect();
-        let delivered = hub.command(Command::Deliver { agent, epoch, deliveries }).await.expect("deliver results");
+        let after = hub.read(|w| w.aggregation.chains()[agent].signed);
+        let command = Command::Deliver { agent, epoch, after, deliveries };
+        let delivered = hub.command(command.clone()).await.expect("deliver results");
         let outcomes: Vec<ResultOutcome> = delivered.recorded.iter().map(|r| r.outcome).collect();
         assert!(outcomes.iter().all(|o| *o == ResultOutcome::Accepted), "a result was not accepted: {outcomes:?}");
         done += leases.len();
@@ -160,6 +162,7 @@ async fn compute(hub: &Hub, agent: AgentId, epoch: Epoch, count: usize) {
         });
         let signed = ResultsSigned { agent, upto, head, signature: [[0; 32]; 2] };
         fact(hub, None, signed).await.expect("sign results");
+        assert_eq!(hub.command(command).await, Err(CommandError::Unknown), "a delayed copy was recorded");
     }
 }
 

@@ -36,7 +36,10 @@ pub enum Command {
         held: Vec<LeaseId>,
     },
     /// Results from one session. The leader orders, numbers and groups them when it closes the batch.
-    Deliver { agent: AgentId, epoch: Epoch, deliveries: Vec<Delivery> },
+    ///
+    /// None of them is in the agent's chain at or before position `after`. That lets the leader ignore a copy of the
+    /// command that arrives once they have been signed, when it no longer remembers them.
+    Deliver { agent: AgentId, epoch: Epoch, after: u64, deliveries: Vec<Delivery> },
     /// An agent failed to compute a shard. Becomes `attempt.logged` and `shard.reported_failed`.
     ReportFailed { agent: AgentId, epoch: Epoch, lease: LeaseId, code: FailureCode, log: String },
     /// Records nothing, and is answered once all commands that the leader received before it have been committed.
