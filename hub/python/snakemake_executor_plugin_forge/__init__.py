@@ -54,6 +54,7 @@ class Executor(RealExecutor):
 
         from ._task import Task, place
 
+        self._warned_rules: set[str] = set()
         self._forge, self._new_task, self._place = _program.find(), Task, place
         self._check_hub()
         # From here on, the workflow counts as accepted, so even a job that starts during an outage waits.
@@ -95,6 +96,7 @@ class Executor(RealExecutor):
     def run_job(self, job: Any) -> None:
         info = SubmittedJobInfo(job)
         self.report_job_submission(info)
+        self._warn_about_rounded_gpu(job)
         try:
             task = self._new_task(job, Path(tempfile.mkdtemp(dir=self._folder.name)), self.executor_settings.options)
             options = [*task.options(self._group), *self._software(task), *(f"--env={name}" for name in self.envvars())]
@@ -113,6 +115,16 @@ class Executor(RealExecutor):
             kept += [] if option in _LOCAL_OPTIONS else [word]
         # Another process would read the Snakefile without the values that we send.
         return [*kept, "--force-use-threads", "--directory=.", "--shared-fs-usage=none", f"--cores={job.threads}"]
+
+    def _warn_about_rounded_gpu(self, job: Any) -> None:
+        """Snakemake rounds a float as it reads a rule, so a plugin cannot tell ``gpu=0.25`` from ``gpu=0``."""
+        for member in job if job.is_group() else [job]:
+            if member.resources.get("gpu") == 0 and member.name not in self._warned_rules:
+                self._warned_rules.add(member.name)
+                self.logger.warning(
+                    f"Rule {member.name} asks for 0 GPUs. If you meant a share, which Snakemake rounds, "
+                    'quote it: gpu="0.25"'
+                )
 
     def _software(self, task: Any) -> list[str]:
         """Return the option for a job's image or conda environment, which is resolved once for the workflow."""

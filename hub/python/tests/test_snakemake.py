@@ -118,6 +118,11 @@ def test_rule_can_ask_for_a_share_of_a_gpu(lab):
     assert "requirement gpu=z9:0.25" in lab.sh(SNAKEMAKE, 1)
 
 
+def test_share_of_a_gpu_that_is_rounded_to_none_is_reported(lab):
+    Path("Snakefile").write_text('rule fit:\n    output: "a"\n    resources: gpu=0.25\n    shell: "touch a"')
+    assert "Rule fit asks for 0 GPUs" in lab.sh(f"{SNAKEMAKE} 2>&1")
+
+
 def test_job_has_the_values_of_the_client_and_changes_only_its_own_files(lab):
     Path("Snakefile").write_text(DERIVED)
     lab.sh(f"mkdir -p analysis/data analysis/logs; (cd analysis; touch data/a.fq data/b.fq logs/old); {SNAKEMAKE}")
