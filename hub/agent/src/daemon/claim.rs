@@ -1,8 +1,8 @@
 //! Gives each running agent a data directory of its own, and deletes those that nobody uses any more.
 
 use crate::data_dir::location::{is_own_folder, replaces_home, secure_root_of};
-use crate::data_dir::{KEY_FILE, Stored};
-use crate::machine::disk::private_folder;
+use crate::data_dir::{self, KEY_FILE, Stored, epoch_file, running_file};
+use crate::machine::disk::{SCRATCH_FOLDER, private_folder};
 use crate::machine::host_label;
 use crate::runner::tree;
 use forge_event::Digest;
@@ -22,6 +22,18 @@ const DIRECTORIES_MAX: u32 = 256;
 const UNUSED_AGE_MAX: Duration = Duration::from_secs(30 * 86_400);
 /// An ephemeral directory that is this old and not locked was left by a killed agent.
 const ABANDONED_AGE_MIN: Duration = Duration::from_secs(600);
+/// The entries of a data directory, starting with the directory itself, and the permissions that the agent needs.
+const NEEDED_MODES: [(&str, u32); 9] = [
+    ("", 0o700),
+    (KEY_FILE, 0o400),
+    (data_dir::FILE, 0o400),
+    (LOCK_FILE, 0o600),
+    (epoch_file::NAME, 0o600),
+    (running_file::NAME, 0o600),
+    (SCRATCH_FOLDER, 0o700),
+    (crate::blobs::FOLDER, 0o700),
+    (crate::executors::environments::FOLDER, 0o700),
+];
 
 /// Why an agent cannot have a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -53,6 +65,7 @@ impl DataDir {
     pub fn open(path: &Path) -> Result<DataDir, ClaimError> {
         let failed = |source| ClaimError::Io { path: path.into(), source };
         secure_root_of(path).and_then(|()| private_folder(path)).map_err(failed)?;
+        DataDir::restore_access(path);
         let lock = lock_file(path).map_err(failed)?;
         match lock.try_lock() {
             Ok(()) => {}
@@ -66,6 +79,21 @@ impl DataDir {
         let _ = folder.try_lock_shared();
         let lock_inode = lock.metadata().map_err(failed)?.ino();
         Ok(DataDir { path: path.into(), folder, _lock: lock, lock_inode, is_ephemeral: false })
+    }
+
+    /// Gives this user back the permissions that an agent needs in a data directory. In a container, a task can remove them.
+    pub fn restore_access(path: &Path) {
+        for (name, needed) in NEEDED_MODES {
+            let entry = path.join(name);
+            // A failure is reported by whatever opens the entry.
+            if let Ok(found) = entry.symlink_metadata()
+                && found.uid() == rustix::process::geteuid().as_raw()
+                && found.mode() & needed != needed
+                && fs::set_permissions(&entry, fs::Permissions::from_mode(found.mode() | needed)).is_ok()
+            {
+                tracing::warn!(path = %entry.display(), "restored the agent's permissions");
+            }
+        }
     }
 
     /// Locks the first free directory under `root` for this host and `cluster`, and deletes those of this host that
@@ -263,5 +291,19 @@ mod tests {
         let unrelated = make_old(root.path().join("forge-agent"));
         DataDir::ephemeral(root.path()).expect("create a directory");
         assert_eq!(Vec::from_iter(entries(root.path())), [unrelated]);
+    }
+
+    #[test]
+    fn permissions_that_a_task_has_removed_are_restored() {
+        let root = tempfile::tempdir().expect("create a temporary directory");
+        let paths = [KEY_FILE, LOCK_FILE, "unrelated", ""].map(|name| root.path().join(name));
+        for file in &paths[..3] {
+            fs::write(file, "").expect("create a file");
+        }
+        for path in &paths {
+            fs::set_permissions(path, fs::Permissions::from_mode(0o000)).expect("remove the permissions");
+        }
+        DataDir::open(root.path()).expect("open the directory");
+        assert_eq!(paths.map(|path| path.metadata().expect("it exists").mode() & 0o777), [0o400, 0o600, 0, 0o700]);
     }
 }

@@ -7,7 +7,7 @@ use forge_event::Epoch;
 use std::fs;
 use std::path::Path;
 
-const NAME: &str = "epoch";
+pub(crate) const NAME: &str = "epoch";
 
 pub(crate) fn load(folder: &Path) -> Epoch {
     fs::read_to_string(folder.join(NAME)).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)

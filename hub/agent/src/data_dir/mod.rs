@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 /// The file that holds the agent's key pair.
 pub(crate) const KEY_FILE: &str = "agent.key";
-const FILE: &str = "agent.toml";
+pub(crate) const FILE: &str = "agent.toml";
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {

@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// The file's name in the data directory.
-const NAME: &str = "running";
+pub(crate) const NAME: &str = "running";
 /// A record is a job, a shard and an attempt, in little endian. Attempts count from 1, so zeros are a free record.
 const RECORD_BYTES: usize = 8 + 4 + 2;
 

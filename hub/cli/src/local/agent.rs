@@ -187,7 +187,7 @@ pub fn data_directory(chosen: Option<PathBuf>, is_ephemeral: bool, token: Option
         (None, None) if is_ephemeral => {
             return Err(Failure::usage("an ephemeral agent needs an enrolment token").with_fix(TOKEN_FIX));
         }
-        (chosen, None) => DataDir::open(&enrolled_directory(chosen)?),
+        (chosen, None) => DataDir::open(&enrolled_directory(chosen.inspect(|path| DataDir::restore_access(path)))?),
     };
     claimed.map_err(claim_failure)
 }
