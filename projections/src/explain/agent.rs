@@ -116,6 +116,7 @@ impl Explainer<'_> {
         };
         if session.draining {
             let state = match worker.leases {
+                0 if agent.drain.is_none() => "The agent takes no new work and holds no leases".into(),
                 0 => "The agent is drained and can be stopped".into(),
                 1 => "The agent is draining and still holds 1 lease".into(),
                 count => format!("The agent is draining and still holds {count} leases"),
@@ -125,7 +126,8 @@ impl Explainer<'_> {
                     let reason = drain.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
                     format!("An operator drained it{reason}")
                 }
-                None => "It is shutting down".into(),
+                // The agent does not tell the hub why it drains.
+                None => "It is shutting down or cannot use its data directory; its log says which".into(),
             };
             let since = agent.drain.as_ref().map(|drain| drain.index);
             let suggestions = Vec::from_iter(since.map(|_| Remedy::Undrain(id)));
