@@ -196,6 +196,9 @@ impl Explainer<'_> {
             why.headline = format!("{}, starting with {first}", why.headline);
         }
         why.headline += &reservations(worker);
+        if now == 0 && fits.iter().any(|job| worker.has_fragmented_gpus(&required(*job))) {
+            why.headline += super::FRAGMENTED_GPUS;
+        }
         why
     }
 

@@ -26,6 +26,9 @@ use core::fmt::Display;
 use forge_event::*;
 use message::describe;
 
+/// Appended to a headline where the totals suggest that a shard should fit.
+const FRAGMENTED_GPUS: &str = ". The free shares are on different GPUs, and cannot be combined";
+
 /// Maximum number of agents listed in an explanation.
 const AGENTS_MAX: usize = 20;
 /// Maximum number of dependencies named in an explanation.

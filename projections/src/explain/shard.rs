@@ -206,6 +206,16 @@ impl Explainer<'_> {
         let is_waiting_for_room = funnel.stop == Some(Reason::NoFreeSlot);
         let mut why =
             Why::new(code, since, if is_waiting_for_room { headline + &needs(&demand, unit) } else { headline });
+        if is_waiting_for_room && demand.required.gpu.is_some() {
+            let workers = self.scheduler.workers();
+            if self
+                .agents
+                .connected()
+                .any(|agent| workers[agent].has_fragmented_gpus(&demand) && workers.meets(agent, &demand))
+            {
+                why.headline += super::FRAGMENTED_GPUS;
+            }
+        }
         why.suggestions = self.suggestions(&job.submitted.requirements, &demand, &funnel);
         why.suggestions.extend(obstacle.into_iter().flat_map(|obstacle| obstacle.remedies));
         let project = job.project();

@@ -111,6 +111,12 @@ impl Worker {
         Resources { gpu_permille, ..self.capacity.minus(self.reserved) }
     }
 
+    /// Returns whether enough of the agent's GPUs is free in total, but in parts that one shard cannot combine.
+    pub(crate) fn has_fragmented_gpus(&self, demand: &Demand) -> bool {
+        let needed = demand.resources().gpu_permille;
+        self.free().gpu_permille < needed && needed <= self.capacity.minus(self.reserved).gpu_permille
+    }
+
     /// Returns whether the agent has room for a shard that is already running there, on these GPUs.
     pub(crate) fn can_take_back(&self, demand: &Demand, gpus: GpuSet) -> bool {
         let needed = self.reservation_for(demand);

@@ -217,6 +217,8 @@ fn two_half_free_gpus_are_not_a_free_one_and_later_shares_wait_their_turn() {
     fixture.deliver(0, halves[0]);
     let waiting = ["1", "0.5"].map(|gpu| fixture.submit(needing_gpus(fixture.project, gpu)));
     assert_eq!(waiting.map(|job| fixture.gpus_of(job).len()), [0, 0]);
+    let why = Explainer(&fixture.hub.leader).job(waiting[0], false).unwrap();
+    assert!(why.headline.contains("The free shares are on different GPUs"), "{}", why.headline);
     fixture.deliver(0, halves[2]);
     assert_eq!(waiting.map(|job| fixture.gpus_of(job)), [[1], [0]]);
 }
