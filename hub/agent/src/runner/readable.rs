@@ -162,13 +162,17 @@ pub fn python_user_base() -> Option<PathBuf> {
 
 /// Returns the installations that a program on the agent's `PATH` links to, as those of pipx and Homebrew do.
 pub fn for_program(program: PathBuf) -> Vec<PathBuf> {
-    let follow = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
-    let targets = std::iter::successors(Some(program), follow).skip(1).take(LINKS_MAX);
     let needed = |target: PathBuf| match target.parent().filter(|bin| bin.ends_with("bin")) {
         Some(bin) => installation(bin),
         None => vec![target],
     };
-    targets.flat_map(needed).collect()
+    link_targets(program).flat_map(needed).collect()
+}
+
+/// Returns each target in the chain of links that starts at a program.
+pub(super) fn link_targets(program: PathBuf) -> impl Iterator<Item = PathBuf> {
+    let follow = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
+    std::iter::successors(Some(program), follow).skip(1).take(LINKS_MAX)
 }
 
 /// Returns a directory of programs and what they need of its surroundings. That is rarely the whole parent directory,

@@ -24,6 +24,8 @@ pub fn exposed_software(folder: &Path) -> Option<PathBuf> {
     let programs = PROGRAMS.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let mut bins = Vec::from_iter(listed("PATH").into_iter().flat_map(std::path::absolute));
     bins.extend(programs.iter().filter_map(|program| program.parent().map(Path::to_owned)));
+    let links = linked_programs(&bins);
+    bins.extend(BTreeSet::from_iter(links.iter().flat_map(|link| bins_behind(link))));
     let libraries =
         Vec::from_iter(bins.iter().flat_map(|bin| readable::installation(bin)).filter(|part| !part.ends_with("share")));
     if let Some(around) = libraries.iter().find(|part| part.canonicalize().is_ok_and(|real| folder.starts_with(real))) {
@@ -31,8 +33,24 @@ pub fn exposed_software(folder: &Path) -> Option<PathBuf> {
     }
     let others = listed("LD_LIBRARY_PATH").into_iter().chain(std::env::current_exe()).filter(|path| path.is_absolute());
     let writable = [folder.to_owned()];
-    let mut software = bins.into_iter().chain(libraries).chain(programs).chain(others);
+    let mut software = bins.into_iter().chain(libraries).chain(programs).chain(links).chain(others);
     software.find(|path| path.canonicalize().is_ok_and(|real| real == folder) || can_be_redirected(path, &writable))
+}
+
+/// Returns the links in `bins` that lead to another folder. A broken one counts, because a task could create its target.
+fn linked_programs(bins: &[PathBuf]) -> Vec<PathBuf> {
+    let bins = BTreeSet::from_iter(bins.iter().flat_map(std::fs::canonicalize));
+    let entries = bins.iter().flat_map(std::fs::read_dir).flatten().flatten();
+    let links = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_symlink())).map(|entry| entry.path());
+    links
+        .filter(|link| link.read_link().is_ok_and(|target| target.components().count() > 1) && !link.is_dir())
+        .collect()
+}
+
+/// Returns the `bin` of each installation that a link leads to or through.
+fn bins_behind(link: &Path) -> Vec<PathBuf> {
+    let folders = readable::link_targets(link.into()).filter_map(|target| target.parent().map(Path::to_owned));
+    folders.filter(|folder| folder.ends_with("bin")).collect()
 }
 
 /// Returns whether a path passes through one of the `writable` folders, where a task could put a link to anywhere.
@@ -74,5 +92,20 @@ mod tests {
             assert!(exposed_software(&path(folder)).is_some(), "{folder}");
         }
         assert_eq!(exposed_software(&path("project/results")), None);
+    }
+
+    #[test]
+    fn links_in_a_folder_of_programs_are_followed() {
+        let root = tempfile::tempdir().expect("create a directory");
+        let path = |name: &str| root.path().canonicalize().expect("the directory exists").join(name);
+        for folder in ["home/bin", "tools", "python/bin", "python/lib", "results"] {
+            std::fs::create_dir_all(path(folder)).expect("create a directory");
+        }
+        for (link, target) in [("uv", "tools/uv"), ("python3", "python/bin/python3"), ("shortcut", "results")] {
+            std::os::unix::fs::symlink(path(target), path("home/bin").join(link)).expect("create a link");
+        }
+        protect(&path("home/bin/other"));
+        let exposed = ["tools", "python/lib", "results"].map(|folder| exposed_software(&path(folder)));
+        assert_eq!(exposed, [Some(path("home/bin/uv")), Some(path("python/lib")), None]);
     }
 }
