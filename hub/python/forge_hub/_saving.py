@@ -43,15 +43,19 @@ def save(
 
     Outputs that the user has `declared` in this process replace files. Otherwise a difference is a `ConflictError`.
     """
+    # Someone else may have chosen undeclared outputs, such as `.ssh/authorized_keys`.
+    skips_hidden = not declared and folder.is_dir() and any(folder.iterdir())
     protected: set[str] = set()
     by_path: dict[str, Entry] = {}
     for path, entry in entries:
         if part := _protected_part(folder, path, declared):
-            protected.add(part)
+            protected.add(f"{part}; to save it, name it as an output when you run the job")
+        elif skips_hidden and path.startswith("."):
+            protected.add(f"`{path.partition('/')[0]}` (hidden); to save it, choose an empty folder")
         elif by_path.setdefault(os.path.normcase(path), {**entry, "path": path})["digest"] != entry["digest"]:
             raise ConflictError(f"two different outputs would be saved as `{path}`", "path-collision")
     for part in sorted(protected)[:NAMED_MAX]:
-        warn(f"not saving {part}; to save it, name it as an output when you run the job")
+        warn(f"not saving {part}")
     groups: dict[object, list[Entry]] = {}
     for entry in by_path.values():
         target = _prepare(folder, entry["path"])

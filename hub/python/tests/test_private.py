@@ -127,6 +127,20 @@ def test_saving_stays_out_of_version_control_unless_it_is_named(lab, way):
     assert not list(Path("later").rglob(".[gGh]*"))
 
 
+@pytest.mark.parametrize("way", ["cli", "python"])
+def test_hidden_outputs_of_an_earlier_job_are_saved_only_to_an_empty_folder(lab, way):
+    run(lab, way, "mkdir -p .keys out; touch .keys/mine out/.zarray", outputs=[".keys", "out"])
+    Path("used/notes").mkdir(parents=True)
+    assert "`.keys` (hidden)" in lab.sh("forge job result last --save used 2>&1")
+    lab.sh("forge job result last --save new/cli")
+    with forge_hub.Client() as hub:
+        with pytest.warns(ForgeWarning, match="hidden"):
+            hub.job("last").save("used")
+        hub.job("last").save("new/python")
+    assert list(Path("used").rglob(".*")) == [Path("used/out/.zarray")]
+    assert len(list(Path("new").glob("*/.keys/mine"))) == 2
+
+
 def test_wildcard_of_a_call_reaches_no_hidden_file_even_through_a_link(lab):
     Path(".git/hooks").mkdir(parents=True)
     Path("hooks").symlink_to(".git/hooks")

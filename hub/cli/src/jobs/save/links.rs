@@ -3,7 +3,7 @@
 //! A link must lead to an output. Otherwise a task could pass off one of the user's files as its result, or have it uploaded
 //! with the next job. The file system decides where a link leads, so it does not matter what it passes through.
 
-use super::{Save, check};
+use super::Save;
 use forge_adapters::command::resolve_link;
 use forge_api::task::TaskOutput;
 use forge_api::tree::{FileEntry, FileType};
@@ -26,7 +26,7 @@ impl<'a> Links<'a> {
     /// Creates the folders. This has to come before the files, to tell which folders are new.
     pub fn prepare(save: &'a Save, task: u32, outputs: &'a [TaskOutput]) -> Links<'a> {
         let mut this = Links { save, task, links: Vec::new(), folders: HashSet::new() };
-        let admit = |output: &TaskOutput| check(save.declared.as_deref(), task, output);
+        let admit = |output: &TaskOutput| save.admit(task, output);
         let has_links = outputs.iter().any(|output| output.entry.r#type == FileType::Link);
         let folders = outputs.iter().filter(|output| has_links && admit(output).is_ok()).flat_map(
             |TaskOutput { entry, saved_path }| {
@@ -88,7 +88,7 @@ impl<'a> Links<'a> {
     fn may_be_output(&self, saved_path: &str) -> bool {
         let path = saved_path.strip_prefix(&format!("{}/", self.task)).unwrap_or(saved_path).into();
         let output = TaskOutput { entry: FileEntry { path, ..FileEntry::default() }, saved_path: saved_path.into() };
-        check(self.save.declared.as_deref(), self.task, &output).is_ok()
+        self.save.admit(self.task, &output).is_ok()
     }
 
     fn identity(&self, path: &str) -> Option<(u64, u64)> {

@@ -57,6 +57,8 @@ pub struct Save {
     bucket: Option<(Bucket, tempfile::TempDir)>,
     /// `None` for [`Existing::Keep`].
     declared: Option<Vec<Pattern>>,
+    /// Whether the folder was new or empty, and so is neither a home directory nor a project.
+    was_empty: bool,
     started: SystemTime,
     tally: Mutex<Tally>,
     /// Limits the open files of all tasks together.
@@ -71,14 +73,18 @@ struct Tally {
     replaced: u64,
     skipped: u64,
     has_lost_files: bool,
-    /// The version-control folders that a warning has named.
+    /// The paths that a warning has named.
     protected: HashSet<String>,
 }
 
-/// An output lies in this version-control folder. That is no failure, since a task may well have cloned a repository.
+/// An output lies where a file may run as the user. That is no failure, since a task may well have cloned a repository.
 #[derive(Debug, thiserror::Error)]
-#[error("not saving `{0}` (version control); to save it, name it as an output when you run the job")]
-struct Protected(String);
+enum Protected {
+    #[error("not saving `{0}` (version control); to save it, name it as an output when you run the job")]
+    VersionControl(String),
+    #[error("not saving `{0}` (hidden); to save it, choose an empty folder")]
+    Hidden(String),
+}
 
 impl Save {
     /// Creates the folder, or checks the bucket.
@@ -87,8 +93,10 @@ impl Save {
         if let Some(url) = path.to_str().filter(|path| remote::url::is_url(path)) {
             bucket.insert((Bucket::open(url)?, remote::private_folder()?)).0.check().await?;
         }
-        let folder = Folder::create(bucket.as_ref().map_or(path, |(_, temporary)| temporary.path()));
+        let local_path = bucket.as_ref().map_or(path, |(_, temporary)| temporary.path());
+        let folder = Folder::create(local_path);
         let folder = folder.map_err(|error| Failure::usage(format!("cannot save to {}: {error}", path.display())))?;
+        let was_empty = local_path.read_dir().is_ok_and(|mut entries| entries.next().is_none());
         let declared = match existing {
             Existing::Keep => None,
             Existing::Replace(outputs) => Some(outputs.iter().map(|output| pattern_for_any_task(output)).collect()),
@@ -97,6 +105,7 @@ impl Save {
             folder,
             path: path.into(),
             declared,
+            was_empty,
             bucket,
             started: SystemTime::now(),
             tally: Mutex::default(),
@@ -127,6 +136,17 @@ impl Save {
         saved.unwrap_or_else(|error| self.tally().skip(name, &self.path, &error));
     }
 
+    /// Checks that an output of a task may be saved in this folder.
+    fn admit(&self, task: u32, output: &TaskOutput) -> io::Result<()> {
+        check(self.declared.as_deref(), task, output)?;
+        // Someone else may have chosen the job's outputs, such as `.ssh/authorized_keys`.
+        let outermost = output.saved_path.split('/').next().unwrap_or_default();
+        if self.declared.is_none() && !self.was_empty && outermost.starts_with('.') {
+            return Err(io::Error::other(Protected::Hidden(outermost.into())));
+        }
+        Ok(())
+    }
+
     /// Saves the outputs of some tasks.
     pub async fn add_tasks(&self, session: &Session, job: &str, tasks: &[Task]) -> Result<(), Failure> {
         stream::iter(tasks)
@@ -145,7 +165,7 @@ impl Save {
                 Err(error) => return self.skip_if_lost(error, [format!("task {}", task.task).as_str()].into_iter()),
             }
         }
-        let admit = |output: &TaskOutput| check(self.declared.as_deref(), task.task, output);
+        let admit = |output: &TaskOutput| self.admit(task.task, output);
         let files = Vec::from_iter(outputs.iter().filter(|output| output.entry.r#type == FileType::File));
         let links = Links::prepare(self, task.task, &outputs);
         let own_url = |file: &TaskOutput| format!("{url}/files/{}", forge_client::encode(&file.entry.path));
@@ -304,7 +324,9 @@ impl Save {
 
 impl Tally {
     fn skip(&mut self, name: &str, folder: &Path, error: &io::Error) {
-        if let Some(Protected(path)) = error.get_ref().and_then(|inner| inner.downcast_ref::<Protected>()) {
+        if let Some(Protected::VersionControl(path) | Protected::Hidden(path)) =
+            error.get_ref().and_then(|inner| inner.downcast_ref::<Protected>())
+        {
             if self.protected.len() < REPORTED_MAX as usize && self.protected.insert(path.clone()) {
                 output::warn(&error.to_string());
             }
@@ -387,7 +409,7 @@ fn check_version_control(declared: &[Pattern], path: &str) -> Result<(), Protect
     let spelled_out = |pattern: &Pattern| pattern.as_str().split('/').filter(|name| is_version_control(name)).count();
     let named_count = declared.iter().filter(|pattern| pattern.matches(path)).map(spelled_out).max().unwrap_or(0);
     let unnamed = (0..names.len()).filter(|at| is_version_control(names[*at])).nth(named_count);
-    unnamed.map_or(Ok(()), |at| Err(Protected(names[..=at].join("/"))))
+    unnamed.map_or(Ok(()), |at| Err(Protected::VersionControl(names[..=at].join("/"))))
 }
 
 /// Returns a pattern that matches what an `--output` stands for in any task.
