@@ -55,8 +55,10 @@ fn colleague_joins_with_one_line_and_names_mean_their_own_jobs() {
     anna.run(&["invite", "ben"]).with(2).and_error("--again");
     ben.run(&["invite", "eve"]).with(6);
     assert!(!ben.run(&["context", "show"]).with(0).stdout.contains("fk_"));
-    let table = sh(&ben, "forge run --each n=1 -- true").with(0).stdout;
+    let table = sh(&ben, "forge run --group nightly --each n=1 -- true").with(0).stdout;
     assert!(table.contains("node7"), "{table}");
+    sh(&anna, "forge jobs --group nightly").with(0).and_error("add --owner NAME");
+    assert_eq!(sh(&anna, "forge jobs --group nightly --owner ben -o id").stdout.lines().count(), 1);
 
     for home in [&anna, &ben] {
         sh(home, "forge run --name sim --open -- true").with(0);

@@ -1,6 +1,7 @@
 //! Filter options shared by `forge job list`, `wait`, `cancel` and `summary`.
 
 use crate::arguments::time::time;
+use crate::session::ids;
 use crate::terminal::fail::Failure;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
@@ -51,6 +52,12 @@ impl Filters {
     pub fn is_search(&self) -> bool {
         [&self.name, &self.group, &self.command, &self.file, &self.search].into_iter().any(Option::is_some)
             || !self.labels.is_empty()
+    }
+
+    /// Returns the name of the group, if it is looked for only among the caller's own.
+    pub fn own_group_name(&self) -> Option<&str> {
+        let names_owner = self.owner.as_ref().is_some_and(|owner| owner != "*");
+        self.group.as_deref().filter(|group| !names_owner && !ids::is_group(group))
     }
 
     /// Selects these comma-separated states, unless others were given.

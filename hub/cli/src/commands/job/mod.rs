@@ -335,6 +335,9 @@ async fn list(session: &Session, List { filters, limit, all, expand }: List) -> 
     let url = filters.apply(if collapses { "/v1/jobs?collapse=true" } else { "/v1/jobs" })?;
     let page = session.client.list::<Job>(&url, limit).await?;
     job_output::print_list(session, &page);
+    if let Some(name) = filters.own_group_name().filter(|_| page.data.is_empty()) {
+        output::warn(&format!("`{name}` means your own group; for a colleague's, add --owner NAME or use its ID"));
+    }
     if let Some((group, _)) = page.data.iter().find_map(|job| job.collapsed()) {
         output::hint(session.global.output, &format!("list a group's jobs with `forge jobs --group {}`", group.id));
     }
