@@ -3,7 +3,7 @@
 use super::assign::{assign, place, startable_count};
 use super::revoke;
 use crate::rules::decide::Decider;
-use crate::rules::outages;
+use crate::rules::{metering, outages};
 use forge_event::{AgentId, AttemptLimit, LeaseId, RevokeReason, Role, Runs};
 
 /// One batch considers this many unstarted attempts of the oldest jobs, and as many others.
@@ -27,6 +27,9 @@ pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
         if is_ready && startable_count(d.world, job) > 0 {
             let attempt = d.world.scheduler.history(job, shard).last_attempt + 1;
             assign(d, job, target, Runs::one(shard), attempt, Role::Work);
+        } else {
+            // If that was the job's last lease, no later batch would notice that it has run out of credits.
+            metering::settle(d);
         }
     }
 }
@@ -45,7 +48,7 @@ fn better_agent(d: &Decider<'_>, lease: LeaseId, holder: AgentId) -> Option<Agen
         || history.setbacks.is_suspect()
         // A disconnected agent may have started the task without being able to report that.
         || d.world.agents[holder].session.is_none()
- || outages::may_have_held_up(d, grant)
+        || outages::may_have_held_up(d, grant)
     {
         return None;
     }
