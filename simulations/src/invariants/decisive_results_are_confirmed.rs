@@ -17,8 +17,9 @@ pub struct DecisiveResultsAreConfirmed {
 #[derive(Default)]
 struct Decisive {
     stage: u16,
-    author: Option<AgentId>,
-    results: BTreeMap<AgentId, Digest>,
+    author: Option<(AgentId, AttemptNumber)>,
+    /// The first result of each attempt. Any later one is rejected.
+    results: BTreeMap<(AgentId, AttemptNumber), Digest>,
 }
 
 impl Invariant for DecisiveResultsAreConfirmed {
@@ -63,13 +64,15 @@ impl DecisiveResultsAreConfirmed {
             (Event::ResultReceived(e), Some(shards)) => {
                 let digests = e.results.iter().flat_map(|run| std::iter::repeat_n(run.digest, run.count as usize));
                 for (shard, digest) in e.shards.iter().zip(digests) {
-                    shards.entry(shard).and_modify(|shard| _ = shard.results.insert(e.agent, digest));
+                    shards
+                        .entry(shard)
+                        .and_modify(|shard| _ = shard.results.entry((e.agent, e.attempt)).or_insert(digest));
                 }
             }
             (Event::ResultAccepted(e), Some(shards)) if e.class == Class::Structural => {
-                e.shards
-                    .iter()
-                    .for_each(|shard| _ = shards.entry(shard).and_modify(|shard| shard.author = Some(e.agent)));
+                e.shards.iter().for_each(|shard| {
+                    _ = shards.entry(shard).and_modify(|shard| shard.author = Some((e.agent, e.attempt)))
+                });
             }
             (Event::JobReduced(e), Some(_)) => return self.check(e.job),
             _ => {}
@@ -80,10 +83,12 @@ impl DecisiveResultsAreConfirmed {
     fn check(&self, job: JobId) -> Result<(), String> {
         let has_anchor = self.anchors.values().any(|joined| joined.0 < job.0);
         self.jobs[&job].iter().filter(|_| has_anchor).try_for_each(|(shard, Decisive { author, results, .. })| {
-            let Some(author) = author.filter(|author| self.providers[author].is_some()) else { return Ok(()) };
-            let is_confirmed = results
-                .iter()
-                .any(|(agent, digest)| *digest == results[&author] && self.providers[agent] != self.providers[&author]);
+            let Some(attempt @ (author, _)) = author.filter(|(author, _)| self.providers[author].is_some()) else {
+                return Ok(());
+            };
+            let is_confirmed = results.iter().any(|((agent, _), digest)| {
+                *digest == results[&attempt] && self.providers[agent] != self.providers[&author]
+            });
             ensure(is_confirmed, || format!("{job} moved on from shard {shard} on the word of {author}"))
         })
     }
