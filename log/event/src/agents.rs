@@ -82,6 +82,8 @@ pub struct Capabilities {
     pub commands: CommandConsent,
     /// How much longer the agent will run, counted from the start of its session, if it has a time limit.
     pub time_left: Option<crate::DurationMs>,
+    /// Whether the agent's identity ends with its process, so that it cannot return after a restart.
+    pub is_ephemeral: bool,
 }
 
 /// Whose own programs an agent's owner lets it run, and on what terms. The default is nobody's.

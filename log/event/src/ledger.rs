@@ -121,6 +121,8 @@ named! {
         Verified = "verified",
         /// The holdback period elapsed without a dispute.
         Expired = "expired",
+        /// The agent is being forgotten, so no verdict against it can follow.
+        Forgotten = "forgotten",
     }
 }
 

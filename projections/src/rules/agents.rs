@@ -10,7 +10,9 @@ use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::*;
 
-/// How long an agent that enrolled with a reusable token may stay offline. Its holdback expires within that time.
+/// How long an ephemeral agent may stay offline.
+const EPHEMERAL_ABSENCE_MAX: DurationMs = DurationMs(600_000);
+/// How long an agent that enrolled with a reusable token may stay offline.
 const FLEET_ABSENCE_MAX: DurationMs = DurationMs(3 * 86_400_000);
 /// The same for any other agent, and for one that is drained, quarantined or removed.
 const ABSENCE_MAX: DurationMs = DurationMs(30 * 86_400_000);
@@ -64,8 +66,13 @@ pub(super) fn restart_absence(world: &mut World, id: AgentId) {
     let agent = &world.agents[id];
     // Losing the last anchor would silently lower the standard of proof, so only an operator ends an anchor.
     let kept = (agent.session.is_none() && !world.agents.is_anchor(id)).then(|| {
-        let is_routine = agent.is_fleet && agent.drain.is_none() && !world.verification.trust()[id].is_suspect();
-        let until = world.cluster.deadline(world.at.after(if is_routine { FLEET_ABSENCE_MAX } else { ABSENCE_MAX }));
+        let is_routine = agent.drain.is_none() && !world.verification.trust()[id].is_suspect();
+        let absence_max = match is_routine {
+            true if agent.capabilities.is_ephemeral => EPHEMERAL_ABSENCE_MAX,
+            true if agent.is_fleet => FLEET_ABSENCE_MAX,
+            _ => ABSENCE_MAX,
+        };
+        let until = world.cluster.deadline(world.at.after(absence_max));
         world.scheduler.open_job_known_to(id).map_or(Kept::Until(until), Kept::ForJob)
     });
     world.agents.absences_mut().set(id, kept);
@@ -104,20 +111,20 @@ pub(super) fn forget_expired(d: &mut Decider<'_>) {
         // Its work is long overdue, and remains only if earlier steps have a backlog.
         let has_work = has_work(world, agent);
         let provider = world.agents[agent].provider;
-        let held = world.ledger.holdback().releasable(agent, 0, world.elapsed());
+        let held = world.ledger.holdback().releasable(agent, 0, Elapsed(u64::MAX));
         if has_work || d.is_full() {
             break;
         }
-        // Quarantine has frozen these earnings, but no verdict can take them any more.
+        // These earnings are recent or frozen, but the agent's jobs have ended, so no verdict can take them.
         if let Some(amount) = held {
-            d.emit(CreditPosted { agent, provider, amount, reason: PostReason::Expired });
+            d.emit(CreditPosted { agent, provider, amount, reason: PostReason::Forgotten });
         }
         d.emit(AgentForgotten { agent });
     }
 }
 
 pub(super) fn forgotten(world: &mut World, id: AgentId) {
-    assert!(world.ledger.holdback().held(id).is_empty(), "holdback must expire before its agent is forgotten");
+    assert!(world.ledger.holdback().held(id).is_empty(), "holdback must be released before its agent is forgotten");
     world.batch.because(world.agents[id].lost.map_or(EventIndex(id.0), |lost| lost.index));
     world.agents.forget(id);
     world.scheduler.forget_agent(id);

@@ -37,7 +37,8 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
         | Event::CreditRefunded(CreditRefunded { job, amount, .. }) => unspend(world, *job, *amount),
         Event::CreditPosted(e) => {
             let confirmations = world.verification.trust()[e.agent].independent_count;
-            world.batch.because(world.ledger.release_holdback(e.agent, confirmations, now.elapsed));
+            let expired_by = if e.reason == PostReason::Forgotten { Elapsed(u64::MAX) } else { now.elapsed };
+            world.batch.because(world.ledger.release_holdback(e.agent, confirmations, expired_by));
             world.batch.because(world.batch.trust_cause.filter(|_| e.reason == PostReason::Verified));
         }
         Event::CreditForfeited(e) => {

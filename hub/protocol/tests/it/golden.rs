@@ -31,6 +31,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
             volumes: vec![("ocean".into(), "grids".into())],
         },
         time_left: None,
+        is_ephemeral: true,
     };
     let hello = Hello {
         protocol: PROTOCOL_VERSION,

@@ -158,6 +158,7 @@ pub fn events() -> Vec<Event> {
                     volumes: vec![("ocean".into(), "grids".into())],
                 },
                 time_left: None,
+                is_ephemeral: true,
             },
             held: Vec::new(),
         }

@@ -279,6 +279,7 @@ impl Runner {
             software: command.list("software"),
             kinds: command.list("kinds"),
             time_left: command.options.get("stays").map(|time| DurationMs(milliseconds(time))),
+            is_ephemeral: command.has("ephemeral"),
             commands: CommandConsent {
                 projects: command.list("commands").into_iter().map(id_or_name).collect(),
                 network: command.has("network"),
