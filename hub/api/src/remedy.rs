@@ -343,6 +343,8 @@ impl From<Remedy> for Suggestion {
                 Suggestion { command, ..row!("connect an agent that matches {filter}") }
             }
             InviteAgent => row!("enrol an agent", "forge invite --agent (or forge agents invite)"),
+            LengthenAgents => row!("start an agent or a pool with a longer time limit"),
+            SaveCheckpoints => row!("split the task, or run it as a command that saves checkpoints"),
             ReleaseAgent => row!("have an operator release an agent", "forge agents release AGENT"),
             Undrain(id) => row!("lift the drain", "forge agents undrain {id}"),
             AllowCommands(project) => {

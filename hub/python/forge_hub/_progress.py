@@ -17,7 +17,15 @@ REFRESH_SECONDS = 0.2
 #: The length of a long poll when there is no bar to refresh.
 POLL_SECONDS = 10.0
 #: Reasons for waiting that do not go away unless somebody acts.
-_STUCK = ("waiting-for-credits", "no-agents", "no-matching-agent", "all-agents-lost", "all-agents-draining", "paused")
+_STUCK = (
+    "waiting-for-credits",
+    "no-agents",
+    "no-matching-agent",
+    "all-agents-lost",
+    "all-agents-draining",
+    "outlasts-agents",
+    "paused",
+)
 
 _log = logging.getLogger("forge_hub")
 

@@ -42,4 +42,8 @@ pub enum Remedy {
     ProvideSecret(String),
     ProvideVolume(String),
     AllowProvider(String, Option<String>),
+    /// Start an agent or a pool with a longer time limit.
+    LengthenAgents,
+    /// Let the program save its state when it is interrupted.
+    SaveCheckpoints,
 }

@@ -78,6 +78,8 @@ named! {
         AllAgentsLost = "all-agents-lost",
         /// All agents that meet the requirements are draining.
         AllAgentsDraining = "all-agents-draining",
+        /// The task has outlasted an agent's time limit without a checkpoint, and no agent stays long enough for it.
+        OutlastsAgents = "outlasts-agents",
         /// All agents that meet the requirements are busy.
         NoFreeSlot = "no-free-slot",
         /// The project has reached its quota of running shards.

@@ -6,6 +6,7 @@
 mod agent;
 mod funnel;
 mod job;
+mod machines;
 mod outage;
 pub mod reuse;
 mod shard;

@@ -139,6 +139,9 @@ impl Explainer<'_> {
         if job.concurrency_room() == Some(0) {
             return Why::new(Reason::ConcurrencyLimit, job.updated, "The job has reached its `max_concurrency`");
         }
+        if let Some(why) = self.why_outlasting(job, work, id.shard) {
+            return why;
+        }
         let retry = work.wait(id.shard);
         let since = retry.map(|wait| wait.origin).or(work.untouched().run_of(id.shard).map(|run| run.origin));
         let done = self.aggregation.partial_shards().cells_done(id.job, id.shard);

@@ -28,7 +28,7 @@ struct Supply {
 }
 
 /// Every reason that [`WaitingReasons::of`] can return.
-pub const JOB_WAITING_REASONS: [Reason; 19] = [
+pub const JOB_WAITING_REASONS: [Reason; 20] = [
     Reason::WaitingForStorage,
     Reason::WaitingForAgents,
     Reason::Planning,
@@ -40,6 +40,7 @@ pub const JOB_WAITING_REASONS: [Reason; 19] = [
     Reason::NoMatchingAgent,
     Reason::AllAgentsLost,
     Reason::AllAgentsDraining,
+    Reason::OutlastsAgents,
     Reason::NoFreeSlot,
     Reason::ProjectLimit,
     Reason::ConcurrencyLimit,
@@ -98,6 +99,9 @@ impl WaitingReasons<'_> {
 
         let supply =
             *self.supplies.entry(required.clone()).or_insert_with(|| Supply::of(&world.funnel(required, &[], false)));
+        if let Some(why) = world.why_outlasting(job, work, shard) {
+            return Some(why.code);
+        }
         if supply.stop.is_none() && retry.is_some_and(|wait| wait.ready_at > world.elapsed()) {
             return Some(Reason::BackingOff);
         }

@@ -30,6 +30,8 @@ pub struct History {
     pub(crate) checkpoint: Option<SavedState>,
     /// How much of a task's time limit its checkpoints have used since the program last failed.
     pub(crate) used_time: DurationMs,
+    /// How long a task's next agent has to stay, because the task has outlasted others without saving a checkpoint.
+    pub stay_min: DurationMs,
     has_seen_crash: bool,
     pub setbacks: Setbacks,
 }
@@ -64,6 +66,7 @@ pub(super) static EMPTY: History = History {
     raised: None,
     checkpoint: None,
     used_time: DurationMs(0),
+    stay_min: DurationMs(0),
     has_seen_crash: false,
     setbacks: Setbacks { failed_by: Vec::new(), crashed: Vec::new(), lost: Vec::new(), overruns: 0 },
 };
@@ -134,6 +137,7 @@ impl History {
     /// Adopts the checkpoint of an attempt that has run for `duration`. Returns the checkpoint that is no longer needed.
     pub(crate) fn add_checkpoint(&mut self, saved: SavedState, duration: DurationMs) -> Option<SavedState> {
         self.used_time.0 = self.used_time.0.saturating_add(duration.0);
+        self.stay_min = DurationMs(0);
         if duration >= PROGRESS_MIN {
             self.counts[AttemptLimit::Preemptions as usize] = 0;
         }

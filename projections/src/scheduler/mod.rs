@@ -14,6 +14,7 @@ mod exclusions;
 mod history;
 mod leases;
 mod leasing;
+mod lifetimes;
 mod placement;
 mod queue;
 mod shards;

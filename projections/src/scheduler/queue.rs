@@ -14,7 +14,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::cell::Cell;
 use core::ops::RangeInclusive;
-use forge_event::{JobId, ProjectId, Resources, UserId};
+use forge_event::{DurationMs, JobId, ProjectId, Resources, UserId};
 use serde::{Deserialize, Serialize};
 
 /// The virtual time of one unit of work at weight 1.
@@ -31,6 +31,8 @@ pub(crate) enum Part {
     Retries {
         stage: u16,
         are_suspect: bool,
+        /// See [`History::stay_min`](super::History::stay_min).
+        stay_min: DurationMs,
     },
     #[default]
     Untouched,
@@ -325,7 +327,7 @@ impl Queue {
 
     /// Returns the entries of a list that fit into `room`, from this virtual time and job on.
     fn listed(&self, list: List, (time, job): (u128, JobId), room: &Room) -> impl Iterator<Item = &Key> {
-        let first_part = Part::Retries { stage: 0, are_suspect: false };
+        let first_part = Part::Retries { stage: 0, are_suspect: false, stay_min: DurationMs(0) };
         let keys = (list, time, job, first_part)..=(list, u128::MAX, JobId(0), Part::Untouched);
         self.entries.search(keys, |Smallest(size)| room.fits(*size)).map(|(key, _)| key)
     }

@@ -388,7 +388,11 @@ impl Record {
             ShardState::Queued(wait) => {
                 // The additions to a job with tasks all have the shape of its first stage.
                 let stage = if job.has_tasks() { 0 } else { job.stage_number_of(shard) };
-                let part = Part::Retries { stage, are_suspect: self.history.setbacks.is_suspect() };
+                let part = Part::Retries {
+                    stage,
+                    are_suspect: self.history.setbacks.is_suspect(),
+                    stay_min: self.history.stay_min,
+                };
                 Some(Awaited::Agent(part, wait.ready_at))
             }
             _ => None,

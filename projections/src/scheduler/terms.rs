@@ -241,7 +241,7 @@ impl Scheduler {
 
     /// Ends a session. If the agent `may_return`, it keeps its leases for their grace periods.
     pub(crate) fn disconnect(&mut self, agent: AgentId, may_return: bool, cluster: &Cluster, at: Timestamp) {
-        self.workers.disconnect(agent);
+        self.workers.disconnect(agent, cluster.timeline().now().elapsed);
         self.leases.retime(agent, |grant| match may_return {
             true => grant.start_grace(cluster, at),
             false => grant.deadline = Deadline::default(),

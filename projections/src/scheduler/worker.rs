@@ -51,6 +51,10 @@ pub struct Worker {
     pub failed_count: u64,
     /// When it has said that it will shut down.
     pub leaves_at: Option<Elapsed>,
+    /// The time from the first connection of the agent's process until `leaves_at`.
+    pub(crate) lifetime: Option<DurationMs>,
+    /// When the agent's last session ended.
+    pub(super) disconnected_at: Elapsed,
     pub(super) core_time: CoreTime,
     /// The last event that ended a lease or started a session, which is the cause of the next assignment.
     pub freed_by: EventIndex,

@@ -246,7 +246,7 @@ impl Workers {
     pub(super) fn connect(&mut self, e: &AgentJoined, now: Now) {
         let index = now.index;
         let at = now.clocks();
-        self.disconnect(e.agent);
+        self.disconnect(e.agent, now.elapsed);
         let provider = self[e.agent].provider;
         let class = self.classes.acquire(AgentClass::of(&e.capabilities, provider));
         self.ready_counts.resize(self.classes.len() as usize, 0);
@@ -258,15 +258,20 @@ impl Workers {
             worker.is_draining = false;
             worker.freed_by = index;
             worker.core_time.take(0, worker.capacity.cores, at);
-            worker.leaves_at = e.capabilities.time_left.map(|left| now.elapsed.after(left));
+            worker.set_time_left(e.capabilities.time_left, now.elapsed);
             worker.capacity = e.capabilities.resources(e.slots);
             worker.offers_commands = !e.capabilities.commands.projects.is_empty();
             worker.window = worker.window.max(worker.window_min());
         });
     }
 
-    pub(super) fn disconnect(&mut self, id: AgentId) {
-        self.update(id, |worker| worker.is_connected = false);
+    pub(super) fn disconnect(&mut self, id: AgentId, now: Elapsed) {
+        self.update(id, |worker| {
+            if worker.is_connected {
+                worker.disconnected_at = now;
+            }
+            worker.is_connected = false;
+        });
     }
 
     pub(super) fn forget(&mut self, id: AgentId) {

@@ -51,7 +51,10 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
     let received = set_outcome(world, e.agent, lease(e.shards.0[0].first), count, outcome);
     let end = LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: received };
     match &finished {
-        Some(finished) => metering::bill_results(world, end, &finished.outcomes),
+        Some(finished) => {
+            metering::bill_results(world, end, &finished.outcomes);
+            finished.note_outlasting(world, end);
+        }
         None => payments::bill(world, e),
     }
     blobs::forget_uploads(world, end);

@@ -101,8 +101,7 @@ pub(super) fn place(
     let leavers_max = world.scheduler.search_limit(LEAVERS_SEEN_MAX);
     let has_builds = has_builds(d, id, demand);
     let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent) && has_builds(agent);
-    let stays_for =
-        |agent, time| world.scheduler.workers()[agent].leaves_at.is_none_or(|at| world.elapsed().after(time) <= at);
+    let stays_for = |agent, time| world.scheduler.workers()[agent].stays_for(time, world.elapsed());
     let best_staying = |time| {
         world.scheduler.best_agent((id, job, shard), demand, |agent| {
             is_usable(agent) && (stays_for(agent, time) || passed_over.replace(passed_over.get() + 1) > leavers_max)

@@ -54,8 +54,12 @@ fn better_agent(d: &Decider<'_>, lease: LeaseId, holder: AgentId) -> Option<Agen
     }
     let workers = scheduler.workers();
     let demand = work.demand(job, shard);
-    let is_idle =
-        |agent| agent != holder && workers[agent].is_idle_for(&demand) && !history.setbacks.failed_by.contains(&agent);
+    let is_idle = |agent| {
+        agent != holder
+            && workers[agent].is_idle_for(&demand)
+            && workers[agent].stays_for(history.stay_min, d.world.elapsed())
+            && !history.setbacks.failed_by.contains(&agent)
+    };
     let (target, _) = place(d, (id, shard), &demand, is_idle)?;
     let elapsed_us = grant.age(d.world.elapsed()).0.saturating_mul(1000);
     // An overdue download is assumed to take as long again, so an agent gains little by overstating its bandwidth.

@@ -174,6 +174,12 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
     let mut retries = work.retries(part, from, &lane.room).peekable();
     let Some(&(ready_at, first)) = retries.peek() else { return Offer::Nothing };
     let demand = &*work.demand(job, first);
+    let stay_min = work.history(first).stay_min;
+    let stays = |agent| world.scheduler.workers()[agent].stays_for(stay_min, world.elapsed());
+    // Such retries can wait for days, so they are skipped together.
+    if stay_min.0 > 0 && world.scheduler.workers().closest_to_room(&demand.shape(), 1, &[], 1, stays).is_empty() {
+        return Offer::Nothing;
+    }
     let terms = |shard| {
         let history = work.history(shard);
         let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);
@@ -185,7 +191,8 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
     let alike = core::iter::from_fn(|| retries.next_if(is_alike)).map(|(_, shard)| shard);
 
     let may_retry = may_retry(d, id, first, demand);
-    if let Some((agent, room)) = place(d, (id, first), demand, &may_retry) {
+    let may_retry = |agent| stays(agent) && may_retry(agent);
+    if let Some((agent, room)) = place(d, (id, first), demand, may_retry) {
         let shards = Runs::ascending(alike.take(room.min(count_max) as usize));
         return Offer::Leases { agent, shards, batch_size: 1, attempt: work.history(first).last_attempt + 1 };
     }

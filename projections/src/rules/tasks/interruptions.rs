@@ -3,6 +3,7 @@
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::decide::Decider;
+use crate::rules::scheduling::apply::amend_history;
 use crate::rules::scheduling::assign::{assign, startable_count};
 use crate::scheduler::{Grant, Interrupted, LeaseEnd, SavedState};
 use crate::world::{EndedAttempt, RetiredChange, World};
@@ -48,11 +49,27 @@ pub fn record(
                 result: None,
             },
         );
+        if reason == Revoked {
+            note_if_outlasting(world, agent, lease);
+        }
         if has_consent && matches!(reason, Revoked | Expired | Cancelled | Unfunded) {
             let is_batch = world.scheduler.work(end.job).is_some_and(|work| work.batch_of(lease.shard).count() > 1);
             let attempt = Interrupted { record, assigned, assigned_at, gpus, is_batch };
             world.scheduler.attempts_mut().interrupt(attempt);
         }
+    }
+}
+
+/// Makes a task wait for an agent that stays longer, if its agent's time limit is what has interrupted it. Call it while
+/// the lease is live.
+pub(super) fn note_if_outlasting(world: &mut World, agent: AgentId, lease: LeaseId) {
+    // A prefetched task may not have started.
+    let grant = world.scheduler.leases().find(agent, lease).filter(|grant| grant.reserved != Resources::NONE);
+    let worker = &world.scheduler.workers()[agent];
+    if let Some(needed) = grant.and_then(|grant| worker.stay_needed_after(grant.assigned_at.elapsed, world.elapsed()))
+        && world.scheduler.work(lease.job).is_some_and(|work| !work.is_accepted(lease.shard))
+    {
+        amend_history(world, lease.job, lease.shard, |history| history.stay_min = history.stay_min.max(needed));
     }
 }
 

@@ -57,6 +57,15 @@ impl Finished {
         Some(finished)
     }
 
+    /// Notes which tasks have outlasted their agent. Call it while their leases are live.
+    pub fn note_outlasting(&self, world: &mut World, end: LeaseEnd<'_>) {
+        for (lease, parts) in end.leases().zip(&self.outcomes) {
+            if parts[0].verdict == TaskVerdict::Preempted {
+                interruptions::note_if_outlasting(world, end.agent, lease);
+            }
+        }
+    }
+
     /// Gives each task its row or has it run again. Call it once the leases have ended.
     pub fn record(mut self, world: &mut World, end: LeaseEnd<'_>) {
         // An agent can claim a preemption without running anything, so that is no sign of health.

@@ -1,0 +1,45 @@
+//! Agents with a time limit, and the tasks that outlast them.
+
+use super::Worker;
+use forge_event::{DurationMs, Elapsed};
+
+/// The hub's idea of when an agent leaves can be this much later than the agent's own.
+const LATENESS_MAX: DurationMs = DurationMs(1_000);
+/// An attempt that had this much of an agent's lifetime has had all of it.
+const WHOLE_PERCENT: u64 = 95;
+/// An agent is longer-lived than another if it has this much of its lifetime.
+const LONGER_PERCENT: u64 = 125;
+
+impl Worker {
+    /// Returns whether the agent takes work for at least `time` from `now` on.
+    pub fn stays_for(&self, time: DurationMs, now: Elapsed) -> bool {
+        self.leaves_at.is_none_or(|at| time <= at.since(now))
+    }
+
+    pub(super) fn set_time_left(&mut self, time_left: Option<DurationMs>, now: Elapsed) {
+        // An agent that reconnects reports only the rest of its lifetime.
+        let earlier = self.lifetime.filter(|_| self.leaves_at > Some(now) || time_left == Some(DurationMs(0)));
+        self.lifetime = time_left.map(|left| left.max(earlier.unwrap_or_default()));
+        self.leaves_at = time_left.map(|left| now.after(left));
+    }
+
+    /// Returns how long the next agent has to stay, if this one's time limit has cut off an attempt that began at `start`.
+    ///
+    /// The time doubles until the task has had a whole lifetime. From then on, only a longer-lived agent will do.
+    pub(crate) fn stay_needed_after(&self, start: Elapsed, now: Elapsed) -> Option<DurationMs> {
+        let last_seen = if self.is_connected { now } else { self.disconnected_at };
+        let had_ms = self.leaves_at.filter(|at| *at <= last_seen.after(LATENESS_MAX))?.since(start).0;
+        let lifetime = self.lifetime?;
+        let share_ms = |percent| round_down(lifetime.0.saturating_mul(percent) / 100);
+        Some(DurationMs(match had_ms < share_ms(WHOLE_PERCENT) {
+            true => round_down(had_ms.saturating_mul(2)).min(share_ms(WHOLE_PERCENT)),
+            false => share_ms(LONGER_PERCENT),
+        }))
+    }
+}
+
+/// Rounds down to five significant bits, so that similar retries share an entry of the queue.
+fn round_down(ms: u64) -> u64 {
+    let dropped = ms.checked_ilog2().unwrap_or(0).saturating_sub(4);
+    ms >> dropped << dropped
+}
