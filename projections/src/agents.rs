@@ -1,4 +1,4 @@
-//! Providers, their agents, enrolment and sessions.
+//! Providers, their agents and pools, enrolment and sessions.
 //!
 //! How busy and how fast an agent is belongs to the [`scheduler`](crate::scheduler), and how far it is trusted to
 //! [`verification`](crate::verification).
@@ -6,6 +6,7 @@
 mod absences;
 mod enrolments;
 mod losses;
+mod pools;
 
 pub(crate) use absences::Kept;
 pub use enrolments::{Enrolment, EnrolmentState, Enrolments};
@@ -23,8 +24,10 @@ use forge_event::limits::{NAME_BYTES_MAX, SLOTS_MAX, WORDS_MAX};
 use forge_event::*;
 use serde::{Deserialize, Serialize};
 
-pub use forge_contract::states::AgentState;
+pub use forge_contract::states::{AgentState, PoolState};
 pub use losses::Losses;
+pub(crate) use pools::Sample;
+pub use pools::{Machine, Pool, Pools};
 
 /// A reusable token enrols no more agents while its provider has this many, so that a leaked one cannot fill the memory.
 pub const PROVIDER_AGENTS_MAX: u32 = 100_000;
@@ -104,6 +107,7 @@ pub struct Agents {
     agent_counts: CowMap<ProviderId, u32>,
     absences: Absences,
     losses: Losses,
+    pools: Pools,
     agents: CowMap<AgentId, Arc<Agent>>,
     by_key: CowMap<[u8; 32], AgentId>,
     sessions: CowMap<(NodeId, AgentId), ()>,
@@ -111,7 +115,7 @@ pub struct Agents {
     anchors: CowMap<AgentId, ()>,
 }
 
-impl_root!(Agents { providers, enrolments, agent_counts, absences, losses, agents, by_key, sessions, anchors });
+impl_root!(Agents { providers, enrolments, agent_counts, absences, losses, pools, agents, by_key, sessions, anchors });
 
 impl Index<AgentId> for Agents {
     type Output = Agent;
@@ -178,6 +182,14 @@ impl Agents {
 
     pub fn enrolments(&self) -> &Enrolments {
         &self.enrolments
+    }
+
+    pub fn pools(&self) -> &Pools {
+        &self.pools
+    }
+
+    pub(crate) fn pools_mut(&mut self) -> &mut Pools {
+        &mut self.pools
     }
 
     pub fn connected_count(&self) -> u64 {
@@ -250,6 +262,7 @@ impl Agents {
                 ensure(is_current, || Rejection::internal("the new key must be signed with the current one"))?;
                 self.require_unused_key(&e.public_key)
             }
+            Event::PoolPolled(e) => self.require_provider(e.provider).and_then(|()| self.pools.admit(e)),
             Event::AgentJoined(e) => self.admit_session(e),
             Event::AgentDraining(e) => self.require_session(e.agent, e.epoch),
             Event::AgentDrained(e) => {
@@ -276,14 +289,8 @@ impl Agents {
         })?;
         ensure(e.held.len() <= limits::LISTED_ATTEMPTS_MAX, || Rejection::internal("too many held leases"))?;
         let Capabilities { host, cpu_class, gpu, region, software, kinds, commands, .. } = &e.capabilities;
-        let lists = [software, kinds, &commands.projects];
-        let names = [host, cpu_class, region].into_iter().chain(gpu).chain(lists.into_iter().flatten());
-        let names =
-            names.chain(commands.secrets.iter().chain(&commands.volumes).flat_map(|(project, name)| [project, name]));
-        let is_valid = !cpu_class.is_empty()
-            && commands.secrets.len().max(commands.volumes.len()) <= WORDS_MAX
-            && lists.iter().all(|list| list.len() <= WORDS_MAX && list.is_sorted_by(|a, b| a < b))
-            && names.map(String::len).max() <= Some(NAME_BYTES_MAX);
+        let names = [host, cpu_class, region].into_iter().chain(gpu);
+        let is_valid = !cpu_class.is_empty() && are_bounded(names, software, kinds, commands);
         ensure(is_valid, || {
             let detail = "expected a CPU class, and at most 64 sorted software names, kinds, projects, secrets and volumes of up to 255 bytes each";
             Rejection::out_of_range("/capabilities", detail)
@@ -303,7 +310,9 @@ impl Agents {
                 let id = AgentId::from_event(index);
                 let AgentEnrolled { provider, anchor, public_key, enrolment } = e.clone();
                 let is_fleet = self.enrolments.record_use(enrolment, at);
-                let agent = Agent { provider, anchor, public_key, enrolment, is_fleet, ..Agent::default() };
+                let mut agent = Agent { provider, anchor, public_key, enrolment, is_fleet, ..Agent::default() };
+                // A pool's agent may die before its first session.
+                agent.capabilities.is_ephemeral = self.pools.record_enrolment(enrolment, id);
                 self.agents.insert(id, Arc::new(agent));
                 self.by_key.insert(public_key, id);
                 *self.agent_counts.get_or_default(provider) += 1;
@@ -338,6 +347,31 @@ impl Agents {
         }
     }
 
+    /// Adds a machine and its token.
+    pub(crate) fn add_machine(&mut self, e: &MachineRequested, now: Now) {
+        let pool = &self.pools[e.pool];
+        let token = EnrolmentCreated {
+            provider: pool.provider,
+            anchor: false,
+            name: Some(pool.name.clone()),
+            expires_at: None,
+            uses_max: Some(1),
+            token_digest: e.token_digest,
+        };
+        self.enrolments.create(now.index, &token);
+        self.pools.add_machine(e.pool, now);
+    }
+
+    /// Removes a machine and its token. `failure` is the engine's message about it.
+    pub(crate) fn end_machine(&mut self, e: &MachineEnded, failure: Option<String>, now: Now) {
+        self.pools.end_machine(e, failure, now);
+        self.enrolments.forget(e.machine);
+    }
+
+    pub(crate) fn forget_pool(&mut self, id: EventIndex) {
+        self.pools.forget(id).into_iter().for_each(|machine| self.enrolments.forget(machine));
+    }
+
     pub(crate) fn drain(&mut self, e: &AgentDrained, is_by_provider: bool, Now { index, at, lease, .. }: Now) {
         self.set_drain(e.agent, Some(Drain { index, at, since: lease, reason: e.reason.clone(), is_by_provider }));
     }
@@ -367,7 +401,8 @@ impl Agents {
         agent.drain = drain;
     }
 
-    fn end_loss(&mut self, id: AgentId) {
+    /// Stops waiting for a disconnected agent to return.
+    pub(crate) fn end_loss(&mut self, id: AgentId) {
         if let Some(lost) = self[id].lost {
             self.losses.remove(id, lost.index);
         }
@@ -382,4 +417,18 @@ impl Agents {
     fn agent_mut(&mut self, id: AgentId) -> &mut Agent {
         Arc::make_mut(self.agents.get_mut(&id).expect("events refer only to enrolled agents"))
     }
+}
+
+/// Returns whether the names and lists that describe a machine are within their limits, and the lists are sorted.
+fn are_bounded<'a>(
+    names: impl Iterator<Item = &'a String>,
+    software: &'a [String],
+    kinds: &'a [String],
+    commands: &'a CommandConsent,
+) -> bool {
+    let lists = [software, kinds, &commands.projects[..]];
+    let pairs = commands.secrets.iter().chain(&commands.volumes).flat_map(|(project, name)| [project, name]);
+    commands.secrets.len().max(commands.volumes.len()) <= WORDS_MAX
+        && lists.iter().all(|list| list.len() <= WORDS_MAX && list.is_sorted_by(|a, b| a < b))
+        && names.chain(lists.into_iter().flatten()).chain(pairs).all(|name| name.len() <= NAME_BYTES_MAX)
 }

@@ -140,6 +140,16 @@ fn details(data: EventData) -> Option<String> {
         ProviderCreated { name, .. } => format!("Provider “{name}” created"),
         EnrolmentCreated { provider, .. } => format!("Enrolment token created for provider {provider}"),
 
+        PoolPolled { name, error: Some(error), .. } | PoolPolled { name, failure: Some(error), .. } => {
+            format!("Pool {name} reported an error: {error}")
+        }
+        PoolPolled { name, .. } => format!("Pool {name} reported its machines"),
+        PoolDeferred { pool, is_deferring: true } => format!("Pool {pool} waits for the machines of other pools"),
+        PoolDeferred { pool, .. } => format!("Pool {pool} no longer waits for other pools"),
+        PoolLost { pool } => format!("Pool {pool} has stopped polling"),
+        PoolForgotten { pool } => format!("Pool {pool} is no longer listed"),
+        MachineRequested { pool, .. } => format!("Machine requested from pool {pool}"),
+        MachineEnded { pool, machine, reason } => format!("Machine {machine} of pool {pool} ended: {reason}"),
         EnrolmentRevoked { enrolment } => format!("Enrolment token {enrolment} revoked"),
         EnrolmentForgotten { enrolment } => format!("Enrolment token {enrolment} is no longer listed"),
         ProviderSuspended { .. } => "Suspended: too many of its agents were proven wrong".into(),

@@ -343,6 +343,7 @@ impl From<Remedy> for Suggestion {
                 Suggestion { command, ..row!("connect an agent that matches {filter}") }
             }
             InviteAgent => row!("enrol an agent", "forge invite --agent (or forge agents invite)"),
+            AdaptPool => row!("ask for less, or run a pool whose machines meet the requirements"),
             LengthenAgents => row!("start an agent or a pool with a longer time limit"),
             SaveCheckpoints => row!("split the task, or run it as a command that saves checkpoints"),
             ReleaseAgent => row!("have an operator release an agent", "forge agents release AGENT"),

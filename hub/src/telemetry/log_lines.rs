@@ -115,6 +115,7 @@ fn log_agent_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         Event::EnrolmentCreated(e) if e.uses_max != Some(1) => {
             line!(info, index, "reusable enrolment token created", provider = %e.provider, name = e.name, key);
         }
+        Event::PoolLost(e) => line!(warn, index, "pool has stopped polling", pool = %e.pool),
         Event::EnrolmentRevoked(e) => line!(info, index, "enrolment token revoked", token = %e.enrolment, key),
         Event::AgentDrained(e) => line!(info, index, "agent drained", agent = %e.agent, reason = e.reason, key),
         Event::AgentUndrained(e) => line!(info, index, "agent drain lifted", agent = %e.agent, key),

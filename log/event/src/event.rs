@@ -189,6 +189,12 @@ events! {
     UserChanged Fact(ManageUsers) "user.changed",
     UserRemoved Fact(ManageUsers) "user.removed",
     InvitationAccepted Fact(AcceptInvitation) "invitation.accepted",
+    PoolPolled Fact(ManageAgents) "pool.polled" boxed,
+    PoolDeferred Decision "pool.deferred",
+    PoolLost Decision "pool.lost",
+    PoolForgotten Decision "pool.forgotten",
+    MachineRequested Decision "machine.requested",
+    MachineEnded Decision "machine.ended",
 }
 
 impl Event {

@@ -29,6 +29,7 @@ crate::named! {
         Moves = "moves",
         Dependencies = "dependencies",
         Retirement = "retirement",
+        Pools = "pools",
         /// Finding the time of the next decision. Suspending any other step suspends this one too.
         Timers = "timers",
     }

@@ -46,4 +46,6 @@ pub enum Remedy {
     LengthenAgents,
     /// Let the program save its state when it is interrupted.
     SaveCheckpoints,
+    /// Run a pool whose machines meet the job's requirements.
+    AdaptPool,
 }

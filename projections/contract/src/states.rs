@@ -58,6 +58,19 @@ named! {
 }
 
 named! {
+    /// Whether a pool starts machines.
+    pub enum PoolState {
+        Active = "active",
+        /// The engine has reported an error, or the last start has failed. The pool keeps trying.
+        Failing = "failing",
+        /// The pool's loop has not polled for five minutes.
+        Offline = "offline",
+        /// The pool's loop was stopped.
+        Stopped = "stopped",
+    }
+}
+
+named! {
     /// Why a job, shard or agent is in its current state. The names are part of the REST API.
     pub enum Reason {
         /// The job's next stage has not been split into shards yet.

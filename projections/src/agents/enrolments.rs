@@ -171,10 +171,13 @@ impl Enrolments {
     }
 
     pub(super) fn forget(&mut self, id: EventIndex) {
-        let enrolment = self.enrolments.remove(&id).expect("only known tokens are forgotten");
+        // A machine can outlive its token.
+        let Some(enrolment) = self.enrolments.remove(&id) else { return };
         *self.counts.get_or_default(enrolment.provider) -= 1;
         self.by_token.remove(&enrolment.token_digest);
-        self.by_end.remove(&(enrolment.ends_at.expect("only tokens that have ended are forgotten"), id));
+        if let Some(end) = enrolment.ends_at {
+            self.by_end.remove(&(end, id));
+        }
     }
 
     /// Records that a token stops working at `at`, unless it does so earlier.

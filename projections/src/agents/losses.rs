@@ -52,6 +52,11 @@ impl Losses {
         self.pause.map(|pause| pause.started.index)
     }
 
+    /// Returns for how long leases have been paused, or 0 if they are not.
+    pub(crate) fn paused_for(&self, now: Elapsed) -> DurationMs {
+        self.pause.map(|pause| now.since(pause.started.elapsed)).unwrap_or_default()
+    }
+
     /// Returns the latest event that lost one of the agents.
     pub(crate) fn latest(&self) -> Option<EventIndex> {
         self.recent.last().map(|((index, _), _)| *index)

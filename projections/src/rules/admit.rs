@@ -49,6 +49,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::ProviderCreated(_)
         | Event::EnrolmentCreated(_)
         | Event::EnrolmentRevoked(_)
+        | Event::PoolPolled(_)
         | Event::AgentEnrolled(_)
         | Event::AgentDraining(_)
         | Event::AgentDrained(_)

@@ -1,7 +1,7 @@
 //! Routes each event to the subsystems that it concerns.
 
 use super::verification::{recall, spot_checks, trust};
-use super::{agents, jobs, metering, payments, results, scheduling, tasks};
+use super::{agents, jobs, metering, payments, pools, results, scheduling, tasks};
 use crate::adapter::Adapters;
 use crate::world::{World, job_of};
 use forge_event::*;
@@ -79,6 +79,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.agents.apply(event, now);
             world.scheduler.connect(e, &world.cluster, now);
             agents::availability_changed(world, e.agent);
+            pools::agent_joined(world, e);
             trust::joined(world, e.agent);
             scheduling::crashes::reported(world, e);
             world.scheduler.withdraw_unconsented(e.agent, &world.jobs, now.index);
@@ -97,6 +98,13 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentForgotten(e) => agents::forgotten(world, e.agent),
         Event::AgentLost(e) => agents::disconnect(world, e.agent, e.reason != LostReason::Left),
         Event::AgentsObserved(e) => e.agents.iter().for_each(|seen| world.scheduler.workers_mut().observe(seen)),
+
+        Event::PoolPolled(e) => pools::polled(world, e),
+        Event::PoolDeferred(PoolDeferred { pool, .. })
+        | Event::PoolLost(PoolLost { pool })
+        | Event::PoolForgotten(PoolForgotten { pool })
+        | Event::MachineRequested(MachineRequested { pool, .. })
+        | Event::MachineEnded(MachineEnded { pool, .. }) => pools::apply(world, *pool, event),
 
         Event::JobSubmitted(e) => jobs::apply::submitted(world, by, e, adapters),
         Event::JobChanged(e) => jobs::apply::changed(world, e),

@@ -155,6 +155,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     // A job's last untouched shard may have gone to an agent that is known to be slow.
     d.step(Step::Speculation, scheduling::stragglers::assign_speculative);
     d.step(Step::Moves, scheduling::moves::move_unstarted_tasks);
+    d.step(Step::Pools, super::pools::decide);
     payments::forfeit_holdback(d);
 
     // The steps above may have chosen more results for checking. Those checks are assigned in the next batch.
@@ -201,6 +202,7 @@ pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
         scheduler.exclusions().next_readmission().map(|(until, ..)| until),
         world.verification.spot_checks().next_ready(world.elapsed()),
         world.ledger.holdback().next_expiry(),
+        world.agents.pools().next_expiry().map(|(at, _)| at),
     ];
     let dates = [
         jobs.next_deadline(cluster.timeline()).map(|(deadline, _)| deadline),

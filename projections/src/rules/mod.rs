@@ -22,6 +22,7 @@ mod metering;
 mod outages;
 mod payments;
 mod permissions;
+mod pools;
 mod provider_keys;
 mod results;
 mod scheduling;

@@ -38,6 +38,7 @@ pub(super) fn authorise(provider: ProviderId, event: &Event, agents: &Agents) ->
                 Rejection::invalid_transition("change the drain", "an operator set it; ask the operator to lift it")
             })
         }
+        Event::PoolPolled(e) => own_provider(e.provider),
         Event::PayoutRequested(e) => own_provider(e.provider),
         _ => Err(for_operators()),
     }

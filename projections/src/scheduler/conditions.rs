@@ -1,6 +1,6 @@
 //! A demand as a list of single conditions, for telling users which one the agents fail.
 
-use super::{Refusal, Workers};
+use super::{AgentClass, Refusal, Workers};
 use crate::demand::{Demand, size};
 use alloc::format;
 use alloc::string::String;
@@ -80,6 +80,25 @@ impl Workers {
             conditions.push(Condition { name: "health (not excluded for failing this job's tasks)".into(), test });
         }
         conditions
+    }
+
+    /// Names the first condition of a demand that a new agent of a provider would fail.
+    pub(crate) fn would_fail(
+        &self,
+        provider: ProviderId,
+        offer: &Capabilities,
+        slots: u32,
+        demand: &Demand,
+    ) -> Option<String> {
+        let refusal = self.class_refusal(&AgentClass::of(offer, provider), demand);
+        let fails = |condition: &Condition| match &condition.test {
+            Test::Meets(part) => !self.would_meet(provider, offer, slots, part),
+            Test::Lacks(lacked) => refusal == Some(*lacked),
+        };
+        // The kind is among the conditions only if some agent restricts it.
+        let kind = demand.kind.as_ref().filter(|kind| !offer.kinds.is_empty() && !offer.kinds.contains(kind));
+        let failed = self.conditions_of(demand).into_iter().find(fails);
+        failed.map(|condition| condition.name).or(kind.map(|kind| format!("kind={kind}")))
     }
 
     /// Returns how many of the `conditions` of a demand an agent passes before the first that it fails.

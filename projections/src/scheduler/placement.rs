@@ -152,7 +152,7 @@ impl Scheduler {
     }
 
     /// Returns how long one of an agent's slots is expected to take for work that the cost model puts at `cost_ns`.
-    pub(super) fn expected_ns(&self, job: &Job, agent: AgentId, cost_ns: u64) -> u64 {
+    pub(crate) fn expected_ns(&self, job: &Job, agent: AgentId, cost_ns: u64) -> u64 {
         self.timing.get(&self.profile_key(job, agent)).map_or(cost_ns, |profile| profile.estimate_ns(cost_ns))
     }
 

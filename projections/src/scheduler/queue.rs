@@ -332,6 +332,18 @@ impl Queue {
         self.entries.search(keys, |Smallest(size)| room.fits(*size)).map(|(key, _)| key)
     }
 
+    /// Returns the entries of a shape that fit into `room` and may start, in no particular order.
+    pub fn startable(&self, shape: Shape, room: &Room) -> impl Iterator<Item = (JobId, Part)> {
+        let lists = self.projects.members(shape, ()).flat_map(move |(_, project)| {
+            let owners = self.owners.members(shape, project);
+            owners.flat_map(move |(_, owner)| Progress::ALL.map(|progress| List { shape, project, owner, progress }))
+        });
+        lists
+            .filter(move |list| list.progress == Progress::Retrying || !self.is_throttled(list.project))
+            .flat_map(move |list| self.listed(list, Default::default(), room))
+            .map(|(_, _, job, part)| (*job, *part))
+    }
+
     /// Returns the job of each of a project's entries with one shape.
     pub fn jobs(&self, shape: Shape, project: ProjectId) -> impl Iterator<Item = JobId> {
         self.owners.members(shape, project).flat_map(move |(_, owner)| self.jobs_of_owner(shape, project, owner))

@@ -89,6 +89,11 @@ impl Worker {
         self.prefetch_room(self.free().cores).min(self.lease_room(self.takes_tasks()))
     }
 
+    /// Returns whether the agent has ever had a lease.
+    pub fn has_had_work(&self) -> bool {
+        self.jobs.is_some()
+    }
+
     pub(super) fn takes_tasks(&self) -> bool {
         self.offers_commands && !self.is_suspect
     }

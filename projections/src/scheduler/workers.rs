@@ -98,6 +98,14 @@ impl Workers {
             && self.refusal(id, demand).is_none()
     }
 
+    /// Returns whether [`Workers::meets`] would hold for a new agent of a provider.
+    pub(crate) fn would_meet(&self, provider: ProviderId, offer: &Capabilities, slots: u32, demand: &Demand) -> bool {
+        let class = AgentClass::of(offer, provider);
+        offer.resources(slots).covers(demand.resources())
+            && class.meets(demand)
+            && self.class_refusal(&class, demand).is_none()
+    }
+
     /// Returns whether [`Workers::meets`] holds for any agent.
     pub fn any_meets(&self, demand: &Demand) -> bool {
         let is_up_to_the_class = demand.resources() == Resources::one_core(0) && demand.consent.is_none();

@@ -6,6 +6,7 @@ use crate::random::Random;
 use crate::verification::Candidate;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::*;
@@ -100,6 +101,8 @@ pub(crate) struct BatchContext {
 
     /// The tasks that agents have kept working on while they were away.
     pub returned: Vec<(AgentId, LeaseId)>,
+    /// The last poll of each pool that has polled in this batch.
+    pub polls: BTreeMap<EventIndex, Arc<PoolPolled>>,
     pub planned: Vec<JobId>,
     pub reduced: Vec<JobId>,
     /// Admitted jobs with tasks whose escrow may have to be adjusted.

@@ -1,6 +1,7 @@
 //! The whole state: the subsystems side by side.
 
 mod batch;
+mod pools;
 mod queries;
 mod retired;
 

@@ -98,6 +98,10 @@ impl World {
             Event::KeyRevoked(e) => return self.tenants.key(e.key)?.provider,
             Event::EnrolmentCreated(e) => return Some(e.provider),
             Event::EnrolmentRevoked(e) => return Some(self.agents.enrolments().get(e.enrolment)?.provider),
+            Event::PoolPolled(e) => return Some(e.provider),
+            Event::PoolLost(PoolLost { pool })
+            | Event::MachineRequested(MachineRequested { pool, .. })
+            | Event::MachineEnded(MachineEnded { pool, .. }) => return Some(self.agents.pools().get(*pool)?.provider),
             Event::ProviderSuspended(e) => return Some(e.provider),
             Event::CreditPosted(e) => return Some(e.provider),
             Event::AgentEnrolled(e) => return Some(e.provider),
@@ -133,8 +137,12 @@ impl World {
     /// Returns whether an agent's owner and a project have both agreed that the agent runs the project's tasks.
     pub fn is_agent_of(&self, id: AgentId, project: ProjectId) -> bool {
         let agent = &self.agents[id];
-        self.tenants.project(project).is_some_and(|known| agent.capabilities.commands.allows(project, &known.name))
-            && self.scheduler.workers().allowed_providers(project).any(|provider| provider == agent.provider)
+        self.have_agreed(agent.provider, &agent.capabilities.commands, project)
+    }
+
+    pub(super) fn have_agreed(&self, provider: ProviderId, given: &CommandConsent, project: ProjectId) -> bool {
+        self.tenants.project(project).is_some_and(|known| given.allows(project, &known.name))
+            && self.scheduler.workers().allowed_providers(project).any(|allowed| allowed == provider)
     }
 
     /// Returns the core time of a job's running tasks so far, which the ledger records only once they end.

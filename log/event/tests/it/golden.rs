@@ -121,6 +121,7 @@ fn readme_lists_the_values_of_every_enum() {
     let defined = [
         line("Scope", Scope::ALL, Scope::name),
         line("LostReason", LostReason::ALL, LostReason::name),
+        line("MachineEnd", MachineEnd::ALL, MachineEnd::name),
         line("Assurance", Assurance::ALL, Assurance::name),
         line("JobLimit", JobLimit::ALL, JobLimit::name),
         line("Role", Role::ALL, Role::name),

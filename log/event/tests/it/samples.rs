@@ -417,6 +417,21 @@ pub fn events() -> Vec<Event> {
         CreditRefunded { job, project: ProjectId(3), amount: Credits(750_000) }.into(),
         ShardSkipped { job, shards: Runs::span(3, 5) }.into(),
         ResultsDoubted { job, shards: Runs::span(3, 5) }.into(),
+        PoolPolled {
+            provider: ProviderId(12),
+            name: "short".into(),
+            spec: PoolSpec { engine: "slurm".into(), machines_max: 20, cpus: Some(16), ..PoolSpec::default() },
+            listed: Some(vec![EventIndex(41)]),
+            note: Some("Priority".into()),
+            token_digests: vec![Digest([4; 32])],
+            ..PoolPolled::default()
+        }
+        .into(),
+        PoolDeferred { pool: EventIndex(40), is_deferring: true }.into(),
+        PoolLost { pool: EventIndex(40) }.into(),
+        PoolForgotten { pool: EventIndex(40) }.into(),
+        MachineRequested { pool: EventIndex(40), token_digest: Digest([4; 32]) }.into(),
+        MachineEnded { pool: EventIndex(40), machine: EventIndex(41), reason: MachineEnd::Withdrawn }.into(),
     ];
     events.sort_by_key(|event| Event::TYPES.iter().position(|(name, _)| *name == event.name()));
     events

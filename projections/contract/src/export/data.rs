@@ -177,6 +177,16 @@ event_data! { |e, cx|
             e.agents.iter().map(|seen| (seen.agent.to_string(), seen.link, seen.load_permille)).collect(),
     }
 
+    PoolPolled "pool.polled" {
+        provider: String, name: String, spec: PoolSpec, listed: Option<Vec<EventIndex>>, failed: Vec<EventIndex>,
+        failure: Option<String>, note: Option<String>, error: Option<String>, token_digests: Vec<Digest>,
+    }
+    PoolDeferred "pool.deferred" { pool: EventIndex, is_deferring: bool }
+    PoolLost "pool.lost" { pool: EventIndex }
+    PoolForgotten "pool.forgotten" { pool: EventIndex }
+    MachineRequested "machine.requested" { pool: EventIndex, token_digest: Digest }
+    MachineEnded "machine.ended" { pool: EventIndex, machine: EventIndex, reason: MachineEnd }
+
     JobSubmitted "job.submitted" {
         kind: String, name: Option<String>,
         group: Option<String> = e.group.as_ref().map(|group| group.name.clone()),
@@ -423,7 +433,7 @@ macro_rules! export {
 export!(string AgentId JobId KeyId UserId NodeId ProjectId ProviderId TransferId EffectId Timestamp Credits);
 export!(unchanged bool u8 u16 u32 u64 String Digest EventIndex Run Runs Rate Addresses Capabilities Checks);
 export!(unchanged Scope UserRole Role Class Purpose TrustLevel TrustReason ResultRejection PostReason);
-export!(unchanged LostReason RequeueReason RevokeReason AbandonReason);
+export!(unchanged LostReason RequeueReason RevokeReason AbandonReason PoolSpec MachineEnd);
 
 impl Export<String> for [u8; 32] {
     fn export(&self) -> String {

@@ -14,6 +14,7 @@ use forge_event::{Failure, *};
 
 /// Maximum number of providers that a message lists.
 const PROVIDERS_LISTED_MAX: usize = 5;
+const POOLS_LISTED_MAX: usize = 5;
 const VOLUMES_LISTED_MAX: usize = 16;
 /// Maximum number of software versions or GPU models that a message lists.
 const ALTERNATIVES_LISTED_MAX: usize = 8;
@@ -160,23 +161,44 @@ fn unmet(world: &World, condition: &Condition, closest: &[AgentId], agent: &str,
     }
 }
 
-/// Rejects a job that no known agent could run, unless it may wait.
+/// Returns whether a known agent, or a machine that a pool can start, could run a shard.
+fn could_run(world: &World, demand: &Demand) -> bool {
+    world.scheduler.workers().any_meets(demand) || world.pools_for(demand).next().is_some()
+}
+
+/// Says what keeps the pools that run a project's tasks from running these, if the project has any.
+fn obstacle_of_pools(world: &World, demand: &Demand) -> Option<String> {
+    let project = demand.consent.as_ref()?.project;
+    let pools = world.agents.pools().iter().filter(|(_, pool)| pool.is_live() && world.is_pool_of(pool, project));
+    let clauses = pools.take(POOLS_LISTED_MAX).filter_map(|(_, pool)| {
+        let condition = world.pool_excluded_by(pool, demand, DurationMs(0))?;
+        Some(format!("pool `{}` does not meet the condition `{condition}`", pool.name))
+    });
+    clauses.reduce(|all, clause| all + "; " + &clause)
+}
+
+/// Rejects a job that no known agent or pool could run, unless it may wait.
 ///
 /// A cluster that knows of no agent's capabilities accepts any job that needs no consent.
 pub fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) -> Admitted {
     let workers = world.scheduler.workers();
-    if may_wait || (demand.consent.is_none() && !workers.any_has_connected()) || workers.any_meets(demand) {
+    if may_wait || (demand.consent.is_none() && !workers.any_has_connected()) || could_run(world, demand) {
         return Ok(());
     }
     let known = world.agents.iter().map(|(id, _)| id).filter(|id| workers.class_of(*id).is_some());
-    Obstacle::find(world, demand, known)
-        .map_or(Ok(()), |Obstacle { detail, remedies, .. }| Err(Rejection::Unschedulable { detail, remedies }))
+    let Some(Obstacle { detail, remedies, .. }) = Obstacle::find(world, demand, known) else { return Ok(()) };
+    Err(match obstacle_of_pools(world, demand) {
+        None => Rejection::Unschedulable { detail, remedies },
+        Some(of_pools) if workers.any_has_connected() => {
+            Rejection::Unschedulable { detail: format!("{detail}; {of_pools}"), remedies }
+        }
+        Some(detail) => Rejection::Unschedulable { detail, remedies: vec![Remedy::AdaptPool] },
+    })
 }
 
 /// Finds a task whose row asks for more than any known agent has, and that would hold up all later ones.
 pub fn too_large_task(world: &World, job: &Job, stage: &Stage) -> Option<Failure> {
     let mut largest = stage.needs.columns().map(|column| stage.shards.first + column.largest_task());
-    let task = largest
-        .find(|task| !job.submitted.allow_wait && !world.scheduler.workers().any_meets(&stage.demand_of(*task)))?;
+    let task = largest.find(|task| !job.submitted.allow_wait && !could_run(world, &stage.demand_of(*task)))?;
     Some(Failure::TaskTooLarge(task, stage.demand_of(task).resources()))
 }

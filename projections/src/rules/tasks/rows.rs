@@ -121,7 +121,10 @@ impl Finished {
             before.saturating_mul(2).min(world.jobs[lease.job].tasks()?.policy.max_memory_bytes?);
         let raised = demand.resources();
         // An agent that is offline may never return. The task would wait for ever, and no row would say why.
-        (raised.memory_bytes > before && candidates_for(world, demand).next().is_some()).then_some(raised)
+        let has_pool = world
+            .pools_for(&demand)
+            .any(|pool| pool.is_live() && (pool.spec.mem_bytes.is_some() || !pool.samples.is_empty()));
+        (raised.memory_bytes > before && (has_pool || candidates_for(world, demand).next().is_some())).then_some(raised)
     }
 
     /// Records the attempt at the tasks of an outcome, starting with that of `first`, and has them requeued.

@@ -1,0 +1,107 @@
+//! Pool events: the machines that an engine, such as Slurm, starts when there is work.
+//!
+//! A pool is identified by its first `pool.polled` event, and a machine by its `machine.requested` event.
+
+use crate::{CommandConsent, Digest, DurationMs, EventIndex, ProviderId, named};
+use alloc::string::String;
+use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
+
+/// A pool's settings. What they leave open about its machines is learnt from its agents.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct PoolSpec {
+    /// Who runs the pool's loop, and where.
+    pub runner: String,
+    pub engine: String,
+    /// Changes whenever a setting does that the hub does not know, such as the partition.
+    pub fingerprint: String,
+    /// The limit on pending and running machines together. It is 0 once the pool has been stopped.
+    pub machines_max: u32,
+    pub cpus: Option<u32>,
+    pub mem_bytes: Option<u64>,
+    /// A pool that declares GPUs starts machines only for work that needs some.
+    pub gpu: Option<String>,
+    pub region: Option<String>,
+    pub kinds: Vec<String>,
+    pub commands: CommandConsent,
+    pub time_limit: Option<DurationMs>,
+    /// How long the pool's agents wait for work before they leave.
+    pub idle_timeout: DurationMs,
+}
+
+/// A pool's loop has reported, and something has changed or is about to.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct PoolPolled {
+    pub provider: ProviderId,
+    pub name: String,
+    pub spec: PoolSpec,
+    /// The machines that the engine has, in ascending order, or `None` if it could not list them.
+    pub listed: Option<Vec<EventIndex>>,
+    /// The listed machines that have failed, in ascending order.
+    pub failed: Vec<EventIndex>,
+    /// The engine's message about the newest failed machine.
+    pub failure: Option<String>,
+    /// The engine's reason why the oldest pending machine has not started.
+    pub note: Option<String>,
+    /// An error of the engine that concerns no single machine.
+    pub error: Option<String>,
+    /// The digests of new enrolment tokens, one for each machine that may be requested.
+    pub token_digests: Vec<Digest>,
+}
+
+impl PoolPolled {
+    /// The highest limit on a pool's machines.
+    pub const MACHINES_MAX: u32 = 10_000;
+    /// Maximum number of machines that one poll starts.
+    pub const STARTS_MAX: u32 = 64;
+    /// Maximum size of each of the engine's messages.
+    pub const TEXT_BYTES_MAX: usize = 1000;
+}
+
+/// A pool has begun or ceased to leave work to the pending machines of other pools.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct PoolDeferred {
+    pub pool: EventIndex,
+    pub is_deferring: bool,
+}
+
+/// A pool's loop has stopped polling.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct PoolLost {
+    pub pool: EventIndex,
+}
+
+/// A pool that has long been silent leaves the state, with the tokens of its machines.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct PoolForgotten {
+    pub pool: EventIndex,
+}
+
+/// A pool is to start a machine. The event also creates the single-use token of the machine's agent.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct MachineRequested {
+    pub pool: EventIndex,
+    pub token_digest: Digest,
+}
+
+named! {
+    /// Why a pool no longer has a machine.
+    pub enum MachineEnd {
+        /// The machine has gone after its agent had work.
+        Exited = "exited",
+        /// The machine has gone, and its agent never had work.
+        Unused = "unused",
+        /// The machine has gone, and its agent never connected.
+        Failed = "failed",
+        /// The machine is still pending, but no longer needed.
+        Withdrawn = "withdrawn",
+    }
+}
+
+/// A machine and its token leave the state.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct MachineEnded {
+    pub pool: EventIndex,
+    pub machine: EventIndex,
+    pub reason: MachineEnd,
+}

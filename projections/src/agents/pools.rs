@@ -1,0 +1,374 @@
+//! Pools and their machines. The rules in `rules/pools` decide when machines start and end.
+
+use crate::cluster::Now;
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use crate::rejection::{Admitted, Rejection, check_name, ensure};
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::ops::Index;
+use forge_contract::states::PoolState;
+use forge_event::*;
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of one provider's pools.
+const PROVIDER_POOLS_MAX: usize = 64;
+/// Maximum number of different machines that a pool remembers.
+const SAMPLES_MAX: usize = 8;
+/// A poll that changes nothing is recorded if the last record is this old.
+const HEARTBEAT: DurationMs = DurationMs(120_000);
+/// A pool is offline this long after its last recorded poll.
+const SILENCE_MAX: DurationMs = DurationMs(300_000);
+/// A pool is forgotten this long after its last recorded poll.
+const ABSENCE_MAX: DurationMs = DurationMs(86_400_000);
+/// The wait after a setback doubles from the first value to the second.
+const BACKOFF_MS: (u64, u64) = (5_000, 300_000);
+
+/// What one of a pool's agents has offered. The pool's next machines are expected to offer the same.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub(crate) struct Sample {
+    pub slots: u32,
+    /// The agent's capabilities, with its whole lifetime as `time_left`.
+    pub capabilities: Capabilities,
+    /// Whether the sample is only a guess from the pool's settings.
+    pub is_assumed: bool,
+}
+
+impl Sample {
+    pub fn capacity(&self) -> Resources {
+        self.capabilities.resources(self.slots)
+    }
+
+    pub fn stays_for(&self, time: DurationMs) -> bool {
+        self.capabilities.time_left.is_none_or(|lifetime| time <= lifetime)
+    }
+
+    /// Returns what tells two kinds of machine apart.
+    fn key(&self) -> impl PartialEq {
+        let Capabilities { cpu_class, gpu, mem_bytes, software, commands, .. } = &self.capabilities;
+        (self.slots, mem_bytes >> 30, cpu_class, gpu, software, commands)
+    }
+}
+
+/// Why a machine was of no use.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub(crate) enum Trouble {
+    /// The engine has reported this error.
+    Engine(String),
+    NeverConnected,
+    NoGpu,
+    NoCommands,
+    NoWork,
+}
+
+/// The reason why a pool is backing off. It lasts until a later machine does better.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub(crate) struct Setback {
+    trouble: Trouble,
+    /// Machines that were requested before this event neither lengthen nor end the backoff.
+    since: EventIndex,
+    backoff: DurationMs,
+    retry_at: Elapsed,
+}
+
+/// A source of machines.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Pool {
+    pub provider: ProviderId,
+    pub name: String,
+    pub spec: PoolSpec,
+    /// The poll that last changed `spec`.
+    pub(crate) declared: EventIndex,
+    /// The last recorded poll.
+    pub polled: EventIndex,
+    polled_at: Elapsed,
+    is_offline: bool,
+    /// The number of machines whose agents have not enrolled.
+    pub pending_count: u32,
+    /// The engine's reason why a machine is still pending.
+    pub note: Option<String>,
+    error: Option<String>,
+    /// The different machines that the current `spec` has led to, newest first.
+    pub(crate) samples: Vec<Sample>,
+    setback: Option<Setback>,
+    /// Since when the pool would have started more machines, if other pools had none pending.
+    pub(crate) deferring_since: Option<Elapsed>,
+}
+
+impl Pool {
+    pub fn state(&self) -> PoolState {
+        if self.spec.machines_max == 0 {
+            PoolState::Stopped
+        } else if self.is_offline {
+            PoolState::Offline
+        } else if self.error().is_some() {
+            PoolState::Failing
+        } else {
+            PoolState::Active
+        }
+    }
+
+    /// Returns whether the pool's loop is running.
+    pub fn is_live(&self) -> bool {
+        matches!(self.state(), PoolState::Active | PoolState::Failing)
+    }
+
+    /// Returns what has gone wrong, in the engine's own words if it had any.
+    pub fn error(&self) -> Option<&str> {
+        self.error.as_deref().or_else(|| match &self.setback.as_ref()?.trouble {
+            Trouble::Engine(text) => Some(text.as_str()),
+            Trouble::NeverConnected => Some("a machine ended before its agent connected; see the agent's log"),
+            Trouble::NoGpu => Some("an agent connected without a usable GPU; see its log"),
+            Trouble::NoCommands => Some("an agent connected, but cannot run commands; see its log"),
+            Trouble::NoWork => None,
+        })
+    }
+
+    /// Returns the end of the backoff, if the pool is in one.
+    pub fn retry_at(&self, now: Elapsed) -> Option<Elapsed> {
+        self.setback.as_ref().map(|setback| setback.retry_at).filter(|at| now < *at)
+    }
+
+    /// Returns the event since which the pool has to show that it works, unless a machine has connected since.
+    pub(crate) fn unproven_since(&self) -> Option<EventIndex> {
+        let failure = self.setback.as_ref().filter(|setback| setback.trouble != Trouble::NoWork);
+        failure.map(|setback| setback.since).or(self.samples.is_empty().then_some(self.declared))
+    }
+
+    /// Returns whether the log already says, and has said recently, what a poll says about the pool itself.
+    pub(crate) fn is_up_to_date(&self, e: &PoolPolled, now: Elapsed) -> bool {
+        self.spec == e.spec && self.note == e.note && self.error == e.error && now < self.polled_at.after(HEARTBEAT)
+    }
+
+    /// Returns when the pool goes offline or is forgotten, unless it polls.
+    fn expiry(&self) -> Elapsed {
+        self.polled_at.after(if self.is_live() { SILENCE_MAX } else { ABSENCE_MAX })
+    }
+
+    fn set_back(&mut self, machine: EventIndex, trouble: Trouble, now: Now) {
+        match &mut self.setback {
+            _ if machine < self.declared => {}
+            Some(known) if machine < known.since => {
+                if known.trouble == Trouble::NoWork || matches!(trouble, Trouble::Engine(_)) {
+                    known.trouble = trouble;
+                }
+            }
+            earlier => {
+                let doubled_ms = earlier.as_ref().map_or(0, |earlier| earlier.backoff.0 * 2);
+                let backoff = DurationMs(doubled_ms.clamp(BACKOFF_MS.0, BACKOFF_MS.1));
+                *earlier = Some(Setback { trouble, since: now.index, backoff, retry_at: now.elapsed.after(backoff) });
+            }
+        }
+    }
+
+    fn learn(&mut self, machine: EventIndex, sample: Sample, now: Now) {
+        // One broken machine must not convince the hub that the pool is of no use.
+        if self.spec.gpu.is_some() && sample.capabilities.gpu.is_none() {
+            self.set_back(machine, Trouble::NoGpu, now);
+        } else if !self.spec.commands.projects.is_empty() && sample.capabilities.commands.projects.is_empty() {
+            self.set_back(machine, Trouble::NoCommands, now);
+        } else if machine > self.declared {
+            self.setback.take_if(|setback| machine > setback.since && setback.trouble != Trouble::NoWork);
+            self.samples.retain(|known| known.key() != sample.key());
+            self.samples.insert(0, sample);
+            self.samples.truncate(SAMPLES_MAX);
+        }
+    }
+}
+
+/// A machine that a pool was told to start.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct Machine {
+    pub(crate) requested_at: Elapsed,
+    /// The agent that has enrolled with the machine's token. It may have been forgotten since.
+    pub agent: Option<AgentId>,
+}
+
+/// All pools. A machine has the same ID as its enrolment token.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Pools {
+    pools: CowMap<EventIndex, Arc<Pool>>,
+    by_name: CowMap<(ProviderId, String), EventIndex>,
+    by_expiry: CowMap<(Elapsed, EventIndex), ()>,
+    /// The machines of each pool.
+    machines: CowMap<(EventIndex, EventIndex), Machine>,
+    /// The pool of each machine.
+    owners: CowMap<EventIndex, EventIndex>,
+}
+
+impl_root!(Pools { pools, by_name, by_expiry, machines, owners });
+
+impl Index<EventIndex> for Pools {
+    type Output = Pool;
+
+    fn index(&self, id: EventIndex) -> &Pool {
+        self.get(id).expect("events refer only to known pools")
+    }
+}
+
+impl Pools {
+    pub fn get(&self, id: EventIndex) -> Option<&Pool> {
+        self.pools.get(&id).map(|pool| &**pool)
+    }
+
+    /// Returns all pools, oldest first.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (EventIndex, &Pool)> {
+        self.pools.iter().map(|(id, pool)| (*id, &**pool))
+    }
+
+    pub fn named(&self, provider: ProviderId, name: &str) -> Option<EventIndex> {
+        self.by_name.get(&(provider, name.into())).copied()
+    }
+
+    /// Returns a pool's machines, oldest first.
+    pub fn machines(&self, pool: EventIndex) -> impl Iterator<Item = (EventIndex, Machine)> {
+        self.machines.of(pool).map(|(id, machine)| (*id, *machine))
+    }
+
+    pub fn machine(&self, pool: EventIndex, id: EventIndex) -> Option<Machine> {
+        self.machines.get(&(pool, id)).copied()
+    }
+
+    /// Returns the next pool to go offline or to be forgotten, and when.
+    pub(crate) fn next_expiry(&self) -> Option<(Elapsed, EventIndex)> {
+        self.by_expiry.first_key().copied()
+    }
+
+    pub(super) fn admit(&self, e: &PoolPolled) -> Admitted {
+        check_bounds(e)?;
+        let Some(pool) = self.named(e.provider, &e.name).map(|id| &self[id]) else {
+            return ensure(self.by_name.of(e.provider).count() < PROVIDER_POOLS_MAX, || Rejection::QuotaExceeded {
+                detail: format!(
+                    "provider {} already has {PROVIDER_POOLS_MAX} pools, each of which counts until a day after it \
+                     stops; reuse a name",
+                    e.provider
+                ),
+            });
+        };
+        ensure(!pool.is_live() || pool.spec.runner == e.spec.runner, || {
+            let reason = format!(
+                "{} is running it; choose another name, or stop that one (a killed pool counts for five minutes)",
+                pool.spec.runner
+            );
+            Rejection::invalid_transition(&format!("run pool `{}`", e.name), reason)
+        })
+    }
+
+    /// Creates or updates a pool, and returns its ID.
+    pub(crate) fn record_poll(&mut self, e: &PoolPolled, now: Now) -> EventIndex {
+        let id = *self.by_name.get_or_insert_with((e.provider, e.name.clone()), || now.index);
+        self.pools.get_or_default(id);
+        self.update(id, |pool| {
+            if pool.spec != e.spec {
+                *pool = Pool {
+                    provider: e.provider,
+                    name: e.name.clone(),
+                    spec: e.spec.clone(),
+                    declared: now.index,
+                    pending_count: pool.pending_count,
+                    ..Pool::default()
+                };
+            }
+            pool.polled = now.index;
+            pool.polled_at = now.elapsed;
+            pool.is_offline = false;
+            pool.note = e.note.clone();
+            pool.error = e.error.clone();
+        });
+        id
+    }
+
+    pub(crate) fn set_deferring(&mut self, id: EventIndex, since: Option<Elapsed>) {
+        self.update(id, |pool| pool.deferring_since = since);
+    }
+
+    pub(crate) fn set_offline(&mut self, id: EventIndex) {
+        self.update(id, |pool| pool.is_offline = true);
+    }
+
+    /// Removes a pool, and returns its machines.
+    pub(super) fn forget(&mut self, id: EventIndex) -> Vec<EventIndex> {
+        let pool = self.pools.remove(&id).expect("only known pools are forgotten");
+        self.by_name.remove(&(pool.provider, pool.name.clone()));
+        self.by_expiry.remove(&(pool.expiry(), id));
+        let machines = Vec::from_iter(self.machines.take_of(id).into_iter().map(|(machine, _)| machine));
+        for machine in &machines {
+            self.owners.remove(machine);
+        }
+        machines
+    }
+
+    pub(super) fn add_machine(&mut self, pool: EventIndex, now: Now) {
+        self.machines.insert((pool, now.index), Machine { requested_at: now.elapsed, agent: None });
+        self.owners.insert(now.index, pool);
+        self.update(pool, |pool| pool.pending_count += 1);
+    }
+
+    /// Notes that an agent has enrolled, and returns whether its token is a machine's.
+    pub(super) fn record_enrolment(&mut self, token: EventIndex, agent: AgentId) -> bool {
+        let Some(&pool) = self.owners.get(&token) else { return false };
+        self.machines.get_mut(&(pool, token)).expect("the index lists only known machines").agent = Some(agent);
+        self.update(pool, |pool| pool.pending_count -= 1);
+        true
+    }
+
+    /// Learns from an agent that has connected, if its token is a machine's.
+    pub(crate) fn record_session(
+        &mut self,
+        token: EventIndex,
+        e: &AgentJoined,
+        lifetime: Option<DurationMs>,
+        now: Now,
+    ) {
+        if let Some(&pool) = self.owners.get(&token) {
+            let capabilities = Capabilities { time_left: lifetime, ..e.capabilities.clone() };
+            self.update(pool, |pool| {
+                pool.learn(token, Sample { slots: e.slots, capabilities, is_assumed: false }, now)
+            });
+        }
+    }
+
+    /// Removes a machine. `failure` is the engine's message about it.
+    pub(super) fn end_machine(&mut self, e: &MachineEnded, failure: Option<String>, now: Now) {
+        let machine = self.machines.remove(&(e.pool, e.machine)).expect("only known machines end");
+        self.owners.remove(&e.machine);
+        self.update(e.pool, |pool| {
+            pool.pending_count -= u32::from(machine.agent.is_none());
+            match e.reason {
+                MachineEnd::Failed => {
+                    pool.set_back(e.machine, failure.map_or(Trouble::NeverConnected, Trouble::Engine), now)
+                }
+                MachineEnd::Unused => pool.set_back(e.machine, failure.map_or(Trouble::NoWork, Trouble::Engine), now),
+                MachineEnd::Exited => drop(pool.setback.take_if(|setback| e.machine > setback.since)),
+                MachineEnd::Withdrawn => {}
+            }
+        });
+    }
+
+    /// Changes a pool, and keeps its timer in step.
+    fn update(&mut self, id: EventIndex, change: impl FnOnce(&mut Pool)) {
+        let pool = Arc::make_mut(self.pools.get_mut(&id).expect("events refer only to known pools"));
+        self.by_expiry.remove(&(pool.expiry(), id));
+        change(pool);
+        self.by_expiry.insert((pool.expiry(), id), ());
+    }
+}
+
+fn check_bounds(e: &PoolPolled) -> Admitted {
+    let PoolSpec { runner, engine, fingerprint, gpu, region, kinds, commands, .. } = &e.spec;
+    check_name("/name", &e.name)?;
+    check_name("/runner", runner)?;
+    let are_names_valid =
+        super::are_bounded([engine, fingerprint].into_iter().chain(gpu).chain(region), &[], kinds, commands);
+    let is_list = |ids: &[EventIndex]| ids.len() <= PoolPolled::MACHINES_MAX as usize && ids.is_sorted_by(|a, b| a < b);
+    let mut texts = [&e.failure, &e.note, &e.error].into_iter().flatten();
+    let is_valid = are_names_valid
+        && e.spec.machines_max <= PoolPolled::MACHINES_MAX
+        && e.listed.as_deref().is_none_or(is_list)
+        && is_list(&e.failed)
+        && e.token_digests.len() <= PoolPolled::STARTS_MAX as usize
+        && texts.all(|text| text.len() <= PoolPolled::TEXT_BYTES_MAX);
+    ensure(is_valid, || Rejection::internal("a poll's lists must be sorted, and within their limits"))
+}

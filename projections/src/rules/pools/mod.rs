@@ -1,0 +1,186 @@
+//! Machines on demand: which machines a pool starts and withdraws in answer to a poll.
+//!
+//! Invariants: a start never takes a pool beyond its maximum, counting all that either the hub or the engine knows of, and
+//! only a machine without an agent is withdrawn. That ends its token, so it cannot become busy before it is cancelled.
+
+mod need;
+
+use super::decide::Decider;
+use crate::agents::{Machine, Pool};
+use crate::world::World;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use forge_event::*;
+
+/// An engine may take this long to list a machine that it has started.
+const LISTING_DELAY_MAX: DurationMs = DurationMs(30_000);
+/// A pool waits this long for the pending machines of others, which may be stuck in a queue or may not exist.
+const DEFERRAL_MAX: DurationMs = DurationMs(300_000);
+
+/// What follows from a poll.
+#[derive(Default)]
+struct Answer {
+    ended: Vec<(EventIndex, MachineEnd)>,
+    start_count: u32,
+    /// Whether the pool defers to others from now on, if that changes.
+    is_deferring: Option<bool>,
+}
+
+impl World {
+    /// Returns how many tokens a poll needs, or `None` if it would change nothing and need not be recorded.
+    pub fn pool_poll(&self, poll: &PoolPolled, now: Elapsed) -> Option<u32> {
+        let pools = self.agents.pools();
+        let Some(id) = pools.named(poll.provider, &poll.name) else { return Some(0) };
+        if poll.listed.is_none() && poll.error.is_none() {
+            return None;
+        }
+        // A pool with new settings starts at most one machine.
+        if pools[id].spec != poll.spec {
+            return Some(1);
+        }
+        let Answer { ended, start_count, is_deferring } = answer(self, id, poll, now);
+        let has_decisions = start_count > 0 || !ended.is_empty() || is_deferring.is_some();
+        (has_decisions || !pools[id].is_up_to_date(poll, now)).then_some(start_count)
+    }
+}
+
+fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Answer {
+    let pool = &world.agents.pools()[id];
+    let Some(listed) = &poll.listed else { return Answer::default() };
+    let is_listed = |number: &EventIndex| listed.binary_search(number).is_ok();
+    let need = need::of(world, id, now);
+
+    let mut ended = Vec::new();
+    let mut kept = Vec::new();
+    // The machines that will take waiting work. The oldest are kept, because they are first in the engine's queue.
+    let mut coming_count = 0;
+    for (number, machine) in world.agents.pools().machines(id) {
+        let is_missing =
+            !is_listed(&number) && (machine.agent.is_some() || now >= machine.requested_at.after(LISTING_DELAY_MAX));
+        let is_gone = is_missing || poll.failed.binary_search(&number).is_ok();
+        let is_needless = coming_count >= need.alone || number < pool.declared;
+        if let Some(reason) = end_of(world, machine, is_gone) {
+            ended.push((number, reason));
+        } else if machine.agent.is_none() && is_needless && is_listed(&number) {
+            ended.push((number, MachineEnd::Withdrawn));
+        } else {
+            coming_count += u32::from(awaits_work(world, machine));
+            kept.push(number);
+        }
+    }
+
+    let present_count = listed.len() + kept.iter().filter(|number| !is_listed(number)).count();
+    let room = pool.spec.machines_max.saturating_sub(present_count as u32);
+    let lacking = |needed: u32| needed.saturating_sub(coming_count).min(room);
+    let is_deferring = lacking(need.shared) < lacking(need.alone);
+    let is_patient = pool.deferring_since.is_none_or(|since| now < since.after(DEFERRAL_MAX));
+    let wanted = lacking(if is_patient { need.shared } else { need.alone });
+    let has_setback = ended.iter().any(|(_, reason)| matches!(reason, MachineEnd::Failed | MachineEnd::Unused));
+    Answer {
+        ended,
+        start_count: if has_setback { 0 } else { wanted.min(start_limit(world, pool, &kept, now)) },
+        is_deferring: (is_deferring != pool.deferring_since.is_some()).then_some(is_deferring),
+    }
+}
+
+/// Returns how a machine has ended, if it has. `is_gone` is the engine's view, which a connected agent overrules.
+fn end_of(world: &World, machine: Machine, is_gone: bool) -> Option<MachineEnd> {
+    let Some(id) = machine.agent else { return is_gone.then_some(MachineEnd::Failed) };
+    match world.agents.get(id) {
+        None => Some(MachineEnd::Exited),
+        Some(agent) if agent.session.is_some() || !is_gone => None,
+        Some(agent) if agent.epoch == 0 => Some(MachineEnd::Failed),
+        Some(_) if world.scheduler.workers()[id].has_had_work() => Some(MachineEnd::Exited),
+        Some(_) => Some(MachineEnd::Unused),
+    }
+}
+
+/// Returns whether a machine that has not ended has yet to get its first work.
+fn awaits_work(world: &World, machine: Machine) -> bool {
+    machine.agent.is_none_or(|id| !world.scheduler.workers()[id].has_had_work())
+}
+
+/// Returns how many machines a pool may start at once, given those that it has.
+fn start_limit(world: &World, pool: &Pool, machines: &[EventIndex], now: Elapsed) -> u32 {
+    let is_hub_ready = world.cluster.storage_outage().is_none() && world.agents.require_room(pool.provider).is_ok();
+    if !is_hub_ready || pool.retry_at(now).is_some() {
+        return 0;
+    }
+    match pool.unproven_since() {
+        Some(since) => u32::from(machines.iter().all(|number| *number < since)),
+        // Doubling leaves time to find out that the tasks are short.
+        None => (machines.len() as u32).clamp(1, PoolPolled::STARTS_MAX),
+    }
+}
+
+/// Answers the polls of this batch, and gives up on pools that have none. Call it once work has been assigned.
+pub(super) fn decide(d: &mut Decider<'_>) {
+    for (pool, poll) in d.world.batch.polls.clone() {
+        let Answer { ended, start_count, is_deferring } = answer(d.world, pool, &poll, d.world.elapsed());
+        // The next batch requeues the work of machines that have gone.
+        d.defer_if(!ended.is_empty());
+        for (machine, reason) in ended {
+            // The pool's next poll gets the rest of the answer.
+            if d.is_full() {
+                return;
+            }
+            d.emit(MachineEnded { pool, machine, reason });
+        }
+        if let Some(is_deferring) = is_deferring {
+            d.emit(PoolDeferred { pool, is_deferring });
+        }
+        for &token_digest in poll.token_digests.iter().take(start_count as usize) {
+            if d.world.agents.enrolments().with_token(&token_digest).is_none() && !d.is_full() {
+                d.emit(MachineRequested { pool, token_digest });
+            }
+        }
+    }
+    while let Some((_, pool)) = d.world.agents.pools().next_expiry().filter(|(at, _)| *at <= d.world.elapsed())
+        && !d.is_full()
+    {
+        match d.world.agents.pools()[pool].is_live() {
+            true => d.emit(PoolLost { pool }),
+            false => d.emit(PoolForgotten { pool }),
+        }
+    }
+}
+
+pub(super) fn polled(world: &mut World, e: &PoolPolled) {
+    let now = world.now();
+    let id = world.agents.pools_mut().record_poll(e, now);
+    world.batch.polls.insert(id, Arc::new(e.clone()));
+}
+
+pub(super) fn agent_joined(world: &mut World, e: &AgentJoined) {
+    let now = world.now();
+    let token = world.agents[e.agent].enrolment;
+    let lifetime = world.scheduler.workers()[e.agent].lifetime;
+    world.agents.pools_mut().record_session(token, e, lifetime, now);
+}
+
+/// Applies a decision about a pool.
+pub(super) fn apply(world: &mut World, pool: EventIndex, event: &Event) {
+    let now = world.now();
+    world.batch.because(world.agents.pools()[pool].polled);
+    match event {
+        Event::PoolDeferred(e) => world.agents.pools_mut().set_deferring(pool, e.is_deferring.then_some(now.elapsed)),
+        Event::PoolLost(_) => world.agents.pools_mut().set_offline(pool),
+        Event::PoolForgotten(_) => world.agents.forget_pool(pool),
+        Event::MachineRequested(e) => world.agents.add_machine(e, now),
+        Event::MachineEnded(e) => machine_ended(world, e),
+        other => unreachable!("{} is not a decision about a pool", other.name()),
+    }
+}
+
+fn machine_ended(world: &mut World, e: &MachineEnded) {
+    let now = world.now();
+    let agent = world.agents.pools().machine(e.pool, e.machine).and_then(|machine| machine.agent);
+    let poll = &world.batch.polls[&e.pool];
+    let failure = poll.failure.clone().filter(|_| poll.failed.binary_search(&e.machine).is_ok());
+    world.agents.end_machine(e, failure, now);
+    // The agent cannot return, so neither its grace period nor a pause of all leases has a purpose.
+    if let Some(id) = agent.filter(|id| world.agents.get(*id).is_some()) {
+        world.agents.end_loss(id);
+        world.scheduler.disconnect(id, false, &world.cluster, world.at);
+    }
+}

@@ -1,0 +1,256 @@
+//! How many more machines of a pool the waiting work could use.
+//!
+//! The count reads the scheduler's queue, which has no work that is paused, starved, capped or waiting for another job.
+//! Alike shards are counted together, and the search is bounded. It can only understate the need, and what it leaves out
+//! comes into view as the work before it starts.
+
+use crate::agents::{Pool, PoolState, Sample};
+use crate::demand::{Demand, Sharing};
+use crate::jobs::Job;
+use crate::rules::jobs::apply::startable_shards;
+use crate::rules::scheduling::assign::startable_count;
+use crate::scheduler::{JobWork, Part, Position, Room};
+use crate::world::World;
+use alloc::borrow::Cow;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use forge_event::*;
+
+/// Slots and machines are counted in millionths, because short work needs only part of one.
+const WHOLE: u64 = 1_000_000;
+/// A slot is added only for as much work as its agent would then spend idle, within these bounds in ms.
+const WORTHWHILE_MS: (u64, u64) = (1, 60_000);
+/// Maximum number of retries and runs of alike shards that one count looks at.
+const ITEMS_SEEN_MAX: usize = 16_384;
+/// Maximum number of shapes with suitable work that one count looks at.
+const SHAPES_SEEN_MAX: usize = 64;
+/// Maximum number of other pools whose pending machines are subtracted.
+const RIVALS_SEEN_MAX: usize = 16;
+/// Leases stay paused until an agent connects. After this long, a pool provides one.
+const PAUSE_MAX: DurationMs = DurationMs(60_000);
+
+/// A number of machines, in addition to those that have work.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Need {
+    /// The number if there were no other pools.
+    pub alone: u32,
+    /// The number that remains if the pending machines of other pools arrive first.
+    pub shared: u32,
+}
+
+/// Slots, by the number of them that one machine has.
+#[derive(Default)]
+struct Slots(BTreeMap<u64, u64>);
+
+impl Slots {
+    fn add(&mut self, per_machine: u64, slots: u64) {
+        let sum = self.0.entry(per_machine).or_default();
+        *sum = sum.saturating_add(slots);
+    }
+
+    fn machine_count(&self) -> u32 {
+        let machines = self.0.iter().map(|(per_machine, slots)| slots.div_ceil(*per_machine));
+        u32::try_from(machines.fold(0, u64::saturating_add).div_ceil(WHOLE)).unwrap_or(u32::MAX)
+    }
+}
+
+/// Another pool that has machines pending.
+struct Rival<'w> {
+    pool: &'w Pool,
+    /// The machines that no work has been counted against yet.
+    spare: u64,
+    /// The pool's machines that suit the current shape.
+    samples: Vec<Cow<'w, Sample>>,
+}
+
+/// The state of one count.
+struct Count<'w> {
+    world: &'w World,
+    now: Elapsed,
+    worthwhile_ms: u64,
+    rivals: Vec<Rival<'w>>,
+    items_left: usize,
+    /// The slots that each job can still use.
+    job_slots: BTreeMap<JobId, u64>,
+    /// The slots that each project's quota still allows.
+    project_slots: BTreeMap<ProjectId, u64>,
+    alone: Slots,
+    shared: Slots,
+}
+
+pub(super) fn of(world: &World, id: EventIndex, now: Elapsed) -> Need {
+    let pool = &world.agents.pools()[id];
+    let others = world.agents.pools().iter().filter(|(other, _)| *other != id).map(|(_, pool)| pool);
+    let is_of_known_size = |pool: &Pool| pool.spec.cpus.is_some() || !pool.samples.is_empty();
+    let rivals = others
+        .filter(|pool| pool.pending_count > 0 && pool.state() == PoolState::Active && is_of_known_size(pool))
+        .map(|pool| Rival { pool, spare: u64::from(pool.pending_count) * WHOLE, samples: Vec::new() });
+    let mut count = Count {
+        world,
+        now,
+        worthwhile_ms: pool.spec.idle_timeout.0.clamp(WORTHWHILE_MS.0, WORTHWHILE_MS.1),
+        rivals: rivals.take(RIVALS_SEEN_MAX).collect(),
+        items_left: ITEMS_SEEN_MAX,
+        job_slots: BTreeMap::new(),
+        project_slots: BTreeMap::new(),
+        alone: Slots::default(),
+        shared: Slots::default(),
+    };
+    count.add_queue(pool);
+    let least = u32::from(could_end_pause(world, pool, now));
+    Need { alone: count.alone.machine_count().max(least), shared: count.shared.machine_count().max(least) }
+}
+
+/// Returns whether work that a pool could run is stuck on lost agents, for which the hub would wait for days.
+fn could_end_pause(world: &World, pool: &Pool, now: Elapsed) -> bool {
+    let scheduler = &world.scheduler;
+    let stuck = scheduler.workers().in_grace().filter_map(|agent| scheduler.leases().of(agent).first());
+    world.agents.losses().paused_for(now) >= PAUSE_MAX
+        && world.agents.connected_count() == 0
+        && stuck.take(SHAPES_SEEN_MAX).any(|grant| {
+            let job = world.jobs.open(grant.job).filter(|job| job.paused.is_none());
+            job.is_some_and(|job| !world.samples_for(pool, &job.demand(grant.shards.0[0].first)).is_empty())
+        })
+}
+
+impl Count<'_> {
+    fn add_queue(&mut self, pool: &Pool) {
+        let world = self.world;
+        let queue = world.scheduler.queue();
+        let mut shapes_left = SHAPES_SEEN_MAX;
+        for number in queue.shapes().referenced() {
+            let shape = &queue.shapes()[number];
+            let samples = world.samples_for(pool, shape);
+            let mut room = Room::default();
+            samples.iter().for_each(|sample| room.add(sample.capacity()));
+            let is_servable =
+                |&(job, part): &(JobId, Part)| samples.iter().any(|sample| suits(sample, &world.jobs[job], part));
+            let mut parts = queue.startable(number, &room).filter(is_servable).peekable();
+            if samples.is_empty() || parts.peek().is_none() {
+                continue;
+            }
+            for rival in &mut self.rivals {
+                rival.samples = world.samples_for(rival.pool, shape);
+            }
+            for (job, part) in parts {
+                self.add_part(job, part, &samples, &room);
+                if self.items_left == 0 {
+                    return;
+                }
+            }
+            shapes_left -= 1;
+            if shapes_left == 0 {
+                return;
+            }
+        }
+    }
+
+    /// Counts the shards of one entry of the queue that fit into `room`.
+    fn add_part(&mut self, id: JobId, part: Part, samples: &[Cow<'_, Sample>], room: &Room) {
+        let world = self.world;
+        let job = &world.jobs[id];
+        let work = world.scheduler.work(id).expect("a queued job is open");
+        for (first, count) in alike_shards(job, work, part, room).take(self.items_left) {
+            self.items_left -= 1;
+            let demand = work.demand(job, first);
+            let Some(per_machine) = slots_per_machine(samples, job, part, &demand) else { continue };
+            let mut slots = self.take_slots(id, part, count);
+            if slots == 0 {
+                break;
+            }
+            self.alone.add(per_machine, slots);
+            for rival in &mut self.rivals {
+                if let Some(per_machine) = slots_per_machine(&rival.samples, job, part, &demand) {
+                    let taken = slots.min(rival.spare * per_machine);
+                    rival.spare -= taken / per_machine;
+                    slots -= taken;
+                }
+            }
+            self.shared.add(per_machine, slots);
+        }
+    }
+
+    /// Returns the slots for `count` shards, as far as their job and their project can still use any.
+    fn take_slots(&mut self, id: JobId, part: Part, count: u64) -> u64 {
+        let world = self.world;
+        let of_job = self.job_slots.entry(id).or_insert_with(|| {
+            let allowed = startable_count(world, id).saturating_mul(WHOLE);
+            allowed.min(worthwhile_slots(world, id, self.worthwhile_ms, self.now))
+        });
+        let mut slots = (count * WHOLE).min(*of_job);
+        // Retries already count towards the quota.
+        if part == Part::Untouched {
+            let project = world.jobs[id].project();
+            let allowed = || startable_shards(world, project).saturating_mul(WHOLE);
+            let of_project = self.project_slots.entry(project).or_insert_with(allowed);
+            slots = slots.min(*of_project);
+            *of_project -= slots;
+        }
+        *of_job -= slots;
+        slots
+    }
+}
+
+/// Returns the shards of a part that fit into `room`, as the first and the number of each group with equal needs.
+fn alike_shards(job: &Job, work: &JobWork, part: Part, room: &Room) -> impl Iterator<Item = (ShardIndex, u64)> {
+    let first_run = work.untouched().first_fitting(0, room).filter(|_| part == Part::Untouched);
+    let runs =
+        core::iter::successors(first_run, move |run| work.untouched().first_fitting(run.last.checked_add(1)?, room));
+    let untouched = runs.map(move |run| {
+        let stage = job.stage_of(run.first).expect("queued shards are planned");
+        (run.first, run.count().min(stage.needs.alike_count(stage.local(run.first))))
+    });
+    untouched.chain(work.retries(part, Position::default(), room).map(|(_, shard)| (shard, 1)))
+}
+
+/// Returns whether a machine meets the conditions of a part that its shape and its size leave out.
+fn suits(sample: &Sample, job: &Job, part: Part) -> bool {
+    let stays = match part {
+        Part::Retries { stay_min, .. } => sample.stays_for(stay_min),
+        Part::Untouched => true,
+    };
+    stays && (sample.is_assumed || job.builds().iter().all(|build| sample.capabilities.software.contains(build)))
+}
+
+/// Returns how many shards the first suitable machine runs at a time, or `None` if there is no such machine.
+fn slots_per_machine(samples: &[Cow<'_, Sample>], job: &Job, part: Part, demand: &Demand) -> Option<u64> {
+    let size = demand.resources();
+    let sample = samples.iter().find(|sample| sample.capacity().covers(size) && suits(sample, job, part))?;
+    Some(if demand.sharing == Sharing::Exclusive { 1 } else { sample.capacity().count_of(size).into() })
+}
+
+/// Returns how many more slots a job can have so that each has `worthwhile_ms` of its work.
+fn worthwhile_slots(world: &World, id: JobId, worthwhile_ms: u64, now: Elapsed) -> u64 {
+    let job = &world.jobs[id];
+    let grants = || world.scheduler.leases().of_job(id);
+    let lease_ms = match job.tasks() {
+        Some(tasks) if tasks.times.is_empty() => u64::MAX,
+        Some(tasks) => tasks.times.typical().0,
+        None => {
+            let measured =
+                grants().next().map(|(agent, _)| world.scheduler.expected_ns(job, agent, job.shard_cost_ns()));
+            measured.unwrap_or(job.shard_cost_ns()) / 1_000_000
+        }
+    };
+    if lease_ms >= worthwhile_ms {
+        return u64::MAX;
+    }
+    let mut busy: BTreeMap<AgentId, u64> = BTreeMap::new();
+    let mut overdue_count = 0;
+    for (agent, grant) in grants() {
+        if grant.age(now).0 > 2 * worthwhile_ms {
+            overdue_count += grant.shards.count();
+        } else {
+            // Prefetched leases wait for a core.
+            let slots = busy.entry(agent).or_default();
+            *slots = (*slots + grant.shards.count()).min(world.scheduler.workers()[agent].capacity.cores.into());
+        }
+    }
+    let busy_count: u64 = busy.values().sum();
+    // Either the first results were not typical, or the job's agents are stalling.
+    if overdue_count > busy_count {
+        return u64::MAX;
+    }
+    let lease_count = job.queued_count().div_ceil(job.batch_size().max(1).into()) + busy_count;
+    (lease_count * (lease_ms.max(1) * WHOLE / worthwhile_ms)).saturating_sub(busy_count * WHOLE)
+}

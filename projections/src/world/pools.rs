@@ -1,0 +1,99 @@
+//! What a pool's next machine could run. The scheduler's own matching decides that, given the agent to expect.
+
+use super::World;
+use crate::agents::{Pool, PoolState, Sample};
+use crate::demand::Demand;
+use alloc::borrow::Cow;
+use alloc::collections::BTreeSet;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_event::*;
+
+impl World {
+    /// Returns the machines that a pool can be expected to start for a demand, most likely first.
+    pub(crate) fn samples_for<'p>(&self, pool: &'p Pool, demand: &Demand) -> Vec<Cow<'p, Sample>> {
+        let is_barred =
+            pool.state() == PoolState::Stopped || self.verification.trust().suspension(pool.provider).is_some();
+        if is_barred || would_waste_gpus(pool, demand) {
+            return Vec::new();
+        }
+        let workers = self.scheduler.workers();
+        let mut samples = expected(pool, demand);
+        samples.retain(|sample| workers.would_meet(pool.provider, &sample.capabilities, sample.slots, demand));
+        samples
+    }
+
+    /// Returns the pools whose machines could run a shard with this demand, including those that are offline.
+    pub fn pools_for(&self, demand: &Demand) -> impl Iterator<Item = &Pool> {
+        self.agents.pools().iter().map(|(_, pool)| pool).filter(move |pool| !self.samples_for(pool, demand).is_empty())
+    }
+
+    /// Names what keeps a pool that has not been stopped from serving a demand, or returns `None` if nothing does.
+    pub(crate) fn pool_excluded_by(&self, pool: &Pool, demand: &Demand, stay_min: DurationMs) -> Option<String> {
+        let samples = self.samples_for(pool, demand);
+        if !samples.is_empty() {
+            return (!samples.iter().any(|sample| sample.stays_for(stay_min)))
+                .then(|| format!("lifetime>={}s", stay_min.0 / 1000));
+        }
+        if would_waste_gpus(pool, demand) {
+            return Some("not reserved for GPU work".into());
+        }
+        let newest = expected(pool, demand).swap_remove(0);
+        let failed = self.scheduler.workers().would_fail(pool.provider, &newest.capabilities, newest.slots, demand);
+        Some(failed.unwrap_or_else(|| "provider not suspended".into()))
+    }
+
+    /// Returns whether a pool's owner and a project have both agreed that its machines run the project's tasks.
+    pub fn is_pool_of(&self, pool: &Pool, project: ProjectId) -> bool {
+        self.have_agreed(pool.provider, &pool.spec.commands, project)
+    }
+
+    /// Returns the machines that an engine still lists although they have ended. None of them is at work, or ever will be.
+    pub fn machines_to_cancel(&self, poll: &PoolPolled) -> BTreeSet<EventIndex> {
+        let pools = self.agents.pools();
+        let Some(id) = pools.named(poll.provider, &poll.name) else { return BTreeSet::new() };
+        let listed = poll.listed.iter().flatten().copied();
+        let mut ended = BTreeSet::from_iter(listed.filter(|machine| pools.machine(id, *machine).is_none()));
+        if !ended.is_empty() {
+            // An agent outlives the record of its machine if the pool was forgotten, or if a listing was incomplete.
+            for (_, agent) in self.agents.iter().filter(|(_, agent)| agent.provider == poll.provider) {
+                if agent.session.is_some() || poll.failed.binary_search(&agent.enrolment).is_err() {
+                    ended.remove(&agent.enrolment);
+                }
+            }
+        }
+        ended
+    }
+}
+
+fn would_waste_gpus(pool: &Pool, demand: &Demand) -> bool {
+    pool.spec.gpu.is_some() && demand.required.gpu.is_none()
+}
+
+/// Returns the machines that a pool has had or, before the first, the best one that its settings allow for a demand.
+fn expected<'p>(pool: &'p Pool, Demand { required, .. }: &Demand) -> Vec<Cow<'p, Sample>> {
+    if !pool.samples.is_empty() {
+        return pool.samples.iter().map(Cow::Borrowed).collect();
+    }
+    let spec = &pool.spec;
+    let wanted = Gpus::of(required.gpu.as_deref().unwrap_or(Gpus::ANY));
+    let gpu = spec.gpu.as_deref().map(Gpus::of).map(|own| Gpus {
+        model: if own.model == Gpus::ANY { wanted.model } else { own.model },
+        memory_gib: if own.memory_gib == 0 { wanted.memory_gib } else { own.memory_gib },
+        ..own
+    });
+    let capabilities = Capabilities {
+        cpu_class: required.cpu_class.clone().unwrap_or_default(),
+        gpu: gpu.map(|gpus| gpus.to_string()),
+        mem_bytes: spec.mem_bytes.unwrap_or(u64::MAX),
+        scratch_bytes: u64::MAX,
+        region: spec.region.as_ref().or(required.regions.first()).cloned().unwrap_or_default(),
+        software: required.software.clone(),
+        kinds: spec.kinds.clone(),
+        commands: spec.commands.clone(),
+        time_left: spec.time_limit,
+        ..Capabilities::default()
+    };
+    vec![Cow::Owned(Sample { slots: spec.cpus.unwrap_or(limits::SLOTS_MAX), capabilities, is_assumed: true })]
+}
