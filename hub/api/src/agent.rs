@@ -52,7 +52,7 @@ pub struct Drain {
 }
 
 /// Whose commands an agent's owner lets it run.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct AllowedCommands {
     /// Project IDs or names. Each project also has to allow the agent's provider.
     pub projects: Vec<String>,

@@ -42,6 +42,7 @@ pub mod ledger;
 pub mod overview;
 pub mod page;
 pub mod plan;
+pub mod pool;
 pub mod prices;
 pub mod private;
 pub mod problem;

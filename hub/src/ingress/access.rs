@@ -5,7 +5,7 @@ use crate::bodies;
 use forge_api::{Code, Problem};
 use forge_event::{AgentId, Permission, ProjectId, ProviderId, Scope, UserRole};
 use forge_projections::World;
-use forge_projections::agents::Agent;
+use forge_projections::agents::{Agent, Pool};
 use forge_projections::tenants::Key;
 
 /// Maximum number of projects that the error for an ambiguous name lists.
@@ -46,6 +46,14 @@ impl Access {
         match self.inspects_agents {
             true => self.sees_provider(world.agents[id].provider),
             false => self.project.is_some_and(|project| world.is_agent_of(id, project)),
+        }
+    }
+
+    /// Returns whether the key sees a pool, which it does if it would see the pool's agents.
+    pub fn sees_pool(self, world: &World, pool: &Pool) -> bool {
+        match self.inspects_agents {
+            true => self.sees_provider(pool.provider),
+            false => self.project.is_some_and(|project| world.is_pool_of(pool, project)),
         }
     }
 

@@ -113,6 +113,7 @@ async fn provider_key_sees_nothing_of_projects() {
         "events",
         "ledger/statements",
         "payouts",
+        "pools",
         "prices",
         "projects",
         "providers",

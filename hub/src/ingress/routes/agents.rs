@@ -118,11 +118,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let hub = request.hub();
-    let (mut token, now) = new_token(hub, TokenKind::Agent, DurationMs(0));
-    let proxy = request.reached_at.as_ref().filter(|origin| !token.hubs.iter().any(|hub| origin.is_node(&hub.url)));
-    if let Some(url) = proxy.map(ToString::to_string).or_else(|| request.rest.alias_url.clone()) {
-        token.add_fallback_url(url);
-    }
+    let (token, now) = new_agent_token(&request);
     let fact = requests::enrolment(&body, now, token.digest())?;
     let committed = request.commit(&body, fact.clone()).await.map_err(|e| e.at_field("provider"))?;
     let id = committed.index;
@@ -132,6 +128,16 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
         known.unwrap_or_else(|| hub.read(|w| bodies::enrolment(id, &EnrolmentRecord::new(fact), w, now)));
     enrolment.token = (!committed.replayed).then(|| token.encode());
     Ok(request.created(&committed, None, &enrolment))
+}
+
+/// Creates an agent's token, which also has the address at which the caller has reached the hub. Returns it with the time.
+pub fn new_agent_token(request: &ApiRequest) -> (Token, Timestamp) {
+    let (mut token, now) = new_token(request.hub(), TokenKind::Agent, DurationMs(0));
+    let proxy = request.reached_at.as_ref().filter(|origin| !token.hubs.iter().any(|hub| origin.is_node(&hub.url)));
+    if let Some(url) = proxy.map(ToString::to_string).or_else(|| request.rest.alias_url.clone()) {
+        token.add_fallback_url(url);
+    }
+    (token, now)
 }
 
 /// Creates a token that carries the addresses of the cluster's nodes. Returns it with its expiry time.

@@ -32,6 +32,7 @@ mod ledger;
 mod log;
 mod payouts;
 mod plan;
+mod pools;
 mod prices;
 mod project_consent;
 mod project_retention;
@@ -137,6 +138,8 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(agents::show))
         .routes(routes!(agents::enrol, enrolments::list))
         .routes(routes!(enrolments::revoke))
+        .routes(routes!(pools::list))
+        .routes(routes!(pools::poll))
         .routes(routes!(agents::drain))
         .routes(routes!(agents::undrain))
         .routes(routes!(agents::quarantine))

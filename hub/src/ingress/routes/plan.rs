@@ -162,7 +162,9 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     });
     let checks = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
     let mut warnings = Vec::new();
-    if matching.is_empty() {
+    if matching.is_empty() && world.pools_for(&demand).any(|pool| pool.is_live()) {
+        warnings.push("a pool has to start a machine first".to_string());
+    } else if matching.is_empty() {
         warnings.push("no connected agent matches the requirements".to_string());
         let obstacle = Obstacle::find(world, &demand, world.agents.connected()).filter(|_| metering.is_some());
         if let Some(Obstacle { detail, remedies, .. }) = obstacle {

@@ -1,0 +1,239 @@
+//! Pools: what a pool's loop reports, what the hub tells it to do, and what users see.
+
+use crate::agent::AllowedCommands;
+use crate::fields::formats::{self, id, line, valid};
+use crate::fields::request;
+use crate::{schema, text};
+use forge_adapters::fields::{Type, list, with_default};
+use forge_event::limits::{SLOTS_MAX, WORDS_MAX};
+use forge_event::{CommandConsent, Digest, DurationMs, EventIndex, PoolPolled, PoolSpec, ProviderId, digest};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use utoipa::ToSchema;
+
+pub use forge_contract::states::PoolState;
+
+/// The largest integer that every JSON parser reads exactly.
+const INTEGER_MAX: u64 = (1 << 53) - 1;
+/// A loop polls this many times within its agents' idle timeout, at intervals within these bounds in ms.
+const POLLS_PER_IDLE_TIMEOUT: u64 = 6;
+const POLL_INTERVAL_MS: (u64, u64) = (500, 5_000);
+
+fn pool_name() -> Type {
+    let keywords = json!({"pattern": "^[A-Za-z0-9._-]{1,63}$"});
+    formats::format("1 to 63 letters, digits, dots, underscores or hyphens", "slurm", keywords, |name| {
+        (1..=63).contains(&name.len()) && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+    })
+}
+
+fn words(example: &'static str) -> Type {
+    list(line(example), 0..=WORDS_MAX)
+}
+
+fn allowed_commands() -> Type {
+    Type::Object(vec![
+        with_default("projects", words("ocean"), json!([]), "Project IDs or names."),
+        with_default("network", Type::Boolean, false, "Whether jobs that ask for the network may use it."),
+        with_default("unconfined", Type::Boolean, false, "Whether commands may run without a sandbox."),
+        with_default("secrets", words("ocean:TOKEN"), json!([]), "Secrets, as `PROJECT:NAME`."),
+        with_default("volumes", words("ocean:grids"), json!([]), "Volumes, as `PROJECT:NAME` and `PROJECT:NAME:rw`."),
+    ])
+}
+
+request! {
+    /// What is known of a pool's machines before they start. The hub learns the rest from their agents.
+    pub struct PoolOffer {
+        /// Cores per machine.
+        cpus: Option<u32> = optional(Type::Integer(1..=SLOTS_MAX.into())),
+        /// Memory per machine.
+        mem_bytes: Option<u64> = optional(Type::Integer(1..=INTEGER_MAX)),
+        /// GPUs per machine. A pool that declares any starts machines only for work that needs a GPU.
+        gpu: Option<String> = optional(line("a100:4")),
+        /// The agents' region.
+        region: Option<String> = optional(line("eu-west")),
+        /// The kinds of job that the agents accept. An empty list means all kinds.
+        kinds: Vec<String> = with_default(words("command"), json!([])),
+        /// Whose commands the agents run.
+        commands: AllowedCommands = required(allowed_commands()),
+        /// How long a machine lasts.
+        time_limit_ms: Option<u64> = optional(Type::Integer(1..=INTEGER_MAX)),
+        /// How long an agent waits for work before it leaves.
+        idle_timeout_ms: u64 = required(Type::Integer(0..=INTEGER_MAX)),
+    }
+}
+
+request! {
+    /// A machine that an engine has, or has failed to start.
+    pub struct ListedMachine {
+        /// The name that the hub gave it. Machines with other names are ignored.
+        name: String = required(Type::String),
+        /// The engine's reason why it is pending, or its error. The first 1,000 bytes are kept.
+        note: Option<String> = optional(Type::String),
+        /// Whether it has failed for good.
+        failed: bool = with_default(Type::Boolean, false),
+    }
+}
+
+request! {
+    /// Body of `POST /v1/pools/poll`.
+    pub struct PoolReport {
+        /// The provider that owns the machines.
+        provider: String = required(id::<ProviderId>("a provider ID", "v12")),
+        /// The pool's name, which is unique within its provider.
+        name: String = required(pool_name()),
+        /// Who runs the pool, and where. Any other runner is refused until this one has stopped or is offline.
+        runner: String = required(line("ada@login1")),
+        /// The engine's name, for display.
+        engine: String = required(line("slurm")),
+        /// Any text that changes with the settings that are not reported, such as the partition.
+        fingerprint: String = required(line("9f2c41d7")),
+        /// The limit on pending and running machines together. 0 stops the pool.
+        max: u32 = required(Type::Integer(0..=PoolPolled::MACHINES_MAX.into())),
+        /// What the machines offer.
+        offer: PoolOffer = required(Type::Object(PoolOffer::fields())),
+        /// All of the pool's unfinished machines. Without it nothing starts, and if there is no `error` either, an
+        /// existing pool is left as it is.
+        machines: Option<Vec<ListedMachine>> = optional(list(Type::Object(ListedMachine::fields()), 0..=PoolPolled::MACHINES_MAX as usize)),
+        /// An error of the engine that concerns no single machine. The first 1,000 bytes are kept.
+        error: Option<String> = optional(Type::String),
+    }
+}
+
+impl PoolReport {
+    /// Returns the start of the names of the pool's machines, which differs between clusters that share an engine.
+    pub fn tag(&self, cluster: Digest) -> String {
+        let hash = Digest::of(format!("{cluster} {} {}", self.provider, self.name).as_bytes());
+        format!("forge-{}", digest::hex(&hash.0[..4]))
+    }
+
+    pub fn poll_interval_ms(&self) -> u64 {
+        (self.offer.idle_timeout_ms / POLLS_PER_IDLE_TIMEOUT).clamp(POLL_INTERVAL_MS.0, POLL_INTERVAL_MS.1)
+    }
+
+    /// Converts a validated report to its event, which has no tokens yet.
+    pub fn to_event(&self, tag: &str, is_pending: impl Fn(EventIndex) -> bool) -> PoolPolled {
+        let number = |name: &str| name.strip_prefix(tag)?.strip_prefix('-')?.parse().ok().map(EventIndex);
+        let machines = Vec::from_iter(self.machines.iter().flatten().filter_map(|one| Some((number(&one.name)?, one))));
+        let failed = BTreeMap::from_iter(machines.iter().copied().filter(|(_, one)| one.failed));
+        let pending = BTreeMap::from_iter(machines.iter().copied().filter(|(id, one)| !one.failed && is_pending(*id)));
+        PoolPolled {
+            provider: valid(&self.provider),
+            name: self.name.clone(),
+            spec: self.spec(),
+            listed: self.machines.as_ref().map(|_| sorted(machines.iter().map(|(id, _)| *id))),
+            failed: failed.keys().copied().collect(),
+            failure: failed.values().rev().find_map(|one| one_line(one.note.as_deref()?)),
+            note: pending.values().find_map(|one| one_line(one.note.as_deref()?)),
+            error: self.error.as_deref().and_then(one_line),
+            token_digests: Vec::new(),
+        }
+    }
+
+    fn spec(&self) -> PoolSpec {
+        let PoolOffer { cpus, mem_bytes, gpu, region, kinds, commands, time_limit_ms, idle_timeout_ms } =
+            self.offer.clone();
+        let AllowedCommands { projects, network, unconfined, secrets, volumes } = commands;
+        // A project's name can contain a colon, and so can a volume's.
+        let pair = |entry: &String| {
+            projects.iter().find_map(|project| {
+                let name = entry.strip_prefix(project.as_str())?.strip_prefix(':')?;
+                Some((project.clone(), name.to_owned()))
+            })
+        };
+        let secrets = sorted(secrets.iter().filter_map(pair));
+        let volumes = sorted(volumes.iter().filter_map(pair));
+        PoolSpec {
+            runner: self.runner.clone(),
+            engine: self.engine.clone(),
+            fingerprint: self.fingerprint.clone(),
+            machines_max: self.max,
+            cpus,
+            mem_bytes,
+            gpu,
+            region,
+            kinds: sorted(kinds),
+            commands: CommandConsent { projects: sorted(projects), network, unconfined, secrets, volumes },
+            time_limit: time_limit_ms.map(DurationMs),
+            idle_timeout: DurationMs(idle_timeout_ms),
+        }
+    }
+}
+
+fn sorted<T: Ord>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+    BTreeSet::from_iter(items).into_iter().collect()
+}
+
+/// Makes an engine's message safe to store and display. Returns `None` if it is blank.
+fn one_line(message: &str) -> Option<String> {
+    let line = text::clean(&Vec::from_iter(message.split_whitespace()).join(" "), PoolPolled::TEXT_BYTES_MAX);
+    (!line.is_empty()).then_some(line)
+}
+
+/// What a pool's loop has to do.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct PoolOrders {
+    /// The start of the names of the pool's machines. It never changes.
+    #[schema(example = "forge-9f2c41d7")]
+    pub tag: String,
+    pub start: Vec<MachineStart>,
+    /// The names of listed machines to cancel. They have no work, and their tokens are no longer valid.
+    pub cancel: Vec<String>,
+    /// How long to wait before the next poll.
+    pub poll_after_ms: u64,
+    pub pool: Pool,
+}
+
+/// A machine to start.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct MachineStart {
+    #[schema(example = "forge-9f2c41d7-1842")]
+    pub name: String,
+    /// The single-use enrolment token of its agent, which is valid for as long as the machine is pending.
+    pub token: String,
+}
+
+/// A source of machines that start when there is work.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Pool {
+    /// Log index of the pool's first poll.
+    pub id: String,
+    pub name: String,
+    pub provider: String,
+    pub provider_name: String,
+    pub engine: String,
+    /// Who runs the pool, and where.
+    pub runner: String,
+    #[schema(value_type = schema::PoolState)]
+    pub state: PoolState,
+    /// The limit on pending and running machines together.
+    pub max: u32,
+    /// Number of machines that have been requested, and whose agents have not connected yet.
+    pub pending: u32,
+    /// Number of machines whose agents are connected.
+    pub running: u32,
+    /// The engine's reason why a machine is pending.
+    pub note: Option<String>,
+    /// The engine's error. That of a failed start stays until a later machine has connected.
+    pub error: Option<String>,
+    /// When the pool may start machines again, if it is backing off.
+    pub retry_at: Option<String>,
+}
+
+impl Pool {
+    /// Describes the pool's machines and its trouble in one line.
+    pub fn status(&self) -> String {
+        let Pool { state, running, pending, max, .. } = self;
+        let detail = self.detail().map(|detail| format!("; {detail}")).unwrap_or_default();
+        format!("{state}, {running} running and {pending} pending of at most {max}{detail}")
+    }
+
+    /// Says what holds the pool up, if anything does.
+    pub fn detail(&self) -> Option<String> {
+        let unused = self.retry_at.as_ref().map(|_| "a machine got no work".to_owned());
+        let note = self.note.as_ref().map(|note| format!("pending: {note}"));
+        let time = self.retry_at.as_ref().and_then(|at| at.split(['T', '.', 'Z']).nth(1));
+        let retry = time.map(|time| format!("backing off until {time} UTC"));
+        [self.error.clone().or(unused), note, retry].into_iter().flatten().reduce(|all, part| all + "; " + &part)
+    }
+}

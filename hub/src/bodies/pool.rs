@@ -1,0 +1,26 @@
+//! Pools.
+
+use forge_api::pool::Pool;
+use forge_event::{EventIndex, Timestamp};
+use forge_projections::World;
+
+pub fn pool(id: EventIndex, world: &World, now: Timestamp) -> Pool {
+    let pool = &world.agents.pools()[id];
+    let clocks = world.clocks();
+    let agents = || world.agents.pools().machines(id).filter_map(|(_, machine)| world.agents.get(machine.agent?));
+    Pool {
+        id: id.to_string(),
+        name: pool.name.clone(),
+        provider: pool.provider.to_string(),
+        provider_name: world.agents.provider(pool.provider).map(|known| known.name.clone()).unwrap_or_default(),
+        engine: pool.spec.engine.clone(),
+        runner: pool.spec.runner.clone(),
+        state: pool.state(),
+        max: pool.spec.machines_max,
+        pending: pool.pending_count + agents().filter(|agent| agent.epoch == 0).count() as u32,
+        running: agents().filter(|agent| agent.session.is_some()).count() as u32,
+        note: pool.note.clone().filter(|_| pool.pending_count > 0),
+        error: pool.error().map(String::from),
+        retry_at: pool.retry_at(clocks.elapsed_at(now)).map(|at| clocks.date_of(at).to_string()),
+    }
+}

@@ -1,0 +1,81 @@
+//! Pools, which start machines when there is work.
+
+use super::agents::new_agent_token;
+use crate::bodies;
+use crate::ingress::pagination::PageRequest;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::{self, ApiResult};
+use axum::body::Body;
+use axum::http::StatusCode;
+use forge_api::Problem;
+use forge_api::fields::Request;
+use forge_api::page::{Page, PageParams};
+use forge_api::pool::{MachineStart, Pool, PoolOrders, PoolReport};
+use forge_event::*;
+use forge_projections::World;
+use forge_protocol::token::Token;
+
+/// Lists pools.
+///
+/// A project's members see only the pools that may run its tasks. A pool is listed until a day after its last poll.
+#[utoipa::path(get, path = "/v1/pools", operation_id = "listPools", tag = "agents", params(PageParams),
+    responses((status = 200, body = Page<Pool>)), security(("key" = ["list-agents"])))]
+pub async fn list(request: ApiRequest) -> ApiResult {
+    let paging = PageRequest::parse(&request, &[], false)?;
+    let view = request.view().await?;
+    let now = view.now();
+    view.respond(|world| {
+        let pools = paging.in_order(world.agents.pools().iter());
+        let pools = pools.filter(|(id, pool)| paging.includes(id.0) && request.access.sees_pool(world, pool));
+        Ok(paging.page_of(pools.map(|(id, _)| (id.0, bodies::pool(id, world, now))), world.head.events))
+    })
+}
+
+/// Reports a pool's machines, and returns those to start and to cancel.
+///
+/// The first poll creates the pool. Every poll is answered afresh, whatever its `Idempotency-Key`: the machines of a lost
+/// response count as failed once they have been missing for 30 s.
+#[utoipa::path(post, path = "/v1/pools/poll", operation_id = "pollPool", tag = "agents", request_body = PoolReport,
+    responses((status = 200, body = PoolOrders)), security(("key" = ["manage-agents"])))]
+pub async fn poll(request: ApiRequest, body: Body) -> ApiResult {
+    let report = PoolReport::read(&request.json_body(body).await?)?;
+    let provider = request.access.provider(&report.provider)?;
+    let hub = request.hub();
+    // A node that lags behind would have machines cancelled that it has not heard of.
+    request.barrier().await?;
+    // Working on a copy does not hold up new events.
+    let mut world = hub.read(World::clone);
+    let now = hub.clock().now().max(world.at);
+    let tag = report.tag(world.genesis);
+    let known = world.agents.pools().named(provider, &report.name);
+    let machine = |number| world.agents.pools().machine(known?, number);
+    let mut poll = report.to_event(&tag, |number| machine(number).is_some_and(|machine| machine.agent.is_none()));
+
+    // A poll that is not recorded has to pass the same checks.
+    let origin = RequestOrigin { key: Some(request.key), ..RequestOrigin::default() };
+    world.admit(&Fact { origin: Some(origin), event: poll.clone().into() }, now, hub.adapters())?;
+    let mut tokens = Vec::new();
+    if let Some(count) = world.pool_poll(&poll, world.clocks().elapsed_at(now)) {
+        tokens.extend((0..count).map(|_| new_agent_token(&request).0));
+        poll.token_digests = tokens.iter().map(Token::digest).collect();
+        request.commit_as(origin, poll.clone()).await?;
+        request.barrier().await?;
+        world = hub.read(World::clone);
+    }
+
+    let id = world.agents.pools().named(provider, &report.name);
+    let id = id.ok_or_else(|| Problem::not_found(format!("pool {}", report.name)))?;
+    let name = |machine: EventIndex| format!("{tag}-{machine}");
+    let start = tokens.iter().filter_map(|token| {
+        let (machine, _) = world.agents.enrolments().with_token(&token.digest())?;
+        Some(MachineStart { name: name(machine), token: token.encode() })
+    });
+    let orders = PoolOrders {
+        start: start.collect(),
+        cancel: world.machines_to_cancel(&poll).into_iter().map(name).collect(),
+        poll_after_ms: report.poll_interval_ms(),
+        pool: bodies::pool(id, &world, now),
+        tag,
+    };
+    Ok(response::with_log_index(response::json(StatusCode::OK, &orders), EventIndex(world.head.events)))
+}
