@@ -1,6 +1,7 @@
 //! Explanations of why a job, shard or agent is in its current state.
 
 use crate::attempt::Attempt;
+use crate::pool::Pool;
 use crate::remedy::Suggestion;
 use crate::schema;
 use serde::{Deserialize, Serialize};
@@ -26,6 +27,9 @@ pub struct Explanation {
     pub funnel: Vec<FunnelStep>,
     /// The best candidates. Empty if the caller is not allowed to see agents.
     pub agents: Vec<AgentVerdict>,
+    /// For a job or shard that is waiting for an agent, the pools that the caller sees. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pools: Vec<PoolVerdict>,
     pub suggestions: Vec<Suggestion>,
     /// Null for agents, for jobs that have not been planned yet, and in an unlimited project.
     pub cost: Option<Cost>,
@@ -59,6 +63,24 @@ pub struct AgentVerdict {
     pub until: Option<String>,
     /// One of the agent's leases.
     pub lease: Option<String>,
+}
+
+/// Whether a pool's machines could run a shard.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct PoolVerdict {
+    pub pool: Pool,
+    /// The first condition that its machines do not meet.
+    pub excluded_by: Option<String>,
+}
+
+impl PoolVerdict {
+    /// Says in one line what the pool is doing for the shard.
+    pub fn status(&self) -> String {
+        match &self.excluded_by {
+            Some(condition) => format!("does not meet the condition `{condition}`"),
+            None => self.pool.status(),
+        }
+    }
 }
 
 /// What a job or shard costs its project, in credits.

@@ -14,15 +14,15 @@ pub const MISSING: &str = "–";
 /// Renders a state or trust level as a badge. `name` is its name in the REST API, which is also the label.
 pub fn status(name: &str) -> Markup {
     let class = match name {
-        "succeeded" | "verified" | "accepted" | "trusted" | "healthy" => "ok",
+        "succeeded" | "verified" | "accepted" | "trusted" | "healthy" | "active" => "ok",
         "running" | "fetching" | "delivering" | "verifying" | "reducing" | "busy" => "active",
         "planning" | "queued" | "paused" | "backoff" | "draining" => "pending",
-        "quarantined" | "lagging" | "syncing" | "repairing" | "leaderless" => "warn",
+        "quarantined" | "lagging" | "syncing" | "repairing" | "leaderless" | "failing" => "warn",
         "failed" | "rejected" | "expired" | "voided" | "recalled" | "removed" | "lost" | "stalled" | "degraded" => {
             "error"
         }
         "task-failed" | "out-of-memory" | "crashed" | "disk-full" | "preempted-too-often" => "error",
-        "cancelled" | "closed" | "raced" | "revoked" | "offline" => "inactive",
+        "cancelled" | "closed" | "raced" | "revoked" | "offline" | "stopped" => "inactive",
         _ => "",
     };
     html! { span class={ "status " (class) } { (label(name)) } }

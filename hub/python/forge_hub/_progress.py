@@ -19,6 +19,7 @@ POLL_SECONDS = 10.0
 #: Reasons for waiting that do not go away unless somebody acts.
 _STUCK = (
     "waiting-for-credits",
+    "waiting-for-machines",
     "no-agents",
     "no-matching-agent",
     "all-agents-lost",
@@ -154,9 +155,12 @@ class Watch:
     def note(self, status: Mapping[str, Any]) -> str:
         """Return what to say next to the bar about a job. Without a bar, log once why the job is stuck."""
         reason, tasks = status.get("waiting_reason"), status.get("tasks")
-        if reason and reason["code"] in _STUCK and not self.bar.enabled and reason["code"] not in self._reported:
-            self._reported.add(reason["code"])
-            _log.warning("Job %s is waiting: %s", self.job_id, reason["text"])
+        if reason and reason["code"] in _STUCK and not self.bar.enabled:
+            # A pool's error arrives later, under the same code.
+            news = reason["text"] if reason["code"] == "waiting-for-machines" else reason["code"]
+            if news not in self._reported:
+                self._reported.add(news)
+                _log.warning("Job %s is waiting: %s", self.job_id, reason["text"])
         if reason and not status["progress"]["running"]:
             return str(reason["text"])
         counts = [f"{tasks[state]:,} {state}" for state in ("running", "failed") if tasks and tasks[state]]

@@ -34,6 +34,7 @@ pub fn explanation(source: source::Explanation) -> Explanation {
         cost: source.cost.map(cost),
         last_failure: None,
         reuse: Vec::new(),
+        pools: Vec::new(),
         attempts: Vec::new(),
     }
 }

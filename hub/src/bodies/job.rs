@@ -205,9 +205,12 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
     if job.state != JobState::Queued {
         return None;
     }
-    Some(if world.agents.connected().next().is_none() {
+    let demand = job.demand(0);
+    Some(if world.pools_for(&demand).next().is_some() && world.agents_for(&demand).next().is_none() {
+        reason(Reason::WaitingForMachines, "Waiting for a pool to start a machine")
+    } else if world.agents.connected().next().is_none() {
         reason(Reason::NoAgents, "No agents are connected")
-    } else if !world.scheduler.workers().any_meets(&job.demand(0)) {
+    } else if !world.scheduler.workers().any_meets(&demand) {
         reason(Reason::NoMatchingAgent, "No agent meets the requirements")
     } else {
         reason(Reason::NoFreeSlot, ALL_BUSY)

@@ -83,6 +83,8 @@ named! {
         BackingOff = "backing-off",
         /// The only eligible agents have already failed this shard, so it briefly waits for another one.
         AvoidingAgents = "avoiding-agents",
+        /// No connected agent can take the shard, but a pool can start a machine for it.
+        WaitingForMachines = "waiting-for-machines",
         /// No agent has enrolled yet.
         NoAgents = "no-agents",
         /// No connected agent meets the requirements.

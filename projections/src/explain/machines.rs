@@ -1,14 +1,75 @@
 //! Shards that wait for a machine that is not there.
 
 use super::{Explainer, Reason, Remedy, Why, time_left};
+use crate::agents::{Pool, PoolState};
 use crate::jobs::Job;
 use crate::scheduler::JobWork;
+use alloc::string::String;
+use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_event::*;
 
+/// Maximum number of pools listed in an explanation.
+const POOLS_MAX: usize = 20;
+
 impl Explainer<'_> {
+    /// Returns the pools that `are_visible`, each with the condition that keeps it from serving a waiting shard, if any.
+    ///
+    /// The default is the job's next shard. Returns nothing if the shard is not waiting for an agent.
+    pub fn pools(
+        &self,
+        id: JobId,
+        shard: Option<ShardIndex>,
+        are_visible: impl Fn(&Pool) -> bool,
+    ) -> Vec<(EventIndex, Option<String>)> {
+        let Some(work) = self.scheduler.work(id).filter(|work| !work.is_paused) else { return Vec::new() };
+        let is_waiting = |shard: &ShardIndex| work.wait(*shard).is_some() || work.untouched().run_of(*shard).is_some();
+        let Some(shard) = shard.or(work.next_shard()).filter(is_waiting) else { return Vec::new() };
+        let demand = work.demand(&self.jobs[id], shard);
+        let pools =
+            self.agents.pools().iter().filter(|(_, pool)| pool.state() != PoolState::Stopped && are_visible(pool));
+        let mut pools = Vec::from_iter(
+            pools.map(|(id, pool)| (id, self.pool_excluded_by(pool, &demand, work.history(shard).stay_min))),
+        );
+        pools.sort_by_key(|(_, excluded_by)| excluded_by.is_some());
+        pools.truncate(POOLS_MAX);
+        pools
+    }
+
+    /// Explains a shard that waits for a pool, or for an agent that stays longer. `stop` is where its funnel ends.
+    pub(super) fn why_no_machine(
+        &self,
+        job: &Job,
+        work: &JobWork,
+        shard: ShardIndex,
+        stop: Option<Reason>,
+    ) -> Option<Why> {
+        use Reason::*;
+        let outlasting = self.why_outlasting(job, work, shard);
+        if outlasting.is_none() && !matches!(stop, Some(NoAgents | NoMatchingAgent | AllAgentsLost | AllAgentsDraining))
+        {
+            return None;
+        }
+        let demand = work.demand(job, shard);
+        let stay_min = work.history(shard).stay_min;
+        let pools = self.pools_for(&demand).filter(|pool| self.pool_excluded_by(pool, &demand, stay_min).is_none());
+        let Some(pool) = pools.min_by_key(|pool| (pool.state(), pool.pending_count == 0)) else { return outlasting };
+        let untouched = work.untouched().run_of(shard).map(|run| run.origin);
+        let since = untouched.or(work.wait(shard).map(|wait| wait.origin));
+        if untouched.is_some() && self.scheduler.queue().is_throttled(job.project()) {
+            let (code, headline) = self.why_limited(job.project(), super::unit_of(job));
+            return Some(Why::new(code, since, headline));
+        }
+        // A stranger's pool can serve a built-in kind, but its name and its messages are not for the job's project.
+        let headline = match self.is_pool_of(pool, job.project()) {
+            true => awaited(pool),
+            false => "Waiting for a pool to start a machine".into(),
+        };
+        Some(Why::new(WaitingForMachines, since, headline))
+    }
+
     /// Returns `None` unless a waiting task needs an agent that stays longer than any does.
-    pub(super) fn why_outlasting(&self, job: &Job, work: &JobWork, task: ShardIndex) -> Option<Why> {
+    fn why_outlasting(&self, job: &Job, work: &JobWork, task: ShardIndex) -> Option<Why> {
         let stay_min = work.history(task).stay_min;
         let stays = |id| self.scheduler.workers()[id].stays_for(stay_min, self.elapsed());
         if stay_min.0 == 0 || self.agents_for(&work.demand(job, task)).any(stays) {
@@ -22,5 +83,20 @@ impl Explainer<'_> {
         let mut why = Why::new(Reason::OutlastsAgents, work.wait(task).map(|wait| wait.origin), headline);
         why.suggestions = vec![Remedy::LengthenAgents, Remedy::SaveCheckpoints];
         Some(why)
+    }
+}
+
+/// Returns a sentence about the pool that a shard is waiting for.
+fn awaited(pool: &Pool) -> String {
+    let name = &pool.name;
+    let note = pool.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
+    match (pool.error(), pool.pending_count) {
+        _ if !pool.is_live() => {
+            format!("Waiting for pool `{name}`, which is offline; {} ran it last", pool.spec.runner)
+        }
+        (Some(error), _) => format!("Waiting for pool `{name}`, which is failing: {error}"),
+        (None, 0) => format!("Waiting for pool `{name}` to start a machine"),
+        (None, 1) => format!("Waiting for pool `{name}`, which has 1 machine pending{note}"),
+        (None, count) => format!("Waiting for pool `{name}`, which has {count} machines pending{note}"),
     }
 }

@@ -139,16 +139,17 @@ impl Explainer<'_> {
         if job.concurrency_room() == Some(0) {
             return Why::new(Reason::ConcurrencyLimit, job.updated, "The job has reached its `max_concurrency`");
         }
-        if let Some(why) = self.why_outlasting(job, work, id.shard) {
-            return why;
-        }
         let retry = work.wait(id.shard);
         let since = retry.map(|wait| wait.origin).or(work.untouched().run_of(id.shard).map(|run| run.origin));
         let done = self.aggregation.partial_shards().cells_done(id.job, id.shard);
         let resumed = if done > 0 { format!(", resuming after {done} completed cells") } else { String::new() };
         let demand = work.demand(job, id.shard);
+        let funnel = self.funnel(&demand, &[], sees_agents);
+        if let Some(why) = self.why_no_machine(job, work, id.shard, funnel.stop) {
+            return why;
+        }
         // If no agent has room, nothing is logged when a wait ends, so the log's clock may stand still before that.
-        let has_room = retry.is_some() && self.funnel(&demand, &[], false).stop.is_none();
+        let has_room = retry.is_some() && funnel.stop.is_none();
         if let Some(retry) = retry.filter(|wait| has_room && wait.ready_at > self.elapsed()) {
             let history = work.history(id.shard);
             let left = time_left(self.at, self.clocks().date_of(retry.ready_at));
@@ -161,7 +162,7 @@ impl Explainer<'_> {
         }
         let avoid = if has_room { self.avoided(work, id.shard) } else { &[] };
         let unit = unit_of(job);
-        let funnel = self.funnel(&demand, avoid, sees_agents);
+        let funnel = if avoid.is_empty() { funnel } else { self.funnel(&demand, avoid, sees_agents) };
         let matching = funnel.matching;
         let by = funnel.by.clone().unwrap_or_default();
         let is_unmatched = funnel.stop == Some(Reason::NoMatchingAgent);
@@ -238,7 +239,7 @@ impl Explainer<'_> {
         why
     }
 
-    fn why_limited(&self, project: ProjectId, unit: &str) -> (Reason, String) {
+    pub(super) fn why_limited(&self, project: ProjectId, unit: &str) -> (Reason, String) {
         let started = self.jobs.load(project).started_count;
         let headline =
             format!("Project `{}` has reached its quota of {started} running {unit}s", self.tenants[project].name);

@@ -28,7 +28,7 @@ struct Supply {
 }
 
 /// Every reason that [`WaitingReasons::of`] can return.
-pub const JOB_WAITING_REASONS: [Reason; 20] = [
+pub const JOB_WAITING_REASONS: [Reason; 21] = [
     Reason::WaitingForStorage,
     Reason::WaitingForAgents,
     Reason::Planning,
@@ -36,6 +36,7 @@ pub const JOB_WAITING_REASONS: [Reason; 20] = [
     Reason::WaitingForCredits,
     Reason::BackingOff,
     Reason::AvoidingAgents,
+    Reason::WaitingForMachines,
     Reason::NoAgents,
     Reason::NoMatchingAgent,
     Reason::AllAgentsLost,
@@ -99,7 +100,7 @@ impl WaitingReasons<'_> {
 
         let supply =
             *self.supplies.entry(required.clone()).or_insert_with(|| Supply::of(&world.funnel(required, &[], false)));
-        if let Some(why) = world.why_outlasting(job, work, shard) {
+        if let Some(why) = world.why_no_machine(job, work, shard, supply.stop) {
             return Some(why.code);
         }
         if supply.stop.is_none() && retry.is_some_and(|wait| wait.ready_at > world.elapsed()) {

@@ -19,6 +19,7 @@ pub mod key;
 pub mod ledger;
 pub mod local;
 pub mod log;
+mod pool_list;
 pub mod project;
 pub mod provider;
 mod prune;

@@ -31,6 +31,9 @@ const COLUMNS: &[Column<Explanation>] = &[
     column("candidates", |explanation| {
         join(&explanation.funnel, " → ", |step| format!("{} {}", step.remaining, step.filter))
     }),
+    column("pools", |explanation| {
+        join(&explanation.pools, "\n", |verdict| format!("{}: {}", verdict.pool.name, verdict.status()))
+    }),
     column("suggestions", suggestions),
 ];
 

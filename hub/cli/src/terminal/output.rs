@@ -340,8 +340,8 @@ pub fn state_with_symbol(state: &str) -> String {
         "succeeded" | "ready" | "healthy" | "active" | "verified" | "paid" => "✓",
         "running" | "busy" | "reducing" | "verifying" => "◐",
         "failed" | "lost" | "stalled" | "degraded" | "revoked" | "removed" => "✗",
-        "cancelled" | "offline" | "expired" | "closed" => "–",
-        "lagging" | "syncing" | "repairing" | "leaderless" | "draining" => "⚠",
+        "cancelled" | "offline" | "expired" | "closed" | "stopped" => "–",
+        "lagging" | "syncing" | "repairing" | "leaderless" | "draining" | "failing" => "⚠",
         _ => "◌",
     };
     if std::env::var("TERM").is_ok_and(|term| term == "dumb") { state.into() } else { format!("{symbol} {state}") }

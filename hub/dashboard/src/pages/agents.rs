@@ -13,6 +13,7 @@ use crate::session::Session;
 use axum::extract::Query;
 use forge_api::agent::{Agent, AgentGroup, AgentState, AgentSummary, TrustLevel};
 use forge_api::page;
+use forge_api::pool::Pool;
 use forge_api::readable::grouped;
 use forge_api::resources::Reserved;
 use forge_api::verification::{Setting, Settings};
@@ -73,6 +74,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     let summary: AgentSummary = session.api.get("/v1/agents/summary").await?;
     let query = params.filters().into_iter().chain([("limit", PAGE_SIZE), ("page_token", &params.page)]);
     let agents: page::Page<Agent> = session.api.get(with_query("/v1/agents", query)).await?;
+    let pools: Vec<Pool> = session.api.all("/v1/pools").await?;
     let shows_providers = session.shows_credits() && session.may(Permission::InspectAgents) && !session.is_provider();
     let settings: Option<Settings> =
         if shows_providers { Some(session.api.get("/v1/verification").await?) } else { None };
@@ -93,6 +95,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
         Vec::from_iter(COLUMNS.into_iter().filter(|(name, _)| *name != "Trust level" || session.shows_credits()));
     let main = html! {
         (page_header("Agents", None, actions))
+        @if !pools.is_empty() { (pool_table(&pools)) }
         @if summary.total == 0 {
             (empty_state("No agents", html! {
                 p class="muted" {
@@ -123,6 +126,39 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     };
     let command = "forge agents list";
     Ok(layout::page(&session, Page { title: "Agents", tab: "/agents", command, is_live: true, main }))
+}
+
+fn pool_table(pools: &[Pool]) -> Markup {
+    let row = |pool: &Pool| {
+        html! {
+            tr {
+                th scope="row" { (pool.name) }
+                td class="hide-sm" { (pool.engine) }
+                td class="hide-md" { (pool.runner) }
+                td { (status(pool.state.name())) }
+                td class="num" { (pool.running) }
+                td class="num" { (pool.pending) }
+                td class="num hide-sm" { (pool.max) }
+                td class="wrap" { (pool.detail().as_deref().unwrap_or(MISSING)) }
+            }
+        }
+    };
+    let columns = [
+        ("Pool", ""),
+        ("Engine", "hide-sm"),
+        ("Run by", "hide-md"),
+        ("State", ""),
+        ("Running", "num"),
+        ("Pending", "num"),
+        ("Maximum", "num hide-sm"),
+        ("Details", ""),
+    ];
+    html! {
+        section #pools {
+            h2 { "Pools" }
+            (table(&columns, pools.iter().map(row)))
+        }
+    }
 }
 
 fn connected_and_busy(summary: &AgentSummary) -> (u64, u64) {

@@ -26,6 +26,15 @@ pub fn section(explanation: &Explanation) -> Markup {
                     }
                 }
             }
+            @if !explanation.pools.is_empty() {
+                h3 { "Pools" }
+                dl class="properties left" {
+                    @for verdict in &explanation.pools {
+                        dt { (verdict.pool.name) }
+                        dd { (sentence(&verdict.status())) }
+                    }
+                }
+            }
             @if !explanation.suggestions.is_empty() {
                 h3 { "Suggestions" }
                 dl class="properties left" {

@@ -31,7 +31,7 @@ const CATEGORIES: [(&str, &str); 9] = [
         "agent.trust_level_requested,agent.drained,agent.undrained,enrolment.created,enrolment.revoked,\
          verification.changed,project.*,quota.*,payout.*,key.*,credits.*",
     ),
-    ("Agents", "agent.*"),
+    ("Agents", "agent.*,pool.*,machine.*"),
     ("Credits", "credit.*,credits.*"),
     ("Cluster", "node.*,leader.started,log.pruned,rules.faulted,prices.changed"),
 ];

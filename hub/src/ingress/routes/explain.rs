@@ -11,7 +11,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::Problem;
 use forge_api::event::EventData;
-use forge_api::explain::{Explanation, LastFailure, Reason};
+use forge_api::explain::{Explanation, LastFailure, PoolVerdict, Reason};
 use forge_api::task::TaskState;
 use forge_event::*;
 use forge_projections::World;
@@ -55,6 +55,7 @@ async fn explained(
     explain: impl Fn(&World) -> Result<Explanation, Problem>,
 ) -> ApiResult {
     let view = request.view().await?.fixed().with_job(&job.to_string())?;
+    let now = view.now();
     let (index, failed, mut explanation) = view.find(|world| {
         let failed = request.job(world, &job.to_string()).map(|(_, known)| known.failed_attempt_count > 0);
         // A job in another project must be indistinguishable from one that does not exist.
@@ -64,6 +65,9 @@ async fn explained(
         let mut explanation = explain(world)?;
         explanation.cost.take_if(|_| world.is_unlimited(world.jobs[job].project()));
         explanation.reuse = forge_projections::explain::reuse::describe(&world.jobs[job], shard);
+        for (id, excluded_by) in Explainer(world).pools(job, shard, |pool| request.access.sees_pool(world, pool)) {
+            explanation.pools.push(PoolVerdict { pool: bodies::pool(id, world, now), excluded_by });
+        }
         if explanation.reason == Reason::JobFinished {
             explanation.suggestions.extend(bodies::remedies(job, &world.jobs[job], request.hub().adapters()));
         }
