@@ -5,6 +5,7 @@
 pub mod attacks;
 pub mod long_shards;
 mod marked;
+pub mod pools;
 pub mod rng;
 pub mod scale;
 pub mod scheduling;

@@ -1,14 +1,14 @@
 //! Simulates attacks by dishonest agents and prints Markdown tables of how many wrong results reach completed jobs.
-//! With `long-shards`, prints how shards of six hours fare instead.
+//! With `long-shards`, prints how shards of six hours fare instead, and with `pools`, how well machines follow demand.
 
 use forge_rule_simulations::attacks::{Kind, Outcome, Row, Scenario, chart, run, worst_cell};
-use forge_rule_simulations::{core_count, long_shards, run_on_threads};
+use forge_rule_simulations::{core_count, long_shards, pools, run_on_threads};
 use std::process::ExitCode;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const USAGE: &str = "forge-rule-simulations [long-shards] [OPTIONS]
+const USAGE: &str = "forge-rule-simulations [long-shards|pools] [OPTIONS]
     --agents   number of agents, in addition to 10 anchors (default: 1000)
     --shards   mean shards per agent (default: 800)
     --seeds    runs per table cell (default: 5)
@@ -18,7 +18,8 @@ const USAGE: &str = "forge-rule-simulations [long-shards] [OPTIONS]
     --threads  number of threads (default: one per core)
     --chart    write an SVG chart to this file
 
-`long-shards` simulates shards of six hours instead of attacks, and takes only --seeds and --threads.";
+`long-shards` simulates shards of six hours instead of attacks, and `pools` machines on demand.
+Both take only --seeds and --threads.";
 
 /// Attack rates to try, in permille. The tables show the most damaging one.
 const RATES: [u32; 5] = [10, 20, 60, 200, 1000];
@@ -58,7 +59,8 @@ const OTHERS: [(Kind, &str); 8] = [
 ];
 
 struct Arguments {
-    is_long_shards: bool,
+    /// The report to print instead of the attacks, given the seeds and threads. It returns whether its bounds hold.
+    report: Option<fn(u64, usize) -> bool>,
     scenario: Scenario,
     seeds: u64,
     threads: usize,
@@ -70,8 +72,14 @@ struct Arguments {
 
 fn arguments() -> Result<Arguments, String> {
     let mut words = std::env::args().skip(1).peekable();
+    let report: Option<fn(u64, usize) -> bool> = match words.next_if(|word| !word.starts_with('-')).as_deref() {
+        None => None,
+        Some("long-shards") => Some(long_shards::print_report),
+        Some("pools") => Some(pools::print_report),
+        Some(_) => return Err(USAGE.into()),
+    };
     let mut parsed = Arguments {
-        is_long_shards: words.next_if_eq("long-shards").is_some(),
+        report,
         scenario: Scenario::default(),
         seeds: 5,
         threads: core_count(),
@@ -106,8 +114,8 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    if arguments.is_long_shards {
-        let is_within_bounds = long_shards::print_report(arguments.seeds, arguments.threads);
+    if let Some(print_report) = arguments.report {
+        let is_within_bounds = print_report(arguments.seeds, arguments.threads);
         return if is_within_bounds { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     let rows = print_attacks(&arguments);

@@ -4,7 +4,7 @@ use crate::START_MS;
 use crate::rng::SimRng;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::*;
-use forge_projections::adapter::{Accumulator, Adapters, FinishedStage, JobProgress, NoBlobs, PlanHints};
+use forge_projections::adapter::{Accumulator, Adapters, Blobs, Fault, FinishedStage, JobProgress, NoBlobs, PlanHints};
 use forge_projections::genesis::{ADMIN_KEY, Genesis, PROJECT, first_batch};
 use forge_projections::replay::{Options, verify};
 use forge_projections::{RULES_VERSION, RecordedBatch, World};
@@ -123,7 +123,11 @@ impl<F: Adapters> StateOnly<F> {
         })
     }
 
-    fn accepted(&mut self, fact: Fact) -> EventIndex {
+    /// Commits a fact and returns its event index.
+    ///
+    /// # Panics
+    /// Panics if the fact is rejected.
+    pub fn accepted(&mut self, fact: Fact) -> EventIndex {
         let name = fact.event.name();
         let (index, count) = self.batch(self.world.at, vec![fact]);
         assert_eq!(count, 1, "{name} was rejected");
@@ -190,7 +194,7 @@ impl<F: Adapters> StateOnly<F> {
         });
         let stages: Vec<_> = stages.collect();
         let past = JobProgress { spec, stages: &stages };
-        let plan = adapter.plan(&past, PlanHints::default(), &NoBlobs).expect("this adapter plans without blobs");
+        let plan = adapter.plan(&past, PlanHints::default(), &DiscardedBlobs).expect("planning reads no blobs");
         let first = job.shard_count as u32;
         let shards = Run { first, last: first + (plan.shard_count - 1) as u32 };
         let last = plan.last;
@@ -218,6 +222,24 @@ impl<F: Adapters> StateOnly<F> {
         accumulators
             .merged(|bytes| adapter.reducer()?.decode_accumulator(spec, plan, bytes))
             .expect("accumulators can be decoded")
+    }
+}
+
+/// Discards what a plan writes, which only real agents would read.
+struct DiscardedBlobs;
+
+impl Blobs for DiscardedBlobs {
+    fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
+        NoBlobs.bytes(digest)
+    }
+
+    fn read(&self, digest: &Digest, offset: u64, into: &mut [u8]) -> Result<(), Fault> {
+        NoBlobs.read(digest, offset, into)
+    }
+
+    fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
+        let bytes = parts.collect::<Result<Vec<_>, _>>()?.concat();
+        Ok((Digest::of(&bytes), bytes.len() as u64))
     }
 }
 

@@ -2,5 +2,6 @@
 
 mod attacks;
 mod long_shards;
+mod pools;
 mod scale;
 mod scheduling;

@@ -1,0 +1,214 @@
+//! Machines on demand: two pools with queue delays, measured against an ideal allocator.
+//!
+//! Every run asserts that no pool exceeds its maximum, that no running machine is cancelled, that each start has runnable
+//! work, that all such work finishes, that dead pools leave nothing behind, and that every decision follows from the log.
+
+mod engine;
+mod invariants;
+mod report;
+
+pub use report::print_report;
+
+use crate::START_MS;
+use crate::rng::SimRng;
+use crate::state_only::{StateOnly, submission};
+use engine::{Engine, Site};
+use forge_adapters::{Registry, command};
+use forge_event::*;
+use forge_projections::Adapters;
+use forge_projections::genesis::PROJECT;
+use serde_json::json;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
+type Hub = StateOnly<Registry>;
+
+/// The cores of every machine. Each task needs one.
+const CORES: u32 = 8;
+/// A batch system, and a cluster that starts pods quickly.
+const SITES: [Site; 2] =
+    [Site { machines_max: 12, delay_s: (30, 150), gpu: None }, Site { machines_max: 8, delay_s: (10, 30), gpu: None }];
+/// No job needs this pool.
+const GPU_SITE: Site = Site { machines_max: 4, delay_s: (10, 30), gpu: Some("a100:8") };
+/// This pool claims any work, and never delivers a machine.
+const HOSTILE_SITE: Site = Site { machines_max: 1000, delay_s: (10 * DAY_S, 10 * DAY_S), gpu: None };
+const DAY_S: u64 = 86_400;
+
+/// Jobs of one size that arrive at random.
+#[derive(Clone, Copy, Debug)]
+pub struct Workload {
+    pub job_count: u64,
+    /// The mean time between two jobs.
+    pub interval_s: u64,
+    pub task_count: u64,
+    /// The mean time of a task. Each takes between half and one and a half times as long.
+    pub task_s: u64,
+}
+
+/// What a workload has taken.
+#[derive(Clone, Copy, Debug)]
+pub struct Figures {
+    /// The time from the first submission to the last result.
+    pub duration_s: f64,
+    pub machine_s: f64,
+    /// The mean time from a job's submission to its last result.
+    pub turnaround_s: f64,
+}
+
+impl Figures {
+    /// `spans` has the times at which each job was submitted and finished.
+    fn of(spans: &[(u64, u64)], machine_s: u64) -> Figures {
+        Figures {
+            duration_s: spans.iter().map(|(_, end)| *end).max().unwrap_or(0) as f64,
+            machine_s: machine_s as f64,
+            turnaround_s: spans.iter().map(|(start, end)| end - start).sum::<u64>() as f64 / spans.len() as f64,
+        }
+    }
+}
+
+/// A job of a workload.
+#[derive(Clone)]
+struct Arrival {
+    at_s: u64,
+    tasks_s: Vec<u64>,
+}
+
+impl Workload {
+    fn arrivals(self, seed: u64) -> Vec<Arrival> {
+        let mut rng = SimRng::of(seed, "workload");
+        let mut arrivals = Vec::new();
+        let mut at_s = 0;
+        for _ in 0..self.job_count {
+            let tasks_s = (0..self.task_count).map(|_| rng.between(self.task_s / 2, self.task_s * 3 / 2)).collect();
+            arrivals.push(Arrival { at_s, tasks_s });
+            at_s += rng.between(0, 2 * self.interval_s);
+        }
+        arrivals
+    }
+
+    /// Returns the figures of an allocator that requests every machine at the first submission, waits in the same kind of
+    /// queue, runs the tasks in order, and pays only for busy cores.
+    pub fn ideal(self, seed: u64) -> Figures {
+        let mut rng = SimRng::of(seed, "ideal delays");
+        let mut free_at = BinaryHeap::new();
+        for site in SITES {
+            for _ in 0..site.machines_max {
+                free_at.extend([Reverse(rng.between(site.delay_s.0, site.delay_s.1)); CORES as usize]);
+            }
+        }
+        let mut spans = Vec::new();
+        let mut core_s = 0;
+        for Arrival { at_s, tasks_s } in self.arrivals(seed) {
+            let mut end_s = at_s;
+            for task_s in tasks_s {
+                let mut core = free_at.peek_mut().expect("the sites have cores");
+                core.0 = core.0.max(at_s) + task_s;
+                end_s = end_s.max(core.0);
+                core_s += task_s;
+            }
+            spans.push((at_s, end_s));
+        }
+        Figures::of(&spans, core_s / u64::from(CORES))
+    }
+
+    /// Runs the workload on two new pools, which have yet to learn what their machines offer.
+    pub fn run(self, seed: u64) -> Figures {
+        Simulation::new(seed, &SITES).finish(self.arrivals(seed), 0)
+    }
+
+    /// Runs the workload with faulty engines, a hostile pool, a GPU pool, and jobs for which no machine may start.
+    pub fn run_with_faults(self, seed: u64) -> Figures {
+        let mut simulation = Simulation::new(seed, &[SITES[0], SITES[1], GPU_SITE, HOSTILE_SITE]);
+        simulation.engines[..SITES.len()].iter_mut().for_each(|engine| engine.has_faults = true);
+        let paused = simulation.submit(job(1_000_000));
+        let changes = vec![JobChange::Paused(true)];
+        simulation.hub.request(JobChanged { project: PROJECT, job: paused, changes, reason: None }.into());
+        simulation
+            .submit(JobSubmitted { after: vec![Dependency { job: paused, ..Dependency::default() }], ..job(1000) });
+        let requirements = Requirements { cpus: CORES + 1, ..Requirements::default() };
+        simulation.submit(JobSubmitted { requirements, allow_wait: true, ..job(1000) });
+        simulation.finish(self.arrivals(seed), 300)
+    }
+}
+
+fn job(task_count: usize) -> JobSubmitted {
+    let adapter = Registry.newest(command::KIND).expect("the kind is built in");
+    let spec = json!({"argv": ["sim"], "each": [{"name": "n", "from": 1, "to": task_count}]});
+    let checked = adapter.check_spec(&spec, None).expect("the spec is valid");
+    submission(command::KIND, adapter.version(), checked.spec, None)
+}
+
+struct Simulation {
+    hub: Hub,
+    engines: Vec<Engine>,
+    /// The jobs of the workload that have unfinished tasks.
+    open: BTreeMap<JobId, Arrival>,
+    now_s: u64,
+    rng: SimRng,
+}
+
+impl Simulation {
+    fn new(seed: u64, sites: &[Site]) -> Simulation {
+        let mut hub = StateOnly::with_log(seed, &Registry);
+        let mut rng = SimRng::of(seed, "engines");
+        let engines = sites.iter().map(|site| Engine::new(&mut hub, *site, rng.fork())).collect();
+        Simulation { hub, engines, open: BTreeMap::new(), now_s: 0, rng }
+    }
+
+    fn submit(&mut self, job: JobSubmitted) -> JobId {
+        let id = JobId::from_event(self.hub.request(job.into()));
+        self.hub.run_effect(id);
+        id
+    }
+
+    fn advance(&mut self, seconds: u64) {
+        self.now_s += seconds;
+        self.hub.batch(Timestamp(START_MS + self.now_s * 1000), Vec::new());
+        let task_s = |lease: LeaseId| self.open[&lease.job].tasks_s[lease.shard as usize];
+        for engine in &mut self.engines {
+            engine.tick(&mut self.hub, self.now_s, &task_s);
+        }
+        self.hub.take_decisions();
+    }
+
+    /// Runs jobs until they have finished, and then winds the pools down. This share of them has a `max_concurrency`.
+    fn finish(mut self, mut arrivals: Vec<Arrival>, capped_permille: u32) -> Figures {
+        arrivals.reverse();
+        let mut spans = Vec::new();
+        while !arrivals.is_empty() || !self.open.is_empty() {
+            assert!(self.now_s < DAY_S, "jobs {:?} are stuck", self.open.keys());
+            while let Some(arrival) = arrivals.pop_if(|arrival| arrival.at_s <= self.now_s) {
+                let mut job = job(arrival.tasks_s.len());
+                job.limits.set(JobLimit::MaxConcurrency, self.rng.chance(capped_permille).then_some(5));
+                let id = self.submit(job);
+                self.open.insert(id, arrival);
+            }
+            self.advance(1);
+            self.open.retain(|id, arrival| {
+                let is_done = self.hub.world.jobs[*id].accepted_count == arrival.tasks_s.len() as u64;
+                spans.extend(is_done.then_some((arrival.at_s, self.now_s)));
+                !is_done
+            });
+        }
+        Figures::of(&spans, self.wind_down())
+    }
+
+    /// Kills the pools' loops, checks that nothing is left a day later, and returns the machine time.
+    fn wind_down(mut self) -> u64 {
+        self.engines.retain(|engine| engine.site.delay_s.0 < DAY_S);
+        self.engines.iter_mut().for_each(|engine| engine.next_poll_s = u64::MAX);
+        while self.engines.iter().any(|engine| !engine.machines.is_empty()) {
+            self.advance(1);
+        }
+        // Nothing reduces the jobs here.
+        for job in Vec::from_iter(self.hub.world.jobs.iter().map(|(id, _)| id)) {
+            if self.hub.world.jobs[job].ended.is_none() {
+                self.hub.request(JobCancelRequested { job, reason: None }.into());
+            }
+        }
+        self.advance(DAY_S);
+        invariants::assert_nothing_is_left(&self.hub.world);
+        self.hub.replay();
+        self.engines.iter().map(|engine| engine.machine_s).sum()
+    }
+}
