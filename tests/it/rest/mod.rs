@@ -27,6 +27,7 @@ mod lists;
 mod monitoring;
 mod permissions;
 mod point_in_time;
+mod pools;
 mod prices;
 mod provider_keys;
 mod response_fields;

@@ -58,6 +58,8 @@ impl Runner {
                 self.commit(vec![started.into()]);
                 self.commit(vec![outcome.into()]);
             }
+            ["run", "pool", name] => self.run_pool(name, command),
+            ["poll", name] => self.poll(name, command),
             ["show", ..] => self.show(&command.words[1..]),
             _ => return false,
         }
@@ -65,7 +67,7 @@ impl Runner {
     }
 
     /// Returns the provider that a command names, creating it if necessary.
-    fn provider(&mut self, command: &Command<'_>) -> ProviderId {
+    pub(super) fn provider(&mut self, command: &Command<'_>) -> ProviderId {
         let name = command.options.get("provider").copied().unwrap_or("v");
         *self.providers.entry(name.into()).or_insert_with(|| self.hub.provider())
     }

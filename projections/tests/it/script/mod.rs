@@ -2,6 +2,7 @@
 
 mod commands;
 mod deletion;
+mod pools;
 mod transcript;
 
 use crate::harness::Hub;
@@ -19,6 +20,8 @@ pub struct Runner {
     projects: BTreeMap<String, ProjectId>,
     providers: BTreeMap<String, ProviderId>,
     tokens: BTreeMap<String, EventIndex>,
+    /// The settings of each pool, and the machines that its engine lists.
+    pools: BTreeMap<String, PoolPolled>,
     transcript: Vec<String>,
 }
 
@@ -84,6 +87,7 @@ impl Runner {
             projects: BTreeMap::new(),
             providers: BTreeMap::new(),
             tokens: BTreeMap::new(),
+            pools: BTreeMap::new(),
             transcript: Vec::new(),
         }
     }

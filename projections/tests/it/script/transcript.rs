@@ -104,6 +104,8 @@ impl Runner {
                 format!("{job} for {}/{}, strike {}", self.name_of(&text("job")), text("shard"), text("strike"))
             }
             "agent.forgotten" | "provider.suspended" => job,
+            "machine.requested" | "pool.lost" | "pool.forgotten" => format!("pool {}", text("pool")),
+            "machine.ended" => format!("machine {}, {}", text("machine"), text("reason")),
             "enrolment.forgotten" => format!("token {}", text("enrolment")),
             "agent.released" => format!("{job} is {}, {}", text("to"), text("reason")),
             "agent.quarantined" | "agent.removed" => format!("{job}, {}", text("reason")),
