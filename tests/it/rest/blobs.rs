@@ -46,7 +46,7 @@ async fn block_hashes_combine_to_the_digest_even_if_their_file_is_damaged() {
     for _ in 0..2 {
         let hashes = client.get(&format!("/v1/blobs/{digest}/blocks")).await.is(200).bytes.clone();
         assert_eq!(digest_of(hashes.as_chunks().0).map(|found| found.to_string()), Some(digest.clone()));
-        assert_eq!(std::fs::read(&saved).expect("the hashes are saved"), hashes);
+        assert_eq!(std::fs::read(&saved).expect("the hashes are saved")[32..128], hashes[..]);
         std::fs::write(&saved, [0; 96]).expect("damage the file");
     }
     let small = upload(&client, b"one block").await;

@@ -1,4 +1,4 @@
-//! Streams blobs from the local disk or the object store. No byte is sent before its block has been verified, and a corrupt
+//! Streams blobs from the local disk or the object store. No byte is sent before it has been verified, and a corrupt
 //! copy is replaced in mid-stream.
 
 use super::dir::BlobFile;
@@ -58,7 +58,7 @@ impl BlobStore {
         {
             return Ok(hashes.into_flattened());
         }
-        Ok(self.open(digest).await?.block_hashes().as_flattened().to_vec())
+        Ok(transfer::block_hashes(self.open(digest).await?).await?)
     }
 
     /// Opens a blob, after fetching it if this node has no copy that can be opened.

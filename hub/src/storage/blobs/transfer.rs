@@ -39,6 +39,11 @@ pub(super) async fn open(dir: &Arc<BlobDir>, digest: Digest) -> io::Result<Arc<B
     blocking(move || BlobFile::open(&dir, digest).map(Arc::new)).await
 }
 
+/// Returns the concatenated block hashes of a local blob.
+pub(super) async fn block_hashes(file: Arc<BlobFile>) -> io::Result<Vec<u8>> {
+    blocking(move || Ok(file.block_hashes()?.as_flattened().to_vec())).await
+}
+
 /// Reads and verifies the start of `range`, up to the next multiple of `step_bytes`.
 pub(super) async fn read(file: &Arc<BlobFile>, range: Range<u64>, step_bytes: u64) -> io::Result<Bytes> {
     let file = file.clone();

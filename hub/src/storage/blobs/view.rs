@@ -15,15 +15,12 @@ use forge_projections::{CommandError, Rejection};
 use forge_protocol::blocks::BLOCK_BYTES;
 use futures::TryStreamExt;
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::collections::VecDeque;
 use std::io;
 use tokio::runtime::Handle;
 
 /// Maximum number of blobs that a view keeps open.
 const OPEN_MAX: usize = 8;
-/// Maximum number of blocks that it remembers as verified.
-const VERIFIED_MAX: usize = 32_768;
 
 /// A blocking view of one project's blobs that implements [`Blobs`].
 pub struct View<'h> {
@@ -36,8 +33,6 @@ pub struct View<'h> {
 
     /// The blobs that were opened last, oldest first.
     open: RefCell<VecDeque<(Digest, BlobFile)>>,
-    /// The blocks that this view has verified. Adapters read the same block in many small parts.
-    verified: RefCell<BTreeSet<(Digest, u64)>>,
     /// Whose blobs can be read. By default, the project's.
     pub owner: Owner,
 }
@@ -69,16 +64,7 @@ impl<'h> View<'h> {
         project: ProjectId,
         job: Option<JobId>,
     ) -> View<'h> {
-        View {
-            store,
-            runtime,
-            meter,
-            project,
-            job,
-            open: RefCell::default(),
-            verified: RefCell::default(),
-            owner: Owner::Project(project),
-        }
+        View { store, runtime, meter, project, job, open: RefCell::default(), owner: Owner::Project(project) }
     }
 
     /// Returns the size of a blob of the project. A digest may come from a client's file, so it grants nothing by itself.
@@ -91,22 +77,14 @@ impl<'h> View<'h> {
     /// Fills `buffer` from the local copy of a blob. Fails with `NotFound` if there is no intact one.
     fn read_local(&self, digest: &Digest, mut at: u64, mut buffer: &mut [u8]) -> io::Result<()> {
         let mut open = self.open.borrow_mut();
-        let mut verified = self.verified.borrow_mut();
         let file = match open.iter().rposition(|(known, _)| known == digest).and_then(|at| open.remove(at)) {
             Some((_, file)) => file,
             None => BlobFile::open(self.store.dir().map_err(io::Error::other)?, *digest)?,
         };
         while !buffer.is_empty() {
             let (part, rest) = buffer.split_at_mut(buffer.len().min((BLOCK_BYTES - at % BLOCK_BYTES) as usize));
-            let block = (*digest, at / BLOCK_BYTES);
             let end = at.saturating_add(part.len() as u64);
-            if !verified.contains(&block) || file.read_again(at, part).is_err() {
-                part.copy_from_slice(&file.read(at..end)?);
-                if verified.len() == VERIFIED_MAX {
-                    verified.clear();
-                }
-                verified.insert(block);
-            }
+            part.copy_from_slice(&file.read(at..end)?);
             at = end;
             buffer = rest;
         }
@@ -172,9 +150,9 @@ impl<'h> View<'h> {
         let mut hasher = blob.discard();
         hasher.update(&part);
         let used_bytes = self.store.hub.read(|w| w.tenants.blobs().usage(project).bytes);
-        while hasher.offset() <= used_bytes {
+        while hasher.bytes() <= used_bytes {
             let Some(part) = parts.next() else {
-                let (digest, _) = hasher.finish_blob();
+                let digest = hasher.finish().digest;
                 let is_known = self.store.hub.read(|w| w.tenants.blobs().get(project, &digest).is_some());
                 return if is_known { Ok((digest, self.fetch(&digest)?)) } else { Err(fault) };
             };

@@ -340,7 +340,7 @@ impl Bucket {
         match sent.await {
             Ok(()) => {
                 self.while_responsive(upload.finish()).await?;
-                let hashes = file.block_hashes().as_flattened().to_vec();
+                let hashes = transfer::block_hashes(file.clone()).await?;
                 self.while_responsive(self.store.put(&self.hashes_key(&digest), hashes.into())).await.map(drop)
             }
             Err(error) => {

@@ -1,6 +1,6 @@
 //! What is wrong with a blob directory: corrupt copies, lost blobs and a failing disk.
 
-use super::{BlobDir, hash_file, if_exists};
+use super::{BlobDir, Indexer, if_exists};
 use forge_event::Digest;
 use forge_log::is_shortage;
 use std::collections::BTreeSet;
@@ -59,8 +59,8 @@ impl BlobDir {
     /// Puts a quarantined copy back if it is intact after all, as it is after a passing read error. Returns whether it did.
     pub fn acquit(&self, digest: &Digest) -> bool {
         let path = self.quarantine_path(digest);
-        let hashed = File::open(&path).and_then(|file| hash_file(&file));
-        hashed.is_ok_and(|hasher| hasher.finish_blob().0 == *digest) && fs::rename(path, self.path(digest)).is_ok()
+        let hashed = File::open(&path).and_then(|file| Indexer::of_file(&file));
+        hashed.is_ok_and(|indexer| indexer.finish().digest == *digest) && fs::rename(path, self.path(digest)).is_ok()
     }
 
     /// Returns the next few lost blobs.

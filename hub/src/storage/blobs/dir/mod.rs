@@ -4,6 +4,7 @@
 //! All methods block.
 
 mod damage;
+mod index;
 mod pins;
 mod reader;
 mod space;
@@ -14,19 +15,16 @@ pub use reader::BlobFile;
 use crate::clock::changed_at;
 use forge_event::{Digest, Timestamp};
 use forge_log::files::{GrowingFile, private_folder, sync_folder};
-use forge_protocol::blocks::{BlockHash, BlockHasher};
+use index::{Index, Indexer};
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufRead, BufReader, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Abandoned uploads are deleted after this long.
 const PART_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-
-/// Size of the reads with which a file is hashed.
-const READ_BYTES: usize = 1 << 20;
 
 /// A node's blob directory.
 #[derive(Debug)]
@@ -98,15 +96,13 @@ impl BlobDir {
         self.root.join(&hex[..2]).join(hex)
     }
 
-    pub(super) fn block_hashes_path(&self, digest: &Digest) -> PathBuf {
+    fn index_path(&self, digest: &Digest) -> PathBuf {
         self.path(digest).with_extension("blocks")
     }
 
     /// Errors are ignored: the file is only a cache, and is validated whenever it is read.
-    pub(super) fn save_block_hashes(&self, digest: &Digest, hashes: &[BlockHash]) {
-        if !hashes.is_empty() {
-            let _ = fs::write(self.block_hashes_path(digest), hashes.as_flattened());
-        }
+    fn save_index(&self, index: &Index) {
+        let _ = index.save(&self.index_path(&index.digest));
     }
 
     fn upload_path(&self, owner: &str, digest: &Digest) -> PathBuf {
@@ -189,9 +185,9 @@ impl BlobDir {
         } else if from != at {
             return Err(UploadError::Offset { at });
         }
-        let hasher = hash_file(&file)?;
+        let indexer = Indexer::of_file(&file)?;
         let file = GrowingFile::leaving(file, self.space().margin_bytes)?;
-        Ok(Upload { digest, path, file, hasher, lock })
+        Ok(Upload { digest, path, file, indexer, lock })
     }
 
     /// Stores `parts` as a blob and returns its digest and size.
@@ -217,11 +213,12 @@ impl BlobDir {
         let path = self.upload_dir()?.join(format!("own-{}-{number}.tmp", std::process::id()));
         let temp_file = TempFile(path);
         let file = GrowingFile::leaving(File::create(&temp_file.0)?, self.space().margin_bytes)?;
-        Ok(NewBlob { dir: self, temp_file, file, hasher: BlockHasher::starting_at(0) })
+        Ok(NewBlob { dir: self, temp_file, file, indexer: Indexer::default() })
     }
 
     /// Makes a finished file durable at its final path.
-    fn publish(&self, file: &GrowingFile, from: &Path, digest: &Digest, hashes: &[BlockHash]) -> io::Result<()> {
+    fn publish(&self, file: &GrowingFile, from: &Path, index: &Index) -> io::Result<()> {
+        let digest = &index.digest;
         let _pin = self.pin(*digest);
         let to = self.path(digest);
         let parent = to.parent().expect("blob paths have a parent");
@@ -234,7 +231,7 @@ impl BlobDir {
             sync_folder(parent)?;
             sync_folder(&self.root)?;
         }
-        self.save_block_hashes(digest, hashes);
+        self.save_index(index);
         self.lost().remove(digest);
         // The intact copy supersedes any quarantined one.
         if_exists(fs::remove_file(self.quarantine_path(digest))).map(drop)
@@ -246,7 +243,7 @@ impl BlobDir {
     /// Fails on I/O errors.
     pub fn is_intact(&self, digest: &Digest) -> io::Result<Option<bool>> {
         let Some(file) = if_exists(File::open(self.path(digest)))? else { return Ok(None) };
-        Ok(Some(hash_file(&file)?.finish_blob().0 == *digest))
+        Ok(Some(Indexer::of_file(&file)?.finish().digest == *digest))
     }
 
     /// Deletes a blob and any quarantined copy.
@@ -255,7 +252,7 @@ impl BlobDir {
     /// Fails on I/O errors.
     pub fn remove(&self, digest: &Digest) -> io::Result<()> {
         self.lost().remove(digest);
-        if_exists(fs::remove_file(self.block_hashes_path(digest)))?;
+        if_exists(fs::remove_file(self.index_path(digest)))?;
         if_exists(fs::remove_file(self.path(digest)))?;
         if_exists(fs::remove_file(self.quarantine_path(digest))).map(drop)
     }
@@ -298,17 +295,6 @@ impl BlobDir {
     }
 }
 
-/// Hashes a file from its current position, which must be its start, to its end.
-pub(super) fn hash_file(file: &File) -> io::Result<BlockHasher> {
-    let mut reader = BufReader::with_capacity(READ_BYTES, file);
-    let mut hasher = BlockHasher::starting_at(0);
-    while !reader.fill_buf()?.is_empty() {
-        hasher.update(reader.buffer());
-        reader.consume(READ_BYTES);
-    }
-    Ok(hasher)
-}
-
 /// Maps `NotFound` to `None`.
 pub(super) fn if_exists<T>(done: io::Result<T>) -> io::Result<Option<T>> {
     match done {
@@ -337,25 +323,25 @@ pub struct NewBlob<'f> {
     dir: &'f BlobDir,
     temp_file: TempFile,
     file: GrowingFile,
-    hasher: BlockHasher,
+    indexer: Indexer,
 }
 
 impl NewBlob<'_> {
     /// Returns the number of bytes written so far.
     pub fn bytes(&self) -> u64 {
-        self.hasher.offset()
+        self.indexer.bytes()
     }
 
     /// # Errors
     /// Fails on I/O errors.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.hasher.update(bytes);
+        self.indexer.update(bytes);
         self.file.write_all(bytes)
     }
 
     /// Deletes the file and returns the hash of its contents.
-    pub fn discard(self) -> BlockHasher {
-        self.hasher
+    pub fn discard(self) -> Indexer {
+        self.indexer
     }
 
     /// Publishes the blob and returns its digest and size.
@@ -364,9 +350,9 @@ impl NewBlob<'_> {
     /// Fails on I/O errors.
     pub fn finish(self) -> io::Result<(Digest, u64)> {
         let bytes = self.bytes();
-        let (digest, hashes) = self.hasher.finish_blob();
-        self.dir.publish(&self.file, &self.temp_file.0, &digest, &hashes)?;
-        Ok((digest, bytes))
+        let index = self.indexer.finish();
+        self.dir.publish(&self.file, &self.temp_file.0, &index)?;
+        Ok((index.digest, bytes))
     }
 }
 
@@ -389,7 +375,7 @@ pub struct Upload<'f> {
     digest: Digest,
     path: PathBuf,
     file: GrowingFile,
-    hasher: BlockHasher,
+    indexer: Indexer,
     lock: UploadLock<'f>,
 }
 
@@ -397,7 +383,7 @@ impl Upload<'_> {
     /// # Errors
     /// Fails on I/O errors.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.hasher.update(bytes);
+        self.indexer.update(bytes);
         self.file.write_all(bytes)
     }
 
@@ -419,13 +405,14 @@ impl Upload<'_> {
     }
 
     fn publish(self, expected: Option<Digest>) -> Result<(Digest, u64), UploadError> {
-        let bytes = self.hasher.offset();
-        let (found, hashes) = self.hasher.finish_blob();
+        let bytes = self.indexer.bytes();
+        let index = self.indexer.finish();
+        let found = index.digest;
         if expected.is_some_and(|expected| expected != found) {
             fs::remove_file(&self.path)?;
             return Err(UploadError::Mismatch { found });
         }
-        self.lock.dir.publish(&self.file, &self.path, &found, &hashes)?;
+        self.lock.dir.publish(&self.file, &self.path, &index)?;
         Ok((found, bytes))
     }
 }

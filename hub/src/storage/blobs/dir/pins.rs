@@ -77,7 +77,7 @@ impl BlobDir {
         Pin { dir: self, digest }
     }
 
-    /// Returns the blobs that are not `is_known`, but have left a file, block hashes or a quarantined copy.
+    /// Returns the blobs that are not `is_known`, but have left a file, an index or a quarantined copy.
     ///
     /// # Errors
     /// Fails on I/O errors.

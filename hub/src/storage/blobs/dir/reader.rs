@@ -1,15 +1,18 @@
-//! Reads local blobs. Every block is verified against the blob's digest, and a copy that fails is quarantined.
+//! Reads local blobs. Every read is verified, and a copy that fails is quarantined.
 
-use super::{BlobDir, hash_file};
+use super::BlobDir;
+use super::index::{IndexFile, Indexer, PAGE_BYTES};
 use bytes::Bytes;
 use forge_event::Digest;
 use forge_log::is_shortage;
-use forge_protocol::blocks::{BLOCK_BYTES, BlockHash, aligned, are_blocks_of, digest_of};
+use forge_protocol::blocks::{BLOCK_BYTES, BlockHash, aligned, are_blocks_of};
+use rustix::buffer::spare_capacity;
+use rustix::io::{pread, retry_on_intr};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, MetadataExt};
-use std::sync::Arc;
+use std::os::unix::fs::MetadataExt;
+use std::sync::{Arc, OnceLock};
 
 /// An open blob. Methods fail with `NotFound` if there is no intact local copy, and with other errors only if the process
 /// is short of resources or the disk has failed altogether.
@@ -19,9 +22,12 @@ pub struct BlobFile {
     digest: Digest,
     file: File,
     bytes: u64,
-    /// Verified. Empty for a blob of one block, whose contents are in `whole`.
-    hashes: Vec<BlockHash>,
-    whole: Bytes,
+    /// The verified contents of a blob of one block.
+    whole: Option<Bytes>,
+    /// The index of a larger blob, unless it could not be saved.
+    index: Option<IndexFile>,
+    /// The verified block hashes, once they have been needed.
+    hashes: OnceLock<Vec<BlockHash>>,
 }
 
 fn verify(is_intact: bool) -> io::Result<()> {
@@ -32,34 +38,51 @@ impl BlobFile {
     pub fn open(dir: &Arc<BlobDir>, digest: Digest) -> io::Result<BlobFile> {
         let file = File::open(dir.path(&digest)).map_err(|error| condemn(dir, &digest, error))?;
         let bytes = file.metadata()?.len();
-        let mut blob = BlobFile { dir: dir.clone(), digest, file, bytes, hashes: Vec::new(), whole: Bytes::new() };
+        let mut blob =
+            BlobFile { dir: dir.clone(), digest, file, bytes, whole: None, index: None, hashes: OnceLock::new() };
         blob.load().map_err(|error| blob.condemn(error))?;
         Ok(blob)
     }
 
-    /// The block hashes are kept in a file beside the blob, and are computed again if that is missing or damaged.
     fn load(&mut self) -> io::Result<()> {
         if self.bytes <= BLOCK_BYTES {
-            self.whole = self.read_raw(0..self.bytes)?;
-            return verify(Digest::of(&self.whole) == self.digest);
+            let whole = self.read_raw(0..self.bytes)?;
+            verify(Digest::of(&whole) == self.digest)?;
+            self.whole = Some(whole);
+            self.hashes = OnceLock::from(Vec::new());
+            return Ok(());
         }
-        self.hashes = fs::read(self.dir.block_hashes_path(&self.digest)).unwrap_or_default().as_chunks().0.to_vec();
-        if self.hashes.len() as u64 != self.bytes.div_ceil(BLOCK_BYTES) || digest_of(&self.hashes) != Some(self.digest)
-        {
-            let (found, hashes) = hash_file(&self.file)?.finish_blob();
-            verify(found == self.digest)?;
-            self.dir.save_block_hashes(&self.digest, &hashes);
-            self.hashes = hashes;
+        let path = self.dir.index_path(&self.digest);
+        self.index = IndexFile::open(&path, self.digest, self.bytes);
+        if self.index.is_none() {
+            self.hashes = OnceLock::from(self.rebuild_index()?);
+            self.index = IndexFile::open(&path, self.digest, self.bytes);
         }
         Ok(())
+    }
+
+    /// Verifies the whole blob, saves its index and returns its block hashes.
+    fn rebuild_index(&self) -> io::Result<Vec<BlockHash>> {
+        let index = Indexer::of_file(&self.file)?.finish();
+        verify(index.digest == self.digest)?;
+        self.dir.save_index(&index);
+        Ok(index.hashes)
     }
 
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    pub fn block_hashes(&self) -> &[BlockHash] {
-        &self.hashes
+    /// Returns the verified block hashes. A blob of one block has none.
+    pub fn block_hashes(&self) -> io::Result<&[BlockHash]> {
+        if let Some(hashes) = self.hashes.get() {
+            return Ok(hashes);
+        }
+        let hashes = match self.index.as_ref().and_then(IndexFile::hashes) {
+            Some(hashes) => hashes,
+            None => self.rebuild_index().map_err(|error| self.condemn(error))?,
+        };
+        Ok(self.hashes.get_or_init(|| hashes).as_slice())
     }
 
     /// Returns a range of the blob.
@@ -67,30 +90,48 @@ impl BlobFile {
     /// # Errors
     /// See [`BlobFile`]. `UnexpectedEof` if the range is outside the blob.
     pub fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
-        // A file that has lost its tail is caught by its last block.
-        let blocks = aligned(&range, self.bytes);
-        let contents = if self.hashes.is_empty() {
-            self.whole.clone()
-        } else {
-            let check = |contents: Bytes| {
-                verify(contents.is_empty() || are_blocks_of(&self.hashes, blocks.start, &contents)).map(|()| contents)
-            };
-            self.read_raw(blocks.clone()).and_then(check).map_err(|error| self.condemn(error))?
+        let (start, contents) = match &self.whole {
+            Some(whole) => (0, whole.clone()),
+            None => self.read_pages(&range).map_or_else(|| self.read_blocks(&range), Ok)?,
         };
+        // The range is checked last, so that a file that has lost its tail is caught by its last page.
         if range.end > self.bytes {
             return Err(ErrorKind::UnexpectedEof.into());
         }
-        Ok(contents.slice((range.start - blocks.start) as usize..(range.end - blocks.start) as usize))
+        Ok(contents.slice((range.start - start) as usize..(range.end - start) as usize))
     }
 
-    /// Fills `buffer` from blocks that the caller has just verified with [`BlobFile::read`].
-    pub fn read_again(&self, first: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(buffer, first)
+    /// Returns the offset and the contents of the pages around `range`, if they match their checksums.
+    fn read_pages(&self, range: &Range<u64>) -> Option<(u64, Bytes)> {
+        let index = self.index.as_ref()?;
+        let start = range.start.min(self.bytes) / PAGE_BYTES * PAGE_BYTES;
+        let end = range.end.min(self.bytes).next_multiple_of(PAGE_BYTES).min(self.bytes);
+        let contents = self.read_raw(start..end).ok()?;
+        index.matches(start, &contents).then_some((start, contents))
     }
 
+    /// Returns the offset and the contents of the blocks around `range`, which are verified against the digest.
+    fn read_blocks(&self, range: &Range<u64>) -> io::Result<(u64, Bytes)> {
+        let hashes = self.block_hashes()?;
+        let Range { start, end } = aligned(range, self.bytes);
+        let check = |contents: Bytes| {
+            verify(contents.is_empty() || are_blocks_of(hashes, start, &contents)).map(|()| (start, contents))
+        };
+        self.read_raw(start..end).and_then(check).map_err(|error| self.condemn(error))
+    }
+
+    /// Reads into uninitialized memory, because zeroing it would cost more than checking it.
     fn read_raw(&self, range: Range<u64>) -> io::Result<Bytes> {
-        let mut buffer = vec![0; (range.end - range.start) as usize];
-        self.file.read_exact_at(&mut buffer, range.start).map(|()| buffer.into())
+        let bytes = (range.end - range.start) as usize;
+        let mut buffer = Vec::<u8>::with_capacity(bytes);
+        while buffer.len() < bytes {
+            let at = range.start + buffer.len() as u64;
+            if retry_on_intr(|| pread(&self.file, spare_capacity(&mut buffer), at))? == 0 {
+                return Err(ErrorKind::UnexpectedEof.into());
+            }
+        }
+        buffer.truncate(bytes);
+        Ok(buffer.into())
     }
 
     fn condemn(&self, error: io::Error) -> io::Error {

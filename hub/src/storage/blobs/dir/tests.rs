@@ -1,6 +1,7 @@
 //! Tests of the blob directory.
 
 use super::*;
+use std::sync::Arc;
 
 fn dir(name: &str) -> BlobDir {
     let root = std::env::temp_dir().join(format!("forge-blobs-{name}-{}", std::process::id()));
@@ -96,12 +97,12 @@ fn sweep_spares_files_that_may_be_about_to_be_recorded() {
     };
     let idle = store(1);
     let pinned = store(2);
-    dir.save_block_hashes(&idle, &[[0; 32]]);
+    fs::write(dir.index_path(&idle), [0; 32]).expect("disk I/O");
     let pin = dir.pin(pinned);
     let stored = tokio::time::Instant::now();
     assert_eq!(sweep(stored), 0, "both were just stored");
     assert_eq!(sweep(stored + SWEEP_GRACE), 1);
-    assert_eq!(dir.strays(|_| false).expect("disk I/O"), BTreeSet::from([pinned]), "block hashes go with their blob");
+    assert_eq!(dir.strays(|_| false).expect("disk I/O"), BTreeSet::from([pinned]), "an index goes with its blob");
     drop(pin);
     assert_eq!(sweep(stored + SWEEP_GRACE), 0, "the grace period starts when the pin is released");
     assert_eq!(sweep(tokio::time::Instant::now() + SWEEP_GRACE), 1);
@@ -110,12 +111,60 @@ fn sweep_spares_files_that_may_be_about_to_be_recorded() {
 
 #[test]
 fn sweep_spares_everything_during_and_just_after_a_backup() {
-    let dir = std::sync::Arc::new(dir("pause"));
+    let dir = Arc::new(dir("pause"));
     let (digest, _) = dir.store(&mut [Ok(vec![1])].into_iter()).expect("store blob");
     let sweep = || dir.remove_unpinned(&[digest], tokio::time::Instant::now() + SWEEP_GRACE).expect("disk I/O");
     let pause = dir.pause_sweeps();
     assert_eq!(sweep(), 0);
     drop(pause);
     assert_eq!(sweep(), 0, "the client may be about to request the next blob");
+    let _ = fs::remove_dir_all(&dir.root);
+}
+
+/// Stores a blob of three blocks, in parts that end within pages.
+fn store_large(dir: &BlobDir) -> (Digest, Vec<u8>) {
+    let contents = Vec::from_iter((0..600_000u32).map(|n| (n % 251) as u8));
+    let (digest, _) = dir.store(&mut contents.chunks(10_001).map(|part| Ok(part.to_vec()))).expect("store blob");
+    (digest, contents)
+}
+
+#[test]
+fn every_read_is_checked_and_only_by_its_own_pages() {
+    let dir = Arc::new(dir("pages"));
+    let (digest, mut contents) = store_large(&dir);
+    let file = BlobFile::open(&dir, digest).expect("open blob");
+    assert!(file.read(0..600_000).expect("blob is intact") == contents);
+    contents[550_000] ^= 1;
+    fs::write(dir.path(&digest), &contents).expect("disk I/O");
+    assert!(file.read(560_000..600_000).expect("other pages of the block") == contents[560_000..]);
+    assert_eq!(file.read(550_001..550_002).map_err(|error| error.kind()), Err(io::ErrorKind::NotFound));
+    assert_eq!(dir.damaged().expect("disk I/O"), [digest]);
+    let _ = fs::remove_dir_all(&dir.root);
+}
+
+#[test]
+fn truncated_blob_is_quarantined() {
+    let dir = Arc::new(dir("truncated"));
+    for bytes in [599_999, 146 * 4096, 2 << 18, 0] {
+        let (digest, contents) = store_large(&dir);
+        fs::write(dir.path(&digest), &contents[..bytes]).expect("disk I/O");
+        let read = BlobFile::open(&dir, digest).and_then(|file| file.read(599_999..600_000));
+        assert_eq!(read.map_err(|error| error.kind()), Err(io::ErrorKind::NotFound), "{bytes} bytes");
+    }
+    let _ = fs::remove_dir_all(&dir.root);
+}
+
+#[test]
+fn damaged_index_does_not_condemn_its_blob() {
+    let dir = Arc::new(dir("index"));
+    let (digest, contents) = store_large(&dir);
+    let intact = fs::read(dir.index_path(&digest)).expect("the index is saved");
+    for (part, from) in [("the digest", 0), ("the hashes", 40), ("the checksums", 200)] {
+        let mut index = intact.clone();
+        index[from..].fill(0);
+        fs::write(dir.index_path(&digest), index).expect("disk I/O");
+        let read = BlobFile::open(&dir, digest).and_then(|file| file.read(5..600_000));
+        assert!(read.expect(part) == contents[5..], "{part}");
+    }
     let _ = fs::remove_dir_all(&dir.root);
 }
