@@ -30,15 +30,15 @@ pub async fn run(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, s
 async fn scrub(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, stop: CancellationToken) {
     let Ok(dir) = store.dir().cloned() else { return };
     for number in 0u64.. {
-        tokio::select! { biased;
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(ROUND_INTERVAL) => {}
-        }
-        // The first pass verifies every file, because a disk fault may have caused the restart. An interrupted
-        // verification resumes where it left off.
+        // The first pass verifies every file, because a disk fault may have caused the restart. It starts at once, before
+        // there are new files, which are hashed on arrival. An interrupted verification resumes where it left off.
         let full = number % ROUNDS_PER_FULL_SCRUB == 0;
         if full && let Err(error) = remove_damaged(&store.hub, &dir, kv.clone(), &metrics, &stop).await {
             warn!(%error, "blob scrub failed");
+        }
+        tokio::select! { biased;
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(ROUND_INTERVAL) => {}
         }
         if let Some(bucket) = store.bucket()
             && let Err(error) = bucket_upkeep::round(&store.hub, &dir, &bucket, full).await
