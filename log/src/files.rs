@@ -14,7 +14,8 @@ pub(crate) const RESERVE_FILE: &str = "reserve";
 /// Damaged files are moved to this directory.
 const QUARANTINE: &str = "quarantine";
 /// See [`GrowingFile`].
-const UNSYNCED_BYTES_MAX: usize = 512 << 10;
+const STEP_BYTES: usize = 512 << 10;
+const BLOB_UNSYNCED_BYTES_MAX: usize = 8 * STEP_BYTES;
 
 /// A directory of immutable files, named by relative path. Methods may block.
 pub trait Files: Send + Sync + 'static {
@@ -304,7 +305,7 @@ pub fn private_folder(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A file that is synced after every 512 KiB written.
+/// A file that is synced after every 512 KiB written, or after every 4 MiB if it is a blob.
 ///
 /// Syncing a large file only at the end would stall every fsync of the Raft log behind it. Incremental syncs halve the
 /// tail latency of appends.
@@ -312,20 +313,22 @@ pub fn private_folder(folder: &Path) -> io::Result<()> {
 pub struct GrowingFile {
     file: File,
     unsynced: usize,
+    /// A multiple of [`STEP_BYTES`], after each of which the free space is checked.
+    unsynced_max: usize,
     left_bytes_min: u64,
 }
 
 impl GrowingFile {
     pub fn new(file: File) -> GrowingFile {
-        GrowingFile { file, unsynced: 0, left_bytes_min: 0 }
+        GrowingFile { file, unsynced: 0, unsynced_max: STEP_BYTES, left_bytes_min: 0 }
     }
 
-    /// Wraps `file` so that writes fail once the disk has less than `left_bytes_min` free.
+    /// Wraps the file of a blob so that writes fail once the disk has less than `left_bytes_min` free.
     ///
     /// # Errors
     /// `StorageFull` if that is already the case.
-    pub fn leaving(file: File, left_bytes_min: u64) -> io::Result<GrowingFile> {
-        let file = GrowingFile { file, unsynced: 0, left_bytes_min };
+    pub fn for_blob(file: File, left_bytes_min: u64) -> io::Result<GrowingFile> {
+        let file = GrowingFile { file, unsynced: 0, unsynced_max: BLOB_UNSYNCED_BYTES_MAX, left_bytes_min };
         file.leaves_enough().map(|()| file)
     }
 
@@ -352,12 +355,14 @@ impl GrowingFile {
 
 impl Write for GrowingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = &bytes[..bytes.len().min(UNSYNCED_BYTES_MAX - self.unsynced)];
+        let piece = &bytes[..bytes.len().min(STEP_BYTES - self.unsynced % STEP_BYTES)];
         let written = self.file.write(piece)?;
         self.unsynced += written;
-        if self.unsynced == UNSYNCED_BYTES_MAX {
+        if self.unsynced == self.unsynced_max {
             self.file.sync_data()?;
             self.unsynced = 0;
+        }
+        if self.unsynced.is_multiple_of(STEP_BYTES) {
             self.leaves_enough()?;
         }
         Ok(written)
@@ -438,9 +443,9 @@ mod tests {
     fn growing_file_keeps_every_byte() {
         let folder = tempfile::tempdir().expect("create a temporary directory");
         let path = folder.path().join("large");
-        let bytes: Vec<u8> = (0..3 * UNSYNCED_BYTES_MAX + 7).map(|n| (n % 251) as u8).collect();
+        let bytes: Vec<u8> = (0..3 * STEP_BYTES + 7).map(|n| (n % 251) as u8).collect();
         let mut file = GrowingFile::new(File::create(&path).expect("create"));
-        for part in bytes.chunks(UNSYNCED_BYTES_MAX / 3 + 1) {
+        for part in bytes.chunks(STEP_BYTES / 3 + 1) {
             file.write_all(part).expect("write");
         }
         file.sync_all().expect("sync");

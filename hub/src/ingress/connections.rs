@@ -5,6 +5,7 @@
 //! handshakes, slow headers, idle connections and unread responses.
 
 use super::limits::RestLimits;
+use super::read_ahead::ReadAhead;
 use axum::Extension;
 use axum::body::{Body, HttpBody};
 use axum::middleware::AddExtension;
@@ -304,7 +305,7 @@ impl<S> Accept<TcpStream, S> for Connections {
         ready(taken.map(|connection| {
             let service = Extension(connection.clone()).layer(service);
             let closed = Box::pin(connection.close.clone().cancelled_owned());
-            (Stream { tcp, closed, connection }, service)
+            (Stream { tcp, ahead: ReadAhead::default(), closed, connection }, service)
         }))
     }
 }
@@ -312,12 +313,13 @@ impl<S> Accept<TcpStream, S> for Connections {
 /// A TCP stream that fails once [`Connection::close`] is cancelled.
 pub struct Stream {
     tcp: TcpStream,
+    ahead: ReadAhead,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
     connection: Arc<Connection>,
 }
 
 impl Stream {
-    /// Returns the next byte without consuming it, or 0 if the client has hung up.
+    /// Returns the first byte without consuming it, or 0 if the client has hung up.
     pub async fn peek(&mut self) -> io::Result<u8> {
         let mut byte = [0];
         let peeked = self.connection.close.run_until_cancelled(self.tcp.peek(&mut byte)).await;
@@ -348,7 +350,8 @@ impl Drop for Stream {
 
 impl AsyncRead for Stream {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let polled = Pin::new(&mut self.tcp).poll_read(context, out);
+        let Stream { tcp, ahead, .. } = &mut *self;
+        let polled = ahead.poll_read(Pin::new(tcp), context, out);
         self.unless_closed(context, polled)
     }
 }

@@ -17,6 +17,7 @@ mod origin;
 mod pagination;
 mod query;
 mod rate_limits;
+mod read_ahead;
 mod request;
 mod response;
 mod routes;
@@ -48,7 +49,9 @@ use tower_http::compression::predicate::{NotForContentType, Predicate, SizeAbove
 
 /// Grace period for in-flight requests during shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of the request headers. It also limits the HTTP/1 read buffer, and thus the chunks of an upload.
+/// Maximum size of the HTTP/1 read buffer, and thus of the request headers and of the chunks of an upload.
+const READ_BUFFER_BYTES_MAX: usize = 256 << 10;
+/// Maximum size of the headers of each request on an HTTP/2 connection.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// Maximum number of concurrent requests per HTTP/2 connection. Clients assume 100 until they receive the server's
 /// settings, so a lower limit would reject some initial requests.
@@ -114,7 +117,7 @@ async fn serve_router(
     };
     let mut server = axum_server::from_tcp(listener).map_err(broken)?.handle(handle);
     let http = server.http_builder();
-    http.http1().max_buf_size(HEADER_BYTES_MAX as usize);
+    http.http1().max_buf_size(READ_BUFFER_BYTES_MAX);
     http.http2().max_concurrent_streams(STREAMS_MAX).max_header_list_size(HEADER_BYTES_MAX);
     let served = server.acceptor(Acceptor { connections, tls, is_plain }).serve(app).await;
     closer.abort();

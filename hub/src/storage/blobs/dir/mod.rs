@@ -186,7 +186,7 @@ impl BlobDir {
             return Err(UploadError::Offset { at });
         }
         let indexer = Indexer::of_file(&file)?;
-        let file = GrowingFile::leaving(file, self.space().margin_bytes)?;
+        let file = GrowingFile::for_blob(file, self.space().margin_bytes)?;
         Ok(Upload { digest, path, file, indexer, lock })
     }
 
@@ -212,7 +212,7 @@ impl BlobDir {
         let number = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let path = self.upload_dir()?.join(format!("own-{}-{number}.tmp", std::process::id()));
         let temp_file = TempFile(path);
-        let file = GrowingFile::leaving(File::create(&temp_file.0)?, self.space().margin_bytes)?;
+        let file = GrowingFile::for_blob(File::create(&temp_file.0)?, self.space().margin_bytes)?;
         Ok(NewBlob { dir: self, temp_file, file, indexer: Indexer::default() })
     }
 
