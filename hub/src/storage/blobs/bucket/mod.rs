@@ -8,11 +8,14 @@
 //! Blobs are uploaded from a local file with a known digest and rehashed in transit, so any object that exists is
 //! complete.
 
+mod in_flight;
+
 use super::{BlobDir, UploadError, peers, transfer};
 use bytes::Bytes;
 use forge_event::Digest;
 use forge_protocol::blocks::{BLOCK_BYTES, BlockHash, aligned, are_blocks_of, digest_of};
 use futures::stream::{BoxStream, StreamExt};
+use in_flight::InFlight;
 use object_store::aws::AmazonS3Builder;
 use object_store::path::Path;
 use object_store::signer::Signer;
@@ -27,14 +30,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 /// Part size for multipart uploads. S3's limit of 10,000 parts is enough for the largest blob.
 pub(super) const PART_BYTES: usize = 8 << 20;
-/// Maximum number of concurrent parts per upload, and of concurrent uploads.
+/// Maximum number of concurrent parts per upload.
 const CONCURRENT_PARTS_MAX: usize = 4;
-const CONCURRENT_UPLOADS_MAX: usize = 8;
 /// Timeout for a request without a body, which is shorter than the REST deadline.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often a part that has not been acknowledged asks whether the store still responds, since its progress is hidden.
@@ -128,7 +129,7 @@ pub struct Bucket {
     /// `None` for the in-memory store used in tests.
     signer: Option<Arc<dyn Signer>>,
     pub(super) root: Path,
-    sending: Arc<Semaphore>,
+    in_flight: Arc<InFlight>,
     /// Whether the store has failed its last [`Bucket::check_blobs`].
     pub(super) is_suspect: Arc<AtomicBool>,
     /// Size limit of the node's local cache.
@@ -188,7 +189,7 @@ impl Bucket {
             store,
             signer,
             root,
-            sending: Arc::new(Semaphore::new(CONCURRENT_UPLOADS_MAX)),
+            in_flight: Arc::default(),
             is_suspect: Arc::default(),
             cache_bytes,
             name: name.into(),
@@ -313,8 +314,8 @@ impl Bucket {
     }
 
     async fn send(&self, dir: &Arc<BlobDir>, digest: Digest) -> Result<(), StoreError> {
-        let permit = self.while_responsive(async { Ok(self.sending.acquire().await) }).await?;
-        let _permit = permit.expect("the semaphore is never closed");
+        let window_bytes = dir.bytes(&digest)?.unwrap_or(0).min((CONCURRENT_PARTS_MAX * PART_BYTES) as u64);
+        let _permit = self.while_responsive(async { Ok(self.in_flight.admit(window_bytes).await) }).await?;
         let file = transfer::open(dir, digest).await?;
         let bytes = file.bytes();
         let key = self.key(&digest);

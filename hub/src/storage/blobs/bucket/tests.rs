@@ -1,7 +1,9 @@
 //! Tests of the bucket client.
 
 use super::*;
-use futures::TryStreamExt;
+use futures::future::try_join_all;
+use futures::{FutureExt, TryStreamExt};
+use object_store::throttle::{ThrottleConfig, ThrottledStore};
 
 fn dir(name: &str) -> Arc<BlobDir> {
     let root = std::env::temp_dir().join(format!("forge-bucket-{name}-{}", std::process::id()));
@@ -51,6 +53,23 @@ async fn corrupt_blobs_fail_to_upload_and_download() {
     dir.remove(&digest).expect("disk I/O");
     assert!(matches!(bucket.fetch(&dir, digest).await, Err(StoreError::Damaged)));
     assert_eq!(dir.bytes(&digest).expect("disk I/O"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_uploads_wait_neither_for_each_other_nor_for_large_ones() {
+    let delay = Duration::from_millis(100);
+    let config = ThrottleConfig { wait_put_per_call: delay, ..ThrottleConfig::default() };
+    let store = Arc::new(ThrottledStore::new(object_store::memory::InMemory::new(), config));
+    let bucket = Bucket { store, ..Bucket::in_memory() };
+    let admit_large = |_| bucket.in_flight.admit(PART_BYTES as u64).now_or_never();
+    let large = Vec::from_iter((0..40).map_while(admit_large));
+    assert_eq!(large.len() * PART_BYTES, 256 << 20);
+
+    let dir = dir("in-flight");
+    let digests = (0..100u8).map(|byte| dir.store(&mut [Ok(vec![byte])].into_iter()).expect("disk I/O").0);
+    let started = tokio::time::Instant::now();
+    try_join_all(digests.map(|digest| bucket.put(&dir, digest))).await.expect("upload");
+    assert!(started.elapsed() < 2 * delay, "{:?}", started.elapsed());
 }
 
 #[test]
