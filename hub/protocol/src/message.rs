@@ -254,8 +254,10 @@ pub struct BlobAccess {
 pub struct CachedBlobs {
     /// A [`BlobAccess::write_query`] of that project, however old. An agent learns nothing about projects that it never served.
     pub write_query: String,
-    /// At most [`crate::limits::CACHED_BLOBS_MAX`], each with the last job that used it.
+    /// Blobs with the last job that used each. Both lists together have at most [`crate::limits::CACHED_BLOBS_MAX`].
     pub blobs: Vec<(JobId, Digest)>,
+    /// Blobs that the agent's own tasks have written, each with their job.
+    pub outputs: Vec<(JobId, Digest)>,
 }
 
 /// Permission to read one blob.

@@ -7,6 +7,7 @@
 
 mod cache;
 mod fetch;
+mod keep;
 #[cfg(test)]
 pub(crate) mod tests;
 mod transfer;
@@ -36,8 +37,6 @@ pub(crate) use transfer::is_refusal;
 pub const FOLDER: &str = "blobs";
 /// Maximum number of blobs that a shard keeps open, which protects them from eviction.
 const OPEN_MAX: usize = 32;
-/// Uploads up to this size stay in the cache, because the job's next stage often reads them on the same agent.
-const KEPT_BYTES_MAX: u64 = 256 << 20;
 /// How often the hub is asked whether cached blobs have been deleted.
 const INVENTORY_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause after a transfer has failed on all nodes several times.
@@ -172,7 +171,8 @@ impl ShardBlobs {
 
     /// Says which job the shard belongs to.
     pub(crate) fn of_job(self, project: ProjectId, job: JobId) -> ShardBlobs {
-        ShardBlobs { user: Arc::new(User { project, job, write_query: self.access().write_query.clone() }), ..self }
+        let user = User { project, job, write_query: self.access().write_query.clone(), is_producer: false };
+        ShardBlobs { user: Arc::new(user), ..self }
     }
 
     /// Makes transfers stop once `cancelled` is set.
@@ -371,19 +371,6 @@ impl ShardBlobs {
         Ok(())
     }
 
-    /// Copies an upload into the cache, unless it is there already or being downloaded.
-    fn keep(&self, digest: Digest, upload: &Upload) -> io::Result<()> {
-        let (entry, file) = self.blobs.cache.entry_for(&self.user, digest, upload.bytes())?;
-        let whole = 0..entry.bytes;
-        let turn = entry.download.try_lock();
-        if turn.is_err() || entry.next_download(&whole).is_none() {
-            return Ok(());
-        }
-        self.blobs.cache.reserve(&entry, &whole);
-        disk::split(whole.clone()).try_for_each(|part| file.write_all_at(&upload.read(part.clone())?, part.start))?;
-        entry.add(&whole)
-    }
-
     /// Writes `parts` to an unnamed file, because an upload starts with its digest and may have to be repeated.
     pub(crate) fn spool(&self, parts: impl Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, Upload), Fault> {
         let unwritable =
@@ -422,11 +409,7 @@ impl adapter::Blobs for ShardBlobs {
             Some(second) => self.spool([Ok(first), second].into_iter().chain(parts))?,
         };
         self.upload(&digest, &upload)?;
-        if upload.bytes() <= KEPT_BYTES_MAX {
-            // Without the copy, the blob is downloaded when it is needed.
-            let _ = self.keep(digest, &upload);
-            self.blobs.cache.evict(0);
-        }
+        self.keep(&self.user, digest, &upload);
         Ok((digest, upload.bytes()))
     }
 }

@@ -329,3 +329,24 @@ fn cancelling_a_shard_stops_its_transfers() {
         let _ = connection.read_to_end(&mut Vec::new());
     }
 }
+
+#[test]
+fn output_serves_later_jobs_and_is_reported_with_the_job_that_wrote_it() {
+    let rig = Rig::new(Hub::with([pattern(CHUNK_BYTES)]), AMPLE_CACHE_BYTES);
+    let (digest, blob) = &rig.hub.blobs[0];
+    rig.task().of_job(ProjectId(4), JobId(5)).keep_output(*digest, &Upload::Memory(blob.clone().into()));
+    rig.read(0, 0..CHUNK_BYTES).expect("read");
+    assert_eq!(rig.downloaded_bytes(), 0);
+    let cached = rig.blobs.inventory().expect("the first round is due");
+    assert_eq!((cached.blobs, cached.outputs), (vec![], vec![(JobId(5), *digest)]));
+}
+
+#[test]
+fn output_is_not_kept_if_it_has_changed_or_would_crowd_the_cache() {
+    let rig = Rig::new(Hub::with([pattern(BLOCK_BYTES), pattern(3 * BLOCK_BYTES)]), 8 * BLOCK_BYTES);
+    for (blob, contents) in [(0, vec![0; BLOCK_BYTES as usize]), (1, pattern(3 * BLOCK_BYTES))] {
+        let (_, file) = rig.shard().spool([Ok(contents)].into_iter()).expect("write a file");
+        rig.shard().keep_output(rig.hub.blobs[blob].0, &file);
+        assert!(!rig.is_cached(blob), "blob {blob}");
+    }
+}

@@ -88,6 +88,21 @@ fn inputs_leave_the_hub_and_the_agent_with_their_last_job() {
 }
 
 #[test]
+fn output_stays_on_its_agent_until_its_job_is_deleted() {
+    let (home, _dev) = start(&[]);
+    let run = |word: &str| {
+        forge(&home, &format!("run -o id --output {word}"), &format!("yes {word}-row | head -n 99999 > {word}"))
+    };
+    let is_cached = |word: &str| !shell(&home, &format!("grep -rlsx {word}-row ../dev/a1/blobs || true")).is_empty();
+    run("kept").with(0);
+    let job = run("deleted").with(0).stdout;
+    assert!(is_cached("deleted"));
+    home.run(&["job", "delete", job.trim()]).with(0);
+    home.wait_for(&["blob", "list"], "the agent deletes its copy", |_| !is_cached("deleted"));
+    assert!(is_cached("kept"));
+}
+
+#[test]
 fn corrupt_row_is_rebuilt_from_the_log_and_a_corrupt_cache_from_the_hub() {
     let (home, dev) = start(&[("dose", "dose=1000")]);
     forge(&home, "run --input dose", r#"printf '{"m":"%s%s"}' CANA RY3"#).with(0);

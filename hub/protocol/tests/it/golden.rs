@@ -87,6 +87,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
             AgentToHub::Cached(forge_protocol::CachedBlobs {
                 write_query: "op=task".into(),
                 blobs: vec![(lease().job, Digest([7; 32]))],
+                outputs: vec![(lease().job, Digest([8; 32]))],
             }),
         ),
     ]

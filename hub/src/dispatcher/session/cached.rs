@@ -9,8 +9,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl<C: Connection> Session<'_, C> {
-    pub(super) async fn handle_cached(&mut self, CachedBlobs { write_query, mut blobs }: CachedBlobs) {
-        if blobs.len() > CACHED_BLOBS_MAX {
+    pub(super) async fn handle_cached(&mut self, cached: CachedBlobs) {
+        let CachedBlobs { write_query, mut blobs, mut outputs } = cached;
+        if blobs.len() + outputs.len() > CACHED_BLOBS_MAX {
             return self.protocol_error("too many cached blobs in one message");
         }
         if Instant::now() < self.cached_at {
@@ -22,9 +23,12 @@ impl<C: Connection> Session<'_, C> {
             self.hub.read(|world| {
                 let is_over = |job: JobId| job.0 <= world.head.events && world.jobs.open(job).is_none();
                 blobs.retain(|(job, digest)| is_over(*job) && world.tenants.blobs().visible(project, digest).is_none());
+                // The blobs of a job's tasks are deleted together, so no output has to be looked up on disk.
+                let of_tasks = world.tenants.blobs().of_tasks();
+                outputs.retain(|(job, _)| is_over(*job) && of_tasks.project(*job) != Some(project));
             });
         }
-        let deleted: Vec<Digest> = blobs.into_iter().map(|(_, digest)| digest).collect();
+        let deleted: Vec<Digest> = blobs.into_iter().chain(outputs).map(|(_, digest)| digest).collect();
         if !deleted.is_empty() {
             self.send_control(&HubToAgent::Evict(deleted)).await;
         }

@@ -28,6 +28,8 @@ pub const WHOLE_BYTES_MAX: u64 = 64 << 20;
 const FREE_BYTES_MIN: u64 = 64 << 20;
 /// Of a larger blob, it downloads the surrounding chunks of this size.
 pub const CHUNK_BYTES: u64 = 16 * BLOCK_BYTES;
+/// An upload is kept only if it fits this many times into both the cache and the free disk space.
+const KEPT_DIVISOR: u64 = 4;
 const PARTIAL: &str = "part";
 
 #[derive(Debug)]
@@ -120,6 +122,12 @@ impl Cache {
 
     pub fn bytes_max(&self) -> u64 {
         self.bytes_max
+    }
+
+    /// Returns whether a blob that nobody has asked for yet may be added. It must crowd out neither inputs nor tasks.
+    pub fn has_room_to_keep(&self, bytes: u64) -> bool {
+        let free = disk::free_bytes(self.folder.parent().unwrap_or(&self.folder)).unwrap_or(u64::MAX);
+        bytes <= self.bytes_max.min(free) / KEPT_DIVISOR
     }
 
     /// Returns the size of a blob, if this process has used it. A file from before may have been truncated.
@@ -223,6 +231,11 @@ impl Entry {
         let file = File::options().read(true).write(true).open(&path).map(Arc::new);
         fs::set_permissions(&path, Permissions::from_mode(0o444))?;
         file.inspect(|file| partial.file = Arc::downgrade(file))
+    }
+
+    /// Returns whether no block is present.
+    pub fn is_blank(&self) -> bool {
+        self.partial().as_ref().is_some_and(|partial| !partial.is_present.contains(&true))
     }
 
     /// Creates a hard link to the blob's file.

@@ -24,6 +24,8 @@ pub struct User {
     pub project: ProjectId,
     pub job: JobId,
     pub write_query: String,
+    /// Whether one of the job's tasks has written the blob. Such a user is not replaced by later jobs of its project.
+    pub is_producer: bool,
 }
 
 impl User {
@@ -77,8 +79,7 @@ impl Cache {
             }
             verified_for.truncate(JOBS_MAX - 1);
             verified_for.push_front(user.job);
-            *entry.uses.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(user.clone());
-            user.save(&entry.path)?;
+            entry.note_user(user)?;
         }
         drop(verified_for);
         Ok((entry, file))
@@ -96,7 +97,11 @@ impl Cache {
         let next = Vec::from_iter(rest.iter().filter(|(_, user)| user.project == project).take(CACHED_BLOBS_MAX));
         *cursor = next.last().map(|(key, _)| *key).filter(|_| next.len() < rest.len());
         let write_query = next.iter().map(|(_, user)| user).max_by_key(|user| user.job)?.write_query.clone();
-        Some(CachedBlobs { write_query, blobs: next.iter().map(|((_, digest), user)| (user.job, *digest)).collect() })
+        let list = |is_output: bool| {
+            let listed = next.iter().filter(|(_, user)| user.is_producer == is_output);
+            Vec::from_iter(listed.map(|((_, digest), user)| (user.job, *digest)))
+        };
+        Some(CachedBlobs { write_query, blobs: list(false), outputs: list(true) })
     }
 
     /// Deletes a blob, unless a shard has it open. The next round then asks again.
@@ -115,6 +120,16 @@ impl Cache {
 }
 
 impl Entry {
+    fn note_user(&self, user: &Arc<User>) -> io::Result<()> {
+        let mut last = self.uses.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if !user.is_producer && last.as_ref().is_some_and(|last| last.is_producer && last.project == user.project) {
+            return Ok(());
+        }
+        *last = Some(user.clone());
+        drop(last);
+        user.save(&self.path)
+    }
+
     pub fn distrust(&self) {
         self.uses.verified_for.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }

@@ -146,8 +146,14 @@ impl Finished {
             (digest, upload) =
                 self.blobs.spool(concatenate(pieces.iter_mut().map(|piece| &mut **piece)).chain([Ok(trailer)]))?;
         }
+        let has_files =
+            !self.outputs.is_empty() && pieces.iter().any(|piece| matches!(piece.source, Source::Contents(_)));
         pieces.into_iter().for_each(|piece| move_slice(&mut piece.slice, digest, 0));
-        self.blobs.deliver(&digest, &upload)
+        self.blobs.deliver(&digest, &upload)?;
+        if has_files {
+            self.blobs.keep_output(digest, &upload);
+        }
+        Ok(())
     }
 
     /// Returns what has to be stored: the two logs, the outputs and the value.
@@ -192,6 +198,11 @@ pub(crate) fn upload(mut members: Vec<Member>) -> Vec<(LeaseId, Result<Vec<u8>, 
     // Any member's lease will do, so one that ends meanwhile does not take the other results with it.
     let mut attempts = members.iter().map(|member| member.blobs.deliver(&digest, &pack));
     let stored = attempts.find(|stored| !matches!(stored, Err(Fault { code: FailureCode::Cancelled, .. })));
+    if let Some(Ok(())) = stored
+        && let Some(member) = members.iter().find(|member| member.result.outputs.count() > 0)
+    {
+        member.blobs.keep_output(digest, &pack);
+    }
     let is_shared = members.len() > 1;
     let mut offset = 0;
     let results = members.into_iter().map(|mut member| match stored.clone() {

@@ -1,0 +1,60 @@
+//! Keeps what the agent has uploaded in its cache, because the next stage or job often reads it on the same agent.
+
+use super::cache::User;
+use super::{ShardBlobs, Upload};
+use crate::machine::disk;
+use forge_event::Digest;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+/// Smaller outputs of tasks are not kept. There can be millions, and a download costs little more than an entry.
+const OUTPUT_BYTES_MIN: u64 = 256 << 10;
+
+impl ShardBlobs {
+    /// Caches a blob with output files of tasks. It may stay for as long as the hub has their job's files.
+    pub(crate) fn keep_output(&self, digest: Digest, upload: &Upload) {
+        if upload.bytes() >= OUTPUT_BYTES_MIN {
+            self.keep(&Arc::new(User { is_producer: true, ..User::clone(&self.user) }), digest, upload);
+        }
+    }
+
+    /// Caches an upload if there is room. Without the copy, the blob is downloaded when it is needed.
+    pub(super) fn keep(&self, user: &Arc<User>, digest: Digest, upload: &Upload) {
+        let cache = &self.blobs.cache;
+        if cache.has_room_to_keep(upload.bytes())
+            && let Err(error) = self.copy_to_cache(user, digest, upload)
+        {
+            tracing::debug!(%digest, %error, "cannot keep an upload in the cache");
+            cache.delete(&digest);
+        }
+        cache.evict(0);
+    }
+
+    /// Does nothing if some of the blob is cached already, or is being downloaded.
+    fn copy_to_cache(&self, user: &Arc<User>, digest: Digest, upload: &Upload) -> io::Result<()> {
+        let (entry, file) = self.blobs.cache.entry_for(user, digest, upload.bytes())?;
+        let turn = entry.download.try_lock();
+        if turn.is_err() || !entry.is_blank() {
+            return Ok(());
+        }
+        let whole = 0..entry.bytes;
+        self.blobs.cache.reserve(&entry, &whole);
+        // A file may have changed since it was uploaded.
+        let mut hasher = matches!(upload, Upload::File { .. }).then(blake3::Hasher::new);
+        for range in disk::split(whole.clone()) {
+            if self.is_cancelled() {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
+            let part = upload.read(range.clone())?;
+            file.write_all_at(&part, range.start)?;
+            if let Some(hasher) = &mut hasher {
+                hasher.update(&part);
+            }
+        }
+        if hasher.is_some_and(|hasher| hasher.finalize() != digest.0) {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        entry.add(&whole)
+    }
+}
