@@ -1,14 +1,17 @@
-//! Fills the cache with what a shard is going to read: several blobs at a time, and of each only the blocks that it needs.
+//! Fills the cache with what a shard is going to read: several blobs at a time, and of each only what it needs.
 
-use super::ShardBlobs;
-use super::cache::WHOLE_BYTES_MAX;
+use super::cache::{Entry, Excerpt, WHOLE_BYTES_MAX};
+use super::{ShardBlobs, disk_error};
 use forge_adapters::command::Slice;
 use forge_contract::adapter::Fault;
 use forge_event::Digest;
 use forge_protocol::blocks::BLOCK_BYTES;
+use forge_protocol::message::BlobGrant;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -52,6 +55,46 @@ impl ShardBlobs {
     /// # Errors
     /// Those of reading the slices.
     pub(crate) fn fetch(&self, slices: impl IntoIterator<Item = Slice>) -> Result<(), Fault> {
+        self.fetch_with(slices, |_, _| None)
+    }
+
+    /// Like [`ShardBlobs::fetch`], for files that will be read with [`ShardBlobs::read_excerpt`] if they are small.
+    pub(crate) fn fetch_files(&self, files: impl IntoIterator<Item = Slice>) -> Result<(), Fault> {
+        self.fetch_with(files, Entry::excerpt_for)
+    }
+
+    /// Fills `buffer` from an excerpt of a blob, and returns whether there is one. The caller must verify the bytes. If they
+    /// are wrong, [`ShardBlobs::fetch`] replaces them.
+    pub(crate) fn read_excerpt(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<bool, Fault> {
+        let (entry, file) = self.open(digest)?;
+        if !entry.has_excerpt(&(first..first.saturating_add(buffer.len() as u64))) {
+            return Ok(false);
+        }
+        file.read_exact_at(buffer, first).map(|()| true).map_err(disk_error)
+    }
+
+    async fn download_excerpt(
+        &self,
+        grant: &BlobGrant,
+        entry: &Entry,
+        file: &File,
+        excerpt: &Excerpt,
+    ) -> Result<(), Fault> {
+        let Excerpt { range, written } = excerpt;
+        let download = async {
+            self.blobs.cache.reserve(entry, range);
+            let receive = async || self.blobs.transfers.excerpt(&self.access(), grant, range.clone()).await;
+            let contents = self.through_outages(receive).await?;
+            entry.write_excerpt(file, range.start, &contents).await.map_err(disk_error)
+        };
+        written.get_or_try_init(|| download).await.copied()
+    }
+
+    fn fetch_with(
+        &self,
+        slices: impl IntoIterator<Item = Slice>,
+        excerpt_for: fn(&Entry, &Range<u64>) -> Option<Arc<Excerpt>>,
+    ) -> Result<(), Fault> {
         let mut wanted = BTreeMap::<Digest, Vec<Range<u64>>>::new();
         let mut total = 0u64;
         let bytes_max = self.blobs.cache.bytes_max() / CACHE_DIVISOR;
@@ -72,7 +115,10 @@ impl ShardBlobs {
                         && prefetched.try_add(range.end - range.start, bytes_max)
                 };
                 if self.prefetched.as_deref().is_none_or(may_fetch) {
-                    self.download(&grant, &entry, &file, range).await?;
+                    match excerpt_for(&entry, &range) {
+                        Some(excerpt) => self.download_excerpt(&grant, &entry, &file, &excerpt).await?,
+                        None => self.download(&grant, &entry, &file, range).await?,
+                    }
                 }
             }
             Ok(())

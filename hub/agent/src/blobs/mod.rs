@@ -1,7 +1,8 @@
 //! Downloads and uploads blobs through signed URLs, and caches downloads on disk.
 //!
 //! Invariant: every byte has been verified against the blob's digest before a shard reads it. Of a large blob, only the
-//! blocks that are read are downloaded.
+//! blocks that are read are downloaded. The exception is a small file in a pack, which is downloaded alone and verified
+//! against its own digest.
 //!
 //! All calls block and are meant for compute threads. They return soon after their shard is cancelled.
 

@@ -350,3 +350,31 @@ fn output_is_not_kept_if_it_has_changed_or_would_crowd_the_cache() {
         assert!(!rig.is_cached(blob), "blob {blob}");
     }
 }
+
+#[test]
+fn small_file_is_downloaded_once_and_without_its_neighbours() {
+    let rig = Rig::new(Hub::with([pattern(CHUNK_BYTES)]), AMPLE_CACHE_BYTES);
+    let (digest, pack) = &rig.hub.blobs[0];
+    let run = || {
+        let task = rig.task();
+        task.fetch_files([Slice { digest: *digest, offset: 200_000, bytes: 100_000 }]).expect("fetch");
+        let mut found = vec![0; 100_000];
+        assert_eq!(task.read_excerpt(digest, 200_001, &mut found), Ok(false));
+        assert_eq!(task.read_excerpt(digest, 200_000, &mut found), Ok(true));
+        assert!(found == pack[200_000..300_000]);
+    };
+    std::thread::scope(|scope| (0..4).for_each(|_| drop(scope.spawn(run))));
+    assert_eq!(rig.downloaded_bytes(), 100_000);
+}
+
+#[test]
+fn corrupt_excerpt_never_reaches_a_verified_read() {
+    let rig = Rig::new(Hub::with([pattern(CHUNK_BYTES)]), AMPLE_CACHE_BYTES);
+    let slice = |offset| Slice { digest: rig.hub.blobs[0].0, offset, bytes: 10_000 };
+    rig.shard().fetch([slice(0)]).expect("fetch the first block");
+    for offset in [BLOCK_BYTES - 1, 5 * BLOCK_BYTES] {
+        rig.hub.corrupts_download.store(true, Ordering::Relaxed);
+        rig.shard().fetch_files([slice(offset)]).expect("fetch");
+    }
+    rig.read(0, 0..CHUNK_BYTES).expect("read");
+}

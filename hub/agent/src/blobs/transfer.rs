@@ -108,6 +108,20 @@ impl Transfers {
         download.await.map_err(|error| fault(&format!("blob {} of {} bytes", grant.digest, grant.bytes), error))
     }
 
+    /// Downloads a range of a blob into memory, without verifying it.
+    pub async fn excerpt(&self, access: &BlobAccess, grant: &BlobGrant, range: Range<u64>) -> Result<Vec<u8>, Fault> {
+        let path = format!("/v1/blobs/{}?{}", grant.digest, grant.query);
+        let mut contents = Vec::new();
+        let append: Sink<'_> = &mut |chunk| {
+            self.transferred_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+            contents.extend_from_slice(chunk);
+            Ok(())
+        };
+        let failed = |error| fault(&format!("blob {}", grant.digest), error);
+        self.client(access).map_err(failed)?.receive(&path, range, append).await.map_err(failed)?;
+        Ok(contents)
+    }
+
     pub async fn upload(&self, access: &BlobAccess, digest: &Digest, contents: &Upload) -> Result<(), Fault> {
         let path = format!("/v1/blobs/{digest}?{}", access.write_query);
         let options = UploadOptions::default();

@@ -26,7 +26,7 @@ fn mtime(entry: &TreeEntry) -> Option<SystemTime> {
 /// Downloads the contents of these entries together, so that creating their files does not wait for each in turn.
 pub fn fetch<'e>(entries: impl IntoIterator<Item = &'e TreeEntry>, host: &dyn Host) -> Result<(), Stop> {
     let slices = entries.into_iter().filter_map(TreeEntry::stored).copied();
-    Ok(ShardBlobs::of(host).map_or(Ok(()), |blobs| blobs.fetch(slices))?)
+    Ok(ShardBlobs::of(host).map_or(Ok(()), |blobs| blobs.fetch_files(slices))?)
 }
 
 /// Creates a hard link to a large file in the cache. Returns `false` if the file has to be copied.
@@ -62,9 +62,10 @@ pub fn copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn 
     if let Some(file) = try_copy(entry, path, has_write_bit, host)? {
         return Ok(file);
     }
-    // Either the cache has been corrupted since it was verified, or the manifest is wrong.
+    // Either an excerpt or the cache is corrupt, or the manifest is wrong. Verified blocks tell which.
     if let Some((blobs, stored)) = ShardBlobs::of(host).zip(entry.stored()) {
         blobs.distrust(&stored.digest)?;
+        blobs.fetch([*stored])?;
     }
     try_copy(entry, path, has_write_bit, host)?.ok_or_else(|| {
         Stop::failed(FailureCode::InputMismatch, format!("the input `{}` does not match its digest", entry.path))
@@ -79,7 +80,10 @@ fn try_copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn 
     let mut buffer = Vec::new();
     for part in split(stored.offset..stored.offset.saturating_add(stored.bytes)) {
         buffer.resize((part.end - part.start) as usize, 0);
-        host.read(&stored.digest, part.start, &mut buffer)?;
+        let read_excerpt = |blobs: &ShardBlobs| blobs.read_excerpt(&stored.digest, part.start, &mut buffer);
+        if !ShardBlobs::of(host).map_or(Ok(false), read_excerpt)? {
+            host.read(&stored.digest, part.start, &mut buffer)?;
+        }
         hasher.update(&buffer);
         file.write_all(&buffer).map_err(unwritable)?;
     }

@@ -3,8 +3,10 @@
 //! A complete blob is named after its digest. An incomplete one is a sparse file with the suffix `.part`, which does
 //! not survive a restart. All files are read-only, because tasks see them through hard links.
 
+mod excerpts;
 mod users;
 
+pub use excerpts::Excerpt;
 pub use users::{Cursor, User};
 
 use crate::machine::disk;
@@ -82,6 +84,7 @@ pub struct Entry {
     /// The hashes of the blob's blocks, once a range has been requested.
     pub hashes: OnceCell<Vec<BlockHash>>,
     uses: users::Uses,
+    excerpts: Mutex<excerpts::Excerpts>,
     /// The path of the complete file.
     path: PathBuf,
     /// `None` once the blob is complete.
@@ -164,8 +167,8 @@ impl Cache {
     pub fn reserve(&self, entry: &Entry, range: &Range<u64>) {
         let present = entry.partial().iter().flat_map(|partial| &partial.is_present).filter(|is| **is).count() as u64;
         let bytes = range.end - range.start;
+        let charged = entry.bytes.min(present * BLOCK_BYTES + entry.excerpts().bytes + bytes);
         let mut index = self.index();
-        let charged = entry.bytes.min(present * BLOCK_BYTES + bytes);
         let added = charged.saturating_sub(entry.charged_bytes.fetch_max(charged, Ordering::Relaxed));
         // The entry has been replaced if its file was deleted.
         if index.entries.get(&entry.digest).is_some_and(|(_, known)| std::ptr::eq(&**known, entry)) {
@@ -210,6 +213,7 @@ impl Entry {
             download: Default::default(),
             hashes: OnceCell::new(),
             uses: users::Uses::of(&path),
+            excerpts: Mutex::default(),
             path,
             partial: partial.into(),
             charged_bytes,

@@ -163,7 +163,7 @@ impl Executor for Commands {
         let shared = if Arc::strong_count(&program) == 1 { program.shared_inputs() } else { &[] };
         let own = program.invocation(payload.task, shard, blobs)?.inputs;
         self.sandboxes.input_space.check(shared.iter().chain(&own))?;
-        Ok(blobs.fetch(shared.iter().chain(&own).filter_map(|file| file.entry.stored().copied()))?)
+        Ok(blobs.fetch_files(shared.iter().chain(&own).filter_map(|file| file.entry.stored().copied()))?)
     }
 
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {

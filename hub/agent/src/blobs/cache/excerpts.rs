@@ -1,0 +1,92 @@
+//! Excerpts: the bytes of a few small files in a pack, downloaded without the rest of their blocks.
+//!
+//! An excerpt is written to its place in the blob's sparse file, but cannot be verified against the blob's digest, so its
+//! blocks still count as missing. It is read only to copy a file, which is verified against its own digest.
+
+use super::{Entry, blocks};
+use forge_protocol::blocks::{BLOCK_BYTES, aligned};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::{Arc, MutexGuard, PoisonError};
+use tokio::sync::OnceCell;
+
+/// Whole blocks are downloaded if they add no more than this fraction.
+const WASTE_DIVISOR: u64 = 4;
+/// A range wastes less than a block at each end, so no excerpt is larger than this.
+const EXCERPT_BYTES_MAX: u64 = 2 * BLOCK_BYTES * WASTE_DIVISOR;
+/// A file below the first size is not worth a request of its own, so its excerpt is extended to the second.
+const TINY_BYTES: u64 = 4 << 10;
+const EXTENDED_BYTES: u64 = 32 << 10;
+
+#[derive(Debug)]
+pub struct Excerpt {
+    pub range: Range<u64>,
+    /// Set once the excerpt is in the file. Tasks that need it at the same time share one download.
+    pub written: OnceCell<()>,
+}
+
+/// The excerpts of one blob.
+#[derive(Debug, Default)]
+pub(super) struct Excerpts {
+    by_range: BTreeMap<(u64, u64), Arc<Excerpt>>,
+    /// The total size of those that have been written.
+    pub bytes: u64,
+}
+
+impl Excerpts {
+    /// Returns an excerpt that contains `range`, if possible one that has been written.
+    fn around(&self, range: &Range<u64>) -> Option<&Arc<Excerpt>> {
+        let near = self.by_range.range((range.start.saturating_sub(EXCERPT_BYTES_MAX), 0)..=(range.start, u64::MAX));
+        let containing = near.map(|(_, excerpt)| excerpt).filter(|excerpt| excerpt.range.end >= range.end);
+        containing.max_by_key(|excerpt| excerpt.written.initialized())
+    }
+}
+
+impl Entry {
+    pub(super) fn excerpts(&self) -> MutexGuard<'_, Excerpts> {
+        self.excerpts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the excerpt for the files in `range`, or `None` if their blocks are present or worth downloading.
+    pub fn excerpt_for(&self, range: &Range<u64>) -> Option<Arc<Excerpt>> {
+        if self.bytes <= BLOCK_BYTES || range.end > self.bytes || self.next_download(range).is_none() {
+            return None;
+        }
+        let mut excerpts = self.excerpts();
+        if let Some(known) = excerpts.around(range) {
+            return Some(known.clone());
+        }
+        let bytes = range.end - range.start;
+        let whole = aligned(range, self.bytes);
+        // Overlapping excerpts could otherwise add up to many times the blob.
+        if whole.end - whole.start - bytes <= bytes / WASTE_DIVISOR || excerpts.bytes >= self.bytes {
+            return None;
+        }
+        let end = if bytes < TINY_BYTES { self.bytes.min(range.start + EXTENDED_BYTES) } else { range.end };
+        let excerpt = Arc::new(Excerpt { range: range.start..end, written: OnceCell::new() });
+        excerpts.by_range.insert((range.start, end), excerpt.clone());
+        Some(excerpt)
+    }
+
+    /// Returns whether `range` has been written as a part of an excerpt.
+    pub fn has_excerpt(&self, range: &Range<u64>) -> bool {
+        self.excerpts().around(range).is_some_and(|excerpt| excerpt.written.initialized())
+    }
+
+    /// Writes an excerpt to the entry's `file`, except where that would overwrite verified blocks.
+    pub async fn write_excerpt(&self, file: &File, start: u64, contents: &[u8]) -> io::Result<()> {
+        let _turn = self.download.lock().await;
+        let end = start + contents.len() as u64;
+        for block in blocks(&(start..end)).map(|block| block as u64 * BLOCK_BYTES) {
+            let part = start.max(block)..end.min(block + BLOCK_BYTES);
+            if self.next_download(&part).is_some() {
+                file.write_all_at(&contents[(part.start - start) as usize..(part.end - start) as usize], part.start)?;
+            }
+        }
+        self.excerpts().bytes += end - start;
+        Ok(())
+    }
+}
