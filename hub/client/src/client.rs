@@ -99,6 +99,11 @@ impl Client {
         &self.config.nodes[self.current.load(Ordering::Relaxed)]
     }
 
+    /// Has the next request try the first node again, even if it has failed before.
+    pub fn return_to_first_node(&self) {
+        self.current.store(0, Ordering::Relaxed);
+    }
+
     /// Returns [`Config::idempotency_key`], or the random key that stands in for it.
     pub fn idempotency_key(&self) -> &str {
         &self.idempotency_key

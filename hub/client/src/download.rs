@@ -23,11 +23,31 @@ const MEASURED_BYTES_MIN: u64 = 1 << 20;
 /// Receives the chunks of a download, in order and once each.
 pub type Sink<'a> = &'a mut (dyn FnMut(&[u8]) -> Result<()> + Send);
 
+/// What an HTTP cache between the client and the hub should do with its copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Caches {
+    Use,
+    /// Replace the copy, because it may be corrupt.
+    Refresh,
+}
+
 impl Client {
     /// Passes a range of what `path` serves to `sink`, and returns its size. The range is cut off at the end.
     ///
-    /// The caller has to verify the bytes. If they are wrong, see [`Client::avoid_store`].
+    /// The caller has to verify the bytes. If they are wrong, see [`Client::avoid_store`] and
+    /// [`Client::receive_with`].
     pub fn receive<'a>(&'a self, path: &'a str, range: Range<u64>, sink: Sink<'a>) -> BoxFuture<'a, Result<u64>> {
+        self.receive_with(path, range, Caches::Use, sink)
+    }
+
+    /// Like [`Client::receive`], with an instruction for the HTTP caches on the way.
+    pub fn receive_with<'a>(
+        &'a self,
+        path: &'a str,
+        range: Range<u64>,
+        caches: Caches,
+        sink: Sink<'a>,
+    ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let link = &self.link;
             let mut rest = range.clone();
@@ -37,15 +57,16 @@ impl Client {
             }
             if rest.end == WHOLE.end || (is_large && link.delay().is_none()) {
                 // A small first piece reveals both the size and the delay.
-                let first = Piece { until: rest.start + SMALL_BYTES_MAX, ..Piece::new(rest, false) };
+                let first = Piece { until: rest.start + SMALL_BYTES_MAX, ..Piece::new(rest, false, caches) };
                 rest = first.download(self, path, sink).await?;
             }
             let bytes = rest.end - rest.start;
             let end = rest.end;
             let idle_count = link.downloads.available_permits().max(1) as u64;
             let step = bytes.div_ceil(idle_count).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX);
-            let piece = |range| Piece::new(range, bytes >= MEASURED_BYTES_MIN);
-            if !link.is_long() || bytes <= step || end == WHOLE.end {
+            let piece = |range| Piece::new(range, bytes >= MEASURED_BYTES_MIN, caches);
+            // A cache would refresh an entry once for each piece that overlaps it.
+            if !link.is_long() || bytes <= step || end == WHOLE.end || caches == Caches::Refresh {
                 return Ok(piece(rest).download(self, path, sink).await?.start - range.start);
             }
             let mut received = rest.start - range.start;
@@ -82,11 +103,12 @@ struct Piece {
     /// How much of that is requested. All of it is taken from a server that does not support ranges.
     until: u64,
     is_measured: bool,
+    caches: Caches,
 }
 
 impl Piece {
-    fn new(rest: Range<u64>, is_measured: bool) -> Piece {
-        Piece { until: rest.end, rest, is_measured }
+    fn new(rest: Range<u64>, is_measured: bool, caches: Caches) -> Piece {
+        Piece { until: rest.end, rest, is_measured, caches }
     }
 
     /// Downloads into memory, which `permit` accounts for.
@@ -124,7 +146,10 @@ impl Piece {
         let link = &transfer.client.link;
         let range = format!("bytes={}-{}", self.rest.start, self.until - 1);
         let (http, _permit) = link.connection(self.until - self.rest.start, &link.downloads).await;
-        let request = transfer.request_on(http, Method::GET).header("range", &range);
+        let mut request = transfer.request_on(http, Method::GET).header("range", &range);
+        if self.caches == Caches::Refresh {
+            request = request.header("cache-control", "no-cache");
+        }
         let is_direct = link.accepts_store();
         let response = transfer.ask(request.header(DIRECT_HEADER, u16::from(is_direct))).await?;
         let Some(url) = header(&response, "location").filter(|_| is_direct && response.status().is_redirection())

@@ -22,7 +22,7 @@ pub use blobs::{BlobStat, hash_file, partial_path};
 pub use body::{Body, parse_json};
 pub use client::Client;
 pub use config::{Config, Notice, Observer, Timeouts};
-pub use download::{Sink, WHOLE};
+pub use download::{Caches, Sink, WHOLE};
 pub use error::{Error, Result, cause_of};
 pub use events::{EventStream, Frame};
 pub use failed_attempts::{FailedAttempts, Misconfiguration};

@@ -2,7 +2,7 @@
 
 use crate::machine::disk;
 use forge_api::Code;
-use forge_client::{Client, Config, Error, Sink, Timeouts, Upload, UploadOptions};
+use forge_client::{Caches, Client, Config, Error, Sink, Timeouts, Upload, UploadOptions};
 use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
 use forge_protocol::blocks::{BLOCK_BYTES, BlockHash, BlockHasher, digest_of};
@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 
 /// How long the nodes are tried before a transfer fails that has made no progress.
@@ -22,6 +22,8 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 const COUNT_INTERVAL: Duration = Duration::from_secs(10);
 /// The code of a transfer that the hub has put off because of trouble of its own.
 pub const POSTPONED: FailureCode = FailureCode::Overloaded;
+/// How often transfers go back to the preferred URL. It may be the site's cache, which one failure must not rule out.
+const RETURN_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of cached clients. Shards from earlier sessions may list other nodes.
 const CLIENTS_MAX: usize = 4;
 
@@ -36,6 +38,8 @@ pub struct Transfers {
 #[derive(Default)]
 struct Clients {
     preferred_url: Option<String>,
+    /// When transfers last went back to that URL.
+    returned_at: Option<Instant>,
     /// With their URLs and their CA, newest first.
     cached: VecDeque<(Vec<String>, Option<String>, Arc<Client>)>,
 }
@@ -60,7 +64,11 @@ impl Transfers {
     }
 
     fn client(&self, access: &BlobAccess) -> Result<Arc<Client>, Error> {
-        let Clients { preferred_url, cached } = &mut *self.clients();
+        let Clients { preferred_url, returned_at, cached } = &mut *self.clients();
+        if preferred_url.is_some() && returned_at.is_none_or(|at| at.elapsed() >= RETURN_INTERVAL) {
+            *returned_at = Some(Instant::now());
+            cached.iter().for_each(|(.., client)| client.return_to_first_node());
+        }
         let others = access.bases.iter().filter(|base| Some(*base) != preferred_url.as_ref());
         let nodes = Vec::from_iter(preferred_url.iter().chain(others).cloned());
         if let Some((.., client)) = cached.iter().find(|(urls, ca, _)| (urls, ca) == (&nodes, &access.ca)) {
@@ -99,11 +107,13 @@ impl Transfers {
     ) -> Result<(), Fault> {
         let download = async {
             let client = &*self.client(access)?;
-            match try_download(client, grant, range.clone(), hashes, file, &self.transferred_bytes).await {
+            let attempt =
+                |caches| try_download(client, grant, range.clone(), caches, hashes, file, &self.transferred_bytes);
+            match attempt(Caches::Use).await {
                 Err(Error::DigestMismatch(_)) => client.avoid_store(),
                 done => return done,
             };
-            try_download(client, grant, range, hashes, file, &self.transferred_bytes).await
+            attempt(Caches::Refresh).await
         };
         download.await.map_err(|error| fault(&format!("blob {} of {} bytes", grant.digest, grant.bytes), error))
     }
@@ -145,6 +155,7 @@ async fn try_download(
     client: &Client,
     grant: &BlobGrant,
     range: Range<u64>,
+    caches: Caches,
     hashes: &OnceCell<Vec<BlockHash>>,
     file: &File,
     transferred_bytes: &AtomicU64,
@@ -157,7 +168,7 @@ async fn try_download(
         transferred_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         Ok(())
     };
-    let receive = client.receive(&path, range.clone(), write);
+    let receive = client.receive_with(&path, range.clone(), caches, write);
     let is_intact = if range == (0..grant.bytes) {
         receive.await?;
         hasher.finish_blob().0 == grant.digest

@@ -422,7 +422,7 @@ async fn serve_sessions(
                 // Where only this URL leads to the cluster, files have to take it too.
                 let tunnel = connection.is_tunnelled().then(|| hub.url.clone());
                 tunnel.iter().for_each(|url| agent.host.hub.clone_from(url));
-                agent.host.work.blobs.prefer(tunnel);
+                agent.host.work.blobs.prefer(tunnel.or_else(|| preferred.as_ref()?.url()));
                 connection.set_max_concurrent_bi_streams(attempt_streams_max(agent.slots).into());
                 session::run(&connection, agent, order).await
             }

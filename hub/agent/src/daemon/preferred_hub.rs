@@ -42,6 +42,10 @@ impl PreferredHub {
         (&hub.address, &hub.url) == (&self.address, &self.url)
     }
 
+    pub(crate) fn url(&self) -> Option<String> {
+        Some(self.url.clone()).filter(|url| !url.is_empty())
+    }
+
     /// Puts this hub at the front of `known`, which is not empty.
     pub(crate) fn add_to(&self, known: &mut Vec<HubAddress>) {
         let public_key = self.public_key.unwrap_or(known[0].public_key);
