@@ -49,6 +49,7 @@ class Host:
     def __init__(self, name, rtt=0, loss=0, down=None, up=None, mtu=1500, tcp="cubic"):
         self.name, self.rtt, self.loss, self.down, self.up, self.tcp = name, rtt, loss, down, up, tcp
         self.offline, self.udp, self.only, self.ip, self._busy = False, True, None, None, {"up": 0, "down": 0}
+        self.delivered_bytes = 0  # from this host to all others, with headers
         with ThreadPoolExecutor(1) as thread:  # only the calling thread enters the namespace
             thread.submit(self._create).result()
         self.sh(f"ip link set lo up && ip link set wan mtu {mtu} txqueuelen 10000 up")
@@ -123,6 +124,7 @@ def _route():
                     break
                 a, b = _by_tun[tun], packet[0] == 0x45 and _by_address.get(packet[16:20])
                 if b and (due := _arrival(a, b, packet, time.monotonic(), chance)):
+                    a.delivered_bytes += len(packet)
                     heapq.heappush(waiting, (due, next(order), b._tun, packet))
         now = time.monotonic()
         while waiting and waiting[0][0] <= now:
