@@ -1,6 +1,6 @@
 """Measures a cluster on an emulated wide-area network. Requires root, iproute2, curl and ffmpeg. Prints NDJSON.
 
-    FORGE=target/dist/forge python simulations/benches/wide_area.py [tasks] [transfer] [round_trips] [regions]
+    FORGE=target/dist/forge python simulations/benches/wide_area.py [tasks] [transfer] [traffic] [round_trips] [regions]
 
 `regions` runs jobs and uploads on three distant nodes for MINUTES (default 10), and fails if there is an election or if
 a result differs from that of a local cluster. It then kills the leader three times.
@@ -73,6 +73,30 @@ def transfer():
         ratios = dict(up_of_curl=up / curl_up, down_of_curl=down / curl_down)
         report(bench="transfer", mb=size, mbits=mbits, loss=client.loss, up_s=up, down_s=down, **ratios)
     stop(hub)
+
+
+def traffic():
+    """Counts what the hub sends for a folder with one small file for each task, and for an agent's own output."""
+    hub = Host("traffic-hub", mtu=9000)
+    agents = [Host(name, mtu=9000) for name in ("north", "east", "south", "west")]
+    start_hub(hub)
+    assert all(start_agent(agent, "--region", agent.name) for agent in agents)
+
+    def sent_mb(*options, script):
+        before = hub.delivered_bytes
+        seconds(hub.forge("run", *options, "--", "sh", "-c", script))
+        return (hub.delivered_bytes - before) / MB
+
+    for number in range(160):
+        random_file(f"scans/{number}", 100_000)
+    folder = sent_mb("--each", "scan=@scans/*", script="cksum scans/* && sleep 0.2") / 16
+    sent_mb("--region", "west", "--output", "part", script=f"head -c {20 * MB} /dev/urandom > part")
+    # The output has to outlast the agent's next question about deleted blobs.
+    time.sleep(15)
+    output = sent_mb("--region", "west", "--after", "last=in", script="tar c in | cksum") / 20
+    report(bench="traffic", folder_crossings=folder, own_output_crossings=output)
+    assert folder < 1.5 and output < 0.1, (folder, output)
+    stop(hub, *agents)
 
 
 def round_trips():
@@ -174,6 +198,6 @@ def regions():
     report(bench="failover", write_after_kill_s=gaps)
 
 
-for bench in (tasks, transfer, round_trips, regions):
+for bench in (tasks, transfer, traffic, round_trips, regions):
     if bench.__name__ in (sys.argv[1:] or [bench.__name__]):
         bench()
