@@ -59,10 +59,13 @@ impl AgentConfig {
     /// The default configuration: built-in executors, and everything that this process may use.
     pub fn new(data: impl Into<PathBuf>) -> Self {
         let data = data.into();
+        let allocation = machine::Allocation::this();
+        let allocated_cores = allocation.map_or(u32::MAX, |allocation| allocation.cores);
+        let allocated_bytes = allocation.and_then(|allocation| allocation.memory_bytes).unwrap_or(u64::MAX);
         AgentConfig {
             host: machine::host_name(),
-            slots: machine::cores(),
-            memory_bytes: machine::memory_bytes(),
+            slots: machine::cores().min(allocated_cores),
+            memory_bytes: machine::memory_bytes().min(allocated_bytes),
             disk_bytes: machine::disk_bytes(&data),
             cache_bytes_max: u64::MAX,
             data,

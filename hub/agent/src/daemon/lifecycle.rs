@@ -64,7 +64,9 @@ impl Schedule {
     fn of(options: &RunOptions, start: Instant) -> Schedule {
         let Some(limit) = options.time_limit else { return Schedule::default() };
         let stop = limit - EXIT_MARGIN.min(limit / 4);
-        let drain = stop.saturating_sub(options.drain_timeout.unwrap_or(limit / 10));
+        // An allocation may turn out to be shorter than the drain timeout.
+        let drain_timeout = options.drain_timeout.filter(|timeout| *timeout < limit);
+        let drain = stop.saturating_sub(drain_timeout.unwrap_or(limit / 10));
         Schedule { drain_at: start.checked_add(drain), stop_at: start.checked_add(stop) }
     }
 }
@@ -278,6 +280,7 @@ mod tests {
         };
         assert_eq!(seconds(3600, None), [Some(3238.0), Some(3598.0)]);
         assert_eq!(seconds(3600, Some(60)), [Some(3538.0), Some(3598.0)]);
+        assert_eq!(seconds(3600, Some(7200)), seconds(3600, None));
         assert_eq!(seconds(5, None), [Some(3.25), Some(3.75)]);
         assert_eq!(seconds(u64::MAX, None), [None, None]);
     }

@@ -1,5 +1,6 @@
 //! This machine's name, and the cores, memory and disk space that this process may use.
 
+mod allocation;
 pub(crate) mod disk;
 mod finding;
 pub(crate) mod mounts;
@@ -7,6 +8,7 @@ mod processors;
 pub(crate) mod stamp;
 pub(crate) mod tool;
 
+pub use allocation::Allocation;
 pub use finding::{Finding, Level};
 pub(crate) use processors::{cpu_class, has_fma};
 

@@ -9,6 +9,7 @@ use crate::terminal::logging::init_logging;
 use crate::terminal::output;
 use clap::{Args, Subcommand};
 use forge_agent::executors::gpus::{Inventory, Machine};
+use forge_agent::machine::Allocation;
 use forge_agent::{AgentConfig, DataDir, EnrolError, Registry, ReplaceKeyError, RunError, Stopped, Stored, location};
 use forge_api::agent::AgentStatus;
 use forge_client::{Body, parse_json};
@@ -82,7 +83,7 @@ pub struct Options {
     /// Cores to offer; most shards take one [default: all that this process may use]
     #[arg(long, visible_alias = "cpus", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(SLOTS_MAX)))]
     slots: Option<u32>,
-    /// Memory to offer, e.g. 16GiB [default: the machine's memory or the cgroup's limit]
+    /// Memory to offer, e.g. 16GiB [default: that of the machine, the cgroup or the Slurm job]
     #[arg(long, value_name = "SIZE")]
     memory: Option<bytesize::ByteSize>,
     /// Disk space for scratch files and cached inputs, e.g. 100GiB [default: 80% of the free space]
@@ -152,7 +153,11 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
 }
 
 fn run_agent(options: Options) -> CommandResult {
-    let lifecycle = options.lifecycle.options(options.data.as_deref())?;
+    let mut lifecycle = options.lifecycle.options(options.data.as_deref())?;
+    if let Some(left) = Allocation::this().and_then(|allocation| allocation.time_left()) {
+        tracing::info!(seconds_left = left.as_secs(), "this allocation has a time limit");
+        lifecycle.time_limit = Some(lifecycle.time_limit.map_or(left, |limit| limit.min(left)));
+    }
     let runtime = Runtime::new().map_err(anyhow::Error::from)?;
     let stop_requests = runtime.block_on(async { signal::stop_requests() }).map_err(anyhow::Error::from)?;
     let is_ephemeral = options.ephemeral || location::is_batch_allocation();

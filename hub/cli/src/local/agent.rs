@@ -40,7 +40,7 @@ pub struct Lifecycle {
     /// Exit after this long without a shard, counting from the first connection [default: 1m]
     #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1m", value_parser = duration)]
     exit_when_idle: Option<Duration>,
-    /// Drain in time to be gone this long after starting, e.g. 4h or 3h55m
+    /// Drain in time to be gone this long after starting, e.g. 4h or 3h55m [default: the end of the Slurm job]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     time_limit: Option<Duration>,
     /// Abandon shards that are still running after draining for this long [default: the last tenth of --time-limit; after a signal, no limit]
