@@ -3,6 +3,7 @@
 use super::capabilities;
 use super::config::AgentConfig;
 use super::fleet::Fleet;
+use super::patience::{DELIVERY_DEADLINE, Patience};
 use super::preferred_hub::PreferredHub;
 use super::survey::{self, Storage, Subject, Survey};
 use crate::attempt::Shutdown;
@@ -33,9 +34,7 @@ pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(200);
 pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Replaces [`PAUSE_MAX`] for an agent with work, which has only a grace period to return once the hub is back.
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(3);
-/// A draining agent whose shards have all ended waits this long for a hub to take their results.
-const DELIVERY_DEADLINE: Duration = Duration::from_secs(900);
-/// The same for an agent that has only a signature left to send.
+/// Replaces [`DELIVERY_DEADLINE`] for a draining agent that has only a signature left to send.
 const DRAIN_DIAL_DEADLINE: Duration = Duration::from_secs(15);
 /// An agent gives up if a copy of it is still connected after this long. The session of a dead process ends sooner.
 const DUPLICATE_DEADLINE: Duration = Duration::from_secs(20);
@@ -49,6 +48,8 @@ pub enum Stopped {
     Stopped,
     #[error("no hub was reachable while draining; undelivered shards will be reassigned")]
     Undelivered,
+    #[error("gave up trying to reach the hub: {0}")]
+    CutOff(String),
     #[error(
         "the hub does not know this agent's key: it was offline for days, the cluster was restored from a backup that \
          predates its enrolment, or its data directory predates a key rotation; enrol it again"
@@ -156,6 +157,7 @@ struct LocalHost {
     /// The address that the agent last dialled.
     hub: String,
     preferred_hub: Option<PreferredHub>,
+    patience: Patience,
     phase: watch::Sender<Phase>,
 }
 
@@ -321,6 +323,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
         saved,
         storage: survey.storage.clone(),
         preferred_hub: config.hub,
+        patience: Patience::new(config.connect_timeout, Instant::now()),
         folder: config.data,
         hub: String::new(),
         phase: phase_sender,
@@ -397,11 +400,11 @@ async fn serve_sessions(
         if agent.machine.unfinished().next().is_some() {
             unreached_since = Instant::now();
         }
-        let patience = if agent.machine.leases().next().is_some() { DELIVERY_DEADLINE } else { DRAIN_DIAL_DEADLINE };
+        let deadline = if agent.machine.leases().next().is_some() { DELIVERY_DEADLINE } else { DRAIN_DIAL_DEADLINE };
         match wanted {
             Order::Stop => return Stopped::Stopped,
             Order::Drain if agent.machine.is_idle() => return Stopped::Drained,
-            Order::Drain if unreached_since.elapsed() > patience => return Stopped::Undelivered,
+            Order::Drain if unreached_since.elapsed() > deadline => return Stopped::Undelivered,
             Order::Drain | Order::Run => {}
         }
         let known = agent.host.stored.hubs.clone();
@@ -429,6 +432,9 @@ async fn serve_sessions(
             Err(error) => End::Unreached(with_causes(&error)),
         };
         agent.host.work.blobs.set_connected(false);
+        if end.was_up() || agent.host.work.is_running_a_program() {
+            agent.host.patience.renew(Instant::now());
+        }
         if end.was_up() {
             unreached_since = Instant::now();
             pause = PAUSE_MIN;
@@ -456,6 +462,9 @@ async fn serve_sessions(
             _ => {}
         }
         outages.session_ended(agent.host.stored.agent, &agent.host.hub, &end);
+        if agent.host.patience.is_exhausted(Instant::now()) {
+            return Stopped::CutOff(end.to_string());
+        }
         // Full jitter, so that the agents of a failed node do not all reconnect at once.
         let sleep = tokio::time::sleep(rand::random_range(Duration::ZERO..pause));
         pause = (pause * 2).min(if agent.machine.is_idle() { PAUSE_MAX } else { BUSY_PAUSE_MAX });

@@ -51,6 +51,8 @@ pub struct AgentConfig {
     pub checkpoint_interval: Duration,
     /// How long the agent will take work for, if it has a time limit.
     pub time_left: Option<Duration>,
+    /// How long the agent tries to start its first session. With `None`, it never gives up on its hub.
+    pub connect_timeout: Option<Duration>,
 }
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
@@ -83,6 +85,7 @@ impl AgentConfig {
             registry: Registry::standard(),
             checkpoint_interval: CHECKPOINT_INTERVAL,
             time_left: None,
+            connect_timeout: None,
         }
     }
 

@@ -3,6 +3,7 @@
 use super::agent::{PAUSE_MAX, PAUSE_MIN};
 use super::dial::DialError;
 use super::fleet::Fleet;
+use super::patience::Patience;
 use crate::data_dir::{KEY_FILE, StoreError, Stored};
 use crate::machine::disk::private_folder;
 use crate::work::activity::{OutageLog, with_causes};
@@ -15,6 +16,7 @@ use forge_protocol::{
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Timeout for the hub's response, which includes committing the enrolment.
 const RESPONSE_DEADLINE: Duration = Duration::from_secs(15);
@@ -43,6 +45,8 @@ pub enum EnrolError {
     Unreachable(#[source] DialError),
     #[error("the hub at {address} did not respond; run the same command again")]
     NoResponse { address: String },
+    #[error("gave up trying to enrol: {0}")]
+    TimedOut(String),
     #[error("cannot create {path}")]
     Folder { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
@@ -99,11 +103,17 @@ impl Fleet {
         Ok(enrolled)
     }
 
-    /// Enrols the key in the existing directory `data`, trying until a hub accepts or rejects the token. An agent that
-    /// the directory belonged to is replaced.
+    /// Enrols the key in the existing directory `data`, trying until a hub accepts or rejects the token, or `timeout`
+    /// has passed. An agent that the directory belonged to is replaced.
     ///
     /// The key is always kept, so that repeating this after a crash does not use the token again.
-    pub(crate) async fn enrol_when_reachable(&self, token: &Token, data: &Path) -> Result<(), EnrolError> {
+    pub(crate) async fn enrol_when_reachable(
+        &self,
+        token: &Token,
+        data: &Path,
+        timeout: Option<Duration>,
+    ) -> Result<(), EnrolError> {
+        let patience = Patience::new(timeout, Instant::now());
         let key = load_or_generate_key(&data.join(KEY_FILE))?;
         let earlier = Stored::load(data).ok();
         // The nodes may have changed since the token was created.
@@ -125,6 +135,9 @@ impl Fleet {
                 Err(EnrolError::Rejected(rejection @ EnrolRejection::Unavailable)) => rejection.explanation().into(),
                 Err(error) => return Err(error),
             };
+            if patience.is_exhausted(Instant::now()) {
+                return Err(EnrolError::TimedOut(why));
+            }
             outages.cannot("enrol", &hub.to_string(), &why);
             // Full jitter, because a whole fleet may be waiting for the same hub.
             tokio::time::sleep(rand::random_range(Duration::ZERO..pause)).await;

@@ -29,7 +29,7 @@ pub struct RunOptions {
     pub token: Option<Token>,
     /// Whether the token is also used if the directory's agent was removed from the hub before this start.
     pub replaces_removed: bool,
-    /// Exit after this long without a shard, counting from the first connection.
+    /// Exit after this long without a shard, or without having reached a hub.
     pub idle_timeout: Option<Duration>,
     /// Be gone this long after the call.
     pub time_limit: Option<Duration>,
@@ -72,8 +72,8 @@ impl Schedule {
 }
 
 impl Fleet {
-    /// Runs the agent in `config.data`, enrolling it first if necessary. It waits for as long as no hub is reachable.
-    /// The caller holds that directory's [`DataDir`](crate::DataDir).
+    /// Runs the agent in `config.data`, enrolling it first if necessary. Without an idle timeout or a time limit, it
+    /// waits for as long as no hub is reachable. The caller holds that directory's [`DataDir`](crate::DataDir).
     ///
     /// The first of `stop_requests` drains the agent, and the second abandons its shards once tasks have had their
     /// grace period. `on_ready` is called at the first connection, and again if the agent has had to enrol anew.
@@ -105,15 +105,15 @@ impl Fleet {
                         return Ok(());
                     }
                     () = until(schedule.drain_at) => return Err(RunError::NeverConnected),
-                    enrolled = self.enrol_when_reachable(token, data) => enrolled?,
+                    enrolled = self.enrol_when_reachable(token, data, options.idle_timeout) => enrolled?,
                 }
             }
             if let Some(Err(error)) = options.token.as_ref().map(|token| Stored::add_addresses(data, token)) {
                 tracing::warn!(%error, "failed to save the token's addresses");
             }
-            let agent = self
-                .start(AgentConfig { time_left: schedule.drain_at.map(|at| at - Instant::now()), ..config.clone() })
-                .await?;
+            let time_left = schedule.drain_at.map(|at| at - Instant::now());
+            let agent =
+                self.start(AgentConfig { time_left, connect_timeout: options.idle_timeout, ..config.clone() }).await?;
             let mut has_connected = false;
             let ready = || {
                 has_connected = true;
@@ -220,7 +220,7 @@ async fn supervise(
         }
     };
     match stopped {
-        Stopped::Drained | Stopped::Stopped | Stopped::Undelivered => Ok(()),
+        Stopped::Drained | Stopped::Stopped | Stopped::Undelivered | Stopped::CutOff(_) => Ok(()),
         other => Err(RunError::Stopped(other)),
     }
 }

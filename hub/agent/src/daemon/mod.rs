@@ -8,6 +8,7 @@ pub mod dial;
 pub mod enrol;
 pub mod fleet;
 pub mod lifecycle;
+mod patience;
 pub mod preferred_hub;
 pub mod replace_key;
 pub mod status;

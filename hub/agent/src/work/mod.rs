@@ -208,6 +208,11 @@ impl Work {
         (arrived.elapsed() >= REPORTED_AGE_MIN).then_some(status)
     }
 
+    /// Returns whether any task's program is running, as opposed to waiting for a transfer.
+    pub(crate) fn is_running_a_program(&self) -> bool {
+        self.running.keys().filter_map(|lease| self.status(*lease)).any(|status| status.phase == Phase::Running)
+    }
+
     /// Waits for the next event from any shard that has not been cancelled. Cancel safe.
     pub(crate) async fn next(&mut self) -> ShardEvent {
         loop {

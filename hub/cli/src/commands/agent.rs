@@ -230,7 +230,9 @@ fn run_failure(error: RunError, data: &DataDir) -> Failure {
             .with_fix(format!("to join as a new agent, delete {} and use a valid token", data.key_file().display())),
         RunError::Stopped(Stopped::Duplicate { .. }) => Failure::new(CONFLICT, "agent-duplicate", detail),
         RunError::OtherCluster(_) => Failure::usage(detail),
-        RunError::NeverConnected => Failure::new(UNAVAILABLE, "unreachable", detail),
+        RunError::NeverConnected | RunError::Stopped(Stopped::CutOff(_)) => {
+            Failure::new(UNAVAILABLE, "unreachable", detail)
+        }
         other => Failure::from(anyhow::Error::from(other)),
     }
 }
@@ -241,7 +243,9 @@ fn enrol_failure(error: EnrolError) -> Failure {
     match &error {
         EnrolError::Rejected(_) => Failure::new(AUTH, error.code().unwrap_or("rejected"), detail),
         EnrolError::Token(_) | EnrolError::NodeToken | EnrolError::Enrolled { .. } => Failure::usage(detail),
-        EnrolError::Unreachable(_) | EnrolError::NoResponse { .. } => Failure::new(UNAVAILABLE, "unreachable", detail),
+        EnrolError::Unreachable(_) | EnrolError::NoResponse { .. } | EnrolError::TimedOut(_) => {
+            Failure::new(UNAVAILABLE, "unreachable", detail)
+        }
         _ => Failure::from(anyhow::Error::from(error)),
     }
 }

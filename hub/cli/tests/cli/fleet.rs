@@ -106,6 +106,17 @@ fn agents_say_that_they_need_udp_and_wait_for_their_hub() {
 }
 
 #[test]
+fn agent_with_an_idle_timeout_gives_up_on_a_hub_that_it_never_reaches() {
+    let Fleet { home, hub, token, .. } = Fleet::start();
+    let data = home.path("agent");
+    home.json(&["agent", "enrol", &token, "--data", &data]);
+    assert_eq!(hub.stop_with("-TERM"), Some(0));
+    for identity in [format!("--data={data}"), format!("--token={token}")] {
+        home.run(&["agent", "run", "--exit-when-idle=1ms", &identity]).with(8).and_error("gave up trying");
+    }
+}
+
+#[test]
 fn agent_keeps_its_identity_by_default_but_not_in_a_batch_allocation() {
     let Fleet { home, hub: _hub, token, .. } = Fleet::start();
     let brief = ["agent", "run", "--token", &token, "--exit-when-idle", "1ms"];

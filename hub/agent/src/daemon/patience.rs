@@ -1,0 +1,49 @@
+//! When an agent that is meant to give its machine back stops trying to reach the hub.
+
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// An agent that is leaving, and whose shards have all ended, waits this long for a hub to take their results.
+pub(super) const DELIVERY_DEADLINE: Duration = Duration::from_secs(900);
+
+/// A deadline that is checked only after a failed attempt, so that a slow start is never taken for an absent hub.
+pub(super) struct Patience {
+    since: Instant,
+    timeout: Option<Duration>,
+}
+
+impl Patience {
+    /// Returns a deadline that is `timeout` away, or that never passes.
+    pub fn new(timeout: Option<Duration>, now: Instant) -> Patience {
+        Patience { since: now, timeout }
+    }
+
+    /// Notes that the agent has a session or a running task, and so may have results that are worth a longer wait.
+    pub fn renew(&mut self, now: Instant) {
+        self.since = now;
+        self.timeout = self.timeout.map(|timeout| timeout.max(DELIVERY_DEADLINE));
+    }
+
+    pub fn is_exhausted(&self, now: Instant) -> bool {
+        self.timeout.is_some_and(|timeout| now - self.since >= timeout)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn agent_waits_longer_once_it_may_have_results() {
+        let start = Instant::now();
+        let at = |seconds: u64| start + Duration::from_secs(seconds);
+        let mut patience = Patience::new(Some(Duration::from_secs(30)), start);
+        assert_eq!([29, 30].map(|seconds| patience.is_exhausted(at(seconds))), [false, true]);
+        patience.renew(at(100));
+        assert_eq!([999, 1000].map(|seconds| patience.is_exhausted(at(seconds))), [false, true]);
+
+        let mut unlimited = Patience::new(None, start);
+        unlimited.renew(start);
+        assert!(!unlimited.is_exhausted(at(1_000_000)));
+    }
+}
