@@ -32,6 +32,7 @@ pub fn offer(config: &AgentConfig, software: impl IntoIterator<Item = String>) -
     Capabilities {
         host: config.host.clone(),
         time_left: config.time_left.map(|left| forge_event::DurationMs(left.as_millis() as u64)),
+        is_ephemeral: config.is_ephemeral,
         cpu_class: cpu_class().into(),
         gpu: config.gpus.offer(),
         mem_bytes: config.memory_bytes,

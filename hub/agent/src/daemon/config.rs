@@ -16,6 +16,8 @@ use std::time::Duration;
 pub struct AgentConfig {
     /// The data directory, created by [`crate::Fleet::enrol`].
     pub data: PathBuf,
+    /// Whether the data directory is deleted on exit, so that the agent can never return.
+    pub is_ephemeral: bool,
     /// The name under which operators see this machine.
     pub host: String,
     /// A hub to try before the ones that the agent knows.
@@ -71,6 +73,7 @@ impl AgentConfig {
             disk_bytes: machine::disk_bytes(&data),
             cache_bytes_max: u64::MAX,
             data,
+            is_ephemeral: false,
             hub: None,
             kinds: Vec::new(),
             commands: CommandConsent::default(),

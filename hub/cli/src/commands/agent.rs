@@ -162,7 +162,7 @@ fn run_agent(options: Options) -> CommandResult {
     let stop_requests = runtime.block_on(async { signal::stop_requests() }).map_err(anyhow::Error::from)?;
     let is_ephemeral = options.ephemeral || location::is_batch_allocation();
     let claim = |chosen| agent::data_directory(chosen, is_ephemeral, lifecycle.token.as_ref());
-    let (config, mut data) = if let Some(chosen) = options.data.clone() {
+    let (mut config, mut data) = if let Some(chosen) = options.data.clone() {
         // A mistake in the options leaves the owner's directory untouched.
         let config = configure(options, &chosen)?;
         (config, claim(Some(chosen))?)
@@ -170,6 +170,7 @@ fn run_agent(options: Options) -> CommandResult {
         let data = claim(None)?;
         (configure(options, data.path())?, data)
     };
+    config.is_ephemeral = data.is_ephemeral();
     let outcome = runtime.block_on(async {
         tokio::select! { biased;
             ended = agent::run(config, lifecycle, stop_requests) => ended.map_err(|error| run_failure(error, &data)),
