@@ -63,6 +63,7 @@ fn main() -> ExitCode {
         cli.command,
         TopLevel::Hub(HubVerb::Run { .. } | HubVerb::Start { .. })
             | TopLevel::Agent(AgentVerb::Run { .. })
+            | TopLevel::Pool(commands::pool::Verb::Run(_))
             | TopLevel::Dev(_)
     );
     let _output = is_daemon.then(stdio::detach);

@@ -16,7 +16,7 @@ mod volumes;
 
 pub use environments::micromamba;
 pub use registry::{Executor, Registry};
-pub use secrets::Secrets;
+pub use secrets::{Secrets, split_project};
 pub use volumes::Volumes;
 
 use crate::machine::disk;

@@ -85,7 +85,7 @@ pub(super) fn offered<'a, T>(all: &'a BTreeMap<(String, String), T>, name: &str,
 }
 
 /// Splits `[PROJECT:]NAME`.
-pub(super) fn split_project<'a>(target: &'a str, projects: &'a [String]) -> Result<(&'a str, &'a str), String> {
+pub fn split_project<'a>(target: &'a str, projects: &'a [String]) -> Result<(&'a str, &'a str), String> {
     match (target.rsplit_once(':'), projects) {
         (Some((project, name)), _) if projects.iter().any(|allowed| allowed == project) => Ok((project, name)),
         (None, [only]) => Ok((only, target)),

@@ -35,6 +35,9 @@ pub enum TopLevel {
     /// Enrol or run an agent on this machine
     #[command(subcommand)]
     Agent(super::agent::Verb),
+    /// Start machines on demand with Slurm, Kubernetes or SSH
+    #[command(subcommand)]
+    Pool(super::pool::Verb),
     /// Check this machine and its way to the hub, and say how to fix what is wrong
     #[command(after_help = super::doctor::HELP)]
     Doctor(super::doctor::Options),

@@ -51,10 +51,7 @@ pub async fn invite(session: &Session, options: Invite) -> CommandResult {
     let format = session.global.output;
     let (_, context) = contexts::resolve(&session.global)?;
     let own: User = client.json(Request::get("/v1/users/self")).await?;
-    let project = options.project.clone().or(session.global.in_project.clone()).or(own.project.clone());
-    let id = ids::PROJECT.find(client, project.as_deref().unwrap_or(DEFAULT_PROJECT)).await?;
-    let project: Project = client.json(Request::get(format!("/v1/projects/{id}"))).await?;
-    client.select_project(&id);
+    let project = select_project(session, options.project.clone(), &own).await?;
     let line = match options.name.as_deref() {
         None => {
             invitation::for_machines(client, &project, options.ttl).await.map_err(|failure| match failure.exit {
@@ -71,6 +68,16 @@ pub async fn invite(session: &Session, options: Invite) -> CommandResult {
     }
     output::note(format, &line.notice);
     Ok(0)
+}
+
+/// Has the session act in the `named` project, or else in the user's own, and returns that project.
+pub async fn select_project(session: &Session, named: Option<String>, own: &User) -> Result<Project, Failure> {
+    let client = &session.client;
+    let project = named.or(session.global.in_project.clone()).or(own.project.clone());
+    let id = ids::PROJECT.find(client, project.as_deref().unwrap_or(DEFAULT_PROJECT)).await?;
+    let project: Project = client.json(Request::get(format!("/v1/projects/{id}"))).await?;
+    client.select_project(&id);
+    Ok(project)
 }
 
 async fn for_person(

@@ -19,6 +19,7 @@ pub mod key;
 pub mod ledger;
 pub mod local;
 pub mod log;
+pub mod pool;
 mod pool_list;
 pub mod project;
 pub mod provider;
@@ -60,6 +61,9 @@ pub fn run(cli: Cli) -> CommandResult {
         }
         TopLevel::Log(log::Verb::Serve { file, listen }) => serve::run(global.output, &file, listen),
         TopLevel::Agent(verb) => agent::run(&global, verb),
+        TopLevel::Pool(pool::Verb::Run(options)) => pool::run(&global, &options),
+        TopLevel::Pool(pool::Verb::Install(options)) => pool::install(&global, &options),
+        TopLevel::Pool(pool::Verb::Uninstall { name }) => service::uninstall_pool(global.output, &name),
         TopLevel::Doctor(options) => doctor::run(&global, options),
         TopLevel::Completions { shell } => {
             let mut script = Vec::new();
@@ -121,6 +125,7 @@ async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
         }
         TopLevel::Agents { verb } => agents::run(session, verb.unwrap_or(agents::LIST)).await,
         TopLevel::Backup(backup::Verb::Create { dir, keep, local }) => backup::create(session, &dir, keep, local).await,
+        TopLevel::Pool(pool::Verb::List) => pool_list::list(session).await,
         TopLevel::Project(verb) => project::run(session, verb).await,
         TopLevel::Provider(verb) => provider::run(session, verb).await,
         TopLevel::Blob(verb) => blob::run(session, verb).await,
@@ -133,6 +138,7 @@ async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
         | TopLevel::Dev(_)
         | TopLevel::Demo(_)
         | TopLevel::Doctor(_)
+        | TopLevel::Pool(_)
         | TopLevel::Hub(_)
         | TopLevel::Backup(_)
         | TopLevel::Agent(_) => unreachable!("handled without a client"),

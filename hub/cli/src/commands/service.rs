@@ -1,4 +1,4 @@
-//! `install` and `uninstall`, of `forge hub` and of `forge agent`.
+//! `install` and `uninstall`, of `forge hub` and of `forge agent`, and the parts that `forge pool` shares.
 
 use super::agent::{Options, configure};
 use super::help;
@@ -44,7 +44,7 @@ pub struct Name {
     name: Option<String>,
 }
 
-fn name(text: &str) -> Result<String, &'static str> {
+pub fn name(text: &str) -> Result<String, &'static str> {
     let is_valid = (1..=64).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
     is_valid.then(|| text.into()).ok_or("expected up to 64 letters, digits and hyphens")
 }
@@ -53,9 +53,14 @@ impl Name {
     /// Prints the commands that manage the service of a `hub` or an `agent`.
     fn print_commands(&self, role: &str, service: &Service) {
         let flag = output::join(&self.name, "", |name| format!(" --name {name}"));
-        output::err(&format!("It starts at boot. `forge {role} uninstall{flag}` removes it, and this shows its log:"));
-        output::err(&format!("\n  {}\n", service.log_command()));
+        print_commands(&format!("forge {role} uninstall{flag}"), service);
     }
+}
+
+/// Prints the commands that remove a service and show its log.
+pub fn print_commands(uninstall: &str, service: &Service) {
+    output::err(&format!("It starts at boot. `{uninstall}` removes it, and this shows its log:"));
+    output::err(&format!("\n  {}\n", service.log_command()));
 }
 
 pub fn install_hub(format: Format, name: &Name, data: Option<PathBuf>, addresses: ListenFlags) -> CommandResult {
@@ -107,8 +112,7 @@ pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResu
         return Err(Failure::usage(format!("{} belongs to another hub than the token", data.display()))
             .with_fix("add a second service with `--name NAME`, or run `forge agent uninstall` first"));
     }
-    let mut needed = given.commands.secret_variables();
-    needed.extend(forge_agent::executors::variable_names());
+    let needed = given.commands.variable_names();
     // A mistake in the options must not replace a service that works.
     configure(given, &data)?;
 
@@ -147,13 +151,17 @@ pub fn uninstall_agent(format: Format, name: &Name) -> CommandResult {
     uninstall(format, &Service::agent(name.name.as_deref())?)
 }
 
+pub fn uninstall_pool(format: Format, name: &str) -> CommandResult {
+    uninstall(format, &Service::pool(name)?)
+}
+
 fn uninstall(format: Format, service: &Service) -> CommandResult {
     let Some(data) = service.data() else {
         let failure = Failure::not_found(format!("the service {} is not installed", service.name));
         let others = service::installed().into_iter().map(|(file, _)| format!("there is {}", file.display()));
         return Err(others.fold(failure, Failure::with_fix));
     };
-    output::note(format, &format!("stopping {}, once it has drained", service.name));
+    output::note(format, &format!("stopping {}, and waiting for it to exit", service.name));
     service.remove()?;
     service::delete(&data.join(TOKEN_FILE))?;
     match format.is_json() {
@@ -164,14 +172,14 @@ fn uninstall(format: Format, service: &Service) -> CommandResult {
 }
 
 /// Returns the variables of this process that every service needs, and those for which `is_needed` holds.
-fn variables(is_needed: impl Fn(&str) -> bool) -> BTreeMap<String, String> {
+pub fn variables(is_needed: impl Fn(&str) -> bool) -> BTreeMap<String, String> {
     let all = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     let is_common = |name: &str| VARIABLES.split(' ').any(|start| name.to_uppercase().starts_with(start));
     all.filter(|(name, _)| is_common(name) || is_needed(name)).collect()
 }
 
 /// Returns the arguments of the subcommand that this process runs.
-fn own_matches() -> ArgMatches {
+pub fn own_matches() -> ArgMatches {
     let mut matches = help::command().get_matches();
     while let Some((_, inner)) = matches.remove_subcommand() {
         matches = inner;
@@ -180,7 +188,7 @@ fn own_matches() -> ArgMatches {
 }
 
 /// Returns the options of `T` that were given as flags or variables, as words that mean the same in any directory.
-fn given_options<T: Args>(matches: &ArgMatches) -> Result<Vec<String>, Failure> {
+pub fn given_options<T: Args>(matches: &ArgMatches) -> Result<Vec<String>, Failure> {
     let mut words = Vec::new();
     for argument in T::augment_args(Command::new("options")).get_arguments() {
         let id = argument.get_id().as_str();
@@ -201,7 +209,7 @@ fn given_options<T: Args>(matches: &ArgMatches) -> Result<Vec<String>, Failure> 
 /// Makes the path in an option's value absolute, if it has one.
 fn with_absolute_path(flag: &str, value: &str) -> Result<String, Failure> {
     let start = match flag {
-        "sandbox-read" => Some(0),
+        "sandbox-read" | "patch" => Some(0),
         // A bare name is looked up on the PATH.
         "python" => value.contains('/').then_some(0),
         "volume" => value.find('=').map(|at| at + 1),
@@ -213,7 +221,7 @@ fn with_absolute_path(flag: &str, value: &str) -> Result<String, Failure> {
 }
 
 /// Returns an absolute path that can be written into a unit file.
-fn absolute(path: &Path) -> Result<PathBuf, Failure> {
+pub fn absolute(path: &Path) -> Result<PathBuf, Failure> {
     let path = std::path::absolute(path).with_context(|| format!("resolving {}", path.display()))?;
     match path.to_str() {
         Some(text) if !text.contains(char::is_control) => Ok(path),

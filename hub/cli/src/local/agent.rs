@@ -4,8 +4,11 @@ use super::service;
 use crate::terminal::fail::{CONFLICT, Failure};
 use crate::terminal::{output, systemd};
 use clap::Args;
+use forge_adapters::command::WRITABLE;
 use forge_agent::Pythons;
+use forge_agent::executors::split_project;
 use forge_agent::{AgentConfig, ClaimError, DataDir, Fleet, RunError, RunOptions, Stored, location, runner};
+use forge_api::agent::AllowedCommands;
 use forge_event::CommandConsent;
 use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
 use forge_protocol::Token;
@@ -48,9 +51,16 @@ pub struct Lifecycle {
     drain_timeout: Option<Duration>,
 }
 
-fn duration(text: &str) -> Result<Duration, &'static str> {
+pub fn duration(text: &str) -> Result<Duration, &'static str> {
     let duration = humantime::parse_duration(text).ok().filter(|duration| !duration.is_zero());
     duration.ok_or("expected a positive duration with a unit, such as 90s, 15m or 3h55m")
+}
+
+pub fn check_drain_timeout(time_limit: Option<Duration>, drain_timeout: Option<Duration>) -> Result<(), Failure> {
+    if time_limit.zip(drain_timeout).is_some_and(|(limit, drain)| drain >= limit) {
+        return Err(Failure::usage("`--drain-timeout` must be shorter than `--time-limit`"));
+    }
+    Ok(())
 }
 
 impl Lifecycle {
@@ -60,9 +70,7 @@ impl Lifecycle {
     /// A usage error that names the flag.
     pub fn options(&self, data: Option<&Path>) -> Result<RunOptions, Failure> {
         let Lifecycle { token, token_file, exit_when_idle, time_limit, drain_timeout } = self.clone();
-        if time_limit.zip(drain_timeout).is_some_and(|(limit, drain)| drain >= limit) {
-            return Err(Failure::usage("`--drain-timeout` must be shorter than `--time-limit`"));
-        }
+        check_drain_timeout(time_limit, drain_timeout)?;
         let token = read_token(token, token_file, data)?;
         Ok(RunOptions {
             token,
@@ -105,7 +113,7 @@ fn read_token(
 pub struct Commands {
     /// Run the programs that this project submits with `forge run` (ID or name; repeatable); the project has to allow this agent's provider too
     #[arg(long, value_name = "PROJECT", value_parser = project)]
-    allow_commands: Vec<String>,
+    pub allow_commands: Vec<String>,
     /// Let commands use the network if their job asks for it
     #[arg(long, requires = "allow_commands")]
     allow_network: bool,
@@ -144,10 +152,36 @@ pub fn pythons(programs: &[PathBuf]) -> Result<Pythons, Failure> {
 }
 
 impl Commands {
-    /// Returns the names of the environment variables that `--secret` reads.
-    pub fn secret_variables(&self) -> Vec<String> {
+    /// Returns the names of the environment variables that an agent with these options reads.
+    pub fn variable_names(&self) -> Vec<String> {
         let named = self.secret.iter().filter(|secret| !secret.contains('='));
-        named.filter_map(|secret| secret.rsplit(':').next()).map(String::from).collect()
+        let secrets = named.filter_map(|secret| secret.rsplit(':').next()).map(String::from);
+        secrets.chain(forge_agent::executors::variable_names()).collect()
+    }
+
+    /// Returns what an agent on another machine will offer with these options, if it also allows `project`.
+    ///
+    /// # Errors
+    /// A usage error if a secret or a volume belongs to no allowed project, or if a secret includes its value.
+    pub fn declared(&self, project: Option<&str>) -> Result<AllowedCommands, Failure> {
+        let projects = Vec::from_iter(self.allow_commands.iter().cloned().chain(project.map(String::from)));
+        if self.secret.iter().filter_map(|secret| secret.split_once('=')).any(|(_, source)| !source.starts_with('@')) {
+            return Err(Failure::usage("other users can see a secret's value on the command line; use NAME=@FILE"));
+        }
+        let full_name = |given: &String| {
+            let target = given.split('=').next().unwrap_or_default();
+            let name = split_project(target, &projects).map(|(project, name)| format!("{project}:{name}"));
+            name.map_err(|why| Failure::usage(format!("`{target}`: {why}")))
+        };
+        let secrets = self.secret.iter().map(full_name).collect::<Result<_, _>>()?;
+        let mut volumes = Vec::new();
+        for volume in &self.volume {
+            let name = full_name(volume)?;
+            volumes.push(name.clone());
+            volumes.extend(volume.ends_with(WRITABLE).then(|| name + WRITABLE));
+        }
+        let unconfined = self.sandbox == runner::SandboxMode::Off;
+        Ok(AllowedCommands { projects, network: self.allow_network, unconfined, secrets, volumes })
     }
 
     /// # Errors

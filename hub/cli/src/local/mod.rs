@@ -1,4 +1,4 @@
-//! What runs on this machine: nodes, agents, the dev cluster, the demo, and the replay of an exported log.
+//! What runs on this machine: nodes, agents, pools, the dev cluster, the demo, and the replay of an exported log.
 
 mod address;
 pub mod agent;
@@ -7,6 +7,7 @@ pub mod dev;
 mod export_file;
 pub mod hub;
 pub mod offline;
+pub mod pool;
 pub mod ready;
 pub mod serve;
 pub mod service;

@@ -111,16 +111,22 @@ pub fn until(expires_at: &Option<String>) -> String {
     minute.map_or("until it is revoked".into(), |(minute, _)| format!("until {} UTC", minute.replace('T', " ")))
 }
 
-/// Returns a line that makes any number of machines agents of a project.
-pub async fn for_machines(client: &Client, project: &Project, ttl: Option<String>) -> Result<Line, Failure> {
+/// Returns the ID of the provider of the team's own machines, which is created if necessary.
+pub async fn team_provider(client: &Client) -> Result<String, Failure> {
     let providers = client.list::<forge_api::agent::Provider>("/v1/providers", usize::MAX).await?.data;
     let provider = match providers.into_iter().find(|provider| provider.name == TEAM) {
         Some(provider) => provider.into_inner(),
         None => client.post("/v1/providers", &forge_api::requests::ProviderRequest { name: TEAM.into() }).await?,
     };
-    client.allow_provider(&project.id, &provider.id).await?;
+    Ok(provider.id)
+}
+
+/// Returns a line that makes any number of machines agents of a project.
+pub async fn for_machines(client: &Client, project: &Project, ttl: Option<String>) -> Result<Line, Failure> {
+    let provider = team_provider(client).await?;
+    client.allow_provider(&project.id, &provider).await?;
     let request = EnrolmentRequest {
-        provider: provider.id,
+        provider,
         name: Some(TEAM.into()),
         reusable: Some(true),
         ttl,

@@ -11,6 +11,7 @@ mod finding;
 mod fleet;
 mod interruption;
 mod machine;
+mod pools;
 mod pruning;
 mod run;
 mod sweeps;

@@ -1,4 +1,4 @@
-//! Installs and removes the systemd user services of hubs and agents.
+//! Installs and removes the systemd user services of hubs, agents and pools.
 
 mod unit;
 
@@ -36,6 +36,10 @@ impl Service {
 
     pub fn agent(suffix: Option<&str>) -> Result<Service, Failure> {
         Service::new("agent", suffix)
+    }
+
+    pub fn pool(name: &str) -> Result<Service, Failure> {
+        Service::new("pool", Some(name))
     }
 
     fn new(role: &str, suffix: Option<&str>) -> Result<Service, Failure> {
@@ -126,7 +130,9 @@ pub fn installed() -> Vec<(PathBuf, PathBuf)> {
 pub fn enable_linger() -> Result<(), Failure> {
     if !Path::new("/run/systemd/system").exists() {
         return Err(Failure::new(OTHER, "no-systemd", "cannot install a service: this machine does not run systemd")
-            .with_fix("have its own service manager, or tmux, run `forge hub start` or `forge agent run`"));
+            .with_fix(
+                "have its own service manager, or tmux, run `forge hub start`, `forge agent run` or `forge pool run`",
+            ));
     }
     let uid = rustix::process::getuid().as_raw().to_string();
     let linger = run(Command::new("loginctl").args(["show-user", "--property=Linger", &uid]));

@@ -16,6 +16,7 @@ const STOP_MARGIN: Duration = Duration::from_secs(30);
 pub enum Role {
     Hub,
     Agent { drain_timeout: Duration },
+    Pool,
 }
 
 /// A user service.
@@ -23,7 +24,7 @@ pub struct Unit {
     pub role: Role,
     /// An absolute path.
     pub data: PathBuf,
-    /// The options of `forge hub run` or `forge agent run`, other than `--data`.
+    /// The arguments of the role's `run` command, other than `--data`.
     pub options: Vec<String>,
     pub variables: BTreeMap<String, String>,
 }
@@ -35,11 +36,15 @@ impl Unit {
             // A conflict with another node and failed storage need an operator.
             Role::Hub => ("hub", String::new(), "ExecReload=kill -HUP $MAINPID\nRestartPreventExitStatus=7 74".into()),
             Role::Agent { drain_timeout } => ("agent", format!("After={hub}.service\n"), agent_settings(drain_timeout)),
+            // The SSH sessions of busy machines have to outlive a restart.
+            Role::Pool => {
+                ("pool", format!("After={hub}.service\n"), "RestartPreventExitStatus=6\nKillMode=process".into())
+            }
         };
         let data = self.data.display();
         let program = quote(&program.to_string_lossy());
-        let data_option = format!("--data={data}");
-        let options = join([&data_option].into_iter().chain(&self.options), " ", |word| quote(word).replace('$', "$$"));
+        let data_option = (!matches!(self.role, Role::Pool)).then(|| format!("--data={data}"));
+        let options = join(data_option.iter().chain(&self.options), " ", |word| quote(word).replace('$', "$$"));
         let environment_file = environment_file.to_string_lossy().replace('%', "%%");
         format!(
             "# Written by `forge {role} install`. Run that again to change it.

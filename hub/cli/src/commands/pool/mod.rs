@@ -1,0 +1,152 @@
+//! `forge pool …`: machines that start when there is work.
+
+mod options;
+
+use super::local::block;
+use super::service;
+use crate::arguments::global::Global;
+use crate::local::pool::{self, Templates};
+use crate::local::service::{Role, Service, Unit, enable_linger};
+use crate::session::contexts::{self, Contexts};
+use crate::session::{Session, ids, invitation};
+use crate::terminal::fail::{AUTH, CommandResult, Failure, NOT_FOUND};
+use crate::terminal::logging::init_logging;
+use crate::terminal::output;
+use clap::Subcommand;
+use forge_api::user::User;
+use forge_client::Request;
+use options::Options;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// How the names of the variables begin that a service keeps for batch systems, Kubernetes, SSH and clouds.
+const ENGINE_VARIABLES: &str =
+    "SLURM_CONF SLURM_CLUSTERS SBATCH_ PBS_ LSF_ SGE_ KUBE SSH_AUTH_SOCK KRB5 AWS_ AZURE_ CLOUDSDK_ GOOGLE_ POOL_";
+
+const RUN_HELP: &str = "Examples:
+  forge pool run slurm --max 20 --cpus 16 --time-limit 4h -- --partition=short
+  forge pool run kubernetes --max 50 --cpus 4 --memory 16GiB --image registry.example.org/forge-hub
+  forge pool run ssh node1 node2 node3
+
+Unless you name a provider or use its key, the machines run your own project's programs.
+SIGTERM or Ctrl-C cancels pending machines. Running ones leave once they are idle.";
+
+const INSTALL_HELP: &str = "\
+It takes the options of `forge pool run`, and keeps this shell's context, PATH and other software
+settings. Run it again to change them. It needs systemd, but not root.";
+
+#[derive(Subcommand)]
+pub enum Verb {
+    /// List pools, their machines and their errors
+    List,
+    /// Start agents with Slurm, Kubernetes or SSH whenever there is work for them
+    #[command(after_help = RUN_HELP)]
+    Run(Options),
+    /// Run a pool as a user service, which survives logout and reboot
+    #[command(after_help = INSTALL_HELP)]
+    Install(Options),
+    /// Stop and remove a pool's user service
+    Uninstall {
+        /// Name of the pool, which by default is that of its engine
+        #[arg(value_parser = service::name)]
+        name: String,
+    },
+}
+
+pub fn run(global: &Global, options: &Options) -> CommandResult {
+    init_logging("info", global.verbose);
+    block(async {
+        let Prepared { session, engine, report, .. } = prepare(global, options).await?;
+        pool::run(&session.client, engine, report).await.map(|()| 0)
+    })?
+}
+
+/// A pool that is ready to run.
+struct Prepared {
+    session: Session,
+    engine: pool::Engine,
+    report: forge_api::pool::PoolReport,
+    /// The project that stands in for `--allow-commands`.
+    project: Option<String>,
+}
+
+/// Checks the options, and finds the provider and the project that they leave out.
+async fn prepare(global: &Global, options: &Options) -> Result<Prepared, Failure> {
+    let templates = Templates::load(&options.engine)?;
+    options.check(&templates)?;
+    let (_, context) = contexts::resolve(global)?;
+    let session = Session::new(&context, global.clone())?;
+    let (provider, project) = owner(&session, options).await.map_err(|failure| match failure.exit {
+        AUTH => failure.with_fix("a pool needs an operator's key, or one from `forge key create NAME --provider NAME`"),
+        _ => failure,
+    })?;
+    let (engine, report) = options.resolve(templates, &service::own_matches(), &provider, project.as_deref())?;
+    if report.offer.commands.projects.is_empty() {
+        output::warn("without `--allow-commands PROJECT`, this pool runs only the built-in kinds of job");
+    }
+    Ok(Prepared { session, engine, report, project })
+}
+
+/// Returns the ID of the pool's provider, and the default of `--allow-commands`, if there is one.
+async fn owner(session: &Session, options: &Options) -> Result<(String, Option<String>), Failure> {
+    let client = &session.client;
+    let user = match client.json::<User>(Request::get("/v1/users/self")).await.map_err(Failure::from) {
+        Ok(user) if options.provider.is_none() => user,
+        // A provider key has no user.
+        Err(failure) if !matches!(failure.exit, AUTH | NOT_FOUND) => return Err(failure),
+        _ => return Ok((ids::provider(client, options.provider.as_deref()).await?, None)),
+    };
+    let provider = invitation::team_provider(client).await?;
+    if !options.agent.commands.allow_commands.is_empty() {
+        return Ok((provider, None));
+    }
+    let project = super::invite::select_project(session, None, &user).await?;
+    client.allow_provider(&project.id, &provider).await?;
+    Ok((provider, Some(project.name)))
+}
+
+pub fn install(global: &Global, given: &Options) -> CommandResult {
+    let Prepared { report, project, .. } = block(prepare(global, given))??;
+    let name = &report.name;
+    let service = Service::pool(name)?;
+    let mut options = service::given_options::<Options>(&service::own_matches())?;
+    // With the defaults spelled out, a restart never renews a consent that the project has withdrawn.
+    options.extend(given.provider.is_none().then(|| format!("--provider={}", report.provider)));
+    options.extend(project.map(|project| format!("--allow-commands={project}")));
+    options.push(match Templates::is_built_in(&given.engine) {
+        true => given.engine.clone(),
+        false => service::absolute(Path::new(&given.engine))?.display().to_string(),
+    });
+    options.extend_from_slice(&given.hosts);
+    options.push("--".into());
+    options.extend_from_slice(&given.arguments);
+    let unit = Unit { role: Role::Pool, data: pool::root()?, options, variables: variables(global, given)? };
+
+    enable_linger()?;
+    output::note(global.output, &format!("starting {}", service.name));
+    service.install(&unit)?;
+    if global.output.is_json() {
+        output::json(&json!({"service": service.name, "pool": name}));
+    } else {
+        output::err(&format!("The pool {name} is running; `forge pool list` shows its machines."));
+        service::print_commands(&format!("forge pool uninstall {name}"), &service);
+    }
+    Ok(0)
+}
+
+/// Returns the environment of a pool's service, which keeps its hub when the user switches to another context.
+fn variables(global: &Global, given: &Options) -> Result<BTreeMap<String, String>, Failure> {
+    let for_agents = given.agent.commands.variable_names();
+    let is_for_engine = |name: &str| ENGINE_VARIABLES.split(' ').any(|start| name.starts_with(start));
+    let mut variables = service::variables(|name| is_for_engine(name) || for_agents.iter().any(|own| own == name));
+    let ca = global.ca.as_ref().filter(|ca| !ca.is_empty()).map(|ca| service::absolute(Path::new(ca))).transpose()?;
+    let hub = [
+        ("FORGE_CONTEXT", global.context.clone().or(Contexts::load()?.current)),
+        ("FORGE_URL", Some(global.url.join(",")).filter(|urls| !urls.is_empty())),
+        ("FORGE_KEY", global.key.clone()),
+        ("FORGE_CA", ca.map(|path| path.display().to_string())),
+    ];
+    variables.extend(hub.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
+    Ok(variables)
+}

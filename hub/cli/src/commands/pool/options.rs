@@ -1,0 +1,224 @@
+//! The options of a pool, and what they mean for its engine, its agents and the hub.
+
+use crate::commands::service;
+use crate::local::agent::{self, duration};
+use crate::local::pool::{Engine, Templates};
+use crate::terminal::fail::Failure;
+use crate::terminal::output::{join, shell_word};
+use anyhow::Context;
+use bytesize::ByteSize;
+use clap::builder::Resettable;
+use clap::{ArgMatches, Args, value_parser};
+use forge_api::pool::{PoolOffer, PoolReport};
+use forge_event::Gpus;
+use forge_event::gpu::WHOLE_PERMILLE;
+use forge_event::limits::SLOTS_MAX;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The options of a running pool.
+#[derive(Args)]
+// In a pool, `--allow-commands` has a default, so no other option requires it.
+#[command(mut_args = |argument: clap::Arg| argument.requires(Resettable::<clap::Id>::Reset))]
+pub struct Options {
+    /// slurm, kubernetes, ssh, or the path of a file that defines an engine
+    pub engine: String,
+    /// Hosts for the ssh engine, each as `host` or `user@host`
+    #[arg(value_name = "HOST", value_parser = host, required_if_eq("engine", "ssh"))]
+    pub hosts: Vec<String>,
+    /// Arguments for sbatch, kubectl or ssh
+    #[arg(last = true, value_name = "ARGUMENT")]
+    pub arguments: Vec<String>,
+    /// Most machines at a time, including pending ones [default: the number of hosts]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..), required_unless_present = "hosts")]
+    max: Option<u32>,
+    /// Name of the pool [default: that of the engine]
+    #[arg(long, value_parser = service::name)]
+    name: Option<String>,
+    /// Provider that owns the machines [default: the key's own, or else `team`]
+    #[arg(long)]
+    pub provider: Option<String>,
+    /// GPUs of each machine, as COUNT or MODEL:COUNT; only GPU work then starts machines
+    #[arg(long, value_parser = gpus)]
+    gpu: Option<String>,
+    /// Container image that has `forge`, for Kubernetes
+    #[arg(long, required_if_eq("engine", "kubernetes"))]
+    image: Option<String>,
+    /// Strategic merge patch for each Kubernetes Job, e.g. with a node selector or volumes
+    #[arg(long, value_name = "FILE")]
+    patch: Option<PathBuf>,
+    /// Shell code to run on each machine before its agent, e.g. '. env/bin/activate'
+    #[arg(long, value_name = "CODE")]
+    setup: Option<String>,
+    #[command(flatten, next_help_heading = "Options of each agent")]
+    pub agent: AgentOptions,
+}
+
+/// The options that are passed on to `forge agent run`.
+#[derive(Args)]
+pub struct AgentOptions {
+    /// Cores to request and offer [default: what the machine turns out to have]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=i64::from(SLOTS_MAX)))]
+    #[arg(required_if_eq("engine", "kubernetes"))]
+    cpus: Option<u32>,
+    /// Memory to request and offer, e.g. 16GiB [default: what the machine turns out to have]
+    #[arg(long, value_name = "SIZE", required_if_eq("engine", "kubernetes"))]
+    memory: Option<ByteSize>,
+    /// Disk space to use [default: 80% of the free space]
+    #[arg(long, value_name = "SIZE")]
+    disk: Option<ByteSize>,
+    /// Lifetime of a machine, e.g. 4h [default: the engine's]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    time_limit: Option<Duration>,
+    /// Stop taking work this long before the time limit [default: a tenth of it]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    drain_timeout: Option<Duration>,
+    /// Give a machine back after this long without work [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    exit_when_idle: Option<Duration>,
+    /// Address that agents try first, such as the URL of a site's cache
+    #[arg(long, value_name = "ADDRESS")]
+    hub: Option<forge_agent::PreferredHub>,
+    /// Accept only jobs of this kind (repeatable)
+    #[arg(long = "kind", value_name = "KIND", value_parser = forge_agent::executors::kinds(), hide_possible_values = true)]
+    kinds: Vec<String>,
+    /// Region to advertise, e.g. eu
+    #[arg(long)]
+    region: Option<String>,
+    /// Advertise installed software (repeatable)
+    #[arg(long)]
+    software: Vec<String>,
+    #[command(flatten)]
+    pub commands: agent::Commands,
+}
+
+fn host(text: &str) -> Result<String, &'static str> {
+    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:@".contains(c));
+    let is_valid = is_plain && !text.is_empty() && !text.starts_with('-');
+    is_valid
+        .then(|| text.into())
+        .ok_or("expected HOST or USER@HOST; put other settings in ~/.ssh/config, or after `--`")
+}
+
+fn gpus(text: &str) -> Result<String, &'static str> {
+    let gpus = Gpus::parse(text).filter(|gpus| gpus.permille == gpus.device_count().max(1) * WHOLE_PERMILLE);
+    gpus.map(|gpus| gpus.to_string()).ok_or("expected 1 to 64 whole GPUs, such as 2 or a100:4")
+}
+
+/// Returns the value of an engine's variable, which is empty for an option that was not given.
+fn text(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
+}
+
+impl Options {
+    fn engine_name(&self) -> String {
+        let stem = Path::new(&self.engine).file_stem().unwrap_or_default().to_string_lossy();
+        stem.replace(|c: char| !c.is_ascii_alphanumeric(), "-")
+    }
+
+    /// Rejects options that contradict each other, or that the engine would ignore.
+    pub fn check(&self, templates: &Templates) -> Result<(), Failure> {
+        let engine = &self.engine;
+        if !self.hosts.is_empty() && !templates.uses("POOL_HOSTS") {
+            return Err(Failure::usage(format!("the engine `{engine}` takes no hosts"))
+                .with_fix("put the engine's own arguments after `--`"));
+        }
+        let flags = [("--image", self.image.is_some(), "POOL_IMAGE"), ("--patch", self.patch.is_some(), "POOL_PATCH")];
+        if let Some((flag, ..)) = flags.iter().find(|(_, is_given, variable)| *is_given && !templates.uses(variable)) {
+            return Err(Failure::usage(format!("the engine `{engine}` does not use `{flag}`")));
+        }
+        agent::check_drain_timeout(self.agent.time_limit, self.agent.drain_timeout)
+    }
+
+    /// Returns the pool's engine, and its report without any machines. `project` is the default of `--allow-commands`.
+    pub fn resolve(
+        &self,
+        templates: Templates,
+        matches: &ArgMatches,
+        provider: &str,
+        project: Option<&str>,
+    ) -> Result<(Engine, PoolReport), Failure> {
+        let agent = &self.agent;
+        let gpus = self.gpu.as_deref().map(Gpus::of);
+        let variables = [
+            ("POOL_PROGRAM", std::env::current_exe().context("finding this program")?.display().to_string()),
+            ("POOL_HOSTS", self.hosts.join(" ")),
+            ("POOL_IMAGE", text(self.image.as_ref())),
+            ("POOL_PATCH", text(self.patch.as_deref().map(Path::display))),
+            ("POOL_CPUS", text(agent.cpus)),
+            ("POOL_MEMORY_MIB", text(agent.memory.map(|size| size.as_u64().div_ceil(1 << 20)))),
+            ("POOL_GPUS", text(gpus.map(|gpus| gpus.device_count()))),
+            ("POOL_GPU_MODEL", text(gpus.map(|gpus| gpus.model).filter(|model| *model != Gpus::ANY))),
+            ("POOL_MINUTES", text(agent.time_limit.map(|limit| limit.as_millis().div_ceil(60_000)))),
+        ];
+        let setup = join(&self.setup, "", |code| format!("eval {} || exit\n", shell_word(code)));
+        let words = join(self.agent_words(matches, project)?, " ", |word| shell_word(&word).into_owned());
+        let agent_script = format!("{setup}exec \"${{POOL_PROGRAM:-forge}}\" {words}");
+        let engine = Engine { templates, arguments: self.arguments.clone(), variables: variables.into(), agent_script };
+
+        let read = |path: &PathBuf| std::fs::read(path).with_context(|| format!("reading {}", path.display()));
+        let patch = self.patch.as_ref().map(read).transpose()?;
+        let host_count = Some(BTreeSet::from_iter(&self.hosts).len() as u32).filter(|count| *count > 0);
+        let user = std::env::var("USER").unwrap_or_else(|_| rustix::process::getuid().as_raw().to_string());
+        let report = PoolReport {
+            provider: provider.into(),
+            name: self.name.clone().unwrap_or_else(|| self.engine_name()),
+            runner: format!("{user}@{}", forge_agent::machine::host_name()),
+            engine: self.engine_name(),
+            fingerprint: blake3::hash(format!("{engine:?} {patch:?}").as_bytes()).to_string(),
+            max: self.max.into_iter().chain(host_count).min().expect("clap requires a maximum or hosts"),
+            offer: PoolOffer {
+                cpus: agent.cpus,
+                mem_bytes: agent.memory.map(|size| size.as_u64()),
+                gpu: self.gpu.clone(),
+                region: agent.region.clone(),
+                kinds: agent.kinds.clone(),
+                commands: agent.commands.declared(project)?,
+                time_limit_ms: agent.time_limit.map(|limit| limit.as_millis() as u64),
+                idle_timeout_ms: agent.exit_when_idle.unwrap_or(IDLE_TIMEOUT).as_millis() as u64,
+            },
+            machines: None,
+            error: None,
+        };
+        Ok((engine, report))
+    }
+
+    /// Returns the arguments with which each machine runs `forge`.
+    fn agent_words(&self, matches: &ArgMatches, project: Option<&str>) -> Result<Vec<String>, Failure> {
+        let mut words = Vec::from(["agent", "run", "--ephemeral"].map(String::from));
+        words.extend(service::given_options::<AgentOptions>(matches)?);
+        words.extend(project.map(|project| format!("--allow-commands={project}")));
+        if self.agent.exit_when_idle.is_none() {
+            words.push(format!("--exit-when-idle={}", humantime::format_duration(IDLE_TIMEOUT)));
+        }
+        Ok(words)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::help;
+    use clap::{Command, FromArgMatches};
+
+    #[test]
+    fn agent_accepts_every_option_that_a_pool_passes_on() {
+        let line = "run ssh a b a --cpus 2 --memory 1GiB --disk 1GiB --time-limit 61s --drain-timeout 1s --kind null \
+            --hub https://cache:7400 --region eu --software x --allow-network --secret A=@a --volume v=/v:rw -- -p 22";
+        let matches = Options::augment_args(Command::new("run")).try_get_matches_from(line.split(' ')).expect(line);
+        let options = Options::from_arg_matches(&matches).expect(line);
+        let words = options.agent_words(&matches, Some("p")).expect(line);
+        help::command().no_binary_name(true).try_get_matches_from(words).expect("the agent accepts them");
+
+        let templates = Templates::load("ssh").expect("the engine is built in");
+        let (engine, report) = options.resolve(templates, &matches, "v1", Some("p")).expect(line);
+        assert_eq!(engine.arguments, ["-p", "22"]);
+        assert_eq!(engine.variables["POOL_MINUTES"], "2");
+        assert_eq!(report.max, 2);
+        assert_eq!(report.offer.commands.secrets, ["p:A"]);
+        assert_eq!(report.offer.commands.volumes, ["p:v", "p:v:rw"]);
+    }
+}

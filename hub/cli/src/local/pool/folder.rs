@@ -1,0 +1,53 @@
+//! A pool's folder, which has its lock and the logs of its machines.
+
+use crate::terminal::fail::{CONFLICT, Failure};
+use anyhow::Context;
+use std::fs::{self, File, TryLockError};
+use std::path::PathBuf;
+use std::time::Duration;
+
+const LOG_AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
+
+/// Returns the parent of all pools' folders. It is in the home directory, which compute nodes can usually write to.
+pub fn root() -> Result<PathBuf, Failure> {
+    let chosen = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
+    let state = chosen.or_else(|| Some(std::env::home_dir()?.join(".local/state")));
+    let missing = || Failure::usage("this user has no home directory").with_fix("set XDG_STATE_HOME");
+    Ok(state.ok_or_else(missing)?.join("forge/pools"))
+}
+
+/// The folder of a pool that this process runs.
+pub struct Folder {
+    pub path: PathBuf,
+    _lock: File,
+}
+
+impl Folder {
+    /// Creates and locks the folder. The hub refuses a second process only if it has another user or host.
+    pub fn claim(tag: &str) -> Result<Folder, Failure> {
+        let path = root()?.join(tag);
+        let lock = forge_log::files::private_folder(&path).and_then(|_| File::create(path.join("pool.lock")));
+        let lock = lock.with_context(|| format!("writing to {}", path.display()))?;
+        match lock.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::Error(error)) => tracing::warn!(%error, "cannot check that this pool runs only once"),
+            Err(TryLockError::WouldBlock) => {
+                return Err(Failure::new(CONFLICT, "pool-running", "another process is running this pool")
+                    .with_fix("stop that one first, or add a second pool with `--name NAME`"));
+            }
+        }
+        Ok(Folder { path, _lock: lock })
+    }
+
+    pub fn delete_old_logs(&self) {
+        let paths = fs::read_dir(&self.path).into_iter().flatten().flatten().map(|entry| entry.path());
+        for log in paths.filter(|path| path.extension().is_some_and(|extension| extension == "log")) {
+            let age = log.metadata().and_then(|file| file.modified()).ok().and_then(|time| time.elapsed().ok());
+            if age > Some(LOG_AGE_MAX)
+                && let Err(error) = fs::remove_file(&log)
+            {
+                tracing::warn!(log = %log.display(), %error, "failed to delete an old log");
+            }
+        }
+    }
+}

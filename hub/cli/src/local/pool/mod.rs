@@ -1,0 +1,198 @@
+//! The loop of `forge pool run`: list the engine's machines, report them, and do what the hub orders.
+//!
+//! The hub decides everything and the engine knows what exists, so this process can be killed at any moment.
+
+mod engine;
+mod folder;
+
+pub use engine::{Engine, Templates};
+pub use folder::root;
+
+use super::signal;
+use crate::terminal::fail::{AUTH, CONFLICT, Failure, NOT_FOUND, USAGE};
+use crate::terminal::{output, systemd};
+use folder::Folder;
+use forge_api::pool::{ListedMachine, MachineStart, PoolOrders, PoolReport};
+use forge_client::Client;
+use futures::future::join_all;
+use serde_json::json;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How many of an engine's commands run at once. By default, sshd refuses more than ten logins at a time.
+const COMMANDS_MAX: usize = 8;
+/// The longest time between two listings.
+const LISTING_AGE_MAX: Duration = Duration::from_secs(30);
+/// The pause after a poll has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+/// Runs a pool until SIGTERM or Ctrl-C, and then cancels its pending machines.
+///
+/// # Errors
+/// Fails if the pool is already running, if the hub rejects it, or if the hub is unreachable at the start or the end.
+pub async fn run(client: &Client, mut engine: Engine, report: PoolReport) -> Result<(), Failure> {
+    let tag = poll(client, &report).await?.tag;
+    let folder = Folder::claim(&tag)?;
+    tracing::info!(pool = %report.name, %tag, max = report.max, folder = %folder.path.display(), "starting");
+    engine.variables.insert("POOL_TAG", tag.clone());
+    engine.variables.insert("POOL_FOLDER", folder.path.to_string_lossy().into());
+    let mut pool = Pool { client, engine, report, tag, folder, failed_starts: Vec::new(), cancel_error: None };
+
+    let stop_request = || signal::shutdown().map_err(anyhow::Error::from);
+    drop(signal::hangups().map_err(anyhow::Error::from)?);
+    tokio::select! { biased;
+        () = stop_request()? => {}
+        failure = pool.serve() => return Err(failure),
+    }
+    tracing::info!("stopping: pending machines are cancelled, and running agents leave once they are idle");
+    tokio::select! { biased;
+        () = stop_request()? => Ok(()),
+        stopped = pool.stop() => stopped,
+    }
+}
+
+async fn poll(client: &Client, report: &PoolReport) -> Result<PoolOrders, Failure> {
+    let orders: PoolOrders = client.post("/v1/pools/poll", report).await?;
+    // The names reach commands that run with the user's credentials, which the hub must not be able to misuse.
+    let is_safe =
+        |name: &str| name.starts_with("forge-") && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+    let is_token = |token: &str| !token.contains(char::is_whitespace) && token.parse::<forge_protocol::Token>().is_ok();
+    if !is_safe(&orders.tag) || !orders.start.iter().all(|machine| is_safe(&machine.name) && is_token(&machine.token)) {
+        return Err(anyhow::anyhow!("the hub sent a malformed machine name or token").into());
+    }
+    Ok(orders)
+}
+
+struct Pool<'a> {
+    client: &'a Client,
+    engine: Engine,
+    /// The pool's settings, and the outcome of the latest listing.
+    report: PoolReport,
+    tag: String,
+    folder: Folder,
+    /// The failed starts that the hub has not heard of yet.
+    failed_starts: Vec<ListedMachine>,
+    /// Why the latest cancellations failed, if they did.
+    cancel_error: Option<String>,
+}
+
+impl Pool<'_> {
+    /// Follows the hub's orders until the hub rejects the pool.
+    async fn serve(&mut self) -> Failure {
+        let mut status = String::new();
+        let mut is_ready = false;
+        let mut changed_at = Instant::now();
+        let mut list_at = changed_at;
+        loop {
+            if Instant::now() >= list_at {
+                self.list().await;
+                // A shared scheduler is asked less and less often while nothing happens.
+                list_at = Instant::now() + (changed_at.elapsed() / 4).min(LISTING_AGE_MAX);
+            }
+            let orders = match self.send_report().await {
+                Ok(orders) => orders,
+                Err(failure) if matches!(failure.exit, USAGE | NOT_FOUND | AUTH | CONFLICT) => return failure,
+                Err(failure) => {
+                    if replace_if_new(&mut status, failure.code().into()) {
+                        tracing::warn!("cannot report to the hub, will keep trying: {}", failure.detail());
+                    }
+                    sleep(RETRY_PAUSE).await;
+                    continue;
+                }
+            };
+            systemd::set_status(self.report.error.as_deref().unwrap_or(systemd::READY));
+            if !std::mem::replace(&mut is_ready, true) {
+                output::json(&json!({"ready": true, "pool": orders.pool.id, "pid": std::process::id()}));
+            }
+            let has_new_status = replace_if_new(&mut status, orders.pool.status());
+            if has_new_status {
+                tracing::info!("{status}");
+            }
+            self.cancel(&orders.cancel).await;
+            self.start(&orders.start).await;
+            if has_new_status || !orders.start.is_empty() || !orders.cancel.is_empty() {
+                changed_at = Instant::now();
+                list_at = changed_at;
+            }
+            if orders.start.is_empty() || self.failed_starts.is_empty() {
+                sleep(Duration::from_millis(orders.poll_after_ms)).await;
+            }
+        }
+    }
+
+    async fn stop(&mut self) -> Result<(), Failure> {
+        self.report.max = 0;
+        self.list().await;
+        let orders = self.send_report().await?;
+        self.cancel(&orders.cancel).await;
+        Ok(())
+    }
+
+    async fn list(&mut self) {
+        let listed = self.engine.list(&self.tag).await;
+        let error = listed.as_ref().err().map(ToString::to_string);
+        if let Some(error) = error.as_ref().filter(|_| error != self.report.error) {
+            tracing::warn!("cannot list the machines, so none will start: {error}");
+        }
+        self.report.error = error;
+        self.report.machines = listed.ok();
+    }
+
+    async fn send_report(&mut self) -> Result<PoolOrders, Failure> {
+        let mut report = self.report.clone();
+        report.error = report.error.or(self.cancel_error.clone());
+        if let Some(machines) = &mut report.machines {
+            machines.retain(|listed| self.failed_starts.iter().all(|failed| failed.name != listed.name));
+            machines.extend_from_slice(&self.failed_starts);
+        }
+        let orders = poll(self.client, &report).await?;
+        if report.machines.is_some() {
+            self.failed_starts.clear();
+        }
+        Ok(orders)
+    }
+
+    /// Cancels those of the machines that the engine has listed.
+    async fn cancel(&mut self, names: &[String]) {
+        let listed = self.report.machines.iter().flatten().map(|machine| &machine.name);
+        let names = Vec::from_iter(listed.filter(|name| names.contains(name)));
+        let mut latest = None;
+        for batch in names.chunks(COMMANDS_MAX) {
+            let outcomes = join_all(batch.iter().map(|name| self.engine.cancel(name))).await;
+            latest = outcomes.into_iter().find_map(Result::err).map(|error| error.to_string()).or(latest);
+        }
+        if let Some(error) = latest.as_ref().filter(|_| latest != self.cancel_error) {
+            tracing::warn!("failed to cancel a machine: {error}");
+        }
+        self.cancel_error = latest;
+    }
+
+    /// Starts machines until one fails. Those that have not been tried by then fail with the same error.
+    async fn start(&mut self, machines: &[MachineStart]) {
+        let failed = |machine: &MachineStart, note| ListedMachine { name: machine.name.clone(), note, failed: true };
+        if !machines.is_empty() {
+            self.folder.delete_old_logs();
+        }
+        for batch in machines.chunks(COMMANDS_MAX) {
+            if let Some(note) = self.failed_starts.last().map(|earlier| earlier.note.clone()) {
+                self.failed_starts.extend(batch.iter().map(|machine| failed(machine, note.clone())));
+                continue;
+            }
+            let outcomes = join_all(batch.iter().map(|machine| self.engine.start(machine))).await;
+            for (machine, outcome) in batch.iter().zip(outcomes) {
+                match outcome {
+                    Ok(()) => tracing::info!(machine = %machine.name, "requested a machine"),
+                    Err(error) => {
+                        tracing::warn!(machine = %machine.name, "failed to request a machine: {error}");
+                        self.failed_starts.push(failed(machine, Some(error.to_string())));
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Sets `current` to `latest`, and returns whether that has changed it.
+fn replace_if_new(current: &mut String, latest: String) -> bool {
+    std::mem::replace(current, latest) != *current
+}

@@ -1,0 +1,79 @@
+//! `forge pool run` with engines that a site has defined. `tests/pools` covers the built-in ones.
+
+use super::Home;
+
+/// An engine whose machines are local processes.
+const LOCAL: &str = r#"
+start = 'cd "$POOL_FOLDER"; cat > $POOL_MACHINE; (sh $POOL_MACHINE || true; rm $POOL_MACHINE) &'
+list = 'ls "$POOL_FOLDER"'
+cancel = 'true'
+"#;
+
+/// An engine whose machines wait for ever, as files in the folder that is its argument.
+const QUEUE: &str = r#"
+start = 'touch "$1/$POOL_MACHINE"'
+list = 'ls "$1" | sed "s/$/ Priority/"'
+cancel = 'rm "$1/$POOL_MACHINE"'
+"#;
+
+/// An engine that prints the machine's script, and fails.
+const BROKEN: &str = r#"
+start = 'cat >&2; echo "no such queue" >&2; false'
+list = 'true'
+cancel = 'true'
+"#;
+
+/// Starts a hub without agents and a pool with this engine, and submits a job.
+fn start(engine: &str) -> (Home, [super::Running; 2]) {
+    let home = Home::new();
+    let mut hub = home.start_dev(0);
+    hub.line();
+    let file = home.path("site.toml");
+    let queue = home.path("queue");
+    std::fs::write(&file, engine).expect("the engine can be written");
+    std::fs::create_dir(&queue).expect("the queue can be created");
+    let mut pool =
+        home.start(&["pool", "run", &file, "--max=1", "--sandbox=auto", "--exit-when-idle=2s", "--", &queue]);
+    pool.line();
+    home.run(&["run", "--detach", "--", "true"]).with(0);
+    (home, [hub, pool])
+}
+
+#[test]
+fn pool_starts_a_machine_that_leaves_after_the_job() {
+    let (home, _running) = start(LOCAL);
+    home.run(&["pool", "run", &home.path("site.toml"), "--max=9"]).with(7).and_error("another process");
+    home.wait_for(&["job", "show", "last"], "the job", |job| job["state"] == "succeeded");
+    home.wait_for(&["pool", "list"], "the machine to leave", |pools| pools["data"][0]["running"] == 0);
+}
+
+#[test]
+fn stopped_pool_cancels_its_pending_machines() {
+    let (home, [_hub, pool]) = start(QUEUE);
+    home.wait_for(&["pool", "list"], "the engine's note", |pools| pools.to_string().contains("Priority"));
+    assert_eq!(pool.stop_with("-INT"), Some(0));
+    assert_eq!(std::fs::read_dir(home.path("queue")).expect("the queue exists").count(), 0);
+}
+
+#[test]
+fn failed_start_is_explained_without_its_token() {
+    let (home, _running) = start(BROKEN);
+    home.wait_for(&["explain", "last"], "the engine's error", |why| why.to_string().contains("no such queue"));
+    let pools = home.json(&["pool", "list"]).to_string();
+    assert!(pools.contains("FORGE_AGENT_TOKEN=[token]"), "{pools}");
+}
+
+#[test]
+fn options_that_do_not_suit_the_engine_are_rejected() {
+    let home = Home::new();
+    for (line, error) in [
+        ("pool run slurm", "--max"),
+        ("pool run slurm node1", "takes no hosts"),
+        ("pool run ssh --max=1", "<HOST>"),
+        ("pool run ssh node1 --image=x", "does not use `--image`"),
+        ("pool run kubernetes --max=1 --image=x --cpus=1", "--memory"),
+        ("pool run k8s --max=1", "use slurm, kubernetes, ssh"),
+    ] {
+        home.run(&Vec::from_iter(line.split(' '))).with(2).and_error(error);
+    }
+}
