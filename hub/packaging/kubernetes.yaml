@@ -1,4 +1,4 @@
-# A pool of agents. Set the image and the project, then:
+# A fixed number of agents. Set the image and the project, then:
 #   forge agents invite --provider acme --reusable --ttl never -o id > token
 #   kubectl create secret generic forge-token --from-file=token
 #   kubectl apply --filename kubernetes.yaml
