@@ -9,18 +9,18 @@ pub mod data_dir;
 pub mod exported;
 pub mod free_port;
 pub mod init;
-pub mod log_thread;
 pub mod offline;
 mod os_limits;
 pub mod recover;
 pub mod restore;
+pub mod runtimes;
 
 use self::addresses::AddressError;
 use self::certificates::{CertificateError, Certificates};
 use self::config::{ConfigError, Listen, NodeFile};
 use self::core::{CoreParts, NodeResources, run_until};
 use self::data_dir::{DataDirError, IDENTITY_FILE, LOG_DIR, RecoveryAdvice};
-use self::log_thread::LogThread;
+use self::runtimes::SideRuntime;
 use crate::budget::{Crashes, RUNNING_DIR};
 use crate::clock::Clock;
 use crate::cluster::directory::{NodeDirectory, SeedNode};
@@ -76,7 +76,7 @@ pub enum NodeError {
     Log { dir: PathBuf, source: OpenError },
     #[error("{}", if .0.kind() == io::ErrorKind::ResourceBusy { "a node is already running with this data directory" } else { "failed to open the database of retired jobs" })]
     Retired(#[source] io::Error),
-    #[error("failed to start the log thread")]
+    #[error("failed to start the node's threads")]
     Thread(#[source] io::Error),
     #[error("failed to listen for {what} on {address}{}", if source.kind() == io::ErrorKind::AddrInUse { " (another process is using this port; stop it or choose another port with --listen)" } else { "" })]
     Listen { what: &'static str, address: SocketAddr, source: io::Error },
@@ -142,7 +142,7 @@ pub struct Node {
     servers: JoinSet<()>,
     tasks: JoinSet<()>,
     transport: Arc<QuicTransport>,
-    _log_thread: LogThread,
+    _runtimes: [SideRuntime; 2],
 }
 
 impl Node {
@@ -173,7 +173,8 @@ impl Node {
         let identity = Arc::new(Identity::load(&dir.join(IDENTITY_FILE))?);
         let stop = CancellationToken::new();
         let listeners = stop.child_token();
-        let log_thread = LogThread::start().map_err(NodeError::Thread)?;
+        let log_thread = SideRuntime::for_log().map_err(NodeError::Thread)?;
+        let sessions = SideRuntime::for_sessions().map_err(NodeError::Thread)?;
         let ca = certificates.ca.subscribe();
         let serves_tls = !file.plain_rest;
         let rest = RestAccess { ca_pem: Arc::new(move || serves_tls.then(|| ca.borrow().certificate.clone())) };
@@ -184,6 +185,7 @@ impl Node {
         let (transport, started) = log_thread.run(opening).await.map_err(NodeError::Thread)??;
         let core::Core { hub, peers, blobs, budget, dispatcher, mut tasks, joiners, blob_links } = started;
         tasks.spawn(os_limits::keep_blocking_thread(stop.clone()));
+        tasks.spawn_on(os_limits::keep_blocking_thread(stop.clone()), &sessions.handle);
         // Open the database only now that the log's lock keeps other processes out of the directory.
         let kv = open_kv(dir).await;
         let services = Services {
@@ -225,10 +227,10 @@ impl Node {
         let mut listen = file.listen;
         listen.peers = transport.local_addr().map_err(cannot_listen("peers", file.listen.peers))?;
         let mut servers = JoinSet::new();
-        let agents =
-            AgentListener::bind(&identity, file.listen.agents).map_err(cannot_listen("agents", file.listen.agents))?;
+        let agents = sessions.run(async move { AgentListener::bind(&identity, listen.agents) }).await;
+        let agents = agents.flatten().map_err(cannot_listen("agents", file.listen.agents))?;
         listen.agents = agents.address();
-        servers.spawn(agents.run(dispatcher, listeners.clone()));
+        servers.spawn_on(agents.run(dispatcher, listeners.clone()), &sessions.handle);
         let limits = RestLimits::of(&file.limits, descriptors);
         let tls = Some(certificates.tls.clone());
         listen.rest = serve_rest(services.clone(), listen.rest, tls, limits, listeners.clone(), &mut servers)?;
@@ -259,7 +261,7 @@ impl Node {
             servers,
             tasks,
             transport,
-            _log_thread: log_thread,
+            _runtimes: [log_thread, sessions],
         })
     }
 

@@ -89,7 +89,7 @@ fn main() -> Result<ExitCode> {
     // Entry points for the child processes that the benchmarks spawn.
     match arguments[..] {
         ["hub", "run", "-o", "json", "--data", dir] => {
-            forge_hub::node::log_thread::node_runtime()?.block_on(writers::run_node(Path::new(dir)))?;
+            forge_hub::node::runtimes::node_runtime()?.block_on(writers::run_node(Path::new(dir)))?;
         }
         ["run-agents", slots, dir] => {
             let slots = slots.parse().context("invalid slot count")?;

@@ -282,7 +282,7 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             team::check_not_missing(&data)?;
             let mut flags = RunFlags { addresses, ..RunFlags::default() };
             block(hub::create_if_missing(&data, &mut flags))?.map_err(init_failure)?;
-            block_on(forge_hub::node::log_thread::node_runtime(), hub::run(&data, &flags, global.output, true))?
+            block_on(forge_hub::node::runtimes::node_runtime(), hub::run(&data, &flags, global.output, true))?
         }
         HubVerb::Install { data, addresses, name } => service::install_hub(global.output, &name, data, addresses),
         HubVerb::Uninstall(name) => service::uninstall_hub(global.output, &name),
@@ -308,7 +308,7 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             Ok(0)
         }
         HubVerb::Run { data, flags } => {
-            block_on(forge_hub::node::log_thread::node_runtime(), hub::run(&data, &flags, global.output, false))?
+            block_on(forge_hub::node::runtimes::node_runtime(), hub::run(&data, &flags, global.output, false))?
         }
     }
 }
