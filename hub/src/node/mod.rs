@@ -46,7 +46,7 @@ use forge_log::{Fault, Log, OpenError, Options, RaftLog};
 use forge_network::{Identity, IdentityError, Incoming, QuicTransport};
 use futures::future::BoxFuture;
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -462,8 +462,7 @@ fn serve_rest(
     tasks: &mut JoinSet<()>,
 ) -> Result<SocketAddr, NodeError> {
     let bad = cannot_listen("REST", address);
-    let listener = TcpListener::bind(address).map_err(bad)?;
-    listener.set_nonblocking(true).map_err(bad)?;
+    let listener = os_limits::listen(address).map_err(bad)?;
     let bound = listener.local_addr().map_err(bad)?;
     let serving = ingress::serve(services, listener, tls, limits, shutdown);
     tasks.spawn(async move {

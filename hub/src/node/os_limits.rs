@@ -1,13 +1,18 @@
-//! Keeps a node running when the OS runs short of file descriptors or threads.
+//! Keeps a node running when the OS runs short of file descriptors, threads or room for new connections.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::io;
+use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
+use tokio::net::TcpSocket;
 use tokio_util::sync::CancellationToken;
 
 /// Stands in for an unlimited descriptor limit. More than a node will ever need.
 const UNLIMITED: u64 = 1 << 20;
 /// Shorter than Tokio's 10 s keep-alive for idle blocking threads.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of connections that wait to be accepted. Linux caps it at `net.core.somaxconn`, by default 4,096.
+const BACKLOG_MAX: u32 = 16_384;
 
 /// Raises the open file limit to the hard limit and returns the resulting value.
 pub fn raise_descriptor_limit() -> u64 {
@@ -22,9 +27,31 @@ pub fn raise_descriptor_limit() -> u64 {
 ///
 /// Tokio panics if its blocking pool is empty and the OS refuses to spawn a thread. With one thread alive, work queues
 /// up instead.
-pub async fn keep_blocking_thread(stop: CancellationToken) {
+pub(super) async fn keep_blocking_thread(stop: CancellationToken) {
     let mut due = tokio::time::interval(KEEP_ALIVE_INTERVAL);
     while stop.run_until_cancelled(due.tick()).await.is_some() {
         let _ = tokio::task::spawn_blocking(|| ()).await;
+    }
+}
+
+/// Returns a non-blocking listener to which a whole fleet can connect at once. The standard library's queues only 128.
+pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG_MAX)?.into_std()
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn burst_of_connections_waits_to_be_accepted() {
+        let listener = listen(SocketAddr::from(([127, 0, 0, 1], 0))).expect("listen");
+        let address = listener.local_addr().expect("a bound address");
+        for _ in 0..500 {
+            std::net::TcpStream::connect_timeout(&address, Duration::from_secs(10)).expect("the queue has room");
+        }
     }
 }
