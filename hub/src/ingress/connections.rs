@@ -1,7 +1,7 @@
 //! Limits the number of REST connections and closes those with slow clients.
 //!
-//! Anyone can connect, so an unauthenticated connection gets only a few seconds per request and is evicted first when
-//! the server is full. A single measure, how long the server has been waiting for the client, covers stalled TLS
+//! Anyone can connect, so an unauthenticated connection gets only a few seconds per request, and a flood of them
+//! evicts its own. A single measure, how long the server has been waiting for the client, covers stalled TLS
 //! handshakes, slow headers, idle connections and unread responses.
 
 use super::limits::RestLimits;
@@ -33,6 +33,9 @@ const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(10);
 const AUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(120);
 /// Connections accepted beyond the limit, to replace ones that are being evicted or to receive a 503.
 const SURPLUS_MAX: usize = 256;
+/// Unauthenticated connections are evicted first once they take up this fraction of a limit. Every connection starts as
+/// one, so without that allowance, new connections would evict each other while idle ones stayed.
+const UNAUTHENTICATED_DIVISOR: usize = 4;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The open connections of a REST listener. Cheap to clone.
@@ -226,7 +229,8 @@ impl Connections {
         let from_address = open.per_address.get(&address).copied().unwrap_or(0);
         let only = (from_address >= per_address).then_some(address);
         let is_full = open.connections.len() >= all || only.is_some();
-        let is_surplus = is_full && !open.close_one(only);
+        let limit = if only.is_some() { per_address } else { all };
+        let is_surplus = is_full && !open.close_one(only, limit / UNAUTHENTICATED_DIVISOR);
         if open.connections.len() >= all + all.min(SURPLUS_MAX) {
             return None;
         }
@@ -271,15 +275,18 @@ impl Connections {
 }
 
 impl Open {
-    /// Evicts a connection that is waiting for its client: the oldest unauthenticated one, or failing that, the one
-    /// that has waited longest. Returns `false` if there is none. `only` restricts the choice to one client network.
-    fn close_one(&self, only: Option<IpAddr>) -> bool {
+    /// Evicts a connection that is waiting for its client: the oldest unauthenticated one if there are more than
+    /// `allowance` of those, and otherwise the one that has waited longest. Returns `false` if there is none.
+    ///
+    /// `only` restricts the choice to one client network.
+    fn close_one(&self, only: Option<IpAddr>, allowance: usize) -> bool {
         let now = Instant::now();
         let fits = |c: &&Arc<Connection>| only.is_none_or(|address| c.address == address);
         let anonymous = self.connections.values().filter(|c| !c.is_authenticated.load(Ordering::Relaxed));
-        let unauthenticated = anonymous.filter(fits).find(|c| c.waiting_time(now).is_some());
-        let authenticated = || self.connections.values().filter(fits).max_by_key(|c| c.waiting_time(now));
-        let chosen = unauthenticated.or_else(authenticated).filter(|c| c.waiting_time(now).is_some());
+        let is_flooded = anonymous.clone().filter(fits).nth(allowance).is_some();
+        let unauthenticated = anonymous.take_while(|_| is_flooded).filter(fits).find(|c| c.waiting_time(now).is_some());
+        let longest_waiting = || self.connections.values().filter(fits).max_by_key(|c| c.waiting_time(now));
+        let chosen = unauthenticated.or_else(longest_waiting).filter(|c| c.waiting_time(now).is_some());
         chosen.inspect(|connection| connection.close.cancel()).is_some()
     }
 }
@@ -406,5 +413,22 @@ mod tests {
         assert!(is_late(), "another request is being handled");
         drop(part);
         assert_eq!(connection.waiting_time(later), None, "the response was sent, and the server is busy");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_connections_replace_idle_ones_but_a_flood_does_not() {
+        // One address may have 16 connections.
+        let connections = Connections::new(RestLimits::of(&LimitsConfig::default(), 64));
+        let open = |count| {
+            Vec::from_iter((0..count).map(|_| connections.register(Ipv4Addr::LOCALHOST.into()).expect("there is room")))
+        };
+        let closed_count = |all: &[Arc<Connection>]| all.iter().filter(|c| c.close.is_cancelled()).count();
+        let idle = open(16);
+        idle.iter().for_each(|connection| connection.set_authenticated());
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let new = open(5);
+        assert_eq!((closed_count(&idle), closed_count(&new)), (5, 0));
+        open(30);
+        assert_eq!((closed_count(&idle), closed_count(&new)), (5, 5));
     }
 }
