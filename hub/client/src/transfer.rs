@@ -14,7 +14,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
+/// The mean pause after a failure, and how often it doubles while a node keeps saying that it is too busy.
 const BACKOFF: Duration = Duration::from_millis(500);
+const DOUBLINGS_MAX: usize = 4;
 /// How long a transfer is retried if it has made progress or been told to wait. That outlasts a change of network, and
 /// the time that a node takes to notice a broken upload.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
@@ -141,6 +143,7 @@ impl<'a> Transfer<'a> {
         if !is_transient || (!self.wait.goes_on(&error) && is_exhausted) {
             return Err(error);
         }
+        let pause = backoff(&error, *count);
         self.problem = Some(error);
         if !must_wait && Instant::now() >= self.stay_until {
             let next = (self.node + 1) % node_count;
@@ -148,9 +151,16 @@ impl<'a> Transfer<'a> {
             self.node =
                 current.compare_exchange(self.node, next, Ordering::Relaxed, Ordering::Relaxed).err().unwrap_or(next);
         }
-        sleep(BACKOFF).await;
+        sleep(pause).await;
         Ok(())
     }
+}
+
+/// Returns the pause after `failure_count` failures in a row. It is random, because a whole fleet may have failed at once.
+fn backoff(error: &Error, failure_count: usize) -> Duration {
+    let is_busy = matches!(error, Error::Problem(problem) if problem.status == 429 || problem.code == Code::Overloaded);
+    let mean = if is_busy { BACKOFF * (1 << (failure_count - 1).min(DOUBLINGS_MAX)) } else { BACKOFF };
+    rand::random_range(mean / 2..mean * 3 / 2)
 }
 
 /// Turns an error response into an error.
@@ -212,5 +222,15 @@ mod tests {
         let chunks = with_idle_timeout(first.chain(futures::stream::pending()), Duration::from_secs(45));
         let chunks: Vec<_> = chunks.collect().await;
         assert!(matches!(&chunks[..], [Ok(_), Err(Error::ConnectionLost(why))] if why == TIMEOUT_CAUSE), "{chunks:?}");
+    }
+
+    #[test]
+    fn pauses_grow_only_while_the_node_is_busy() {
+        use Code::{NoLeader, Overloaded, RateLimited};
+        let cases = [(RateLimited, 1, 500), (RateLimited, 99, 8000), (Overloaded, 3, 2000), (NoLeader, 99, 500)];
+        for (code, failure_count, mean_ms) in cases {
+            let pause = backoff(&Error::Problem(forge_api::Problem::new(code, "not now")), failure_count);
+            assert!(pause.as_millis().abs_diff(mean_ms) <= mean_ms / 2, "{code:?}, {failure_count}: {pause:?}");
+        }
     }
 }
