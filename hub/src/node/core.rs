@@ -23,6 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of inbound peer links served concurrently.
 const LINKS_MAX: usize = 64;
+/// Maximum number of blob links that wait to be served: as many as eight peers can open. Beyond its 256, a peer waits.
+const BLOB_LINKS_WAITING_MAX: usize = 2048;
 
 /// A node's directories, stores and limits. Simulated nodes have only some of them.
 #[derive(Default)]
@@ -97,7 +99,7 @@ pub fn start(parts: CoreParts) -> Core {
     tasks.spawn(run_until(stop.clone(), upkeep::run(peers.clone(), metrics, resources.snapshot_entries)));
     tasks.spawn(run_until(stop.clone(), crate::retention::run(hub.clone())));
     let (joining, joiners) = mpsc::channel(LINKS_MAX);
-    let (blob_sender, blob_links) = mpsc::channel(LINKS_MAX);
+    let (blob_sender, blob_links) = mpsc::channel(BLOB_LINKS_WAITING_MAX);
     tasks.spawn(run_until(stop, serve_links(peers.clone(), inbox, joining, blob_sender)));
     Core { hub, peers, blobs, budget, dispatcher, tasks, joiners, blob_links }
 }
