@@ -2,9 +2,11 @@
 
 use super::assign::{assign, place, startable_count};
 use super::revoke;
+use crate::demand::Demand;
 use crate::rules::decide::Decider;
 use crate::rules::{metering, outages};
-use forge_event::{AgentId, AttemptLimit, LeaseId, RevokeReason, Role, Runs};
+use alloc::collections::BTreeSet;
+use forge_event::{AgentId, AttemptLimit, JobId, LeaseId, RevokeReason, Role, Runs};
 
 /// One batch considers this many unstarted attempts of the oldest jobs, and as many others.
 const UNSTARTED_SEEN_MAX: usize = 128;
@@ -17,9 +19,12 @@ pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
         return;
     }
     let unstarted = d.sample(UNSTARTED_SEEN_MAX, |count, random| d.world.scheduler.attempts().fetching(count, random));
+    let mut unplaceable = BTreeSet::new();
     for (lease @ LeaseId { job, shard, .. }, holder) in unstarted {
         d.working_on(job);
-        let Some(target) = better_agent(d, lease, holder).filter(|_| d.may_assign()) else { continue };
+        let Some(target) = better_agent(d, lease, holder, &mut unplaceable).filter(|_| d.may_assign()) else {
+            continue;
+        };
         revoke::stop(d, holder, lease, RevokeReason::Moved);
         // The rest of the task's batch is back in the queue, and so is the task itself if the job is short of credits.
         d.defer_if(true);
@@ -35,7 +40,14 @@ pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
 }
 
 /// Returns an idle agent that is expected to start a task in less than half the time that its holder still needs.
-fn better_agent(d: &Decider<'_>, lease: LeaseId, holder: AgentId) -> Option<AgentId> {
+///
+/// `unplaceable` collects the demands for which no agent is idle, because finding that out can take a search of them all.
+fn better_agent(
+    d: &Decider<'_>,
+    lease: LeaseId,
+    holder: AgentId,
+    unplaceable: &mut BTreeSet<(JobId, Demand)>,
+) -> Option<AgentId> {
     let scheduler = &d.world.scheduler;
     let LeaseId { job: id, shard, .. } = lease;
     let job = &d.world.jobs[id];
@@ -54,13 +66,21 @@ fn better_agent(d: &Decider<'_>, lease: LeaseId, holder: AgentId) -> Option<Agen
     }
     let workers = scheduler.workers();
     let demand = work.demand(job, shard);
+    let key = (id, Demand::clone(&demand));
+    if unplaceable.contains(&key) {
+        return None;
+    }
     let is_idle = |agent| {
         agent != holder
             && workers[agent].is_idle_for(&demand)
             && workers[agent].stays_for(history.stay_min, d.world.elapsed())
             && !history.setbacks.failed_by.contains(&agent)
     };
-    let (target, _) = place(d, (id, shard), &demand, is_idle)?;
+    let Some((target, _)) = place(d, (id, shard), &demand, is_idle) else {
+        let any_idle = place(d, (id, shard), &demand, |agent| workers[agent].is_idle_for(&demand));
+        unplaceable.extend(any_idle.is_none().then_some(key));
+        return None;
+    };
     let elapsed_us = grant.age(d.world.elapsed()).0.saturating_mul(1000);
     // An overdue download is assumed to take as long again, so an agent gains little by overstating its bandwidth.
     let download_us = scheduler.download_us(job, shard, holder);
