@@ -10,7 +10,7 @@ pub mod exported;
 pub mod free_port;
 pub mod init;
 pub mod offline;
-mod os_limits;
+pub mod os_limits;
 pub mod recover;
 pub mod restore;
 pub mod runtimes;

@@ -37,7 +37,20 @@ impl BenchCluster {
     /// # Errors
     /// Fails if a node does not start.
     pub async fn start(dir: &Path, nodes: usize, advertise: Option<&str>) -> Result<BenchCluster> {
-        let cluster = LocalCluster::start(Executable::current()?, dir, nodes, advertise).await?;
+        BenchCluster::start_with(Executable::current()?, dir, nodes, advertise).await
+    }
+
+    /// Like [`BenchCluster::start`], with another binary for the nodes.
+    ///
+    /// # Errors
+    /// Fails if a node does not start.
+    pub async fn start_with(
+        program: Executable,
+        dir: &Path,
+        nodes: usize,
+        advertise: Option<&str>,
+    ) -> Result<BenchCluster> {
+        let cluster = LocalCluster::start(program, dir, nodes, advertise).await?;
         let project = cluster.issue_credits(CREDITS).await?;
         let project = project.parse().map_err(|error| anyhow!("invalid project ID: {error}"))?;
         let key =

@@ -42,6 +42,14 @@ pub fn rss_anon_kib(pid: u32) -> Result<u64> {
     status_kib(pid, "RssAnon")
 }
 
+/// Returns the most that [`rss_kib`] has been.
+///
+/// # Errors
+/// As for [`rss_kib`].
+pub fn rss_peak_kib(pid: u32) -> Result<u64> {
+    status_kib(pid, "VmHWM")
+}
+
 fn status_kib(pid: u32, field: &str) -> Result<u64> {
     let text =
         std::fs::read_to_string(format!("/proc/{pid}/status")).with_context(|| format!("reading RSS of {pid}"))?;

@@ -6,6 +6,7 @@ mod checks;
 mod cluster;
 mod dispatch;
 mod failover;
+mod fleet;
 mod forward_links;
 mod growth;
 mod job_history;
@@ -70,6 +71,8 @@ enum Bench {
     Loss(loss::Loss),
     /// Memory per connected agent, and join rate
     Agents(agents::Agents),
+    /// Cost of a task in a large fleet of emulated agents that come and go
+    Fleet(fleet::Rehearsal),
     /// Write downtime when the leader is killed
     Failover(failover::Failover),
     /// Dashboard, list and point-in-time query latency on a hub with many jobs
@@ -113,6 +116,7 @@ async fn measure(cli: Cli) -> Result<ExitCode> {
             Bench::Replay(options) => replay::run(&options, dir).await,
             Bench::Loss(options) => loss::run(&options, dir).await,
             Bench::Agents(options) => agents::run(&options, dir).await,
+            Bench::Fleet(options) => fleet::run(&options, dir).await,
             Bench::Failover(options) => failover::run(&options, dir).await,
             Bench::Pages(options) => pages::run(&options, dir).await,
             Bench::Growth(options) => growth::run(&options, dir).await,

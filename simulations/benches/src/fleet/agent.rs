@@ -1,0 +1,164 @@
+//! The lives of emulated agents. Each enrols with a key of its own, and runs the session code of a real agent.
+
+use super::host::EmulatedHost;
+use super::spread;
+use super::workload::Workload;
+use anyhow::{Error, Result, bail};
+use forge_agent::session::{self, AgentState, End, Order};
+use forge_agent::{Fleet, Identity};
+use forge_event::{AgentId, Capabilities, CommandConsent, ProjectId, Timestamp, signing};
+use forge_protocol::limits::FRAME_BYTES_MAX;
+use forge_protocol::{
+    ALPN_AGENT, ALPN_ENROL, AgentSession, AgentToHub, CloseCode, EnrolRejection, HubAddress, HubToAgent, Token, frame,
+};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+pub const SLOTS: u32 = 8;
+/// Each seat of the fleet has one mishap in this many task durations.
+const MISHAP_INTERVAL_TASKS: u32 = 10;
+/// The longest pause before an agent connects again, which is that of a real agent with work.
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Copy, PartialEq)]
+enum Mishap {
+    /// The agent finishes its tasks and leaves.
+    Drain,
+    /// The agent abandons its tasks, and tells the hub.
+    Stop,
+    /// The connection breaks, and the agent never returns.
+    Crash,
+    /// The connection breaks, and the agent returns with its tasks.
+    Disconnect,
+}
+
+const MISHAPS: [Mishap; 4] = [Mishap::Drain, Mishap::Stop, Mishap::Crash, Mishap::Disconnect];
+
+/// Starts the agents of a fleet, and replaces those that leave.
+pub struct Arrivals {
+    token: Token,
+    offer: Capabilities,
+    workload: Arc<Workload>,
+    killed: Mutex<BTreeMap<AgentId, Timestamp>>,
+}
+
+impl Arrivals {
+    pub fn new(token: Token, project: ProjectId, workload: Arc<Workload>) -> Arrivals {
+        let offer = Capabilities {
+            host: "emulated".into(),
+            cpu_class: "emulated".into(),
+            mem_bytes: 64 << 30,
+            scratch_bytes: 1 << 40,
+            is_ephemeral: true,
+            commands: CommandConsent { projects: vec![project.to_string()], ..CommandConsent::default() },
+            ..Capabilities::default()
+        };
+        Arrivals { token, offer, workload, killed: Mutex::default() }
+    }
+
+    /// Returns the agents that have stopped or crashed, and when they did.
+    pub fn killed(&self) -> MutexGuard<'_, BTreeMap<AgentId, Timestamp>> {
+        self.killed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Keeps an agent in one seat of the fleet after `delay`. Returns only if the hub turns an agent away for good.
+    ///
+    /// Mishaps begin once all seats are filled and cease after `churn_time`, so that the job's last tasks can finish.
+    pub async fn fill_seat(self: Arc<Self>, seat: usize, delay: Duration, churn_time: Duration, fleet: Fleet) -> Error {
+        let started = Instant::now();
+        let interval = self.workload.task_time * MISHAP_INTERVAL_TASKS;
+        let first = self.workload.task_time + interval.mul_f64(spread(seat));
+        let times = (0u32..).map(|count| first + interval * count).take_while(|time| *time < churn_time);
+        let kinds = MISHAPS.into_iter().cycle().skip(seat % MISHAPS.len());
+        let mut mishaps = Vec::from_iter(times.map(|time| started + time).zip(kinds));
+        sleep(delay).await;
+        loop {
+            if let Err(error) = self.run_agent(&fleet, &mut mishaps).await {
+                return error;
+            }
+        }
+    }
+
+    /// Runs a new agent until one of the `mishaps` ends it, and removes those that have happened.
+    async fn run_agent(&self, fleet: &Fleet, mishaps: &mut Vec<(Instant, Mishap)>) -> Result<()> {
+        let key = Identity::generate();
+        let id = self.enrol(fleet, &key).await?;
+        let host = EmulatedHost::new(self.workload.clone(), self.offer.resources(SLOTS));
+        let offers = watch::Sender::new(self.offer.clone());
+        let machine = AgentSession::new(id, 0, signing::START);
+        let mut agent = AgentState::new(machine, host, key.clone(), SLOTS, offers.subscribe());
+        let (orders, mut order) = watch::channel(Order::Run);
+        loop {
+            if let Ok(connection) = agent.while_offline(fleet.connect(&key, ALPN_AGENT, self.any_hub())).await {
+                let end = tokio::select! { biased;
+                    end = session::run(&connection, &mut agent, &mut order) => end,
+                    () = self.inflict(mishaps, id, &connection, &orders) => return Ok(()),
+                };
+                match end {
+                    End::Left => return Ok(()),
+                    End::Chain(_) | End::Removed(_) | End::Closed { code: CloseCode::Unknown, .. } => {
+                        bail!("{id} cannot go on: {end}")
+                    }
+                    _ => agent.host.connected_at.send_replace(None),
+                };
+            }
+            agent.while_offline(pause()).await;
+        }
+    }
+
+    /// Makes the `mishaps` happen when they are due. Returns once one has killed the agent.
+    async fn inflict(
+        &self,
+        mishaps: &mut Vec<(Instant, Mishap)>,
+        agent: AgentId,
+        connection: &quinn::Connection,
+        orders: &watch::Sender<Order>,
+    ) {
+        while let Some(&(at, mishap)) = mishaps.first() {
+            sleep_until(at).await;
+            mishaps.remove(0);
+            if mishap == Mishap::Drain {
+                orders.send_replace(Order::Drain);
+                continue;
+            }
+            let now = Timestamp(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
+            let code = if mishap == Mishap::Stop { CloseCode::GoingAway } else { CloseCode::Done };
+            connection.close(code.number().into(), code.phrase().as_bytes());
+            if mishap != Mishap::Disconnect {
+                self.killed().insert(agent, now);
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+
+    async fn enrol(&self, fleet: &Fleet, key: &Identity) -> Result<AgentId> {
+        loop {
+            match self.request_enrolment(fleet, key).await {
+                Some(HubToAgent::Enrolled(enrolled)) => return Ok(enrolled.agent),
+                Some(HubToAgent::EnrolRejected(EnrolRejection::Unavailable)) | None => pause().await,
+                Some(other) => bail!("the hub did not enrol an agent: {other:?}"),
+            }
+        }
+    }
+
+    async fn request_enrolment(&self, fleet: &Fleet, key: &Identity) -> Option<HubToAgent> {
+        let connection = fleet.connect(key, ALPN_ENROL, self.any_hub()).await.ok()?;
+        let (mut request, mut response) = connection.open_bi().await.ok()?;
+        request.write_all(&frame::encode(&AgentToHub::Enrol { secret: self.token.secret })).await.ok()?;
+        request.finish().ok()?;
+        let (message, _) = frame::decode(&response.read_to_end(FRAME_BYTES_MAX).await.ok()?).ok()??;
+        Some(message)
+    }
+
+    fn any_hub(&self) -> &HubAddress {
+        &self.token.hubs[rand::random_range(0..self.token.hubs.len())]
+    }
+}
+
+async fn pause() {
+    sleep(rand::random_range(Duration::ZERO..PAUSE_MAX)).await;
+}
