@@ -176,6 +176,14 @@ impl LogStore {
         self.shared.fail(what);
     }
 
+    /// Waits until all queued writes are durable.
+    ///
+    /// # Errors
+    /// If the store has failed or been closed.
+    pub async fn wait_durable(&self) -> io::Result<()> {
+        self.change(|done| Command::Barrier { done }).await
+    }
+
     /// Completes all queued writes, then closes the files.
     pub async fn close(&self) {
         let (closed, done) = oneshot::channel();

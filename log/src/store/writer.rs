@@ -53,6 +53,10 @@ pub enum Command {
         upto: LogId,
         done: Callback,
     },
+    /// Writes nothing, and is done once all earlier commands are.
+    Barrier {
+        done: Callback,
+    },
     /// Flushes everything to redb, then closes the store.
     Close(oneshot::Sender<()>),
 }
@@ -163,7 +167,7 @@ impl Writer {
                 }
                 Command::Truncate { first, .. } => self.truncate(&mut batch, *first)?,
                 Command::Purge { upto, .. } => self.purge(&mut batch, *upto)?,
-                Command::Close(_) => {}
+                Command::Barrier { .. } | Command::Close(_) => {}
             }
         }
         if batch.is_empty() {
@@ -297,7 +301,8 @@ impl Writer {
                 Command::Append { done, .. }
                 | Command::Vote { done, .. }
                 | Command::Truncate { done, .. }
-                | Command::Purge { done, .. } => done(Ok(())),
+                | Command::Purge { done, .. }
+                | Command::Barrier { done } => done(Ok(())),
                 Command::Close(closed) => {
                     self.flush_all()?;
                     self.shared.is_closed.store(true, Ordering::SeqCst);
@@ -333,7 +338,8 @@ fn fail_all(batch: Vec<Command>, error: &io::Error) {
             Command::Append { done, .. }
             | Command::Vote { done, .. }
             | Command::Truncate { done, .. }
-            | Command::Purge { done, .. } => done(Err(io::Error::new(error.kind(), error.to_string()))),
+            | Command::Purge { done, .. }
+            | Command::Barrier { done } => done(Err(io::Error::new(error.kind(), error.to_string()))),
             // Dropping the sender tells the caller that the store has stopped.
             Command::Close(_) => {}
         }
