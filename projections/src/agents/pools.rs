@@ -314,20 +314,18 @@ impl Pools {
         true
     }
 
-    /// Learns from an agent that has connected, if its token is a machine's.
+    /// Learns from an agent that has connected, and returns whether its token is a machine's.
     pub(crate) fn record_session(
         &mut self,
         token: EventIndex,
         e: &AgentJoined,
         lifetime: Option<DurationMs>,
         now: Now,
-    ) {
-        if let Some(&pool) = self.owners.get(&token) {
-            let capabilities = Capabilities { time_left: lifetime, ..e.capabilities.clone() };
-            self.update(pool, |pool| {
-                pool.learn(token, Sample { slots: e.slots, capabilities, is_assumed: false }, now)
-            });
-        }
+    ) -> bool {
+        let Some(&pool) = self.owners.get(&token) else { return false };
+        let capabilities = Capabilities { time_left: lifetime, ..e.capabilities.clone() };
+        self.update(pool, |pool| pool.learn(token, Sample { slots: e.slots, capabilities, is_assumed: false }, now));
+        true
     }
 
     /// Removes a machine. `failure` is the engine's message about it.

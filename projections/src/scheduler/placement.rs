@@ -3,6 +3,7 @@
 //! The candidates are the best-ranked agent of each class and the agents that probably have the job's inputs cached.
 
 use super::Scheduler;
+use super::worker::Rank;
 use crate::collections::CowMap;
 use crate::demand::Demand;
 use crate::digest::impl_root;
@@ -15,6 +16,8 @@ use serde::{Deserialize, Serialize};
 const CACHE_HOLDERS_SEEN_MAX: usize = 64;
 /// The number of shared inputs that an agent is assumed to keep in its cache.
 const CACHED_INPUTS_MAX: usize = 16;
+/// A pool's agent is chosen ahead of its rank only if its cache saves this much time.
+const POOLED_SAVING_US_MIN: u64 = 1_000_000;
 /// The penalty for a machine that is fully loaded by other processes.
 const LOAD_PENALTY_PERMILLE: u64 = 500;
 /// The penalty for a region that has had all of the job's shards so far. It spreads a job over regions, so that the job
@@ -103,6 +106,16 @@ impl Scheduler {
         let is_alternative = |id: AgentId| !has_gpus(id) && workers[id].is_idle_for(demand) && !workers[id].is_slow();
         if candidates.iter().any(|(.., id)| has_gpus(*id)) && candidates.iter().any(|(.., id)| is_alternative(*id)) {
             candidates.retain(|(.., id)| !has_gpus(*id));
+        }
+        // The expected cost favours emptier agents, which would keep a pool's spare machines from leaving.
+        let is_idle = |(.., id): &&Rank| workers[*id].is_idle_for(demand) && !workers[*id].is_slow();
+        if candidates.iter().any(|(.., id)| workers[*id].is_pooled)
+            && let Some(&(.., first)) = candidates.iter().filter(is_idle).min()
+        {
+            let worthwhile_us = self.download_us(job, shard, first).saturating_sub(POOLED_SAVING_US_MIN);
+            candidates.retain(|&(.., id)| {
+                id == first || !workers[id].is_pooled || self.download_us(job, shard, id) < worthwhile_us
+            });
         }
         match candidates[..] {
             [(.., only)] => Some(only),

@@ -24,6 +24,9 @@ const RANKED_BYTES: u64 = 32 << 10;
 const SLOWDOWN_PERCENT_MAX: u32 = 3_200;
 /// The slowdown from which an agent counts as slow.
 const SLOW_PERCENT: u32 = 200;
+/// The rank of a pool's agent with an idle core starts from this delay and penalty, which put it just behind the other
+/// agents that have one.
+const POOLED_RANK: (u8, u32) = (4, 1 << 16);
 
 /// The order in which agents with room are chosen, lowest first: expected delay in eighths of a window, penalty, id.
 pub(super) type Rank = (u8, u32, AgentId);
@@ -63,6 +66,8 @@ pub struct Worker {
     /// The job of its last result or running task, whose software and shared inputs it has ready.
     pub(crate) last_job: Option<JobId>,
     pub(super) provider: ProviderId,
+    /// Whether a pool has started the agent, whose machine is then given back once it has no work.
+    pub(super) is_pooled: bool,
     /// The class of its last session, or `None` before the first.
     pub(super) class: Option<u32>,
     pub(super) is_connected: bool,
@@ -207,7 +212,15 @@ impl Worker {
         let unreliability = u32::from(1000 - self.reliability_permille) / 16;
         let transfer_ms = (u64::from(self.link.latency_us) + self.link.download_us(RANKED_BYTES)) / 1000;
         let penalty = unreliability * 64 + transfer_ms.min(10_000) as u32 + u32::from(self.load_permille / 100);
-        (u8::try_from(delay).unwrap_or(u8::MAX), penalty, id)
+        let delay = u8::try_from(delay).unwrap_or(u8::MAX);
+        if !self.is_pooled {
+            return (delay, penalty, id);
+        }
+        // The fullest machine goes first. Work that is spread evenly would keep all of them from leaving.
+        match self.capacity.cores.saturating_sub(self.reserved.cores + self.prefetched) {
+            idle_cores @ 1.. if !self.is_slow() => (POOLED_RANK.0, POOLED_RANK.1 + unreliability * 64 + idle_cores, id),
+            _ => (delay.max(POOLED_RANK.0 + 1), penalty, id),
+        }
     }
 
     pub(super) fn drop_idle_time(&mut self, at: Clocks) {

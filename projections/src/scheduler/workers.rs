@@ -229,6 +229,10 @@ impl Workers {
         self.workers.insert(id, worker);
     }
 
+    pub(crate) fn set_pooled(&mut self, id: AgentId) {
+        self.update(id, |worker| worker.is_pooled = true);
+    }
+
     /// Checks that a session keeps its provider within [`PROVIDER_CLASSES_MAX`].
     pub(crate) fn admit_class(&self, e: &AgentJoined) -> Admitted {
         let Worker { provider, class: old, .. } = &self[e.agent];

@@ -155,7 +155,9 @@ pub(super) fn agent_joined(world: &mut World, e: &AgentJoined) {
     let now = world.now();
     let token = world.agents[e.agent].enrolment;
     let lifetime = world.scheduler.workers()[e.agent].lifetime;
-    world.agents.pools_mut().record_session(token, e, lifetime, now);
+    if world.agents.pools_mut().record_session(token, e, lifetime, now) {
+        world.scheduler.workers_mut().set_pooled(e.agent);
+    }
 }
 
 /// Applies a decision about a pool.
