@@ -26,6 +26,8 @@ pub struct Config {
     /// Random by default.
     pub idempotency_key: Option<String>,
     pub timeouts: Timeouts,
+    /// A failing transfer makes this many attempts even if they outlast [`Timeouts::unreachable`], for up to two minutes.
+    pub transfer_attempts_min: usize,
     pub observer: Option<Arc<dyn Observer>>,
 }
 

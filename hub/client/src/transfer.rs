@@ -139,7 +139,8 @@ impl<'a> Transfer<'a> {
         };
         let (since, count) = self.failures.get_or_insert((Instant::now(), 0));
         *count += 1;
-        let is_exhausted = since.elapsed() >= patience && *count >= node_count;
+        let may_be_crowded = *count < self.client.config.transfer_attempts_min && since.elapsed() < OUTAGE_MAX;
+        let is_exhausted = since.elapsed() >= patience && *count >= node_count && !may_be_crowded;
         if !is_transient || (!self.wait.goes_on(&error) && is_exhausted) {
             return Err(error);
         }
@@ -231,6 +232,22 @@ mod tests {
         for (code, failure_count, mean_ms) in cases {
             let pause = backoff(&Error::Problem(forge_api::Problem::new(code, "not now")), failure_count);
             assert!(pause.as_millis().abs_diff(mean_ms) <= mean_ms / 2, "{code:?}, {failure_count}: {pause:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_failures_are_retried_as_often_as_configured() {
+        for (transfer_attempts_min, attempt_seconds, expected_count) in [(0, 8, 2), (10, 8, 10), (10, 60, 3)] {
+            let config =
+                crate::Config { nodes: vec!["http://hub".into()], transfer_attempts_min, ..Default::default() };
+            let client = Client::new(config).expect("a valid configuration");
+            let mut transfer = Transfer::new(&client, "/");
+            let mut count = 1;
+            while transfer.retry(Error::ConnectionLost(TIMEOUT_CAUSE.into())).await.is_ok() {
+                tokio::time::advance(Duration::from_secs(attempt_seconds)).await;
+                count += 1;
+            }
+            assert_eq!(count, expected_count);
         }
     }
 }

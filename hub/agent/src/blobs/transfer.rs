@@ -18,6 +18,8 @@ use tokio::sync::OnceCell;
 
 /// How long the nodes are tried before a transfer fails that has made no progress.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// A refused connection fails at once, but those to a node that a whole fleet is connecting to time out one by one.
+const ATTEMPTS_MIN: usize = 12;
 /// How often the progress of an upload is counted.
 const COUNT_INTERVAL: Duration = Duration::from_secs(10);
 /// The code of a transfer that the hub has put off because of trouble of its own.
@@ -80,6 +82,7 @@ impl Transfers {
             // A proxy may present a certificate of its own.
             trusts_system_roots: true,
             timeouts: Timeouts { unreachable: UNREACHABLE_TIMEOUT, ..Timeouts::default() },
+            transfer_attempts_min: ATTEMPTS_MIN,
             ..Config::default()
         })?);
         cached.truncate(CLIENTS_MAX - 1);
