@@ -15,6 +15,7 @@ use audit::Audit;
 use forge_agent::Fleet;
 use forge_api::agent::Enrolment;
 use forge_api::requests::EnrolmentRequest;
+use forge_client::Patience;
 use forge_local_cluster::{Executable, wait_for_success, wait_until};
 use forge_protocol::Token;
 use serde_json::{Value, json};
@@ -101,6 +102,10 @@ async fn rehearse(options: &Rehearsal, agents: usize, dir: &Path) -> Result<(f64
     wait_until("an agent has joined", async || workload.has_agent.load(Relaxed).then_some(())).await?;
     let started = Instant::now();
     let job = cluster.client.submit(request).await?;
+    let job_time_max = 2 * ideal_time + JOB_SLACK;
+    let watcher = cluster.nodes.client()?;
+    watcher.set_patience(Patience::Unlimited);
+    watcher.set_timeout(Some(job_time_max));
     let mut killed_us = 0;
     if options.restart {
         sleep(task_time * 3 / 2).await;
@@ -111,7 +116,7 @@ async fn rehearse(options: &Rehearsal, agents: usize, dir: &Path) -> Result<(f64
     }
     tokio::select! { biased;
         Some(failed) = seats.join_next() => return Err(failed?),
-        ended = wait_for_success(&cluster.client, &job, 2 * ideal_time + JOB_SLACK) => ended?,
+        ended = wait_for_success(&watcher, &job, job_time_max) => ended?,
     }
 
     let seconds = started.elapsed().as_secs_f64();

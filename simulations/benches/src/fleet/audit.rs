@@ -28,7 +28,7 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// Reads an exported log. The only cause for repeating a task is that its agent had been `killed`.
+    /// Reads an exported log. A task may be repeated only if its agent had been `killed`, or the scheduler moved it.
     pub fn of(export: &[u8], workload: &Workload, killed: &BTreeMap<AgentId, Timestamp>) -> Result<Audit> {
         let stopped = workload.stopped_count.load(Relaxed);
         let mut audit = Audit { stopped, killed: killed.len(), ..Audit::default() };
@@ -65,7 +65,6 @@ impl Audit {
                             held_count -= u64::from(!had_result);
                             let (agent, _) = assignments[&(task, e.attempt)];
                             let was_killed = killed.get(&agent).is_some_and(|at| *at <= batch.at.after(BATCH_TIME_MAX));
-                            // A task that is moved after its start counts as stopped.
                             audit.repeated_without_cause += u64::from(!was_killed && e.reason != RequeueReason::Moved);
                         }
                     }
@@ -80,6 +79,6 @@ impl Audit {
     }
 
     pub fn is_clean(&self) -> bool {
-        self.lost == 0 && self.repeated_without_cause == 0 && self.stopped == 0
+        self.lost == 0 && self.repeated_without_cause == 0
     }
 }

@@ -16,12 +16,13 @@ use tokio::sync::{OnceCell, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
-// These times are those of a real agent.
+// These values are those of a real agent.
 const REPORTED_AGE_MIN: Duration = Duration::from_secs(1);
 /// How long a result is held back after its program has ended.
 const HOLD: Duration = Duration::from_secs(1);
 const INVENTORY_INTERVAL: Duration = Duration::from_secs(10);
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
+const ATTEMPTS_MIN: usize = 12;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub struct EmulatedHost {
@@ -169,7 +170,13 @@ impl Transfers {
     fn new(access: &BlobAccess, connected_at: watch::Receiver<Option<Instant>>) -> Arc<Transfers> {
         let timeouts = Timeouts { unreachable: UNREACHABLE_TIMEOUT, ..Timeouts::default() };
         let ca_pem = access.ca.clone().map(String::into_bytes);
-        let client = Client::new(Config { nodes: access.bases.clone(), ca_pem, timeouts, ..Config::default() });
+        let client = Client::new(Config {
+            nodes: access.bases.clone(),
+            ca_pem,
+            timeouts,
+            transfer_attempts_min: ATTEMPTS_MIN,
+            ..Config::default()
+        });
         let client = client.expect("the hub sends valid URLs and a valid CA");
         Arc::new(Transfers { client, has_program: OnceCell::new(), connected_at })
     }
