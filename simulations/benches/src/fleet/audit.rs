@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 /// An event has the time at which its batch was opened, which can be up to this much earlier.
 const BATCH_TIME_MAX: DurationMs = DurationMs(5_000);
 
-/// The README describes these metrics.
+/// `METRICS.md` describes these metrics.
 #[derive(Default, Serialize)]
 pub struct Audit {
     lost: usize,
