@@ -19,6 +19,7 @@ step_ubuntu() { as root ubuntu; }
 step_login() { as root only_other_agents && as ben login_shell; }
 step_user() { as anna install_services && as anna user_service; }
 step_reboot() { as root start_long_tasks && vm reboot && as root back_at_work; }
+step_pool() { as root pool_service; }
 step_uninstall() { as anna uninstall_services; }
 
 for tool in qemu-system-x86_64 qemu-img mmdebstrap mke2fs ssh; do
@@ -34,7 +35,7 @@ if [ $# = 0 ]; then
     vm reset
     vm start
     step_install
-    set -- packaged ubuntu login user reboot uninstall
+    set -- packaged ubuntu login user reboot uninstall pool
 fi
 failed=()
 for step; do

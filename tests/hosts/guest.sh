@@ -102,6 +102,28 @@ user_service() {
         "^$(cksum <<< 'a "b" \ $c %h')$"
 }
 
+# The engine's machines are background processes of the service, as the sessions of the SSH engine are.
+pool_service() {
+    cd
+    cat > site.toml <<'END'
+start = '[ "$1" = "a b" ]; cd "$POOL_FOLDER"; cat > $POOL_MACHINE; (sh $POOL_MACHINE || true; rm $POOL_MACHINE) &'
+list = 'ls "$POOL_FOLDER"'
+cancel = 'true'
+END
+    forge pool install site.toml --max 1 --region pool -- 'a b'
+    local job task
+    job=$(run --detach -o id --region pool -- sleep 3300)
+    within 300 pgrep -fx 'sleep 3300'
+    task=$(pgrep -fx 'sleep 3300')
+    forge pool install site.toml --max 2 --region pool -- 'a b'
+    expect 'a second installation changes the pool' "$(forge pool list -o json | jq '.data[0].max')" '^2$'
+    forge pool uninstall site
+    expect 'the pool has stopped' "$(forge pool list)" stopped
+    expect 'a busy machine outlives the service' "$(pgrep -fx 'sleep 3300')" "^$task$"
+    forge job cancel "$job" > /dev/null
+    within 180 sh -c '! pgrep -f "agent run --[e]phemeral"'
+}
+
 both_tasks_run() { pgrep -u forge-agent -fx 'sleep 3500' && pgrep -u anna -fx 'sleep 3500'; }
 
 start_long_tasks() {
