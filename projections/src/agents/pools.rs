@@ -67,7 +67,7 @@ pub(crate) enum Trouble {
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub(crate) struct Setback {
     trouble: Trouble,
-    /// Machines that were requested before this event neither lengthen nor end the backoff.
+    /// Machines that were requested before this event neither lengthen the backoff nor clear the trouble.
     since: EventIndex,
     backoff: DurationMs,
     retry_at: Elapsed,
@@ -339,7 +339,11 @@ impl Pools {
                     pool.set_back(e.machine, failure.map_or(Trouble::NeverConnected, Trouble::Engine), now)
                 }
                 MachineEnd::Unused => pool.set_back(e.machine, failure.map_or(Trouble::NoWork, Trouble::Engine), now),
-                MachineEnd::Exited => drop(pool.setback.take_if(|setback| e.machine > setback.since)),
+                MachineEnd::Exited => match &mut pool.setback {
+                    // One dead host must not keep a good one, which has just become free, from the next job.
+                    Some(setback) if e.machine < setback.since => setback.retry_at = now.elapsed,
+                    setback => *setback = None,
+                },
                 MachineEnd::Withdrawn => {}
             }
         });
