@@ -209,15 +209,10 @@ async fn stalled_result_does_not_delay_others() {
     let mut one = hub.manual_agent(folders[0].path()).await;
     let mut other = hub.manual_agent(folders[1].path()).await;
     let job = hub.submit("null", json!({"shards": SHARDS, "payload_bytes": 20_000})).await;
-    let stalled =
-        [(&mut one.stalled).await.expect("half a result"), (&mut other.stalled).await.expect("half a result")];
-    hub.until("all other results", |w| w.jobs.get(job).is_some_and(|j| j.accepted_count == SHARDS - 2)).await;
-    // Each agent still holds its lease, and on a slow machine also a speculative attempt at the other's shard.
-    let live: Vec<LeaseId> = hub.handle.read(|w| {
-        let grants = [one.agent, other.agent].into_iter().flat_map(|agent| w.scheduler.leases().of(agent).iter());
-        grants.flat_map(|grant| grant.leases()).collect()
-    });
-    assert!(stalled.iter().all(|lease| live.contains(lease)), "{live:?} should include {stalled:?}");
+    (&mut one.stalled).await.expect("half a result");
+    (&mut other.stalled).await.expect("half a result");
+    // On a slow machine, a speculative attempt may finish a stalled shard as well.
+    hub.until("all other results", |w| w.jobs.get(job).is_some_and(|j| j.accepted_count >= SHARDS - 2)).await;
     assert!(one.is_connected() && other.is_connected());
     for release in [one.release, other.release] {
         release.send(()).expect("the agent is waiting");

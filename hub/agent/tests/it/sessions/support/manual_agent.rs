@@ -26,7 +26,6 @@ struct Shared {
 
 /// The running agent, which stops on drop.
 pub struct ManualAgent {
-    pub agent: AgentId,
     connection: Connection,
     /// Resumes sending the first result.
     pub release: oneshot::Sender<()>,
@@ -66,7 +65,7 @@ impl TestHub {
         let (release, released) = oneshot::channel();
         let (half, stalled) = oneshot::channel();
         let work = tokio::spawn(work(connection.clone(), recv, shared, (half, released)));
-        ManualAgent { agent, connection, release, stalled, _endpoint: endpoint, _work: work }
+        ManualAgent { connection, release, stalled, _endpoint: endpoint, _work: work }
     }
 }
 
