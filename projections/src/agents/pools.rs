@@ -163,7 +163,7 @@ impl Pool {
         }
     }
 
-    fn learn(&mut self, machine: EventIndex, sample: Sample, now: Now) {
+    fn learn(&mut self, machine: EventIndex, mut sample: Sample, now: Now) {
         // One broken machine must not convince the hub that the pool is of no use.
         if self.spec.gpu.is_some() && sample.capabilities.gpu.is_none() {
             self.set_back(machine, Trouble::NoGpu, now);
@@ -171,6 +171,11 @@ impl Pool {
             self.set_back(machine, Trouble::NoCommands, now);
         } else if machine > self.declared {
             self.setback.take_if(|setback| machine > setback.since && setback.trouble != Trouble::NoWork);
+            // Free space varies. One full disk must not rule out the work that would start the next machine.
+            if let Some(known) = self.samples.iter().find(|known| known.key() == sample.key()) {
+                let offer = &mut sample.capabilities;
+                offer.scratch_bytes = offer.scratch_bytes.max(known.capabilities.scratch_bytes);
+            }
             self.samples.retain(|known| known.key() != sample.key());
             self.samples.insert(0, sample);
             self.samples.truncate(SAMPLES_MAX);
@@ -373,4 +378,19 @@ fn check_bounds(e: &PoolPolled) -> Admitted {
         && e.token_digests.len() <= PoolPolled::STARTS_MAX as usize
         && texts.all(|text| text.len() <= PoolPolled::TEXT_BYTES_MAX);
     ensure(is_valid, || Rejection::internal("a poll's lists must be sorted, and within their limits"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_disk_does_not_shrink_a_pools_offer() {
+        let mut pool = Pool::default();
+        for scratch_bytes in [1 << 40, 1] {
+            let capabilities = Capabilities { scratch_bytes, ..Capabilities::default() };
+            pool.learn(EventIndex(1), Sample { slots: 1, capabilities, is_assumed: false }, Now::default());
+        }
+        assert_eq!(pool.samples[0].capacity().scratch_bytes, 1 << 40);
+    }
 }
