@@ -16,6 +16,7 @@ use forge_api::pool::{ListedMachine, MachineStart, PoolOrders, PoolReport};
 use forge_client::Client;
 use futures::future::join_all;
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -61,6 +62,16 @@ async fn poll(client: &Client, report: &PoolReport) -> Result<PoolOrders, Failur
         return Err(anyhow::anyhow!("the hub sent a malformed machine name or token").into());
     }
     Ok(orders)
+}
+
+/// Returns whether the machines to `start` have new names with the pool's tag, and keep it within its maximum.
+fn may_start(start: &[MachineStart], listed: Option<&[ListedMachine]>, tag: &str, machines_max: u32) -> bool {
+    let Some(listed) = listed else { return start.is_empty() };
+    let number = |name: &str| name.strip_prefix(tag)?.strip_prefix('-')?.parse::<u64>().ok();
+    let mut numbers = BTreeSet::from_iter(listed.iter().filter_map(|machine| number(&machine.name)));
+    start.iter().all(|machine| {
+        numbers.len() < machines_max as usize && number(&machine.name).is_some_and(|new| numbers.insert(new))
+    })
 }
 
 struct Pool<'a> {
@@ -146,6 +157,10 @@ impl Pool<'_> {
             machines.extend_from_slice(&self.failed_starts);
         }
         let orders = poll(self.client, &report).await?;
+        // The pool's owner pays for the machines, and may not be the hub's operator.
+        if !may_start(&orders.start, report.machines.as_deref(), &self.tag, report.max) {
+            return Err(anyhow::anyhow!("the hub ordered machines that exceed `--max` or have invalid names").into());
+        }
         if report.machines.is_some() {
             self.failed_starts.clear();
         }
@@ -195,4 +210,18 @@ impl Pool<'_> {
 /// Sets `current` to `latest`, and returns whether that has changed it.
 fn replace_if_new(current: &mut String, latest: String) -> bool {
     std::mem::replace(current, latest) != *current
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hub_cannot_exceed_the_maximum() {
+        let listed = [ListedMachine { name: "t-1".into(), note: None, failed: false }];
+        for (names, expected) in [("t-2", true), ("t-2 t-3", false), ("t-1", false), ("other-2", false)] {
+            let start = names.split(' ').map(|name| MachineStart { name: name.into(), token: String::new() });
+            assert_eq!(may_start(&Vec::from_iter(start), Some(&listed[..]), "t", 2), expected, "{names}");
+        }
+    }
 }
