@@ -72,7 +72,9 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
     let present_count = listed.len() + kept.iter().filter(|number| !is_listed(number)).count();
     let room = pool.spec.machines_max.saturating_sub(present_count as u32);
     let lacking = |needed: u32| needed.saturating_sub(coming_count).min(room);
-    let is_deferring = lacking(need.shared) < lacking(need.alone);
+    // The timer runs until the need is met. Otherwise a rival could reset it by dropping its machines for one poll.
+    let is_still_short = pool.deferring_since.is_some() && lacking(need.alone) > 0;
+    let is_deferring = is_still_short || lacking(need.shared) < lacking(need.alone);
     let is_patient = pool.deferring_since.is_none_or(|since| now < since.after(DEFERRAL_MAX));
     let wanted = lacking(if is_patient { need.shared } else { need.alone });
     let has_setback = ended.iter().any(|(_, reason)| matches!(reason, MachineEnd::Failed | MachineEnd::Unused));
