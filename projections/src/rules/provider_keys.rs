@@ -5,7 +5,7 @@ use crate::rejection::{Admitted, Rejection, ensure};
 use forge_event::*;
 
 /// A provider key creates no more enrolment tokens while its provider has this many, so that it cannot fill the memory.
-const TOKENS_MAX: u32 = 10_000;
+pub(super) const TOKENS_MAX: u32 = 10_000;
 
 /// Checks that a key of `provider` may cause an event.
 ///

@@ -6,6 +6,7 @@
 mod need;
 
 use super::decide::Decider;
+use super::provider_keys::TOKENS_MAX;
 use crate::agents::{Machine, Pool};
 use crate::world::World;
 use alloc::sync::Arc;
@@ -105,7 +106,8 @@ fn awaits_work(world: &World, machine: Machine) -> bool {
 /// Returns how many machines a pool may start at once, given those that it has.
 fn start_limit(world: &World, pool: &Pool, machines: &[EventIndex], now: Elapsed) -> u32 {
     let is_hub_ready = world.cluster.storage_outage().is_none() && world.agents.require_room(pool.provider).is_ok();
-    if !is_hub_ready || pool.retry_at(now).is_some() {
+    let has_token_room = world.agents.enrolments().count_of(pool.provider) < TOKENS_MAX;
+    if !is_hub_ready || !has_token_room || pool.retry_at(now).is_some() {
         return 0;
     }
     match pool.unproven_since() {
