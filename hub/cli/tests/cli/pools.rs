@@ -56,6 +56,13 @@ fn stopped_pool_cancels_its_pending_machines() {
 }
 
 #[test]
+fn stopped_pool_fails_if_it_cannot_cancel() {
+    let (home, [_hub, pool]) = start(&QUEUE.replace("'rm ", "'false "));
+    home.wait_for(&["pool", "list"], "the engine's note", |pools| pools.to_string().contains("Priority"));
+    assert_ne!(pool.stop_with("-INT"), Some(0));
+}
+
+#[test]
 fn failed_start_is_explained_without_its_token() {
     let (home, _running) = start(BROKEN);
     home.wait_for(&["explain", "last"], "the engine's error", |why| why.to_string().contains("no such queue"));

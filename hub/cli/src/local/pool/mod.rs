@@ -136,7 +136,11 @@ impl Pool<'_> {
         self.list().await;
         let orders = self.send_report().await?;
         self.cancel(&orders.cancel).await;
-        Ok(())
+        match self.report.error.as_ref().or(self.cancel_error.as_ref()) {
+            Some(error) => Err(Failure::from(anyhow::anyhow!("cannot cancel the pending machines: {error}"))
+                .with_fix("run the pool again, or cancel them with the engine's own tools")),
+            None => Ok(()),
+        }
     }
 
     async fn list(&mut self) {
