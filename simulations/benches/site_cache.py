@@ -79,6 +79,7 @@ def corrupt_largest(paths):
 
 start_hub(hub)
 recipe = RECIPE.replace("hub.example.org:", f"{hub.ip}:").replace("hub.example.org", "localhost")
+recipe = recipe.replace("access_log off;", "")
 command = nginx.prepare(recipe.replace("/var/cache/forge", "cache"), site.ip)
 shutil.copy(ENV["FORGE_CA"], "nginx/forge-ca.pem")
 cache = start_cache()
