@@ -34,7 +34,7 @@ const LONG_POLL: Duration = Duration::from_secs(30);
 /// How long a job waits before the user is told why, on a terminal and elsewhere.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 const EXPLAIN_IN_SCRIPT_AFTER: Duration = Duration::from_secs(30);
-/// The same for the hub's own trouble, which is reported every time. Agents reconnect sooner than this.
+/// How long a job waits for the hub or for a machine before the user is told. Agents reconnect sooner than this.
 const EXPLAIN_OUTAGE_AFTER: Duration = Duration::from_secs(8);
 /// The exit codes of a process that was killed by SIGPIPE and by SIGTERM.
 const BROKEN_PIPE: u8 = 141;
@@ -206,16 +206,30 @@ async fn relay(session: &Session, job: &Job, relays: &mut [Relay]) -> Result<(),
 
 async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) -> Result<Job, Failure> {
     let patience = if std::io::stderr().is_terminal() { EXPLAIN_AFTER } else { EXPLAIN_IN_SCRIPT_AFTER };
-    let mut explain_at = Some(Instant::now() + patience);
-    let mut last_code = None;
+    let mut explain_at = None;
+    let mut last_news = None;
     let mut interval = POLL_INTERVAL_MIN;
     loop {
         let job = session.client.poll_job(id, interval).await?.into_inner();
         interval = (2 * interval).min(POLL_INTERVAL_MAX);
-        let code = job.waiting_reason.as_ref().map(|reason| reason.code);
-        let is_outage = matches!(code, Some(Reason::WaitingForStorage | Reason::WaitingForAgents));
-        if std::mem::replace(&mut last_code, code) != code && is_outage {
-            explain_at = Some(Instant::now() + EXPLAIN_OUTAGE_AFTER);
+        // Each reason is reported once it has lasted a while. A pool's error arrives later, under the same code.
+        let news = job
+            .waiting_reason
+            .as_ref()
+            .map(|reason| (reason.code, (reason.code == Reason::WaitingForMachines).then(|| reason.text.clone())));
+        if news != last_news {
+            let is_urgent = matches!(
+                news,
+                Some((
+                    Reason::WaitingForStorage
+                        | Reason::WaitingForAgents
+                        | Reason::WaitingForMachines
+                        | Reason::OutlastsAgents,
+                    _
+                ))
+            );
+            explain_at = Some(Instant::now() + if is_urgent { EXPLAIN_OUTAGE_AFTER } else { patience });
+            last_news = news;
         }
         if let Some(reason) = job.waiting_reason.as_ref().filter(|_| explain_at.is_some_and(|at| Instant::now() >= at))
         {
