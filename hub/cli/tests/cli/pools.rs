@@ -84,3 +84,13 @@ fn options_that_do_not_suit_the_engine_are_rejected() {
         home.run(&Vec::from_iter(line.split(' '))).with(2).and_error(error);
     }
 }
+
+#[test]
+fn machine_that_is_never_listed_is_explained_and_cancelled() {
+    let (home, [_hub, pool]) = start(&QUEUE.replace("s/$/ Priority/", "s/^/17 /"));
+    let is_cancelled = || std::fs::read_dir(home.path("queue")).expect("the queue exists").count() == 0;
+    home.wait_for(&["pool", "list"], "the error", |pools| {
+        pools.to_string().contains("never printed") && is_cancelled()
+    });
+    assert_eq!(pool.stop_with("-INT"), Some(0));
+}

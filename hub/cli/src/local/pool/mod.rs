@@ -16,7 +16,7 @@ use forge_api::pool::{ListedMachine, MachineStart, PoolOrders, PoolReport};
 use forge_client::Client;
 use futures::future::join_all;
 use serde_json::json;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -24,8 +24,12 @@ use tokio::time::{Instant, sleep};
 const COMMANDS_MAX: usize = 8;
 /// The longest time between two listings.
 const LISTING_AGE_MAX: Duration = Duration::from_secs(30);
+/// A machine has failed if its engine takes longer than this to list it. The hub waits a little longer.
+const LISTING_DELAY_MAX: Duration = Duration::from_secs(20);
 /// The pause after a poll has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+const NEVER_LISTED: &str = "a machine ended at once, or `list` never printed a line that starts with its name";
 
 /// Runs a pool until SIGTERM or Ctrl-C, and then cancels its pending machines.
 ///
@@ -37,7 +41,16 @@ pub async fn run(client: &Client, mut engine: Engine, report: PoolReport) -> Res
     tracing::info!(pool = %report.name, %tag, max = report.max, folder = %folder.path.display(), "starting");
     engine.variables.insert("POOL_TAG", tag.clone());
     engine.variables.insert("POOL_FOLDER", folder.path.to_string_lossy().into());
-    let mut pool = Pool { client, engine, report, tag, folder, failed_starts: Vec::new(), cancel_error: None };
+    let mut pool = Pool {
+        client,
+        engine,
+        report,
+        tag,
+        folder,
+        unlisted: BTreeMap::new(),
+        failed_starts: Vec::new(),
+        cancel_error: None,
+    };
 
     let stop_request = || signal::shutdown().map_err(anyhow::Error::from);
     drop(signal::hangups().map_err(anyhow::Error::from)?);
@@ -81,6 +94,8 @@ struct Pool<'a> {
     report: PoolReport,
     tag: String,
     folder: Folder,
+    /// The machines that the engine has accepted but never listed, with the times of their starts.
+    unlisted: BTreeMap<String, Instant>,
     /// The failed starts that the hub has not heard of yet.
     failed_starts: Vec<ListedMachine>,
     /// Why the latest cancellations failed, if they did.
@@ -151,6 +166,16 @@ impl Pool<'_> {
         }
         self.report.error = error;
         self.report.machines = listed.ok();
+
+        // If `list` is wrong, these machines do exist. Reporting them as failed lets the hub have them cancelled.
+        let Some(machines) = &mut self.report.machines else { return };
+        for machine in machines.iter() {
+            self.unlisted.remove(&machine.name);
+        }
+        let is_stopping = self.report.max == 0;
+        let overdue =
+            self.unlisted.extract_if(.., |_, started_at| is_stopping || started_at.elapsed() > LISTING_DELAY_MAX);
+        machines.extend(overdue.map(|(name, _)| ListedMachine { name, note: Some(NEVER_LISTED.into()), failed: true }));
     }
 
     async fn send_report(&mut self) -> Result<PoolOrders, Failure> {
@@ -200,7 +225,10 @@ impl Pool<'_> {
             let outcomes = join_all(batch.iter().map(|machine| self.engine.start(machine))).await;
             for (machine, outcome) in batch.iter().zip(outcomes) {
                 match outcome {
-                    Ok(()) => tracing::info!(machine = %machine.name, "requested a machine"),
+                    Ok(()) => {
+                        tracing::info!(machine = %machine.name, "requested a machine");
+                        self.unlisted.insert(machine.name.clone(), Instant::now());
+                    }
                     Err(error) => {
                         tracing::warn!(machine = %machine.name, "failed to request a machine: {error}");
                         self.failed_starts.push(failed(machine, Some(error.to_string())));
