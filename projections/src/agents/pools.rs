@@ -60,6 +60,7 @@ pub(crate) enum Trouble {
     NeverConnected,
     NoGpu,
     NoCommands,
+    NoVolume,
     NoWork,
 }
 
@@ -122,6 +123,7 @@ impl Pool {
             Trouble::NeverConnected => Some("a machine ended before its agent connected; see the agent's log"),
             Trouble::NoGpu => Some("an agent connected without a usable GPU; see its log"),
             Trouble::NoCommands => Some("an agent connected, but cannot run commands; see its log"),
+            Trouble::NoVolume => Some("an agent connected without one of the pool's volumes; see its log"),
             Trouble::NoWork => None,
         })
     }
@@ -169,6 +171,8 @@ impl Pool {
             self.set_back(machine, Trouble::NoGpu, now);
         } else if !self.spec.commands.projects.is_empty() && sample.capabilities.commands.projects.is_empty() {
             self.set_back(machine, Trouble::NoCommands, now);
+        } else if sample.capabilities.commands.volumes.len() < self.spec.commands.volumes.len() {
+            self.set_back(machine, Trouble::NoVolume, now);
         } else if machine > self.declared {
             self.setback.take_if(|setback| machine > setback.since && setback.trouble != Trouble::NoWork);
             // Free space varies. One full disk must not rule out the work that would start the next machine.
@@ -383,6 +387,16 @@ fn check_bounds(e: &PoolPolled) -> Admitted {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_volume_is_the_pools_error() {
+        let mut pool = Pool::default();
+        pool.spec.commands.volumes.push(("p".into(), "genomes".into()));
+        let sample = Sample { slots: 1, capabilities: Capabilities::default(), is_assumed: false };
+        pool.learn(EventIndex(1), sample, Now::default());
+        assert!(pool.error().is_some_and(|error| error.contains("volumes")), "{:?}", pool.error());
+        assert!(pool.samples.is_empty(), "the next machine may have the volume");
+    }
 
     #[test]
     fn full_disk_does_not_shrink_a_pools_offer() {
