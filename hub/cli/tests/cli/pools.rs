@@ -43,6 +43,7 @@ fn start(engine: &str) -> (Home, [super::Running; 2]) {
 fn pool_starts_a_machine_that_leaves_after_the_job() {
     let (home, _running) = start(LOCAL);
     home.run(&["pool", "run", &home.path("site.toml"), "--max=9"]).with(7).and_error("another process");
+    home.run(&["pool", "run", "slurm", "--max=1", "--memory=4000"]).with(2).and_error("4000 bytes");
     home.wait_for(&["job", "show", "last"], "the job", |job| job["state"] == "succeeded");
     home.wait_for(&["pool", "list"], "the machine to leave", |pools| pools["data"][0]["running"] == 0);
 }

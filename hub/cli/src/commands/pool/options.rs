@@ -130,6 +130,13 @@ impl Options {
         if let Some((flag, ..)) = flags.iter().find(|(_, is_given, variable)| *is_given && !templates.uses(variable)) {
             return Err(Failure::usage(format!("the engine `{engine}` does not use `{flag}`")));
         }
+        // Slurm reads a plain number as megabytes.
+        for (flag, size) in [("--memory", self.agent.memory), ("--disk", self.agent.disk)] {
+            if let Some(size) = size.filter(|size| *size < ByteSize::mib(1)) {
+                return Err(Failure::usage(format!("`{flag}` is only {} bytes", size.as_u64()))
+                    .with_fix("add a unit, as in 4000MiB or 16GiB"));
+            }
+        }
         agent::check_drain_timeout(self.agent.time_limit, self.agent.drain_timeout)
     }
 
