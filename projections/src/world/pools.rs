@@ -34,7 +34,7 @@ impl World {
         let samples = self.samples_for(pool, demand);
         if !samples.is_empty() {
             return (!samples.iter().any(|sample| sample.stays_for(stay_min)))
-                .then(|| format!("lifetime>={}s", stay_min.0 / 1000));
+                .then(|| format!("time limit less drain timeout>={}s", stay_min.0 / 1000));
         }
         if would_waste_gpus(pool, demand) {
             return Some("not reserved for GPU work".into());

@@ -190,7 +190,8 @@ pub fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) -> Admi
     Err(match obstacle_of_pools(world, demand) {
         None => Rejection::Unschedulable { detail, remedies },
         Some(of_pools) if workers.any_has_connected() => {
-            Rejection::Unschedulable { detail: format!("{detail}; {of_pools}"), remedies }
+            let remedies = [Remedy::AdaptPool].into_iter().chain(remedies).collect();
+            Rejection::Unschedulable { detail: format!("{of_pools}; {detail}"), remedies }
         }
         Some(detail) => Rejection::Unschedulable { detail, remedies: vec![Remedy::AdaptPool] },
     })
