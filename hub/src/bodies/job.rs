@@ -202,11 +202,16 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
     if let Some(outage) = Explainer(world).outage_of(id, job) {
         return Some(reason(outage.reason, outage.text));
     }
-    if job.state != JobState::Queued {
+    // A job that has started waits again whenever it has queued shards, but none on an agent.
+    let next = world.scheduler.work(id).and_then(|work| Some((work, work.next_shard()?)));
+    let is_stalled = job.state == JobState::Running && job.in_flight_count == 0 && next.is_some();
+    if job.state != JobState::Queued && !is_stalled {
         return None;
     }
     let demand = job.demand(0);
-    Some(if world.pools_for(&demand).next().is_some() && world.agents_for(&demand).next().is_none() {
+    Some(if next.is_some_and(|(work, task)| work.history(task).stay_min.0 > 0) {
+        reason(Reason::OutlastsAgents, "A task needs an agent with a longer time limit")
+    } else if world.pools_for(&demand).next().is_some() && world.agents_for(&demand).next().is_none() {
         reason(Reason::WaitingForMachines, "Waiting for a pool to start a machine")
     } else if world.agents.connected().next().is_none() {
         reason(Reason::NoAgents, "No agents are connected")
