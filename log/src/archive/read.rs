@@ -141,6 +141,9 @@ impl RaftLogBatches {
                 if self.next > last {
                     return Err(corrupt("the hash chain between the archive and the end of the log"));
                 }
+                if !archive.store.holds_from(self.next) {
+                    return Ok(NextBatch::Gone);
+                }
                 let slice = archive.store.slice(self.next, last + 1).map_err(|e| io_error("the Raft log", e))?;
                 if slice.first().is_none_or(|entry| entry.log_id.index() != self.next) {
                     return Ok(NextBatch::Gone);

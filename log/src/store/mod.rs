@@ -163,7 +163,8 @@ impl LogStore {
     pub fn holds_from(&self, index: u64) -> bool {
         let state = self.shared.state();
         let gone = state.log.purged.map(|id| id.index).max(state.installed);
-        gone.is_none_or(|gone| gone < index) || (state.log.first <= index && index < state.log.end())
+        // A log that stops short of a snapshot may end in entries that were never committed.
+        gone.is_none_or(|gone| gone < index || (state.log.first <= index && gone < state.log.end()))
     }
 
     /// Notes that a snapshot has replaced the entries up to `index`, which are about to be purged.

@@ -458,3 +458,16 @@ async fn missing_locked_or_foreign_store_does_not_open() {
     assert!(kind == io::ErrorKind::NotFound && message.contains("raft.redb is missing"), "{message}");
     assert!(!path.exists(), "a missing store must not be recreated");
 }
+
+#[tokio::test]
+async fn entries_are_not_history_if_they_stop_short_of_a_snapshot() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
+    let mut store = open_store(disk_in(folder.path()), folder.path(), inline()).expect("a new store opens");
+    let mut rng = StdRng::seed_from_u64(1);
+    drop(append(&mut store, (0..4).map(|index| entry(1, index, &mut rng)).collect()).await);
+    store.installed(3);
+    assert!(store.holds_from(1), "the log reaches the snapshot");
+    store.installed(4);
+    assert!(!store.holds_from(1), "a deposed leader may have written the last entries");
+    assert!(store.holds_from(5));
+}
