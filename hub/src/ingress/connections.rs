@@ -12,7 +12,7 @@ use axum::middleware::AddExtension;
 use axum_server::accept::Accept;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::future::{Ready, ready};
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv6Addr};
@@ -36,6 +36,8 @@ const SURPLUS_MAX: usize = 256;
 /// Unauthenticated connections are evicted first once they take up this fraction of a limit. Every connection starts as
 /// one, so without that allowance, new connections would evict each other while idle ones stayed.
 const UNAUTHENTICATED_DIVISOR: usize = 4;
+/// One search finds this fraction of a limit to evict, so that its cost per new connection does not grow with the limit.
+const CANDIDATES_DIVISOR: usize = 64;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The open connections of a REST listener. Cheap to clone.
@@ -53,6 +55,8 @@ struct Open {
     /// Keyed by sequence number, so oldest first.
     connections: BTreeMap<u64, Arc<Connection>>,
     per_address: HashMap<IpAddr, usize>,
+    /// The connections to evict next, each as the start of its wait and its sequence number.
+    candidates: VecDeque<(Instant, u64)>,
 }
 
 pub struct Connection {
@@ -90,11 +94,15 @@ impl Connection {
     /// Returns how long the server has been waiting for the client, or `None` if the server is busy or the connection
     /// is closing.
     fn waiting_time(&self, now: Instant) -> Option<Duration> {
+        self.waiting_since().map(|since| now.saturating_duration_since(since))
+    }
+
+    fn waiting_since(&self) -> Option<Instant> {
         let activity = self.activity();
         let idle_since = (activity.busy_count == 0).then_some(activity.idle_since);
         // An unread response counts even if the client keeps sending other requests.
         let since = activity.unsent.values().next().copied().or(idle_since);
-        since.filter(|_| !self.close.is_cancelled()).map(|since| now.saturating_duration_since(since))
+        since.filter(|_| !self.close.is_cancelled())
     }
 }
 
@@ -230,7 +238,7 @@ impl Connections {
         let only = (from_address >= per_address).then_some(address);
         let is_full = open.connections.len() >= all || only.is_some();
         let limit = if only.is_some() { per_address } else { all };
-        let is_surplus = is_full && !open.close_one(only, limit / UNAUTHENTICATED_DIVISOR);
+        let is_surplus = is_full && !open.close_one(only, limit);
         if open.connections.len() >= all + all.min(SURPLUS_MAX) {
             return None;
         }
@@ -275,19 +283,44 @@ impl Connections {
 }
 
 impl Open {
-    /// Evicts a connection that is waiting for its client: the oldest unauthenticated one if there are more than
-    /// `allowance` of those, and otherwise the one that has waited longest. Returns `false` if there is none.
+    /// Evicts a connection that is waiting for its client. Returns `false` if there is none.
     ///
-    /// `only` restricts the choice to one client network.
-    fn close_one(&self, only: Option<IpAddr>, allowance: usize) -> bool {
-        let now = Instant::now();
-        let fits = |c: &&Arc<Connection>| only.is_none_or(|address| c.address == address);
-        let anonymous = self.connections.values().filter(|c| !c.is_authenticated.load(Ordering::Relaxed));
-        let is_flooded = anonymous.clone().filter(fits).nth(allowance).is_some();
-        let unauthenticated = anonymous.take_while(|_| is_flooded).filter(fits).find(|c| c.waiting_time(now).is_some());
-        let longest_waiting = || self.connections.values().filter(fits).max_by_key(|c| c.waiting_time(now));
-        let chosen = unauthenticated.or_else(longest_waiting).filter(|c| c.waiting_time(now).is_some());
-        chosen.inspect(|connection| connection.close.cancel()).is_some()
+    /// `only` restricts the choice to one client network, and `limit` is the limit that has been reached.
+    fn close_one(&mut self, only: Option<IpAddr>, limit: usize) -> bool {
+        if self.close_candidate(only) {
+            return true;
+        }
+        self.candidates = self.find_candidates(only, limit);
+        self.close_candidate(only)
+    }
+
+    /// Evicts the next candidate that has been waiting ever since it was found.
+    fn close_candidate(&mut self, only: Option<IpAddr>) -> bool {
+        while let Some((since, number)) = self.candidates.pop_front() {
+            if let Some(connection) = self.connections.get(&number)
+                && only.is_none_or(|address| connection.address == address)
+                && connection.waiting_since() == Some(since)
+            {
+                connection.close.cancel();
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns the connections that have waited longest: unauthenticated ones if there are too many, and otherwise any.
+    fn find_candidates(&self, only: Option<IpAddr>, limit: usize) -> VecDeque<(Instant, u64)> {
+        let all = self.connections.values().filter(|c| only.is_none_or(|address| c.address == address));
+        let anonymous = all.clone().filter(|c| !c.is_authenticated.load(Ordering::Relaxed));
+        let is_flooded = anonymous.clone().count() > limit / UNAUTHENTICATED_DIVISOR;
+        let candidate = |c: &Arc<Connection>| Some((c.waiting_since()?, c.number));
+        let mut candidates = Vec::from_iter(anonymous.take_while(|_| is_flooded).filter_map(candidate));
+        if candidates.is_empty() {
+            candidates.extend(all.filter_map(candidate));
+        }
+        candidates.sort_unstable();
+        candidates.truncate(limit.div_ceil(CANDIDATES_DIVISOR));
+        candidates.into()
     }
 }
 
@@ -413,6 +446,20 @@ mod tests {
         assert!(is_late(), "another request is being handled");
         drop(part);
         assert_eq!(connection.waiting_time(later), None, "the response was sent, and the server is busy");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn candidate_for_eviction_is_spared_once_it_is_used() {
+        // One address may have 256 connections, so a search finds four.
+        let connections = Connections::new(RestLimits::of(&LimitsConfig::default(), 1024));
+        let open = || connections.register(Ipv4Addr::LOCALHOST.into()).expect("there is room");
+        let idle = Vec::from_iter((0..256).map(|_| open()));
+        idle.iter().for_each(|connection| connection.set_authenticated());
+        tokio::time::advance(Duration::from_secs(1)).await;
+        open();
+        drop(BusyGuard::new(idle[1].clone()));
+        open();
+        assert_eq!(Vec::from_iter(idle.iter().filter(|c| c.close.is_cancelled()).map(|c| c.number)), [0, 2]);
     }
 
     #[tokio::test(start_paused = true)]
