@@ -50,7 +50,7 @@ def save(
     for path, entry in entries:
         if part := _protected_part(folder, path, declared):
             protected.add(f"{part}; to save it, name it as an output when you run the job")
-        elif skips_hidden and path.startswith("."):
+        elif skips_hidden and path.startswith(".") and not path.startswith("../"):
             protected.add(f"`{path.partition('/')[0]}` (hidden); to save it, choose an empty folder")
         elif by_path.setdefault(os.path.normcase(path), {**entry, "path": path})["digest"] != entry["digest"]:
             raise ConflictError(f"two different outputs would be saved as `{path}`", "path-collision")
