@@ -2,7 +2,7 @@
 //!
 //! * Raft, the sequencer and peer links share one thread. Every batch passes through all three, so that avoids
 //!   cross-core handoffs.
-//! * Agent sessions have threads of their own. One task receives all of their packets, for 50 µs in each turn, and would
+//! * Agent sessions have threads of their own. One task receives all of their packets, for 50 µs at a time, and would
 //!   fall behind if it had to take turns with thousands of REST connections.
 //! * REST and everything else run on the main runtime.
 

@@ -34,8 +34,8 @@ impl ShardBlobs {
     /// Does nothing if some of the blob is cached already, or is being downloaded.
     fn copy_to_cache(&self, user: &Arc<User>, digest: Digest, upload: &Upload) -> io::Result<()> {
         let (entry, file) = self.blobs.cache.entry_for(user, digest, upload.bytes())?;
-        let turn = entry.download.try_lock();
-        if turn.is_err() || !entry.is_blank() {
+        let download_lock = entry.download.try_lock();
+        if download_lock.is_err() || !entry.is_blank() {
             return Ok(());
         }
         let whole = 0..entry.bytes;

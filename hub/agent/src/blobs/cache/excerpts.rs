@@ -78,7 +78,7 @@ impl Entry {
 
     /// Writes an excerpt to the entry's `file`, except where that would overwrite verified blocks.
     pub async fn write_excerpt(&self, file: &File, start: u64, contents: &[u8]) -> io::Result<()> {
-        let _turn = self.download.lock().await;
+        let _download_lock = self.download.lock().await;
         let end = start + contents.len() as u64;
         for block in blocks(&(start..end)).map(|block| block as u64 * BLOCK_BYTES) {
             let part = start.max(block)..end.min(block + BLOCK_BYTES);
