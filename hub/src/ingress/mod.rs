@@ -25,6 +25,7 @@ mod state;
 mod tls;
 mod trace_context;
 mod tunnel;
+mod upload_queues;
 mod view;
 mod work;
 

@@ -5,6 +5,7 @@ use super::concurrency::ConcurrencyLimits;
 use super::limits::RestLimits;
 use super::query::Operations;
 use super::rate_limits::RateLimits;
+use super::upload_queues::UploadQueues;
 use crate::budget::{Budget, Class, Lane, Permit};
 use crate::cluster::peers::Peers;
 use crate::handle::Hub;
@@ -94,6 +95,7 @@ pub struct Shared {
     pub exports: Arc<Semaphore>,
     pub drains: Arc<Semaphore>,
     pub concurrency: ConcurrencyLimits,
+    pub uploads: UploadQueues,
     pub rate_limits: RateLimits,
     pub operations: Operations,
     /// Rate-limits audit lines for unauthenticated requests.
@@ -127,6 +129,7 @@ impl RestState {
             exports: Arc::new(Semaphore::new(EXPORTS_MAX)),
             drains: Arc::new(Semaphore::new(DRAINS_MAX)),
             concurrency: ConcurrencyLimits::new(),
+            uploads: UploadQueues::default(),
             rate_limits: RateLimits::new(limits),
             operations: Operations::of(description),
             unauthenticated_audit: RateLimiter::direct(Quota::per_second(UNAUTHENTICATED_AUDIT_MAX)),

@@ -3,11 +3,13 @@
 use super::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error};
 use super::blobs::digest_in;
 use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::ingress::state::RestState;
+use crate::ingress::upload_queues::Uploader;
 use crate::storage::blobs::{
     self, BLOB_BYTES_MAX, BlobDir, BlobError, LimitError, Operation, Partial, Reservation, UploadError, Writer,
 };
 use axum::body::Body;
-use axum::extract::Path;
+use axum::extract::{Path, State};
 use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -19,6 +21,7 @@ use forge_projections::{CommandError, Rejection};
 use futures::{Stream, StreamExt};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
@@ -41,7 +44,12 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
     responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob),
         (status = 204, description = "The part has been received")),
     security(("key" = ["use-blobs"])))]
-pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -> ApiResult {
+pub async fn put(
+    State(rest): State<RestState>,
+    request: BlobRequest,
+    Path(digest): Path<String>,
+    body: Body,
+) -> ApiResult {
     let digest = digest_in(&digest)?;
     let from = byte_count(&request, UPLOAD_OFFSET)?.unwrap_or(0);
     let dir = request.blobs.dir().map_err(blob_error)?.clone();
@@ -72,10 +80,11 @@ pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -
             return Err(Problem::bad_parameter(JOIN_HEADER, "send it without a part number or an offset").into());
         }
         // A join that is refused leaves the parts for the next try.
+        let slot = wait_for_slot(&rest, &request).await?;
         let upload = Upload::admit(request, Some(digest), partial, 0)?;
         let parts = (0..count).map(|part| Partial { part: Some(part), ..partial });
         let parts = upload.request.blobs.take_parts(parts).map_err(blob_error)?;
-        return upload.run(Body::from_stream(parts)).await;
+        return upload.run(Body::from_stream(parts), slot).await;
     }
     // The offset is still moving during a concurrent upload of the same blob, which is reported as such below.
     let at = dir.uploaded(&partial.owner(), &digest);
@@ -86,7 +95,8 @@ pub async fn put(request: BlobRequest, Path(digest): Path<String>, body: Body) -
         }
         return Err(offset_mismatch(at));
     }
-    Upload::admit(request, Some(digest), partial, from)?.run(body).await
+    let slot = wait_for_slot(&rest, &request).await?;
+    Upload::admit(request, Some(digest), partial, from)?.run(body, slot).await
 }
 
 fn part_number(request: &BlobRequest, name: &str, range: std::ops::Range<u64>) -> Result<Option<u64>, Problem> {
@@ -106,9 +116,10 @@ fn part_number(request: &BlobRequest, name: &str, range: std::ops::Range<u64>) -
     request_body(content = String, content_type = "application/octet-stream"),
     responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob)),
     security(("key" = ["use-blobs"])))]
-pub async fn create(request: BlobRequest, body: Body) -> ApiResult {
+pub async fn create(State(rest): State<RestState>, request: BlobRequest, body: Body) -> ApiResult {
     let partial = request.partial(Digest(request.hub.clock().random()), None);
-    Upload::admit(request, None, partial, 0)?.run(body).await
+    let slot = wait_for_slot(&rest, &request).await?;
+    Upload::admit(request, None, partial, 0)?.run(body, slot).await
 }
 
 /// Returns the fact that records an upload. Only clients name files.
@@ -155,7 +166,6 @@ impl Upload {
         if let Some(signed) = signed_length(&request).filter(|signed| declared.is_some_and(|bytes| bytes != *signed)) {
             return Err(length_mismatch(signed));
         }
-        check_upload_count(&request, &dir)?;
         let mut reservation = request.blobs.reserve(request.project, Writer::Upload(partial));
         allow(&request, &mut reservation, declared.unwrap_or(from))?;
         let missing_bytes = declared.unwrap_or(from).saturating_sub(dir.uploaded(&partial.owner(), &partial.digest));
@@ -171,17 +181,18 @@ impl Upload {
 
     /// Stores and records the blob. A caller that disconnects only interrupts the body: if it could cancel the whole
     /// upload, it could leave complete files behind that are neither reserved nor recorded.
-    async fn run(self, body: Body) -> ApiResult {
+    async fn run(self, body: Body, slot: OwnedSemaphorePermit) -> ApiResult {
         let abandoned = CancellationToken::new();
         let _on_drop = abandoned.clone().drop_guard();
-        let task = tokio::spawn(self.store(body, abandoned).in_current_span());
+        let task = tokio::spawn(self.store(body, slot, abandoned).in_current_span());
         task.await.map_err(|error| blob_error(std::io::Error::other(error).into()))?
     }
 
-    async fn store(mut self, body: Body, abandoned: CancellationToken) -> ApiResult {
+    async fn store(mut self, body: Body, slot: OwnedSemaphorePermit, abandoned: CancellationToken) -> ApiResult {
         let Some((digest, bytes)) = self.receive(body, abandoned).await? else {
             return Ok(StatusCode::NO_CONTENT.into_response());
         };
+        drop(slot);
         let Upload { request, expected, .. } = &self;
         let is_known =
             expected.is_none() && request.hub.read(|w| w.tenants.blobs().visible(request.project, &digest).is_some());
@@ -284,15 +295,11 @@ fn byte_count(request: &BlobRequest, name: HeaderName) -> Result<Option<u64>, Ap
     Ok(Some(number.ok_or_else(|| Problem::bad_parameter(name.as_str(), "expected a number of bytes"))?))
 }
 
-/// # Errors
-/// 429 if the project has reached its limit of concurrent uploads on this node.
-fn check_upload_count(request: &BlobRequest, dir: &BlobDir) -> Result<(), ApiError> {
-    let count_max = request.hub.read(|w| w.tenants.project(request.project).map_or(0, Project::uploads_max));
-    if dir.uploads(&request.project.to_string()) < count_max as usize {
-        return Ok(());
-    }
-    let detail = format!("the project has reached its limit of {count_max} concurrent uploads per node; try again");
-    Err(Problem::new(Code::RateLimited, detail).into())
+/// Waits until the project is below its limit of concurrent uploads on this node.
+async fn wait_for_slot(rest: &RestState, request: &BlobRequest) -> Result<OwnedSemaphorePermit, Problem> {
+    let slot_count = request.hub.read(|w| w.tenants.project(request.project).map_or(0, Project::uploads_max));
+    let uploader = if request.lease().is_some() { Uploader::Task } else { Uploader::Client };
+    rest.uploads.acquire(request.project, uploader, slot_count).await
 }
 
 fn stored(request: &BlobRequest, status: StatusCode, digest: Digest, bytes: u64) -> Response {

@@ -117,13 +117,6 @@ impl BlobDir {
         Ok(if_exists(fs::metadata(self.path(digest)))?.map(|meta| meta.len()))
     }
 
-    /// Returns how many uploads `owner` has in progress.
-    pub fn uploads(&self, owner: &str) -> usize {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let of_owner = self.root.join("incoming").join(format!("{owner}-")).display().to_string();
-        open.iter().filter(|name| name.starts_with(&of_owner)).count()
-    }
-
     /// Returns whether `owner` is currently uploading this blob.
     pub fn is_busy(&self, owner: &str, digest: &Digest) -> bool {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
