@@ -3,7 +3,7 @@
 use crate::config::{Config, Notice};
 use crate::error::{Error, Result, cause_of, problem_of};
 use crate::failed_attempts::{FailedAttempts, TIMEOUT_CAUSE};
-use crate::link::Link;
+use crate::link::{LIVENESS_INTERVAL, Link, STALL_TIMEOUT};
 use crate::outage::{Outage, Patience, Wait};
 use crate::request::{self, Request, Response};
 use forge_api::{Code, Problem};
@@ -11,6 +11,7 @@ use futures::future::{BoxFuture, Shared};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use reqwest::{Method, RequestBuilder};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -27,6 +28,8 @@ const NODES: &str = "forge-nodes";
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
+type LivenessCheck = Shared<BoxFuture<'static, bool>>;
+
 /// A client for one cluster and one API key.
 ///
 /// Any call can fail with [`Error::Problem`], [`Error::Unavailable`] or [`Error::InvalidResponse`].
@@ -38,6 +41,8 @@ pub struct Client {
     pub(crate) current: Arc<AtomicUsize>,
     /// The search for the nearest node, once it has started.
     search: OnceLock<Shared<BoxFuture<'static, ()>>>,
+    /// For each node, the liveness check that was started last, and when.
+    liveness: Mutex<HashMap<String, (Instant, LivenessCheck)>>,
     discovered: Mutex<Vec<String>>,
     project: OnceLock<String>,
     deadline: OnceLock<Instant>,
@@ -63,6 +68,7 @@ impl Client {
             outage: Outage::default(),
             current: Arc::default(),
             search: OnceLock::new(),
+            liveness: Mutex::default(),
             discovered: Mutex::default(),
             project: OnceLock::new(),
             deadline: OnceLock::new(),
@@ -128,9 +134,22 @@ impl Client {
     }
 
     /// Returns whether a node passes the health check at `path` in time.
-    pub(crate) fn is_up(&self, node: &str, path: &str, within: Duration) -> impl Future<Output = bool> + use<> {
+    fn is_up(&self, node: &str, path: &str, within: Duration) -> impl Future<Output = bool> + use<> {
         let request = self.link.shared.get(self.config.url(node, path)).timeout(within);
         async move { request.send().await.is_ok_and(|response| response.status().is_success()) }
+    }
+
+    /// Returns whether a node is alive. Waiting transfers share one check, so as not to add to the load that delays them.
+    pub(crate) fn is_alive(&self, node: &str) -> LivenessCheck {
+        let mut checks = self.liveness.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((started, check)) = checks.get(node)
+            && started.elapsed() < LIVENESS_INTERVAL
+        {
+            return check.clone();
+        }
+        let check = self.is_up(node, "/livez", STALL_TIMEOUT - LIVENESS_INTERVAL).boxed().shared();
+        checks.insert(node.into(), (Instant::now(), check.clone()));
+        check
     }
 
     /// Starts to look for the nearest node, the first time that it is called. The future resolves once that is current.

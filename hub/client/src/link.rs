@@ -14,6 +14,8 @@ use tokio::time::Instant;
 
 /// A connection has stalled if nothing has moved for this long.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a node that has not responded yet is asked whether it is alive.
+pub const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a silent HTTP/2 connection with open requests is checked, and how long it has to answer.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(15);

@@ -150,3 +150,11 @@ async fn interrupted_download_is_resumed_unless_it_is_damaged() {
         assert_eq!((std::fs::read(&file).expect("the file"), entries().count()), (b"abcdef".into(), 1));
     }
 }
+
+#[tokio::test]
+async fn transfers_share_a_liveness_check() {
+    // This node would refuse a second request.
+    let (url, _) = node(&[OK]).await;
+    let client = client(vec![url.clone()]);
+    assert_eq!(futures::future::join_all((0..8).map(|_| client.is_alive(&url))).await, [true; 8]);
+}

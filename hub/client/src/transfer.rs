@@ -3,7 +3,7 @@
 use crate::client::Client;
 use crate::error::{Error, Result, cause_of, problem_of};
 use crate::failed_attempts::{FailedAttempts, TIMEOUT_CAUSE};
-use crate::link::STALL_TIMEOUT;
+use crate::link::LIVENESS_INTERVAL;
 use crate::outage::Wait;
 use bytes::Bytes;
 use forge_api::Code;
@@ -20,8 +20,6 @@ const DOUBLINGS_MAX: usize = 4;
 /// How long a transfer is retried if it has made progress or been told to wait. That outlasts a change of network, and
 /// the time that a node takes to notice a broken upload.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
-/// How often a node that has not responded yet is asked whether it is alive.
-const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a node that is alive may take to copy a file to or from its peers.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
@@ -77,8 +75,7 @@ impl<'a> Transfer<'a> {
             let mut moved_at = Instant::now();
             while moved_at.elapsed() < RESPONSE_TIMEOUT {
                 sleep(LIVENESS_INTERVAL).await;
-                let is_alive = sent() != before
-                    || self.client.is_up(self.url(), "/livez", STALL_TIMEOUT - LIVENESS_INTERVAL).await;
+                let is_alive = sent() != before || self.client.is_alive(self.url()).await;
                 if std::mem::replace(&mut before, sent()) != before {
                     moved_at = Instant::now();
                 } else if !is_alive {
