@@ -201,6 +201,10 @@ impl ArchiveTask {
                 return Err(invalid_data("batch does not extend the hash chain"));
             }
             head = head.after(&frame, batch.len());
+            // Sealing takes the Raft index of a segment's last batch, which these batches do not carry.
+            if head.events / archive.segment_events > after.head.events / archive.segment_events {
+                return Err(io::Error::other("the peer has not sealed its next segment yet"));
+            }
             let writer = match &mut writer {
                 Some(writer) => writer,
                 None => {

@@ -2,6 +2,7 @@
 
 mod pruning;
 mod rig;
+mod sealing;
 
 use crate::machine::frame;
 use forge_event::{EventIndex, Head, NodeId};

@@ -1,0 +1,37 @@
+//! Fetching history from a peer that is late in sealing a segment.
+
+use super::rig::{self, Cluster, DEADLINE, SEGMENT_EVENTS, within};
+use forge_event::{EventIndex, Head};
+use forge_log::Log;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn learner_waits_for_a_segment_that_its_peer_has_not_sealed() {
+    // To the learner, a leader with longer segments is one that has fallen behind in sealing them.
+    let long = 4 * SEGMENT_EVENTS;
+    let mut cluster = Cluster::new();
+    cluster.segment_events = long;
+    let leader = cluster.start_new(1).await;
+    within(leader.log.bootstrap("n1".into())).await.expect("bootstrap");
+    let mut head = Head::default();
+    while head.events <= long + SEGMENT_EVENTS {
+        head = leader.append(head).await;
+    }
+    within(leader.log.segment_count().wait_for(|count| *count == 1)).await.expect("the log is running");
+    within(leader.log.snapshot()).await.expect("a snapshot is taken");
+    within(leader.log.purge(EventIndex(head.events))).await.expect("purge");
+
+    cluster.segment_events = SEGMENT_EVENTS;
+    let learner = cluster.start_new(2).await;
+    within(leader.log.add_learner(learner.id, "n2".into())).await.expect("add a learner");
+    within(learner.log.segment_count().wait_for(|count| *count == 1)).await.expect("the log is running");
+    while head.events < 2 * long {
+        head = leader.append(head).await;
+        within(learner.log.read_barrier(DEADLINE)).await.expect("the learner keeps running");
+    }
+
+    learner.history_complete().await;
+    let last = EventIndex(head.events);
+    assert_eq!(rig::export(&learner, EventIndex(1), last).await, rig::export(&leader, EventIndex(1), last).await);
+    learner.stop().await;
+    leader.stop().await;
+}
