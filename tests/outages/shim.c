@@ -2,13 +2,15 @@
 //
 // $OUTAGE_SHIM is a folder with:
 //   clock          a symbolic link whose target is the clock's offset in seconds
-//   read/MARKER    while this file exists, a read whose data contains MARKER does not return
-//   write/MARKER   the same for a write
+//   read/MARKER    while this file exists, opening a file whose first page contains MARKER does not return
+//   write/MARKER   the same for a write whose data contains MARKER
 // A thread that is held up says so by making the file non-empty.
 #define _GNU_SOURCE
 #include <dirent.h>
 #include <errno.h>
+#include <fcntl.h>
 #include <limits.h>
+#include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -17,7 +19,7 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { POLL_US = 50000 };
+enum { POLL_US = 50000, PAGE_BYTES = 4096 };
 
 static const char *folder(void) {
     const char *path = getenv("OUTAGE_SHIM");
@@ -40,16 +42,19 @@ static void hold(const char *operation, int file, const void *data, ssize_t size
     closedir(markers);
 }
 
-ssize_t read(int file, void *data, size_t size) {
-    ssize_t count = syscall(SYS_read, file, data, size);
-    hold("read", file, data, count);
-    return count;
-}
-
-ssize_t pread64(int file, void *data, size_t size, off64_t offset) {
-    ssize_t count = syscall(SYS_pread64, file, data, size, offset);
-    hold("read", file, data, count);
-    return count;
+// The hub reads blobs with raw system calls, which a preloaded library cannot intercept.
+int open64(const char *path, int flags, ...) {
+    va_list arguments;
+    va_start(arguments, flags);
+    mode_t mode = (flags & O_CREAT) || (flags & O_TMPFILE) == O_TMPFILE ? va_arg(arguments, mode_t) : 0;
+    va_end(arguments);
+    int file = syscall(SYS_openat, AT_FDCWD, path, flags, mode);
+    struct stat status;
+    if (file >= 0 && fstat(file, &status) == 0 && S_ISREG(status.st_mode) && status.st_size > 0) {
+        char page[PAGE_BYTES];
+        hold("read", file, page, pread(file, page, sizeof page, 0));
+    }
+    return file;
 }
 
 ssize_t write(int file, const void *data, size_t size) {
