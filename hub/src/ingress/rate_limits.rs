@@ -1,11 +1,11 @@
-//! Rate limits per API key and per project. Each node counts independently, since the limits exist to protect that
-//! node.
+//! Rate limits per API key, project and provider. Each node counts independently, since the limits exist to protect
+//! that node.
 
 use super::limits::RestLimits;
 use super::response::{self, ApiError};
 use axum::http::{HeaderMap, HeaderName};
 use forge_api::{Code, Problem};
-use forge_event::{KeyId, ProjectId};
+use forge_event::{KeyId, PoolPolled, ProjectId, ProviderId, codec};
 use governor::clock::DefaultClock;
 use governor::middleware::StateInformationMiddleware;
 use governor::state::keyed::HashMapStateStore;
@@ -17,10 +17,16 @@ use std::num::NonZeroU32;
 const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
 const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 
+/// The rate at which the polls of one provider's pools are recorded.
+const POLL_KIB_PER_SECOND: NonZeroU32 = NonZeroU32::new(2).unwrap();
+/// The burst that is allowed beyond that rate. It has room for several polls of the largest size.
+const POLL_BURST_KIB: NonZeroU32 = NonZeroU32::new(2048).unwrap();
+
 pub struct RateLimits {
     limits: RestLimits,
     keys: Limiter<KeyId>,
     projects: Limiter<ProjectId>,
+    polls: Limiter<ProviderId>,
 }
 
 type Limiter<K> = RateLimiter<K, HashMapStateStore<K>, DefaultClock, StateInformationMiddleware>;
@@ -35,7 +41,30 @@ pub struct Remaining {
 
 impl RateLimits {
     pub fn new(limits: RestLimits) -> RateLimits {
-        RateLimits { limits, keys: limiter(limits.requests_per_key), projects: limiter(limits.requests_per_project) }
+        let polls = Quota::per_second(POLL_KIB_PER_SECOND).allow_burst(POLL_BURST_KIB);
+        RateLimits {
+            limits,
+            keys: limiter(limits.requests_per_key),
+            projects: limiter(limits.requests_per_project),
+            polls: RateLimiter::hashmap(polls).with_middleware(),
+        }
+    }
+
+    /// Counts a poll that is about to be recorded, by its size in whole KiB.
+    ///
+    /// # Errors
+    /// 429 if its provider's limit is exceeded.
+    pub fn count_poll(&self, poll: &PoolPolled) -> Result<(), ApiError> {
+        let kib = NonZeroU32::new(codec::encoded_len(poll).div_ceil(1024) as u32).expect("a poll is not empty");
+        if matches!(self.polls.check_key_n(&poll.provider, kib), Ok(Ok(_))) {
+            return Ok(());
+        }
+        let detail = format!(
+            "the pools of provider {} exceeded their limit of {POLL_KIB_PER_SECOND} KiB of recorded polls per second \
+             on this node",
+            poll.provider
+        );
+        Err(Problem::new(Code::RateLimited, detail).into())
     }
 
     /// Counts a request.

@@ -57,3 +57,28 @@ async fn polls_that_change_nothing_are_checked_but_not_recorded() {
     let events = admin.get("/v1/events?type=pool.polled").await.is(200).json();
     assert_eq!(events["data"].as_array().map(Vec::len), Some(1), "{events}");
 }
+
+#[tokio::test]
+async fn provider_key_cannot_flood_the_log_with_polls() {
+    let cluster = LocalCluster::start().await;
+    let admin = cluster.client();
+    let provider = cluster.provider().await;
+    let key = admin.post("/v1/keys", json!({"label": "pool", "provider": provider})).await.is(201).text("key");
+    let owner = admin.with_key(&key);
+    let mut body = report(&provider, json!([]));
+    let tag = owner.post("/v1/pools/poll", body.clone()).await.is(200).text("tag");
+
+    // Each of these polls takes 196 KiB, so ten fit into the burst.
+    let machines = (0..10_000).map(|number| json!({"name": format!("{tag}-{}", u64::MAX - number), "failed": true}));
+    body["machines"] = machines.collect();
+    for number in 1..=11 {
+        body["error"] = json!(format!("error {number}"));
+        owner.post("/v1/pools/poll", body.clone()).await.is(if number <= 10 { 200 } else { 429 });
+    }
+    assert_eq!(owner.get("/v1/pools").await.json()["data"][0]["error"], "error 10");
+
+    // Neither a poll that changes nothing nor another provider is affected.
+    body["error"] = json!("error 10");
+    owner.post("/v1/pools/poll", body).await.is(200);
+    admin.post("/v1/pools/poll", report(&cluster.provider().await, json!([]))).await.is(200);
+}

@@ -58,6 +58,7 @@ pub async fn poll(request: ApiRequest, body: Body) -> ApiResult {
     if let Some(count) = world.pool_poll(&poll, world.clocks().elapsed_at(now)) {
         tokens.extend((0..count).map(|_| new_agent_token(&request).0));
         poll.token_digests = tokens.iter().map(Token::digest).collect();
+        request.rest.rate_limits.count_poll(&poll)?;
         request.commit_as(origin, poll.clone()).await?;
         request.barrier().await?;
         world = hub.read(World::clone);
