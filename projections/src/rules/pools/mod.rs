@@ -11,6 +11,7 @@ use crate::agents::{Machine, Pool};
 use crate::world::World;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use forge_contract::states::EnrolmentState;
 use forge_event::*;
 
 /// An engine may take this long to list a machine that it has started.
@@ -60,7 +61,9 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
             !is_listed(&number) && (machine.agent.is_some() || now >= machine.requested_at.after(LISTING_DELAY_MAX));
         let is_gone = is_missing || poll.failed.binary_search(&number).is_ok();
         let is_needless = coming_count >= need.alone || number < pool.declared;
-        if let Some(reason) = end_of(world, machine, is_gone) {
+        if machine.agent.is_none() && !can_enrol(world, number) {
+            ended.push((number, MachineEnd::Withdrawn));
+        } else if let Some(reason) = end_of(world, machine, is_gone) {
             ended.push((number, reason));
         } else if machine.agent.is_none() && is_needless && is_listed(&number) {
             ended.push((number, MachineEnd::Withdrawn));
@@ -84,6 +87,11 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
         start_count: if has_setback { 0 } else { wanted.min(start_limit(world, pool, &kept, now)) },
         is_deferring: (is_deferring != pool.deferring_since.is_some()).then_some(is_deferring),
     }
+}
+
+/// Returns whether a machine's token still works.
+fn can_enrol(world: &World, machine: EventIndex) -> bool {
+    world.agents.enrolments().get(machine).is_some_and(|token| token.state(world.at) == EnrolmentState::Active)
 }
 
 /// Returns how a machine has ended, if it has. `is_gone` is the engine's view, which a connected agent overrules.
