@@ -129,6 +129,12 @@ impl SpotChecks {
         self.open.of(job).map(|(shard, check)| (*shard, &**check))
     }
 
+    /// Returns the jobs that have open checks, oldest first.
+    pub(crate) fn jobs(&self) -> impl Iterator<Item = JobId> {
+        let first_from = move |id: u64| self.open.range_from(&(JobId(id), 0)).next().map(|((job, _), _)| *job);
+        core::iter::successors(first_from(0), move |job| first_from(job.0 + 1))
+    }
+
     pub fn count(&self) -> u64 {
         self.open.len()
     }

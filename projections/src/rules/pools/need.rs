@@ -9,6 +9,8 @@ use crate::demand::{Demand, Sharing};
 use crate::jobs::Job;
 use crate::rules::jobs::apply::startable_shards;
 use crate::rules::scheduling::assign::startable_count;
+use crate::rules::verification::assign::Eligibility;
+use crate::rules::verification::outsiders::demand_of_check;
 use crate::scheduler::{JobWork, Part, Position, Room};
 use crate::world::World;
 use alloc::borrow::Cow;
@@ -26,6 +28,8 @@ const ITEMS_SEEN_MAX: usize = 16_384;
 const SHAPES_SEEN_MAX: usize = 64;
 /// Maximum number of other pools whose pending machines are subtracted.
 const RIVALS_SEEN_MAX: usize = 16;
+/// Maximum number of one job's spot checks that one count looks at.
+const JOB_CHECKS_SEEN_MAX: usize = 64;
 /// Leases stay paused until an agent connects. After this long, a pool provides one.
 const PAUSE_MAX: DurationMs = DurationMs(60_000);
 
@@ -97,7 +101,7 @@ pub(super) fn of(world: &World, id: EventIndex, now: Elapsed) -> Need {
         shared: Slots::default(),
     };
     count.add_queue(pool);
-    let least = u32::from(could_end_pause(world, pool, now));
+    let least = u32::from(could_end_pause(world, pool, now) || could_confirm(world, pool));
     Need { alone: count.alone.machine_count().max(least), shared: count.shared.machine_count().max(least) }
 }
 
@@ -111,6 +115,24 @@ fn could_end_pause(world: &World, pool: &Pool, now: Elapsed) -> bool {
             let job = world.jobs.open(grant.job).filter(|job| job.paused.is_none());
             job.is_some_and(|job| !world.samples_for(pool, &job.demand(grant.shards.0[0].first)).is_empty())
         })
+}
+
+/// Returns whether a job waits for a spot check that a pool's machine could carry out, and no connected agent can.
+fn could_confirm(world: &World, pool: &Pool) -> bool {
+    let checks = world.verification.spot_checks();
+    let jobs = checks.jobs().filter(|id| world.jobs.open(*id).is_some_and(|job| job.paused.is_none()));
+    let mut suitable = jobs.take(ITEMS_SEEN_MAX / JOB_CHECKS_SEEN_MAX).filter_map(|job| {
+        checks.of_job(job).take(JOB_CHECKS_SEEN_MAX).find(|(shard, check)| {
+            check.is_required
+                && check.ready_at.is_some()
+                && check.results().all(|result| world.agents[result.agent].provider != pool.provider)
+                && !world.samples_for(pool, &demand_of_check(world, job, *shard)).is_empty()
+        })
+    });
+    suitable.any(|(_, check)| {
+        let eligibility = Eligibility::of(world, check);
+        !world.agents.connected().any(|id| eligibility.allows(id))
+    })
 }
 
 impl Count<'_> {

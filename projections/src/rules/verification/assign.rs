@@ -108,7 +108,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
 }
 
 /// Decides which agents may carry out a spot check.
-pub(super) struct Eligibility<'w> {
+pub(in crate::rules) struct Eligibility<'w> {
     world: &'w World,
     check: &'w SpotCheck,
     demand: Cow<'w, Demand>,
