@@ -1,7 +1,7 @@
 //! Explanations of why a job, shard or agent is in its current state.
 
 use crate::attempt::Attempt;
-use crate::pool::Pool;
+use crate::pool::{Pool, PoolState};
 use crate::remedy::Suggestion;
 use crate::schema;
 use serde::{Deserialize, Serialize};
@@ -77,6 +77,7 @@ impl PoolVerdict {
     /// Says in one line what the pool is doing for the shard.
     pub fn status(&self) -> String {
         match &self.excluded_by {
+            _ if self.pool.state == PoolState::Stopped => format!("stopped; {} ran it last", self.pool.runner),
             Some(condition) => format!("does not meet the condition `{condition}`"),
             None => self.pool.status(),
         }

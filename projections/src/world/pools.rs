@@ -29,8 +29,11 @@ impl World {
         self.agents.pools().iter().map(|(_, pool)| pool).filter(move |pool| !self.samples_for(pool, demand).is_empty())
     }
 
-    /// Names what keeps a pool that has not been stopped from serving a demand, or returns `None` if nothing does.
+    /// Names what keeps a pool from serving a demand, or returns `None` if nothing does.
     pub(crate) fn pool_excluded_by(&self, pool: &Pool, demand: &Demand, stay_min: DurationMs) -> Option<String> {
+        if pool.state() == PoolState::Stopped {
+            return Some("not stopped".into());
+        }
         let samples = self.samples_for(pool, demand);
         if !samples.is_empty() {
             return (!samples.iter().any(|sample| sample.stays_for(stay_min)))

@@ -49,11 +49,13 @@ fn pool_starts_a_machine_that_leaves_after_the_job() {
 }
 
 #[test]
-fn stopped_pool_cancels_its_pending_machines() {
+fn stopped_pool_cancels_its_pending_machines_and_is_explained() {
     let (home, [_hub, pool]) = start(QUEUE);
     home.wait_for(&["pool", "list"], "the engine's note", |pools| pools.to_string().contains("Priority"));
     assert_eq!(pool.stop_with("-INT"), Some(0));
     assert_eq!(std::fs::read_dir(home.path("queue")).expect("the queue exists").count(), 0);
+    let verdict = &home.json(&["explain", "last"])["pools"][0];
+    assert_eq!(verdict["excluded_by"], "not stopped", "{verdict}");
 }
 
 #[test]
