@@ -52,6 +52,20 @@ impl World {
         self.have_agreed(pool.provider, &pool.spec.commands, project)
     }
 
+    /// Returns an entry that a poll adds to its pool's projects, but that names none which has allowed the provider.
+    ///
+    /// Existing entries are exempt, so that one project cannot stop a shared pool by withdrawing its consent.
+    pub fn unmatched_project<'p>(&self, poll: &'p PoolPolled) -> Option<&'p String> {
+        let pools = self.agents.pools();
+        let known = pools.named(poll.provider, &poll.name).map(|id| &pools[id].spec.commands.projects);
+        let mut added =
+            poll.spec.commands.projects.iter().filter(|entry| known.is_none_or(|known| !known.contains(entry)));
+        added.find(|entry| {
+            let given = CommandConsent { projects: vec![entry.to_string()], ..CommandConsent::default() };
+            !self.tenants.projects().any(|(project, _)| self.have_agreed(poll.provider, &given, project))
+        })
+    }
+
     /// Returns the machines that an engine still lists although they have ended. None of them is at work, or ever will be.
     pub fn machines_to_cancel(&self, poll: &PoolPolled) -> BTreeSet<EventIndex> {
         let pools = self.agents.pools();

@@ -104,3 +104,31 @@ fn job_that_outlasts_its_machine_says_so() {
     home.run(&["run", "--detach", "--", "sleep", "600"]).with(0);
     home.wait_for(&["job", "show", "last"], "the reason", |job| job["waiting_reason"]["code"] == "outlasts-agents");
 }
+
+#[test]
+fn provider_key_runs_a_pool_only_for_projects_that_have_allowed_it() {
+    let home = Home::new();
+    let mut hub = home.start_dev(0);
+    hub.line();
+    let file = home.path("site.toml");
+    std::fs::write(&file, LOCAL).expect("the engine can be written");
+    home.run(&["provider", "create", "campus"]).with(0);
+    let created = home.json(&["key", "create", "pool", "--provider", "campus"]);
+    let key = created["key"].as_str().expect("a new key is shown");
+    let run = ["pool", "run", &file, "--max=1", "--sandbox=auto", "--exit-when-idle=2s"];
+    let as_provider = [&run[..], &["--key", key, "--allow-commands=demo"]].concat();
+
+    home.run(&as_provider).with(5).and_error("has not allowed provider");
+    home.run(&["project", "allow", "demo", "campus"]).with(0);
+    for words in [&run[..], &as_provider[..]] {
+        home.run(&[words, &["--allow-commands=dmeo"]].concat()).with(5).and_error("`dmeo` does not exist");
+    }
+    assert_eq!(home.json(&["pool", "list"])["data"].as_array().map(Vec::len), Some(0));
+
+    let mut pool = home.start(&as_provider);
+    pool.line();
+    home.run(&["run", "--", "true"]).with(0);
+    home.wait_for(&["pool", "list"], "the machine to leave", |pools| pools["data"][0]["running"] == 0);
+    home.run(&["project", "disallow", "demo", "campus"]).with(0);
+    assert_eq!(pool.stop_with("-INT"), Some(0), "the hub still accepts the pool's polls");
+}

@@ -7,10 +7,10 @@ use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use axum::body::Body;
 use axum::http::StatusCode;
-use forge_api::Problem;
 use forge_api::fields::Request;
 use forge_api::page::{Page, PageParams};
 use forge_api::pool::{MachineStart, Pool, PoolOrders, PoolReport};
+use forge_api::{Code, Problem};
 use forge_event::*;
 use forge_projections::World;
 use forge_protocol::token::Token;
@@ -54,6 +54,12 @@ pub async fn poll(request: ApiRequest, body: Body) -> ApiResult {
     // A poll that is not recorded has to pass the same checks.
     let origin = RequestOrigin { key: Some(request.key), ..RequestOrigin::default() };
     world.admit(&Fact { origin: Some(origin), event: poll.clone().into() }, now, hub.adapters())?;
+    // A provider must not learn whether a project exists, so a mistyped name and a missing consent look the same.
+    if let Some(project) = world.unmatched_project(&poll) {
+        let detail = format!("project `{project}` does not exist, or has not allowed provider {provider}");
+        let fix = "correct the projects whose commands the pool allows, or have the project allow the provider first";
+        return Err(Problem::new(Code::NotFound, detail).with_fix(fix).into());
+    }
     let mut tokens = Vec::new();
     if let Some(count) = world.pool_poll(&poll, world.clocks().elapsed_at(now)) {
         tokens.extend((0..count).map(|_| new_agent_token(&request).0));
