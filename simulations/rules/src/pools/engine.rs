@@ -6,7 +6,7 @@ use crate::state_only::{NODE, received};
 use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::*;
 use forge_projections::genesis::PROJECT;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 const IDLE_TIMEOUT_S: u64 = 30;
 const POLL_INTERVAL_S: u64 = 5;
@@ -19,12 +19,14 @@ pub struct Site {
     /// Each machine waits in the engine's queue for a random time within these bounds.
     pub delay_s: (u64, u64),
     pub gpu: Option<&'static str>,
+    /// The time limit of each machine.
+    pub lifetime_s: Option<u64>,
 }
 
 #[derive(Clone, Copy)]
 pub enum Machine {
     Queued { until_s: u64 },
-    Running { agent: AgentId, busy_at_s: u64 },
+    Running { agent: AgentId, started_at_s: u64, busy_at_s: u64 },
 }
 
 pub struct Engine {
@@ -37,6 +39,8 @@ pub struct Engine {
     pub next_poll_s: u64,
     settings: PoolPolled,
     failed: Vec<EventIndex>,
+    /// The tasks that a time limit has cut off after a machine's whole life.
+    outlasting: BTreeSet<(JobId, ShardIndex)>,
     rng: SimRng,
 }
 
@@ -52,6 +56,7 @@ impl Engine {
             mem_bytes: Some(MEMORY_BYTES),
             gpu: site.gpu.map(String::from),
             commands: CommandConsent { projects: vec![PROJECT.to_string()], ..CommandConsent::default() },
+            time_limit: site.lifetime_s.map(|seconds| DurationMs(seconds * 1000)),
             idle_timeout: DurationMs(IDLE_TIMEOUT_S * 1000),
             ..PoolSpec::default()
         };
@@ -65,6 +70,7 @@ impl Engine {
             next_poll_s: rng.below(POLL_INTERVAL_S),
             settings,
             failed: Vec::new(),
+            outlasting: BTreeSet::new(),
             rng,
         }
     }
@@ -74,11 +80,17 @@ impl Engine {
         for (id, machine) in self.machines.clone() {
             let next = match machine {
                 Machine::Queued { until_s } if now_s < until_s => Some(machine),
-                Machine::Queued { .. } => self.boot(hub, id).map(|agent| Machine::Running { agent, busy_at_s: now_s }),
-                Machine::Running { agent, busy_at_s } => {
+                Machine::Queued { .. } => {
+                    self.boot(hub, id).map(|agent| Machine::Running { agent, started_at_s: now_s, busy_at_s: now_s })
+                }
+                Machine::Running { agent, started_at_s, busy_at_s } => {
                     self.machine_s += 1;
                     let busy_at_s = if work(hub, agent, task_s) { now_s } else { busy_at_s };
-                    self.stays(hub, agent, now_s - busy_at_s).then_some(Machine::Running { agent, busy_at_s })
+                    self.stays(hub, agent, now_s - started_at_s, now_s - busy_at_s).then_some(Machine::Running {
+                        agent,
+                        started_at_s,
+                        busy_at_s,
+                    })
                 }
             };
             match next {
@@ -109,6 +121,7 @@ impl Engine {
             mem_bytes: MEMORY_BYTES,
             scratch_bytes: 1 << 40,
             commands: self.settings.spec.commands.clone(),
+            time_left: self.settings.spec.time_limit,
             is_ephemeral: true,
             ..Capabilities::default()
         };
@@ -125,10 +138,14 @@ impl Engine {
         Some(agent)
     }
 
-    /// Ends an agent's session if it is killed or has been idle for too long. Returns whether it is still there.
-    fn stays(&mut self, hub: &mut Hub, agent: AgentId, idle_s: u64) -> bool {
+    /// Ends an agent's session if it is killed, out of time or idle for too long. Returns whether it is still there.
+    fn stays(&mut self, hub: &mut Hub, agent: AgentId, age_s: u64, idle_s: u64) -> bool {
         let reason = match idle_s {
             IDLE_TIMEOUT_S.. => LostReason::Left,
+            _ if self.site.lifetime_s.is_some_and(|lifetime_s| age_s >= lifetime_s) => {
+                invariants::assert_no_task_outlasts_twice(&hub.world, agent, age_s, &mut self.outlasting);
+                LostReason::Left
+            }
             _ if self.is_unlucky(1) => LostReason::Disconnected,
             _ => return true,
         };

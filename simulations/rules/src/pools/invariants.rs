@@ -2,7 +2,10 @@
 
 use super::CORES;
 use super::engine::{Engine, Machine};
+use forge_event::{AgentId, JobId, ShardId, ShardIndex};
 use forge_projections::World;
+use forge_projections::explain::{Explainer, Reason};
+use std::collections::BTreeSet;
 
 /// Checks that there is runnable work for all of an engine's pending machines, one of which has just been started.
 pub fn assert_start_is_needed(world: &World, engine: &Engine) {
@@ -24,6 +27,31 @@ pub fn assert_start_is_needed(world: &World, engine: &Engine) {
         pending_count as u64 <= task_count.div_ceil(CORES.into()),
         "{pending_count} machines are pending for {task_count} runnable tasks"
     );
+}
+
+/// Checks that no task which has used up an agent's whole life has done so before, and adds those tasks to `seen`.
+pub fn assert_no_task_outlasts_twice(
+    world: &World,
+    agent: AgentId,
+    lifetime_s: u64,
+    seen: &mut BTreeSet<(JobId, ShardIndex)>,
+) {
+    let grants = world.scheduler.leases().of(agent).iter();
+    let lifelong = grants.filter(|grant| grant.age(world.elapsed()).0 >= lifetime_s * 1000);
+    for lease in lifelong.flat_map(|grant| grant.leases()) {
+        assert!(seen.insert((lease.job, lease.shard)), "{lease:?} has outlasted a second machine of the same pool");
+    }
+}
+
+/// Checks that a job's tasks, which are too long for an engine's machines, wait, say why, and keep no machine running.
+pub fn assert_outlasting_tasks_wait(world: &World, engine: &Engine, job: JobId, task_count: u64) {
+    assert_eq!(world.jobs[job].queued_count(), task_count, "tasks that cannot finish are not waiting");
+    assert_eq!(engine.machines.len(), 0, "machines run for tasks that cannot finish");
+    let of_tasks = (0..task_count as ShardIndex).map(|shard| Explainer(world).shard(ShardId { job, shard }, true));
+    for explanation in of_tasks.chain([Explainer(world).job(job, true)]) {
+        let explanation = explanation.expect("the job is open");
+        assert_eq!(explanation.reason, Reason::OutlastsAgents, "{}: {}", explanation.subject, explanation.headline);
+    }
 }
 
 /// Checks that the state has nothing left of any pool.

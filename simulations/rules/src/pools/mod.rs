@@ -2,6 +2,7 @@
 //!
 //! Every run asserts that no pool exceeds its maximum, that no running machine is cancelled, that each start has runnable
 //! work, that all such work finishes, that dead pools leave nothing behind, and that every decision follows from the log.
+//! A task that outlasts every machine has to wait with an explanation, instead of being preempted for ever.
 
 mod engine;
 mod invariants;
@@ -26,12 +27,14 @@ type Hub = StateOnly<Registry>;
 /// The cores of every machine. Each task needs one.
 const CORES: u32 = 8;
 /// A batch system, and a cluster that starts pods quickly.
-const SITES: [Site; 2] =
-    [Site { machines_max: 12, delay_s: (30, 150), gpu: None }, Site { machines_max: 8, delay_s: (10, 30), gpu: None }];
+const SITES: [Site; 2] = [
+    Site { machines_max: 12, delay_s: (30, 150), gpu: None, lifetime_s: None },
+    Site { machines_max: 8, delay_s: (10, 30), gpu: None, lifetime_s: None },
+];
 /// No job needs this pool.
-const GPU_SITE: Site = Site { machines_max: 4, delay_s: (10, 30), gpu: Some("a100:8") };
+const GPU_SITE: Site = Site { machines_max: 4, delay_s: (10, 30), gpu: Some("a100:8"), lifetime_s: None };
 /// This pool claims any work, and never delivers a machine.
-const HOSTILE_SITE: Site = Site { machines_max: 1000, delay_s: (10 * DAY_S, 10 * DAY_S), gpu: None };
+const HOSTILE_SITE: Site = Site { machines_max: 1000, delay_s: (10 * DAY_S, 10 * DAY_S), gpu: None, lifetime_s: None };
 const DAY_S: u64 = 86_400;
 
 /// Jobs of one size that arrive at random.
@@ -131,6 +134,30 @@ impl Workload {
     }
 }
 
+/// Runs tasks that outlast every machine of a faulty pool until they wait, and then adds a pool that can finish them.
+pub fn run_with_time_limit(seed: u64) {
+    /// The tasks have to be waiting after this many lifetimes of a machine.
+    const LIFETIMES_MAX: u64 = 20;
+
+    let mut rng = SimRng::of(seed, "time limit");
+    let lifetime_s = rng.between(200, 400);
+    let mut simulation = Simulation::new(seed, &[Site { lifetime_s: Some(lifetime_s), ..SITES[1] }]);
+    simulation.engines[0].has_faults = true;
+    // Other work comes first, so that some of the long tasks get only the rest of a machine's life.
+    simulation.arrive(vec![lifetime_s * 2 / 3; 20]);
+    simulation.run_for(rng.below(lifetime_s));
+    let task_count = rng.between(1, 20);
+    let long = simulation.arrive((0..task_count).map(|_| rng.between(lifetime_s + 1, 3 * lifetime_s)).collect());
+    simulation.run_for(LIFETIMES_MAX / 2 * lifetime_s);
+    simulation.engines[0].has_faults = false;
+    simulation.run_for(LIFETIMES_MAX / 2 * lifetime_s);
+    invariants::assert_outlasting_tasks_wait(&simulation.hub.world, &simulation.engines[0], long, task_count);
+
+    let unlimited = Engine::new(&mut simulation.hub, SITES[0], rng);
+    simulation.engines.push(unlimited);
+    simulation.finish(Vec::new(), 0);
+}
+
 fn job(task_count: usize) -> JobSubmitted {
     let adapter = Registry.newest(command::KIND).expect("the kind is built in");
     let spec = json!({"argv": ["sim"], "each": [{"name": "n", "from": 1, "to": task_count}]});
@@ -159,6 +186,17 @@ impl Simulation {
         let id = JobId::from_event(self.hub.request(job.into()));
         self.hub.run_effect(id);
         id
+    }
+
+    /// Submits a job whose tasks take these times.
+    fn arrive(&mut self, tasks_s: Vec<u64>) -> JobId {
+        let id = self.submit(job(tasks_s.len()));
+        self.open.insert(id, Arrival { at_s: self.now_s, tasks_s });
+        id
+    }
+
+    fn run_for(&mut self, seconds: u64) {
+        (0..seconds).for_each(|_| self.advance(1));
     }
 
     fn advance(&mut self, seconds: u64) {

@@ -1,6 +1,6 @@
 //! The table of workloads against the ideal allocator.
 
-use super::{Figures, Workload};
+use super::{Figures, Workload, run_with_time_limit};
 use crate::run_on_threads;
 
 /// The bound on the duration and on the machine time, as a multiple of the ideal.
@@ -50,6 +50,7 @@ pub fn print_report(seed_count: u64, threads: usize) -> bool {
         let task_count = [3, 30, 200][seed as usize % 3];
         Workload { job_count: 6, interval_s: 300, task_count, task_s: 60 }.run_with_faults(seed)
     });
-    println!("\nThe invariants also held in {} runs with faults.", seeds.len());
+    run_on_threads(&seeds, threads, run_with_time_limit);
+    println!("\nThe invariants also held in {} runs with faults, and in as many with time limits.", seeds.len());
     is_within_bounds
 }

@@ -1,6 +1,6 @@
 //! Machines on demand, in simulated time. Each run checks its own invariants.
 
-use forge_rule_simulations::pools::Workload;
+use forge_rule_simulations::pools::{Workload, run_with_time_limit};
 
 #[test]
 fn burst_takes_little_more_than_with_an_ideal_allocator() {
@@ -25,4 +25,9 @@ fn jobs_finish_despite_faulty_engines_and_a_hostile_pool() {
         let run = Workload { job_count: 4, interval_s: 200, task_count, task_s: 60 }.run_with_faults(seed);
         assert!(run.turnaround_s < 1800.0, "{run:?}");
     }
+}
+
+#[test]
+fn task_that_outlasts_every_machine_waits_for_a_longer_lived_one() {
+    (1..=3).for_each(run_with_time_limit);
 }
