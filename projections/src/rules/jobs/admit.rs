@@ -195,7 +195,7 @@ fn pointer_to(value: &serde_json::Value, wanted: &str) -> Option<String> {
     }
 }
 
-/// Checks that the connected agents can verify a job in the way that its client asks for.
+/// Checks that the connected agents and running pools can verify a job in the way that its client asks for.
 ///
 /// # Errors
 /// If the mode needs identical results and the kind does not guarantee them, or if too few providers are connected.
@@ -215,8 +215,10 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
     let Some(needed) = providers_needed(e.verify) else { return Ok(()) };
     let mut providers = BTreeSet::new();
     let demand = Demand::of_job(e);
-    for agent in world.agents.connected().filter(|id| world.scheduler.workers().meets(*id, &demand)) {
-        providers.insert(world.agents[agent].provider);
+    let agents = world.agents.connected().filter(|id| world.scheduler.workers().meets(*id, &demand));
+    let pools = world.pools_for(&demand).filter(|pool| pool.is_live());
+    for provider in agents.map(|id| world.agents[id].provider).chain(pools.map(|pool| pool.provider)) {
+        providers.insert(provider);
         if providers.len() >= usize::from(needed) {
             return Ok(());
         }
