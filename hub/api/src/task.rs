@@ -89,7 +89,8 @@ pub struct TaskOutput {
 
 /// One run of a command with one combination of parameters, or one call of a Python function.
 ///
-/// Measurements are null until the program has finished. Short calls that ran in one batch have its means.
+/// Measurements are null until the program has finished. Short calls that ran in one batch have its means. Those of a
+/// task that resumed from a checkpoint include the attempts that led up to it.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Task {
     /// The task's number, from 0. It is also the number of its shard.
@@ -174,11 +175,10 @@ impl TaskFailure {
         TaskFailure { cause, exit_code: None, signal: None, detail: one_line(detail) }
     }
 
-    /// Describes the encoded result of an attempt that has failed.
-    pub fn of_result(bytes: &[u8]) -> Option<TaskFailure> {
-        let result = TaskResult::decode(bytes)?;
+    /// Describes the result of an attempt that has failed.
+    pub fn of_result(result: TaskResult) -> TaskFailure {
         let failure = TaskFailure::new;
-        Some(match result.outcome {
+        match result.outcome {
             Outcome::NotStored(why) => failure(Cause::QuotaExceeded, &why),
             Outcome::Interrupted | Outcome::Checkpointed(_) => failure(Cause::Lost, "was restarted too many times"),
             Outcome::Exited(code) => {
@@ -227,7 +227,7 @@ impl TaskFailure {
                 );
                 failure(Cause::TooManyOutputs, &detail)
             }
-        })
+        }
     }
 }
 
@@ -336,10 +336,7 @@ mod tests {
         ];
         for outcome in of_programs.into_iter().chain(others) {
             let result = TaskResult { outcome, ..TaskResult::default() };
-            assert_eq!(
-                TaskFailure::of_result(&result.encode()).map(|failure| failure.cause.name()),
-                Some(result.outcome.cause())
-            );
+            assert_eq!(TaskFailure::of_result(result.clone()).cause.name(), result.outcome.cause());
         }
     }
 }

@@ -21,5 +21,5 @@ pub use job::{input_files, job, job_etag, last_change, remedies, task_progress, 
 pub use pool::pool;
 pub use project::{blob, key, project, project_retention, quota};
 pub use shard::shard;
-pub use task::{task, task_failure, task_remedies};
+pub use task::{task, task_failure, task_remedies, task_result};
 pub use usage::usage;

@@ -18,9 +18,7 @@ pub fn task(tasks: &TaskList, number: u32, values: Vec<String>, row: Option<&Tas
         task.signal = signal;
         task.detail = Some(detail);
     }
-    if let Some(RowOutcome::Result(bytes)) = row.map(|row| &row.outcome)
-        && let Some(result) = TaskResult::decode(bytes)
-    {
+    if let Some(result) = row.and_then(task_result) {
         let written = |log: Option<Log>| Some(log.map_or(0, |log| log.written_bytes()));
 
         let mean = |total: u64| total / row.map_or(1, |row| row.batch.count());
@@ -39,6 +37,18 @@ pub fn task(tasks: &TaskList, number: u32, values: Vec<String>, row: Option<&Tas
     Task { params: names.zip(values.into_iter().map(Value::String)).collect(), ..task }
 }
 
+/// Returns the result of a task whose program has run. Its measurements include the attempts that it resumed from.
+pub fn task_result(row: &TaskRow) -> Option<TaskResult> {
+    let RowOutcome::Result(bytes) = &row.outcome else { return None };
+    let last = TaskResult::decode(bytes)?;
+    Some(TaskResult {
+        duration_ms: last.duration_ms.saturating_add(row.resumed.duration.0),
+        cpu_ms: last.cpu_ms.saturating_add(row.resumed.cpu_time.0),
+        peak_memory_bytes: last.peak_memory_bytes.max(row.resumed.peak_memory_bytes),
+        ..last
+    })
+}
+
 /// Returns `None` unless the task has failed.
 pub fn task_failure(row: &TaskRow) -> Option<TaskFailure> {
     match &row.outcome {
@@ -48,7 +58,7 @@ pub fn task_failure(row: &TaskRow) -> Option<TaskFailure> {
             Some(TaskFailure::new(Cause::NotStarted, &message::of_task(why)))
         }
         RowOutcome::Abandoned(why) => Some(TaskFailure::new(Cause::Lost, &message::of_task(why))),
-        RowOutcome::Result(bytes) => TaskFailure::of_result(bytes),
+        RowOutcome::Result(_) => task_result(row).map(TaskFailure::of_result),
     }
 }
 

@@ -1,5 +1,6 @@
 //! The records of finished tasks and ended attempts, which are kept on disk rather than in the state.
 
+use crate::adapter::TaskUsage;
 use alloc::sync::Arc;
 use forge_event::*;
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,8 @@ pub struct TaskRow {
     pub attempt: AttemptNumber,
     /// The number under which users see the last attempt.
     pub number: AttemptNumber,
+    /// What had been used up to the checkpoint from which the last attempt resumed.
+    pub resumed: TaskUsage,
     pub has_succeeded: bool,
     pub outcome: RowOutcome,
     /// Set if the task has the result of an earlier job's task.
@@ -43,6 +46,7 @@ impl TaskRow {
             agent: AgentId::default(),
             attempt: 0,
             number: 0,
+            resumed: TaskUsage::NONE,
             has_succeeded: true,
             outcome: RowOutcome::Result([].into()),
             origin: Some(range.origin),

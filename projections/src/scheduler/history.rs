@@ -1,5 +1,6 @@
 //! What a shard's earlier attempts mean for its next one.
 
+use crate::adapter::TaskUsage;
 use crate::demand::{Demand, Sharing};
 use crate::tenants::Upload;
 use alloc::borrow::Cow;
@@ -30,6 +31,8 @@ pub struct History {
     pub(crate) checkpoint: Option<SavedState>,
     /// How much of a task's time limit its checkpoints have used since the program last failed.
     pub(crate) used_time: DurationMs,
+    /// What the attempts that led up to the checkpoint have used.
+    pub saved_usage: TaskUsage,
     /// How long a task's next agent has to stay, because the task has outlasted others without saving a checkpoint.
     pub stay_min: DurationMs,
     has_seen_crash: bool,
@@ -66,6 +69,7 @@ pub(super) static EMPTY: History = History {
     raised: None,
     checkpoint: None,
     used_time: DurationMs(0),
+    saved_usage: TaskUsage::NONE,
     stay_min: DurationMs(0),
     has_seen_crash: false,
     setbacks: Setbacks { failed_by: Vec::new(), crashed: Vec::new(), lost: Vec::new(), overruns: 0 },
@@ -134,11 +138,12 @@ impl History {
         self.has_seen_crash = true;
     }
 
-    /// Adopts the checkpoint of an attempt that has run for `duration`. Returns the checkpoint that is no longer needed.
-    pub(crate) fn add_checkpoint(&mut self, saved: SavedState, duration: DurationMs) -> Option<SavedState> {
-        self.used_time.0 = self.used_time.0.saturating_add(duration.0);
+    /// Adopts the checkpoint of an attempt with this `usage`. Returns the checkpoint that is no longer needed.
+    pub(crate) fn add_checkpoint(&mut self, saved: SavedState, usage: TaskUsage) -> Option<SavedState> {
+        self.used_time.0 = self.used_time.0.saturating_add(usage.duration.0);
+        self.saved_usage = self.saved_usage.followed_by(usage);
         self.stay_min = DurationMs(0);
-        if duration >= PROGRESS_MIN {
+        if usage.duration >= PROGRESS_MIN {
             self.counts[AttemptLimit::Preemptions as usize] = 0;
         }
         let needs_old_upload = saved.upload.is_none() && self.checkpoint.is_some_and(|old| old.digest == saved.digest);

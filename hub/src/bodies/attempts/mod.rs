@@ -171,7 +171,8 @@ impl AttemptHistory {
                 let mut lease = Lease { has_logs: has_logs(&outcome.result), ..batch.clone() };
                 if outcome.verdict != TaskVerdict::Succeeded {
                     lease.reason = Some(RequeueReason::TaskFailed);
-                    lease.failure = TaskFailure::of_result(&outcome.result).map(|failure| failure.detail);
+                    lease.failure =
+                        TaskResult::decode(&outcome.result).map(|result| TaskFailure::of_result(result).detail);
                 }
                 for task in tasks.by_ref().take(outcome.count as usize).filter(|task| *task >= self.shards.first) {
                     self.leases.insert((task, e.attempt), lease.clone());

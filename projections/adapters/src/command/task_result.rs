@@ -193,6 +193,8 @@ pub(super) fn outcomes(bytes: &Arc<[u8]>) -> Vec<TaskOutcome> {
         count,
         verdict: of.outcome.verdict(),
         duration: DurationMs(of.duration_ms),
+        cpu_time: DurationMs(of.cpu_ms),
+        peak_memory_bytes: of.peak_memory_bytes,
         result,
     };
     let last_ms = whole.duration_ms.saturating_sub(earlier.duration_ms);

@@ -87,6 +87,37 @@ pub struct TaskOutcome {
     pub verdict: TaskVerdict,
     /// How long they ran in all, according to their agent.
     pub duration: DurationMs,
+    pub cpu_time: DurationMs,
+    /// 0 if it was not sampled.
+    pub peak_memory_bytes: u64,
     /// Their part of the result.
     pub result: Arc<[u8]>,
+}
+
+impl TaskOutcome {
+    pub fn usage(&self) -> TaskUsage {
+        TaskUsage { duration: self.duration, cpu_time: self.cpu_time, peak_memory_bytes: self.peak_memory_bytes }
+    }
+}
+
+/// What one or more attempts at a task have used, according to their agents.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct TaskUsage {
+    pub duration: DurationMs,
+    pub cpu_time: DurationMs,
+    /// 0 if it was not sampled.
+    pub peak_memory_bytes: u64,
+}
+
+impl TaskUsage {
+    pub const NONE: TaskUsage = TaskUsage { duration: DurationMs(0), cpu_time: DurationMs(0), peak_memory_bytes: 0 };
+
+    /// Adds an attempt that went on where this one stopped.
+    pub fn followed_by(self, later: TaskUsage) -> TaskUsage {
+        TaskUsage {
+            duration: DurationMs(self.duration.0.saturating_add(later.duration.0)),
+            cpu_time: DurationMs(self.cpu_time.0.saturating_add(later.cpu_time.0)),
+            peak_memory_bytes: self.peak_memory_bytes.max(later.peak_memory_bytes),
+        }
+    }
 }

@@ -127,12 +127,12 @@ fn adopt_checkpoint(world: &mut World, e: &AttemptSalvaged, assigned: EventIndex
     let Some(work) = world.scheduler.work(e.job) else { return };
     if work.wait(e.shard).is_some()
         && work.history(e.shard).last_attempt == e.attempt
-        && let Some(TaskOutcome { verdict: TaskVerdict::Checkpointed(digest), duration, .. }) =
+        && let Some(outcome @ TaskOutcome { verdict: TaskVerdict::Checkpointed(digest), .. }) =
             outcome_of(world, e.job, &e.result[..].into(), adapters)
         && let upload @ Some(_) = world.tenants.blobs().other_uploads(e.job, (assigned, e.shard), digest).1
     {
         let saved = SavedState { digest, upload };
-        super::rows::save_checkpoint(world, e.job, e.shard, saved, duration);
+        super::rows::save_checkpoint(world, e.job, e.shard, saved, outcome.usage());
     }
 }
 

@@ -1,7 +1,7 @@
 //! The end of a task: its row, or another run of its program, and the failure of its job.
 
 use super::interruptions;
-use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
+use crate::adapter::{Adapters, TaskOutcome, TaskUsage, TaskVerdict};
 use crate::aggregation::UnsignedResult;
 use crate::jobs::Progress;
 use crate::rules::decide::Decider;
@@ -143,7 +143,7 @@ impl Finished {
             let lease = LeaseId { shard, ..first };
             if let TaskVerdict::Checkpointed(digest) = outcome.verdict {
                 let saved = SavedState { digest, upload: self.checkpoints.remove(&shard) };
-                save_checkpoint(world, id, shard, saved, outcome.duration);
+                save_checkpoint(world, id, shard, saved, outcome.usage());
             } else if reason == RequeueReason::OutOfMemory {
                 let raised = Self::with_more_memory(world, lease);
                 amend_history(world, id, shard, |history| history.raised = raised);
@@ -167,15 +167,9 @@ impl Finished {
     }
 }
 
-/// Lets a task resume from what an attempt has saved after running for `duration`.
-pub(super) fn save_checkpoint(
-    world: &mut World,
-    job: JobId,
-    task: ShardIndex,
-    saved: SavedState,
-    duration: DurationMs,
-) {
-    let replaced = amend_history(world, job, task, |history| history.add_checkpoint(saved, duration));
+/// Lets a task resume from what an attempt with this `usage` has saved.
+pub(super) fn save_checkpoint(world: &mut World, job: JobId, task: ShardIndex, saved: SavedState, usage: TaskUsage) {
+    let replaced = amend_history(world, job, task, |history| history.add_checkpoint(saved, usage));
     drop_checkpoint(world, job, replaced);
 }
 
@@ -200,6 +194,7 @@ pub(super) fn finish(
     let batch = Run { first: task, last: task + count - 1 };
     let history = world.scheduler.history(job, task);
     let number = history.attempt_number(attempt);
+    let resumed = history.saved_usage;
     // Only the first task of a row can have had earlier attempts.
     let checkpoint = history.checkpoint;
     world.scheduler.finish(job, &world.jobs[job], batch);
@@ -214,6 +209,7 @@ pub(super) fn finish(
         agent,
         attempt,
         number,
+        resumed,
         has_succeeded,
         outcome,
         origin: None,

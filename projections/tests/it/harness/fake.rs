@@ -241,7 +241,8 @@ impl TaskAdapter for Fake {
             _ => (TaskVerdict::Succeeded, 1000),
         };
         let count = result.get(5).map_or(1, |count| u32::from(*count));
-        vec![TaskOutcome { count, verdict, duration: DurationMs(ms.into()), result: result.clone() }]
+        let duration = DurationMs(ms.into());
+        vec![TaskOutcome { count, verdict, duration, cpu_time: duration, peak_memory_bytes: 0, result: result.clone() }]
     }
 
     fn document(&self, task_count: u64) -> Vec<u8> {

@@ -137,7 +137,7 @@ impl Entry {
     }
 
     pub fn result(&self) -> Option<TaskResult> {
-        TaskResult::decode(self.result_bytes())
+        self.row.as_ref().and_then(bodies::task_result)
     }
 }
 
