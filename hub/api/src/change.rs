@@ -4,7 +4,7 @@ use crate::fields::{self, Request, formats, request};
 use crate::submit::{JobRequest, PRIORITY_DEFAULT, amount, request_of};
 use forge_adapters::command::TaskOptions;
 use forge_adapters::faults::Faults;
-use forge_adapters::fields::{Field, Presence, Type, list, optional};
+use forge_adapters::fields::{Field, Presence, Type, duration, list, optional};
 use forge_contract::FieldFault;
 use forge_event::limits::{CANCELLED_TASKS_MAX, OPEN_JOB_TASKS_MAX};
 use forge_event::*;
@@ -34,7 +34,7 @@ pub struct ChangeRequest(Map<String, Value>);
 request!(
     @impl ChangeRequest,
     "Changes to a job, as a JSON merge patch: omitted fields are unchanged, and null restores the default.",
-    patch(settings(&[]))
+    patch(settings(&[]).chain(time_limit_field()))
 );
 
 /// A merge patch of the request that submitted a job. Fields of its spec are at the top level.
@@ -53,6 +53,13 @@ fn settings(others: &[&str]) -> impl Iterator<Item = Field> {
     let names = ["name", "labels", "priority", "limits"].iter().chain(others);
     let fields = JobRequest::fields();
     names.filter_map(move |name| fields.iter().find(|field| field.name == *name).cloned())
+}
+
+/// Returns the one option of tasks that can change while they run.
+fn time_limit_field() -> Option<Field> {
+    let field = TaskOptions::fields().into_iter().find(|field| field.name == "time_limit")?;
+    let description = "Raise the time limit of all tasks, including running ones. It cannot be lowered or reset.";
+    Some(optional(field.name, field.value, description))
 }
 
 /// Returns the fields of a retry that apply only to a job with tasks.
@@ -78,7 +85,14 @@ fn patch(fields: impl Iterator<Item = Field>) -> Type {
 /// # Errors
 /// One fault per invalid field.
 pub fn read(body: &Value, job: &JobSubmitted) -> Result<Vec<JobChange>, Vec<FieldFault>> {
-    let ChangeRequest(patch) = Request::read(body)?;
+    let ChangeRequest(mut patch) = Request::read(body)?;
+    let time_limit = patch.remove("time_limit");
+    let mut faults = Faults::default();
+    if time_limit == Some(Value::Null) {
+        faults.add("/time_limit", FailureCode::OutOfRange, "cannot be reset", "give a higher limit, or omit it");
+    }
+    fields::finish(faults, Some(()))?;
+    let time_limit = time_limit.and_then(|limit| duration::parse(limit.as_str()?).ok());
     let mut new = Value::Object(request_of(job));
     merge(&mut new, &patch.into());
     let new: JobRequest = serde_json::from_value(new).expect("a valid patch leaves a request valid");
@@ -96,6 +110,7 @@ pub fn read(body: &Value, job: &JobSubmitted) -> Result<Vec<JobChange>, Vec<Fiel
         let amount = limits.get(&limit).and_then(|value| amount(limit, value));
         changes.extend((amount != job.limits.get(limit)).then_some(JobChange::Limit(limit, amount)));
     }
+    changes.extend(time_limit.map(JobChange::TimeLimit));
     changes.sort_by(|a, b| a.order().cmp(&b.order()));
     Ok(changes)
 }

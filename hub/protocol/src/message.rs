@@ -85,6 +85,8 @@ pub enum HubToAgent {
     ReadLog(LogRequest),
     /// Control stream: those of the blobs in [`AgentToHub::Cached`] that the agent must delete. Not sent if there are none.
     Evict(Vec<Digest>),
+    /// Control stream: new values of [`TaskTerms::time_left`] for reported leases. A lower value has no effect.
+    TimeRaised(Vec<(LeaseId, DurationMs)>),
 }
 
 /// A secret that is redacted in debug output.

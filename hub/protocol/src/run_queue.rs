@@ -1,7 +1,7 @@
 //! The order in which an agent starts its shards.
 
 use alloc::collections::{BTreeMap, VecDeque};
-use forge_event::{GpuLoad, GpuSet, JobId, LeaseId, Resources};
+use forge_event::{DurationMs, GpuLoad, GpuSet, JobId, LeaseId, Resources};
 
 use crate::message::Assign;
 
@@ -85,6 +85,14 @@ impl RunQueue {
     /// Drops a shard if it has not started.
     pub fn withdraw(&mut self, lease: LeaseId) {
         self.waiting.retain(|assign| assign.lease != lease);
+    }
+
+    /// Raises the time limit of a task if it has not started.
+    pub fn raise_time(&mut self, lease: LeaseId, time_left: DurationMs) {
+        let assign = self.waiting.iter_mut().find(|assign| assign.lease == lease);
+        if let Some(terms) = assign.and_then(|assign| assign.task.as_mut()) {
+            terms.time_left = terms.time_left.max(time_left);
+        }
     }
 
     /// Returns the shards that have not started, in order.

@@ -108,8 +108,10 @@ class Job(Generic[T]):
         """Change the `name` or `labels` of any job, or an active one's `priority` or limits. See `JobOptions`.
 
         Labels that are not given stay as they are, and a value of None removes a label.
+        `time_limit` can only be raised, and also applies to the tasks that are running.
         """
         body = _options.place({}, options, _options.UPDATE_OPTIONS)
+        body |= body.pop("spec", {})
         for name, value in dict(options.get("labels") or {}).items():
             if value is None:
                 body["labels"][name] = None

@@ -233,7 +233,8 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
 OPTIONS = frozenset(_FIELDS)
 JOB_OPTIONS = JobOptions.__optional_keys__
 RETRY_OPTIONS = OPTIONS - {"group", "verify", "env", "seed", "open", "image", "conda"}
-UPDATE_OPTIONS = {"name", "labels", "priority"} | {name for name in OPTIONS if _FIELDS[name][0].startswith("limits.")}
+_LIMITS = {name for name in OPTIONS if _FIELDS[name][0].startswith("limits.")}
+UPDATE_OPTIONS = {"name", "labels", "priority", "time_limit"} | _LIMITS
 
 
 def convert(options: Mapping[str, Any], allowed: Collection[str] = _FIELDS) -> dict[str, Any]:

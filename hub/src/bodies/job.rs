@@ -1,5 +1,6 @@
 //! Jobs, their progress and their results.
 
+use forge_adapters::fields::duration;
 use forge_api::explain::Reason;
 use forge_api::file::{InputFile, OCTET_STREAM};
 use forge_api::job::{
@@ -8,12 +9,13 @@ use forge_api::job::{
 use forge_api::remedy::{self, FailedJob, Suggestion};
 use forge_api::running::{self, RunningShards};
 use forge_api::{submit, text};
-use forge_event::{Credits, Digest, EventIndex, Failure, JobId};
+use forge_event::{Credits, Digest, EventIndex, Failure, JobId, JobSubmitted};
 use forge_projections::explain::{Explainer, message};
 use forge_projections::jobs::Job as JobRecord;
 use forge_projections::ledger::Account;
 use forge_projections::{Adapters, World};
-use serde_json::Value;
+use serde_json::{Map, Value};
+use std::borrow::Cow;
 
 /// Builds the job's current status.
 pub fn job(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> Job {
@@ -62,8 +64,21 @@ pub fn with_details(mut body: Job, id: JobId, job: &JobRecord, world: &World, ad
         counts.for_each(|(_, count)| *count = job.shard_count.into());
     }
     body.inputs = input_files(job, world);
-    body.request = Some(submit::request_of(&job.submitted));
+    body.request = Some(submit::request_of(&current_submission(job)));
     body
+}
+
+/// Returns what would submit a job again, with the time limit that it has now. Its own spec stays as it was planned.
+pub fn current_submission(job: &JobRecord) -> Cow<'_, JobSubmitted> {
+    let mut submission = Cow::Borrowed(&*job.submitted);
+    if let Some(limit) = job.tasks().and_then(|tasks| tasks.raised_time_limit)
+        && let Ok(mut spec) = serde_json::from_slice::<Map<String, Value>>(&job.submitted.spec)
+    {
+        spec.retain(|name, _| name != "time_limit_from");
+        spec.insert("time_limit".into(), duration::show(limit).into());
+        submission.to_mut().spec = Value::Object(spec).to_string().into_bytes();
+    }
+    submission
 }
 
 /// Returns an ETag that changes whenever the job does.

@@ -17,7 +17,7 @@ pub use attempts::AttemptHistory;
 pub use cluster::{payout, retention, verification_settings};
 pub use diff::{Subject, log_position};
 pub use explanation::explanation;
-pub use job::{input_files, job, job_etag, last_change, remedies, task_progress, with_details};
+pub use job::{current_submission, input_files, job, job_etag, last_change, remedies, task_progress, with_details};
 pub use pool::pool;
 pub use project::{blob, key, project, project_retention, quota};
 pub use shard::shard;

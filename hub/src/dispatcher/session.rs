@@ -79,6 +79,8 @@ struct Session<'a, C: Connection> {
     release_at: Option<Instant>,
     timer: LazyTimer,
     last_report: Option<reports::LastReport>,
+    /// The raised time limits that this session has sent, for the leases in the last report.
+    raised_times: BTreeMap<LeaseId, DurationMs>,
     /// Maximum number of unfinished streams, including those blocked by flow control. A well-behaved agent stays far
     /// below it.
     tasks_max: usize,
@@ -130,6 +132,7 @@ impl<'a, C: Connection> Session<'a, C> {
             release_at: None,
             timer: LazyTimer::default(),
             last_report: None,
+            raised_times: BTreeMap::new(),
             tasks_max: 2 * forge_protocol::limits::attempt_streams_max(slots) as usize,
             checkpoint_pending: false,
             cached_at: Instant::now(),
@@ -164,6 +167,9 @@ impl<'a, C: Connection> Session<'a, C> {
                     return;
                 }
                 Input::Control(Ok(AgentToHub::Cached(cached))) => Box::pin(self.handle_cached(cached)).await,
+                Input::Control(Ok(AgentToHub::Report { load_permille, shards, attempts })) => {
+                    Box::pin(self.handle_report(load_permille, shards, attempts)).await;
+                }
                 Input::Control(message) => self.handle_control(message),
                 Input::Session(event) => self.handle_session_event(event),
                 Input::Stream(done) => {
@@ -274,9 +280,6 @@ impl<'a, C: Connection> Session<'a, C> {
             Ok(AgentToHub::SignResults(signed)) => self.handle_signature(signed),
             Ok(AgentToHub::Bandwidth { bytes_per_s }) => {
                 self.registered.iter().for_each(|own| own.report_bandwidth(bytes_per_s))
-            }
-            Ok(AgentToHub::Report { load_permille, shards, attempts }) => {
-                self.handle_report(load_permille, shards, attempts)
             }
             Ok(AgentToHub::Salvaged { lease, bytes }) => self.handle_salvaged(lease, bytes),
             Ok(AgentToHub::Checkpoint(checkpoint)) => self.handle_checkpoint(checkpoint),

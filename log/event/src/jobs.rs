@@ -133,6 +133,8 @@ pub enum JobChange {
     Paused(bool),
     /// No more tasks can be added, so the job ends with its last one.
     Closed,
+    /// Raises the time limit of all tasks, including those that are running.
+    TimeLimit(crate::DurationMs),
 }
 
 impl JobChange {
@@ -148,6 +150,7 @@ impl JobChange {
             JobChange::Label(name, _) => (1, name),
             JobChange::Priority(_) => (2, ""),
             JobChange::Limit(limit, _) => (3 + *limit as u8, ""),
+            JobChange::TimeLimit(_) => (u8::MAX - 2, ""),
             JobChange::Closed => (u8::MAX - 1, ""),
             JobChange::Paused(_) => (u8::MAX, ""),
         }

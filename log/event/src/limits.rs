@@ -20,6 +20,8 @@ pub const CHECKPOINT_STEPS_MAX: u64 = 16;
 pub const SLOTS_MAX: u32 = 4096;
 /// Maximum number of shards in a crash report. The decisions about all of them have to fit into one batch.
 pub const CRASHED_SHARDS_MAX: usize = 256;
+/// The highest time limit of a task.
+pub const TIME_LIMIT_MS_MAX: u64 = 30 * 86_400_000;
 /// The longest that a disconnected agent keeps a lease.
 pub const GRACE_MS_MAX: u64 = 600_000;
 /// Maximum length of a project, provider or job name, and of a label's key or value.

@@ -4,6 +4,7 @@ use super::{AdditionSummary, TaskTimes};
 use crate::adapter::{ExecutionPolicy, TaskPolicy};
 use alloc::string::String;
 use alloc::sync::Arc;
+use forge_event::DurationMs;
 use serde::{Deserialize, Serialize};
 
 /// How a job's shards run, with the state that only this way of running needs.
@@ -24,6 +25,8 @@ pub enum Execution {
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct Tasks {
     pub policy: TaskPolicy,
+    /// Replaces the lower time limits that the tasks were submitted with.
+    pub raised_time_limit: Option<DurationMs>,
     /// Whether the job was submitted as open, and has not been closed.
     pub accepts_more: bool,
     /// Set once tasks have been added.
@@ -51,12 +54,19 @@ impl Execution {
             None => Execution::BuiltIn { is_reproducible: policy.is_bit_exact(), builds: Arc::default() },
             Some(policy) => Execution::Tasks(Tasks {
                 policy,
+                raised_time_limit: None,
                 accepts_more: is_open,
                 additions: None,
                 is_starved: false,
                 times: TaskTimes::default(),
                 counts: TaskCounts::default(),
             }),
+        }
+    }
+
+    pub(super) fn raise_time_limit(&mut self, limit: DurationMs) {
+        if let Execution::Tasks(tasks) = self {
+            tasks.raised_time_limit = Some(limit);
         }
     }
 

@@ -189,6 +189,7 @@ impl Job {
                 JobChange::Priority(priority) => submitted.priority = *priority,
                 JobChange::Limit(limit, amount) => submitted.limits.set(*limit, *amount),
                 JobChange::Paused(is_paused) => self.paused = is_paused.then(|| self.paused.unwrap_or(index)),
+                JobChange::TimeLimit(limit) => self.execution.raise_time_limit(*limit),
                 JobChange::Closed => self.execution.close(),
             }
         }
@@ -380,15 +381,11 @@ impl Job {
 
     /// Returns how long a shard may run, if it is metered and has been planned.
     pub fn time_limit(&self, shard: ShardIndex) -> Option<DurationMs> {
-        let metering = self.tasks()?.policy.metering;
+        let tasks = self.tasks()?;
         let stage = self.stage_or_first(shard)?;
-        Some(
-            stage
-                .needs
-                .time_limit_s
-                .as_ref()
-                .map_or(metering.time_limit, |limits| DurationMs(u64::from(limits.of(stage.local(shard))) * 1000)),
-        )
+        let own_s = stage.needs.time_limit_s.as_ref().map(|limits| limits.of(stage.local(shard)));
+        let submitted = own_s.map_or(tasks.policy.metering.time_limit, |seconds| DurationMs(u64::from(seconds) * 1000));
+        tasks.raised_time_limit.max(Some(submitted))
     }
 
     /// Returns how many more leases its `max_concurrency` allows, if it has one.

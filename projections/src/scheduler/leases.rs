@@ -149,6 +149,16 @@ impl Leases {
         }
     }
 
+    /// Adds to the allowance of a grant, which is due for renewal from `now` on.
+    pub(super) fn add_to_limit(&mut self, agent: AgentId, assigned: EventIndex, extra: DurationMs, now: Deadline) {
+        let grants = Arc::make_mut(self.held.get_or_default(agent));
+        if let Some(grant) = grants.iter_mut().find(|grant| grant.assigned == assigned && grant.withdrawn.is_none()) {
+            grant.limit = Deadline(grant.limit.0.saturating_add(extra.0));
+            // The old allowance may have cut the current term short of its middle.
+            grant.renew_at = grant.renew_at.min(now);
+        }
+    }
+
     /// Lets `change` alter the terms of each of an agent's grants, including its deadline.
     pub(super) fn retime(&mut self, agent: AgentId, change: impl Fn(&mut Grant)) {
         let grants = self.held.get_mut(&agent).filter(|grants| !grants.is_empty()).map(Arc::make_mut);

@@ -199,6 +199,11 @@ impl Scheduler {
         }
     }
 
+    /// Gives an attempt the time by which its limit has been raised.
+    pub(crate) fn extend_allowance(&mut self, agent: AgentId, assigned: EventIndex, extra: DurationMs, now: Deadline) {
+        self.leases.add_to_limit(agent, assigned, extra, now);
+    }
+
     /// Sets the deadline of an attempt that has entered a phase, however long the earlier phases took.
     pub(crate) fn allow_phase(
         &mut self,

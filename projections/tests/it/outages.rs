@@ -156,6 +156,21 @@ fn transfer_lasts_as_long_as_it_makes_progress() {
     }
 }
 
+/// Terms last half an hour by then, so in some of these minutes the old allowance has already cut one short.
+#[test]
+fn lease_lasts_as_long_as_a_raised_time_limit() {
+    for minute in [1, 50, 59, 69] {
+        let (mut cluster, [_], job) = Cluster::busy();
+        cluster.run(minute * 60);
+        let changes = vec![JobChange::TimeLimit(DurationMs(2 * HOUR_S * 1000))];
+        cluster.commit(cluster.hub.changed(job, changes, None));
+        cluster.run(2 * HOUR_S - minute * 60);
+        assert_eq!(cluster.failed_attempts(job), 0, "raised in minute {minute}");
+        cluster.run(601);
+        assert_eq!(cluster.failed_attempts(job), 1, "an attempt that overruns the new limit still expires");
+    }
+}
+
 #[test]
 fn full_disk_finishes_and_deletes_work_but_starts_none() {
     let (mut cluster, [agent], _) = Cluster::busy();

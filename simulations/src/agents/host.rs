@@ -187,6 +187,19 @@ impl Host for SimHost {
         None
     }
 
+    fn raise_time(&mut self, lease: LeaseId, time_left: DurationMs) {
+        self.observe(&Observation::TimeRaised { lease, time_left });
+        self.queue.raise_time(lease, time_left);
+        let Some(shard) = self.running.get_mut(&lease) else { return };
+        let duration_ms = |assign: &Assign| program::result(assign).map_or(0, |result| result.duration_ms);
+        let before_ms = duration_ms(&shard.assign);
+        if let Some(terms) = &mut shard.assign.task {
+            terms.time_left = terms.time_left.max(time_left);
+        }
+        let extra = Duration::from_millis(duration_ms(&shard.assign) - before_ms);
+        shard.done_at = shard.done_at.map(|at| at + extra);
+    }
+
     fn cancel(&mut self, lease: LeaseId) {
         self.salvaged.extend(self.running.get(&lease).and_then(|shard| shard.assign.task.as_ref()).map(|_| lease));
         self.queue.withdraw(lease);

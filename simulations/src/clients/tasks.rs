@@ -136,6 +136,11 @@ impl Client {
                 let first = self.rng.below(if is_python { 36 } else { 2 }) as u32;
                 TasksCancelRequested { job, tasks: Runs::span(first, first + self.rng.below(4) as u32) }.into()
             }
+            4..=6 => {
+                // The hub rejects those that would lower the limit.
+                let limit = DurationMs(*self.rng.pick(&[6_500, 20_000, 7_200_000]));
+                JobChanged { project: PROJECT, job, changes: vec![JobChange::TimeLimit(limit)], reason: None }.into()
+            }
             _ => JobChanged {
                 project: PROJECT,
                 job,

@@ -48,6 +48,7 @@ mod rolled_back_node_is_repaired;
 mod runnable_work_starts;
 pub mod secrets_are_provided;
 mod stopped_tasks_are_charged;
+mod time_limits_only_rise;
 mod users_keep_to_their_own;
 mod votes_are_kept;
 
@@ -92,6 +93,8 @@ pub enum Observation<'a> {
     Computed { agent: u64, start_number: u64, lease: LeaseId },
     /// A shard began to occupy an agent.
     Started { agent: AgentId, lease: LeaseId, gpus: forge_event::GpuSet },
+    /// An agent was told that a task may run for longer.
+    TimeRaised { lease: LeaseId, time_left: forge_event::DurationMs },
     /// A shard finished, was cancelled, or was lost in a crash.
     Stopped { agent: AgentId, lease: LeaseId },
     /// No agent will have a fault in this run.
@@ -170,6 +173,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(projection_matches_log::ProjectionMatchesLog::default()),
         Box::new(rolled_back_node_is_repaired::RolledBackNodeIsRepaired::default()),
         Box::new(archive_covers_purge::ArchiveCoversPurge::default()),
+        Box::new(time_limits_only_rise::TimeLimitsOnlyRise::default()),
         Box::new(users_keep_to_their_own::UsersKeepToTheirOwn::default()),
         Box::new(votes_are_kept::VotesAreKept::default()),
         Box::new(leader_is_stable::LeaderIsStable::default()),

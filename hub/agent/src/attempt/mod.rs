@@ -62,6 +62,8 @@ struct Course {
     ended: Option<Instant>,
     /// The number of calls of its batch that have started.
     call_count: u32,
+    /// By how much its time limit has been raised since its terms were set.
+    extra_time: Duration,
     is_revoked: bool,
     /// Whether a checkpoint is wanted even so.
     is_suspended: bool,
@@ -189,6 +191,19 @@ impl Attempt {
         course.is_revoked |= course.started.is_some() && course.ended.is_none();
         self.blobs.iter().for_each(ShardBlobs::stop_retrying);
         course.is_revoked
+    }
+
+    /// Lets the program run for `time_left` in all, unless it has more time already.
+    pub(crate) fn raise_time(&self, time_left: DurationMs) {
+        let extra_ms = self.terms().map_or(0, |terms| time_left.0.saturating_sub(terms.time_left.0));
+        let mut course = self.course();
+        course.extra_time = course.extra_time.max(Duration::from_millis(extra_ms));
+    }
+
+    /// Returns how much longer than its terms say the program may run. What comes before the program gets no more time.
+    pub(crate) fn extra_time(&self) -> Duration {
+        let course = self.course();
+        course.started.map_or(Duration::ZERO, |_| course.extra_time)
     }
 
     pub(crate) fn suspend(&self) {

@@ -191,6 +191,10 @@ impl Host for LocalHost {
         self.work.renew(assign);
     }
 
+    fn raise_time(&mut self, lease: LeaseId, time_left: forge_event::DurationMs) {
+        self.work.raise_time(lease, time_left);
+    }
+
     fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
         self.work.status(lease)
     }

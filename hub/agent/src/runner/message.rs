@@ -101,9 +101,15 @@ pub struct Order {
     pub is_worker: bool,
 }
 
-/// What the agent can ask of the supervisor of a running task.
+/// What a runner process can be asked. Only a supervisor gets requests about a task that is running.
+///
+/// The sender of an order borrows it, hence the parameter.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Request {
+pub enum Request<O = Order> {
+    /// Start a task.
+    Run(O),
+    /// Let the task run this much longer than the profile allows.
+    Extend(Duration),
     /// Answer with a [`Status`].
     Measure,
     /// Send SIGTERM, and SIGKILL after the grace period or after this long, whichever is sooner.
@@ -211,7 +217,7 @@ pub fn receive<T: Serialize + DeserializeOwned>(mut socket: &UnixStream) -> io::
 
 /// Sends an order, and the socket of a worker, which this process then no longer has.
 pub fn send_order(socket: &UnixStream, order: &Order, channel: Option<OwnedFd>) -> io::Result<()> {
-    send(socket, order)?;
+    send(socket, &Request::Run(order))?;
     let Some(channel) = channel else { return Ok(()) };
     let files = [channel.as_fd()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -223,7 +229,12 @@ pub fn send_order(socket: &UnixStream, order: &Order, channel: Option<OwnedFd>) 
 
 /// Receives what [`send_order`] has sent.
 pub fn receive_order(socket: &UnixStream) -> io::Result<(Order, Option<OwnedFd>)> {
-    let order: Order = receive(socket)?;
+    let order = loop {
+        // Any other request was meant for the last task, which ended before it arrived.
+        if let Request::Run(order) = receive::<Request>(socket)? {
+            break order;
+        }
+    };
     if !order.is_worker {
         return Ok((order, None));
     }

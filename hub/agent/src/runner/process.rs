@@ -1,7 +1,7 @@
 //! The agent's end of a runner: starts a supervisor, sends it tasks, and reads their output and reports.
 
 use super::SUPERVISE;
-use super::message::{self, NOBODY, Order, Profile, Ready, Report, Status};
+use super::message::{self, NOBODY, Order, Profile, Ready, Report, Request, Status};
 use super::pace::Pace;
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
@@ -23,7 +23,7 @@ const READ_BYTES: usize = 64 << 10;
 /// Enough reads to empty the largest pipe that an unprivileged process can ask for.
 const FINAL_READS_MAX: usize = 256;
 
-/// Follows a running task. An error from either method stops the task.
+/// Follows a running task. An error from any method stops the task.
 pub trait Observer {
     /// Is called several times per second.
     fn tick(&mut self) -> Result<(), Stop>;
@@ -31,6 +31,11 @@ pub trait Observer {
     /// Once the task has to stop in an orderly way, returns how much of its grace period it can have at most.
     fn stop_within(&self) -> Option<Duration> {
         None
+    }
+
+    /// Returns by how much the task's time limit has been raised. It never decreases.
+    fn extra_time(&self) -> Duration {
+        Duration::ZERO
     }
 
     /// Receives what the task wrote to its standard output (`stream` 0) or standard error (1).
@@ -142,10 +147,15 @@ impl Runner {
 
     fn exchange(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
         self.pace.note_activity();
-        message::send(&self.socket, order).map_err(lost)?;
+        message::send_order(&self.socket, order, None).map_err(lost)?;
+        let mut extra_time = Duration::ZERO;
         while !self.poll(observer)? {
             if let Some(time_max) = observer.stop_within() {
                 self.terminate(time_max);
+            }
+            if observer.extra_time() > extra_time {
+                extra_time = observer.extra_time();
+                self.request(&Request::Extend(extra_time));
             }
         }
         match self.status(observer)? {
@@ -192,9 +202,14 @@ impl Runner {
     /// Starts the running task's grace period, unless that has been done.
     pub fn terminate(&mut self, time_max: Duration) {
         if !std::mem::replace(&mut self.is_terminating, true) {
-            // This fails if the supervisor has exited, and then its report is waiting.
-            let _ = message::send(&self.socket, &message::Request::Terminate(time_max));
+            self.request(&Request::Terminate(time_max));
         }
+    }
+
+    /// Sends the supervisor a request about its running task.
+    pub fn request(&self, request: &Request) {
+        // This fails if the supervisor has exited, and then its report is waiting.
+        let _ = message::send(&self.socket, request);
     }
 
     /// Reads once from each pipe that has input.

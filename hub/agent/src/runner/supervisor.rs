@@ -181,17 +181,18 @@ impl Confined {
         let mut last_walk = start;
         let mut free_bytes_at_walk = self.free_bytes;
         let mut interval = INTERVAL_MIN;
+        let mut time_limit = limits.time;
         let mut pace = Pace::start();
         let mut held_memory = HeldMemory::default();
         loop {
             let timeout = match self.stopping {
                 Some(_) => interval,
                 None if order.is_worker => SLOW_INTERVAL_MAX,
-                None => interval.max(pace.interval()).min(limits.time.saturating_sub(start.elapsed())),
+                None => interval.max(pace.interval()).min(time_limit.saturating_sub(start.elapsed())),
             };
             let has_input = message::await_input(&[agent.as_fd(), self.socket.as_fd()], timeout)?;
             let request = has_input[0]
-                .then(|| message::receive(agent))
+                .then(|| message::receive::<Request>(agent))
                 .transpose()
                 .map_err(|_| io::Error::other("the agent abandoned the task"))?;
             if self.is_signalled.load(Ordering::Relaxed) {
@@ -200,8 +201,10 @@ impl Confined {
             if has_input[1] {
                 return message::receive(&self.socket).or_else(|_| Ok(Report::new(self.reap()?, false)));
             }
-            if let Some(Request::Terminate(time_max)) = request {
-                self.terminate(time_max, false);
+            match request {
+                Some(Request::Terminate(time_max)) => self.terminate(time_max, false),
+                Some(Request::Extend(extra)) => time_limit = limits.time.saturating_add(extra),
+                _ => {}
             }
             let sampled = Instant::now();
             *peak_memory_bytes =
@@ -211,7 +214,7 @@ impl Confined {
             if limits.memory_bytes.is_some_and(|limit| *peak_memory_bytes > limit) || self.is_out_of_memory() {
                 return Ok(Report::new(End::MemoryExceeded, false));
             }
-            if start.elapsed() > limits.time {
+            if start.elapsed() > time_limit {
                 self.terminate(Duration::MAX, true);
             }
             if self.stopping.is_some_and(|stopping| stopping.kill_at <= Instant::now()) {

@@ -132,6 +132,7 @@ impl Worker {
     fn wait(&mut self, events: PollFlags, deadline: Instant, observer: &mut dyn Observer) -> Result<bool, Halt> {
         observer.tick()?;
         let now = Instant::now();
+        let deadline = deadline + observer.extra_time();
         if now > deadline {
             self.terminate(Duration::MAX, observer)?;
             self.is_interrupted = false;
@@ -182,8 +183,7 @@ impl Worker {
         if self.end.is_some() {
             return Ok(());
         }
-        // This fails if the supervisor has exited, and then its report is waiting.
-        let _ = message::send(self.runner.socket(), &message::Request::Measure);
+        self.runner.request(&message::Request::Measure);
         self.receive_status(observer)
     }
 

@@ -1,6 +1,6 @@
 //! What a session needs from the machine that it runs on.
 
-use forge_event::{AttemptStatus, Digest, LeaseId, Resources};
+use forge_event::{AttemptStatus, Digest, DurationMs, LeaseId, Resources};
 use forge_protocol::log::{LogPart, LogRequest};
 use forge_protocol::{Assign, AttemptOutcome, CachedBlobs, HubAddress, Welcome};
 use tokio::sync::watch;
@@ -26,6 +26,9 @@ pub trait Host: Send {
 
     /// Receives the assignment of a shard that is still running from an earlier session.
     fn renew(&mut self, _: Assign) {}
+
+    /// Lets a task run for this long in all, unless it has more time already.
+    fn raise_time(&mut self, _: LeaseId, _: DurationMs) {}
 
     /// Stops a shard, or drops it if it has not started.
     fn cancel(&mut self, lease: LeaseId);

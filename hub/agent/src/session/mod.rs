@@ -2,6 +2,7 @@
 
 mod end;
 mod host;
+mod reports;
 mod streams;
 
 pub use end::End;
@@ -34,8 +35,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(PROGRESS_INTERVAL_MS);
 /// How often the load is sampled while no shard is running.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
-/// Load changes smaller than this are not reported.
-const REPORT_PERMILLE: u16 = 100;
 
 /// A command from the agent's handle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -313,21 +312,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         }
         if self.report_at <= now {
             self.report_at = now + REPORT_INTERVAL;
-            if let Some(cached) = self.agent.host.inventory() {
-                self.send_control(&AgentToHub::Cached(cached)).await?;
-            }
-            if let Some(bytes_per_s) = self.agent.host.bandwidth()
-                && self.reported_bandwidth.replace(bytes_per_s) != Some(bytes_per_s)
-            {
-                self.send_control(&AgentToHub::Bandwidth { bytes_per_s }).await?;
-            }
-            let load = self.agent.host.load_permille();
-            let shards = self.agent.progress();
-            if !shards.is_empty() || self.reported.is_none_or(|last| last.abs_diff(load) >= REPORT_PERMILLE) {
-                self.reported = Some(load);
-                let attempts = shards.iter().filter_map(|(lease, _)| self.agent.host.status(*lease)).collect();
-                self.send_control(&AgentToHub::Report { load_permille: load, shards, attempts }).await?;
-            }
+            self.send_reports().await?;
         }
         Ok(())
     }
@@ -354,6 +339,10 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             }
             HubToAgent::Evict(digests) => {
                 self.agent.host.evict(digests);
+                Ok(())
+            }
+            HubToAgent::TimeRaised(times) => {
+                times.into_iter().for_each(|(lease, time_left)| self.agent.host.raise_time(lease, time_left));
                 Ok(())
             }
             // The node is shutting down. The agent keeps its leases and moves to another node.

@@ -180,6 +180,15 @@ impl Work {
         }
     }
 
+    pub(crate) fn raise_time(&mut self, lease: LeaseId, time_left: DurationMs) {
+        if let Some(terms) = self.successors.get_mut(&lease).and_then(|assign| assign.task.as_mut()) {
+            terms.time_left = terms.time_left.max(time_left);
+        } else if let Some(attempt) = self.running.get(&lease).and_then(ShardHost::attempt) {
+            attempt.raise_time(time_left);
+        }
+        self.queue.raise_time(lease, time_left);
+    }
+
     pub(crate) fn resize(&mut self, capacity: Resources) {
         self.queue.resize(capacity);
         self.start_waiting();

@@ -146,6 +146,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         ("failure_recorded", HubToAgent::FailureRecorded),
         ("cancel", HubToAgent::Cancel { reason: CancelReason::Revoked(RevokeReason::Raced) }),
         ("read_log", HubToAgent::ReadLog(LogRequest { lease: lease(), stream: Stream::Stderr, offset: 200 })),
+        ("time_raised", HubToAgent::TimeRaised(vec![(lease(), DurationMs(7_200_000))])),
         ("evict", HubToAgent::Evict(vec![Digest([7; 32])])),
     ]
 }

@@ -7,7 +7,9 @@ use forge_event::limits::{LISTED_ATTEMPTS_MAX, SALVAGED_BYTES_MAX};
 use forge_event::{AttemptSalvaged, AttemptStatus, AttemptsObserved, DurationMs, Elapsed, Fact, LeaseId};
 use forge_network::Connection;
 use forge_projections::Command;
+use forge_protocol::HubToAgent;
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -23,7 +25,7 @@ pub(super) struct LastReport {
 }
 
 impl<C: Connection> Session<'_, C> {
-    pub(super) fn handle_report(
+    pub(super) async fn handle_report(
         &mut self,
         load_permille: u16,
         mut shards: Vec<(LeaseId, u16)>,
@@ -57,6 +59,21 @@ impl<C: Connection> Session<'_, C> {
         attempts.truncate(LISTED_ATTEMPTS_MAX);
         if !attempts.is_empty() {
             self.record(AttemptsObserved { agent: self.agent, epoch: self.epoch, attempts }.into());
+        }
+        self.send_raised_times(&shards).await;
+    }
+
+    /// Tells the agent of the raised time limits that this session has not sent yet.
+    ///
+    /// They follow from the state and not from an event, so an agent that was away hears of them from its next node.
+    async fn send_raised_times(&mut self, shards: &[(LeaseId, u16)]) {
+        let raised: BTreeMap<LeaseId, DurationMs> = self
+            .hub
+            .read(|world| shards.iter().filter_map(|(lease, _)| Some((*lease, world.raised_time(*lease)?))).collect());
+        let sent = std::mem::replace(&mut self.raised_times, raised.clone());
+        let news = Vec::from_iter(raised.into_iter().filter(|(lease, time)| sent.get(lease) != Some(time)));
+        if !news.is_empty() {
+            self.send_control(&HubToAgent::TimeRaised(news)).await;
         }
     }
 

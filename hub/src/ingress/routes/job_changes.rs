@@ -28,6 +28,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(8);
 ///
 /// Once a job has finished, only its name and labels can change.
 /// A new priority applies to queued shards immediately. Limits are measured from the job's submission.
+/// A higher `time_limit` reaches running tasks within a few seconds.
 #[utoipa::path(patch, path = "/v1/jobs/{id}", operation_id = "changeJob", tag = "jobs", params(("id" = String, Path)),
     request_body = ChangeRequest, responses((status = 200, body = Job)), security(("key" = ["change-jobs"])))]
 pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
@@ -155,8 +156,9 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
                 format!("tasks were added to {job} while it was open; submit those that did not succeed as a new job");
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
+        let submitted = bodies::current_submission(&known);
         let Retry { request: mut again, reused } =
-            change::retry(&body, job, &known.submitted, known.has_tasks().then_some(known.task_counts().succeeded))
+            change::retry(&body, job, &submitted, known.has_tasks().then_some(known.task_counts().succeeded))
                 .map_err(Problem::fields)?;
         if let Some(env) = &env {
             again["spec"]["env"] = env.clone();

@@ -378,6 +378,7 @@ pub fn events() -> Vec<Event> {
                 JobChange::Limit(JobLimit::MaxCredits, Some(12_500_000)),
                 JobChange::Limit(JobLimit::Deadline, None),
                 JobChange::Limit(JobLimit::MaxAttempts, Some(3)),
+                JobChange::TimeLimit(DurationMs(7_200_000)),
                 JobChange::Paused(true),
             ],
             reason: Some("the agents are needed elsewhere".into()),

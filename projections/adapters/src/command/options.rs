@@ -7,13 +7,13 @@ use crate::fields::{Type, duration, list};
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Consent, ExecutionPolicy, Metering, Reproducibility, TaskPolicy};
-use forge_event::limits::WORDS_MAX;
+use forge_event::limits::{TIME_LIMIT_MS_MAX, WORDS_MAX};
 use forge_event::{Digest, DurationMs, FailureCode};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 /// Maximum of [`TaskOptions::time_limit`].
-pub const TIME_LIMIT_MAX: DurationMs = DurationMs(30 * 86_400_000);
+pub const TIME_LIMIT_MAX: DurationMs = DurationMs(TIME_LIMIT_MS_MAX);
 /// Maximum of [`TaskOptions::grace_period`].
 const GRACE_PERIOD_MAX: DurationMs = DurationMs(600_000);
 /// Maximum of [`TaskOptions::log_limit`].

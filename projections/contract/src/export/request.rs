@@ -43,10 +43,13 @@ fn all_limits<S: Serializer>(limits: &Limits, serializer: S) -> Result<S::Ok, S:
 fn amount(limit: JobLimit, amount: Option<u128>) -> Value {
     amount.map_or(Value::Null, |amount| match limit.describe().0 {
         LimitUnit::MicroCredits => json!(Credits(amount)),
-        LimitUnit::Milliseconds if amount.is_multiple_of(1000) => format!("{}s", amount / 1000).into(),
-        LimitUnit::Milliseconds => format!("{amount}ms").into(),
+        LimitUnit::Milliseconds => duration(amount),
         LimitUnit::Count(_) => u64::try_from(amount).ok().into(),
     })
+}
+
+fn duration(ms: u128) -> Value {
+    if ms.is_multiple_of(1000) { format!("{}s", ms / 1000).into() } else { format!("{ms}ms").into() }
 }
 
 /// Renders one of a submission's dependencies.
@@ -61,6 +64,7 @@ pub(super) fn changes(changes: &[JobChange]) -> BTreeMap<String, Value> {
         JobChange::Label(name, value) => (format!("label.{name}"), json!(value)),
         JobChange::Priority(priority) => ("priority".into(), json!(priority)),
         JobChange::Limit(limit, new) => (format!("limits.{limit}"), amount(*limit, *new)),
+        JobChange::TimeLimit(limit) => ("time_limit".into(), duration(limit.0.into())),
         JobChange::Closed => ("open".into(), json!(false)),
         JobChange::Paused(is_paused) => ("paused".into(), json!(is_paused)),
     };

@@ -329,6 +329,7 @@ pub fn check_changes(job: &Job, changes: &[JobChange], at: Timestamp) -> Admitte
     for change in changes.iter().filter(|change| !change.is_descriptive()) {
         job.require_open("change the job")?;
         match change {
+            JobChange::TimeLimit(limit) => tasks::time_limit::check(job, *limit)?,
             JobChange::Priority(priority) => check_priority(*priority)?,
             JobChange::Limit(limit, Some(amount)) => {
                 check_limit(*limit, *amount)?;

@@ -3,6 +3,7 @@
 use super::funding;
 use crate::adapter::{Adapters, Inputs, Plan, Reliance, TaskNeeds};
 use crate::jobs::{JobState, Progress, Stage};
+use crate::rules::tasks::time_limit;
 use crate::verification::{ordered_checks_percent, quoted_checks_percent};
 use crate::world::{PendingFailure, Relabelling, RetiredChange, World};
 use alloc::collections::BTreeSet;
@@ -27,6 +28,11 @@ pub fn changed(world: &mut World, e: &JobChanged) {
         return world.batch.retired_changes.push(RetiredChange::Relabel(relabelling));
     };
     let was_open = job.accepts_tasks();
+    for change in &e.changes {
+        if let JobChange::TimeLimit(limit) = change {
+            time_limit::extend_leases(world, e.job, *limit);
+        }
+    }
     world.jobs.change(e, world.batch.index);
     if world.jobs[e.job].ended.is_some() {
         return;

@@ -103,6 +103,12 @@ fn stage(world: &World, by: RequestOrigin, e: &TasksAdded, adapter: &dyn TaskAda
     let software = core::mem::take(&mut policy.software);
     let mut inherited = adapter.policy(&job.submitted.spec);
     let inherited_software = core::mem::take(&mut inherited.software);
+    // A client may state any time limit that the job has had.
+    if let (Some(own), Some(first)) = (&mut policy.tasks, &inherited.tasks)
+        && Some(own.metering.time_limit) <= job.tasks().and_then(|tasks| tasks.raised_time_limit)
+    {
+        own.metering.time_limit = own.metering.time_limit.min(first.metering.time_limit);
+    }
     let keeps_software = inherited_software.iter().all(|name| software.contains(name));
     ensure(keeps_software && policy == inherited, || {
         Rejection::out_of_range("/spec", "added tasks must have the job's options and need its software")

@@ -11,3 +11,4 @@ pub(super) mod interruptions;
 pub(super) mod phases;
 pub(super) mod reuse;
 pub(super) mod rows;
+pub(super) mod time_limit;

@@ -298,6 +298,10 @@ impl Observer for Capture<'_> {
         Attempt::of(self.host)?.stop_within(self.grace_period, self.can_checkpoint)
     }
 
+    fn extra_time(&self) -> Duration {
+        Attempt::of(self.host).map_or(Duration::ZERO, Attempt::extra_time)
+    }
+
     fn output(&mut self, stream: usize, bytes: &[u8]) -> Result<(), Stop> {
         self.append(stream, bytes, false)
     }

@@ -9,7 +9,7 @@ use crate::attempt::Identity;
 use crate::attempt::{Contents, Stream};
 use crate::executors::command::{Capture, attempt_of, outcome_of, outputs};
 use crate::machine;
-use crate::runner::{End, Halt, Usage};
+use crate::runner::{End, Halt, Observer, Usage};
 use forge_adapters::command::{EarlierCalls, FIELDS_BYTES_MAX, Outcome, Pattern, Slice, TaskResult, fields_of};
 use forge_adapters::python::record::{self, Status};
 use forge_adapters::python::{Call, Payload, Source, Spec, VALUE_BYTES_MAX};
@@ -88,6 +88,8 @@ pub struct Batch<'a> {
     payload: &'a Payload,
     lease: LeaseId,
     identity: Identity,
+    /// The time limit of each call when the lease was assigned.
+    time_limit: Duration,
     pub capture: Capture<'a>,
     calls: Vec<Call>,
     /// Those before the current one.
@@ -115,11 +117,13 @@ impl<'a> Batch<'a> {
         scratch_bytes: u64,
     ) -> Result<Batch<'a>, Stop> {
         let count = attempt_of(capture.host)?.terms().map_or(1, |terms| terms.batch_size);
+        let time_left_ms = attempt_of(capture.host)?.terms().map_or(0, |terms| terms.time_left.0);
         Ok(Batch {
             spec,
             payload,
             lease,
             identity: attempt_of(capture.host)?.identity(),
+            time_limit: Duration::from_millis(time_left_ms.max(spec.options.time_limit.0)),
             calls: payload.calls(spec, count, capture.host.blobs())?,
             capture,
             earlier: EarlierCalls::default(),
@@ -280,7 +284,7 @@ impl<'a> Batch<'a> {
 
     /// Serves the worker's reads until it has sent the record of the next call.
     fn receive_call(&mut self, process: &mut Process) -> Result<Outcome, Interruption> {
-        let mut deadline = Instant::now() + Duration::from_millis(self.spec.options.time_limit.0);
+        let mut deadline = Instant::now() + self.time_limit;
         let mut note = Vec::new();
         let (status, mut bytes) = loop {
             let (tag, bytes) = process.header(deadline, &mut self.capture)?;
@@ -382,7 +386,8 @@ impl<'a> Batch<'a> {
                     Outcome::Signalled(signal) => format!("killed by signal {signal}"),
                     Outcome::Timeout if process.job.is_none() => format!("no reply in {} s", START_TIME_MAX.as_secs()),
                     Outcome::Timeout => {
-                        format!("stopped at its time limit of {} s", self.spec.options.time_limit.0 as f64 / 1000.0)
+                        let limit = self.time_limit + self.capture.extra_time();
+                        format!("stopped at its time limit of {} s", limit.as_millis() as f64 / 1000.0)
                     }
                     Outcome::OutOfMemory => {
                         let limit = self.capture.host.resources().memory_bytes;

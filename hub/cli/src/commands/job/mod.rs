@@ -144,6 +144,7 @@ pub enum Verb {
     #[command(after_help = "Examples:
   forge job set last --priority 9
   forge job set j1842 --deadline 4h --label team=ocean
+  forge job set j1842 --time-limit 12h      also for the tasks that are running
   forge job set j1842 --max-credits none    removes the limit")]
     Set {
         /// Job ID, name, or `last`

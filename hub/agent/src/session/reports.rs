@@ -1,0 +1,29 @@
+//! What a session tells the hub at regular intervals.
+
+use super::{End, Host, Session};
+use forge_network::Connection;
+use forge_protocol::AgentToHub;
+
+/// Load changes smaller than this are not reported.
+const REPORT_PERMILLE: u16 = 100;
+
+impl<C: Connection, H: Host> Session<'_, C, H> {
+    pub(super) async fn send_reports(&mut self) -> Result<(), End> {
+        if let Some(cached) = self.agent.host.inventory() {
+            self.send_control(&AgentToHub::Cached(cached)).await?;
+        }
+        if let Some(bytes_per_s) = self.agent.host.bandwidth()
+            && self.reported_bandwidth.replace(bytes_per_s) != Some(bytes_per_s)
+        {
+            self.send_control(&AgentToHub::Bandwidth { bytes_per_s }).await?;
+        }
+        let load = self.agent.host.load_permille();
+        let shards = self.agent.progress();
+        if !shards.is_empty() || self.reported.is_none_or(|last| last.abs_diff(load) >= REPORT_PERMILLE) {
+            self.reported = Some(load);
+            let attempts = shards.iter().filter_map(|(lease, _)| self.agent.host.status(*lease)).collect();
+            self.send_control(&AgentToHub::Report { load_permille: load, shards, attempts }).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,54 @@
+//! Raising the time limit of a job's tasks while they run.
+//!
+//! A limit is never lowered. Agents enforce it, so one that has not heard of a change yet must still be within it.
+
+use crate::jobs::{Job, Stage};
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::world::World;
+use alloc::format;
+use alloc::vec::Vec;
+use forge_contract::units::span;
+use forge_event::limits::TIME_LIMIT_MS_MAX;
+use forge_event::{DurationMs, JobId, LeaseId};
+
+const POINTER: &str = "/time_limit";
+
+/// Admits a limit that shortens no task's time.
+pub fn check(job: &Job, limit: DurationMs) -> Admitted {
+    let Some(tasks) = job.tasks() else {
+        let detail = format!("applies only to jobs with tasks; a `{}` job can have a deadline", job.submitted.kind);
+        return Err(Rejection::out_of_range(POINTER, detail));
+    };
+    let highest_of = |stage: &Stage| {
+        let task = stage.needs.time_limit_s.as_ref().map_or(0, |limits| limits.largest_task());
+        job.time_limit(stage.shards.first + task)
+    };
+    let highest = job.stages.iter().filter_map(highest_of).max();
+    let highest = highest.or(tasks.raised_time_limit).unwrap_or(tasks.policy.metering.time_limit);
+    ensure((highest.0..=TIME_LIMIT_MS_MAX).contains(&limit.0), || {
+        let [least, most] = [highest.0, TIME_LIMIT_MS_MAX].map(span);
+        Rejection::out_of_range(POINTER, format!("can only be raised, so it must be between {least} and {most}"))
+    })
+}
+
+/// Gives a job's live attempts the time that `limit` adds. Call it while the job still has its old limit.
+pub fn extend_leases(world: &mut World, id: JobId, limit: DurationMs) {
+    let job = &world.jobs[id];
+    let extensions = world.scheduler.leases().of_job(id).filter_map(|(agent, grant)| {
+        let old = grant.shards.iter().filter_map(|task| job.time_limit(task)).min()?;
+        Some((agent, grant.assigned, DurationMs(limit.0.saturating_sub(old.0))))
+    });
+    let now = world.cluster.deadline(world.at);
+    for (agent, assigned, extra) in Vec::from_iter(extensions) {
+        world.scheduler.extend_allowance(agent, assigned, extra, now);
+    }
+}
+
+impl World {
+    /// Returns how long a live attempt may run in all, if its job's time limit has been raised.
+    pub fn raised_time(&self, lease: LeaseId) -> Option<DurationMs> {
+        let job = self.jobs.get(lease.job)?;
+        job.tasks()?.raised_time_limit?;
+        self.scheduler.work(lease.job)?.time_left(job, lease.shard)
+    }
+}
