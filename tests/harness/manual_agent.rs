@@ -81,7 +81,12 @@ impl ManualAgent {
 
     /// Reports the progress of shards in permille. The hub ignores a report that follows another within a second.
     pub async fn report(&mut self, shards: &[(LeaseId, u16)]) {
-        let message = AgentToHub::Report { load_permille: 1000, shards: shards.to_vec(), attempts: Vec::new() };
+        let message = AgentToHub::Report {
+            load_permille: 1000,
+            shards: shards.to_vec(),
+            attempts: Vec::new(),
+            samples: Vec::new(),
+        };
         self.control.write_all(&frame::encode(&message)).await.expect("the session is up");
     }
 

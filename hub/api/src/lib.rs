@@ -39,6 +39,7 @@ pub mod histogram;
 pub mod job;
 pub mod key;
 pub mod ledger;
+pub mod live;
 pub mod overview;
 pub mod page;
 pub mod plan;

@@ -50,16 +50,23 @@ pub fn remaining_ms(
     let projected_ms = (elapsed_ms * 1000).checked_div(permille)?;
     let shard_ms = turnaround_ms.map_or(projected_ms, u128::from);
 
-    let mut ends: Vec<u128> =
-        reported.values().map(|shard| projected_ms * u128::from(1000 - shard.permille) / 1000).collect();
+    let ends = reported.values().map(|shard| projected_ms * u128::from(1000 - shard.permille) / 1000).collect();
+    last_end_ms(ends, running_count, left_count, shard_ms)
+}
+
+/// Returns when the last of `left_count` shards ends, given the `ends` of some of the running ones.
+///
+/// Each of the others takes `shard_ms`. Returns `None` if none is running.
+pub fn last_end_ms(mut ends: Vec<u128>, running_count: u64, left_count: u64, shard_ms: u128) -> Option<u64> {
     ends.resize(ends.len().max(running_count as usize), shard_ms);
     ends.sort_unstable();
+    let running_end = *ends.last()?;
     // Queued shards start in waves, each in the slot that is free first.
     let slots = ends.len() as u64;
     let last_queued = left_count.checked_sub(slots + 1);
     let queue_end =
         last_queued.map_or(0, |last| ends[(last % slots) as usize] + u128::from(last / slots + 1) * shard_ms);
-    u64::try_from(queue_end.max(*ends.last()?)).ok()
+    u64::try_from(queue_end.max(running_end)).ok()
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 use crate::csv;
 use crate::group::{Group, GroupRow};
 use crate::job::JobState;
+use crate::live::LiveUsage;
 use crate::readable::{binary_bytes, credits, rounded_to, span};
 use crate::task::{Cause, ColumnSource, Task, TaskSummary};
 use forge_adapters::command::number;
@@ -190,11 +191,15 @@ impl Table<Task> {
         table.add(status("signal", None), |task| Cell::of(task.signal));
         add_own(&mut table, ColumnSource::Fields, Role::Result);
         table.add(measurement("duration_ms", "DURATION", "Duration", "s"), |task| {
-            task.duration_ms.map(Cell::DurationMs)
+            task.duration_ms.map(Cell::DurationMs).or_else(|| live(task, |live| Some(live.time())))
         });
-        table.add(measurement("cpu_ms", "CPU", "CPU time", "s"), |task| task.cpu_ms.map(Cell::DurationMs));
-        let memory = measurement("peak_memory_bytes", "MEMORY", "Peak memory", "MiB");
-        table.add(memory, |task| task.peak_memory_bytes.map(Cell::Bytes));
+        let [cpu_label, memory_label] =
+            if summary.counts.running > 0 { ["CPU", "Memory"] } else { ["CPU time", "Peak memory"] };
+        table.add(measurement("cpu_ms", "CPU", cpu_label, "s"), |task| {
+            task.cpu_ms.map(Cell::DurationMs).or_else(|| live(task, LiveUsage::cores))
+        });
+        let memory = measurement("peak_memory_bytes", "MEMORY", memory_label, "MiB");
+        table.add(memory, |task| task.peak_memory_bytes.map(Cell::Bytes).or_else(|| live(task, LiveUsage::memory)));
         table.add(status("memory_limit_bytes", None), |task| Cell::of(task.memory_limit_bytes));
         let agent = Column { is_numeric: false, ..measurement("agent", "AGENT", "Agent", "") };
         table.add(agent, |task| {
@@ -208,6 +213,11 @@ impl Table<Task> {
         });
         table.with_distinct_names()
     }
+}
+
+/// Returns what people see in place of a measurement while a task runs. CSV has only final measurements.
+fn live(task: &Task, text: fn(&LiveUsage) -> Option<String>) -> Option<Cell> {
+    Some(Cell::Worded(String::new(), text(task.live.as_ref()?)?))
 }
 
 fn cause(task: &Task) -> Option<Cell> {

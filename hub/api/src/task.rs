@@ -2,6 +2,7 @@
 
 use crate::attempt::Phase;
 use crate::job::TaskProgress;
+use crate::live::LiveUsage;
 use crate::readable::{binary_bytes, grouped, span};
 use crate::remedy::Suggestion;
 use crate::text;
@@ -99,6 +100,9 @@ pub struct Task {
     /// Null unless the task is running.
     #[schema(value_type = Option<crate::schema::Phase>)]
     pub phase: Option<Phase>,
+    /// Absent unless the task is in the phase `running` or `delivering`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub live: Option<LiveUsage>,
     /// Null unless the task has failed.
     pub cause: Option<Cause>,
     /// Why the task failed, for people to read.

@@ -143,7 +143,10 @@ mod tests {
     #[test]
     fn messages_can_arrive_in_pieces() {
         let mut bytes = encode(&AgentToHub::Draining);
-        append(&AgentToHub::Report { load_permille: 7, shards: Vec::new(), attempts: Vec::new() }, &mut bytes);
+        append(
+            &AgentToHub::Report { load_permille: 7, shards: Vec::new(), attempts: Vec::new(), samples: Vec::new() },
+            &mut bytes,
+        );
         for cut in 0..=bytes.len() {
             let mut assembler = Assembler::new();
             let mut seen = Vec::new();
@@ -157,7 +160,12 @@ mod tests {
                 seen,
                 [
                     AgentToHub::Draining,
-                    AgentToHub::Report { load_permille: 7, shards: Vec::new(), attempts: Vec::new() }
+                    AgentToHub::Report {
+                        load_permille: 7,
+                        shards: Vec::new(),
+                        attempts: Vec::new(),
+                        samples: Vec::new()
+                    }
                 ]
             );
             assert_eq!(assembler.finish(), Ok(()));

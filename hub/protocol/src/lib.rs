@@ -22,7 +22,7 @@ pub use frame::{Assembler, FrameError};
 pub use hub::{Action, Delivery, HubSession, LeaderReply, Submission, SubmissionId};
 pub use message::{
     AgentToHub, Assign, BlobAccess, BlobGrant, CachedBlobs, CancelReason, Checkpoint, EndReason, EnrolRejection,
-    Enrolled, Hello, HubAddress, HubToAgent, LeaseState, Signature, TaskTerms, Welcome,
+    Enrolled, Hello, HubAddress, HubToAgent, LeaseState, Signature, TaskSample, TaskTerms, Welcome,
 };
 pub use run_queue::{RunQueue, TooLarge};
 pub use token::{Token, TokenError, TokenKind};

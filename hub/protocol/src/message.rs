@@ -17,8 +17,9 @@ pub enum AgentToHub {
     /// Control stream: the agent signs its result chain.
     SignResults(Signature),
     /// Control stream: the agent's current load, and its unacknowledged shards with their progress in permille.
-    /// `attempts` has the phases of the tasks among them that have been under way for a second.
-    Report { load_permille: u16, shards: Vec<(LeaseId, u16)>, attempts: Vec<AttemptStatus> },
+    /// `attempts` has the phases of the tasks among them that have been under way for a second, and `samples` what their
+    /// programs are using.
+    Report { load_permille: u16, shards: Vec<(LeaseId, u16)>, attempts: Vec<AttemptStatus>, samples: Vec<TaskSample> },
     /// Control stream: the agent wants no more work.
     Draining,
     /// Control stream: the agent holds no leases and has signed all results. The hub closes the connection.
@@ -232,6 +233,20 @@ pub struct TaskTerms {
     pub project_name: String,
     /// The GPUs on which the hub has reserved the task's share.
     pub gpus: GpuSet,
+}
+
+/// What the program of an attempt is using. It is only shown to users, and never reaches the log.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct TaskSample {
+    pub lease: LeaseId,
+    /// How long the program has run. Of two samples, the later has the greater value.
+    pub ran: DurationMs,
+    pub cpu_time: DurationMs,
+    pub peak_memory_bytes: u64,
+    /// The mean number of busy cores in the last second or two, in thousandths.
+    pub cores_permille: u32,
+    /// The most memory in the same period.
+    pub memory_bytes: u64,
 }
 
 /// Signed URLs for one attempt's blobs, valid on every node while the agent holds the lease.

@@ -67,7 +67,7 @@ impl Subject {
             }
             Subject::Job(id) => {
                 let known = world.jobs.get(id)?;
-                let job = super::job(id, known, world, adapters, &RunningShards::new());
+                let job = super::job(id, known, world, adapters, &RunningShards::new(), world.at);
                 let mut values = vec![
                     (DiffField::State, Value::Text(job.state.to_string())),
                     (DiffField::ShardsDone, Value::Count(job.progress.verified)),

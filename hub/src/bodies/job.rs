@@ -9,7 +9,7 @@ use forge_api::job::{
 use forge_api::remedy::{self, FailedJob, Suggestion};
 use forge_api::running::{self, RunningShards};
 use forge_api::{submit, text};
-use forge_event::{Credits, Digest, EventIndex, Failure, JobId, JobSubmitted};
+use forge_event::{Credits, Digest, EventIndex, Failure, JobId, JobSubmitted, Timestamp};
 use forge_projections::explain::{Explainer, message};
 use forge_projections::jobs::Job as JobRecord;
 use forge_projections::ledger::Account;
@@ -18,7 +18,14 @@ use serde_json::{Map, Value};
 use std::borrow::Cow;
 
 /// Builds the job's current status.
-pub fn job(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> Job {
+pub fn job(
+    id: JobId,
+    job: &JobRecord,
+    world: &World,
+    adapters: &dyn Adapters,
+    running: &RunningShards,
+    now: Timestamp,
+) -> Job {
     let submitted = Job::at_submission(id, &job.submitted, job.created_at);
     let escrow = world.ledger.balance(Account::JobEscrow(id));
     Job {
@@ -28,7 +35,7 @@ pub fn job(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, r
         state: job.reported_state(),
         waiting_reason: waiting_reason(id, job, world),
         waiting_for: job.awaited.iter().map(ToString::to_string).collect(),
-        progress: progress(id, job, world, adapters, running),
+        progress: progress(id, job, world, adapters, running, now),
         tasks: task_progress(job),
         open: job.accepts_tasks(),
         shard_resources: job.valid_stages().last().map(|(_, stage)| stage.demand.resources().into()),
@@ -116,7 +123,14 @@ pub fn remedies(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Sugg
     remedy::of_job(id, failure, &failed, adapters)
 }
 
-fn progress(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> Progress {
+fn progress(
+    id: JobId,
+    job: &JobRecord,
+    world: &World,
+    adapters: &dyn Adapters,
+    running: &RunningShards,
+    now: Timestamp,
+) -> Progress {
     let verified =
         job.accepted_count.min(job.shard_count).saturating_sub(job.task_counts().failed + job.task_counts().cancelled);
     let failed = matches!(job.error, Some(Failure::Attempts { .. } | Failure::TooManyRecalls));
@@ -128,7 +142,11 @@ fn progress(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, 
         failed: u64::from(failed).max(job.task_counts().failed),
         failed_attempts: job.failed_attempt_count,
         percent: percent(id, job, world, adapters, running),
-        remaining_ms: remaining_ms(job, running),
+        remaining_ms: if job.has_tasks() {
+            super::live::remaining_ms(id, job, world, now)
+        } else {
+            remaining_ms(job, running)
+        },
     }
 }
 

@@ -167,8 +167,8 @@ impl<'a, C: Connection> Session<'a, C> {
                     return;
                 }
                 Input::Control(Ok(AgentToHub::Cached(cached))) => Box::pin(self.handle_cached(cached)).await,
-                Input::Control(Ok(AgentToHub::Report { load_permille, shards, attempts })) => {
-                    Box::pin(self.handle_report(load_permille, shards, attempts)).await;
+                Input::Control(Ok(AgentToHub::Report { load_permille, shards, attempts, samples })) => {
+                    Box::pin(self.handle_report(load_permille, shards, attempts, samples)).await;
                 }
                 Input::Control(message) => self.handle_control(message),
                 Input::Session(event) => self.handle_session_event(event),

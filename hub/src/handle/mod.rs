@@ -7,11 +7,13 @@ mod progress;
 mod queues;
 pub mod retired;
 mod rules_health;
+mod samples;
 
 pub use blob_health::{BlobHealth, DiskState, settled_voters};
 pub(crate) use queues::Forward;
 pub use queues::{CommandResult, Forwarder, LinkReply, ReplyTo, Request};
 pub use rules_health::{HaltFlag, rules_health};
+pub use samples::{SAMPLE_PAGE_MAX, SampleSource};
 
 use crate::clock::Clock;
 use committed::{CommittedWorld, Voided};

@@ -1,11 +1,14 @@
 //! The progress that agents report for running shards. It lives in memory only, and nodes copy it from each other.
 
+use super::samples::{SampleSource, Samples};
 use forge_api::running::{AttemptProgress, RunningShards};
 use forge_event::{JobId, LeaseId};
 use forge_projections::World;
+use forge_protocol::TaskSample;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// Maximum number of attempts with progress, chosen so that all fit in one peer frame. Further shards count only once
 /// they finish.
@@ -19,12 +22,25 @@ type Attempts = BTreeMap<LeaseId, AttemptProgress>;
 #[derive(Debug, Default)]
 pub struct ProgressTable {
     attempts: Mutex<Attempts>,
+    samples: Mutex<Samples>,
     changed: watch::Sender<()>,
 }
 
 impl ProgressTable {
     fn attempts(&self) -> MutexGuard<'_, Attempts> {
         self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns what running tasks are using.
+    pub fn samples(&self) -> MutexGuard<'_, Samples> {
+        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds samples, and wakes the subscribers if any is new.
+    pub fn merge_samples(&self, samples: Vec<TaskSample>, source: SampleSource) {
+        if self.samples().merge(samples, source, Instant::now()) {
+            self.changed.send_replace(());
+        }
     }
 
     /// Adds reports from an agent or from another node.

@@ -140,7 +140,8 @@ impl View {
 
     /// Builds the status of a job in `world`, which is the state of this view.
     pub fn job(&self, id: JobId, job: &JobRecord, world: &World) -> Job {
-        bodies::job(id, job, world, self.hub.adapters(), &self.running_shards(id, world))
+        let now = if self.is_past() { world.at } else { self.hub.clock().now() };
+        bodies::job(id, job, world, self.hub.adapters(), &self.running_shards(id, world), now)
     }
 
     /// Returns the index of the state's last event.

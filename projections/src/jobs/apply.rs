@@ -290,6 +290,10 @@ impl Jobs {
         job.charged = job.charged.saturating_add_signed(amount);
     }
 
+    pub(crate) fn usage_mut(&mut self, id: JobId) -> &mut super::UsageSummary {
+        &mut self.job_mut(id).tasks_mut().usage
+    }
+
     pub(crate) fn count_wrong_results(&mut self, id: JobId, count: u64) {
         self.job_mut(id).wrong_result_count += count;
     }

@@ -1,6 +1,6 @@
 //! What sets a job of tasks apart from a job of a built-in kind.
 
-use super::{AdditionSummary, TaskTimes};
+use super::{AdditionSummary, TaskTimes, UsageSummary};
 use crate::adapter::{ExecutionPolicy, TaskPolicy};
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -34,6 +34,7 @@ pub struct Tasks {
     /// Whether the job has tasks to start, but its escrow does not cover the next one.
     pub is_starved: bool,
     pub times: TaskTimes,
+    pub usage: UsageSummary,
     pub counts: TaskCounts,
 }
 
@@ -59,6 +60,7 @@ impl Execution {
                 additions: None,
                 is_starved: false,
                 times: TaskTimes::default(),
+                usage: UsageSummary::default(),
                 counts: TaskCounts::default(),
             }),
         }

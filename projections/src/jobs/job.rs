@@ -336,7 +336,7 @@ impl Job {
     }
 
     /// Returns the typical time from assignment to acceptance, or 0 before the first result.
-    pub(crate) fn turnaround_ms(&self) -> u64 {
+    pub fn turnaround_ms(&self) -> u64 {
         self.turnaround_16ms / 16
     }
 

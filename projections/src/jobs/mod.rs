@@ -7,6 +7,7 @@ mod execution;
 mod job;
 mod rows;
 mod task_times;
+mod task_usage;
 
 pub use additions::{AddedStage, Addition, AdditionSummary, patched_spec, spec_patch};
 pub(crate) use apply::Progress;
@@ -17,6 +18,7 @@ pub use job::{Hold, Job, JobResult, JobState, Reused, RunningEffect, Stage};
 pub use rows::{EndedAttempt, RowOutcome, TaskRow};
 pub(crate) use task_times::ROUND_TRIPS;
 pub use task_times::TaskTimes;
+pub use task_usage::UsageSummary;
 
 use crate::cluster::{Cluster, Timeline};
 use crate::collections::CowMap;

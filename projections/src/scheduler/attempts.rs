@@ -103,6 +103,10 @@ impl Attempts {
         self.observed(lease).map_or(Phase::Assigned, |seen| seen.phase)
     }
 
+    pub fn is_any_observed(&self) -> bool {
+        self.observed.first_key().is_some()
+    }
+
     /// Returns a job's observed attempts.
     pub fn of_job(&self, job: JobId) -> impl Iterator<Item = (LeaseId, &Observed)> {
         self.observed.of(job).map(move |(&(shard, attempt), seen)| (LeaseId { job, shard, attempt }, seen))

@@ -10,7 +10,7 @@ use crate::work;
 use forge_adapters::command::{Outcome, TaskResult};
 use forge_agent::session::{Host, ShardEvent};
 use forge_event::{AttemptStatus, DurationMs, FailureCode, LeaseId, Phase, Resources};
-use forge_protocol::{Assign, AttemptOutcome, HubAddress, RunQueue};
+use forge_protocol::{Assign, AttemptOutcome, HubAddress, RunQueue, TaskSample};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -258,6 +258,18 @@ impl Host for SimHost {
             phase: Phase::Running,
             ran: DurationMs(shard.started.elapsed().as_millis() as u64),
             batch_size,
+        })
+    }
+
+    fn sample(&self, lease: LeaseId) -> Option<TaskSample> {
+        let ran = self.status(lease).filter(|status| status.phase == Phase::Running)?.ran;
+        Some(TaskSample {
+            lease,
+            ran,
+            cpu_time: ran,
+            peak_memory_bytes: 1 << 20,
+            cores_permille: 1000,
+            memory_bytes: 1 << 20,
         })
     }
 

@@ -34,6 +34,7 @@ mod response_fields;
 mod retirement;
 mod streams;
 mod task_logs;
+mod task_usage;
 mod tasks;
 mod trust_level;
 mod unlimited;

@@ -9,6 +9,7 @@
 //!
 //! The agent then frees the core, uploads the logs and the files, and adds their slices to the result.
 
+mod gauge;
 mod log;
 pub(crate) mod mask;
 mod shutdown;
@@ -21,7 +22,8 @@ use crate::blobs::ShardBlobs;
 use forge_adapters::command::{Outcome, TreeEntry};
 use forge_event::{AttemptStatus, DurationMs, EventIndex, LeaseId, Phase, ProjectId, Resources};
 use forge_kernels::host::Host;
-use forge_protocol::TaskTerms;
+use forge_protocol::{TaskSample, TaskTerms};
+use gauge::Gauge;
 use std::fs::File;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -64,6 +66,7 @@ struct Course {
     call_count: u32,
     /// By how much its time limit has been raised since its terms were set.
     extra_time: Duration,
+    gauge: Gauge,
     is_revoked: bool,
     /// Whether a checkpoint is wanted even so.
     is_suspended: bool,
@@ -204,6 +207,21 @@ impl Attempt {
     pub(crate) fn extra_time(&self) -> Duration {
         let course = self.course();
         course.started.map_or(Duration::ZERO, |_| course.extra_time)
+    }
+
+    /// Records what the program has used since the last call. Whatever ran before it does not count.
+    pub(crate) fn add_usage(&self, cpu_time: Duration, peak_memory_bytes: u64) {
+        let mut course = self.course();
+        if let Some(started) = course.started {
+            course.gauge.add(started.elapsed(), cpu_time, peak_memory_bytes);
+        }
+    }
+
+    /// Returns what the program is using, if it is running and has been measured.
+    pub(crate) fn sample(&self) -> Option<TaskSample> {
+        let course = self.course();
+        let started = course.started.filter(|_| course.ended.is_none())?;
+        course.gauge.sample(self.lease, started.elapsed())
     }
 
     pub(crate) fn suspend(&self) {

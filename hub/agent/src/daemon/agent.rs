@@ -20,7 +20,8 @@ use forge_network::{Connection, Identity};
 use forge_protocol::limits::attempt_streams_max;
 use forge_protocol::log::{LogPart, LogRequest};
 use forge_protocol::{
-    ALPN_AGENT, AgentSession, Assign, AttemptOutcome, CachedBlobs, ChainFault, CloseCode, HubAddress, Welcome,
+    ALPN_AGENT, AgentSession, Assign, AttemptOutcome, CachedBlobs, ChainFault, CloseCode, HubAddress, TaskSample,
+    Welcome,
 };
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -197,6 +198,10 @@ impl Host for LocalHost {
 
     fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
         self.work.status(lease)
+    }
+
+    fn sample(&self, lease: LeaseId) -> Option<TaskSample> {
+        self.work.sample(lease)
     }
 
     fn inventory(&self) -> Option<CachedBlobs> {

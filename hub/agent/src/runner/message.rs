@@ -118,9 +118,9 @@ pub enum Request<O = Order> {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Status {
-    /// What the worker has used since the last status, and how long to wait before the next [`Request::Measure`].
+    /// What the task has used since the last status, and how long to wait before the next [`Request::Measure`].
     Running { usage: Usage, interval: Duration, is_interrupted: bool },
-    /// The usage in a worker's report also counts from the last status.
+    /// The usage in the report also counts from the last status.
     Ended(Report),
 }
 

@@ -1,10 +1,11 @@
 //! The agent's end of a runner: starts a supervisor, sends it tasks, and reads their output and reports.
 
 use super::SUPERVISE;
-use super::message::{self, NOBODY, Order, Profile, Ready, Report, Request, Status};
+use super::message::{self, NOBODY, Order, Profile, Ready, Report, Request, Status, Usage};
 use super::pace::Pace;
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
+use forge_protocol::limits::PROGRESS_INTERVAL_MS;
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use std::fs::File;
@@ -15,10 +16,13 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, Command};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long a supervisor may take to kill its descendants.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
+/// The usage of a shorter task is known only from its report, which costs nothing extra.
+const FIRST_MEASUREMENT: Duration = Duration::from_secs(1);
+const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(PROGRESS_INTERVAL_MS);
 const READ_BYTES: usize = 64 << 10;
 /// Enough reads to empty the largest pipe that an unprivileged process can ask for.
 const FINAL_READS_MAX: usize = 256;
@@ -37,6 +41,9 @@ pub trait Observer {
     fn extra_time(&self) -> Duration {
         Duration::ZERO
     }
+
+    /// Receives what the running task has used since the last call.
+    fn used(&mut self, _: Usage) {}
 
     /// Receives what the task wrote to its standard output (`stream` 0) or standard error (1).
     fn output(&mut self, _stream: usize, _bytes: &[u8]) -> Result<(), Stop> {
@@ -149,7 +156,27 @@ impl Runner {
         self.pace.note_activity();
         message::send_order(&self.socket, order, None).map_err(lost)?;
         let mut extra_time = Duration::ZERO;
-        while !self.poll(observer)? {
+        let mut total = Usage::default();
+        // `None` while an answer is outstanding.
+        let mut measure_at = Some(Instant::now() + FIRST_MEASUREMENT);
+        loop {
+            if self.poll(observer)? {
+                match self.status(observer)? {
+                    Status::Running { usage, .. } => {
+                        observer.used(usage);
+                        total.add(usage);
+                        measure_at = Some(Instant::now() + MEASUREMENT_INTERVAL);
+                    }
+                    Status::Ended(report) => {
+                        total.add(Usage { cpu_time: report.cpu_time, peak_memory_bytes: report.peak_memory_bytes });
+                        return Ok(Report {
+                            cpu_time: total.cpu_time,
+                            peak_memory_bytes: total.peak_memory_bytes,
+                            ..report
+                        });
+                    }
+                }
+            }
             if let Some(time_max) = observer.stop_within() {
                 self.terminate(time_max);
             }
@@ -157,10 +184,9 @@ impl Runner {
                 extra_time = observer.extra_time();
                 self.request(&Request::Extend(extra_time));
             }
-        }
-        match self.status(observer)? {
-            Status::Ended(report) => Ok(report),
-            Status::Running { .. } => Err(lost(io::Error::other("unexpected message"))),
+            if measure_at.take_if(|at| *at <= Instant::now()).is_some() {
+                self.request(&Request::Measure);
+            }
         }
     }
 

@@ -183,6 +183,7 @@ impl Confined {
         let mut interval = INTERVAL_MIN;
         let mut time_limit = limits.time;
         let mut pace = Pace::start();
+        let mut highest_bytes = 0;
         let mut held_memory = HeldMemory::default();
         loop {
             let timeout = match self.stopping {
@@ -210,7 +211,9 @@ impl Confined {
             *peak_memory_bytes =
                 usage::peak_memory_bytes(*peak_memory_bytes, has_shared_memory.then_some(self.pid), held_memory);
             interval = sample_interval(sampled.elapsed());
-            pace.note_memory(*peak_memory_bytes);
+            // Each status restarts the peak, but a task that returns to an earlier level needs no closer look.
+            highest_bytes = (*peak_memory_bytes).max(highest_bytes);
+            pace.note_memory(if order.is_worker { *peak_memory_bytes } else { highest_bytes });
             if limits.memory_bytes.is_some_and(|limit| *peak_memory_bytes > limit) || self.is_out_of_memory() {
                 return Ok(Report::new(End::MemoryExceeded, false));
             }

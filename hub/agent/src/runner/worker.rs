@@ -193,6 +193,7 @@ impl Worker {
                 self.is_interrupted = is_interrupted;
                 self.attended = Instant::now();
                 self.measure_at = self.attended + interval;
+                observer.used(usage);
                 usage
             }
             Status::Ended(report) => {

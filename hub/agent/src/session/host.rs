@@ -2,7 +2,7 @@
 
 use forge_event::{AttemptStatus, Digest, DurationMs, LeaseId, Resources};
 use forge_protocol::log::{LogPart, LogRequest};
-use forge_protocol::{Assign, AttemptOutcome, CachedBlobs, HubAddress, Welcome};
+use forge_protocol::{Assign, AttemptOutcome, CachedBlobs, HubAddress, TaskSample, Welcome};
 use tokio::sync::watch;
 
 /// An event from a running shard.
@@ -54,6 +54,11 @@ pub trait Host: Send {
 
     /// Returns the phase of a task that has been under way for long enough to report it.
     fn status(&self, _: LeaseId) -> Option<AttemptStatus> {
+        None
+    }
+
+    /// Returns what a task's program is using, once that has been measured.
+    fn sample(&self, _: LeaseId) -> Option<TaskSample> {
         None
     }
 

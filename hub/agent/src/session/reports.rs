@@ -22,7 +22,8 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         if !shards.is_empty() || self.reported.is_none_or(|last| last.abs_diff(load) >= REPORT_PERMILLE) {
             self.reported = Some(load);
             let attempts = shards.iter().filter_map(|(lease, _)| self.agent.host.status(*lease)).collect();
-            self.send_control(&AgentToHub::Report { load_permille: load, shards, attempts }).await?;
+            let samples = shards.iter().filter_map(|(lease, _)| self.agent.host.sample(*lease)).collect();
+            self.send_control(&AgentToHub::Report { load_permille: load, shards, attempts, samples }).await?;
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use forge_event::{AttemptStatus, DurationMs, EventIndex, FailureCode, LeaseId, P
 use forge_kernels::host::Stop;
 use forge_protocol::limits::{DETAIL_BYTES_MAX, PRESENTED_MAX};
 use forge_protocol::log::{LogPart, LogRequest};
-use forge_protocol::{Assign, AttemptOutcome, RunQueue};
+use forge_protocol::{Assign, AttemptOutcome, RunQueue, TaskSample};
 use host::{Checkpoints, ShardHost};
 use packs::Packs;
 use pool::{Pool, ReadyShard};
@@ -187,6 +187,10 @@ impl Work {
             attempt.raise_time(time_left);
         }
         self.queue.raise_time(lease, time_left);
+    }
+
+    pub(crate) fn sample(&self, lease: LeaseId) -> Option<TaskSample> {
+        self.running.get(&lease)?.attempt()?.sample()
     }
 
     pub(crate) fn resize(&mut self, capacity: Resources) {

@@ -10,7 +10,8 @@ use forge_client::Body;
 pub async fn of(session: &Session, job: &Job) -> Diagnosis {
     // Tasks cannot be read as of an earlier time.
     if job.tasks.is_some() && session.global.at.is_none() {
-        return tasks::diagnose(session, job).await.unwrap_or_default();
+        let (diagnosis, running) = tokio::join!(tasks::diagnose(session, job), tasks::running::lines(session, job));
+        return Diagnosis { running: running.unwrap_or_default(), ..diagnosis.unwrap_or_default() };
     }
     Diagnosis { help: explain::remedies(job), ..Diagnosis::default() }
 }

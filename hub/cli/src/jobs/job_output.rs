@@ -28,6 +28,8 @@ pub struct Diagnosis {
     pub replaces_error: bool,
     /// What an active job is doing or waiting for, in more detail than its waiting reason.
     pub scheduling: Option<String>,
+    /// The first few running tasks, and what they are using.
+    pub running: Vec<String>,
     /// What to do next.
     pub help: Vec<String>,
 }
@@ -94,6 +96,7 @@ const DETAILS: &[Column<View>] = &[
     column("tasks", |view| {
         join(view.job.tasks.filter(|tasks| tasks.total > 0), "", |tasks| command_output::counts(&tasks))
     }),
+    column("running", |view| view.diagnosis.running.join("\n")),
     column("per shard", |view| resources(&view.job, false)),
     column("per task", |view| resources(&view.job, true)),
     column("elapsed", |view| elapsed(&view.job, view.now)),

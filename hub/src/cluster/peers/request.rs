@@ -8,6 +8,7 @@ use forge_api::running::AttemptProgress;
 use forge_event::{AgentId, LeaseId, NodeId, Timestamp};
 use forge_log::{Health, MembershipError};
 use forge_network::{Link, LinkKind, Transport};
+use forge_protocol::TaskSample;
 use forge_protocol::log::{LogPart, LogRequest};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -36,6 +37,8 @@ pub enum PeerRequest {
     Shutdown(RunId),
     /// Asks for the output of a task whose agent is connected to the node.
     Log(AgentId, LogRequest),
+    /// Asks for a page of the samples that the node's own agents have reported.
+    Samples { after: Option<LeaseId> },
 }
 
 /// The response to the [`PeerRequest`] variant of the same name.
@@ -50,6 +53,7 @@ pub enum PeerResponse {
     Shutdown,
     /// `None` if the agent is not connected or did not answer.
     Log(Option<LogPart>),
+    Samples(Vec<TaskSample>),
 }
 
 /// The leader's view of a member. Only the leader exchanges heartbeats with every member.
@@ -193,6 +197,7 @@ pub(super) async fn serve(peers: &Peers, from: NodeId, mut link: Link) {
         Ok(PeerRequest::Transfer { to }) => PeerResponse::Transfer(peers.transfer_as_leader(to).await),
         Ok(PeerRequest::Members) => PeerResponse::Members(peers.member_statuses_as_leader()),
         Ok(PeerRequest::Progress) => PeerResponse::Progress(peers.hub.progress().reports()),
+        Ok(PeerRequest::Samples { after }) => PeerResponse::Samples(peers.hub.progress().samples().page(after)),
         Ok(PeerRequest::Announce(announcement)) => PeerResponse::Announce(peers.judge(from, announcement).await),
         Ok(PeerRequest::Shutdown(run)) => {
             tracing::info!(node = %from, "node is shutting down");

@@ -4,9 +4,10 @@ use super::request::{
     MemberStatus, NodeStatus, PeerRequest, PeerResponse, RESPONSE_TIMEOUT, request, request_node_info,
 };
 use super::{Peers, RunId};
-use crate::handle::Hub;
+use crate::handle::{Hub, SAMPLE_PAGE_MAX, SampleSource};
 use forge_event::{JobId, NodeId, Term};
 use forge_projections::World;
+use forge_protocol::limits::PROGRESS_INTERVAL_MS;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -137,7 +138,12 @@ impl Peers {
     /// Polls the leader, and the progress on the other nodes. Never returns.
     pub async fn poll(self) {
         self.statuses.state().since = Some(Instant::now());
-        tokio::join!(poll_members(&self), poll_progress(&self), poll_leader(&self.hub, &self.statuses));
+        tokio::join!(
+            poll_members(&self),
+            poll_progress(&self),
+            poll_samples(&self),
+            poll_leader(&self.hub, &self.statuses)
+        );
     }
 }
 
@@ -171,6 +177,33 @@ async fn poll_progress(Peers { hub, transport, .. }: &Peers) {
             }
         });
         join_all(requests).await;
+    }
+}
+
+/// Copies the samples of tasks that run on the agents of other nodes, as often as agents report them.
+async fn poll_samples(peers: &Peers) {
+    let hub = &peers.hub;
+    loop {
+        sleep(Duration::from_millis(PROGRESS_INTERVAL_MS)).await;
+        hub.progress().samples().prune(Instant::now());
+        let others: Vec<NodeId> = hub.read(|world| {
+            let nodes = world.cluster.members().map(|(node, _)| node);
+            nodes.filter(|node| *node != hub.node() && world.scheduler.attempts().is_any_observed()).collect()
+        });
+        join_all(others.into_iter().map(|node| copy_samples(peers, node))).await;
+    }
+}
+
+async fn copy_samples(Peers { hub, transport, .. }: &Peers, node: NodeId) {
+    let mut after = None;
+    loop {
+        let response = timeout(RESPONSE_TIMEOUT, request(transport, node, PeerRequest::Samples { after })).await;
+        let Ok(Ok((PeerResponse::Samples(page), _))) = response else { return };
+        after = page.get(SAMPLE_PAGE_MAX - 1).map(|last| last.lease);
+        hub.progress().merge_samples(page, SampleSource::Peer);
+        if after.is_none() {
+            return;
+        }
     }
 }
 

@@ -2,13 +2,14 @@
 
 use super::Session;
 use crate::dispatcher::streams::StreamResult;
+use crate::handle::SampleSource;
 use forge_api::running::AttemptProgress;
 use forge_event::limits::{LISTED_ATTEMPTS_MAX, SALVAGED_BYTES_MAX};
 use forge_event::{AttemptSalvaged, AttemptStatus, AttemptsObserved, DurationMs, Elapsed, Fact, LeaseId};
 use forge_network::Connection;
 use forge_projections::Command;
-use forge_protocol::HubToAgent;
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
+use forge_protocol::{HubToAgent, TaskSample};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -30,6 +31,7 @@ impl<C: Connection> Session<'_, C> {
         load_permille: u16,
         mut shards: Vec<(LeaseId, u16)>,
         mut attempts: Vec<AttemptStatus>,
+        mut samples: Vec<TaskSample>,
     ) {
         let Some(registered) = &self.registered else { return };
         registered.report(load_permille);
@@ -41,6 +43,9 @@ impl<C: Connection> Session<'_, C> {
         shards.sort_unstable();
         shards.dedup_by_key(|(lease, _)| *lease);
         self.record_progress(&shards);
+        samples.truncate(shards.len());
+        samples.retain(|sample| self.machine.holds(sample.lease));
+        self.hub.progress().merge_samples(samples, SampleSource::Agent);
 
         let extrapolated =
             self.last_report.map(|last| last.log_time.after(DurationMs((arrived - last.arrived).as_millis() as u64)));

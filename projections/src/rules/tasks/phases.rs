@@ -10,6 +10,12 @@ use forge_event::*;
 const PROGRESS_INTERVAL: DurationMs = DurationMs(600_000);
 
 impl World {
+    /// Returns how long the program of a live attempt has run by `at`, or `None` unless it is known to have started.
+    pub fn run_time(&self, lease: LeaseId, at: Timestamp) -> Option<DurationMs> {
+        let seen = self.scheduler.attempts().observed(lease).filter(|seen| seen.phase >= Phase::Running)?;
+        Some(seen.ran_by(self.cluster.deadline(at.max(self.at))))
+    }
+
     /// Returns whether a report says anything new about a live attempt. That happens four times for each, and then
     /// only while its files are on their way.
     pub fn is_news(&self, agent: AgentId, status: &AttemptStatus) -> bool {

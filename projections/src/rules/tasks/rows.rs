@@ -84,7 +84,11 @@ impl Finished {
                 let has_succeeded = part.verdict == TaskVerdict::Succeeded;
                 match Self::reason_to_rerun(world, lease, &part) {
                     Some(reason) => self.run_again(world, end.agent, lease, &part, reason),
-                    None => finish(world, end.agent, lease, part.count, has_succeeded, RowOutcome::Result(part.result)),
+                    None => {
+                        let usage = world.scheduler.history(end.job, lease.shard).saved_usage.followed_by(part.usage());
+                        world.jobs.usage_mut(end.job).add(usage, part.count, has_succeeded);
+                        finish(world, end.agent, lease, part.count, has_succeeded, RowOutcome::Result(part.result));
+                    }
                 }
                 lease.shard += part.count;
             }

@@ -302,6 +302,12 @@ impl Observer for Capture<'_> {
         Attempt::of(self.host).map_or(Duration::ZERO, Attempt::extra_time)
     }
 
+    fn used(&mut self, usage: runner::Usage) {
+        if let Some(attempt) = Attempt::of(self.host) {
+            attempt.add_usage(usage.cpu_time, usage.peak_memory_bytes);
+        }
+    }
+
     fn output(&mut self, stream: usize, bytes: &[u8]) -> Result<(), Stop> {
         self.append(stream, bytes, false)
     }

@@ -2,7 +2,7 @@
 
 use crate::arguments::flags::Flags;
 use crate::commands::run;
-use crate::jobs::{group, job_output, watch};
+use crate::jobs::{diagnosis, group, job_output, watch};
 use crate::session::{Session, ids};
 use crate::submission::after::After;
 use crate::terminal::fail::{CommandResult, Failure};
@@ -23,7 +23,7 @@ pub async fn set(session: &Session, id: &str, changes: &Changes) -> CommandResul
     }
     let id = ids::JOB.find(&session.client, id).await?;
     let request = Request::patch(format!("/v1/jobs/{id}"), &changes.given);
-    job_output::print(session, &session.client.json(request).await?);
+    diagnosis::print(session, &session.client.json(request).await?).await;
     Ok(0)
 }
 

@@ -97,7 +97,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     }
     // Failed tasks speak for themselves, unless they have stopped the others.
     let replaces_error = is_own_error && tasks.failed > 0 && tasks.cancelled == 0;
-    Ok(Diagnosis { failures, replaces_error, help, scheduling: None })
+    Ok(Diagnosis { failures, replaces_error, help, ..Diagnosis::default() })
 }
 
 /// Formats a group as `2 tasks (3, 17): exited with code 1`.

@@ -4,6 +4,7 @@ mod failures;
 mod log_reader;
 pub mod logs;
 mod rows;
+pub mod running;
 mod table;
 
 pub use failures::diagnose;

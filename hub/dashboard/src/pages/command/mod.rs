@@ -74,7 +74,6 @@ impl<'j> Command<'j> {
                 }
             }
         };
-        // Tasks that fail often do so at once, so they alone give no ETA.
         let stats = Properties::new()
             .add("Tasks", grouped(total))
             .add("Succeeded", filter("succeeded", "f-ok", succeeded))
@@ -83,7 +82,7 @@ impl<'j> Command<'j> {
             .add_if_some("Queued", (!is_final).then(|| filter("queued", "f-rest", queued)))
             .add_if_some("Cancelled", (cancelled > 0).then(|| filter("cancelled", "f-rest", cancelled)))
             .add(if is_final { "Duration" } else { "Elapsed" }, elapsed)
-            .add_if_some("ETA", self.job.progress.remaining_ms.filter(|_| !is_final && succeeded > reused).map(about));
+            .add_if_some("ETA", self.job.progress.remaining_ms.filter(|_| !is_final).map(about));
         let mut stretches = Vec::new();
         let mut end = 0.0;
         for (name, class, count) in

@@ -2,6 +2,7 @@
 
 use super::logs;
 use crate::api::with_query;
+use crate::charts::bar;
 use crate::components::{Properties, id_link, label, link, name_of, page_header, sentence, status};
 use crate::layout::{self, Page};
 use crate::pages::job::HISTORY_TIMEOUT;
@@ -14,7 +15,8 @@ use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::{IntoResponse, Redirect};
 use forge_api::explain::Explanation;
 use forge_api::job::Job;
-use forge_api::readable::{binary_bytes, span};
+use forge_api::live::LiveUsage;
+use forge_api::readable::{about, binary_bytes, counted, span};
 use forge_api::shard::Shard;
 use forge_api::task::{Cause, Task, TaskState};
 use forge_api::task_log::LogStream;
@@ -84,7 +86,10 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
         html! { (binary_bytes(peak)) @if let Some(limit) = limit { span class="muted" { " of " (limit) } } }
     };
     let attempts = format!("/jobs/{}/shards/{}", job.id, task.task);
-    let stats = Properties::new()
+    let stats = task
+        .live
+        .as_ref()
+        .map_or_else(Properties::new, live_stats)
         .add_if_some("Exit code", task.exit_code)
         .add_if_some("Signal", task.signal)
         .add_if_some("Duration", task.duration_ms.map(span))
@@ -143,6 +148,27 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
             }
         }
     }
+}
+
+/// Returns a running task's time, CPU and memory, each against what it may use.
+fn live_stats(live: &LiveUsage) -> Properties {
+    let gauge = |used: String, available: String, share: f64| {
+        html! { div class="reservation" { (used) span class="muted" { " of " (available) } (bar("f", share.min(1.0))) } }
+    };
+    let reserved = live.reserved;
+    let time_share = live.time_left_ms as f64 / live.time_limit_ms as f64;
+    let cores =
+        |used: f64| gauge(format!("{used:.1}"), counted(reserved.cpus.into(), "core"), used / f64::from(reserved.cpus));
+    let memory = |used: u64| {
+        gauge(binary_bytes(used), binary_bytes(reserved.mem_bytes), used as f64 / reserved.mem_bytes as f64)
+    };
+    Properties::new()
+        .add("Elapsed", span(live.elapsed_ms))
+        .add_if_some("ETA", live.remaining_ms.map(about))
+        .add("Time left", gauge(span(live.time_left_ms), span(live.time_limit_ms), time_share))
+        .add_if_some("CPU", live.cpus.map(cores))
+        .add_if_some("Memory", live.memory_bytes.map(memory))
+        .add_if_some("Peak memory", live.peak_memory_bytes.map(binary_bytes))
 }
 
 fn clean(written: &str) -> String {

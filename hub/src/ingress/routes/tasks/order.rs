@@ -13,6 +13,7 @@ use forge_event::ShardIndex;
 use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::ops::Range;
 
 /// A page ends early once its tasks' results and parameters add up to this size.
 const PAGE_BYTES_MAX: usize = 2 << 20;
@@ -107,6 +108,12 @@ impl Column {
             Column::Common("cause") => cause(entry).map(|cause| Key::text(cause.name())),
             Column::Common("agent") => rows.attempt(entry)?.map(|(agent, _)| Key::Number(agent.0)),
             Column::Common("attempt") => rows.attempt(entry)?.map(|(_, attempt)| Key::Number(attempt.into())),
+            Column::Common(name) if let Some(live) = rows.live(entry) => match *name {
+                "duration_ms" => Some(Key::Number(live.elapsed_ms)),
+                "cpu_ms" => live.cpu_ms.map(Key::Number),
+                "peak_memory_bytes" => live.peak_memory_bytes.map(Key::Number),
+                _ => None,
+            },
             Column::Common(name) => entry.result().and_then(|result| {
                 let written = |log: Option<Log>| log.map_or(0, |log| log.written_bytes());
                 Some(Key::Number(match *name {
@@ -167,11 +174,15 @@ impl Listing {
         let PageRequest { after, descending, .. } = self.paging;
         let filled = match &self.order {
             Order::Task => {
-                let count = rows.table.count();
+                // Live views ask for the running tasks every second, which must not read all the finished ones.
+                let Range { start, end } = match self.filter.states.as_deref() {
+                    Some([TaskState::Running]) => rows.table.running_range(),
+                    _ => 0..rows.table.count(),
+                };
                 let tasks = match after {
-                    None => 0..count,
-                    Some(task) if descending => 0..task.min(count),
-                    Some(task) => task.saturating_add(1).min(count)..count,
+                    None => start..end,
+                    Some(task) if descending => start..task.clamp(start, end),
+                    Some(task) => task.saturating_add(1).clamp(start, end)..end,
                 };
                 self.fill(rows, rows.entries(tasks, descending)?, |entry| entry.task.into())?
             }

@@ -12,6 +12,7 @@ use crate::storage::blobs::View as BlobView;
 use crate::task_plans::{TaskPlans, tasks_of};
 use forge_adapters::Registry;
 use forge_adapters::command::{Parameter, Slice, TaskList, TaskResult, TreeEntry, manifest};
+use forge_api::live::LiveUsage;
 use forge_api::task::{Task, TaskState};
 use forge_api::{Code, Problem};
 use forge_event::{AgentId, AttemptNumber, EventIndex, FailureCode, JobId, LeaseId, Phase, ShardIndex};
@@ -22,6 +23,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
+use tokio::time::Instant;
 
 /// What the state knows about a job's tasks.
 pub struct TaskTable {
@@ -36,6 +38,8 @@ pub struct TaskTable {
     agents: forge_projections::agents::Agents,
     /// The latest attempt of each task that is assigned.
     leases: BTreeMap<ShardIndex, (AgentId, AttemptNumber, Phase)>,
+    /// What those attempts are using, if their programs have started.
+    live: BTreeMap<ShardIndex, LiveUsage>,
 }
 
 impl TaskTable {
@@ -68,6 +72,12 @@ impl TaskTable {
                     (running_task(world, lease), (agent, grant.number, world.scheduler.attempts().phase(lease)))
                 })
             });
+            let hub = request.hub();
+            let now = hub.clock().now();
+            let live = world.scheduler.attempts().of_job(id).filter_map(|(lease, _)| {
+                let sample = hub.progress().samples().get(lease, Instant::now());
+                Some((running_task(world, lease), bodies::live_usage(world, lease, sample, now)?))
+            });
             Ok(TaskTable {
                 id,
                 job: job.clone(),
@@ -77,6 +87,7 @@ impl TaskTable {
 
                 agents: world.agents.clone(),
                 leases: leases.collect(),
+                live: live.collect(),
             })
         })
     }
@@ -84,6 +95,12 @@ impl TaskTable {
     /// Returns the number of tasks, which is 0 until the job has been planned.
     pub fn count(&self) -> u64 {
         self.tasks.as_ref().map_or(0, |_| self.job.shard_count)
+    }
+
+    /// Returns a range that includes all tasks that are running.
+    pub fn running_range(&self) -> Range<u64> {
+        let ends = self.leases.keys().next().zip(self.leases.keys().next_back());
+        ends.map_or(0..0, |(first, last)| u64::from(*first)..u64::from(*last) + 1)
     }
 
     pub fn parameters(&self) -> &[Parameter] {
@@ -238,6 +255,11 @@ impl<'a> Rows<'a> {
         }
     }
 
+    /// Returns what a task is using, if its program is under way.
+    pub fn live(self, entry: &Entry) -> Option<LiveUsage> {
+        self.table.live.get(&entry.task).copied().filter(|_| self.state(entry) == TaskState::Running)
+    }
+
     /// Returns the agent and the number of a task's current or last attempt.
     pub fn attempt(self, entry: &Entry) -> Result<Option<(AgentId, AttemptNumber)>, Problem> {
         if let Some(row) = entry.row.as_ref().filter(|row| row.number > 0) {
@@ -290,6 +312,7 @@ impl<'a> Rows<'a> {
         if (1..=outputs_max).contains(&(task.output_count as usize)) {
             task.set_outputs(tasks, &values, self.outputs(entry)?);
         }
+        task.live = self.live(entry);
         let (agent, attempt) = self.attempt(entry)?.unzip();
         let state = self.state(entry);
         let phase =

@@ -1,0 +1,60 @@
+//! Running tasks: what they are using, and when they will end.
+
+use forge_api::live::LiveUsage;
+use forge_api::running;
+use forge_event::{JobId, LeaseId, Phase, Timestamp};
+use forge_projections::World;
+use forge_projections::jobs::Job;
+use forge_protocol::TaskSample;
+use std::time::Duration;
+
+/// Describes an attempt whose program has started, given its latest sample and the age of that.
+///
+/// The times are known from the log even without a sample, except for the length of the hub's own outages.
+pub fn live_usage(
+    world: &World,
+    lease: LeaseId,
+    sample: Option<(TaskSample, Duration)>,
+    now: Timestamp,
+) -> Option<LiveUsage> {
+    let logged = world.run_time(lease, now)?;
+    let job = world.jobs.get(lease.job)?;
+    let work = world.scheduler.work(lease.job)?;
+    let is_running = world.scheduler.attempts().phase(lease) == Phase::Running;
+    let sample = sample.filter(|_| is_running);
+    let sampled_ms = sample.map_or(0, |(sample, age)| sample.ran.0.saturating_add(age.as_millis() as u64));
+    let ran_ms = sampled_ms.max(logged.0);
+    let sample = sample.map(|(sample, _)| sample);
+    let saved = work.history(lease.shard).saved_usage;
+    let elapsed_ms = saved.duration.0.saturating_add(ran_ms);
+    Some(LiveUsage {
+        elapsed_ms,
+        time_limit_ms: job.time_limit(lease.shard)?.0,
+        time_left_ms: work.time_left(job, lease.shard)?.0.saturating_sub(ran_ms),
+        remaining_ms: if is_running { job.tasks()?.usage.remaining_ms(elapsed_ms) } else { Some(0) },
+        cpus: sample.map(|sample| f64::from(sample.cores_permille) / 1000.0),
+        cpu_ms: sample.map(|sample| sample.cpu_time.0.saturating_add(saved.cpu_time.0)),
+        memory_bytes: sample.map(|sample| sample.memory_bytes),
+        peak_memory_bytes: sample.map(|sample| sample.peak_memory_bytes.max(saved.peak_memory_bytes)),
+        reserved: work.demand(job, lease.shard).resources().into(),
+    })
+}
+
+/// Estimates the time until all of a job's tasks have finished, from the whole durations of those that have succeeded.
+///
+/// The turnaround time alone would mistake each stretch between two checkpoints for a task.
+pub(super) fn remaining_ms(id: JobId, job: &Job, world: &World, now: Timestamp) -> Option<u64> {
+    let mean_ms = job.tasks()?.usage.mean_ms()?;
+    let mut ends = Vec::new();
+    for (lease, _) in world.scheduler.attempts().of_job(id) {
+        let Some(live) = live_usage(world, lease, None, now) else { continue };
+        match live.remaining_ms {
+            Some(ms) => ends.push(u128::from(ms.min(live.time_left_ms))),
+            // The job waits only for running tasks, and nothing says how long this one will take.
+            None if job.queued_count() == 0 => return None,
+            None => ends.push(0),
+        }
+    }
+    let left = job.shard_count.saturating_sub(job.accepted_count);
+    running::last_end_ms(ends, job.running_count(), left, mean_ms.max(job.turnaround_ms()).into())
+}
