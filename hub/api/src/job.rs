@@ -167,6 +167,9 @@ pub struct Job {
     /// What each shard of the latest stage reserves on its agent. Absent until a stage has been planned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard_resources: Option<Resources>,
+    /// What to reserve next time. Absent unless all tasks have run, and the request was far from what they used.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub advice: Vec<Suggestion>,
     pub credits: JobCredits,
     /// Digest of the first stage's plan, as returned by `POST /v1/plans` and accepted by `expect_plan`.
     pub plan_digest: Option<String>,
@@ -237,6 +240,7 @@ impl Job {
             tasks: None,
             open: submitted.is_open,
             shard_resources: None,
+            advice: Vec::new(),
             credits: JobCredits { escrow: Credits(0).to_string(), spent: Credits(0).to_string(), unlimited: false },
             plan_digest: None,
             result: None,

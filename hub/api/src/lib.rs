@@ -17,6 +17,7 @@
 //! ```
 
 pub mod activity;
+pub mod advice;
 pub mod agent;
 pub mod arguments;
 pub mod attempt;

@@ -103,7 +103,7 @@ impl RaisedLimit {
 }
 
 /// Formats a size as an option's value, rounded up to a whole MiB.
-fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     match bytes.div_ceil(1 << 20) {
         mib if mib.is_multiple_of(1024) => format!("{}GiB", mib / 1024),
         mib => format!("{mib}MiB"),

@@ -8,7 +8,7 @@ use forge_api::job::{
 };
 use forge_api::remedy::{self, FailedJob, Suggestion};
 use forge_api::running::{self, RunningShards};
-use forge_api::{submit, text};
+use forge_api::{advice, submit, text};
 use forge_event::{Credits, Digest, EventIndex, Failure, JobId, JobSubmitted, Timestamp};
 use forge_projections::explain::{Explainer, message};
 use forge_projections::jobs::Job as JobRecord;
@@ -39,6 +39,7 @@ pub fn job(
         tasks: task_progress(job),
         open: job.accepts_tasks(),
         shard_resources: job.valid_stages().last().map(|(_, stage)| stage.demand.resources().into()),
+        advice: reservation_advice(job).unwrap_or_default(),
         credits: JobCredits {
             escrow: text::signed_credits(escrow),
             spent: Credits(job.charged).to_string(),
@@ -109,6 +110,35 @@ pub fn task_progress(job: &JobRecord) -> Option<TaskProgress> {
     let running = if job.ended.is_some() { 0 } else { unfinished - queued };
     let cancelled = total - succeeded - failed - queued - running;
     Some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused: job.reused_task_count() })
+}
+
+/// Returns what to reserve next time, or `None` if the job's measurements do not speak for all of its work.
+fn reservation_advice(job: &JobRecord) -> Option<Vec<Suggestion>> {
+    let tasks = job.tasks().filter(|_| job.ended.is_some())?;
+    let usage = tasks.usage;
+    let cores_permille = usage.cores_permille_max?;
+    // A retry may have resumed from the checkpoints of its original, and commands that are added bring their own needs.
+    let is_partial = usage.count < job.shard_count || job.reused_dependency().is_some();
+    let is_mixed = tasks.additions.is_some() && job.submitted.kind == forge_adapters::command::KIND;
+    if is_partial || is_mixed || tasks.counts.failed >= tasks.counts.succeeded {
+        return None;
+    }
+    let stage = job.stages.first()?;
+    let reserved = stage.demand.resources();
+    let time_limit = tasks.policy.metering.time_limit;
+    // Nobody knows how much a task needed that was stopped at a limit. Its failure has a remedy instead.
+    let is_stopped = usage.memory_bytes_max >= reserved.memory_bytes || usage.duration_max >= time_limit;
+    if is_stopped && tasks.counts.failed > 0 {
+        return None;
+    }
+    // One value cannot replace a column that has a value for each task.
+    let all = [
+        advice::cores(cores_permille, reserved.cores).filter(|_| stage.needs.cores.is_none()),
+        advice::memory(usage.memory_bytes_max, reserved.memory_bytes).filter(|_| stage.needs.memory_mib.is_none()),
+        advice::time(usage.duration_max, time_limit).filter(|_| stage.needs.time_limit_s.is_none()),
+    ];
+    // An agent that cannot measure its tasks reports no memory.
+    (usage.memory_bytes_max > 0).then(|| all.into_iter().flatten().collect())
 }
 
 /// Returns what to do about a job, which is nothing unless it has failed.

@@ -128,6 +128,7 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
         output::note(format, &format!("{id} reused the earlier result, because nothing has changed"));
     }
     let code = exit_code(&job, &task)?;
+    job.advice.iter().for_each(|advice| output::hint(format, &advice.for_cli()));
     let expects_repeats = ["retries", "max_memory"].iter().any(|name| options.task.given.get(name).is_some());
     let is_damaged = |stdout: &Relay| stdout.has_gap || (stdout.has_repeat && !expects_repeats);
     // A pipeline must not take a damaged result for a good one.

@@ -95,6 +95,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
             });
         }
     }
+    help.extend(job.advice.iter().map(Suggestion::for_cli));
     // Failed tasks speak for themselves, unless they have stopped the others.
     let replaces_error = is_own_error && tasks.failed > 0 && tasks.cancelled == 0;
     Ok(Diagnosis { failures, replaces_error, help, ..Diagnosis::default() })

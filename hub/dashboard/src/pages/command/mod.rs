@@ -105,6 +105,9 @@ impl<'j> Command<'j> {
                     @if reused > 0 { p class="muted small" { (grouped(reused)) " of the results were kept from an earlier job." } }
                 }
             }
+            @if !self.job.advice.is_empty() {
+                section #advice { h2 { "Reservations" } (super::failure::steps(&self.job.advice)) }
+            }
         }
     }
 

@@ -1,0 +1,100 @@
+//! What to reserve next time, if a job's request was far from what its tasks used.
+//!
+//! Each function takes the most that any task used. Following its advice leads to no further advice.
+
+use crate::readable::{binary_bytes, span};
+use crate::remedy::{Suggestion, size};
+use forge_adapters::command::TIME_LIMIT_MAX;
+use forge_adapters::fields::duration;
+use forge_event::DurationMs;
+
+/// A task that has used more than this part of a limit was close to being stopped.
+const TIGHT_PERCENT: u128 = 90;
+const MEMORY_BYTES_MIN: u64 = 128 << 20;
+/// A smaller saving is not worth a message, so the default reservation never gets one.
+const SAVED_BYTES_MIN: u64 = 1 << 30;
+/// A helper thread or the error of measurement does not call for another core.
+const CORE_SLACK_PERMILLE: u64 = 200;
+/// A generous time limit costs little, so it has to be this multiple of a sufficient one.
+const TIME_EXCESS_FACTOR: u64 = 4;
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+
+fn is_tight(used: u64, limit: u64) -> bool {
+    u128::from(used) * 100 > u128::from(limit) * TIGHT_PERCENT
+}
+
+fn suggestion(change: String, command: String, python: String) -> Suggestion {
+    Suggestion { change, command: Some(command), python: Some(python), ..Suggestion::default() }
+}
+
+/// Suggests the peak plus at least a quarter, if the reservation was tight or twice that.
+pub fn memory(peak_bytes: u64, reserved_bytes: u64) -> Option<Suggestion> {
+    let needed = peak_bytes.checked_add(peak_bytes / 4)?.max(MEMORY_BYTES_MIN);
+    let enough = needed.checked_next_multiple_of(1 << (needed.ilog2() - 1))?;
+    let is_wasteful = enough <= reserved_bytes / 2 && reserved_bytes - enough >= SAVED_BYTES_MIN;
+    (is_wasteful || is_tight(peak_bytes, reserved_bytes)).then(|| {
+        let [peak, reserved, next] = [peak_bytes, reserved_bytes, enough].map(binary_bytes);
+        let change = format!("memory peaked at {peak} ({reserved} requested), so reserve {next} next time");
+        suggestion(change, format!("--memory {}", size(enough)), format!("memory='{}'", size(enough)))
+    })
+}
+
+/// Suggests the cores that were busy on average, if that is at most half of those reserved, or half as many again.
+pub fn cores(used_permille: u64, reserved: u32) -> Option<Suggestion> {
+    let reserved = u64::from(reserved);
+    let enough = used_permille.saturating_sub(CORE_SLACK_PERMILLE).div_ceil(1000).max(1);
+    (enough <= reserved / 2 || used_permille >= reserved * 1500).then(|| {
+        let used = used_permille as f64 / 1000.0;
+        let change =
+            format!("the busiest task averaged {used:.1} cores ({reserved} requested), so reserve {enough} next time");
+        suggestion(change, format!("--cpus {enough}"), format!("cpus={enough}"))
+    })
+}
+
+/// Suggests twice the longest duration, if the limit was tight or far higher. It is never lowered below an hour.
+pub fn time(longest: DurationMs, limit: DurationMs) -> Option<Suggestion> {
+    let needed_ms = longest.0.saturating_mul(2).clamp(1, TIME_LIMIT_MAX.0);
+    let is_tight = is_tight(longest.0, limit.0) && limit < TIME_LIMIT_MAX;
+    let enough_ms = needed_ms.next_multiple_of(if is_tight && needed_ms < HOUR_MS { MINUTE_MS } else { HOUR_MS });
+    (is_tight || enough_ms * TIME_EXCESS_FACTOR <= limit.0).then(|| {
+        let [longest, limit, next] = [longest.0, limit.0, enough_ms].map(span);
+        let value = duration::show(DurationMs(enough_ms));
+        let change = format!("the longest task took {longest} ({limit} requested), so allow {next} next time");
+        suggestion(change, format!("--time-limit {value}"), format!("time_limit='{value}'"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn flag(advice: Option<Suggestion>) -> String {
+        advice.and_then(|advice| advice.command).unwrap_or_default()
+    }
+
+    #[test]
+    fn only_a_request_that_was_far_off_gets_advice() {
+        let of_mib = |(peak, reserved): (u64, u64)| flag(memory(peak << 20, reserved << 20));
+        assert_eq!([(200, 8192), (1000, 1024)].map(of_mib), ["--memory 256MiB", "--memory 1536MiB"]);
+        assert_eq!([(3, 1024), (200, 256), (1000, 1536), (4000, 8192)].map(of_mib), [""; 4]);
+
+        let of_cores = |(used, reserved)| flag(cores(used, reserved));
+        assert_eq!([(1_050, 8), (3_900, 1)].map(of_cores), ["--cpus 1", "--cpus 4"]);
+        assert_eq!([(0, 1), (1_050, 1), (3_900, 4), (5_000, 8)].map(of_cores), [""; 4]);
+
+        let of_minutes =
+            |(longest, limit): (u64, u64)| flag(time(DurationMs(longest * MINUTE_MS), DurationMs(limit * MINUTE_MS)));
+        assert_eq!(
+            [(58, 60), (10, 5), (5, 1440)].map(of_minutes),
+            ["--time-limit 2h", "--time-limit 20m", "--time-limit 1h"]
+        );
+        assert_eq!([(0, 60), (58, 120), (10, 20), (300, 1440)].map(of_minutes), [""; 4]);
+    }
+
+    #[test]
+    fn absurd_measurements_do_not_overflow() {
+        assert_eq!(memory(u64::MAX, 1), None);
+        assert_eq!(flag(time(DurationMs(u64::MAX), DurationMs(1))), "--time-limit 30d");
+    }
+}
