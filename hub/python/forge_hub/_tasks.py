@@ -49,6 +49,9 @@ class Task:
         Why it failed, as a code such as ``timeout`` and as a sentence.
     phase : str or None
         ``assigned``, ``fetching``, ``running`` or ``delivering`` while it has an agent.
+    live : dict or None
+        Once its program has started and until the task ends: ``elapsed_ms``, ``time_left_ms``, the ``cpus`` and
+        ``memory_bytes`` that it is using, and what it has ``reserved``.
     attempt : int or None
         The number of its current or last attempt, from 1.
     """
@@ -66,6 +69,7 @@ class Task:
     peak_memory_bytes: int | None = field(repr=False)
     agent: str | None = field(repr=False)
     phase: str | None = field(repr=False)
+    live: dict[str, Any] | None = field(repr=False, compare=False)
     attempt: int | None = field(repr=False)
     _listed: list[dict[str, Any]] | None = field(repr=False, compare=False)
     _job: TaskJob[Any] = field(repr=False, compare=False)
@@ -167,7 +171,7 @@ class TaskJob(Job[T]):
                     raise
 
     def _task(self, row: Mapping[str, Any]) -> Task:
-        plain = {name: row.get(name) for name in ("task", "params", "fields", "phase", "attempt", *_COLUMNS)}
+        plain = {name: row.get(name) for name in ("task", "params", "fields", "phase", "live", "attempt", *_COLUMNS)}
         values: dict[str, Any] = plain | {
             "_listed": row["outputs"] if len(row["outputs"]) == row["output_count"] else None
         }

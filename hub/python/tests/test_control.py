@@ -37,6 +37,22 @@ def test_calls_behind_a_slow_one_do_not_wait_for_it(hub: Client) -> None:
     assert {n: type(value) for n, value in enumerate(values) if value is not None} == {503: JobCancelledError}
 
 
+def test_running_call_shows_its_memory_and_can_be_given_more_time(hub: Client) -> None:
+    def hold(mebibytes: int) -> int:
+        held = b"x" * (mebibytes << 20)
+        time.sleep(10)
+        return len(held) >> 20
+
+    job = hub.map_async(hold, [100], time_limit=9, memory="2GiB", open=True)
+    wait_until(lambda: any(task.live for task in job.tasks()))
+    job.update(time_limit="1m")
+    wait_until(lambda: 100 << 20 < ((job.tasks()[0].live or {}).get("memory_bytes") or 0) < 150 << 20)
+    hub.add(job, abs, [-1])
+    job.close()
+    assert list(job.result()) == [100, 1]
+    assert [advice["python"] for advice in job.status()["advice"]] == ["memory='192MiB'", "time_limit='1m'"]
+
+
 def test_open_job_yields_the_calls_that_are_added(hub: Client) -> None:
     job = hub.map_async(abs, [-1], open=True)
     for position, value in job.as_completed():
