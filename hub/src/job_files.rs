@@ -52,7 +52,7 @@ fn value_parts<'b>(row: &TaskRow, blobs: &'b dyn Blobs) -> Box<dyn Iterator<Item
     match result.and_then(|result| result.value) {
         None => Box::new(std::iter::empty()),
         Some(TaskValue::Inline(bytes)) => Box::new(std::iter::once(Ok(bytes))),
-        Some(TaskValue::Stored(Slice { digest, offset, bytes })) => {
+        Some(TaskValue::Stored(Slice { digest, offset, bytes }, _)) => {
             Box::new((0..bytes).step_by(PART_BYTES as usize).map(move |at| {
                 let mut part = vec![0; (bytes - at).min(PART_BYTES) as usize];
                 blobs.read(&digest, offset + at, &mut part).map(|()| part)

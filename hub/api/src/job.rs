@@ -83,6 +83,8 @@ pub struct Verification {
 /// Summary of a successful job's result. `GET /v1/jobs/{id}/result` returns the full document.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct JobResult {
+    /// The digest of the result document. For tasks, it covers their output files, the stdout of commands and the values
+    /// of Python calls, as their agents have reported them.
     pub digest: String,
     /// Short human-readable summary. Absent if the result has no headline figure.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -30,6 +30,7 @@ pub fn task(tasks: &TaskList, number: u32, values: Vec<String>, row: Option<&Tas
         task.peak_memory_bytes = result.sampled_memory_bytes();
         task.memory_limit_bytes = Some(result.memory_limit_bytes).filter(|bytes| *bytes > 0);
         task.stdout_bytes = written(result.stdout);
+        task.stdout_digest = result.stdout_digest().map(|digest| digest.to_string());
         task.stderr_bytes = written(result.stderr);
         task.output_count = result.outputs.count() as u32;
     }

@@ -1,8 +1,12 @@
-//! Combines a job's finished stages into its result document.
+//! Combines a job's finished stages, or the rows of its tasks, into its result document.
 
 use super::effect::{Context, with_adapter};
 use super::outputs::{Published, publish};
+use crate::job_files::unreadable;
 use forge_event::*;
+use forge_projections::RowOutcome;
+use forge_projections::adapter::{Fault, TaskAdapter};
+use std::io;
 
 /// # Errors
 /// A failure that becomes the job's `error`.
@@ -10,14 +14,49 @@ pub fn run(context: Context<'_>, job: JobId, version: u32, try_number: u8) -> Re
     let Published { digest, bytes, document, summary } = with_adapter(context, job, |adapter, past, blobs| {
         let document = match (
             adapter.reducer(),
-            adapter.tasks().zip(context.hub.read(|world| Some(world.jobs.get(job)?.shard_count))),
+            adapter.tasks().zip(context.hub.read(|world| Some(world.jobs.get(job)?.task_counts().succeeded))),
         ) {
             (Some(reducer), _) => reducer.reduce(past, blobs)?,
-            (None, Some((tasks, count))) => tasks.document(count),
+            (None, Some((tasks, count))) => document_of_tasks(context, job, tasks, count)?,
             (None, None) => return Err(EffectFailure::JobUnreadable),
         };
         Ok(publish(context.hub, job, adapter.kind(), document, blobs)?)
     })?;
     tracing::debug!(effect = %EffectId::Reduce { job, version }, %digest, "reduction finished");
     Ok(JobReduced { job, version, try_number, digest, bytes, document, summary }.into())
+}
+
+fn document_of_tasks(
+    context: Context<'_>,
+    job: JobId,
+    adapter: &dyn TaskAdapter,
+    task_count: u64,
+) -> Result<Vec<u8>, Fault> {
+    let mut read_count = 0;
+    let scanned = context.hub.retired().scan(|reader| {
+        let mut failure = None;
+        let mut results = reader
+            .rows(job, 0..u64::MAX, false)?
+            .map_while(|row| row.map_err(|error| failure = Some(error)).ok())
+            .filter(|row| row.has_succeeded)
+            .inspect(|_| read_count += 1)
+            .filter_map(|row| match row.outcome {
+                RowOutcome::Result(result) if row.task == row.batch.first => Some((row.task, result)),
+                _ => None,
+            })
+            .take_while(|_| context.blobs.ensure_wanted().is_ok());
+        let document = adapter.document(task_count, &mut results);
+        drop(results);
+        failure.map_or(Ok(document), Err)
+    });
+    let document = scanned.map_err(|error| {
+        // The tasks have succeeded, so the job waits for the node's disk instead of failing.
+        context.meter.interrupt(error.to_string());
+        unreadable(job, &error)
+    })?;
+    context.blobs.ensure_wanted()?;
+    if read_count != task_count {
+        return Err(unreadable(job, &io::Error::other("rows are missing")));
+    }
+    Ok(document)
 }

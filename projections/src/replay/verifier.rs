@@ -277,10 +277,8 @@ impl<'a> Verifier<'a> {
         let stored = self.report.world.aggregation.accumulators().of_stage(e.job, job.stages.len() as u16 - 1);
         let decode = |bytes: &[u8]| adapter.reducer()?.decode_accumulator(&submitted.spec, &stage.plan_body, bytes);
         let accumulator = stored.and_then(|stored| stored.merged(decode));
-        // A document that depends on blobs cannot be recomputed from the log.
-        let Some(document) =
-            adapter.tasks().map(|tasks| tasks.document(job.shard_count)).or_else(|| accumulator?.finish())
-        else {
+        // A document that depends on blobs, or on the rows of tasks, cannot be recomputed from the state.
+        let Some(document) = accumulator.and_then(|accumulator| accumulator.finish()) else {
             return Ok(());
         };
         let digest = Digest::of(&document);

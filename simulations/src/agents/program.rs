@@ -2,15 +2,15 @@
 
 use crate::rng::SimRng;
 use forge_adapters::command::{self, EarlierCalls, Outcome, TaskResult, TaskValue};
-use forge_adapters::python::record::HEADER_BYTES;
+use forge_adapters::python::record::{self, Status};
 use forge_protocol::Assign;
 
 /// A batch ends after a call that takes longer than this.
 const SHORT_MS_MAX: u64 = 2;
 
-/// Returns what stands for the record of a Python call.
-pub fn value_of(task: u32) -> [u8; HEADER_BYTES] {
-    [task as u8; HEADER_BYTES]
+/// Returns the record of a Python call.
+pub fn value_of(task: u32) -> Vec<u8> {
+    record::encode(Status::Returned, &[task as u8])
 }
 
 /// Returns the result of an attempt, or `None` if its shard is not a task.
@@ -46,7 +46,7 @@ pub(super) fn result(assign: &Assign) -> Option<TaskResult> {
         let all = EarlierCalls {
             count: earlier.count + 1,
             duration_ms: earlier.duration_ms + ms,
-            value_bytes: earlier.value_bytes + HEADER_BYTES as u64,
+            value_bytes: earlier.value_bytes + value_of(lease.shard).len() as u64,
         };
         if u32::from(all.count) == terms.batch_size || ms > SHORT_MS_MAX || !outcome.is_success() {
             let value = Some(TaskValue::Inline((lease.shard..).take(all.count.into()).flat_map(value_of).collect()));

@@ -1,9 +1,14 @@
 //! Every job's result equals the result of computing it as a single shard. A factorization must yield the factor from
-//! which its input was made.
+//! which its input was made. Python calls must yield what they would if each ran once, alone.
 
 use super::{Invariant, Observation, ensure};
+use crate::agents::program::value_of;
 use crate::work;
+use forge_adapters::command::{TaskResult, TaskValue};
+use forge_adapters::python::result::PythonResult;
+use forge_adapters::python::{self, Python};
 use forge_event::*;
+use forge_projections::adapter::TaskAdapter;
 use std::collections::BTreeMap;
 
 #[derive(Default)]
@@ -35,9 +40,21 @@ impl Invariant for ResultMatchesOracle {
                     let expected = *self.expected.entry(spec.clone()).or_insert_with(whole);
                     ensure(e.digest == expected, || format!("result of {} differs from the reference", e.job))?;
                 }
+                Event::JobReduced(e) if self.specs.get(&e.job).is_some_and(|(kind, _)| kind == python::KIND) => {
+                    let document = e.document.as_deref().unwrap_or_default();
+                    let found: PythonResult = serde_json::from_slice(document).map_err(|error| error.to_string())?;
+                    ensure(document == unbatched_document(found.tasks), || {
+                        format!("the digest of {} is not that of its values", e.job)
+                    })?;
+                }
                 _ => {}
             }
         }
         Ok(())
     }
+}
+
+fn unbatched_document(call_count: u64) -> Vec<u8> {
+    let result = |task| TaskResult { value: Some(TaskValue::Inline(value_of(task))), ..TaskResult::default() };
+    Python.document(call_count, &mut (0..call_count as u32).map(|task| (task, result(task).encode().into())))
 }

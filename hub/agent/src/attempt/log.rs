@@ -2,7 +2,7 @@
 
 use crate::machine::disk;
 use forge_contract::adapter::Fault;
-use forge_event::FailureCode;
+use forge_event::{Digest, FailureCode};
 use forge_protocol::log::{LogPart, Stream, part_at};
 use std::fs::{self, File};
 use std::io;
@@ -42,6 +42,7 @@ pub struct Log {
 #[derive(Debug, Default)]
 struct State {
     written: u64,
+    hasher: blake3::Hasher,
     /// Empty once there is a `file`.
     memory: Vec<u8>,
     file: Option<File>,
@@ -61,6 +62,11 @@ impl Log {
     /// Returns how many bytes the program has written, including those that were not kept.
     pub fn written(&self) -> u64 {
         self.state().written
+    }
+
+    /// Returns the digest of all that the program has written.
+    pub fn digest(&self) -> Digest {
+        Digest(self.state().hasher.finalize().into())
     }
 
     /// Returns the offsets of the bytes that were not kept.
@@ -85,6 +91,7 @@ impl Log {
     /// `agent-disk-full` or `scratch-unwritable`.
     pub fn append(&self, mut bytes: &[u8]) -> Result<(), Fault> {
         let mut state = self.state();
+        state.hasher.update(bytes);
         while !bytes.is_empty() {
             let (position, count) = self.locate(state.written, bytes.len());
             let written = state.write_at(&bytes[..count], position, &self.folder);

@@ -19,7 +19,7 @@ pub use log::{Log, Logs};
 pub use shutdown::Shutdown;
 
 use crate::blobs::ShardBlobs;
-use forge_adapters::command::{Outcome, TreeEntry};
+use forge_adapters::command::{CallSums, Outcome, TreeEntry};
 use forge_event::{AttemptStatus, DurationMs, EventIndex, LeaseId, Phase, ProjectId, Resources};
 use forge_kernels::host::Host;
 use forge_protocol::{TaskSample, TaskTerms};
@@ -49,7 +49,7 @@ pub struct Attempt {
     blobs: Option<ShardBlobs>,
     logs: OnceLock<Logs>,
     outputs: Mutex<Vec<OutputFile>>,
-    value: Mutex<Option<Contents>>,
+    value: Mutex<Option<(Contents, CallSums)>>,
     terms: Option<TaskTerms>,
     shutdown: Shutdown,
     created: Instant,
@@ -301,12 +301,12 @@ impl Attempt {
     }
 
     /// Sets the value of a task, if it is too large to be inline.
-    pub fn attach_value(&self, value: Contents) {
-        *self.value.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
+    pub fn attach_value(&self, value: Contents, sums: CallSums) {
+        *self.value.lock().unwrap_or_else(PoisonError::into_inner) = Some((value, sums));
     }
 
     /// Removes and returns the [attached](Attempt::attach_value) value.
-    pub fn take_value(&self) -> Option<Contents> {
+    pub fn take_value(&self) -> Option<(Contents, CallSums)> {
         self.value.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 

@@ -103,6 +103,11 @@ const DETAILS: &[Column<View>] = &[
     wide_if(column("cost", |view| cost(&view.job)), |view| view.job.credits.unlimited),
     column("verification", |view| verification(&view.job)),
     column("digest", |view| join(view.result(), "", |result| result.digest.clone())),
+    column("digest of", |view| match view.result().and(view.job.tasks) {
+        Some(_) if view.job.kind == forge_adapters::python::KIND => "output files and return values".into(),
+        Some(_) => "output files and stdout".into(),
+        None => String::new(),
+    }),
     field!("submitted", job.created_at),
     wide(column("metadata", metadata)),
     wide(field!("priority", job.priority)),

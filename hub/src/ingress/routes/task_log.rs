@@ -210,8 +210,12 @@ mod tests {
 
     #[test]
     fn offsets_of_the_program_are_mapped_into_the_pack() {
-        let log =
-            Log { kept: Slice { offset: 1000, bytes: 20, ..Slice::default() }, omitted_at: 10, omitted_bytes: 80 };
+        let log = Log {
+            kept: Slice { offset: 1000, bytes: 20, ..Slice::default() },
+            omitted_at: 10,
+            omitted_bytes: 80,
+            ..Log::default()
+        };
         let parts = [3, 10, 95, 100].map(|offset| slice_at(&log, offset)).map(|(at, s)| (at, s.offset, s.bytes));
         assert_eq!(parts, [(3, 1003, 7), (90, 1010, 10), (95, 1015, 5), (100, 1020, 0)]);
     }

@@ -6,6 +6,7 @@
 
 pub mod checkpoint;
 pub mod comparison;
+pub(crate) mod contents;
 pub(crate) mod fields;
 mod grid;
 pub mod manifest;
@@ -29,6 +30,7 @@ mod tree;
 pub mod variables;
 pub mod verify;
 
+pub use contents::{CallHasher, CallSum, CallSums};
 pub use fields::{TASKS_MAX, VALUES_MAX, is_name};
 pub use forge_contract::adapter::{EntryKind, Parameter, Slice, TreeEntry};
 pub use grid::Grid;
@@ -61,7 +63,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 use forge_contract::adapter::{
     Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
-    TaskAdapter, TaskNeeds, TaskOutcome, UploadLimit,
+    TaskAdapter, TaskNeeds, TaskOutcome, TaskResults, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, ShardIndex};
 use result::CommandResult;
@@ -226,7 +228,7 @@ impl TaskAdapter for Command {
         task_result::outcomes(result)
     }
 
-    fn document(&self, tasks: u64) -> Vec<u8> {
-        CommandResult { tasks }.encode()
+    fn document(&self, tasks: u64, results: TaskResults<'_>) -> Vec<u8> {
+        CommandResult { tasks, contents: contents::digest(results) }.encode()
     }
 }

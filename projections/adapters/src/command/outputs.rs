@@ -1,6 +1,6 @@
 //! The tree of a task's outputs, as its result refers to it.
 
-use super::tree::{TREE_BYTES_MAX, TREE_FACTOR};
+use super::tree::{TREE_BYTES_MAX, TREE_FACTOR, tree_digest};
 use crate::encoding;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault, MemoryCause, Slice, TreeEntry};
@@ -14,8 +14,8 @@ const OUTPUTS: MemoryCause = MemoryCause { pointer: "/spec/outputs", fix: "write
 pub enum Outputs {
     /// In the result itself, which saves a small task an upload.
     Inline(#[serde(deserialize_with = "encoding::at_most::<_, _, { Outputs::INLINE_MAX }>")] Vec<TreeEntry>),
-    /// Encoded one after another, in a blob of their own.
-    Stored { tree: Slice, count: u32 },
+    /// Encoded one after another, in a blob of their own. `digest` is their [`tree_digest`].
+    Stored { tree: Slice, count: u32, digest: Digest },
 }
 
 impl Default for Outputs {
@@ -35,13 +35,21 @@ impl Outputs {
         }
         let blob: Vec<u8> = entries.iter().flat_map(encoding::encode).collect();
         let tree = Slice { digest: Digest::of(&blob), offset: 0, bytes: blob.len() as u64 };
-        (Outputs::Stored { tree, count: entries.len() as u32 }, Some(blob))
+        (Outputs::Stored { tree, count: entries.len() as u32, digest: tree_digest(&entries) }, Some(blob))
     }
 
     pub fn count(&self) -> usize {
         match self {
             Outputs::Inline(entries) => entries.len(),
             Outputs::Stored { count, .. } => *count as usize,
+        }
+    }
+
+    /// Returns the [`tree_digest`] of the entries.
+    pub fn digest(&self) -> Digest {
+        match self {
+            Outputs::Inline(entries) => tree_digest(entries),
+            Outputs::Stored { digest, .. } => *digest,
         }
     }
 
@@ -61,7 +69,7 @@ impl Outputs {
     pub fn load(self, blobs: &dyn Blobs) -> Result<Vec<TreeEntry>, Fault> {
         let (digest, count) = match self {
             Outputs::Inline(entries) => return Ok(entries),
-            Outputs::Stored { tree, count } => (tree.digest, count),
+            Outputs::Stored { tree, count, .. } => (tree.digest, count),
         };
         let entry_bytes = 2 * u64::from(count) * size_of::<TreeEntry>() as u64;
         blobs.reserve(TREE_FACTOR * blobs.bytes(&digest)?.min(TREE_BYTES_MAX) + entry_bytes, OUTPUTS)?;

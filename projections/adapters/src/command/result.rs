@@ -1,6 +1,6 @@
-//! The result document of a `command` job. It only counts: the results are the rows of the tasks.
+//! The result document of a `command` job. It only identifies the results, which are the rows of the tasks.
 
-use crate::fields::{Field, required};
+use crate::fields::{Field, Type, required};
 use crate::results::format::grouped;
 use crate::results::report::{Report, Summary};
 use crate::results::{Document, unsigned};
@@ -8,12 +8,14 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::fmt::Debug;
 use forge_contract::adapter::Metadata;
+use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CommandResult {
     pub tasks: u64,
+    pub contents: Digest,
 }
 
 impl Document for CommandResult {
@@ -22,7 +24,8 @@ impl Document for CommandResult {
     fn fields() -> Vec<Field> {
         let description =
             "Number of tasks, all of which succeeded. `GET /v1/jobs/{id}/tasks` has their results and files.";
-        vec![required("tasks", unsigned(), description)]
+        let contents = "The digest of their output files and their stdout.";
+        vec![required("tasks", unsigned(), description), required("contents", Type::String, contents)]
     }
 
     fn summary(&self) -> Summary {

@@ -1,7 +1,7 @@
 //! What an agent reports about a task whose program has run.
 
 use super::path::PATH_BYTES_MAX;
-use super::{Outputs, Slice};
+use super::{CallSums, Outputs, Slice};
 use crate::encoding::{self};
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -28,6 +28,8 @@ pub struct Log {
     /// The length of the head, if anything was omitted.
     pub omitted_at: u64,
     pub omitted_bytes: u64,
+    /// The digest of the whole stream, including what was omitted.
+    pub digest: Digest,
 }
 
 impl Log {
@@ -42,7 +44,7 @@ impl Log {
 pub enum TaskValue {
     /// At most [`INLINE_VALUE_BYTES_MAX`].
     Inline(Vec<u8>),
-    Stored(Slice),
+    Stored(Slice, CallSums),
 }
 
 impl TaskValue {
@@ -50,19 +52,26 @@ impl TaskValue {
     pub fn bytes(&self) -> u64 {
         match self {
             TaskValue::Inline(bytes) => bytes.len() as u64,
-            TaskValue::Stored(slice) => slice.bytes,
+            TaskValue::Stored(slice, _) => slice.bytes,
         }
     }
 
+    /// Returns the values of the earlier calls, which end `at` this offset, and of the last one.
     fn split_at(&self, at: u64) -> [TaskValue; 2] {
-        [0..at, at..self.bytes()].map(|part| match self {
-            TaskValue::Inline(bytes) => TaskValue::Inline(bytes[part.start as usize..part.end as usize].into()),
-            TaskValue::Stored(slice) => TaskValue::Stored(Slice {
-                offset: slice.offset.saturating_add(part.start),
-                bytes: part.end - part.start,
-                ..*slice
-            }),
-        })
+        match self {
+            TaskValue::Inline(bytes) => {
+                let (head, tail) = bytes.split_at(at as usize);
+                [TaskValue::Inline(head.into()), TaskValue::Inline(tail.into())]
+            }
+            TaskValue::Stored(slice, sums) => {
+                let head = Slice { bytes: at, ..*slice };
+                let tail = Slice { offset: slice.offset.saturating_add(at), bytes: slice.bytes - at, ..*slice };
+                [
+                    TaskValue::Stored(head, CallSums { earlier: sums.earlier, ..CallSums::default() }),
+                    TaskValue::Stored(tail, CallSums { last: sums.last, ..CallSums::default() }),
+                ]
+            }
+        }
     }
 }
 
@@ -234,7 +243,7 @@ impl TaskResult {
     /// Returns the slices of the logs, the outputs and the value that are not empty.
     pub fn slices(&self) -> impl Iterator<Item = &Slice> {
         let logs = self.stdout.iter().chain(&self.stderr).map(|log| &log.kept);
-        let value = if let Some(TaskValue::Stored(slice)) = &self.value { Some(slice) } else { None };
+        let value = if let Some(TaskValue::Stored(slice, _)) = &self.value { Some(slice) } else { None };
         logs.chain(self.outputs.slices()).chain(value).filter(|slice| slice.bytes > 0)
     }
 
@@ -245,6 +254,11 @@ impl TaskResult {
             Outcome::Exited(code) => Some(code),
             _ => None,
         }
+    }
+
+    /// Returns the digest of what a command has printed, if anything. Python calls have none: a batch shares one log.
+    pub fn stdout_digest(&self) -> Option<Digest> {
+        self.stdout.filter(|_| self.value.is_none()).map(|log| log.digest)
     }
 
     /// Returns the peak memory, or `None` if the task was too short for it to be measured.
@@ -303,7 +317,7 @@ mod tests {
     #[test]
     fn largest_result_fits_into_the_log() {
         let kept = Slice { digest: Digest([1; 32]), offset: u64::MAX, bytes: u64::MAX };
-        let log = Some(Log { kept, omitted_at: u64::MAX, omitted_bytes: u64::MAX });
+        let log = Some(Log { kept, omitted_at: u64::MAX, omitted_bytes: u64::MAX, digest: kept.digest });
         let long = || "x".repeat(PATH_BYTES_MAX);
         let link = TreeEntry { path: long(), kind: EntryKind::Link { target: long() }, mtime_ns: Some(i64::MIN) };
         let outputs = Outputs::Inline(vec![link; Outputs::INLINE_MAX]);

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::FailureCode;
 
-/// The result cannot be decoded.
+/// The result cannot be decoded, or its stored tree is not the one that it describes.
 pub const CHECK_DECODE: u32 = 1 << 0;
 /// A log, a name, an inline value or the list of outputs exceeds its limit.
 pub const CHECK_SIZE: u32 = 1 << 1;
@@ -39,7 +39,7 @@ pub(crate) fn check_limits(result: &TaskResult, log_limit: u64) -> u32 {
     let name_fits = !result.outcome.clone().truncate();
     let paths_fit = match &result.outputs {
         Outputs::Inline(_) => true,
-        Outputs::Stored { tree, count } => {
+        Outputs::Stored { tree, count, .. } => {
             tree.bytes > 0 && (Outputs::INLINE_MAX + 1..=TREE_ENTRIES_MAX).contains(&(*count as usize))
         }
     };
@@ -89,15 +89,17 @@ pub(crate) fn check_blobs(
     if bits != 0 || result.outputs.count() == 0 {
         return Ok(bits);
     }
-    let is_stored = matches!(result.outputs, Outputs::Stored { .. });
+    let stored_digest = if let Outputs::Stored { digest, .. } = result.outputs { Some(digest) } else { None };
     let entries = match result.outputs.load(blobs) {
         Err(Fault { code: FailureCode::BadTree | FailureCode::BlobTooLarge, .. }) => return Ok(CHECK_DECODE),
         entries => entries?,
     };
     let slices = || entries.iter().filter_map(TreeEntry::stored);
-    if is_stored
-        && let bits @ 1.. =
-            check_tree(&entries) | unless(are_disjoint(slices()), CHECK_SLICE) | check_slices(slices(), blobs)?
+    if let Some(digest) = stored_digest
+        && let bits @ 1.. = check_tree(&entries)
+            | unless(tree::tree_digest(&entries) == digest, CHECK_DECODE)
+            | unless(are_disjoint(slices()), CHECK_SLICE)
+            | check_slices(slices(), blobs)?
     {
         return Ok(bits);
     }

@@ -30,7 +30,7 @@ use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::{
     Adapter, Blobs, CheckedSpec, Column, ExecutionPolicy, Fault, Inputs, JobProgress, Metadata, Plan, PlanHints,
-    SpecFault, TaskAdapter, TaskNeeds, TaskOutcome, UploadLimit,
+    SpecFault, TaskAdapter, TaskNeeds, TaskOutcome, TaskResults, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, JobId, ShardIndex};
 use result::PythonResult;
@@ -273,7 +273,7 @@ impl TaskAdapter for Python {
         Command.outcomes(result)
     }
 
-    fn document(&self, tasks: u64) -> Vec<u8> {
-        PythonResult { tasks }.encode()
+    fn document(&self, tasks: u64, results: TaskResults<'_>) -> Vec<u8> {
+        PythonResult { tasks, contents: command::contents::digest(results) }.encode()
     }
 }

@@ -1,7 +1,7 @@
 //! The value of a task: one record for each of its calls, in order.
 //!
 //! A record is a [`Status`] byte, the length of its contents as a little-endian `u64`, and the contents. Agents write
-//! records and clients read them. The hub never looks inside.
+//! records and clients read them. The hub never interprets their contents.
 
 use crate::command::Outcome;
 use alloc::vec::Vec;

@@ -1,18 +1,20 @@
-//! The result document of a `python` job. It only counts: the results are the values of the tasks.
+//! The result document of a `python` job. It only identifies the results, which are the values of the tasks.
 
 use crate::command::result::CommandResult;
-use crate::fields::{Field, required};
+use crate::fields::{Field, Type, required};
 use crate::results::report::{Report, Summary};
 use crate::results::{Document, unsigned};
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_contract::adapter::Metadata;
+use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PythonResult {
     pub tasks: u64,
+    pub contents: Digest,
 }
 
 impl Document for PythonResult {
@@ -20,14 +22,15 @@ impl Document for PythonResult {
 
     fn fields() -> Vec<Field> {
         let description = "Number of tasks, all of which succeeded. `GET /v1/jobs/{id}/values` has their values.";
-        vec![required("tasks", unsigned(), description)]
+        let contents = "The digest of their output files and their return values.";
+        vec![required("tasks", unsigned(), description), required("contents", Type::String, contents)]
     }
 
     fn summary(&self) -> Summary {
-        CommandResult { tasks: self.tasks }.summary()
+        CommandResult { tasks: self.tasks, contents: self.contents }.summary()
     }
 
     fn report(&self, spec: &Value, metadata: &Metadata) -> Report {
-        CommandResult { tasks: self.tasks }.report(spec, metadata)
+        CommandResult { tasks: self.tasks, contents: self.contents }.report(spec, metadata)
     }
 }

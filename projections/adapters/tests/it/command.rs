@@ -189,7 +189,7 @@ fn hostile_results_are_rejected() {
     let each = json!([{"table": blobs.keep(b"f\na\nb\n")}]);
     let job =
         Job::plan(json!({"argv": ["true"], "each": each, "outputs": ["{f}.json", "out"], "log_limit": 10}), blobs);
-    let log = |kept, omitted_at| Some(Log { kept, omitted_at, omitted_bytes: 7 });
+    let log = |kept, omitted_at| Some(Log { kept, omitted_at, omitted_bytes: 7, digest: pack.digest });
     let tree = |entries| {
         let (outputs, blob) = Outputs::of(entries);
         job.blobs.keep(&blob.unwrap_or_default());
@@ -207,8 +207,14 @@ fn hostile_results_are_rejected() {
     let many: Vec<String> = (0..501).map(|at| format!("out/{at:03}")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     assert_eq!(job.check(0, &files(&many)), (0, 0));
+    let mut misdescribed = files(&many);
+    if let Outputs::Stored { digest, .. } = &mut misdescribed.outputs {
+        *digest = pack.digest;
+    }
+    assert_eq!(job.check(0, &misdescribed), (0, CHECK_DECODE));
     let many_and = |last| tree([entries(&many), vec![last]].concat());
-    let stored = |count| TaskResult { outputs: Outputs::Stored { tree: pack, count }, ..files(&[]) };
+    let stored =
+        |count| TaskResult { outputs: Outputs::Stored { tree: pack, count, digest: pack.digest }, ..files(&[]) };
     let stderr = |kept, omitted_at| TaskResult { stdout: None, stderr: log(kept, omitted_at), ..honest.clone() };
     let fields = |text: String| TaskResult { fields: Some(text), ..honest.clone() };
     for (result, bits) in [

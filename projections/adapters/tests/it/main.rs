@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod command;
+mod digests;
 mod faults;
 mod fields;
 mod npy;

@@ -129,7 +129,7 @@ fn dishonest_results_are_rejected() {
     let job = Job::plan(1, &json!({}));
     let pack = job.blobs.keep(&[0; 100]);
     let valued = |value| TaskResult { value: Some(value), ..TaskResult::default() };
-    let stored = |offset, bytes| valued(TaskValue::Stored(Slice { digest: pack, offset, bytes }));
+    let stored = |offset, bytes| valued(TaskValue::Stored(Slice { digest: pack, offset, bytes }, Default::default()));
     let returned = valued(TaskValue::Inline(record::encode(Status::Returned, b"N.")));
     let file = TreeEntry::of_blob("a".into(), forge_event::Digest::of(&[]), 0);
     for (result, expected) in [

@@ -136,13 +136,21 @@ fn ffmpeg_previews_only_what_browsers_can_play() {
 
 #[test]
 fn command_reports_its_tasks() {
-    let report = report::<command::result::CommandResult>(json!({"tasks": 1200}), Value::Null, Value::Null);
+    let report = report::<command::result::CommandResult>(
+        json!({"tasks": 1200, "contents": forge_event::Digest::default()}),
+        Value::Null,
+        Value::Null,
+    );
     assert_eq!(report.summary.to_string(), "1,200 tasks");
 }
 
 #[test]
 fn python_reports_its_tasks() {
-    let report = report::<python::result::PythonResult>(json!({"tasks": 1}), Value::Null, Value::Null);
+    let report = report::<python::result::PythonResult>(
+        json!({"tasks": 1, "contents": forge_event::Digest::default()}),
+        Value::Null,
+        Value::Null,
+    );
     assert_eq!(report.summary.to_string(), "1 task");
 }
 

@@ -52,9 +52,13 @@ pub trait TaskAdapter: Adapter {
     /// started, in order. There is at least one.
     fn outcomes(&self, result: &Arc<[u8]>) -> Vec<TaskOutcome>;
 
-    /// Returns the result document of a job whose tasks have all succeeded.
-    fn document(&self, task_count: u64) -> Vec<u8>;
+    /// Returns the result document of a job whose tasks have all succeeded. It depends on what they have produced,
+    /// and not on where, when or in which batches they ran.
+    fn document(&self, task_count: u64, results: TaskResults<'_>) -> Vec<u8>;
 }
+
+/// The [`TaskOutcome::result`] of each of a job's rows, with the first of the tasks that share it, in ascending order.
+pub type TaskResults<'a> = &'a mut dyn Iterator<Item = (ShardIndex, Arc<[u8]>)>;
 
 /// A parameter of a job's tasks.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -245,7 +245,7 @@ impl TaskAdapter for Fake {
         vec![TaskOutcome { count, verdict, duration, cpu_time: duration, peak_memory_bytes: 0, result: result.clone() }]
     }
 
-    fn document(&self, task_count: u64) -> Vec<u8> {
+    fn document(&self, task_count: u64, _results: forge_projections::adapter::TaskResults<'_>) -> Vec<u8> {
         serde_json::json!({"kind": "fake", "count": task_count}).to_string().into_bytes()
     }
 }

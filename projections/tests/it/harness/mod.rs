@@ -326,7 +326,7 @@ impl Hub {
             EffectId::Reduce { job: id, version } => {
                 let last = job.stages.len() as u16 - 1;
                 let document = match job.tasks() {
-                    Some(_) => fake::TASKS.document(job.shard_count),
+                    Some(_) => fake::TASKS.document(job.shard_count, &mut std::iter::empty()),
                     None => {
                         self.accumulator(id, last).finish().expect("the fake accumulator always produces a document")
                     }

@@ -88,7 +88,7 @@ impl Workload {
         let result = TaskResult {
             outcome: Outcome::Exited(0),
             duration_ms: self.duration(task).as_millis() as u64,
-            stdout: Some(Log { kept, omitted_at: 0, omitted_bytes: 0 }),
+            stdout: Some(Log { kept, digest: Digest::of(log.as_bytes()), ..Log::default() }),
             outputs: Outputs::Inline(vec![TreeEntry { path: OUTPUT_PATH.into(), kind, mtime_ns: None }]),
             ..TaskResult::default()
         };

@@ -10,7 +10,9 @@ use crate::attempt::{Contents, Stream};
 use crate::executors::command::{Capture, attempt_of, outcome_of, outputs};
 use crate::machine;
 use crate::runner::{End, Halt, Observer, Usage};
-use forge_adapters::command::{EarlierCalls, FIELDS_BYTES_MAX, Outcome, Pattern, Slice, TaskResult, fields_of};
+use forge_adapters::command::{
+    CallHasher, CallSums, EarlierCalls, FIELDS_BYTES_MAX, Outcome, Pattern, Slice, TaskResult, fields_of,
+};
 use forge_adapters::python::record::{self, Status};
 use forge_adapters::python::{Call, Payload, Source, Spec, VALUE_BYTES_MAX};
 use forge_contract::adapter::Fault;
@@ -95,6 +97,7 @@ pub struct Batch<'a> {
     /// Those before the current one.
     earlier: EarlierCalls,
     records: Records<'a>,
+    sums: CallSums,
     patterns: Vec<Pattern>,
     folder: &'a Path,
     scratch_bytes: u64,
@@ -128,6 +131,7 @@ impl<'a> Batch<'a> {
             capture,
             earlier: EarlierCalls::default(),
             records: Records::new(folder),
+            sums: CallSums::default(),
             patterns: spec.output_patterns(lease.shard),
             folder,
             scratch_bytes,
@@ -272,6 +276,7 @@ impl<'a> Batch<'a> {
                 (true, _) => return Ok(()),
                 (false, false) => return Err(Interruption::InvalidReply),
                 (false, true) => {
+                    self.sums = CallSums { earlier: self.sums.earlier + self.sums.last, ..CallSums::default() };
                     self.earlier = EarlierCalls {
                         count,
                         duration_ms: start.elapsed().as_millis() as u64,
@@ -317,9 +322,11 @@ impl<'a> Batch<'a> {
         }
         self.records.append(&record::header(status, bytes))?;
         let mut mask = (status == Status::Raised).then(|| self.capture.masks[0].of_same_length());
+        let mut hasher = CallHasher::new(self.lease.shard + u32::from(self.earlier.count));
         while bytes > 0 {
             let part = process.part(bytes, deadline, &mut self.capture)?;
             bytes -= part.len() as u64;
+            hasher.update(part);
             let masked = mask.as_mut().map(|mask| mask.push(part, bytes == 0));
             self.records.append(masked.as_deref().unwrap_or(part))?;
         }
@@ -327,6 +334,7 @@ impl<'a> Batch<'a> {
             // The summary is shown to the user, whose terminal must not interpret it.
             return Ok(Outcome::Raised(String::from_utf8_lossy(&note).replace(char::is_control, " ")));
         }
+        self.sums.last = hasher.finish();
         if self.spec.batch_size == 1 {
             self.fields = fields_of(&note);
         }
@@ -407,7 +415,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Returns the result of a complete batch, which has no value yet, and its records.
-    pub fn finish(self) -> Result<(TaskResult, Contents), Fault> {
+    pub fn finish(self) -> Result<(TaskResult, Contents, CallSums), Fault> {
         let result = TaskResult {
             outcome: self.outcome,
             duration_ms: self.duration.as_micros().div_ceil(1000) as u64,
@@ -419,6 +427,6 @@ impl<'a> Batch<'a> {
             earlier: Some(self.earlier).filter(|earlier| earlier.count > 0),
             ..TaskResult::default()
         };
-        Ok((result, self.records.finish()?))
+        Ok((result, self.records.finish()?, self.sums))
     }
 }

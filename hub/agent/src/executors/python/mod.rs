@@ -180,14 +180,14 @@ impl Executor for Calls {
         if let Some(process) = batch.run(process)? {
             self.warm.put(purpose, process);
         }
-        let (mut result, records) = batch.finish()?;
+        let (mut result, records, sums) = batch.finish()?;
         self.sandboxes.check_disk(&result.outcome)?;
         super::command::denials::explain(self.sandboxes.sandbox.isolation(), &result.outcome, &logs)?;
         match records {
             Contents::Bytes(bytes) if bytes.len() <= INLINE_VALUE_BYTES_MAX => {
                 result.value = Some(TaskValue::Inline(bytes));
             }
-            records => attempt_of(host)?.attach_value(records),
+            records => attempt_of(host)?.attach_value(records, sums),
         }
         Ok(result.encode())
     }

@@ -4,7 +4,7 @@ use super::piece::{Piece, Source, concatenate};
 use crate::attempt::{Attempt, Contents, Log, Logs, OutputFile, Stream};
 use crate::blobs::{ShardBlobs, Upload, is_refusal};
 use forge_adapters::command::{
-    self, EntryKind, Outcome, Outputs, PACK_BYTES_MAX, Slice, TaskResult, TaskValue, TreeEntry,
+    self, CallSums, EntryKind, Outcome, Outputs, PACK_BYTES_MAX, Slice, TaskResult, TaskValue, TreeEntry,
 };
 use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode, LeaseId};
@@ -31,7 +31,7 @@ pub(crate) struct Finished {
     logs: Logs,
     outputs: Vec<OutputFile>,
     /// The value, if it is not inline.
-    value: Option<Contents>,
+    value: Option<(Contents, CallSums)>,
     blobs: ShardBlobs,
 }
 
@@ -158,7 +158,8 @@ impl Finished {
 
     /// Returns what has to be stored: the two logs, the outputs and the value.
     fn pieces(&self) -> Vec<Piece<'_>> {
-        let contents = self.outputs.iter().map(|output| &output.contents).chain(&self.value).map(Source::Contents);
+        let value = self.value.as_ref().map(|(contents, _)| contents);
+        let contents = self.outputs.iter().map(|output| &output.contents).chain(value).map(Source::Contents);
         streams(&self.logs).map(Source::Log).into_iter().chain(contents).map(Piece::new).collect()
     }
 
@@ -169,10 +170,11 @@ impl Finished {
         [self.result.stdout, self.result.stderr] = streams(&self.logs).map(|log| {
             let (_, kept) = next();
             let omitted = log.omitted();
-            (log.written() > 0).then_some(command::Log {
+            (log.written() > 0).then(|| command::Log {
                 kept,
                 omitted_at: omitted.start,
                 omitted_bytes: omitted.end - omitted.start,
+                digest: log.digest(),
             })
         });
         let mut entries = Vec::from_iter(self.outputs.drain(..).map(|output| output.entry));
@@ -181,8 +183,8 @@ impl Finished {
                 (*digest, *stored) = place;
             }
         }
-        if self.value.is_some() {
-            self.result.value = Some(TaskValue::Stored(next().1));
+        if let Some((_, sums)) = &self.value {
+            self.result.value = Some(TaskValue::Stored(next().1, *sums));
         }
         entries
     }
@@ -227,7 +229,7 @@ fn place(result: &mut TaskResult, digest: Digest, offset: u64) {
     let files = entries
         .iter_mut()
         .filter_map(|entry| if let EntryKind::File { stored, .. } = &mut entry.kind { Some(stored) } else { None });
-    let value = if let Some(TaskValue::Stored(slice)) = &mut result.value { Some(slice) } else { None };
+    let value = if let Some(TaskValue::Stored(slice, _)) = &mut result.value { Some(slice) } else { None };
     logs.chain(files).chain(value).for_each(|slice| move_slice(slice, digest, offset));
 }
 

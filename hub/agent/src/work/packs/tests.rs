@@ -77,7 +77,7 @@ fn value_follows_the_logs_or_is_a_blob_of_its_own() {
     let task = |rig: &Rig, value: &[u8]| {
         let attempt = Attempt::new(LeaseId { job: JOB, shard: 0, attempt: 1 }, Some(rig.shard()));
         attempt.capture(LOG_BYTES_MAX).of(Stream::Stdout).append(b"log").expect("append");
-        attempt.attach_value(Contents::Bytes(value.to_vec()));
+        attempt.attach_value(Contents::Bytes(value.to_vec()), Default::default());
         let result = TaskResult::default().encode();
         Finished::of(&attempt, &result, Instant::now()).expect("it is a task").expect("it has a value")
     };

@@ -99,7 +99,7 @@ impl Agent {
         let mut host = CallHost { blobs, attempt: attempt.with_terms(Some(terms), Shutdown::default()) };
         let result = TaskResult::decode(&self.calls.run(&payload.encode(), &mut host)?).expect("a result");
         let value = match (result.value, host.attempt.take_value()) {
-            (Some(TaskValue::Inline(bytes)), None) | (None, Some(Contents::Bytes(bytes))) => bytes,
+            (Some(TaskValue::Inline(bytes)), None) | (None, Some((Contents::Bytes(bytes), _))) => bytes,
             other => panic!("expected one small value, got {other:?}"),
         };
         let describe = |(status, contents): (Status, &[u8])| match status {

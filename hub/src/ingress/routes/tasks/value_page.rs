@@ -96,8 +96,8 @@ impl ValuePage {
             frames.extend(result.value.as_ref().map_or(0, TaskValue::bytes).to_le_bytes());
             match result.value {
                 Some(TaskValue::Inline(bytes)) => frames.extend(bytes),
-                Some(TaskValue::Stored(slice)) if slice.bytes > BUFFERED_BYTES_MAX => streamed = Some(slice),
-                Some(TaskValue::Stored(slice)) if slice.bytes > 0 => rows.append_value(slice, &mut frames)?,
+                Some(TaskValue::Stored(slice, _)) if slice.bytes > BUFFERED_BYTES_MAX => streamed = Some(slice),
+                Some(TaskValue::Stored(slice, _)) if slice.bytes > 0 => rows.append_value(slice, &mut frames)?,
                 _ => {}
             }
         }

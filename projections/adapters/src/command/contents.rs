@@ -1,0 +1,92 @@
+//! The digest of what a job's tasks have produced, as `hub/docs/reference/results.md` specifies it.
+//!
+//! Agents hash the bytes as they pass, so the hub reads only rows, however large the outputs are.
+
+use super::{TaskResult, TaskValue};
+use crate::python::record::{self, Status};
+use alloc::format;
+use core::ops::Add;
+use forge_contract::adapter::TaskResults;
+use forge_event::{Digest, ShardIndex};
+use serde::{Deserialize, Serialize};
+
+/// The sum of the hashes of what some Python calls have returned, as a little-endian integer modulo 2^256.
+///
+/// A sum does not depend on how the calls were batched. Each hash includes its task's number, so their order counts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct CallSum([u8; 32]);
+
+impl Add for CallSum {
+    type Output = CallSum;
+
+    fn add(mut self, other: CallSum) -> CallSum {
+        let mut carry = 0;
+        for (byte, added) in self.0.iter_mut().zip(other.0) {
+            [*byte, carry] = (u16::from(*byte) + u16::from(added) + u16::from(carry)).to_le_bytes();
+        }
+        self
+    }
+}
+
+/// The sums of a batch. Its last call has its own, because it may get a row of its own.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct CallSums {
+    pub earlier: CallSum,
+    pub last: CallSum,
+}
+
+/// Hashes the pickle that one call has returned.
+#[derive(Clone, Debug)]
+pub struct CallHasher(blake3::Hasher);
+
+impl CallHasher {
+    pub fn new(task: ShardIndex) -> CallHasher {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(&task.to_le_bytes());
+        CallHasher(hasher)
+    }
+
+    pub fn update(&mut self, part: &[u8]) -> &mut CallHasher {
+        self.0.update(part);
+        self
+    }
+
+    pub fn finish(&self) -> CallSum {
+        CallSum(self.0.finalize().into())
+    }
+}
+
+/// Returns the sum of the calls in a value, the first of which is the task `first`.
+fn sum_of(value: &TaskValue, first: ShardIndex) -> CallSum {
+    let bytes = match value {
+        TaskValue::Stored(_, sums) => return sums.earlier + sums.last,
+        TaskValue::Inline(bytes) => bytes,
+    };
+    // Only a faulty agent sends malformed records. They must not pass for the value that they spell.
+    let Some(records) = record::decode(bytes) else { return CallSum(blake3::derive_key("malformed records", bytes)) };
+    let returned = records.into_iter().filter(|(status, _)| *status == Status::Returned);
+    let hashes = returned.zip(first..).map(|((_, pickle), task)| CallHasher::new(task).update(pickle).finish());
+    hashes.fold(CallSum::default(), Add::add)
+}
+
+/// Returns the digest of the tasks' output files, of the stdout of commands and of the values of Python calls.
+pub(crate) fn digest(results: TaskResults<'_>) -> Digest {
+    let mut lines = blake3::Hasher::new();
+    let mut values: Option<CallSum> = None;
+    for (task, result) in results {
+        let result = TaskResult::decode(&result).expect("a task that has succeeded has a valid result");
+        if result.outputs.count() > 0 {
+            lines.update(format!("{task}\toutputs\t{}\n", result.outputs.digest()).as_bytes());
+        }
+        if let Some(stdout) = result.stdout_digest() {
+            lines.update(format!("{task}\tstdout\t{stdout}\n").as_bytes());
+        }
+        if let Some(value) = &result.value {
+            values = Some(values.unwrap_or_default() + sum_of(value, task));
+        }
+    }
+    if let Some(CallSum(sum)) = values {
+        lines.update(&sum);
+    }
+    Digest(lines.finalize().into())
+}
