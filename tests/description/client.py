@@ -32,7 +32,7 @@ assert isinstance(result, MonteCarloResult), result
 assert abs(result.mean.value - EXPECTED_PRICE) < 5 * result.stderr.value, result
 
 assert [listed.id for listed in list_jobs.sync(client=client).data] == [job.id]
-assert {shard.state for shard in list_shards.sync(job.id, client=client).data} == {ShardState.VERIFIED}
+assert {shard.state for shard in list_shards.sync(job.id, client=client).data} == {ShardState.COMPLETED}
 assert explain_job.sync(job.id, client=client).reason is Reason.JOB_FINISHED
 missing = get_job.sync("j999999", client=client)
 assert isinstance(missing, Problem) and missing.code == "not-found", missing

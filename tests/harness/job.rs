@@ -56,9 +56,9 @@ impl Job {
         response.bytes.clone()
     }
 
-    /// Returns the number of verified shards.
-    pub async fn verified(&self, client: &Client) -> u64 {
+    /// Returns the number of completed shards.
+    pub async fn completed(&self, client: &Client) -> u64 {
         let job = client.get(&format!("/v1/jobs/{}", self.id)).await.is(200).json();
-        job["progress"]["verified"].as_u64().expect("a shard count")
+        job["progress"]["completed"].as_u64().expect("a shard count")
     }
 }

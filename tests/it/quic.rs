@@ -124,7 +124,7 @@ async fn draining_agent_finishes_its_leases_and_receives_no_more() {
     let draining = cluster.start_agents(1, 2).await.remove(0);
     let client = cluster.client();
     let job = Job::submit(&client, null_job(200, 5000)).await;
-    until("the job makes progress", async || (job.verified(&client).await > 0).then_some(())).await;
+    until("the job makes progress", async || (job.completed(&client).await > 0).then_some(())).await;
     cluster.drain_agent(&draining).await;
     cluster.start_agents(1, 2).await;
     job.result(&client).await;
@@ -202,7 +202,7 @@ async fn agents_of_a_lost_node_resume_their_leases_without_recomputing() {
     let agents = [counting_agent(&mut cluster, &runs).await, counting_agent(&mut cluster, &runs).await];
     let client = cluster.client();
     let job = Job::submit(&client, null_job(SHARDS, 100_000)).await;
-    until("the job makes progress", async || (job.verified(&client).await >= 10).then_some(())).await;
+    until("the job makes progress", async || (job.completed(&client).await >= 10).then_some(())).await;
     let first = client.get(&format!("/v1/agents/{}", agents[0].agent_id())).await.is(200).json();
     let lost = first["node"].as_str().expect("a live agent has a node").to_owned();
     cluster.kill_node(&lost).await;
@@ -271,7 +271,7 @@ async fn stalled_stream_does_not_block_other_streams() {
         // Keeps the stalled lease alive on a slow machine.
         agent.report(&[(stalled.assign.lease, 0)]).await;
     }
-    assert_eq!(job.verified(&client).await, SHARDS - 1, "all shards but the stalled one should be verified");
+    assert_eq!(job.completed(&client).await, SHARDS - 1, "all shards but the stalled one should be completed");
     let lease = stalled.assign.lease;
     stalled.write(rest).await;
     let response = stalled.response().await;

@@ -52,7 +52,7 @@ async fn record_log() -> (Vec<u8>, String) {
     Job::submit(&client, null_job(200, 0)).await.result(&client).await;
     Job::submit(&client, call_option_job(20_000, json!(500))).await.result(&client).await;
     let cancelled = Job::submit(&client, null_job(100_000, 1000)).await;
-    until("a shard is verified", async || (cancelled.verified(&client).await > 0).then_some(())).await;
+    until("a shard is completed", async || (cancelled.completed(&client).await > 0).then_some(())).await;
     client.post(&format!("/v1/jobs/{}/cancel", cancelled.id), json!({})).await.is(200);
     cluster.drain_agent(&agents[0]).await;
     // The export and the digest must refer to the same index. The log stops growing once the last lease has ended.

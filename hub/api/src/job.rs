@@ -31,7 +31,8 @@ pub struct Progress {
     pub planned: u64,
     pub queued: u64,
     pub running: u64,
-    pub verified: u64,
+    /// Shards with an accepted result, or tasks that succeeded. `result.verification` says how many were spot-checked.
+    pub completed: u64,
     /// Shards that exhausted their attempts, or tasks that failed.
     pub failed: u64,
     /// Failed attempts, including those that were retried.

@@ -15,7 +15,8 @@ named! {
         Running = "running",
         /// A spot check is in progress. Visible to operators only.
         Verifying = "verifying",
-        Verified = "verified",
+        /// It has an accepted result, which need not have been spot-checked.
+        Completed = "completed",
         /// The job finished, or the stage was discarded, before the shard had a result; or the task did not succeed.
         Closed = "closed",
     }

@@ -14,7 +14,7 @@ pub const MISSING: &str = "–";
 /// Renders a state or trust level as a badge. `name` is its name in the REST API, which is also the label.
 pub fn status(name: &str) -> Markup {
     let class = match name {
-        "succeeded" | "verified" | "accepted" | "trusted" | "healthy" | "active" => "ok",
+        "succeeded" | "completed" | "accepted" | "trusted" | "healthy" | "active" => "ok",
         "running" | "fetching" | "delivering" | "verifying" | "reducing" | "busy" => "active",
         "planning" | "queued" | "paused" | "backoff" | "draining" => "pending",
         "quarantined" | "lagging" | "syncing" | "repairing" | "leaderless" | "failing" => "warn",

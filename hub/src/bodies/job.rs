@@ -161,14 +161,14 @@ fn progress(
     running: &RunningShards,
     now: Timestamp,
 ) -> Progress {
-    let verified =
+    let completed =
         job.accepted_count.min(job.shard_count).saturating_sub(job.task_counts().failed + job.task_counts().cancelled);
     let failed = matches!(job.error, Some(Failure::Attempts { .. } | Failure::TooManyRecalls));
     Progress {
         planned: job.shard_count,
         queued: job.queued_count(),
         running: job.running_count(),
-        verified,
+        completed,
         failed: u64::from(failed).max(job.task_counts().failed),
         failed_attempts: job.failed_attempt_count,
         percent: percent(id, job, world, adapters, running),

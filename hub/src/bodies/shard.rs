@@ -42,7 +42,7 @@ pub fn shard(
         () if job.stage_of(id.shard).is_some_and(|stage| stage.discarded) => ShardState::Closed,
         () if done && job.has_tasks() && accepted.is_none() && !attempts.is_empty() => ShardState::Closed,
         () if done && is_verifying => ShardState::Verifying,
-        () if done || job.state == JobState::Succeeded => ShardState::Verified,
+        () if done || job.state == JobState::Succeeded => ShardState::Completed,
         () if job.state.is_final() => ShardState::Closed,
         // An accepted result counts only once the agent has signed it.
         () if live.is_some() || accepted.is_some() => ShardState::Running,

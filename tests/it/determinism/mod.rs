@@ -67,7 +67,7 @@ async fn result_is_unaffected_by_crashes() {
     let agents = three.start_agents(3, 1).await;
     let client = three.client();
     let job = Job::submit(&client, sharded(large(), json!(5000))).await;
-    until("the job is running", async || (job.verified(&client).await >= 20).then_some(())).await;
+    until("the job is running", async || (job.completed(&client).await >= 20).then_some(())).await;
     let leader = three.leader().await;
     three.kill_agent(&agents[0]).await;
     three.kill_node(&leader).await;

@@ -18,17 +18,17 @@ async fn a_paused_job_starts_no_shard_until_it_is_resumed() {
     body["verify"] = json!({"mode": "none"});
     let job = Job::submit(&client, body).await;
     let path = format!("/v1/jobs/{}", job.id);
-    until("a shard is verified", async || (job.verified(&client).await > 0).then_some(())).await;
+    until("a shard is completed", async || (job.completed(&client).await > 0).then_some(())).await;
     let paused = client.post(&format!("{path}/pause"), json!({"reason": "lunch"})).await.is(200);
     assert_eq!(paused.text("state"), "paused");
     let done = until("the running shards are done", async || {
         let job = client.get(&path).await.json();
-        (job["progress"]["running"] == 0).then(|| job["progress"]["verified"].as_u64().expect("a number"))
+        (job["progress"]["running"] == 0).then(|| job["progress"]["completed"].as_u64().expect("a number"))
     })
     .await;
     assert!(done < 200, "the job finished before it was paused");
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(job.verified(&client).await, done);
+    assert_eq!(job.completed(&client).await, done);
     let explanation = client.get(&format!("{path}/explain")).await.is(200).json();
     assert_eq!((&explanation["state"], &explanation["reason"]), (&json!("paused"), &json!("paused")));
     assert_eq!(explanation["suggestions"][0]["command"], format!("forge job resume {}", job.id));

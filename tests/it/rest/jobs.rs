@@ -13,7 +13,10 @@ async fn submitted_job_produces_a_result() {
     let job = Job::submit(&client, null_job(500, 0)).await;
     assert_eq!(&job.result(&client).await[..], br#"{"kind":"null","format":1,"shards":500}"#);
     let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.json();
-    assert_eq!((shown["progress"]["verified"].as_u64(), shown["progress"]["percent"].as_u64()), (Some(500), Some(100)));
+    assert_eq!(
+        (shown["progress"]["completed"].as_u64(), shown["progress"]["percent"].as_u64()),
+        (Some(500), Some(100))
+    );
     assert_eq!(shown["credits"]["escrow"], "0.000000");
     let trial_balance = client.get("/v1/ledger/trial-balance").await.is(200).json();
     assert_eq!(trial_balance["sum"], "0.000000");
@@ -81,7 +84,7 @@ async fn cancellation_takes_effect_before_the_response() {
     let path = format!("/v1/jobs/{}", job.id);
     assert_eq!(client.get(&format!("{path}/result")).await.is(409).problem(), "not-finished");
     cluster.start_agents(1, 2).await;
-    until("a shard is verified", async || (job.verified(&client).await > 0).then_some(())).await;
+    until("a shard is completed", async || (job.completed(&client).await > 0).then_some(())).await;
     let cancelled = client.post(&format!("{path}/cancel"), json!({"reason": "enough"})).await.is(200);
     assert_eq!(cancelled.text("state"), "cancelled");
     let events = client.get(&format!("{path}/events?type=job.cancelled")).await.is(200).json();

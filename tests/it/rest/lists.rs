@@ -128,7 +128,7 @@ async fn every_list_paginates_completely_in_both_orders() {
     let lists = [
         ("/v1/jobs".to_owned(), 4),
         (format!("/v1/jobs/{}/shards", job.id), 5),
-        (format!("/v1/jobs/{}/shards?state=verified,running", job.id), 5),
+        (format!("/v1/jobs/{}/shards?state=completed,running", job.id), 5),
         (format!("/v1/jobs/{}/shards?state=queued", job.id), 0),
         (format!("/v1/jobs/{}/events", job.id), 8),
         ("/v1/events?type=project.*,key.*".to_owned(), 8),
@@ -174,7 +174,7 @@ async fn unknown_filter_or_value_is_rejected_by_name() {
         ("/v1/jobs?state=runing", "runing", "did you mean `running`?"),
         ("/v1/jobs?state=running,done", "done", "use one of: planning"),
         ("/v1/jobs?kind=ffmpg", "ffmpg", "did you mean `ffmpeg`?"),
-        (&*format!("/v1/jobs/{job}/shards?state=verifed"), "verifed", "did you mean `verified`?"),
+        (&*format!("/v1/jobs/{job}/shards?state=completd"), "completd", "did you mean `completed`?"),
         ("/v1/keys?state=dead", "dead", "use one of: active"),
         ("/v1/agents?state=idle", "idle", "use one of: ready"),
         ("/v1/agents?trust_level=bad", "bad", "use one of: probation"),

@@ -57,7 +57,7 @@ async fn plan_reports_cost_eta_and_rejected_agents() {
 }
 
 #[tokio::test]
-async fn verified_shard_retains_its_attempts() {
+async fn completed_shard_retains_its_attempts() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(60, 20_000)).await;
@@ -68,7 +68,7 @@ async fn verified_shard_retains_its_attempts() {
     .await;
     assert_eq!((queued["state"].as_str(), &queued["attempts"]), (Some("queued"), &json!([])));
     let lost = cluster.start_agents(1, 1).await.remove(0);
-    until("the job makes progress", async || (job.verified(&client).await > 0).then_some(())).await;
+    until("the job makes progress", async || (job.completed(&client).await > 0).then_some(())).await;
     cluster.kill_agent(&lost).await;
     let replacement = cluster.start_agents(1, 2).await.remove(0);
     job.result(&client).await;
@@ -77,8 +77,8 @@ async fn verified_shard_retains_its_attempts() {
     assert_eq!(shards.len(), 60);
     for shard in shards {
         let attempts = shard["attempts"].as_array().expect("attempts");
-        let last = attempts.last().expect("a verified shard was attempted");
-        assert_eq!((shard["state"].as_str(), &shard["agent"]), (Some("verified"), &last["agent"]), "{shard}");
+        let last = attempts.last().expect("a completed shard was attempted");
+        assert_eq!((shard["state"].as_str(), &shard["agent"]), (Some("completed"), &last["agent"]), "{shard}");
         assert_eq!((last["outcome"].as_str(), last["n"].as_u64()), (Some("accepted"), Some(attempts.len() as u64)));
         assert!(["started", "finished"].iter().all(|f| last[f].is_string()), "{last}");
         let seconds = &last["seconds"];

@@ -121,7 +121,7 @@ async fn streams_deliver_every_event_once_across_failovers() {
             readers.iter_mut().enumerate().map(|(at, reader)| reader.read(&nodes[(at + round) % 3], |_| false));
         let work = async {
             let job = Job::submit(&cluster.client_of(&leader), null_job(300, 5_000)).await;
-            let half = async || (job.verified(&cluster.client_of(&leader)).await > 150).then_some(());
+            let half = async || (job.completed(&cluster.client_of(&leader)).await > 150).then_some(());
             until("half of the job is done", half).await;
             cluster.kill_node(&leader).await;
             cluster.leader().await;

@@ -41,7 +41,7 @@ async fn finished_tasks_are_filtered_sorted_summarized_and_downloaded() {
     assert_eq!(finished["progress"]["percent"], 100);
     let shards = client.get(&format!("/v1/jobs/{}/shards", job.id)).await.is(200).json();
     let states = [0, 1, 2, 3, 4].map(|task: usize| shards["data"][task]["state"].as_str().unwrap_or_default());
-    assert_eq!(states, ["verified", "closed", "verified", "closed", "closed"], "{shards}");
+    assert_eq!(states, ["completed", "closed", "completed", "closed", "closed"], "{shards}");
     let tasks = format!("/v1/jobs/{}/tasks", job.id);
 
     for (query, expected) in [

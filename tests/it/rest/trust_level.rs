@@ -95,7 +95,7 @@ async fn only_operators_see_spot_checks() {
     let explained = format!("/v1/shards/{shard}/explain");
     assert_eq!(operator.get(&shown).await.is(200).text("state"), "verifying");
     assert_eq!(operator.get(&explained).await.is(200).json()["reason"], "verifying");
-    assert_eq!(client.get(&shown).await.is(200).text("state"), "verified");
+    assert_eq!(client.get(&shown).await.is(200).text("state"), "completed");
     assert_eq!(client.get(&explained).await.is(200).json()["reason"], "done");
     agent.stop();
     drop(busy);

@@ -164,7 +164,7 @@ impl Row {
                 credits_spent: credits(&job.credits.spent),
                 created_at: job.created_at.clone(),
                 labels: labels(&view),
-                shards: format!("{}/{}", job.progress.verified, job.progress.planned),
+                shards: format!("{}/{}", job.progress.completed, job.progress.planned),
                 view,
             },
         }
@@ -227,7 +227,7 @@ pub fn progress_line(job: &Job) -> String {
     if job.progress.planned == 0 {
         return format!("not started, elapsed {elapsed}");
     }
-    format!("{}/{} shards, elapsed {elapsed}{eta}", grouped(job.progress.verified), grouped(job.progress.planned))
+    format!("{}/{} shards, elapsed {elapsed}{eta}", grouped(job.progress.completed), grouped(job.progress.planned))
 }
 
 fn project(view: &View) -> String {
@@ -259,7 +259,7 @@ fn shards(job: &Job) -> String {
     if progress.planned == 0 || job.tasks.is_some() {
         return String::new();
     }
-    let mut text = format!("{}/{} done", grouped(progress.verified), grouped(progress.planned));
+    let mut text = format!("{}/{} done", grouped(progress.completed), grouped(progress.planned));
     if !job.state.is_final() && progress.running > 0 {
         text += &format!(", {} running", grouped(progress.running));
     }
@@ -405,7 +405,7 @@ mod tests {
         let at = |text| time(text).expect("valid timestamp");
         let mut job = Job::at_submission(JobId(5), &JobSubmitted::default(), at("2026-12-20T12:00:00Z"));
         job.state = JobState::Running;
-        job.progress = Progress { planned: 71, verified: 44, running: 4, remaining_ms: Some(8300), ..job.progress };
+        job.progress = Progress { planned: 71, completed: 44, running: 4, remaining_ms: Some(8300), ..job.progress };
         let now = at("2026-12-20T12:00:12Z");
         assert_eq!(shards(&job), "44/71 done, 4 running");
         assert_eq!((elapsed(&job, now), outcome(&job)), ("12 s (ETA 9 s)".into(), "ETA 9 s".into()));

@@ -337,7 +337,7 @@ pub fn join<T>(items: impl IntoIterator<Item = T>, separator: &str, render: impl
 
 pub fn state_with_symbol(state: &str) -> String {
     let symbol = match state {
-        "succeeded" | "ready" | "healthy" | "active" | "verified" | "paid" => "✓",
+        "succeeded" | "ready" | "healthy" | "active" | "completed" | "paid" => "✓",
         "running" | "busy" | "reducing" | "verifying" => "◐",
         "failed" | "lost" | "stalled" | "degraded" | "revoked" | "removed" => "✗",
         "cancelled" | "offline" | "expired" | "closed" | "stopped" => "–",

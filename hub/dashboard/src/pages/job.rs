@@ -201,7 +201,7 @@ fn progress(session: &Session, job: &Job) -> Markup {
         .add("Progress", format!("{}%", progress.percent))
         .add("ETA", progress.remaining_ms.map_or(MISSING.into(), about))
         .add("Elapsed", duration(session, job))
-        .add("Shards", format!("{} of {}", grouped(progress.verified), grouped(progress.planned)))
+        .add("Shards", format!("{} of {}", grouped(progress.completed), grouped(progress.planned)))
         .add("Running", grouped(progress.running))
         .add("Failed attempts", grouped(progress.failed_attempts));
     html! { div #progress class="progress" { (stats.stats()) (progress_bar(job)) } }
@@ -278,7 +278,7 @@ fn verification(job: &Job) -> Markup {
     let result = job.result.as_ref();
     let non_zero = |count: u64| (count > 0).then(|| grouped(count));
     let rows = Properties::new()
-        .add("Completed shards", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.verified)))
+        .add("Completed shards", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.completed)))
         .add_if_some("Spot-checked", result.map(|result| grouped(result.verification.spot_checked)))
         .add_if_some("Wrong results caught", job.wrong_results.and_then(non_zero))
         .add_if_some(

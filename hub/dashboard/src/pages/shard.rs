@@ -27,7 +27,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
     let shard: Shard = session.api.get(format!("/v1/shards/{id}.{number}")).await?;
     let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
     let explanation = match shard.state {
-        ShardState::Verified | ShardState::Closed => None,
+        ShardState::Completed | ShardState::Closed => None,
         _ => session.api.get_if_allowed(format!("/v1/shards/{id}.{number}/explain")).await?,
     };
     let title = format!("Shard {}", shard.id);

@@ -212,7 +212,7 @@ mod tests {
         };
         let attempts = vec![attempt(1, AttemptOutcome::Failed), attempt(2, AttemptOutcome::Accepted)];
         let id = "j5.0".into();
-        let state = ShardState::Verified;
+        let state = ShardState::Completed;
         Shard {
             host: None,
             id,
