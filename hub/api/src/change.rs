@@ -149,10 +149,18 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
     spec.extend(
         columns.into_iter().filter(|(_, is_replaced)| *is_replaced).map(|(name, _)| (name.into(), Value::Null)),
     );
+    let has_volumes = spec.get("volumes").and_then(Value::as_array).is_some_and(|volumes| !volumes.is_empty());
+    let reads_outside_data = has_volumes || spec.get("network") == Some(&Value::Bool(true));
     if has_tasks {
         patch.insert("spec".into(), spec.into());
     }
     let mut job = job.clone();
+    if reads_outside_data {
+        // Nobody has vouched for that data, so the tasks run.
+        for after in &mut job.after {
+            after.reuse.take_if(|reuse| *reuse == Reuse::Unchanged);
+        }
+    }
     // A retry that ended before its plan has no results, so those of the job that it retried still apply.
     let retried = job.after.iter().find(|after| after.reuse == Some(Reuse::Succeeded)).map(|after| after.job);
     let reused = if succeeded > Some(0) { Some(id) } else { retried }.filter(|_| is_failed_only);
@@ -301,6 +309,15 @@ mod tests {
         let faults = retry(&body, JobId(7), &job, None).expect_err("the job has no tasks");
         let pointers: Vec<&str> = faults.iter().map(|fault| fault.pointer.as_str()).collect();
         assert_eq!(pointers, ["/time_limit", "/retries", "/inputs", "/failed_only"]);
+    }
+
+    #[test]
+    fn retry_that_gains_the_network_or_a_volume_compares_with_no_job() {
+        let after = vec![Dependency { reuse: Some(Reuse::Unchanged), ..Dependency::default() }];
+        let job = JobSubmitted { after, ..job() };
+        let reuses =
+            |body: Value| retry(&body, JobId(7), &job, Some(0)).expect("valid").request["after"][0]["reuse"] == true;
+        assert_eq!([json!({}), json!({"network": true}), json!({"volumes": ["a"]})].map(reuses), [true, false, false]);
     }
 
     #[test]

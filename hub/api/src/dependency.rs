@@ -2,11 +2,14 @@
 
 use crate::fields::formats::{self, format, valid};
 use crate::fields::{Request, request};
+use forge_adapters::command::{Spec, TaskOptions, comparison};
+use forge_adapters::faults::Faults;
 use forge_adapters::fields::{self, Type};
+use forge_contract::FieldFault;
 use forge_contract::adapter::Adapter;
 use forge_contract::limits::is_dependency_folder;
 use forge_event::limits::{DEPENDENCIES_MAX, NAME_BYTES_MAX};
-use forge_event::{Dependency, JobId, Reuse};
+use forge_event::{Dependency, FailureCode, JobId, JobSubmitted, Reuse};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use utoipa::ToSchema;
@@ -23,6 +26,9 @@ request! {
         /// Run only the tasks whose command, inputs or environment differ from those of this job, and take over its
         /// results for the others. Only for commands, and for one dependency.
         reuse: Option<bool> = optional(Type::Boolean),
+        /// Take it that what the tasks read from volumes and the network is still the same, which the hub cannot check.
+        /// Required for `reuse` if the tasks have either.
+        assume_unchanged: Option<bool> = optional(Type::Boolean),
     }
 }
 
@@ -42,12 +48,13 @@ impl DependencyRequest {
         let folder = self
             .folder
             .or_else(|| adapter.tasks().is_some_and(|tasks| tasks.accepts_files()).then(|| self.job.clone()));
+        let reuse = if self.assume_unchanged == Some(true) { Reuse::AssumedUnchanged } else { Reuse::Unchanged };
         Dependency {
             job: valid(&self.job),
             folder: folder.filter(|folder| !folder.is_empty()),
             accepts_failure: self.accepts_failure == Some(true),
             is_met: false,
-            reuse: (self.reuse == Some(true)).then_some(Reuse::Unchanged),
+            reuse: (self.reuse == Some(true)).then_some(reuse),
         }
     }
 }
@@ -59,7 +66,8 @@ impl From<&Dependency> for DependencyRequest {
             job: dependency.job.to_string(),
             folder,
             accepts_failure: dependency.accepts_failure.then_some(true),
-            reuse: (dependency.reuse == Some(Reuse::Unchanged)).then_some(true),
+            reuse: is_compared(dependency).then_some(true),
+            assume_unchanged: (dependency.reuse == Some(Reuse::AssumedUnchanged)).then_some(true),
         }
     }
 }
@@ -78,17 +86,61 @@ pub struct JobDependency {
     /// Whether the dependent job takes over results, as with `reuse` or a retry with `failed_only`. Absent if not.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub reuse: bool,
+    /// What has to be the same for a task's result to be reused. Absent unless the request had `reuse`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub compared: Vec<String>,
+    /// What may have changed unnoticed since the reused tasks ran. Absent unless the request had `reuse`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_compared: Vec<String>,
 }
 
-impl From<&Dependency> for JobDependency {
-    fn from(dependency: &Dependency) -> JobDependency {
+impl JobDependency {
+    /// Describes one of the dependencies of `job`.
+    pub fn new(dependency: &Dependency, job: &JobSubmitted) -> JobDependency {
+        let options = compared_options(dependency, job);
         JobDependency {
             job: dependency.job.to_string(),
             folder: dependency.folder.clone(),
             accepts_failure: dependency.accepts_failure,
             reuse: dependency.reuse.is_some(),
+            compared: options.as_ref().map(comparison::compared).unwrap_or_default(),
+            not_compared: options.as_ref().map(comparison::not_compared).unwrap_or_default(),
         }
     }
+
+    /// Returns a line for `compared` and one for `not_compared`, or none if the jobs are not compared.
+    pub fn comparison_lines(&self) -> Vec<String> {
+        let lists = [("compared", &self.compared), ("not compared", &self.not_compared)];
+        let filled = lists.into_iter().filter(|(_, names)| !names.is_empty());
+        filled.map(|(label, names)| format!("{label}: {}", names.join(", "))).collect()
+    }
+}
+
+fn is_compared(dependency: &Dependency) -> bool {
+    matches!(dependency.reuse, Some(Reuse::Unchanged | Reuse::AssumedUnchanged))
+}
+
+/// Returns the options of a job's commands, if they are compared with those of this dependency.
+fn compared_options(dependency: &Dependency, job: &JobSubmitted) -> Option<TaskOptions> {
+    let spec = is_compared(dependency).then_some(&job.spec)?;
+    serde_json::from_slice::<Spec>(spec).ok().map(|spec| spec.options)
+}
+
+/// Rejects the reuse of results that depend on a volume or the network, unless the client vouches for those.
+pub(crate) fn check_reuse(job: &JobSubmitted) -> Result<(), Vec<FieldFault>> {
+    let mut faults = Faults::default();
+    if let Some(at) = job.after.iter().position(|dependency| dependency.reuse == Some(Reuse::Unchanged))
+        && let Some(options) = compared_options(&job.after[at], job)
+        && let sources = comparison::outside_data(&options)
+        && !sources.is_empty()
+    {
+        let earlier = job.after[at].job;
+        let detail =
+            format!("required to reuse {earlier}, because changes to {} cannot be detected", sources.join(" and "));
+        let fix = "add it if what the tasks read there is still the same; otherwise, run them all without reuse";
+        faults.add(format!("/after/{at}/assume_unchanged"), FailureCode::MissingField, detail, fix);
+    }
+    crate::fields::finish(faults, Some(()))
 }
 
 /// Splits a reference to an output file into the job and the file's path, or returns `None` if `text` is not one.

@@ -237,7 +237,7 @@ impl Job {
             group: submitted.group.as_ref().map(Membership::from),
             state: if submitted.after.is_empty() { JobState::Planning } else { JobState::Queued },
             waiting_reason: None,
-            after: submitted.after.iter().map(JobDependency::from).collect(),
+            after: submitted.after.iter().map(|dependency| JobDependency::new(dependency, submitted)).collect(),
             waiting_for: Vec::new(),
             progress: Progress::default(),
             tasks: None,

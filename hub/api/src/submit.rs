@@ -240,6 +240,7 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
         input_paths: Vec::new(),
         is_open: filled(request.open),
     };
+    crate::dependency::check_reuse(&fact)?;
     Ok(Submission { fact, expect_plan: request.expect_plan.map(|prefix| hex_of(&prefix).into()) })
 }
 

@@ -277,6 +277,7 @@ class Client:
         checkpoint: _run.PathLike | Iterable[_run.PathLike] = (),
         deterministic: bool = False,
         reuse: Job[Any] | str | None = None,
+        assume_unchanged: bool = False,
         unnumbered: bool = False,
         job: Job[Any] | str | None = None,
         **options: Unpack[TaskOptions],
@@ -309,7 +310,10 @@ class Client:
         deterministic : bool
             The program has no side effects, so a slow task may also be started on a second agent.
         reuse : Job or str, optional
-            An earlier job. Only the tasks whose command, inputs or software differ from its own are run.
+            An earlier job. Only the tasks whose command, inputs, image or conda packages differ from its own are run.
+            The agents' own programs are not compared; ``job.status()["after"]`` lists what is and what is not.
+        assume_unchanged : bool
+            Let `reuse` trust that volumes and network data are the same. Required if the tasks have either.
         unnumbered : bool
             Set no ``FORGE_TASK`` and ``FORGE_SEED``, so that `reuse` also covers rows that have moved.
         job : Job or str, optional
@@ -328,6 +332,7 @@ class Client:
         job_id = job.id if isinstance(job, Job) else job
         given = options if job else self._task_options(options)
         switches = ["--deterministic"] * deterministic + ["--unnumbered"] * unnumbered
+        switches += ["--assume-unchanged"] * assume_unchanged
         return _run.submit(self._transport, command, each, files, switches, job_id, given)
 
     # Built-in kinds

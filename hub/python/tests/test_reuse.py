@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from forge_hub import Client
+import pytest
+from lab import Lab
+
+from forge_hub import Client, ForgeError
 
 
 def test_retries_keep_scattered_batches_of_values_when_the_originals_are_deleted(host: Client, tmp_path: Path) -> None:
@@ -36,3 +39,28 @@ def test_added_commands_are_reused_under_other_numbers(hub: Client) -> None:
     assert job.status()["tasks"]["reused"] == 3
     logs = [hub.request("GET", f"/v1/jobs/{job.id}/tasks/{task}/log")["data"] for task in range(4)]
     assert logs == ["3\n", "0\n", "1\n", "2\n"]
+
+
+def test_reuse_says_what_it_has_not_compared(lab: Lab) -> None:
+    for each in ("", "--each n=1,2"):
+        line = f"forge run --name compared --reuse compared {each} -- true 2>&1"
+        assert "not compared" not in lab.sh(line)
+        for said in (lab.sh(line), lab.sh("forge job show compared")):
+            assert "compared: command, " in said
+            assert "not compared: the agents' own programs" in said
+
+
+def test_reuse_with_a_volume_or_the_network_needs_the_users_word(host: Client) -> None:
+    earlier = host.run("true", network=True).wait()
+    with pytest.raises(ForgeError, match=r"assume.unchanged.*data on the network"):
+        host.run("true", network=True, reuse=earlier)
+    spec = {"argv": ["true"], "volumes": ["genomes:rw"]}
+    with pytest.raises(ForgeError, match="changes to the volume `genomes`"):
+        host.request(
+            "POST", "/v1/jobs", {"kind": "command", "spec": spec, "after": [{"job": earlier.id, "reuse": True}]}
+        )
+
+    status = host.run("true", network=True, reuse=earlier, assume_unchanged=True).wait().status()
+    assert status["tasks"]["reused"] == 1
+    assert "data on the network" in status["after"][0]["not_compared"]
+    assert status["request"]["after"][0]["assume_unchanged"]

@@ -52,7 +52,7 @@ pub fn record(context: Context<'_>, id: JobId, plan: &Plan) -> Result<(), Effect
     let selected = context.hub.retired().scan(|reader| {
         Ok(match reuse {
             Reuse::Succeeded => selection.take_succeeded(plan, reader),
-            Reuse::Unchanged => selection.take_unchanged(plan, reader),
+            Reuse::Unchanged | Reuse::AssumedUnchanged => selection.take_unchanged(plan, reader),
         })
     });
     selected.map_err(|error| unreadable(from, &error))??;

@@ -75,6 +75,8 @@ named! {
         Unchanged = "unchanged",
         /// The results of all tasks that succeeded. The job is a retry, and has the same tasks.
         Succeeded = "succeeded",
+        /// Like `Unchanged`, with the client's word that what the tasks read from volumes and the network is the same.
+        AssumedUnchanged = "assumed_unchanged",
     }
 }
 

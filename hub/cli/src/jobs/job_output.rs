@@ -79,7 +79,9 @@ const DETAILS: &[Column<View>] = &[
     column("after", |view| dependencies(view, false)),
     column("after any", |view| dependencies(view, true)),
     column("reuses", |view| {
-        join(view.job.after.iter().find(|dependency| dependency.reuse), "", |reused| reused.job.clone())
+        join(view.job.after.iter().find(|dependency| dependency.reuse), "", |reused| {
+            [vec![reused.job.clone()], reused.comparison_lines()].concat().join("\n")
+        })
     }),
     with_symbol(field!("state", job.state)),
     column("waiting", |view| match view.diagnosis.scheduling {

@@ -38,6 +38,7 @@ impl After {
                     folder: folder.map(String::from),
                     accepts_failure,
                     reuse: None,
+                    assume_unchanged: None,
                 });
                 continue;
             }
@@ -52,7 +53,7 @@ impl After {
             }
             dependencies.extend(group.rows.into_iter().map(|row| {
                 let folder = folder.map(|folder| subfolder(folder, &row.job));
-                DependencyRequest { job: row.job, folder, accepts_failure, reuse: None }
+                DependencyRequest { job: row.job, folder, accepts_failure, reuse: None, assume_unchanged: None }
             }));
         }
         Ok(Some(dependencies).filter(|dependencies| !dependencies.is_empty()))

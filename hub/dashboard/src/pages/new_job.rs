@@ -136,6 +136,7 @@ fn parse(form: &Form) -> JobRequest {
             folder,
             accepts_failure: known.and_then(|known| known.accepts_failure),
             reuse: known.and_then(|known| known.reuse),
+            assume_unchanged: known.and_then(|known| known.assume_unchanged),
         }
     });
     JobRequest {

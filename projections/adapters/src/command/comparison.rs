@@ -5,17 +5,41 @@
 
 use super::tasks::{Layout, PlanHead};
 use super::tree::TREE_FACTOR;
-use super::{EntryKind, InputFile, Invocation, Program};
+use super::{EntryKind, InputFile, Invocation, Program, TaskOptions, WRITABLE};
 use crate::encoding::encode;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
+use alloc::{format, vec};
 use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault, TaskNeeds};
 use forge_event::{Digest, Requirements, ShardIndex, TaskChange};
 
 /// Why a task has to run and, if an input has changed, its path.
 pub type Change = (TaskChange, Option<String>);
+
+/// Names what is compared for tasks with these options.
+pub fn compared(options: &TaskOptions) -> Vec<String> {
+    let mut names = vec!["command", "parameters", "variables", "seed", "input files", "declared outputs", "cores"];
+    names.extend(options.image.as_ref().map(|_| "image"));
+    names.extend(options.conda.as_ref().map(|_| "conda packages"));
+    names.into_iter().map(String::from).collect()
+}
+
+/// Names what such tasks can read although no plan describes it, starting with their [`outside_data`].
+pub fn not_compared(options: &TaskOptions) -> Vec<String> {
+    let mut names = outside_data(options);
+    names.extend((!options.secrets.is_empty()).then(|| "the values of secrets".into()));
+    names.extend(options.image.is_none().then(|| "the agents' own programs and files".into()));
+    names.push("the agents' hardware".into());
+    names
+}
+
+/// Names the sources of data that are expected to change, so that only the user can tell whether a result is current.
+pub fn outside_data(options: &TaskOptions) -> Vec<String> {
+    let volumes = options.volumes.iter().map(|volume| format!("the volume `{}`", volume.trim_end_matches(WRITABLE)));
+    volumes.chain(options.network.then(|| "data on the network".into())).collect()
+}
 
 /// The tasks of one plan.
 pub struct Planned {

@@ -72,6 +72,9 @@ impl Earlier {
             Some(name) => earlier.reuse(Some(ids::JOB.find(&session.client, name).await?)),
             None => {}
         }
+        if let Some(reused) = earlier.after.iter_mut().find(|dependency| dependency.reuse.is_some()) {
+            reused.assume_unchanged = options.assume_unchanged.then_some(true);
+        }
         if options.add_to.is_some() && !earlier.after.is_empty() {
             return Err(Failure::usage("added tasks cannot depend on another job")
                 .with_fix("submit them as a job of their own"));
@@ -93,6 +96,7 @@ impl Earlier {
                 folder: Some(String::new()),
                 accepts_failure: Some(true),
                 reuse: Some(true),
+                assume_unchanged: None,
             }),
         }
     }
@@ -103,7 +107,13 @@ impl Earlier {
         let at = self.after.iter().position(|known| known.job == job).unwrap_or(self.after.len());
         if at == self.after.len() {
             check_can_succeed(&session.client, &job).await?;
-            self.after.push(DependencyRequest { job, folder: Some(String::new()), accepts_failure: None, reuse: None });
+            self.after.push(DependencyRequest {
+                job,
+                folder: Some(String::new()),
+                accepts_failure: None,
+                reuse: None,
+                assume_unchanged: None,
+            });
         }
         Ok(&mut self.after[at])
     }

@@ -68,9 +68,12 @@ pub struct RunOptions {
     pub save: Option<PathBuf>,
     #[command(flatten)]
     pub software: crate::software::SoftwareOptions,
-    /// Run only the tasks whose command, inputs or software differ from this job's
+    /// Run only the tasks whose command, inputs, image or conda packages differ from this job's
     #[arg(long, value_name = "JOB", conflicts_with_all = ["open", "add_to"])]
     pub reuse: Option<String>,
+    /// Let --reuse trust that volumes and network data are the same
+    #[arg(long, requires = "reuse")]
+    pub assume_unchanged: bool,
     /// Submit the job and return at once
     #[arg(long, conflicts_with = "save")]
     pub detach: bool,

@@ -63,11 +63,6 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     spec.task_inputs.clone_from(&parameters.task_inputs);
     let has_dependencies = after.iter().flatten().any(|after| after.folder.as_deref() != Some(""));
     arguments::check(options, &spec.options, &inputs, &parameters.first_values(), has_dependencies)?;
-    if after.iter().flatten().any(|after| after.reuse.is_some())
-        && (spec.options.network || !spec.options.volumes.is_empty())
-    {
-        output::warn("`--reuse` does not notice changes in a volume or on the network");
-    }
     arguments::warn_about_parallel_syntax(&options.command, &parameters.axes);
     arguments::warn_about_script(&options.command, &parameters.files());
 
@@ -209,6 +204,7 @@ fn option_at(options: &RunOptions, pointer: &str) -> String {
     let index = names.next().and_then(|index| index.parse::<usize>().ok());
     match index.and_then(|index| options.each.get(index)).filter(|_| field == "each") {
         Some(each) => format!("`--each {}`", forge_adapters::faults::excerpt(each)),
+        None if pointer.ends_with("/assume_unchanged") => "`--assume-unchanged`".into(),
         None if field == "argv" => "the command".into(),
         None => format!("`--{}`", flags::name(field)),
     }

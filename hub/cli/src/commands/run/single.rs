@@ -124,9 +124,7 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
     if let Some(save) = save {
         save.finish(id).await?;
     }
-    if job.tasks.is_some_and(|tasks| tasks.reused > 0) {
-        output::note(format, &format!("{id} reused the earlier result, because nothing has changed"));
-    }
+    tasks::note_reuse(format, &job);
     let code = exit_code(&job, &task)?;
     job.advice.iter().for_each(|advice| output::hint(format, &advice.for_cli()));
     let expects_repeats = ["retries", "max_memory"].iter().any(|name| options.task.given.get(name).is_some());

@@ -18,6 +18,7 @@ use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, OTHER, exit_of_state};
 use crate::terminal::output::{self, Format};
 use forge_api::job::Job;
+use forge_api::readable::counted;
 use forge_api::task::TaskState;
 use std::path::Path;
 
@@ -28,6 +29,7 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
     if format != Format::Id {
         table::print(session, job, false).await?;
     }
+    note_reuse(format, job);
     let saved = match save {
         Some(save) => save_all(session, job, save, TaskState::Succeeded).await,
         None => {
@@ -37,6 +39,17 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
     };
     failures::print(session, job).await?;
     saved.map(|()| exit_of_state(job.state).unwrap_or(OTHER))
+}
+
+/// Says how many results a comparison with an earlier job has kept, and what it did and did not cover.
+pub fn note_reuse(format: Format, job: &Job) {
+    if let Some(tasks) = job.tasks.filter(|tasks| tasks.reused > 0)
+        && let Some(earlier) = job.after.iter().find(|dependency| !dependency.compared.is_empty())
+    {
+        let results = counted(tasks.reused, "result");
+        let lines = earlier.comparison_lines().join("\n  ");
+        output::note(format, &format!("{} reused {results} of {}\n  {lines}", job.id, earlier.job));
+    }
 }
 
 /// `forge job result`, which shows whatever there is so far, whichever state the job is in.

@@ -13,6 +13,7 @@ use crate::session::Session;
 use forge_adapters::command::{Axis, Spec, TaskOptions};
 use forge_adapters::fields::Field;
 use forge_adapters::python;
+use forge_api::dependency::JobDependency;
 use forge_api::job::{Job, TaskProgress};
 use forge_api::readable::{self, about, grouped, shell_word};
 use forge_api::task::{Task, TaskSummary};
@@ -102,7 +103,14 @@ impl<'j> Command<'j> {
                 div #progress class="progress" {
                     (stats.stats())
                     (lane(&stretches))
-                    @if reused > 0 { p class="muted small" { (grouped(reused)) " of the results were kept from an earlier job." } }
+                    @if reused > 0 {
+                        p class="muted small" {
+                            (grouped(reused)) " of the results were kept from an earlier job."
+                            @for line in self.job.after.iter().flat_map(JobDependency::comparison_lines) {
+                                br; (sentence(&line))
+                            }
+                        }
+                    }
                 }
             }
             @if !self.job.advice.is_empty() {
