@@ -228,8 +228,11 @@ pub fn verify(global: &Global, path: &Path) -> CommandResult {
     let fix =
         "delete corrupt objects and run `forge backup create` again, which fetches whatever the cluster still has";
     block(restore::verify(&backup, scratch.path()))?.map_err(|error| restore_failure(error, fix))?;
-    let lines = [("status", "✓ intact, and restores to the recorded state".into())];
-    report(global, &backup, json!({"ok": true}), &lines).map(|()| 0)
+    let (status, exit) = match backup.manifest.is_intact() {
+        true => ("✓ intact, and restores to the recorded state", 0),
+        false => ("✗ incomplete, but restores to the recorded state", VERIFICATION),
+    };
+    report(global, &backup, json!({"ok": exit == 0}), &[("status", status.into())]).map(|()| exit)
 }
 
 pub fn restore(global: &Global, path: &Path, data: &Path, settings: Settings, allow_incomplete: bool) -> CommandResult {

@@ -134,13 +134,18 @@ fn damaged_backup_is_reported_and_never_replaces_a_complete_one() {
     home.run(&restore).with(9).and_error("--allow-incomplete");
     assert_eq!(home.json(&[&restore[..], &["--allow-incomplete"]].concat())["objects_missing"], 1);
 
+    let path = format!("{complete}/manifest.json");
+    let manifest = fs::read_to_string(&path).expect("read the manifest");
+    let mut with_gap: serde_json::Value = serde_json::from_str(&manifest).expect("the manifest is JSON");
+    with_gap["damaged"] = serde_json::json!([[2, 3]]);
+    fs::write(&path, with_gap.to_string()).expect("write the manifest");
+    home.run(&["backup", "verify", &complete]).with(9).and_error("lacks events 2 to 3");
+
     let object = blob_path(&format!("{backups}/objects"), &blob);
     fs::write(&object, "fIrst").expect("corrupt the blob");
     home.run(&["backup", "verify", &complete]).with(9).and_error(object.rsplit('/').next().expect("a file name"));
     fs::write(format!("{complete}/entries"), "").expect("truncate the log");
     home.run(&["backup", "verify", &complete]).with(9).and_error("entries is corrupt");
-    let path = format!("{complete}/manifest.json");
-    let manifest = fs::read_to_string(&path).expect("read the manifest");
     // Both lead to a file with the right digest.
     for name in ["../../n1/ca.pem".into(), home.path("n1/ca.pem")] {
         fs::write(&path, manifest.replace("\"ca.pem\"", &format!("{name:?}"))).expect("write the manifest");
