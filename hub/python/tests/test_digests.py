@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from blake3 import blake3
+from lab import Lab
 
 from forge_hub import Client, Job
 
@@ -33,6 +34,7 @@ def reported(job: Job[Any]) -> str:
     return str(job.wait().status()["result"]["digest"])
 
 
+@pytest.mark.filterwarnings("ignore:.*not outputs")
 def test_commands_have_the_digest_of_their_bytes_across_agents_retries_and_reuse(hub: Client, host: Client) -> None:
     file_counts = {"a": 1, "b": 30, "c": 2}
 
@@ -83,3 +85,8 @@ def test_calls_have_the_digest_of_their_values_across_agents_batches_and_retries
     failed = host.map_async(call, values, batch_size=10, logs=False).wait()
     Path(broken).unlink()
     assert reported(failed.retry()) == expected
+
+
+def test_log_verification_does_not_vouch_for_the_digest_of_tasks(lab: Lab) -> None:
+    said = lab.sh("forge run -- true; forge log export log.forge; forge log verify log.forge")
+    assert "made from files or tasks" in said.partition("not checked")[2]

@@ -70,6 +70,8 @@ pub struct Report {
     pub rechecked: u64,
     /// The number of result documents that were recomputed.
     pub recomputed: u64,
+    /// The number of those that could not be, because they depend on blobs or on the rows of tasks.
+    pub not_recomputed: u64,
     /// The number of signatures that were verified.
     pub signatures: u64,
     pub fault: Option<Fault>,
@@ -114,6 +116,7 @@ impl Report {
             ledger_sum: signed(self.ledger_sum()),
             results_rechecked: self.rechecked,
             documents_refinished: self.recomputed,
+            documents_unchecked: self.not_recomputed,
             signatures_checked: self.signatures,
         });
         let output = Output { ok: self.is_ok(), error: self.fault.as_ref(), verified, state };
@@ -147,6 +150,7 @@ struct Verified {
     ledger_sum: String,
     results_rechecked: u64,
     documents_refinished: u64,
+    documents_unchecked: u64,
     signatures_checked: u64,
 }
 

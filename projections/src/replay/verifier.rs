@@ -279,6 +279,7 @@ impl<'a> Verifier<'a> {
         let accumulator = stored.and_then(|stored| stored.merged(decode));
         // A document that depends on blobs, or on the rows of tasks, cannot be recomputed from the state.
         let Some(document) = accumulator.and_then(|accumulator| accumulator.finish()) else {
+            self.report.not_recomputed += 1;
             return Ok(());
         };
         let digest = Digest::of(&document);

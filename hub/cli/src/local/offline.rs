@@ -48,6 +48,7 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
         ("events", events + &snapshot.unwrap_or_default()),
         ("decisions", format!("{} re-derived, all match", report.rederived)),
         ("checked", join(checked, ", ", |(count, noun)| counted(count, noun))),
+        ("not checked", not_checked(report).join("\n")),
         ("trial balance", forge_api::text::signed_credits(report.ledger_sum())),
         ("head", head.digest.to_string()),
     ];
@@ -58,6 +59,18 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
         }
     }));
     lines
+}
+
+/// Names what a valid log leaves open.
+fn not_checked(report: &Report) -> Vec<String> {
+    let mut open = vec!["the contents of files, and whether plausible shard results are correct".to_owned()];
+    if report.not_recomputed > 0 {
+        open.push(format!("{} made from files or tasks", counted(report.not_recomputed, "job result")));
+    }
+    if report.expected_head_at.is_none() {
+        open.push("that this is the hub's own log; pass a head that you trust to `log verify --head`".into());
+    }
+    open
 }
 
 /// Verifies an export: its encoding, hashes, decisions, signatures and balances.
