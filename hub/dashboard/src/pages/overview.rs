@@ -81,7 +81,8 @@ pub async fn show(session: Session) -> PageResult {
     issues.extend(balance_issue(project));
     let usage = usage::load(&session).await?;
     let health = match issues.len() as u64 {
-        0 if usage.agent_count == 0 => html! {},
+        // A key that cannot see the nodes and the agents finds no issues with them.
+        0 if usage.agent_count == 0 || cluster.is_none() || agents.is_none() => html! {},
         0 => html! { span class="status ok" { "Healthy" } },
         count => html! { span class="status warn" { (counted(count, "issue")) } },
     };
@@ -189,16 +190,20 @@ fn cluster_issues(cluster: &Cluster) -> Vec<Issue> {
         issues.push(issue("error", "No cluster leader", detail, "/cluster"));
     }
     for member in &cluster.members {
-        let (title, what) = match member.state {
-            MemberState::Lost => ("Node lost", "is not responding"),
-            MemberState::Stalled => ("Node stalled", "is not storing log entries"),
-            MemberState::Degraded => ("Node degraded", "cannot store or read files"),
-            MemberState::Repairing => ("Node rolled back", "does not vote until it has caught up"),
-            _ => continue,
+        let (severity, title, what) = match member.state {
+            MemberState::Lost => ("error", "Node lost", "is not responding"),
+            MemberState::Stalled => ("error", "Node stalled", "is not storing log entries"),
+            MemberState::Degraded => ("error", "Node degraded", "cannot store or read files"),
+            MemberState::Repairing => ("error", "Node rolled back", "does not vote until it has caught up"),
+            MemberState::Lagging => ("warn", "Node lagging", "is catching up with the log"),
+            MemberState::Syncing => ("warn", "Node syncing", "is still checking or copying files"),
+            MemberState::Leaderless => ("warn", "Node without a leader", "has no leader to replicate from"),
+            MemberState::Unknown => ("warn", "Node state unknown", "has not reported its state"),
+            MemberState::Healthy => continue,
         };
         let tolerated = counted(cluster.quorum.failure_tolerance, "more failure");
         let detail = format!("Node {} {what}. The cluster can tolerate {tolerated}.", member.id);
-        issues.push(issue("error", title, detail, "/cluster"));
+        issues.push(issue(severity, title, detail, "/cluster"));
     }
     issues.extend(
         cluster.warnings.iter().map(|warning| issue("warn", "Hub warning", format!("{warning}."), "/cluster#warnings")),
@@ -268,4 +273,24 @@ fn last_day_section(session: &Session, summary: &JobSummary) -> Markup {
     }
     rows.add_if_some("Credits spent", session.credits(&summary.credits_spent))
         .section("last-day", "Jobs in the last 24 hours")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn every_node_that_is_not_healthy_is_an_issue() {
+        for state in MemberState::ALL {
+            let member = json!({"id": "n2", "addr": "", "agents": "", "peers": "", "role": "follower", "voter": true,
+                "state": state, "peer_rtt_ms": {}, "archived_index": 0});
+            let cluster = json!({"id": "", "node": "n1", "leader": "n1", "term": 1, "committed": 1, "applied": 1,
+                "members": [member], "quorum": {"size": 2, "healthy": 2, "failure_tolerance": 0}, "changing": false,
+                "incomplete": false, "storage_degraded": false, "warnings": [],
+                "rules": {"state": "healthy", "suspended_steps": []}});
+            let issues = cluster_issues(&serde_json::from_value(cluster).expect("a cluster"));
+            assert_eq!(issues.is_empty(), state.name() == "healthy", "{state:?}");
+        }
+    }
 }
