@@ -57,7 +57,11 @@ pub fn job_summary(job: &Job) -> Markup {
         @if let Some(error) = &job.error {
             span class="clamp" title=(error.detail) { (sentence(&error.detail)) }
         } @else if let Some(result) = &job.result {
-            @if let Some(summary) = &result.summary { strong { (summary) } }
+            @if result.recalled_index.is_some() {
+                (status("recalled"))
+            } @else if let Some(summary) = &result.summary {
+                strong { (summary) }
+            }
         } @else if let Some(reason) = &job.waiting_reason {
             (sentence(&reason.text))
         } @else if !job.state.is_final() {

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from . import _display, _options, _saving, _waiting
 from ._progress import Watch
 from ._transport import Transport
-from .errors import ConflictError, ForgeError, ForgeWarning, JobCancelledError, JobError, JobFailedError, hints
+from .errors import ConflictError, ForgeError, ForgeWarning, JobCancelledError, JobError, JobFailedError, hints, warn
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -182,7 +182,13 @@ class Job(Generic[T]):
         watch.bar.close()
         if self._status["state"] != "succeeded":
             raise self._error()
+        self._warn_if_recalled()
         return self._read()
+
+    def _warn_if_recalled(self) -> None:
+        if self._status["result"].get("recalled_index"):
+            reason = "it contains unchecked results from an agent that was later proven wrong"
+            warn(f"job {self.id} was recalled: {reason}; run it again with `retry()`")
 
     def _read(self) -> T:
         """Return the result of the job, which has succeeded. By default, that is its result document."""
@@ -198,6 +204,7 @@ class Job(Generic[T]):
     def _save(self, folder: Path) -> None:
         if self.state != "succeeded":
             raise self._error()
+        self._warn_if_recalled()
         _saving.save_result(self._transport, self.id, folder)
 
     def _retry_request(self) -> dict[str, Any]:

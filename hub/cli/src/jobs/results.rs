@@ -1,7 +1,7 @@
 //! Renders job results as text. `-o json` bypasses this and prints the document's exact bytes.
 
 use crate::terminal::fail::Failure;
-use crate::terminal::output::text;
+use crate::terminal::output::{text, warn};
 use forge_adapters::results::report::{Content, Report, Table};
 use forge_api::file::{InputFile, output_name};
 use forge_api::job::Job;
@@ -25,7 +25,19 @@ pub async fn report(client: &Client, id: &str, document: &[u8]) -> Result<(Repor
         Failure::usage(format!("this version of forge cannot read the result of a `{}` job", job.kind))
             .with_fix("use the same version as the hub, or print the raw result with `-o json`")
     })?;
+    warn_if_recalled(&job);
     Ok((report, job.inputs))
+}
+
+/// Warns that a result is in doubt, which its document does not show.
+pub fn warn_if_recalled(job: &Job) {
+    if job.result.as_ref().is_some_and(|result| result.recalled_index.is_some()) {
+        let id = &job.id;
+        warn(&format!(
+            "{id} was recalled: it contains unchecked results from an agent that was later proven wrong; run it again \
+             with `forge job retry {id}`"
+        ));
+    }
 }
 
 /// Puts each file on its own line, and abbreviates a long list.

@@ -409,6 +409,10 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only:
         }
         return Ok(0);
     }
+    // A table is made from the result's report, which comes with this warning.
+    if !session.global.output.is_table() {
+        results::warn_if_recalled(&job);
+    }
     match session.global.output {
         Format::Json | Format::Ndjson => {
             let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
