@@ -160,6 +160,9 @@ pub struct Job {
     /// The IDs of those that the job is still waiting for. Absent if there are none, and in the response to a submission.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_for: Vec<String>,
+    /// Present if this job only runs a sample of that one's tasks again. See `GET /v1/jobs/{id}/recheck`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recheck_of: Option<String>,
     pub progress: Progress,
     /// Present if the job runs the client's own program, except in the response to its submission.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -239,6 +242,7 @@ impl Job {
             waiting_reason: None,
             after: submitted.after.iter().map(|dependency| JobDependency::new(dependency, submitted)).collect(),
             waiting_for: Vec::new(),
+            recheck_of: submitted.recheck.as_ref().map(|recheck| recheck.job.to_string()),
             progress: Progress::default(),
             tasks: None,
             open: submitted.is_open,

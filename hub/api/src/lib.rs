@@ -50,6 +50,7 @@ pub mod private;
 pub mod problem;
 pub mod project;
 pub mod readable;
+pub mod recheck;
 pub mod remedy;
 pub mod report;
 pub mod requests;

@@ -121,6 +121,12 @@ pub struct FailedJob<'a> {
 
 /// Returns what to do about a job that has failed. A limit that it exceeded is doubled.
 pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn Adapters) -> Vec<Suggestion> {
+    if let Some(Recheck { job: original, .. }) = &job.submitted.recheck {
+        return vec![
+            row!("see what has been compared", "forge job recheck {id}", "hub.job('{id}').result()"),
+            row!("check another sample", "forge job recheck {original}", "hub.job('{original}').recheck()"),
+        ];
+    }
     let retry_with = |change, limits| match job.has_added_tasks {
         true => row!("{change}; tasks were added to this job, so that takes a new one"),
         false => Suggestion::retry(change, &id.to_string(), job.has_succeeded_tasks, limits),

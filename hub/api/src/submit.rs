@@ -239,6 +239,7 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
         inputs: checked.inputs,
         input_paths: Vec::new(),
         is_open: filled(request.open),
+        recheck: None,
     };
     crate::dependency::check_reuse(&fact)?;
     Ok(Submission { fact, expect_plan: request.expect_plan.map(|prefix| hex_of(&prefix).into()) })

@@ -102,7 +102,7 @@ pub fn last_change(job: &JobRecord, world: &World) -> EventIndex {
 /// Counts a job's tasks. Returns `None` if its kind has none.
 pub fn task_progress(job: &JobRecord) -> Option<TaskProgress> {
     job.tasks()?;
-    let total = job.shard_count;
+    let total = job.shard_count - job.skipped_count();
     let succeeded = job.task_counts().succeeded;
     let failed = job.task_counts().failed;
     let unfinished = total - succeeded - failed - job.task_counts().cancelled;
@@ -165,7 +165,7 @@ fn progress(
         job.accepted_count.min(job.shard_count).saturating_sub(job.task_counts().failed + job.task_counts().cancelled);
     let failed = matches!(job.error, Some(Failure::Attempts { .. } | Failure::TooManyRecalls));
     Progress {
-        planned: job.shard_count,
+        planned: job.shard_count - job.skipped_count(),
         queued: job.queued_count(),
         running: job.running_count(),
         completed,
@@ -196,7 +196,8 @@ fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, r
         return 100;
     }
     if job.has_tasks() {
-        return (job.folded_count * 100 / job.shard_count.max(1)).min(99);
+        let skipped = job.skipped_count();
+        return ((job.folded_count - skipped) * 100 / (job.shard_count - skipped).max(1)).min(99);
     }
     let Some((done, (_, last))) = (0u64..).zip(world.jobs[id].valid_stages()).last() else { return 0 };
     let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);

@@ -39,6 +39,7 @@ pub fn shard(
     let live = own().find(|a| a.outcome.is_none());
     let is_verifying = sees_spot_checks && world.verification.spot_checks().get(id.job, id.shard).is_some();
     let state = match () {
+        () if job.submitted.skips(id.shard) => ShardState::Closed,
         () if job.stage_of(id.shard).is_some_and(|stage| stage.discarded) => ShardState::Closed,
         () if done && job.has_tasks() && accepted.is_none() && !attempts.is_empty() => ShardState::Closed,
         () if done && is_verifying => ShardState::Verifying,

@@ -10,7 +10,7 @@ use forge_adapters::command::TREE_ENTRIES_MAX;
 use forge_event::limits::LISTED_INPUTS_MAX;
 use forge_event::*;
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, Plan, TaskAdapter, TreeEntry};
-use forge_projections::{Command, CommandError, Rejection};
+use forge_projections::{Command, CommandError, Rejection, rules};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -97,6 +97,7 @@ pub fn plan_tasks(
     for id in adapter.argument_jobs(&submitted.spec) {
         let is_alike = |other: &FinishedJob| {
             other.job.result.is_some()
+                && rules::require_ordinary(id, &other.job, "read its values").is_ok()
                 && (other.job.project(), &other.job.submitted.kind) == (submitted.project, &submitted.kind)
         };
         let detail = || format!("the argument {id} is not a Python job of this project that has succeeded");

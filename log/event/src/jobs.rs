@@ -113,6 +113,33 @@ pub struct JobSubmitted {
     pub input_paths: Vec<String>,
     /// Whether tasks can be added until [`JobChange::Closed`].
     pub is_open: bool,
+    pub recheck: Option<Recheck>,
+}
+
+/// Makes a job a second run of some tasks of another. It has the same plan, so tasks keep their numbers and seeds.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Recheck {
+    pub job: JobId,
+    /// The only tasks that run, in ascending order, each with the agent that has run it before.
+    pub tasks: Vec<(ShardIndex, AgentId)>,
+}
+
+impl Recheck {
+    /// Maximum size of a sample.
+    pub const TASKS_MAX: usize = 200;
+
+    /// Returns the agent that has run a task before, or `None` if the task is not in the sample.
+    pub fn first_agent(&self, task: ShardIndex) -> Option<AgentId> {
+        let position = self.tasks.binary_search_by_key(&task, |(task, _)| *task).ok()?;
+        Some(self.tasks[position].1)
+    }
+}
+
+impl JobSubmitted {
+    /// Returns whether the job is a recheck whose sample does not include this task.
+    pub fn skips(&self, task: ShardIndex) -> bool {
+        self.recheck.as_ref().is_some_and(|recheck| recheck.first_agent(task).is_none())
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]

@@ -7,7 +7,7 @@ use forge_event::Phase;
 use super::Explainer;
 use crate::demand::{Demand, Sharing};
 use crate::jobs::Job;
-use crate::rules::Obstacle;
+use crate::rules::{Obstacle, avoided_agent};
 use crate::scheduler::{Grant, JobWork, Passed, Room};
 use crate::verification::SpotCheck;
 use alloc::collections::BTreeSet;
@@ -19,7 +19,7 @@ impl Explainer<'_> {
     /// Returns `None` if the shard does not exist. `sees_agents` allows naming agents.
     pub fn shard(&self, id: ShardId, sees_agents: bool) -> Option<Explanation> {
         let job = self.jobs.get(id.job)?;
-        if u64::from(id.shard) >= job.shard_count {
+        if u64::from(id.shard) >= job.shard_count || job.submitted.skips(id.shard) {
             return None;
         }
         let (state, why) = self.why_shard(id, job, sees_agents);
@@ -198,6 +198,9 @@ impl Explainer<'_> {
                 (Reason::NoFreeSlot, format!("The job's {} requeued {unit}s go first", work.requeued_count()))
             }
             Some(_) => self.why_behind(id, job, work, retry.is_some(), matching),
+            None if may_be_held_back(&demand) && avoided_agent(self, id.job, id.shard).is_some() => {
+                (Reason::NoFreeSlot, "Waiting for room on an agent that has not run this task before".to_string())
+            }
             None if may_be_held_back(&demand) => {
                 let or_unsuitable = if retry.is_some() { ", or may not retry this one" } else { "" };
                 (

@@ -109,7 +109,7 @@ impl Jobs {
             submitted: Arc::new(e.clone()),
             input_names,
             by,
-            allows_speculation: policy.allows_speculation,
+            allows_speculation: policy.allows_speculation && e.recheck.is_none(),
             execution: Execution::new(policy, e.is_open),
             created_at: now.at,
             created_elapsed: now.elapsed,
@@ -200,6 +200,8 @@ impl Jobs {
                 job.folded_count = reused;
                 job.tasks_mut().counts.succeeded = reused;
             }
+            job.accepted_count += job.skipped_count();
+            job.folded_count += job.skipped_count();
         });
         self.set_unfunded(id, true);
     }
@@ -367,7 +369,7 @@ impl Jobs {
             .tasks()
             .and_then(|tasks| tasks.policy.max_failures)
             .is_some_and(|max| job.task_counts().failed >= max.max(1));
-        if is_stopped || (job.is_complete() && job.task_counts().succeeded < job.shard_count) {
+        if is_stopped || (job.is_complete() && job.task_counts().succeeded + job.skipped_count() < job.shard_count) {
             self.with_failed_tasks.get_or_insert_with(id, || index);
         } else if job.is_complete() {
             self.finish_stage(id);

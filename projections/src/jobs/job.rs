@@ -297,6 +297,11 @@ impl Job {
         self.reused.tasks.count().min(self.shard_count)
     }
 
+    /// Returns the number of planned tasks that a recheck leaves out. They count as folded, but have no rows.
+    pub fn skipped_count(&self) -> u64 {
+        self.submitted.recheck.as_ref().map_or(0, |recheck| self.shard_count.saturating_sub(recheck.tasks.len() as u64))
+    }
+
     /// Returns the job whose results this one takes over, and which of them.
     pub fn reused_dependency(&self) -> Option<(JobId, Reuse)> {
         self.submitted.after.iter().find_map(|after| Some((after.job, after.reuse?)))

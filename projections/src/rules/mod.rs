@@ -39,6 +39,8 @@ pub(crate) use jobs::escrow::Escrow;
 pub use jobs::escrow::UNOBSERVED_TIME_MAX;
 pub(crate) use jobs::funding::{reservation, stage_cost, stage_price};
 pub use jobs::obstacle::Obstacle;
+pub(crate) use tasks::rechecks::avoided_agent;
+pub use tasks::rechecks::require_ordinary;
 pub use verification::recall::recall_results;
 
 use crate::adapter::Adapters;

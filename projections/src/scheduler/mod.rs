@@ -244,6 +244,10 @@ impl Scheduler {
         self.arrive(id, job, |work| {
             work.add(job, all, origin);
             job.reused.tasks.0.iter().for_each(|run| work.finish(job, *run));
+            if let Some(recheck) = &job.submitted.recheck {
+                let sample = Runs::ascending(recheck.tasks.iter().map(|(task, _)| *task));
+                sample.complement(all).0.iter().for_each(|run| work.finish(job, *run));
+            }
         });
     }
 

@@ -40,6 +40,7 @@ mod pay_within_core_time;
 mod preemptions_are_bounded;
 mod projection_matches_log;
 mod quota_matches_blobs;
+pub mod rechecks_are_contained;
 mod replicas_agree;
 mod resources_within_capacity;
 mod result_matches_oracle;
@@ -142,6 +143,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(decisive_results_are_confirmed::DecisiveResultsAreConfirmed::default()),
         Box::new(secrets_are_provided::SecretsAreProvided::default()),
         Box::new(only_changed_tasks_run::OnlyChangedTasksRun::default()),
+        Box::new(rechecks_are_contained::RechecksAreContained::default()),
         Box::new(additions_leave_the_state::AdditionsLeaveTheState::default()),
         Box::new(arguments_are_complete::ArgumentsAreComplete::default()),
         Box::new(leases_exclusive_and_fenced::LeasesExclusiveAndFenced::default()),

@@ -4,11 +4,14 @@ use super::{Invariant, Observation, ensure};
 use forge_event::*;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A job's kind, its spec and, for a recheck, its sample.
+type Work = (String, Vec<u8>, Vec<ShardIndex>);
+
 #[derive(Default)]
 pub struct OneFinalResult {
     ended: BTreeSet<JobId>,
-    specs: BTreeMap<JobId, (String, Vec<u8>)>,
-    results: BTreeMap<(String, Vec<u8>), (JobId, Digest)>,
+    specs: BTreeMap<JobId, Work>,
+    results: BTreeMap<Work, (JobId, Digest)>,
 }
 
 impl Invariant for OneFinalResult {
@@ -26,7 +29,8 @@ impl OneFinalResult {
     fn event(&mut self, index: EventIndex, event: &Event) -> Result<(), String> {
         match event {
             Event::JobSubmitted(e) => {
-                self.specs.insert(JobId::from_event(index), (e.kind.clone(), e.spec.clone()));
+                let sample = e.recheck.iter().flat_map(|recheck| &recheck.tasks).map(|(task, _)| *task).collect();
+                self.specs.insert(JobId::from_event(index), (e.kind.clone(), e.spec.clone(), sample));
                 Ok(())
             }
             Event::JobReduced(e) => {

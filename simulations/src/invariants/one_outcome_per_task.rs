@@ -23,8 +23,9 @@ impl Invariant for OneOutcomePerTask {
             ensure(found == expected, || {
                 format!("{id} has {found:?} failed and cancelled tasks; expected {expected:?}")
             })?;
-            ensure(job.state != JobState::Succeeded || succeeded == job.shard_count, || {
-                format!("{id} succeeded with {succeeded} of {} tasks", job.shard_count)
+            let total = job.submitted.recheck.as_ref().map_or(job.shard_count, |recheck| recheck.tasks.len() as u64);
+            ensure(job.state != JobState::Succeeded || succeeded == total, || {
+                format!("{id} succeeded with {succeeded} of {total} tasks")
             })?;
         }
         Ok(())

@@ -14,6 +14,8 @@ use std::collections::BTreeMap;
 #[derive(Default)]
 pub struct ResultMatchesOracle {
     specs: BTreeMap<JobId, (String, Vec<u8>)>,
+    /// The tasks of each recheck.
+    samples: BTreeMap<JobId, Vec<ShardIndex>>,
     expected: BTreeMap<(String, Vec<u8>), Digest>,
 }
 
@@ -31,6 +33,9 @@ impl Invariant for ResultMatchesOracle {
             match event {
                 Event::JobSubmitted(e) => {
                     self.specs.insert(JobId::from_event(index), (e.kind.clone(), e.spec.clone()));
+                    if let Some(Recheck { tasks, .. }) = &e.recheck {
+                        self.samples.insert(JobId::from_event(index), tasks.iter().map(|(task, _)| *task).collect());
+                    }
                 }
                 Event::JobSucceeded(e)
                     if self.specs.get(&e.job).is_none_or(|(kind, _)| !forge_adapters::has_tasks(kind)) =>
@@ -43,7 +48,8 @@ impl Invariant for ResultMatchesOracle {
                 Event::JobReduced(e) if self.specs.get(&e.job).is_some_and(|(kind, _)| kind == python::KIND) => {
                     let document = e.document.as_deref().unwrap_or_default();
                     let found: PythonResult = serde_json::from_slice(document).map_err(|error| error.to_string())?;
-                    ensure(document == unbatched_document(found.tasks), || {
+                    let calls = self.samples.remove(&e.job).unwrap_or_else(|| (0..found.tasks as u32).collect());
+                    ensure(document == unbatched_document(&calls), || {
                         format!("the digest of {} is not that of its values", e.job)
                     })?;
                 }
@@ -54,7 +60,7 @@ impl Invariant for ResultMatchesOracle {
     }
 }
 
-fn unbatched_document(call_count: u64) -> Vec<u8> {
+fn unbatched_document(calls: &[ShardIndex]) -> Vec<u8> {
     let result = |task| TaskResult { value: Some(TaskValue::Inline(value_of(task))), ..TaskResult::default() };
-    Python.document(call_count, &mut (0..call_count as u32).map(|task| (task, result(task).encode().into())))
+    Python.document(calls.len() as u64, &mut calls.iter().map(|&task| (task, result(task).encode().into())))
 }

@@ -12,10 +12,16 @@ use forge_projections::World;
 /// Number of batches between two searches.
 const SEARCH_EVERY: u64 = 128;
 /// The beginnings of fields that may name a retired job, because their size does not depend on the number of jobs: the
-/// highest retired id, a dependency in a submission, the last job and the range of jobs that an agent has worked on, and the evidence
-/// for its trust level.
-const FIXED_SIZE_FIELDS: [&str; 5] =
-    ["last_job: Some(", "retired_max: Some(", "Dependency { job: ", "jobs: Some((", "evidence: Some(("];
+/// highest retired id, a dependency or a rechecked job in a submission, the last job and the range of jobs that an agent
+/// has worked on, and the evidence for its trust level.
+const FIXED_SIZE_FIELDS: [&str; 6] = [
+    "last_job: Some(",
+    "retired_max: Some(",
+    "Dependency { job: ",
+    "Recheck { job: ",
+    "jobs: Some((",
+    "evidence: Some((",
+];
 /// The most text between the beginning of such a field and an id in it.
 const FIELD_BYTES_MAX: usize = 64;
 

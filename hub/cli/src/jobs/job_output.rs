@@ -76,6 +76,7 @@ const DETAILS: &[Column<View>] = &[
         join(limits, "", |limits| wrapped(&flags::show(&limit_fields(), limits)))
     }),
     column("inputs", inputs),
+    column("recheck of", |view| view.job.recheck_of.clone().unwrap_or_default()),
     column("after", |view| dependencies(view, false)),
     column("after any", |view| dependencies(view, true)),
     column("reuses", |view| {

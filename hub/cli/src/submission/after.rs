@@ -67,7 +67,8 @@ pub async fn check_can_succeed(client: &Client, id: &str) -> Result<(), Failure>
         Err(failure) if matches!(failure.exit, AUTH | NOT_FOUND) => return Ok(()),
         job => job?,
     };
-    if !is_unsuccessful(job.state) {
+    // The hub rejects a recheck in any state, and says what to use instead.
+    if !is_unsuccessful(job.state) || job.recheck_of.is_some() {
         return Ok(());
     }
     let failed = if job.tasks.is_some_and(|tasks| tasks.succeeded < tasks.total) { " --failed" } else { "" };

@@ -15,7 +15,12 @@ pub fn confirm(yes: bool, what: &str) -> Result<(), Failure> {
     if !is_interactive(yes) {
         return Ok(());
     }
-    match matches!(&*prompt(&format!("{what}? This cannot be undone. [y/N]")), "y" | "Y" | "yes") {
+    ask(&format!("{what}? This cannot be undone."))
+}
+
+/// Fails unless the user answers yes.
+pub fn ask(question: &str) -> Result<(), Failure> {
+    match matches!(&*prompt(&format!("{question} [y/N]")), "y" | "Y" | "yes") {
         true => Ok(()),
         false => {
             output::err("Aborted; nothing was changed.");

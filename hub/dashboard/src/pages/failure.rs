@@ -37,7 +37,7 @@ pub fn section(session: &Session, job: &Job, error: &JobError, explanation: Opti
             div {
                 h2 { "Next step" }
                 (steps(&error.suggestions))
-                @if session.may_change_job(job) { (control(job, retry)) }
+                @if session.may_change_job(job) && job.recheck_of.is_none() { (control(job, retry)) }
             }
         }
     }

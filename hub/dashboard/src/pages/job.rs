@@ -167,12 +167,14 @@ fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
             _ => {}
         }
         @if job.state.is_final() {
-            (clone_button(job))
-            @if let Some(menu) = command.and_then(Command::retry_menu) {
-                (menu)
-            } @else if job.result.as_ref().is_none_or(|result| result.recalled_index.is_some()) {
-                // A failure has its own suggestion, which is seldom to retry unchanged.
-                (button("retry", if job.state == JobState::Failed { "" } else { "primary" }))
+            @if job.recheck_of.is_none() {
+                (clone_button(job))
+                @if let Some(menu) = command.and_then(Command::retry_menu) {
+                    (menu)
+                } @else if job.result.as_ref().is_none_or(|result| result.recalled_index.is_some()) {
+                    // A failure has its own suggestion, which is seldom to retry unchanged.
+                    (button("retry", if job.state == JobState::Failed { "" } else { "primary" }))
+                }
             }
             (confirmation("Delete", "danger", &url("delete"), html! {
                 p { "This deletes the job, its result and its output files, and cannot be undone. Input files are kept." }
@@ -234,6 +236,7 @@ fn parameters(job: &Job, request: &JobRequest, command: Option<&Command<'_>>) ->
         rows = add_fields(rows, "", &fields, 0);
     }
     rows.add_if_some("labels", (!job.labels.is_empty()).then(|| label_links(job)))
+        .add_if_some("recheck of", job.recheck_of.as_ref().map(|id| link(&format!("/jobs/{id}"), id)))
         .add_if_some("retry of", job.labels.get(RETRY_OF).map(|id| link(&format!("/jobs/{id}"), id)))
         .section("parameters", if command.is_some() { "Settings" } else { "Parameters" })
 }

@@ -184,9 +184,12 @@ impl Resolver<'_> {
     }
 
     fn succeeded_job(&self, id: JobId, pointer: &str) -> Result<FinishedJob, Problem> {
-        let state = |world: &World| world.jobs.get(id).filter(|job| job.project() == self.project).map(|job| job.state);
+        let state = |world: &World| {
+            let job = world.jobs.get(id).filter(|job| job.project() == self.project);
+            job.map(|job| rules::require_ordinary(id, job, "use the job's files").map(|()| job.state)).transpose()
+        };
         let reject = |code, detail, remedy: Remedy| Err(invalid(pointer, code, detail, None).with_remedies([remedy]));
-        match self.hub.read_jobs(&[id], state).map_err(retired_problem)? {
+        match self.hub.read_jobs(&[id], state).map_err(retired_problem)?? {
             Some(JobState::Succeeded) => {
                 if let Some(job) = FinishedJob::read(self.hub, id).map_err(|fault| failure(pointer, fault))? {
                     return Ok(job);

@@ -138,13 +138,7 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     let (job, known) = view.find(|world| request.job(world, &id).map(|(job, known)| (job, known.clone())))?;
     let env = super::variables::reveal(&request, job, &known).await?;
     let mut submission = view.find(|world| {
-        let owner = world.tenants.user_of(known.by.key);
-        // The caller's client would trust the new job's pickles, which someone else's code has written.
-        if known.submitted.kind == "python" && owner != request.user {
-            let detail =
-                format!("only its owner can retry {job}, because the results of a Python job can run code in a client");
-            return Err(Problem::new(Code::Forbidden, detail));
-        }
+        check_repeatable(&request, world, job, &known, "retry")?;
         let is_recalled = world.verification.recalled_at(&known).is_some();
         if !matches!(known.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
             let reason =
@@ -175,6 +169,24 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     }
     let (committed, job) = submit_fact(&request, &body, &submission.fact).await?;
     Ok(request.created(&committed, Some(format!("/v1/jobs/{}", job.id)), &job))
+}
+
+/// Checks that the caller may have a job's program run again as a job of their own. `verb` says how.
+pub(super) fn check_repeatable(
+    request: &ApiRequest,
+    world: &World,
+    id: JobId,
+    job: &JobRecord,
+    verb: &str,
+) -> Result<(), Problem> {
+    rules::require_ordinary(id, job, verb)?;
+    // The caller's client would trust the new job's pickles, which someone else's code has written.
+    if job.submitted.kind == "python" && world.tenants.user_of(job.by.key) != request.user {
+        let detail =
+            format!("only its owner can {verb} {id}, because the results of a Python job can run code in a client");
+        return Err(Problem::new(Code::Forbidden, detail));
+    }
+    Ok(())
 }
 
 /// Checks that a job has tasks to run again, and results that its retry can read.

@@ -95,6 +95,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(job_changes::pause))
         .routes(routes!(job_changes::resume))
         .routes(routes!(job_changes::retry))
+        .routes(routes!(tasks::recheck::submit, tasks::recheck::report))
         .routes(routes!(result::show))
         .routes(routes!(convergence::show))
         .routes(routes!(events::of_job))

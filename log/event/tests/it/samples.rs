@@ -54,6 +54,7 @@ fn submitted() -> JobSubmitted {
         verify: Some(Verify::Adaptive { assurance: Assurance::Standard }),
         inputs: vec![digest(9)],
         input_paths: vec!["reads/a.fq".into()],
+        recheck: Some(Recheck { job: JobId(12), tasks: vec![(7, AgentId(9))] }),
         is_open: false,
     }
 }

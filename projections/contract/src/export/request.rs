@@ -57,6 +57,12 @@ pub(super) fn dependency(Dependency { job, folder, accepts_failure, is_met, reus
     json!({"accepts_failure": accepts_failure, "folder": folder, "is_met": is_met, "job": format!("{job}"), "reuse": reuse.map(|reuse| reuse.name())})
 }
 
+/// Renders the sample of a recheck.
+pub(super) fn recheck(Recheck { job, tasks }: &Recheck) -> Value {
+    let tasks = tasks.iter().map(|(task, agent)| json!({"agent": format!("{agent}"), "task": task}));
+    json!({"job": format!("{job}"), "tasks": Value::from_iter(tasks)})
+}
+
 /// Flattens changes to a job: `{"label.team":"ocean","limits.deadline":"300s","priority":7}`.
 pub(super) fn changes(changes: &[JobChange]) -> BTreeMap<String, Value> {
     let entry = |change: &JobChange| match change {

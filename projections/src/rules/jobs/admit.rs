@@ -73,6 +73,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     super::dependencies::admit(world, e, adapter)?;
     check_inputs(e, |digest| world.tenants.blobs().usable(e.project, digest).is_some())?;
     tasks::reuse::admit(e, adapter)?;
+    tasks::rechecks::admit(e, adapter)?;
     check_verifiable(world, e, adapters)?;
     check_project_limits(
         world,
@@ -398,6 +399,8 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
     ensure((!job.has_tasks() || e.last) && last_reused.is_none_or(|run| run.last <= last), || {
         Rejection::internal("a job with tasks must have one stage, which includes all reused tasks")
     })?;
+    let mut sample = job.submitted.recheck.iter().flat_map(|recheck| &recheck.tasks);
+    ensure(sample.all(|(task, _)| *task <= last), || Rejection::internal("a recheck's plan must include its sample"))?;
     ensure(e.plan_body.len() <= INLINE_BYTES_MAX, || {
         Rejection::invalid("/spec", "too-large-inline", "the plan exceeds 64 KiB")
     })

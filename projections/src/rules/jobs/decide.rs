@@ -19,7 +19,8 @@ pub fn successes(d: &mut Decider<'_>) {
             fail(d, id, Failure::Unconfirmed);
             continue;
         }
-        let structural = job.shard_count.saturating_sub(d.world.verification.of_job(id).confirmed_count);
+        let result_count = job.shard_count - job.skipped_count();
+        let structural = result_count.saturating_sub(d.world.verification.of_job(id).confirmed_count);
         let version = result.version;
         let digest = result.digest;
         let bytes = result.bytes;

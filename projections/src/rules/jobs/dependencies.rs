@@ -6,6 +6,7 @@ use crate::jobs::JobState;
 use crate::rejection::{Admitted, FieldFault, Rejection, ensure};
 use crate::remedy::Remedy;
 use crate::rules::decide::Decider;
+use crate::rules::tasks::rechecks::require_ordinary;
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -28,6 +29,7 @@ pub fn check_dependency(world: &World, project: ProjectId, position: usize, depe
     let id = dependency.job;
     let pointer = format!("/after/{position}/job");
     let job = world.jobs.get(id).filter(|job| job.project() == project && !world.batch.deleted.contains_key(&id));
+    job.map_or(Ok(()), |job| require_ordinary(id, job, "depend on the job"))?;
     let reject = |code: &str, detail, remedy| {
         Err(Rejection::BadReference(alloc::vec![FieldFault { pointer, code: code.into(), detail, fix: None }], remedy))
     };

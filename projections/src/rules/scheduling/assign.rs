@@ -4,6 +4,7 @@ use super::retry::failed_by;
 use crate::demand::Demand;
 use crate::rules::decide::Decider;
 use crate::rules::metering::{affordable_count, reserve_for};
+use crate::rules::tasks::rechecks::avoided_agent;
 use crate::rules::verification::outsiders;
 use crate::scheduler::Terms;
 use crate::world::World;
@@ -100,6 +101,8 @@ pub(super) fn place(
     let passed_over = Cell::new(0);
     let leavers_max = world.scheduler.search_limit(LEAVERS_SEEN_MAX);
     let has_builds = has_builds(d, id, demand);
+    let avoided = avoided_agent(world, id, shard);
+    let is_eligible = |agent| Some(agent) != avoided && is_eligible(agent);
     let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent) && has_builds(agent);
     let stays_for = |agent, time| world.scheduler.workers()[agent].stays_for(time, world.elapsed());
     let best_staying = |time| {

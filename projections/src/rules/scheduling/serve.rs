@@ -12,6 +12,7 @@ use super::retry::candidates;
 use crate::demand::Demand;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::startable_shards;
+use crate::rules::tasks::rechecks::avoided_agent;
 use crate::scheduler::{Part, Passed, Place, Position, Room, Shape};
 use alloc::collections::{BTreeMap, BinaryHeap};
 use alloc::vec::Vec;
@@ -141,13 +142,20 @@ fn offer_untouched(d: &Decider<'_>, lane: &Lane, id: JobId, count_max: u64) -> O
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("a queued job is open");
     let (_, from) = lane.start_of(id, Part::Untouched);
-    let Some(run) = work.untouched().first_fitting(from, &lane.room) else { return Offer::Nothing };
+    let Some(mut run) = work.untouched().first_fitting(from, &lane.room) else { return Offer::Nothing };
+    if job.submitted.recheck.is_some() {
+        // Each of its tasks has its own agent to avoid.
+        run.first = run.first.max(from);
+        run.last = run.first;
+    }
     let first = run.first;
     let stage = job.stage_of(first).expect("queued shards are planned");
     let demand = &*stage.demand_of(first);
     let Some((agent, room)) = place(d, (id, first), demand, |_| true) else {
-        let agents =
-            agents_to_withhold(d, demand, work.untouched().shard_count(), &lane.blocked, has_builds(d, id, demand));
+        let has_builds = has_builds(d, id, demand);
+        let avoided = avoided_agent(world, id, first);
+        let is_eligible = |agent| Some(agent) != avoided && has_builds(agent);
+        let agents = agents_to_withhold(d, demand, work.untouched().shard_count(), &lane.blocked, is_eligible);
         let resume_at = run.last.checked_add(1).map(|next| (Elapsed::default(), next));
         return Offer::Withhold { agents, size: demand.resources(), resume_at };
     };
@@ -184,7 +192,8 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
         let history = work.history(shard);
         let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);
         let numbers = (history.last_attempt, history.attempt_number(history.last_attempt));
-        (numbers, &history.setbacks, avoids_until, job.time_limit(shard), work.demand(job, shard).resources())
+        let avoided = (avoids_until, avoided_agent(world, id, shard));
+        (numbers, &history.setbacks, avoided, job.time_limit(shard), work.demand(job, shard).resources())
     };
     let first_terms = terms(first);
     let is_alike = |&(at, shard): &Position| at == ready_at && terms(shard) == first_terms;
@@ -197,7 +206,8 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
         return Offer::Leases { agent, shards, batch_size: 1, attempt: work.history(first).last_attempt + 1 };
     }
     let has_builds = has_builds(d, id, demand);
-    let is_eligible = |agent| may_retry(agent) && has_builds(agent);
+    let avoided = avoided_agent(world, id, first);
+    let is_eligible = |agent| Some(agent) != avoided && may_retry(agent) && has_builds(agent);
     let agents = agents_to_withhold(d, demand, work.requeued_count(), &lane.blocked, is_eligible);
     // A miss usually narrows the search, which then skips similar retries without visiting them. If an earlier miss has
     // not done that, something other than their size rules them out.

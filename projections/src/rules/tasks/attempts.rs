@@ -41,6 +41,7 @@ fn cannot_start(world: &World, id: JobId) -> bool {
         && job.task_counts().succeeded == 0
         && job.task_counts().cancelled == 0
         && !job.accepts_tasks()
+        && job.skipped_count() == 0
         && !job.is_complete()
         && (0..FIRST_TASK_COUNT).all(|task| work.is_accepted(task))
 }

@@ -230,9 +230,9 @@ pub fn end_jobs(d: &mut Decider<'_>) {
         d.working_on(id);
         let job = &d.world.jobs[id];
         let failed = job.task_counts().failed;
-        let total = job.shard_count;
+        let total = job.shard_count - job.skipped_count();
         if failed > 0 {
-            fail(d, id, Failure::Tasks { failed, unfinished: total - job.folded_count, total });
+            fail(d, id, Failure::Tasks { failed, unfinished: job.shard_count - job.folded_count, total });
         } else {
             d.emit(JobCancelled { job: id, reason: None });
             release_escrow(d, id);

@@ -345,6 +345,11 @@ impl Runner {
             reuse: command.has("retry").then_some(Reuse::Succeeded),
         };
         job.after = command.list("after").iter().map(dependency).collect();
+        job.recheck = command.text("recheck").map(|original| {
+            let tasks = command.list("sample").into_iter().map(|task| task.parse().expect("a task number"));
+            let agents = command.list("ran_on").into_iter().map(|name| self.agents[&name]);
+            Recheck { job: self.jobs[&original], tasks: tasks.zip(agents).collect() }
+        });
         if command.has("video") {
             job.adapter_version = fake::VIDEOS.version;
         }

@@ -6,6 +6,7 @@ mod filters;
 mod logs;
 mod plan;
 mod plot;
+mod recheck;
 mod trace;
 
 pub use crate::submission::submit::Submit;
@@ -167,6 +168,8 @@ pub enum Verb {
     },
     /// Resubmit a failed, cancelled or recalled job as a new job
     Retry(change::Retry),
+    /// Run a sample of a finished job's tasks again, and report which outputs differ
+    Recheck(recheck::Recheck),
     /// Delete finished jobs with their results and output files
     #[command(after_help = "Examples:
   forge job delete j1842
@@ -290,6 +293,7 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
         Verb::Pause { id, reason } => transition(session, &id, "pause", reason).await,
         Verb::Resume { id } => transition(session, &id, "resume", None).await,
         Verb::Retry(options) => change::retry(session, &options).await,
+        Verb::Recheck(options) => recheck::run(session, &options).await,
         Verb::Delete { ids, inputs } => super::deletion::jobs(session, &ids, inputs).await,
         Verb::Summary(filters) => session.print(Request::get(filters.apply("/v1/jobs/summary")?), SUMMARY).await,
     }

@@ -82,7 +82,9 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     }
     let is_own_error = job.error.as_ref().is_some_and(|error| error.code == FailureCode::TasksFailed.name());
     let never_started = tasks.cancelled > 0 && groups.iter().all(|group| group.cause == Cause::NotStarted);
-    if job.state == JobState::Failed && (!is_own_error || never_started) {
+    if job.recheck_of.is_some() {
+        help.push(format!("compare with the first run: forge job recheck {id}"));
+    } else if job.state == JobState::Failed && (!is_own_error || never_started) {
         // Something else has stopped the job, such as its deadline.
         help.extend(explain::remedies(job));
     } else if job.state.is_final() && tasks.failed + tasks.cancelled > 0 {

@@ -22,7 +22,7 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
     let mut causes: Vec<_> = Cause::ALL.into_iter().map(|cause| (cause, of_cause(cause))).collect();
     causes.retain(|(_, groups)| !groups.is_empty());
     causes.sort_by_key(|(_, groups)| Reverse(count(groups)));
-    let may_retry = job.state.is_final() && session.may_change_job(job);
+    let may_retry = job.state.is_final() && session.may_change_job(job) && job.recheck_of.is_none();
     let mut items = Vec::new();
     for (cause, groups) in &causes {
         let example =
@@ -54,7 +54,7 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
         @if !items.is_empty() {
             section #failures {
                 h2 { "Failures" }
-                @if !job.state.is_final() {
+                @if !job.state.is_final() && job.recheck_of.is_none() {
                     p class="muted" { "The other tasks go on. These can be retried once the job has ended." }
                 }
                 ul class="alerts causes" { @for item in items { (item) } }

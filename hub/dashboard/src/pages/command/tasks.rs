@@ -84,7 +84,7 @@ impl<'s> Listing<'s> {
                     div class="row" {
                         @if tasks.total > PAGE_SIZE as u64 {
                             form #find-task class="row" action={ "/jobs/" (self.job) "/tasks" } {
-                                input type="number" name="task" min="0" max=(tasks.total - 1) required
+                                input type="number" name="task" min="0" required
                                     aria-label="Task number" placeholder="Task number";
                                 button { "Open" }
                             }

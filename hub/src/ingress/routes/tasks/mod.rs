@@ -2,9 +2,11 @@
 
 pub mod additions;
 pub mod changes;
+mod differences;
 pub mod files;
 mod order;
 mod overview;
+pub mod recheck;
 pub(super) mod table;
 mod value_page;
 
@@ -83,6 +85,7 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
 
 fn task_number(table: &TaskTable, text: &str) -> Result<ShardIndex, Problem> {
     let number = text.parse().ok().filter(|number: &ShardIndex| u64::from(*number) < table.count());
+    let number = number.filter(|number| !table.job.submitted.skips(*number));
     number.ok_or_else(|| Problem::not_found(format!("task {text:.40} of job {}", table.id)))
 }
 

@@ -13,6 +13,7 @@ use crate::task_plans::{TaskPlans, tasks_of};
 use forge_adapters::Registry;
 use forge_adapters::command::{Parameter, Slice, TaskList, TaskResult, TreeEntry, manifest};
 use forge_api::live::LiveUsage;
+use forge_api::remedy::Suggestion;
 use forge_api::task::{Task, TaskState};
 use forge_api::{Code, Problem};
 use forge_event::{AgentId, AttemptNumber, EventIndex, FailureCode, JobId, LeaseId, Phase, ShardIndex};
@@ -107,6 +108,11 @@ impl TaskTable {
         self.tasks.as_ref().map_or(&[], TaskList::parameters)
     }
 
+    /// Returns the remedies of a failed task that apply to this job. A recheck has no options that could be changed.
+    pub fn applicable(&self, remedies: Vec<Suggestion>) -> Vec<Suggestion> {
+        if self.job.submitted.recheck.is_some() { Vec::new() } else { remedies }
+    }
+
     /// Runs a query within the node's budget.
     ///
     /// # Errors
@@ -169,11 +175,11 @@ impl From<TaskRow> for Entry {
 pub struct Rows<'a> {
     pub table: &'a TaskTable,
     plans: Option<&'a TaskPlans<'a>>,
-    reader: &'a Reader,
-    blobs: &'a dyn Blobs,
+    pub reader: &'a Reader,
+    pub blobs: &'a dyn Blobs,
 }
 
-fn blob_problem(Fault { code, detail, .. }: Fault) -> Problem {
+pub fn blob_problem(Fault { code, detail, .. }: Fault) -> Problem {
     let detail = format!("failed to read the job's files: {detail}");
     match code {
         FailureCode::BlobLost => lost(detail),
@@ -196,8 +202,8 @@ impl<'a> Rows<'a> {
     ) -> Result<impl Iterator<Item = Result<Entry, Problem>> + 'a, Problem> {
         let mut rows = self.known(self.reader.rows(self.table.id, tasks.clone(), descending))?.peekable();
         let Range { start, end } = tasks;
-        Ok((start..end).map(move |at| {
-            let task = (if descending { end - 1 - (at - start) } else { at }) as ShardIndex;
+        let numbers = (start..end).map(move |at| (if descending { end - 1 - (at - start) } else { at }) as ShardIndex);
+        Ok(numbers.filter(move |task| !self.table.job.submitted.skips(*task)).map(move |task| {
             self.blobs.ensure_wanted().map_err(blob_problem)?;
             let row = rows.next_if(|row| !matches!(row, Ok(row) if row.task != task)).transpose()?;
             Ok(Entry { task, row })
@@ -313,6 +319,7 @@ impl<'a> Rows<'a> {
             task.set_outputs(tasks, &values, self.outputs(entry)?);
         }
         task.live = self.live(entry);
+        task.suggestions = self.table.applicable(task.suggestions);
         let (agent, attempt) = self.attempt(entry)?.unzip();
         let state = self.state(entry);
         let phase =
