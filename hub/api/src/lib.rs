@@ -37,6 +37,7 @@ pub mod file;
 pub mod fingerprint;
 pub mod group;
 pub mod histogram;
+pub mod invocation;
 pub mod job;
 pub mod key;
 pub mod ledger;

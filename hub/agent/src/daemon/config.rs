@@ -105,6 +105,7 @@ impl AgentConfig {
             volumes: self.volumes.clone(),
             launcher: self.launcher.clone(),
             pythons: self.pythons.clone(),
+            is_interactive: false,
         }
     }
 

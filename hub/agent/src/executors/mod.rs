@@ -59,6 +59,8 @@ pub struct TaskConfig {
     pub(crate) volumes: Volumes,
     pub(crate) launcher: Vec<String>,
     pub(crate) pythons: Pythons,
+    /// Whether commands read this process's stdin, and may trace their own processes. Never set for an agent.
+    pub is_interactive: bool,
 }
 
 /// Adds the executors of the [`TASK_KINDS`] to an agent's registry, unless that has its own. They have no kernel,

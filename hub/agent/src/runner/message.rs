@@ -59,6 +59,7 @@ pub struct Profile {
 pub struct CommandProfile {
     pub has_network: bool,
     pub is_installer: bool,
+    pub is_interactive: bool,
     /// Further devices that tasks may read and write.
     pub devices: Vec<String>,
     /// The read-only files and directories in [`WORK`].

@@ -9,7 +9,7 @@ use forge_protocol::limits::PROGRESS_INTERVAL_MS;
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use std::fs::File;
-use std::io::{self, PipeReader, Read};
+use std::io::{self, PipeReader, Read, Write};
 use std::net::Shutdown;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -154,7 +154,8 @@ impl Runner {
 
     fn exchange(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
         self.pace.note_activity();
-        message::send_order(&self.socket, order, None).map_err(lost)?;
+        let stdin = order.is_worker.then(forward_stdin).transpose().map_err(lost)?;
+        message::send_order(&self.socket, order, stdin).map_err(lost)?;
         let mut extra_time = Duration::ZERO;
         let mut total = Usage::default();
         // `None` while an answer is outstanding.
@@ -270,6 +271,20 @@ impl Drop for Runner {
     fn drop(&mut self) {
         self.stop();
     }
+}
+
+/// Returns a pipe with all that arrives on this process's stdin. A task must not get hold of the terminal itself.
+fn forward_stdin() -> io::Result<OwnedFd> {
+    let (reader, mut writer) = io::pipe()?;
+    // A read from a terminal cannot be interrupted, so the thread ends with the process.
+    std::thread::Builder::new().name("stdin".into()).spawn(move || {
+        let mut buffer = vec![0; READ_BYTES];
+        // `io::copy` would use `splice`, which locks the pipe while it waits.
+        while let Ok(bytes @ 1..) = io::stdin().read(&mut buffer)
+            && writer.write_all(&buffer[..bytes]).is_ok()
+        {}
+    })?;
+    Ok(reader.into())
 }
 
 pub fn unavailable(reason: String) -> Stop {

@@ -38,6 +38,8 @@ pub struct Access {
     pub has_network: bool,
     /// Whether they install software. Where `chmod` would be denied, it is then ignored.
     pub is_installer: bool,
+    /// Whether they read this process's stdin and, with namespaces, may trace each other as a debugger does.
+    pub is_interactive: bool,
     pub mounts: Vec<Mount>,
     /// The names and targets of symbolic links in the working directory.
     pub links: Vec<(String, String)>,
@@ -109,7 +111,8 @@ impl Workspace {
         let [work, home, tmp] = [WORK, HOME, TMP].map(|name| create_folder(&base, name, true));
         let work = home.and(tmp).and(work).map_err(unwritable)?;
 
-        let Access { mut readable, devices, has_network, is_installer, mut mounts, links, image } = access;
+        let Access { mut readable, devices, has_network, is_installer, is_interactive, mut mounts, links, image } =
+            access;
         mounts.sort_by(|a, b| a.target.cmp(&b.target));
         readable.extend(readable::NETWORK.iter().filter(|_| has_network).map(PathBuf::from));
         readable.extend(readable::USERS.iter().filter(|_| !isolation.has_namespaces()).map(PathBuf::from));
@@ -158,7 +161,8 @@ impl Workspace {
             workspace.profile.limits.scratch_bytes =
                 limits.scratch_bytes.map(|bytes| bytes.saturating_add(input_bytes));
         }
-        workspace.profile.commands = Some(CommandProfile { has_network, is_installer, devices, inputs, mounts, image });
+        workspace.profile.commands =
+            Some(CommandProfile { has_network, is_installer, is_interactive, devices, inputs, mounts, image });
         // The runner creates mount points in the temporary directory, which belong in the snapshot.
         workspace.runner(&mut || host.progress(0, 1))?;
 
@@ -338,7 +342,9 @@ impl Workspace {
     /// # Errors
     /// An error from `observer`, or `sandbox-unavailable` or `killed` if the runner fails.
     pub fn run(&mut self, action: Action, observer: &mut dyn Observer) -> Result<Report, Stop> {
-        let order = Order { action, input_bytes: self.own_input_bytes, is_worker: false };
+        // Only a worker has a standard input.
+        let is_worker = self.profile.commands.as_ref().is_some_and(|commands| commands.is_interactive);
+        let order = Order { action, input_bytes: self.own_input_bytes, is_worker };
         self.runner(observer)?.run(&order, observer)
     }
 

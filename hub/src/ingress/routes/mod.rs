@@ -103,6 +103,8 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(tasks::list, tasks::additions::add))
         .routes(routes!(tasks::summary))
         .routes(routes!(tasks::show))
+        .routes(routes!(tasks::invocation::show))
+        .routes(routes!(tasks::invocation::inputs))
         .routes(routes!(tasks::files::download))
         .routes(routes!(tasks::files::download_all))
         .routes(routes!(tasks::files::inputs))

@@ -50,7 +50,7 @@ pub use task_result::{
 };
 pub(crate) use tasks::task_seed;
 pub use tasks::{Tasks, number};
-pub use template::Unknown;
+pub use template::{Unknown, escape_braces};
 pub use tree::{TREE_BYTES_MAX, TREE_ENTRIES_MAX, tree_digest};
 
 use crate::canonical::{canonical, parse_checked};

@@ -3,7 +3,7 @@
 use super::Slice;
 use super::manifest::{self, InputFile};
 use super::pattern::Pattern;
-use super::spec::Spec;
+use super::spec::{Axis, Spec};
 use super::task_input::TaskInput;
 use super::tasks::{Layout, Tasks};
 use super::template::Template;
@@ -181,6 +181,25 @@ impl Program {
             outputs,
             stdout,
             checkpoint: self.tasks.checkpoint_patterns(&values)?,
+        })
+    }
+
+    /// Returns the spec of a job that has only the task at `position`, and needs no blobs but its software.
+    ///
+    /// Given the same inputs and the same number, that task has the same [`Program::invocation`].
+    ///
+    /// # Errors
+    /// Any error from `blobs`.
+    pub fn spec_of_task(&self, position: u32, blobs: &dyn Blobs) -> Result<Spec, Fault> {
+        let parameters = self.tasks.names().into_iter().zip(self.tasks.values(position, blobs)?);
+        Ok(Spec {
+            each: parameters.map(|(name, value)| Axis::Values { name, values: vec![value] }).collect(),
+            inputs: None,
+            env_values: None,
+            cpus_from: None,
+            memory_from: None,
+            time_limit_from: None,
+            ..self.spec().clone()
         })
     }
 

@@ -123,6 +123,27 @@ impl Template {
     }
 }
 
+/// Returns the template that stands for exactly this text.
+///
+/// # Examples
+/// ```
+/// assert_eq!(forge_adapters::command::escape_braces("{task} }"), "{{task}} }");
+/// ```
+pub fn escape_braces(text: &str) -> String {
+    let mut escaped = String::new();
+    let mut depth = 0usize;
+    for next in text.chars() {
+        escaped.push(next);
+        match next {
+            '{' => depth += 1,
+            '}' if depth > 0 => depth -= 1,
+            _ => continue,
+        }
+        escaped.push(next);
+    }
+    escaped
+}
+
 /// Interprets the text between two braces. Returns `None` if it does not look like a placeholder.
 fn placeholder(inner: &str, names: &[String]) -> Result<Option<Part>, Unknown> {
     let unknown = |fix: String| Err(Unknown { detail: format!("unknown placeholder `{{{inner}}}`"), fix });

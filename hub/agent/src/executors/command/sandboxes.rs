@@ -44,6 +44,7 @@ pub struct Sandboxes {
     pub environments: Arc<Environments>,
     pub volumes: Volumes,
     allows_network: bool,
+    is_interactive: bool,
     cores: u32,
     /// All that the agent offers, which limits a task that has reserved no scratch space. 0 if unknown.
     scratch_bytes: u64,
@@ -64,6 +65,7 @@ impl Sandboxes {
             gpus: config.gpus.clone(),
             secrets: config.secrets.clone(),
             allows_network: config.allows_network,
+            is_interactive: config.is_interactive,
             cores: config.cores,
             scratch_bytes,
         }
@@ -127,6 +129,7 @@ impl Sandboxes {
             readable: gpus::READABLE.iter().filter(|_| has_gpus).map(PathBuf::from).collect(),
             devices,
             has_network: provided.has_network,
+            is_interactive: self.is_interactive,
             links: volumes.clone().map(|volume| (volume.name.clone(), volume.mount.target.clone())).collect(),
             mounts: volumes.map(|volume| volume.mount.clone()).collect(),
             ..Access::default()

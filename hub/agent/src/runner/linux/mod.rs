@@ -128,6 +128,8 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
             },
             truncate: profile.commands.is_some() && (isolation.has_namespaces() || is_root),
             setgid: may_set_group,
+            tracing: isolation.has_namespaces()
+                && profile.commands.as_ref().is_some_and(|commands| commands.is_interactive),
             // Programs such as `mpirun` assume that the machine is theirs, so they would all choose its first cores.
             pinning: has_all_cores(profile),
             internet_sockets: has_sockets,

@@ -23,6 +23,8 @@ pub struct Allowed {
     pub unix_sockets: bool,
     /// Signalling the confined process and changing its scheduling, which the next task would inherit.
     pub runner_control: bool,
+    /// `ptrace`, which a PID namespace has to limit to the task's own processes.
+    pub tracing: bool,
 }
 
 /// What `chmod` does.
@@ -121,6 +123,9 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
     let always = |calls: &[i64]| BTreeMap::from_iter(calls.iter().map(|call| (*call, Vec::new())));
     let new_user = libc::CLONE_NEWUSER as u64;
     let mut rules = always(DENIED);
+    if allowed.tracing {
+        rules.remove(&libc::SYS_ptrace);
+    }
     // A thread with descriptors of its own would hide them from the supervisor.
     let thread = libc::CLONE_THREAD as u64;
     let files = libc::CLONE_FILES as u64;

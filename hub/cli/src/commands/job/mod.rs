@@ -7,6 +7,7 @@ mod logs;
 mod plan;
 mod plot;
 mod recheck;
+pub mod reproduce;
 mod trace;
 
 pub use crate::submission::submit::Submit;
@@ -170,6 +171,10 @@ pub enum Verb {
     Retry(change::Retry),
     /// Run a sample of a finished job's tasks again, and report which outputs differ
     Recheck(recheck::Recheck),
+    /// Put one task into a local folder, with its inputs, command, seed and software
+    Reproduce(reproduce::Reproduce),
+    /// Run the task in a folder from `forge job reproduce`, as its run.sh does
+    RunLocal(reproduce::RunLocal),
     /// Delete finished jobs with their results and output files
     #[command(after_help = "Examples:
   forge job delete j1842
@@ -294,6 +299,8 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
         Verb::Resume { id } => transition(session, &id, "resume", None).await,
         Verb::Retry(options) => change::retry(session, &options).await,
         Verb::Recheck(options) => recheck::run(session, &options).await,
+        Verb::Reproduce(options) => reproduce::write(session, &options).await,
+        Verb::RunLocal(_) => unreachable!("handled without a client"),
         Verb::Delete { ids, inputs } => super::deletion::jobs(session, &ids, inputs).await,
         Verb::Summary(filters) => session.print(Request::get(filters.apply("/v1/jobs/summary")?), SUMMARY).await,
     }

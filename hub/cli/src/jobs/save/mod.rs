@@ -3,6 +3,7 @@
 mod folder;
 mod links;
 pub mod results;
+mod tree;
 mod unpack;
 
 use crate::remote::{self, bucket::Bucket};

@@ -80,6 +80,9 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     if examples.iter().any(|task| task.stdout_bytes.max(task.stderr_bytes) > Some(0)) {
         help.push(format!("read their output: forge job logs {id} --failed"));
     }
+    if let Some(example) = examples.first() {
+        help.push(format!("try one on this machine: forge job reproduce {id}.{}", example.task));
+    }
     let is_own_error = job.error.as_ref().is_some_and(|error| error.code == FailureCode::TasksFailed.name());
     let never_started = tasks.cancelled > 0 && groups.iter().all(|group| group.cause == Cause::NotStarted);
     if job.recheck_of.is_some() {

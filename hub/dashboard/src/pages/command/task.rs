@@ -118,6 +118,9 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
                 h2 { (cause_label(job, cause)) }
                 @if let Some(detail) = &task.detail { p { (sentence(detail)) } }
                 div class="muted" { (failure::steps(&task.suggestions)) }
+                p class="muted" {
+                    "To try it on your own machine, run " code { "forge job reproduce " (job.id) "." (task.task) } "."
+                }
             }
         }
         div #task class=[has_sidebar.then_some("with-sidebar")] {

@@ -100,11 +100,7 @@ pub async fn download_all(request: ApiRequest, Path((id, n)): Path<(String, Stri
     let (view, table) = TaskTable::open(&request, &id).await?;
     let number = task_number(&table, &n)?;
     let project = table.job.project();
-    let all = |entries: Vec<TreeEntry>| Download {
-        path: None,
-        digest: tree_digest(&entries),
-        slices: entries.iter().filter_map(TreeEntry::stored).copied().collect(),
-    };
+    let all = |entries: Vec<TreeEntry>| Download::of_tree(&entries);
     table
         .query(&request, move |rows| rows.outputs(&rows.entry(number)?).map(all))
         .await?
@@ -113,20 +109,25 @@ pub async fn download_all(request: ApiRequest, Path((id, n)): Path<(String, Stri
 }
 
 /// One file, which has a path, or all files of a tree.
-struct Download {
+pub(super) struct Download {
     path: Option<String>,
     digest: Digest,
     slices: Vec<Slice>,
 }
 
 impl Download {
+    pub(super) fn of_tree(entries: &[TreeEntry]) -> Download {
+        let slices = entries.iter().filter_map(TreeEntry::stored).copied().collect();
+        Download { path: None, digest: tree_digest(entries), slices }
+    }
+
     fn of_file(entries: Vec<TreeEntry>, path: &str) -> Option<Download> {
         let TreeEntry { path, kind, .. } = entries.into_iter().find(|entry| entry.path == path)?;
         let EntryKind::File { digest, stored, .. } = kind else { return None };
         Some(Download { path: Some(path), digest, slices: vec![stored] })
     }
 
-    async fn send(self, request: ApiRequest, view: View, project: ProjectId) -> ApiResult {
+    pub(super) async fn send(self, request: ApiRequest, view: View, project: ProjectId) -> ApiResult {
         let etag = format!("\"{}\"", self.digest);
         let bytes = self.slices.iter().map(|slice| slice.bytes).sum();
         if response::etag_matches(&request.headers, &etag) {

@@ -4,6 +4,7 @@ pub mod additions;
 pub mod changes;
 mod differences;
 pub mod files;
+pub mod invocation;
 mod order;
 mod overview;
 pub mod recheck;

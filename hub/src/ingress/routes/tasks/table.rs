@@ -8,7 +8,7 @@ use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiError;
 use crate::ingress::view::{View, retired_problem};
 use crate::ingress::work;
-use crate::storage::blobs::View as BlobView;
+use crate::storage::blobs::{Owner, View as BlobView};
 use crate::task_plans::{TaskPlans, tasks_of};
 use forge_adapters::Registry;
 use forge_adapters::command::{Parameter, Slice, TaskList, TaskResult, TreeEntry, manifest};
@@ -122,12 +122,24 @@ impl TaskTable {
         request: &ApiRequest,
         query: impl Fn(Rows<'_>) -> Result<T, Problem> + Send + Sync + 'static,
     ) -> Result<T, ApiError> {
+        let owner = Owner::Project(self.job.project());
+        self.query_as(request, owner, query).await
+    }
+
+    /// Like [`TaskTable::query`], with access to the blobs of `owner`.
+    pub async fn query_as<T: Send + 'static>(
+        self,
+        request: &ApiRequest,
+        owner: Owner,
+        query: impl Fn(Rows<'_>) -> Result<T, Problem> + Send + Sync + 'static,
+    ) -> Result<T, ApiError> {
         let hub = request.hub().clone();
         let store = request.rest.blobs.clone();
         let project = self.job.project();
         let runtime = tokio::runtime::Handle::current();
         let work = move |meter: &Meter| {
-            let view = BlobView::new(&store, runtime.clone(), meter, project, None);
+            let mut view = BlobView::new(&store, runtime.clone(), meter, project, None);
+            view.owner = owner;
             let blobs = meter.watch(&view);
             let scan = |reader: &Reader| {
                 let plans = self.tasks.as_ref().map(|tasks| TaskPlans::new(self.id, &self.job, tasks, reader));

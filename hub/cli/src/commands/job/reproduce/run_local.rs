@@ -1,0 +1,291 @@
+//! Runs a reproduced task with an agent's own executor, so that it has the same sandbox, variables and software.
+//!
+//! A task gets nothing of this machine because it asks for it. The user has to offer each secret, volume and the network.
+
+use super::files::LocalBlobs;
+use super::{DESCRIPTION, OUTPUTS, needed_options};
+use crate::jobs::save::{Existing, Save};
+use crate::local::signal;
+use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, NOT_STARTED, OUT_OF_MEMORY, RUN_FAILED};
+use crate::terminal::output::{self, Format};
+use anyhow::Context;
+use clap::Args;
+use forge_adapters::command::{self, Outcome, Spec, TaskResult, WRITABLE, manifest};
+use forge_agent::attempt::{Attempt, Contents, OutputFile, Placement, Stream};
+use forge_agent::executors::command::Commands;
+use forge_agent::executors::gpus::Inventory;
+use forge_agent::executors::{Secrets, Volumes};
+use forge_agent::host::{Host, Stop};
+use forge_agent::runner::{self, SandboxMode};
+use forge_agent::{AgentConfig, Executor};
+use forge_api::invocation::TaskInvocation;
+use forge_api::task::TaskFailure;
+use forge_event::gpu::WHOLE_PERMILLE;
+use forge_event::{GpuSet, LeaseId, Resources};
+use forge_projections::adapter::{Adapter, Blobs};
+use std::any::Any;
+use std::fs::{self, File};
+use std::io::{self, Read, Seek};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The executor's data directory, which has the installed software and the scratch space.
+const RUNNER: &str = ".runner";
+
+#[derive(Args)]
+pub struct RunLocal {
+    /// A folder from `forge job reproduce`
+    folder: PathBuf,
+    /// Set a variable, such as one whose value only the job's owner can see
+    #[arg(long, value_name = "NAME=VALUE")]
+    env: Vec<String>,
+    /// Provide one of the task's secrets, from your variable of that name or from a file
+    #[arg(long, value_name = "NAME[=@FILE]")]
+    secret: Vec<String>,
+    /// Provide one of the task's volumes
+    #[arg(long, value_name = "NAME=PATH[:rw]")]
+    volume: Vec<String>,
+    /// Let the task use this machine's network
+    #[arg(long)]
+    allow_network: bool,
+    /// `auto` accepts a weak sandbox, and `off` gives the task all your files and variables
+    #[arg(long, value_name = "MODE", default_value_t, value_parser = sandbox_mode)]
+    sandbox: SandboxMode,
+    /// Let the task read a further file or folder, such as a program in your home directory
+    #[arg(long, value_name = "PATH")]
+    sandbox_read: Vec<PathBuf>,
+    /// Run this instead, with your stdin and without a memory limit; it can have the task's placeholders
+    #[arg(last = true)]
+    command: Vec<String>,
+}
+
+/// An agent's `container` mode is left out, because it deletes new files in /tmp.
+fn sandbox_mode(text: &str) -> Result<SandboxMode, &'static str> {
+    text.parse().ok().filter(|mode| *mode != SandboxMode::Container).ok_or("expected `required`, `auto` or `off`")
+}
+
+pub async fn run(options: RunLocal) -> CommandResult {
+    let description = options.folder.join(DESCRIPTION);
+    let unreadable = || format!("cannot read {}", description.display());
+    let file = File::open(&description).with_context(unreadable)?;
+    if matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)) {
+        return Err(Failure::usage(format!("the task in {} is already running", options.folder.display())));
+    }
+    let task: TaskInvocation = serde_json::from_reader(io::BufReader::new(&file)).with_context(unreadable)?;
+    let folder = options.folder.canonicalize().with_context(unreadable)?;
+    let spec = options.complete(task.spec.clone())?;
+    let outputs = folder.join(OUTPUTS);
+    if outputs.exists() {
+        fs::remove_dir_all(&outputs).with_context(|| format!("cannot replace {}", outputs.display()))?;
+    }
+
+    let interrupt = signal::shutdown().context("cannot handle signals")?;
+    let is_interrupted = Arc::new(AtomicBool::new(false));
+    let flag = is_interrupted.clone();
+    let mut running = tokio::task::spawn_blocking(move || options.execute(&folder, &task, spec, &flag));
+    let ended = tokio::select! { biased;
+        ended = &mut running => ended,
+        () = interrupt => {
+            is_interrupted.store(true, Ordering::Relaxed);
+            running.await
+        }
+    };
+    let (result, files) = ended.context("the executor crashed")??;
+    save_outputs(&outputs, files).await?;
+    let result = TaskResult::decode(&result).expect("the executor returns a result");
+    if !result.discarded.names.is_empty() {
+        let names = result.discarded.names.join(", ");
+        let fix = format!("to keep them, add them to `optional_outputs` in {DESCRIPTION}");
+        output::warn(&format!("discarded files that are not outputs, such as {names}; {fix}"));
+    }
+    exit_code(result)
+}
+
+impl RunLocal {
+    /// Applies the options to the task's spec. Fails unless they provide all that it needs.
+    fn complete(&self, mut spec: Spec) -> Result<Spec, Failure> {
+        for text in &self.env {
+            let malformed = || Failure::usage(format!("`--env` expects NAME=VALUE, got `{text}`"));
+            let (name, value) = text.split_once('=').ok_or_else(malformed)?;
+            spec.env.insert(name.into(), value.into());
+        }
+        let names = |given: &str, name: &str| given.split('=').next() == Some(name);
+        let provides = |given: &str, volume: &str| match volume.strip_suffix(WRITABLE) {
+            Some(name) => names(given, name) && given.ends_with(WRITABLE),
+            None => names(given, volume),
+        };
+        let mut unmet = spec.clone();
+        unmet.options.secrets.retain(|name| !self.secret.iter().any(|given| names(given, name)));
+        unmet.options.volumes.retain(|volume| !self.volume.iter().any(|given| provides(given, volume)));
+        let missing = needed_options(&unmet);
+        if !missing.is_empty() {
+            let fix = format!("provide only what you would trust its code with: {}", missing.join(" "));
+            return Err(Failure::usage("the task needs values or folders that the hub cannot give you").with_fix(fix));
+        }
+        if spec.options.network && !self.allow_network && self.sandbox != SandboxMode::Off {
+            output::warn("the task had the network on the cluster; to allow that here, add `--allow-network`");
+        }
+        spec.options.network = self.allow_network;
+        spec.options.time_limit = command::TIME_LIMIT_MAX;
+        spec.options.log_limit = command::LOG_BYTES_MAX;
+        // Nothing would resume from a checkpoint, so its files are kept like outputs.
+        spec.optional_outputs.append(&mut spec.checkpoint);
+        if !self.command.is_empty() {
+            spec.argv.clone_from(&self.command);
+            spec.stdout = None;
+            spec.optional_outputs.append(&mut spec.outputs);
+        }
+        Ok(spec)
+    }
+
+    fn executor(&self, folder: &Path, reserved: Resources) -> Result<Commands, Failure> {
+        let data = folder.join(RUNNER);
+        fs::create_dir_all(&data).with_context(|| format!("cannot create {}", data.display()))?;
+        // Otherwise a task with a writable volume around this folder could replace `run.sh`.
+        runner::hide(folder);
+        self.sandbox_read.iter().for_each(|path| runner::grant(path));
+        let sandbox = self.sandbox.select(runner::sandbox(&data).map_err(failure)?);
+        if !sandbox.isolation().confines_files() && !self.sandbox.allows_unconfined() {
+            let detail = "this machine has no sandbox that would keep the task from your files";
+            return Err(Failure::usage(detail).with_fix("if you trust its code, add `--sandbox auto`"));
+        }
+        let projects = [Placement::default().project.to_string()];
+        let mut config = AgentConfig::new(&data);
+        // A result can depend on the number of threads, so that stays the same on a smaller machine.
+        config.slots = reserved.cores;
+        config.commands.network = self.allow_network;
+        config.secrets = Secrets::read(&self.secret, &projects).map_err(Failure::usage)?;
+        config.volumes = Volumes::read(&self.volume, &projects).map_err(Failure::usage)?;
+        if reserved.gpu_permille > 0 {
+            config.gpus = Arc::new(Inventory::detected());
+            config.gpus.refresh(Some(&sandbox), &data);
+            if config.gpus.offer().is_none() {
+                let fix = format!("to run it without one, set `resources.gpus` to 0 in {DESCRIPTION}");
+                return Err(Failure::usage("the task had a GPU, but this machine has none").with_fix(fix));
+            }
+        }
+        let mut tasks = config.tasks();
+        tasks.is_interactive = !self.command.is_empty();
+        Ok(Commands::new(&tasks, sandbox))
+    }
+
+    /// Runs the task, and returns its encoded result and its output files. Blocks.
+    fn execute(
+        &self,
+        folder: &Path,
+        task: &TaskInvocation,
+        spec: Spec,
+        is_interrupted: &AtomicBool,
+    ) -> Result<(Vec<u8>, Vec<OutputFile>), Failure> {
+        let reserved = Resources {
+            cores: task.resources.cpus,
+            memory_bytes: if self.command.is_empty() { task.resources.mem_bytes } else { 0 },
+            gpu_permille: (task.resources.gpus * f64::from(WHOLE_PERMILLE)) as u32,
+            scratch_bytes: task.resources.scratch_bytes,
+        };
+        let executor = self.executor(folder, reserved)?;
+        let (blobs, inputs) = LocalBlobs::scan(folder, task)?;
+        let (inputs, _) = blobs.put(&mut std::iter::once(Ok(manifest::encode(&inputs)))).map_err(failure)?;
+        let spec = serde_json::to_vec(&Spec { inputs: Some(inputs), ..spec }).expect("a spec serializes to JSON");
+        let plan = command::plan(&spec, Vec::new(), &blobs).map_err(failure)?;
+
+        let job = task.job.parse().map_err(|_| Failure::usage(format!("`job` in {DESCRIPTION} is not a job ID")))?;
+        let gpu_count = reserved.gpu_permille.div_ceil(WHOLE_PERMILLE);
+        let placement = Placement { gpus: GpuSet(!u64::MAX.unbounded_shl(gpu_count)), ..Placement::default() };
+        let attempt = Attempt::new(LeaseId { job, shard: task.task, attempt: 1 }, None).placed(placement);
+        let mut host = Terminal { blobs, reserved, attempt, shown_bytes: [0; 2], is_interrupted };
+        let result = executor.run(&command::Command.payload(&spec, &plan.body, 0), &mut host);
+        host.show_logs().map_err(failure)?;
+        Ok((result.map_err(failure)?, host.attempt.take_outputs()))
+    }
+}
+
+fn failure(stop: impl Into<Stop>) -> Failure {
+    match stop.into() {
+        Stop::Cancelled => Failure::silent(INTERRUPTED),
+        Stop::BadPayload => unreachable!("the adapter has just written the payload"),
+        Stop::Failed { code, detail } => Failure::new(NOT_STARTED, code.name(), detail),
+    }
+}
+
+/// Takes the place of an agent, and shows what the task prints.
+struct Terminal<'a> {
+    blobs: LocalBlobs,
+    reserved: Resources,
+    attempt: Attempt,
+    /// How much of stdout and of stderr has been shown.
+    shown_bytes: [u64; 2],
+    is_interrupted: &'a AtomicBool,
+}
+
+impl Terminal<'_> {
+    fn show_logs(&mut self) -> Result<(), Stop> {
+        let Some(logs) = self.attempt.logs() else { return Ok(()) };
+        for (stream, shown) in [Stream::Stdout, Stream::Stderr].into_iter().zip(&mut self.shown_bytes) {
+            while *shown < logs.of(stream).written() {
+                let part = logs.of(stream).read(*shown)?;
+                *shown = part.offset + part.bytes.len() as u64;
+                match stream {
+                    Stream::Stdout => output::raw(&part.bytes),
+                    Stream::Stderr => output::raw_err(&part.bytes),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Host for Terminal<'_> {
+    fn progress(&mut self, _done: u64, _total: u64) -> Result<(), Stop> {
+        self.show_logs()?;
+        if self.is_interrupted.load(Ordering::Relaxed) { Err(Stop::Cancelled) } else { Ok(()) }
+    }
+
+    fn blobs(&self) -> &dyn Blobs {
+        &self.blobs
+    }
+
+    fn resources(&self) -> Resources {
+        self.reserved
+    }
+
+    fn extension(&self) -> Option<&dyn Any> {
+        Some(&self.attempt)
+    }
+}
+
+async fn save_outputs(folder: &Path, files: Vec<OutputFile>) -> Result<(), Failure> {
+    if files.is_empty() {
+        return Ok(());
+    }
+    let save = Save::new(folder, Existing::Keep).await?;
+    for OutputFile { entry, contents, .. } in files {
+        let mut reader = open(&contents).with_context(|| format!("cannot read the output `{}`", entry.path))?;
+        save.add_entry(&entry.into(), &mut reader);
+    }
+    output::note(Format::Table, &save.summary());
+    save.finish_tree()
+}
+
+fn open(contents: &Contents) -> io::Result<Box<dyn Read + '_>> {
+    let mut file = match contents {
+        Contents::Bytes(bytes) => return Ok(Box::new(bytes.as_slice())),
+        Contents::File { file, .. } => file.try_clone()?,
+        Contents::Closed { folder, path, .. } => folder.open(path)?,
+    };
+    file.rewind()?;
+    Ok(Box::new(file.take(contents.bytes())))
+}
+
+/// Returns the same exit code as `forge run` would.
+fn exit_code(result: TaskResult) -> CommandResult {
+    let exit = match result.outcome {
+        Outcome::Exited(code) => return Ok(code),
+        Outcome::Signalled(signal) => signal.saturating_add(128),
+        Outcome::OutOfMemory => OUT_OF_MEMORY,
+        _ => RUN_FAILED,
+    };
+    let TaskFailure { cause, detail, .. } = TaskFailure::of_result(result);
+    Err(Failure::new(exit, &cause.name().replace('_', "-"), format!("the task failed: {detail}")))
+}

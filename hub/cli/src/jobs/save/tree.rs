@@ -1,0 +1,59 @@
+//! Fills a new folder with one task's whole tree, under the paths that the task uses.
+//!
+//! Such a folder has none of the user's files, so it is enough for a link to stay inside it.
+
+use super::{Protected, Save};
+use crate::session::Session;
+use crate::terminal::fail::{Failure, OTHER};
+use forge_adapters::command::resolve_link;
+use forge_api::private::is_version_control;
+use forge_api::readable::counted;
+use forge_api::task::TaskOutput;
+use forge_api::tree::{FileEntry, FileType};
+use std::io::{self, Read};
+
+fn admit(entry: &FileEntry) -> io::Result<()> {
+    let names = Vec::from_iter(entry.path.split('/'));
+    let position = names.iter().position(|name| is_version_control(name));
+    position.map_or(Ok(()), |at| Err(io::Error::other(Protected::Hooks(names[..=at].join("/")))))
+}
+
+impl Save {
+    /// Saves entries whose contents `url` serves one after another.
+    pub async fn download_tree(&self, session: &Session, url: &str, entries: Vec<FileEntry>) -> Result<(), Failure> {
+        let (files, others): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.r#type == FileType::File);
+        let files = Vec::from_iter(files.into_iter().map(|entry| TaskOutput { saved_path: entry.path.clone(), entry }));
+        let files = Vec::from_iter(&files);
+        for file in self.download(session, (url, 0), &files, &|file: &TaskOutput| admit(&file.entry)).await? {
+            self.note(&file.saved_path, Err(io::Error::other("the cluster has lost it, or a file before it")));
+        }
+        others.iter().for_each(|entry| self.add_entry(entry, &mut io::empty()));
+        Ok(())
+    }
+
+    /// Saves one entry. Only a file has `contents`.
+    pub fn add_entry(&self, entry: &FileEntry, contents: &mut dyn Read) {
+        let path = &entry.path;
+        let added = admit(entry).and_then(|()| match (entry.r#type, &entry.target) {
+            (FileType::Folder, _) => self.folder.add_folder(path),
+            (FileType::Link, Some(target)) if resolve_link(path, target).is_some() => {
+                self.folder.add_link(path, target, false)
+            }
+            (FileType::Link, _) => Err(io::Error::other("it links to something outside the folder")),
+            (FileType::File, _) => {
+                let mut staged = self.folder.stage(path, entry.executable)?;
+                io::copy(contents, &mut staged.file)?;
+                self.tally().commit(staged, false)
+            }
+        });
+        self.note(path, added);
+    }
+
+    /// Fails if any entry was not saved.
+    pub fn finish_tree(&self) -> Result<(), Failure> {
+        match self.tally().skipped {
+            0 => Ok(()),
+            count => Err(Failure::new(OTHER, "not-saved", format!("{} could not be saved", counted(count, "file")))),
+        }
+    }
+}

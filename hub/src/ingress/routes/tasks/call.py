@@ -1,0 +1,46 @@
+"""Makes one call of a Python job as a worker would, and prints its value. `call.json` says which."""
+
+import base64
+import io
+import json
+import os
+import pickle
+import sys
+import tempfile
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+CALL = json.loads((HERE / "call.json").read_text())
+
+
+class Job:
+    """What a pickle gets through the persistent ID ``job``."""
+
+    work = str(HERE.parent)
+    scratch = tempfile.gettempdir()
+    memory_bytes = sys.maxsize
+    scratch_bytes = 0
+
+    def open(self, name, start=0, end=None):
+        source = CALL["sources"].get(name, name)
+        if isinstance(source, dict):
+            return io.BytesIO(base64.b64decode(source["base64"])[start:end])
+        with open(HERE / "blobs" / source.removeprefix("blake3:"), "rb") as file:
+            file.seek(start)
+            return io.BytesIO(file.read(None if end is None else end - start))
+
+    def load(self, file):
+        return Unpickler(file).load()
+
+
+class Unpickler(pickle.Unpickler):
+    def persistent_load(self, _name):
+        return job
+
+
+job = Job()
+os.chdir(job.work)
+sys.path[:0] = [job.work, str(HERE)]
+function = job.load(job.open("function"))
+item = job.load(job.open("items", *CALL["item"]))
+print(repr(function(item)))
