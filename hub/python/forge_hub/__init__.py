@@ -17,7 +17,7 @@ from ._local import LocalClient, local
 from ._options import JobOptions, TaskOptions
 from ._pickling import Ref
 from ._results import Estimate, Histogram, Losses, Video
-from ._tasks import Task, TaskJob, TaskTable
+from ._tasks import Recheck, Task, TaskJob, TaskTable
 from ._values import PythonJob
 from .errors import (
     AuthenticationError,
@@ -59,6 +59,7 @@ __all__ = [
     "Losses",
     "NotFoundError",
     "PythonJob",
+    "Recheck",
     "Ref",
     "Task",
     "TaskJob",

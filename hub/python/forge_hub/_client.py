@@ -19,7 +19,7 @@ from ._job import Job
 from ._options import JobOptions, TaskOptions
 from ._pickling import Ref
 from ._results import DECODERS, Estimate, Losses, Video
-from ._tasks import TaskJob, TaskTable
+from ._tasks import Recheck, TaskJob, TaskTable
 from ._transport import PAGE_ITEMS_MAX, Transport
 from ._values import PythonJob
 from .errors import InvalidRequestError, NotFoundError
@@ -487,4 +487,5 @@ class Client:
         return self._transport.json(method.upper(), path, query=query, body=body)
 
     def _attach(self, status: Mapping[str, Any]) -> Job[Any]:
-        return _JOB_CLASSES.get(status["kind"], Job)(self._transport, status)
+        kind: type[Job[Any]] = Recheck if "recheck_of" in status else _JOB_CLASSES.get(status["kind"], Job)
+        return kind(self._transport, status)

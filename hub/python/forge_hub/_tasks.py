@@ -12,6 +12,7 @@ from urllib.parse import quote
 from . import _blobs, _display
 from ._job import Job
 from ._output import log_chunks
+from ._progress import Watch
 from ._transport import Transport
 from .errors import ConflictError, JobError, JobFailedError, NotFoundError, hints
 
@@ -170,6 +171,19 @@ class TaskJob(Job[T]):
                 if not self.done():
                     raise
 
+    def recheck(self, sample: int | None = None, *, allow_side_effects: bool = False) -> Recheck:
+        """Run a random sample of a finished job's successful tasks again, on other agents where there are any.
+
+        Parameters
+        ----------
+        sample : int, optional
+            The number of tasks, up to 200. The default is 20.
+        allow_side_effects : bool
+            Required if the tasks have the network, a writable volume or secrets, or could run without a sandbox.
+        """
+        body = {"sample": sample, "allow_side_effects": allow_side_effects}
+        return Recheck(self._transport, self._transport.json("POST", f"{self._path}/recheck", body=body))
+
     def _task(self, row: Mapping[str, Any]) -> Task:
         plain = {name: row.get(name) for name in ("task", "params", "fields", "phase", "live", "attempt", *_COLUMNS)}
         values: dict[str, Any] = plain | {
@@ -197,6 +211,19 @@ class TaskJob(Job[T]):
                 lines += [f"stderr of task {first}:", *(f"  {line}" for line in tail.splitlines())]
         fixes = dict.fromkeys([*(hint for group in groups[:CAUSES_MAX] for hint in hints(group)), *error.fixes])
         return JobFailedError(_CONTROL.sub("", "\n".join(lines)), error.code, fixes, self.id)
+
+
+class Recheck(TaskJob[list[dict[str, Any]]]):
+    """A second run of some tasks, from `TaskJob.recheck`.
+
+    Its result lists those that were not found to be identical, each with its ``task``, its ``verdict`` (``different``,
+    ``failed`` or ``not_compared``) and its ``differences``.
+    """
+
+    def _collect(self, watch: Watch) -> list[dict[str, Any]]:
+        self._wait(watch)
+        report = self._transport.json("GET", f"{self._path}/recheck")
+        return [task for task in report["tasks"] if task["verdict"] != "identical"]
 
 
 def _read_log(transport: Transport, path: str, stream: str, offset: int = 0, only: int | None = None) -> str:

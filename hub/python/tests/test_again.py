@@ -1,0 +1,173 @@
+"""`forge job reproduce` and `forge job recheck`, against what the cluster itself has produced."""
+
+import json
+import os
+import time
+from pathlib import Path
+
+import pytest
+from lab import Lab, image, package
+
+import forge_hub
+
+GREET = b"#!/bin/sh\necho from the software"
+
+
+def run(lab, line):
+    """Run a job, and return its ID."""
+    lab.sh(f"forge run {line}")
+    return lab.sh("forge job show last -o id").strip()
+
+
+def tree(folder):
+    return {str(path.relative_to(folder)): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def reproduce(lab, job, number):
+    """Check that a task prints and writes the same here as on the cluster, and return what it prints."""
+    lab.sh(f"forge job reproduce {job}.{number} 'the task'")
+    printed = lab.sh("FORGE_CONFIG_DIR=/nowhere 'the task/run.sh'")
+    with forge_hub.Client() as hub:
+        task = hub.job(job).tasks()[number]
+        assert task.outputs
+        assert (printed, tree("the task/outputs")) == (task.log(), {path: task.read(path) for path in task.outputs})
+    return printed
+
+
+def test_plain_task_is_reproduced_and_can_be_changed(lab):
+    lab.sh("mkdir data; echo A > data/a; echo B > data/b; printf 'f,note\ndata/a,\ndata/b,{x} $y\n' > rows.csv")
+    Path("sim.sh").write_text(
+        'echo $(cat data/*) $MODE "$FORGE_PARAM_note"; echo $FORGE_SEED $FORGE_TASK $OMP_NUM_THREADS $2 > $1'
+    )
+    options = "--each rows.csv --input '{f}' --seed 7 --cpus 2 --env 'MODE=m{task}' --output 'out/{f.name}'"
+    job = run(lab, options + " --input sim.sh -- sh sim.sh 'out/{f.name}' '{seed}'")
+    assert reproduce(lab, job, 1) == "B m1 {x} $y\n"
+    assert lab.sh("cd 'the task'; . ./env.sh; echo $MODE $FORGE_PARAM_note") == "m1 {x} $y\n"
+    assert lab.sh("cd 'the task'; echo C > inputs/data/b; echo 'cat data/b' | ./run.sh -- sh") == "C\n"
+    assert not Path("the task/outputs").exists(), "those of the first run would be misleading"
+    assert "not an empty folder" in lab.sh(f"forge job reproduce {job}.0 data", 2)
+
+
+@pytest.mark.needs("oci")
+def test_task_with_an_image_is_reproduced(lab):
+    software = image("a.tar", {"opt/bin/greet": GREET})
+    job = run(lab, f"--image {software} --output out -- sh -c 'greet; echo $GREETING $FORGE_SEED /bin/* > out'")
+    os.remove(software)
+    assert reproduce(lab, job, 0) == "from the software\n"
+
+
+@pytest.mark.needs("conda")
+def test_task_with_conda_is_reproduced(lab):
+    software = package("greet", {"bin/greet": GREET, "etc/conda/activate.d/a.sh": b"export A=1"})
+    job = run(lab, f"--conda {software} --output out -- sh -c 'greet; echo $A $FORGE_SEED > out'")
+    lab.sh("rm -r channel")
+    assert reproduce(lab, job, 0) == "from the software\n"
+
+
+def test_second_step_of_a_pipeline_is_reproduced_and_rechecked(lab):
+    first = run(lab, "--each n=1..3 --output '{n}.txt' -- sh -c 'echo {n} > {n}.txt'")
+    second = run(lab, f"--after {first}=parts --output all -- sh -c 'cat parts/* | tee all'")
+    assert reproduce(lab, second, 0) == "1\n2\n3\n"
+    assert lab.sh(f"forge job recheck {second} --allow-side-effects") == ""
+    assert "`parts/1.txt` has been deleted" in lab.sh(f"forge job delete {first}; forge job reproduce {second}", 5)
+
+
+def test_task_that_a_retry_has_kept_has_its_own_inputs(lab):
+    Path("a.sh").write_text("echo old | tee out; exit $1")
+    assert "forge job reproduce" in lab.sh("forge run --each n=0,3 --input a.sh --output out -- sh a.sh {n}", 3)
+    lab.sh("forge job reproduce last.1 failed; failed/run.sh", 3)
+    retry = lab.sh("echo 'echo new > out' > a.sh; forge job retry last --failed --input a.sh -o id").strip()
+    lab.sh(f"forge job wait {retry}")
+    assert reproduce(lab, retry, 0) == "old\n"
+    report = json.loads(lab.sh(f"forge job recheck {retry} --allow-side-effects -o json"))
+    assert [(task["task"], task["verdict"]) for task in report["tasks"]] == [(1, "identical")]
+
+
+def test_added_call_is_reproduced(lab):
+    large = os.urandom(1 << 20)
+
+    def function(n):
+        return large[n], os.environ["FORGE_SEED"], os.environ["TEXT"]
+
+    with forge_hub.Client() as hub:
+        job = hub.map_async(function, [1], packages=False, open=True, env={"TEXT": "{task} }}"})
+        hub.add(job, function, [2, 3])
+        values = job.close().result()
+    assert lab.sh(f"forge job reproduce {job.id}.2 call >&2; call/run.sh") == f"{values[2]!r}\n"
+
+
+@pytest.mark.needs("oci")
+@pytest.mark.usefixtures("lab")
+def test_task_of_a_colleague_gets_only_what_is_offered(tmp_path):
+    for name in ("hub", "disk", "repo/.git"):
+        Path(name).mkdir(parents=True)
+    Path("token").write_text("the agent's token")
+    Path("repo/.git/config").write_text("[core]\nfsmonitor = touch hacked")
+    with Lab(tmp_path / "hub", options=f"--secret TOKEN=@{tmp_path}/token --volume disk={tmp_path}/disk:rw") as lab:
+        Path("a.sh").write_text(f"echo $PASSWORD $TOKEN $MINE; cat {tmp_path}/a.sh; touch {tmp_path}/hacked; true")
+        options = "--env PASSWORD=swordfish --secret TOKEN --volume disk:rw --input repo/.git/config"
+        job = run(lab, f"{options} --input a.sh --each 'x=$(touch hacked)' -- sh a.sh '{{x}}'")
+        assert "volume `disk` and the secret `TOKEN`" in lab.sh(f"forge job recheck {job}", 2)
+        assert lab.sh("forge jobs -o id").split() == [job], "nothing runs without consent"
+
+        join = json.loads(lab.sh("forge invite ben -o json"))["command"]
+        lab.variables |= {"FORGE_CONFIG_DIR": str(tmp_path / "ben")}
+        lab.variables |= dict.fromkeys(["PASSWORD", "TOKEN", "MINE"], "Ben's own value")
+        lab.sh(f"{join}; forge job reproduce {job} task; . task/env.sh")
+        assert "only to the owner" in lab.sh(f"forge job recheck {job} --allow-side-effects", 2)
+    assert set(tree("task")) == {"env.sh", "run.sh", "task.json", "inputs/a.sh"}
+    assert not any(b"swordfish" in contents for contents in tree("task").values())
+    assert "--env PASSWORD=VALUE --secret TOKEN=@FILE --volume disk=PATH:rw" in lab.sh("task/run.sh", 2)
+    offer = "task/run.sh --env PASSWORD=guess --secret TOKEN --volume"
+    assert lab.sh(f"{offer} disk=disk:rw") == "guess ***\n"
+    assert "must not see" in lab.sh(f"{offer} disk=task/inputs:rw", 2)
+    assert not list(tmp_path.rglob("hacked"))
+
+
+def test_recheck_names_the_one_file_with_a_timestamp(lab):
+    program = "mkdir -p out; echo {seed} > out/result; date +%s%N > out/report; echo {n}"
+    job = run(lab, f"--each n=1..3 --output out -- sh -c '{program}'")
+    state = f"forge job show {job} -o json; forge job result {job} -o csv"
+    before = lab.sh(state)
+    printed = lab.sh(f"forge job recheck {job} --allow-side-effects || echo $?")
+    assert printed == "file `out/report` changed: 3 tasks (0, 1, 2)\n9\n"
+    assert lab.sh(state) == before
+
+
+def test_recheck_of_a_deterministic_job_reports_nothing(lab):
+    job = run(lab, "--each n=1..12 --env A=b --output out -- sh -c 'echo {n} {task} $A $FORGE_SEED | tee out'")
+    assert lab.sh(f"forge job recheck {job} --sample 4 --allow-side-effects") == ""
+    report = json.loads(lab.sh("forge job recheck last -o json"))
+    assert [task["verdict"] for task in report["tasks"]] == ["identical"] * 4
+    with forge_hub.Client() as hub:
+        recheck = hub.job(report["job"])
+        assert [task.task for task in recheck.tasks()] == [task["task"] for task in report["tasks"]]
+        progress = recheck.status()["progress"]
+        assert (progress["planned"], progress["completed"]) == (4, 4)
+
+
+def test_recheck_compares_the_values_of_batched_calls(hub):
+    job = hub.map_async(lambda n: time.time() if n == 45 else [n] * 50, range(60), batch_size=20).wait()
+    recheck = job.recheck(60, allow_side_effects=True)
+    found = [(task["task"], task["differences"]) for task in recheck.result()]
+    assert found == [(45, [{"product": "value", "name": None, "change": "changed"}])]
+
+
+def test_recheck_never_becomes_an_ordinary_job(lab):
+    good = run(lab, "--output out -- touch out")
+    succeeded = json.loads(lab.sh(f"forge job recheck {good} --allow-side-effects -o json"))["job"]
+    assert "is a recheck" in lab.sh(f"forge submit blas op=gemm a={succeeded}:out b={succeeded}:out", 7)
+
+    with forge_hub.Client() as hub:
+        # Half of these fail in any run, so some fail only in the second.
+        lab.sh("forge run --each n=1..64 -- bash -c 'exit $((RANDOM % 2))'", 3)
+        failed = hub.job("last").recheck(64, allow_side_effects=True)
+        assert {task["verdict"] for task in failed.result()} == {"failed"}
+        for again in (failed.retry, failed.recheck):
+            with pytest.raises(forge_hub.ConflictError, match="is a recheck"):
+                again()
+    for option in ("--after", "--after-any", "--reuse"):
+        assert "is a recheck" in lab.sh(f"forge run {option} {failed.id} --each n=1 -- true", 7)
+    for verb in ("show", "result", "explain", "recheck", "show -o json", "result -o json"):
+        shown = lab.sh(f"forge job {verb} {failed.id} 2>&1 || true")
+        assert not any(text in shown for text in ("job retry", ".retry(", "--retries")), shown
