@@ -153,7 +153,7 @@ impl Task {
         self.attempt.is_some_and(|attempt| attempt > 1 || !is_described)
     }
 
-    /// Returns the phase of a task that is fetching or delivering, and otherwise its state.
+    /// Returns the phase of a task that is fetching, building or delivering, and otherwise its state.
     pub fn status(&self) -> &'static str {
         self.phase.filter(|phase| *phase != Phase::Assigned).map_or(self.state.name(), Phase::name)
     }

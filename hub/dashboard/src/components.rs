@@ -15,7 +15,7 @@ pub const MISSING: &str = "–";
 pub fn status(name: &str) -> Markup {
     let class = match name {
         "succeeded" | "completed" | "accepted" | "trusted" | "healthy" | "active" => "ok",
-        "running" | "fetching" | "delivering" | "verifying" | "reducing" | "busy" => "active",
+        "running" | "fetching" | "building" | "delivering" | "verifying" | "reducing" | "busy" => "active",
         "planning" | "queued" | "paused" | "backoff" | "draining" => "pending",
         "quarantined" | "lagging" | "syncing" | "repairing" | "leaderless" | "failing" => "warn",
         "failed" | "rejected" | "expired" | "voided" | "recalled" | "removed" | "lost" | "stalled" | "degraded" => {

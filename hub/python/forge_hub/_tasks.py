@@ -49,7 +49,7 @@ class Task:
     cause, detail : str or None
         Why it failed, as a code such as ``timeout`` and as a sentence.
     phase : str or None
-        ``assigned``, ``fetching``, ``running`` or ``delivering`` while it has an agent.
+        ``assigned``, ``fetching``, ``building``, ``running`` or ``delivering`` while it has an agent.
     live : dict or None
         Once its program has started and until the task ends: ``elapsed_ms``, ``time_left_ms``, the ``cpus`` and
         ``memory_bytes`` that it is using, and what it has ``reserved``.

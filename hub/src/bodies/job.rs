@@ -266,6 +266,9 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
     if let Some(outage) = Explainer(world).outage_of(id, job) {
         return Some(reason(outage.reason, outage.text));
     }
+    if job.ended.is_none() && world.scheduler.is_only_building(id, job) {
+        return Some(reason(Reason::BuildingSoftware, "Building the job's software"));
+    }
     // A job that has started waits again whenever it has queued shards, but none on an agent.
     let next = world.scheduler.work(id).and_then(|work| Some((work, work.next_shard()?)));
     let is_stalled = job.state == JobState::Running && job.in_flight_count == 0 && next.is_some();

@@ -47,7 +47,7 @@ impl Occupancy {
         let mut grants = Vec::from_iter(world.scheduler.leases().of(agent));
         grants.sort_by_key(|grant| grant.reserved == Resources::NONE);
         for grant in grants {
-            let taken = grant.reserved.at_least(Resources::one_core(0)).times(grant.shards.count()).at_most(left);
+            let taken = grant.reserved.at_least(Resources::one_core(0)).times(grant.active_count()).at_most(left);
             left = left.minus(taken);
             // A spot check must look like another project's work.
             let share = match world.jobs.get(grant.job).filter(|job| job.project() == project && grant.role.is_work()) {

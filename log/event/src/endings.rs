@@ -59,7 +59,7 @@ endings! {
     Unbatched = "unbatched":                   Hub,     Unlimited,   Client,   AtOnce;
     /// Another attempt finished first, or was still running when this one was preempted.
     Raced = "raced":                           Hub,     Unlimited,   Provider, Never;
-    /// The agent was too busy to start the task, or was leaving.
+    /// The agent was too busy to start the task, had to build its software first, or was leaving.
     HandedBack = "handed-back":                Hub,     HandBacks,   Nobody,   AfterBackoff;
     /// The task had not started, and an idle agent could start it sooner.
     Moved = "moved":                           Hub,     Moves,       Nobody,   AtOnce;

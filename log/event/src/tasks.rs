@@ -12,12 +12,25 @@ named! {
         /// Its agent has not reported on it yet, or has no free core.
         #[default]
         Assigned = "assigned",
-        /// Downloading its inputs and preparing its environment.
+        /// Downloading its inputs.
         Fetching = "fetching",
+        /// Installing its job's software, or waiting for another task to do so. See [`is_set_aside_by_build`].
+        Building = "building",
         Running = "running",
         /// Its program has ended, and its outputs and its result are on their way.
         Delivering = "delivering",
     }
+}
+
+/// A task that has been returned unstarted this often keeps its slot during a build. In a busy cluster it could otherwise
+/// build on one agent after another, and lose its slot on each.
+const SET_ASIDE_COUNT_MAX: AttemptNumber = 3;
+
+/// Returns whether reporting [`Phase::Building`] sets a lease aside. `number` is the one under which users see it.
+///
+/// Such a lease reserves nothing, and never starts its program: the agent hands it back when the build ends.
+pub fn is_set_aside_by_build(lease: LeaseId, number: AttemptNumber) -> bool {
+    lease.attempt.saturating_sub(number) < SET_ASIDE_COUNT_MAX
 }
 
 /// An agent's report on one of its attempts.

@@ -95,6 +95,8 @@ named! {
         AllAgentsDraining = "all-agents-draining",
         /// The task has outlasted an agent's time limit without a checkpoint, and no agent stays long enough for it.
         OutlastsAgents = "outlasts-agents",
+        /// Agents are unpacking the job's image or installing its packages.
+        BuildingSoftware = "building-software",
         /// All agents that meet the requirements are busy.
         NoFreeSlot = "no-free-slot",
         /// The project has reached its quota of running shards.

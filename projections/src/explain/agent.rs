@@ -169,7 +169,12 @@ impl Explainer<'_> {
         let step = |filter: &str, count: usize| Step { filter: filter.into(), remaining: count as u64 };
         let leases = worker.leases;
         let window = worker.window;
+        let is_building = |job: &JobId| self.scheduler.is_building(id, *job);
+        let builds_any = self.scheduler.leases().of(id).iter().any(|grant| !grant.set_aside.is_empty());
         let (code, headline) = match (pending.len(), fits.len()) {
+            _ if builds_any && fits.iter().all(is_building) => {
+                (Reason::BuildingSoftware, "The agent is building software for the tasks that it will run".into())
+            }
             (0, _) => {
                 (Reason::NothingPending, format!("No shards are pending; the agent holds {leases} of {window} leases"))
             }

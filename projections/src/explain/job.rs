@@ -192,13 +192,19 @@ impl Explainer<'_> {
 
     /// An admitted job reports the reason of its first pending shard.
     fn why_open(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
+        if let Some(why) = self.why_building(id, job, false) {
+            return why;
+        }
         let work = self.scheduler.work(id).expect("an admitted, open job has work");
         let leased = job.running_count();
         let unit = unit_of(job);
         let in_phase = |phase| self.scheduler.attempts().of_job(id).filter(|(_, seen)| seen.phase == phase).count();
-        let phases = match [Phase::Fetching, Phase::Delivering].map(in_phase) {
-            [0, 0] => String::new(),
-            [fetching, delivering] => format!(" ({fetching} fetching inputs, {delivering} delivering)"),
+        let phases = match [Phase::Fetching, Phase::Building, Phase::Delivering].map(in_phase) {
+            [0, 0, 0] => String::new(),
+            [fetching, 0, delivering] => format!(" ({fetching} fetching inputs, {delivering} delivering)"),
+            [fetching, building, delivering] => {
+                format!(" ({building} building software, {fetching} fetching inputs, {delivering} delivering)")
+            }
         };
         if let Some(shard) = work.next_shard() {
             let mut why = self.why_pending(ShardId { job: id, shard }, job, work, sees_agents);

@@ -4,6 +4,7 @@
 //! order of projects and jobs. `forge-api` defines their JSON form.
 
 mod agent;
+mod builds;
 mod funnel;
 mod job;
 mod machines;

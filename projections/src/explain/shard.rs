@@ -68,12 +68,14 @@ impl Explainer<'_> {
         let who = if sees_agents { agent.to_string() } else { "an agent".to_string() };
         let deadline = time_left(self.at, self.cluster.time_of(grant.deadline));
         let reservation = match grant.reserved {
+            _ if grant.set_aside.contains(shard) => ", and holds no slot".to_string(),
             Resources::NONE => String::new(),
             reserved => format!(", with {} reserved", describe(reserved)),
         };
         let doing = match self.scheduler.attempts().phase(lease) {
             Phase::Assigned => "leased to",
             Phase::Fetching => "fetching its inputs on",
+            Phase::Building => "building its software on",
             Phase::Running => "running on",
             Phase::Delivering => "delivering its result from",
         };
@@ -145,6 +147,9 @@ impl Explainer<'_> {
         let resumed = if done > 0 { format!(", resuming after {done} completed cells") } else { String::new() };
         let demand = work.demand(job, id.shard);
         let funnel = self.funnel(&demand, &[], sees_agents);
+        if let Some(why) = self.why_building(id.job, job, funnel.stop.is_none()) {
+            return why;
+        }
         if let Some(why) = self.why_no_machine(job, work, id.shard, funnel.stop) {
             return why;
         }

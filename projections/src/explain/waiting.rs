@@ -28,7 +28,7 @@ struct Supply {
 }
 
 /// Every reason that [`WaitingReasons::of`] can return.
-pub const JOB_WAITING_REASONS: [Reason; 21] = [
+pub const JOB_WAITING_REASONS: [Reason; 22] = [
     Reason::WaitingForStorage,
     Reason::WaitingForAgents,
     Reason::Planning,
@@ -42,6 +42,7 @@ pub const JOB_WAITING_REASONS: [Reason; 21] = [
     Reason::AllAgentsLost,
     Reason::AllAgentsDraining,
     Reason::OutlastsAgents,
+    Reason::BuildingSoftware,
     Reason::NoFreeSlot,
     Reason::ProjectLimit,
     Reason::ConcurrencyLimit,
@@ -94,12 +95,18 @@ impl WaitingReasons<'_> {
         let shard = work.next_shard()?;
         let retry = work.wait(shard);
         let required = &*work.demand(job, shard);
+        if world.scheduler.is_only_building(id, job) {
+            return Some(Reason::BuildingSoftware);
+        }
         if job.concurrency_room() == Some(0) {
             return Some(Reason::ConcurrencyLimit);
         }
 
         let supply =
             *self.supplies.entry(required.clone()).or_insert_with(|| Supply::of(&world.funnel(required, &[], false)));
+        if let Some(why) = world.why_building(id, job, supply.stop.is_none()) {
+            return Some(why.code);
+        }
         if let Some(why) = world.why_no_machine(job, work, shard, supply.stop) {
             return Some(why.code);
         }

@@ -144,7 +144,7 @@ impl Attempts {
         self.end(lease);
         self.meters.get_or_default(lease.job).add(&seen, 1);
         self.observed.insert(key(lease), seen);
-        if seen.phase == Phase::Fetching {
+        if matches!(seen.phase, Phase::Fetching | Phase::Building) {
             self.fetching.insert(key(lease), seen.agent);
         }
     }

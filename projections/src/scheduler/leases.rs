@@ -39,12 +39,19 @@ pub struct Grant {
     /// The event that withdrew the consent to these tasks, which are about to be revoked.
     pub withdrawn: Option<EventIndex>,
     pub shards: Runs,
+    /// Those of `shards` that wait for a build, and to which `reserved` and `gpus` no longer apply.
+    pub set_aside: Runs,
 }
 
 impl Grant {
     /// Returns the time since the assignment.
     pub fn age(&self, now: Elapsed) -> DurationMs {
         now.since(self.assigned_at.elapsed)
+    }
+
+    /// Returns the number of leases that are not set aside.
+    pub fn active_count(&self) -> u64 {
+        self.shards.count() - self.set_aside.count()
     }
 
     pub fn leases(&self) -> impl Iterator<Item = LeaseId> + '_ {
@@ -57,6 +64,7 @@ impl Grant {
 pub(super) struct Released {
     pub count: u64,
     pub prefetched_count: u64,
+    pub set_aside_count: u64,
     /// The total of the other leases' reservations.
     pub reserved: Resources,
     /// The GPUs and the reservation of each lease that had GPUs.
@@ -142,10 +150,16 @@ impl Leases {
         self.held.remove(&agent);
     }
 
+    /// Returns a grant for a change that leaves its deadline as it is.
+    pub(super) fn granted_mut(&mut self, agent: AgentId, assigned: EventIndex) -> Option<&mut Grant> {
+        let grants = Arc::make_mut(self.held.get_mut(&agent)?);
+        let at = grants.binary_search_by_key(&assigned, |grant| grant.assigned).ok()?;
+        Some(&mut grants[at])
+    }
+
     pub(super) fn extend_limit(&mut self, agent: AgentId, assigned: EventIndex, limit: Deadline) {
-        let grants = Arc::make_mut(self.held.get_or_default(agent));
-        if let Ok(at) = grants.binary_search_by_key(&assigned, |grant| grant.assigned) {
-            grants[at].limit = limit.max(grants[at].limit);
+        if let Some(grant) = self.granted_mut(agent, assigned) {
+            grant.limit = limit.max(grant.limit);
         }
     }
 
@@ -171,13 +185,13 @@ impl Leases {
     }
 
     /// Ends those of an agent's leases that match. Calls `each` with what is left of every affected grant, and with the
-    /// number of leases that it lost.
+    /// number of leases that it lost, both in all and of those that were set aside.
     pub(super) fn end(
         &mut self,
         agent: AgentId,
         attempt: (JobId, AttemptNumber),
         shards: &Runs,
-        mut each: impl FnMut(&Grant, u64),
+        mut each: impl FnMut(&Grant, u64, u64),
     ) {
         let Some(grants) = self.held.get_mut(&agent).map(Arc::make_mut) else { return };
         let mut left = shards.count();
@@ -187,7 +201,8 @@ impl Leases {
                 && let ended @ 1.. = grant.shards.subtract(shards)
             {
                 left -= ended;
-                each(grant, ended);
+                let set_aside = if grant.set_aside.is_empty() { 0 } else { grant.set_aside.subtract(shards) };
+                each(grant, ended, set_aside);
                 if grant.shards.is_empty() {
                     self.by_job.remove(&(grant.job, grant.assigned));
                     self.by_deadline.remove(&(grant.deadline, grant.assigned));

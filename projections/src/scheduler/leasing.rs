@@ -117,6 +117,7 @@ impl Scheduler {
             limit: cluster.deadline(now.at.after(terms.allowance)),
             withdrawn: None,
             shards: e.shards.clone(),
+            set_aside: Runs::default(),
         };
         self.leases.add(e.agent, grant);
         if e.role.is_work() {
@@ -143,7 +144,7 @@ impl Scheduler {
         for grant in self.leases.of(agent).iter().filter(|grant| grant.are_tasks && grant.reserved == Resources::NONE) {
             let Some(work) = self.work.get(&grant.job) else { continue };
             let each = work.demand(&jobs[grant.job], grant.shards.0[0].first).resources();
-            self.workers.update(agent, |worker| worker.reserve(grant.shards.count(), each));
+            self.workers.update(agent, |worker| worker.reserve(grant.active_count(), each));
             reservations.insert(grant.assigned, each);
         }
         if !reservations.is_empty() {
@@ -224,11 +225,14 @@ impl Scheduler {
     /// Removes leases from the table, and reports the events that granted them.
     fn release(&mut self, end: LeaseEnd<'_>, mut granted_by: impl FnMut(EventIndex)) -> Released {
         let mut released = Released::default();
-        self.leases.end(end.agent, (end.job, end.attempt), end.shards, |grant, count| {
+        self.leases.end(end.agent, (end.job, end.attempt), end.shards, |grant, count, set_aside| {
+            let active = count - set_aside;
             released.count += count;
-            released.prefetched_count += if grant.reserved == Resources::NONE { count } else { 0 };
-            released.reserved = released.reserved.plus(grant.reserved.times(count));
-            released.gpus.extend((grant.reserved.gpu_permille > 0).then_some((grant.gpus, grant.reserved)));
+            released.set_aside_count += set_aside;
+            released.prefetched_count += if grant.reserved == Resources::NONE { active } else { 0 };
+            released.reserved = released.reserved.plus(grant.reserved.times(active));
+            let has_gpus = active > 0 && grant.reserved.gpu_permille > 0;
+            released.gpus.extend(has_gpus.then_some((grant.gpus, grant.reserved)));
             released.is_work = grant.role.is_work();
             released.are_tasks = grant.are_tasks;
             // A shard with a reservation does not wait for the others.

@@ -6,6 +6,7 @@
 //! [`exclusions`] decide which agents can and may run a shard. [`attempts`] has what agents report about running tasks.
 
 mod attempts;
+mod builds;
 mod classes;
 mod conditions;
 mod consent;

@@ -72,8 +72,10 @@ pub struct Worker {
     pub(super) class: Option<u32>,
     pub(super) is_connected: bool,
     pub(super) is_draining: bool,
-    /// The number of its leases that reserve nothing.
+    /// The number of its leases that were sent ahead, and reserve nothing.
     pub(super) prefetched: u32,
+    /// The number of its leases that wait for a build. They are neither prefetched nor reserved.
+    pub(super) set_aside_count: u32,
     /// The number of its leases that are for tasks.
     pub(super) task_leases: u32,
     /// The cap that its trust level imposes on the other leases. Tasks are never checked, so they could not lift it.
@@ -116,7 +118,9 @@ impl Worker {
     fn prefetch_room(&self, running: u32) -> u32 {
         let Some(slots) = self.slots().filter(|_| !self.is_draining) else { return 0 };
         let window = (self.window * running).div_ceil(slots);
-        window.saturating_sub(self.prefetched)
+        // An agent must not be able to collect any number of leases by claiming to build.
+        let window_max = self.window_max().saturating_sub(self.set_aside_count);
+        window.min(window_max).saturating_sub(self.prefetched)
     }
 
     /// Returns the resources that are not reserved. Of the GPUs, it counts only as much as one shard could get.
@@ -244,11 +248,21 @@ impl Worker {
         self.reserved = self.reserved.plus(each.times(count));
     }
 
+    /// Frees the slot of a lease that the agent keeps.
+    pub(super) fn set_aside(&mut self, reserved: Resources, gpus: GpuSet, freed_by: EventIndex) {
+        self.set_aside_count += 1;
+        self.prefetched -= u32::from(reserved == Resources::NONE);
+        self.reserved = self.reserved.minus(reserved);
+        self.gpu_load.remove(gpus, reserved);
+        self.freed_by = freed_by;
+    }
+
     pub(super) fn release(&mut self, released: &Released, freed_by: EventIndex) {
-        let Released { count, prefetched_count, reserved, are_tasks, .. } = *released;
+        let Released { count, prefetched_count, set_aside_count, reserved, are_tasks, .. } = *released;
         self.leases -= count as u32;
         self.task_leases -= if are_tasks { count as u32 } else { 0 };
         self.prefetched -= prefetched_count as u32;
+        self.set_aside_count -= set_aside_count as u32;
         self.reserved = self.reserved.minus(reserved);
         released.gpus.iter().for_each(|(gpus, each)| self.gpu_load.remove(*gpus, *each));
         self.freed_by = freed_by;

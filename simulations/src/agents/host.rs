@@ -23,6 +23,9 @@ const UNFINISHED_MS: u64 = 200;
 /// The hub cannot tell a stalled task from a long one, and would rightly wait for its whole time limit.
 const STALLED_TASK_MS: u64 = 10_000;
 
+/// A task that takes this long to start is building its software.
+const BUILD_MS_MIN: u64 = 6_500;
+
 /// A shard that is being computed.
 struct Shard {
     assign: Assign,
@@ -42,6 +45,8 @@ pub(super) struct SimHost {
     capacity: Resources,
     queue: RunQueue,
     running: BTreeMap<LeaseId, Shard>,
+    /// The tasks that are set aside, each with the end of its build.
+    building: BTreeMap<LeaseId, Instant>,
     /// The cancelled tasks whose logs have yet to be delivered.
     salvaged: Vec<LeaseId>,
 }
@@ -58,6 +63,7 @@ impl SimHost {
             capacity,
             queue: RunQueue::new(capacity),
             running: BTreeMap::new(),
+            building: BTreeMap::new(),
             salvaged: Vec::new(),
         }
     }
@@ -66,6 +72,7 @@ impl SimHost {
     pub fn crash(&mut self) -> Vec<LeaseId> {
         let running: Vec<LeaseId> = self.running.keys().copied().collect();
         self.queue = RunQueue::new(self.capacity);
+        self.building.clear();
         self.start_number += 1;
         running.iter().for_each(|lease| self.stop(*lease));
         running
@@ -96,8 +103,15 @@ impl SimHost {
                 0
             };
             let done_at = duration_ms.map(|ms| after_ms(fetch_ms + ms));
+            let lease = assign.lease;
+            let is_set_aside = fetch_ms >= BUILD_MS_MIN
+                && assign.task.as_ref().is_some_and(|terms| forge_event::is_set_aside_by_build(lease, terms.attempt));
             let shard = Shard { assign, started: after_ms(fetch_ms), done_at, checkpoint_at, transferring: None };
-            self.running.insert(shard.assign.lease, shard);
+            self.running.insert(lease, shard);
+            if is_set_aside {
+                self.stop(lease);
+                self.building.insert(lease, after_ms(fetch_ms));
+            }
         }
     }
 
@@ -117,6 +131,10 @@ impl SimHost {
             ));
         }
         let now = Instant::now();
+        if let Some((lease, _)) = self.building.extract_if(.., |_, end| *end <= now).next() {
+            let outcome = AttemptOutcome::Failed { code: FailureCode::NotStartedInTime, detail: String::new() };
+            return Some(ShardEvent::Ended(lease, outcome));
+        }
         for (lease, shard) in &mut self.running {
             if shard.checkpoint_at.take_if(|at| *at <= now).is_some()
                 && let Some((cells, result)) = work::half_result(&shard.assign.kind, &shard.assign.payload)
@@ -203,6 +221,7 @@ impl Host for SimHost {
     fn cancel(&mut self, lease: LeaseId) {
         self.salvaged.extend(self.running.get(&lease).and_then(|shard| shard.assign.task.as_ref()).map(|_| lease));
         self.queue.withdraw(lease);
+        self.building.remove(&lease);
         self.stop(lease);
         self.start_waiting();
     }
@@ -212,7 +231,8 @@ impl Host for SimHost {
             if let Some(event) = self.take_due() {
                 return event;
             }
-            let next = self.running.values().flat_map(|shard| [shard.done_at, shard.checkpoint_at]).flatten().min();
+            let due = self.running.values().flat_map(|shard| [shard.done_at, shard.checkpoint_at]).flatten();
+            let next = due.chain(self.building.values().copied()).min();
             let transferred = poll_fn(|context| {
                 let mut done = self.running.iter_mut().filter_map(|(lease, shard)| {
                     let Poll::Ready(result) = shard.transferring.as_mut()?.as_mut().poll(context) else { return None };
@@ -241,10 +261,11 @@ impl Host for SimHost {
     }
 
     fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
-        if self.running.get(&lease)?.started > Instant::now() {
+        let is_building = self.building.contains_key(&lease);
+        if is_building || self.running.get(&lease)?.started > Instant::now() {
             return Some(AttemptStatus {
                 lease,
-                phase: Phase::Fetching,
+                phase: if is_building { Phase::Building } else { Phase::Fetching },
                 ran: DurationMs(0),
                 batch_size: None,
                 transferred_bytes: 0,

@@ -41,7 +41,8 @@ impl Invariant for GpusNotOvercommitted {
                     ensure(numbers.len() == count && exist, || {
                         format!("{} needs {count} of the GPUs of {agent}, but has {numbers:?}", grant.job)
                     })?;
-                    reserved.extend(grant.leases().filter(|_| count > 0).map(|lease| ((agent, lease), grant.gpus)));
+                    let holding = grant.leases().filter(|lease| count > 0 && !grant.set_aside.contains(lease.shard));
+                    reserved.extend(holding.map(|lease| ((agent, lease), grant.gpus)));
                 }
                 for (key @ (agent, lease), gpus) in &reserved {
                     let used = self.running.get(key).filter(|used| **used != GpuSet::default()).unwrap_or(gpus);

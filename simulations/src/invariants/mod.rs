@@ -6,6 +6,7 @@ mod archive_covers_purge;
 pub mod arguments_are_complete;
 pub mod batch_is_reproducible;
 mod bugs_are_contained;
+mod builds_hold_no_slot;
 mod chain_intact;
 mod charges_within_quote;
 mod core_time_is_kept;
@@ -180,6 +181,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(votes_are_kept::VotesAreKept::default()),
         Box::new(leader_is_stable::LeaderIsStable::default()),
         Box::new(only_unstarted_tasks_move::OnlyUnstartedTasksMove::default()),
+        Box::new(builds_hold_no_slot::BuildsHoldNoSlot::default()),
         Box::new(runnable_work_starts::RunnableWorkStarts::default()),
         Box::new(preemptions_are_bounded::PreemptionsAreBounded::default()),
         Box::new(bugs_are_contained::BugsAreContained::default()),

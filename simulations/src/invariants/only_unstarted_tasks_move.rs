@@ -28,7 +28,7 @@ impl Invariant for OnlyUnstartedTasksMove {
                         let phase = self.phases.remove(&lease);
                         let count = self.move_counts.entry((e.job, shard)).or_default();
                         *count += 1;
-                        ensure(phase == Some(Phase::Fetching) && *count <= 2, || {
+                        ensure(matches!(phase, Some(Phase::Fetching | Phase::Building)) && *count <= 2, || {
                             format!("move {count} of {lease} was in phase {phase:?}")
                         })?;
                     }

@@ -82,7 +82,9 @@ impl ResourcesWithinCapacity {
 
     fn check_reservations(&mut self, world: &World) -> Result<(), String> {
         for (agent, leases) in &mut self.reserving {
-            leases.retain(|lease| world.scheduler.leases().holds(*agent, *lease));
+            leases.retain(|lease| {
+                world.scheduler.leases().holds(*agent, *lease) && !world.scheduler.is_set_aside(*agent, *lease)
+            });
         }
         self.reserving.iter().try_for_each(|(agent, leases)| self.check(*agent, leases, "has reservations for"))
     }

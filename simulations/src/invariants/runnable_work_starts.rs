@@ -32,7 +32,9 @@ impl Invariant for RunnableWorkStarts {
         }
         let runnable = runnable(world);
         for (agent, _) in world.agents.iter().filter(|(id, _)| takes_work(world, *id)) {
-            let suitable = runnable.iter().filter(|(.., demand)| world.scheduler.workers().meets(agent, demand));
+            let suitable = runnable.iter().filter(|(job, _, demand)| {
+                world.scheduler.workers().meets(agent, demand) && !world.scheduler.is_building(agent, *job)
+            });
             // An agent can be held only for work that it could run once it is emptier.
             let may_be_held = suitable.clone().any(|(.., demand)| !fits(world, agent, demand))
                 || world.scheduler.workers()[agent].leases > 0 && world.verification.spot_checks().any_waiting();
@@ -72,7 +74,8 @@ fn runnable(world: &World) -> Vec<(JobId, ShardIndex, Demand)> {
 fn takes_work(world: &World, agent: AgentId) -> bool {
     let worker = &world.scheduler.workers()[agent];
     let lease_limit = world.verification.trust()[agent].lease_limit();
-    world.agents[agent].accepts_work() && worker.leases < worker.capacity.cores.min(lease_limit)
+    let active: u64 = world.scheduler.leases().of(agent).iter().map(|grant| grant.active_count()).sum();
+    world.agents[agent].accepts_work() && active < u64::from(worker.capacity.cores) && worker.leases < lease_limit
 }
 
 /// Returns whether a shard could run next to everything that an agent holds.
@@ -81,10 +84,10 @@ fn fits(world: &World, agent: AgentId, demand: &Demand) -> bool {
     let needed = grants.iter().fold(demand.resources(), |sum, grant| {
         // A prefetched shard reserves nothing, so it is assumed to be as large as the new one.
         let each = if grant.reserved.cores == 0 { demand.resources() } else { grant.reserved };
-        sum.plus(each.times(grant.shards.count()))
+        sum.plus(each.times(grant.active_count()))
     });
     let mut gpu_load = GpuLoad::default();
-    grants.iter().for_each(|grant| gpu_load.add(grant.gpus, grant.reserved));
+    grants.iter().filter(|grant| grant.active_count() > 0).for_each(|grant| gpu_load.add(grant.gpus, grant.reserved));
     let capacity = world.scheduler.workers()[agent].capacity;
     capacity.covers(needed)
         && gpu_load.largest_fit_permille(capacity) >= demand.resources().gpu_permille

@@ -9,6 +9,7 @@
 //!
 //! The agent then frees the core, uploads the logs and the files, and adds their slices to the result.
 
+mod build;
 mod gauge;
 mod log;
 pub(crate) mod mask;
@@ -19,6 +20,7 @@ pub use log::{Log, Logs};
 pub use shutdown::Shutdown;
 
 use crate::blobs::ShardBlobs;
+use build::BuildWait;
 use forge_adapters::command::{CallSums, Outcome, TreeEntry};
 use forge_event::{AttemptStatus, DurationMs, EventIndex, LeaseId, Phase, ProjectId, Resources};
 use forge_kernels::host::Host;
@@ -46,6 +48,7 @@ pub type Identity = [(&'static str, String); 2];
 pub struct Attempt {
     lease: LeaseId,
     placement: Placement,
+    pub(crate) build: BuildWait,
     blobs: Option<ShardBlobs>,
     logs: OnceLock<Logs>,
     outputs: Mutex<Vec<OutputFile>>,
@@ -134,6 +137,7 @@ impl Attempt {
         Attempt {
             lease,
             placement,
+            build: BuildWait::default(),
             blobs,
             logs,
             outputs: Mutex::default(),
@@ -245,12 +249,14 @@ impl Attempt {
             .or(self.is_revoked().then_some(grace_period.min(REVOKED_GRACE_MAX)))
     }
 
-    /// Returns what to report about a task.
+    /// Returns what to report about a task. One that is reported as building may thereby be set aside.
     pub(crate) fn status(&self, transferred_bytes: u64) -> Option<AttemptStatus> {
         let terms = self.terms().filter(|_| self.placement.waited + self.created.elapsed() >= REPORTED_AGE_MIN)?;
         let course = *self.course();
         let now = Instant::now();
+        let sets_aside = forge_event::is_set_aside_by_build(self.lease, terms.attempt);
         let phase = match course {
+            Course { started: None, .. } if self.build.report(sets_aside) => Phase::Building,
             Course { started: None, .. } => Phase::Fetching,
             Course { ended: None, .. } => Phase::Running,
             _ => Phase::Delivering,

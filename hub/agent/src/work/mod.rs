@@ -214,7 +214,13 @@ impl Work {
     pub(crate) fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
         let transferred_bytes = self.blobs.transferred_bytes();
         let Some((arrived, _)) = self.waiting_tasks.get(&lease) else {
-            return self.running.get(&lease)?.attempt()?.status(transferred_bytes);
+            let host = self.running.get(&lease)?;
+            let status = host.attempt()?.status(transferred_bytes);
+            if host.is_set_aside() {
+                // If the channel is full, the next report tries again.
+                let _ = self.report_sender.try_send(Report::SetAside(lease));
+            }
+            return status;
         };
         let status =
             AttemptStatus { lease, phase: Phase::Fetching, ran: DurationMs(0), batch_size: None, transferred_bytes };
@@ -257,6 +263,7 @@ impl Work {
             Report::Checkpoint { lease, cells, result } => {
                 return Some(ShardEvent::Checkpoint { lease, cells, result });
             }
+            Report::SetAside(lease) => self.set_aside(lease),
             Report::Uploading(lease) => self.release(lease),
             Report::Packed(member) => {
                 self.release(member.lease);
@@ -269,6 +276,18 @@ impl Work {
             Report::Ended(lease, result) => self.end(lease, result),
         }
         None
+    }
+
+    /// Frees the slot of a task that waits for a build. An agent that is shutting down has no use for that build.
+    fn set_aside(&mut self, lease: LeaseId) {
+        if !self.running.get(&lease).is_some_and(|host| host.is_set_aside() && !host.is_cancelled()) {
+            return;
+        }
+        self.release(lease);
+        if self.shutdown.has_begun() {
+            self.cancel(lease);
+            self.events.push_back(ShardEvent::Ended(lease, handed_back(SHUTTING_DOWN)));
+        }
     }
 
     /// Frees the resources of a shard, unless that has been done already.
@@ -295,6 +314,10 @@ impl Work {
             }
             // Whatever is stopping the agent may have killed the sandbox, or an installer.
             Err(_) if host.is_task() && self.shutdown.has_begun() => Some(handed_back(SHUTTING_DOWN)),
+            // A build that has finished is not a failure to log or count.
+            Err(Stop::Failed { code: FailureCode::NotStartedInTime, .. }) if host.is_set_aside() => {
+                Some(outcome(result))
+            }
             _ => Some(outcome(result)).inspect(|outcome| self.record(lease, outcome)),
         };
         self.events.extend(outcome.map(|outcome| ShardEvent::Ended(lease, outcome)));

@@ -135,9 +135,19 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     };
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
+    let built = Vec::from_iter(end.leases().filter(|lease| world.scheduler.is_set_aside(e.agent, *lease)));
     end_without_result(world, end, reason, Some(Diagnostic { code: e.code, text }));
     if reason == RequeueReason::HandedBack {
         metering::handed_back(world, e.job, e.agent);
+        built.into_iter().for_each(|lease| record_build(world, e.agent, lease));
+    }
+}
+
+/// Records that an agent has handed a task back because its software is ready.
+fn record_build(world: &mut World, agent: AgentId, lease: LeaseId) {
+    if world.scheduler.work(lease.job).is_some_and(|work| !work.is_accepted(lease.shard)) {
+        world.scheduler.record_start(&world.jobs[lease.job], lease, agent);
+        amend_history(world, lease.job, lease.shard, |history| history.built_by = Some(agent));
     }
 }
 

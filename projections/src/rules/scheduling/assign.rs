@@ -76,11 +76,13 @@ pub fn agents_to_withhold(
 }
 
 /// Returns a test of whether an agent has the software builds that a job is pinned to, or may be pinned to.
-pub(super) fn has_builds(d: &Decider<'_>, id: JobId, demand: &Demand) -> impl Fn(AgentId) -> bool {
+/// An agent that is still building the job's own software fails it.
+pub(super) fn has_software(d: &Decider<'_>, id: JobId, demand: &Demand) -> impl Fn(AgentId) -> bool {
     let world = &*d.world;
     let job = &world.jobs[id];
     let acceptable = LazyCell::new(move || outsiders::acceptable_builds(d, id, demand));
     move |agent| match job.is_unpinned() {
+        _ if world.scheduler.is_building(agent, id) => false,
         true => acceptable.contains(&outsiders::builds_of(world, job, agent)),
         false => job.builds().iter().all(|build| world.agents[agent].capabilities.software.contains(build)),
     }
@@ -100,10 +102,10 @@ pub(super) fn place(
     let job = &world.jobs[id];
     let passed_over = Cell::new(0);
     let leavers_max = world.scheduler.search_limit(LEAVERS_SEEN_MAX);
-    let has_builds = has_builds(d, id, demand);
+    let has_software = has_software(d, id, demand);
     let avoided = avoided_agent(world, id, shard);
     let is_eligible = |agent| Some(agent) != avoided && is_eligible(agent);
-    let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent) && has_builds(agent);
+    let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent) && has_software(agent);
     let stays_for = |agent, time| world.scheduler.workers()[agent].stays_for(time, world.elapsed());
     let best_staying = |time| {
         world.scheduler.best_agent((id, job, shard), demand, |agent| {
@@ -131,6 +133,28 @@ pub(super) fn place(
         None => best,
     };
     Some((agent, world.scheduler.workers()[agent].room_for(demand).into()))
+}
+
+/// Like [`place`], but considers only the agent that has built the software for a task, if that will stay long enough.
+pub(super) fn place_with_builder(
+    d: &Decider<'_>,
+    (id, task): (JobId, ShardIndex),
+    demand: &Demand,
+    is_eligible: impl Fn(AgentId) -> bool,
+) -> Option<(AgentId, u64)> {
+    let world = &*d.world;
+    // The agent may have been forgotten since.
+    let agent = world.scheduler.history(id, task).built_by.filter(|agent| world.agents.get(*agent).is_some())?;
+    let workers = world.scheduler.workers();
+    let room = workers[agent].room_for(demand);
+    let is_usable = room > 0
+        && avoided_agent(world, id, task) != Some(agent)
+        && workers.meets(agent, demand)
+        && workers[agent].stays_for(world.jobs[id].task_times().typical(), world.elapsed())
+        && may_use(world, &d.withheld, agent, demand)
+        && has_software(d, id, demand)(agent)
+        && is_eligible(agent);
+    is_usable.then_some((agent, room.into()))
 }
 
 /// Returns how many more leases a job's credits and its limit of concurrency allow.

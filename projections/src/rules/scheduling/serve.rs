@@ -6,7 +6,9 @@
 //! The search has no limit. Instead, each miss narrows it to the sizes that the remaining agents could still take, and the
 //! queue's index skips everything else.
 
-use super::assign::{agents_to_withhold, assign_batches, even_share, has_builds, place, startable_count};
+use super::assign::{
+    agents_to_withhold, assign_batches, even_share, has_software, place, place_with_builder, startable_count,
+};
 use super::crashes;
 use super::retry::candidates;
 use crate::demand::Demand;
@@ -152,9 +154,9 @@ fn offer_untouched(d: &Decider<'_>, lane: &Lane, id: JobId, count_max: u64) -> O
     let stage = job.stage_of(first).expect("queued shards are planned");
     let demand = &*stage.demand_of(first);
     let Some((agent, room)) = place(d, (id, first), demand, |_| true) else {
-        let has_builds = has_builds(d, id, demand);
+        let has_software = has_software(d, id, demand);
         let avoided = avoided_agent(world, id, first);
-        let is_eligible = |agent| Some(agent) != avoided && has_builds(agent);
+        let is_eligible = |agent| Some(agent) != avoided && has_software(agent);
         let agents = agents_to_withhold(d, demand, work.untouched().shard_count(), &lane.blocked, is_eligible);
         let resume_at = run.last.checked_add(1).map(|next| (Elapsed::default(), next));
         return Offer::Withhold { agents, size: demand.resources(), resume_at };
@@ -192,8 +194,8 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
         let history = work.history(shard);
         let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);
         let numbers = (history.last_attempt, history.attempt_number(history.last_attempt));
-        let avoided = (avoids_until, avoided_agent(world, id, shard));
-        (numbers, &history.setbacks, avoided, job.time_limit(shard), work.demand(job, shard).resources())
+        let agents = (avoids_until, avoided_agent(world, id, shard), history.built_by);
+        (numbers, &history.setbacks, agents, job.time_limit(shard), work.demand(job, shard).resources())
     };
     let first_terms = terms(first);
     let is_alike = |&(at, shard): &Position| at == ready_at && terms(shard) == first_terms;
@@ -201,13 +203,14 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
 
     let may_retry = may_retry(d, id, first, demand);
     let may_retry = |agent| stays(agent) && may_retry(agent);
-    if let Some((agent, room)) = place(d, (id, first), demand, may_retry) {
+    let builder = place_with_builder(d, (id, first), demand, may_retry);
+    if let Some((agent, room)) = builder.or_else(|| place(d, (id, first), demand, may_retry)) {
         let shards = Runs::ascending(alike.take(room.min(count_max) as usize));
         return Offer::Leases { agent, shards, batch_size: 1, attempt: work.history(first).last_attempt + 1 };
     }
-    let has_builds = has_builds(d, id, demand);
+    let has_software = has_software(d, id, demand);
     let avoided = avoided_agent(world, id, first);
-    let is_eligible = |agent| Some(agent) != avoided && may_retry(agent) && has_builds(agent);
+    let is_eligible = |agent| Some(agent) != avoided && may_retry(agent) && has_software(agent);
     let agents = agents_to_withhold(d, demand, work.requeued_count(), &lane.blocked, is_eligible);
     // A miss usually narrows the search, which then skips similar retries without visiting them. If an earlier miss has
     // not done that, something other than their size rules them out.

@@ -16,7 +16,7 @@ impl World {
         Some(seen.ran_by(self.cluster.deadline(at.max(self.at))))
     }
 
-    /// Returns whether a report says anything new about a live attempt. That happens four times for each, and then
+    /// Returns whether a report says anything new about a live attempt. That happens up to five times for each, and then
     /// only while its files are on their way.
     pub fn is_news(&self, agent: AgentId, status: &AttemptStatus) -> bool {
         let lease = status.lease;
@@ -31,6 +31,10 @@ impl World {
             let is_due = self.at >= self.cluster.time_of(seen.at).after(PROGRESS_INTERVAL);
             is_due && seen.phase != Phase::Running && status.transferred_bytes > seen.transferred_bytes
         });
+        // A lease that has given up its slot cannot start.
+        if status.phase > Phase::Building && self.scheduler.is_set_aside(agent, lease) {
+            return false;
+        }
         (status.phase > attempts.phase(lease) || is_shortened || has_progressed)
             && self.scheduler.leases().holds(agent, lease)
     }
@@ -68,7 +72,9 @@ pub fn observed(world: &mut World, e: &AttemptsObserved) {
         };
         world.scheduler.attempts_mut().observe(status.lease, seen);
         world.scheduler.allow_phase(agent, status, &world.jobs[id], &world.cluster, now.at);
-        if seen.phase > Phase::Fetching {
+        if seen.phase == Phase::Building {
+            world.scheduler.set_aside(agent, status.lease, now.index);
+        } else if seen.phase >= Phase::Running {
             world.scheduler.record_start(&world.jobs[id], status.lease, agent);
         }
         if let Some(count) = status.batch_size {

@@ -1,4 +1,4 @@
-//! The sandbox in which an environment is built, within the reservation of the task that needs it.
+//! The sandbox in which an environment is built.
 
 use super::Key;
 use super::installed::Installed;
@@ -25,6 +25,8 @@ use std::time::Duration;
 const STEP_TIME_MAX: Duration = Duration::from_secs(30 * 60);
 /// What a build may use even for a task that has reserved less.
 const MEMORY_BYTES_MIN: u64 = 256 << 20;
+/// A build holds no reservation, so it may not use all that a large task has asked for.
+const MEMORY_BYTES_MAX: u64 = 2 << 30;
 /// How much of the end of a step's output is kept.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
@@ -106,7 +108,7 @@ impl Builder {
         host: &mut dyn Host,
     ) -> Result<Build<'_>, Stop> {
         let mut limits = Limits::new(host.resources(), STEP_TIME_MAX);
-        limits.memory_bytes = limits.memory_bytes.map(|bytes| bytes.max(MEMORY_BYTES_MIN));
+        limits.memory_bytes = limits.memory_bytes.map(|bytes| bytes.clamp(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX));
         limits.scratch_bytes = Some(self.bytes_max);
         let archives = Vec::from_iter(archives);
         // This learns all sizes together, rather than with a round trip for each.
@@ -203,7 +205,10 @@ impl Build<'_> {
                 ));
             }
             End::Signalled(signal) => return Err(crate::runner::killed(name, signal)),
-            End::MemoryExceeded => format!("`{name}` exceeded the task's memory of {memory} MiB"),
+            End::MemoryExceeded => format!(
+                "`{name}` exceeded {memory} MiB; a build may use the task's memory, up to {} MiB",
+                MEMORY_BYTES_MAX >> 20
+            ),
             End::ScratchExceeded => self.builder.too_large(),
             End::TimeExceeded => format!("`{name}` did not finish within {} s", STEP_TIME_MAX.as_secs()),
             _ if disk::is_full(&self.builder.data) => {

@@ -14,6 +14,7 @@ pub(super) use build::{Build, Builder, DOWNLOADS, failed, tree_bytes, unwritable
 pub(super) use installed::Installed;
 
 use super::TaskConfig;
+use crate::attempt::Attempt;
 use crate::machine::Finding;
 use crate::runner::{Isolation, Sandbox};
 use forge_adapters::command::TaskOptions;
@@ -21,16 +22,17 @@ use forge_adapters::command::software::{ARCHITECTURE, Format};
 use forge_event::{Digest, FailureCode, ProjectId};
 use forge_kernels::host::{Host, Stop};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How many environments an agent keeps, unless its tasks use more.
 const ENVIRONMENTS_MAX: usize = 16;
+/// How many environments of one project are built at a time. Projects do not wait for each other.
+const PROJECT_BUILDS_MAX: usize = 4;
 /// For how long a failed build is not repeated, so that the other tasks of its job fail at once.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(30);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What an environment is built from.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -60,8 +62,8 @@ struct Cache {
     environments: Vec<(Key, Arc<Installed>)>,
     /// Each with the memory that its build had, because one with more may succeed.
     failures: Vec<(Key, Instant, u64, Stop)>,
-    /// Each is locked for the duration of a build, so a project has one at a time and cannot hold up another.
-    turns: BTreeMap<ProjectId, Arc<Mutex<()>>>,
+    /// The builds that are under way.
+    building: Vec<Key>,
 }
 
 impl Cache {
@@ -76,6 +78,14 @@ impl Cache {
             .iter()
             .find(|(known, _, tried, _)| known == key && memory_bytes <= *tried)
             .map(|(.., failure)| Err(failure.clone()))
+    }
+
+    /// Starts a build, unless it is under way already or has to wait for others.
+    fn try_start(&mut self, key: &Key) -> bool {
+        let project_count = self.building.iter().filter(|(project, _)| *project == key.0).count();
+        let may_start = project_count < PROJECT_BUILDS_MAX && !self.building.contains(key);
+        self.building.extend(may_start.then(|| key.clone()));
+        may_start
     }
 
     /// Records the outcome of a build.
@@ -103,6 +113,18 @@ impl Cache {
 
     fn bytes(&self) -> u64 {
         self.environments.iter().map(|(_, held)| held.bytes).sum()
+    }
+}
+
+/// The right to build an environment. Dropping it lets another task take over.
+struct Turn<'a> {
+    environments: &'a Environments,
+    key: Key,
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.environments.cache().building.retain(|key| *key != self.key);
     }
 }
 
@@ -199,28 +221,40 @@ impl Environments {
     ///
     /// # Errors
     /// Fails with `environment-failed`, with another code if the cause lies in this machine, or if `host` cancels.
+    /// A task that has given up its slot meanwhile is handed back.
     pub(super) fn get(
         &self,
         key: Key,
         host: &mut dyn Host,
         build: impl FnOnce(&Builder, &mut dyn Host) -> Result<Installed, Stop>,
     ) -> Result<Arc<Installed>, Stop> {
+        let installed = self.find_or_build(key, host, build)?;
+        Attempt::of(host).map_or(Ok(()), |attempt| attempt.build.end())?;
+        Ok(installed)
+    }
+
+    fn find_or_build(
+        &self,
+        key: Key,
+        host: &mut dyn Host,
+        build: impl FnOnce(&Builder, &mut dyn Host) -> Result<Installed, Stop>,
+    ) -> Result<Arc<Installed>, Stop> {
         let memory_bytes = host.resources().memory_bytes;
-        let lock = self.cache().turns.entry(key.0).or_default().clone();
+        // A builder records its outcome before its turn ends, so no environment is built twice.
         let _turn = loop {
-            // A builder records its outcome before it unlocks, so this order never builds an environment twice.
-            let turn = match lock.try_lock() {
-                Ok(turn) => Some(turn),
-                Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
-                Err(TryLockError::WouldBlock) => None,
-            };
-            let known = self.cache().get(&key, memory_bytes);
-            match (known, turn) {
-                (Some(Ok(known)), _) if !known.is_intact() => self.discard_damaged(key.0, &known),
-                (Some(known), _) => return known,
-                (None, Some(turn)) => break turn,
-                (None, None) => host.progress(0, 1)?,
+            let mut cache = self.cache();
+            let known = cache.get(&key, memory_bytes);
+            let has_turn = known.is_none() && cache.try_start(&key);
+            drop(cache);
+            match known {
+                Some(Ok(known)) if !known.is_intact() => self.discard_damaged(key.0, &known),
+                Some(known) => return known,
+                None => Attempt::of(host).into_iter().for_each(|attempt| attempt.build.begin()),
             }
+            if has_turn {
+                break Turn { environments: self, key: key.clone() };
+            }
+            host.progress(0, 1)?;
             std::thread::sleep(POLL_INTERVAL);
         };
         let began = Instant::now();

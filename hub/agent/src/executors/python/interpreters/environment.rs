@@ -17,7 +17,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const PREFIX: &str = "venv";
 
-/// Keeps the builds of other projects from the folder with uv's caches.
+/// Keeps other builds from the folder with uv's caches.
 fn lock_downloads() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)

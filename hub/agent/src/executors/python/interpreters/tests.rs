@@ -18,6 +18,7 @@ missing) echo "missing was not found" >&2; exit 1 ;;
 hanging) if mkdir "$0.hung"; then exec sleep 600; fi ;;
 cached*) mkdir -p uv-cache/wheel; [ -e uv-cache/index ] || touch uv-cache/index uv-cache/wheel/data
     cp -r uv-cache/wheel "$prefix" ;;
+patient) touch "$0.waiting"; timeout 60 sh -c 'until grep -q quick "$0"; do sleep 0.02; done' "$0.log" ;;
 link) rm -r "$prefix"; ln -s / "$prefix" ;;
 huge) head -c 2000000 /dev/zero > "$prefix/data" ;;
 large*) head -c 600000 /dev/zero > "$prefix/data" ;;
@@ -131,6 +132,18 @@ fn concurrent_tasks_share_one_build() {
         }
     });
     assert_eq!(agent.installs(), "numpy");
+}
+
+#[test]
+fn build_does_not_wait_for_another_of_its_project() {
+    let agent = Agent::new();
+    std::thread::scope(|scope| {
+        let first = scope.spawn(|| agent.get("patient").expect("the other build has not waited for this one"));
+        while !agent.folder.path().join("uv.waiting").exists() && !first.is_finished() {
+            std::thread::yield_now();
+        }
+        agent.get("quick").expect("an environment");
+    });
 }
 
 #[test]

@@ -1,0 +1,24 @@
+//! Work that waits for its software to be built.
+
+use super::{Explainer, Reason, Why};
+use crate::jobs::Job;
+use alloc::collections::BTreeSet;
+use alloc::format;
+use forge_event::{JobId, Phase};
+
+impl Explainer<'_> {
+    /// Explains a job that waits for a build: all its tasks on agents do, or an agent `has_room` but takes no more.
+    pub(super) fn why_building(&self, id: JobId, job: &Job, has_room: bool) -> Option<Why> {
+        if !has_room && !self.scheduler.is_only_building(id, job) {
+            return None;
+        }
+        let building = self.scheduler.attempts().of_job(id).filter(|(_, seen)| seen.phase == Phase::Building);
+        let headline = match BTreeSet::from_iter(building.map(|(_, seen)| seen.agent)).len() {
+            0 => return None,
+            1 => "An agent is building the job's software".into(),
+            count => format!("{count} agents are building the job's software"),
+        };
+        let since = self.scheduler.leases().of_job(id).next().map(|(_, grant)| grant.assigned);
+        Some(Why::new(Reason::BuildingSoftware, since, headline))
+    }
+}

@@ -1,0 +1,38 @@
+//! Leases that are set aside while their agent builds their job's software.
+//!
+//! Such a lease keeps the agent's access to the job's files, but reserves nothing, so other jobs use its slot. The agent
+//! gets no more of that job until it has handed these leases back, and their tasks then prefer it.
+
+use super::Scheduler;
+use crate::jobs::Job;
+use forge_event::{AgentId, EventIndex, JobId, LeaseId, Phase, Runs, is_set_aside_by_build};
+
+impl Scheduler {
+    /// Frees the slot of a live lease that the event `reported` has shown to be building, unless it may keep it.
+    pub(crate) fn set_aside(&mut self, agent: AgentId, lease: LeaseId, reported: EventIndex) {
+        let grant = self.leases.find(agent, lease).expect("only live leases are observed");
+        if grant.set_aside.contains(lease.shard) || !is_set_aside_by_build(lease, grant.number) {
+            return;
+        }
+        self.workers.update(agent, |worker| worker.set_aside(grant.reserved, grant.gpus, reported));
+        let assigned = grant.assigned;
+        let grant = self.leases.granted_mut(agent, assigned).expect("the grant is live");
+        grant.set_aside = Runs::unsorted(grant.set_aside.iter().chain([lease.shard]).collect());
+    }
+
+    pub fn is_set_aside(&self, agent: AgentId, lease: LeaseId) -> bool {
+        self.leases.find(agent, lease).is_some_and(|grant| grant.set_aside.contains(lease.shard))
+    }
+
+    /// Returns whether any of an agent's leases of a job is set aside.
+    pub fn is_building(&self, agent: AgentId, job: JobId) -> bool {
+        self.workers[agent].set_aside_count > 0
+            && self.leases.of(agent).iter().any(|grant| grant.job == job && !grant.set_aside.is_empty())
+    }
+
+    /// Returns whether a job has tasks on agents, and all of them are waiting for its software.
+    pub fn is_only_building(&self, id: JobId, job: &Job) -> bool {
+        let building = self.attempts.of_job(id).take_while(|(_, seen)| seen.phase == Phase::Building);
+        job.in_flight_count > 0 && building.count() as u64 >= job.in_flight_count
+    }
+}

@@ -1,0 +1,53 @@
+//! An agent's reservations are those of its leases that are not building, apart from tasks that have lost their slot too
+//! often. The agent gets no more tasks of a job whose software it is building.
+
+use super::{Invariant, Observation, ensure};
+use forge_event::{AgentId, Event, LeaseId, Phase, Resources, is_set_aside_by_build};
+use std::collections::BTreeSet;
+
+#[derive(Default)]
+pub struct BuildsHoldNoSlot {
+    /// The leases that were building after the previous batch.
+    building: BTreeSet<(AgentId, LeaseId)>,
+}
+
+impl Invariant for BuildsHoldNoSlot {
+    fn name(&self) -> &'static str {
+        "builds_hold_no_slot"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
+        let scheduler = &world.scheduler;
+        let earlier = std::mem::take(&mut self.building);
+        for (agent, _) in world.agents.iter() {
+            let mut expected = Resources::NONE;
+            for grant in scheduler.leases().of(agent) {
+                for lease in grant.leases() {
+                    if scheduler.attempts().phase(lease) == Phase::Building
+                        && is_set_aside_by_build(lease, grant.number)
+                    {
+                        self.building.insert((agent, lease));
+                    } else {
+                        expected = expected.plus(grant.reserved);
+                    }
+                }
+            }
+            let reserved = scheduler.workers()[agent].reserved;
+            ensure(reserved == expected, || format!("{agent} has reserved {reserved:?} instead of {expected:?}"))?;
+        }
+        // An agent that returns gets back the attempts that it still has.
+        if batch.batch.events().any(|(_, event)| matches!(event, Event::AgentJoined(_))) {
+            return Ok(());
+        }
+        for (_, event) in batch.batch.events() {
+            if let Event::ShardAssigned(e) = event {
+                let mut building = earlier.intersection(&self.building);
+                ensure(!building.any(|(agent, lease)| *agent == e.agent && lease.job == e.job), || {
+                    format!("{} got more of {} while it was building its software", e.agent, e.job)
+                })?;
+            }
+        }
+        Ok(())
+    }
+}
