@@ -4,9 +4,11 @@ import json
 import os
 import sys
 import tempfile
+import zipfile
 from pathlib import Path
 
 import pytest
+from cluster import wait_until
 from lab import Lab, image, package
 
 import forge_hub
@@ -76,14 +78,58 @@ def test_software_survives_a_crash_and_is_built_again_after_damage(tmp_path):
         assert builds_after_running() == 4
 
 
+def wheel(name, version, requires="", platform="any"):
+    """Write a wheel with one module and one program, which prints its version."""
+    metadata = f"{name}-{version}.dist-info"
+    dependency = f"Requires-Dist: {requires}\n" if requires else ""
+    Path("env/wheels").mkdir(parents=True, exist_ok=True)
+    with zipfile.ZipFile(f"env/wheels/{name}-{version}-py3-none-{platform}.whl", "w") as archive:
+        archive.writestr(f"{name}.py", f"def main(): print('{version}')")
+        archive.writestr(f"{metadata}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{dependency}")
+        archive.writestr(f"{metadata}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
+        archive.writestr(f"{metadata}/entry_points.txt", f"[console_scripts]\n{name} = {name}:main\n")
+        archive.writestr(f"{metadata}/RECORD", "")
+
+
 @pytest.mark.needs("conda")
-def test_function_runs_in_a_conda_environment(lab):
+def test_build_is_shown_and_blocks_no_other_job(lab):
+    slow = package("slow", {"bin/.slow-post-link.sh": b"until [ -e $PREFIX/go ]; do sleep 0.1; done", "gate": b""})
+    job = lab.sh(f"forge run --detach -o id --conda {slow} --each n=1,2,3 -- true").strip()
+    wait_until(lambda: "building-software" in lab.sh(f"forge job show {job} -o json"))
+    assert "building" in lab.sh(f"forge job result {job}")
+    other = package("other", {"bin/greet": b"#!/bin/sh\necho hello"})
+    assert lab.sh(f"forge run --cpus 2 --conda {other} -- greet") == "hello\n"
+
+    def gates():
+        folders = [lab.folder / "agent/environments", Path(tempfile.gettempdir())]
+        return [gate for folder in folders for gate in folder.glob("software-*/env/gate")]
+
+    wait_until(gates)
+    for gate in gates():
+        gate.with_name("go").touch()
+    lab.sh(f"forge job wait {job}")
+    with forge_hub.Client() as hub:
+        assert [len(task.attempts()) for task in hub.job(job).tasks()] == [1, 1, 1]
+
+
+@pytest.mark.needs("conda")
+@pytest.mark.timeout(300)
+def test_function_runs_in_a_conda_environment_with_pip_packages(lab):
     def probe():
+        import subprocess
+
         import six
 
-        return six.__version__, sys.prefix == os.environ["CONDA_PREFIX"]
+        model = subprocess.check_output("model", text=True)
+        return six.__version__, model, os.environ["MODE"], sys.prefix == os.environ["CONDA_PREFIX"]
 
+    wheel("model", "1", requires="six")
+    wheel("model", "2", platform=f"manylinux_2_31_{os.uname().machine}")  # Too new for the assumed glibc.
+    wheel("six", "9")  # The conda package already satisfies `model`.
+    Path("env/more.txt").write_text("--no-index\n--find-links wheels\nmodel\n")
+    Path("env/e.yml").write_text("prefix: env\nvariables: {MODE: fast}\ndependencies: [six=1.16.0, pip: [-r more.txt]]")
     with forge_hub.Client() as hub:
-        assert hub.options(conda="six=1.16.0").submit(probe).result() == ("1.16.0", True)
+        with pytest.warns(forge_hub.ForgeWarning, match="`prefix` has no effect"):
+            assert hub.options(conda="env/e.yml").submit(probe).result() == ("1.16.0", "1\n", "fast", True)
         with pytest.raises(forge_hub.ForgeError, match="has no `python3"):
             hub.options(conda=package("empty", {"a": b""})).submit(probe).result()

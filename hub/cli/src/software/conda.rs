@@ -1,12 +1,16 @@
-//! Has micromamba choose the packages of a conda environment. Nothing is installed here.
+//! Has micromamba choose the packages of a conda environment, and pip the wheels of its `pip:` section.
 
 use super::Found;
+use super::environment_file::EnvironmentFile;
+use super::pip::Rehearsal;
+use super::requirements::Requirements;
 use crate::remote::{RemoteFile, private_folder, unreadable, url};
 use crate::terminal::fail::{Failure, USAGE};
-use crate::terminal::output::join;
-use forge_adapters::command::software::package_urls;
+use crate::terminal::output::{self, Format, join};
+use anyhow::Context as _;
+use forge_adapters::command::software::{ARCHITECTURE, CondaList};
 use serde::Deserialize;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -46,32 +50,30 @@ pub fn is_file(text: &str) -> bool {
     [".json", ".yml", ".yaml", ".txt", ".lock"].iter().any(|end| text.ends_with(end))
 }
 
-pub async fn find(given: &[String], architecture: &str) -> Result<Found, Failure> {
+pub async fn find(given: &[String], architecture: &str, format: Format) -> Result<Found, Failure> {
+    let mut list = CondaList::default();
+    let mut names = Vec::new();
     let mut explicit = None;
-    for path in given.iter().filter(|text| is_file(text)) {
-        let text =
-            std::fs::read_to_string(path).map_err(|error| Failure::usage(format!("`--conda {path}`: {error}")))?;
-        if text.lines().any(|line| {
-            line.split(['#', ':']).next().is_some_and(|key| key.trim_matches([' ', '-']) == "pip")
-                && line.contains("pip:")
-        }) {
-            return Err(Failure::usage(format!(
-                "{path} has a `pip:` section, but only conda packages can be installed"
-            ))
-            .with_fix("use their conda packages, or an image"));
+    let mut pip = None;
+    for text in given {
+        let file = if is_file(text) { read(text)? } else { EnvironmentFile::default() };
+        if file.explicit.is_some() && given.len() > 1 {
+            return Err(Failure::usage(format!("{text} is an explicit list, to which nothing can be added")));
         }
-        if text.lines().any(|line| line.trim() == "@EXPLICIT") {
-            if given.len() > 1 {
-                return Err(Failure::usage(format!("{path} is an explicit list, to which nothing can be added")));
-            }
-            explicit = Some(package_urls(&text).map(String::from).collect());
+        if !file.pip.is_empty()
+            && let Some((first, _)) = pip.replace((text, file.pip))
+        {
+            return Err(Failure::usage(format!("both {first} and {text} have a `pip:` section")).with_fix("merge them"));
         }
+        explicit = file.explicit;
+        list.variables.extend(file.variables);
+        let name = display_name(text);
+        names.push(file.name.map_or(name.to_owned(), |own| format!("{name} ({own})")));
     }
     let urls: Vec<String> = match explicit {
         Some(urls) => urls,
         None => solve(given, architecture).await?,
     };
-    let mut list = String::from("@EXPLICIT\n");
     let mut archives = Vec::new();
     for line in &urls {
         let (url, fragment) = line.split_at(line.find('#').unwrap_or(line.len()));
@@ -90,10 +92,61 @@ pub async fn find(given: &[String], architecture: &str) -> Result<Found, Failure
             None => url::web_file(url, &name, Some(line.clone()))?,
         };
         archives.push(file.with_sha256(fragment.rsplit(['#', ':']).next().filter(|checksum| checksum.len() == 64)));
-        list += &format!("{name}{fragment}\n");
+        list.packages.push(format!("{name}{fragment}"));
     }
-    let name = join(given, ", ", |text| display_name(text).into());
-    Ok(Found { name, architecture: architecture.into(), config: list.into(), archives, _folder: None })
+    let mut folder = None;
+    if let Some((path, lines)) = pip {
+        output::note(format, &format!("resolving the pip packages of {path}"));
+        let scratch = folder.insert(private_folder()?).path();
+        let wheels = wheels(path, &lines, &urls, architecture, scratch).await.map_err(|error| {
+            Failure::new(USAGE, "environment-failed", format!("cannot resolve the pip packages of {path}: {error:#}"))
+        })?;
+        for wheel in wheels {
+            let name = wheel.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            if name.contains("-linux_") {
+                output::warn(&format!(
+                    "{path}: {name} is not a portable wheel, so agents need the system libraries that it was compiled with"
+                ));
+            }
+            let bytes = wheel.metadata().map_err(|error| unreadable(&name, error))?.len();
+            archives.push(RemoteFile::local(wheel, 0..bytes));
+            list.wheels.push(name);
+        }
+    }
+    let config = list.to_string().into();
+    Ok(Found { name: names.join(", "), architecture: architecture.into(), config, archives, _folder: folder })
+}
+
+/// Reads an environment file, and reports its keys that have no effect.
+fn read(path: &str) -> Result<EnvironmentFile, Failure> {
+    let text = std::fs::read_to_string(path).map_err(anyhow::Error::from);
+    let file = text.and_then(|text| EnvironmentFile::parse(path, &text));
+    let file = file.map_err(|error| Failure::usage(format!("`--conda {path}`: {error:#}")))?;
+    file.warnings.iter().for_each(|warning| output::warn(&format!("{path}: {warning}")));
+    Ok(file)
+}
+
+/// Returns the wheels for the `pip:` section of the file at `path`, given the URLs of the conda packages.
+async fn wheels(
+    path: &str,
+    lines: &[String],
+    urls: &[String],
+    architecture: &str,
+    scratch: &Path,
+) -> anyhow::Result<Vec<PathBuf>> {
+    anyhow::ensure!(
+        cfg!(target_os = "linux") && architecture == ARCHITECTURE,
+        "pip has to run on {}; run `forge resolve` on such a machine, and pass its output instead",
+        platform(architecture)
+    );
+    let micromamba = forge_agent::executors::micromamba().context("micromamba is not on the PATH")?;
+    let mut base = std::path::absolute(path)?;
+    base.pop();
+    let mut requirements = Requirements::default();
+    requirements.add(&lines.join("\n"), &base)?;
+    requirements.warnings.iter().for_each(|warning| output::warn(&format!("{path}: {warning}")));
+    let glibc = std::env::var("CONDA_OVERRIDE_GLIBC").unwrap_or_else(|_| GLIBC.into());
+    Rehearsal { micromamba: &micromamba, scratch, base: &base, glibc: &glibc }.wheels(urls, &requirements).await
 }
 
 fn is_package(path: &Path, architecture: &str) -> bool {

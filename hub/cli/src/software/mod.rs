@@ -2,7 +2,10 @@
 
 mod archive;
 mod conda;
+mod environment_file;
+mod pip;
 mod registry;
+mod requirements;
 
 use crate::remote::{self, RemoteFile};
 use crate::session::Session;
@@ -49,7 +52,7 @@ struct Found {
     architecture: String,
     config: Vec<u8>,
     archives: Vec<RemoteFile>,
-    /// Holds the archives, if they had to be decompressed.
+    /// Holds the archives, if they had to be decompressed or built.
     _folder: Option<tempfile::TempDir>,
 }
 
@@ -104,7 +107,7 @@ impl SoftwareOptions {
         let found = match &self.image {
             None if self.conda.is_empty() => return Ok(None),
             _ if self.check_files()? => return read_resolved(&given).map(|software| Some((field, software))),
-            None => conda::find(&self.conda, architecture).await?,
+            None => conda::find(&self.conda, architecture, session.global.output).await?,
             Some(image) if let Some(path) = archive::path(image) => archive::find(path, architecture)?,
             Some(image) => registry::find(image, architecture).await?,
         };

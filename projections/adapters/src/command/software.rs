@@ -5,9 +5,11 @@
 
 use super::fields::formatted;
 use crate::fields::{Type, list};
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::fmt;
 use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -29,9 +31,9 @@ crate::described! {
         name: String = required(name()),
         /// Only agents with this processor run the job.
         architecture: String = required(Type::Enum(&["amd64", "arm64"])),
-        /// An image's OCI configuration, or an explicit conda list with the URL of each archive.
+        /// An image's OCI configuration, or an explicit conda list that names each archive.
         config: Digest = required(Type::Blob),
-        /// The layers or the packages, in the order in which they are installed.
+        /// The layers, or the conda packages and then the wheels, in the order in which they are installed.
         archives: Vec<Digest> = required(list(Type::Blob, 1..=ARCHIVES_MAX)),
     }
 }
@@ -78,7 +80,63 @@ pub fn describe_agent(capability: &str) -> Option<String> {
     }
 }
 
-/// Returns the URLs in an explicit conda list, each of which may end with `#` and a checksum.
-pub fn package_urls(list: &str) -> impl Iterator<Item = &str> {
-    list.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', '@']))
+/// The [`Software::config`] of a conda environment: an explicit list, whose comments have what that format lacks.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct CondaList {
+    /// The URLs of the conda packages, each of which may end with `#` and a checksum.
+    pub packages: Vec<String>,
+    /// The file names of the wheels that pip installs after them.
+    pub wheels: Vec<String>,
+    /// The environment variables that tasks get.
+    pub variables: BTreeMap<String, String>,
+}
+
+const WHEEL_PREFIX: &str = "# forge-wheel: ";
+const VARIABLES_PREFIX: &str = "# forge-variables: ";
+
+impl CondaList {
+    /// Parses an explicit list.
+    ///
+    /// # Errors
+    /// If its variables are not a JSON object of strings.
+    pub fn parse(text: &str) -> Result<CondaList, serde_json::Error> {
+        let mut list = CondaList::default();
+        for line in text.lines().map(str::trim) {
+            if let Some(wheel) = line.strip_prefix(WHEEL_PREFIX) {
+                list.wheels.push(wheel.into());
+            } else if let Some(variables) = line.strip_prefix(VARIABLES_PREFIX) {
+                list.variables.append(&mut serde_json::from_str(variables)?);
+            } else if !line.is_empty() && !line.starts_with(['#', '@']) {
+                list.packages.push(line.into());
+            }
+        }
+        Ok(list)
+    }
+}
+
+impl fmt::Display for CondaList {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "@EXPLICIT")?;
+        self.packages.iter().try_for_each(|url| writeln!(f, "{url}"))?;
+        self.wheels.iter().try_for_each(|wheel| writeln!(f, "{WHEEL_PREFIX}{wheel}"))?;
+        if !self.variables.is_empty() {
+            writeln!(f, "{VARIABLES_PREFIX}{}", json!(self.variables))?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether an agent sets a variable for each task, whatever the job's software says.
+pub fn is_task_variable(name: &str) -> bool {
+    matches!(
+        name,
+        "CUDA_VISIBLE_DEVICES"
+            | "HOME"
+            | "PWD"
+            | "TMPDIR"
+            | "FORGE_ATTEMPT"
+            | "FORGE_JOB"
+            | "FORGE_SEED"
+            | "FORGE_TASK"
+    )
 }

@@ -1,6 +1,7 @@
 # Activates a new conda environment, and runs the post-link scripts, whose failures micromamba would ignore.
+# Then installs the wheels in the folder `wheels`, if there is one.
 # Takes the prefix and the packages. Writes the variables to the files `before` and `after`.
-forge_prefix=$1 forge_packages=("${@:2}")
+forge_prefix=$1 forge_wheels=$PWD/wheels forge_packages=("${@:2}")
 env -0 > before
 exec 3> after
 export CONDA_PREFIX=$forge_prefix PATH=$forge_prefix/bin:$PATH
@@ -19,5 +20,10 @@ for package in "${forge_packages[@]##*/}"; do
         exit 1
     fi
 done
+if [ -d "$forge_wheels" ]; then
+    # The client has chosen these, including any that replace a conda package.
+    PIP_CONFIG_FILE=/dev/null "$PREFIX/bin/python" -Es -m pip --isolated --quiet --disable-pip-version-check \
+        --no-cache-dir install --no-index --no-deps --no-compile --force-reinstall "$forge_wheels"/*.whl 3>&- || exit
+fi
 # Tasks cannot write bytecode, but work without it. micromamba's compiler needs shared memory.
 "$PREFIX/bin/python3" -I -m compileall -qq -x /tests/ "$PREFIX"/lib/python3.??/site-packages 2> /dev/null || true

@@ -1,4 +1,4 @@
-//! Installs conda packages with micromamba.
+//! Installs conda packages with micromamba, and then wheels with the environment's own pip.
 //!
 //! Their link and activation scripts run too, so a build may do no more than the job's tasks, except to write its prefix.
 //! Packages record that path, which is therefore final from the start.
@@ -7,7 +7,7 @@ use super::build::{Builder, failed, unwritable};
 use super::installed::Installed;
 use crate::runner::{Access, Mount, readable, tree};
 use forge_adapters::command::check_path;
-use forge_adapters::command::software::{CONFIG_BYTES_MAX, Software, package_urls};
+use forge_adapters::command::software::{CONFIG_BYTES_MAX, CondaList, Software};
 use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
 use std::collections::BTreeSet;
@@ -21,10 +21,14 @@ pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mu
     let micromamba = super::micromamba()
         .ok_or_else(|| Stop::failed(FailureCode::MicromambaNotFound, "this agent does not have micromamba"))?;
     let list = host.blobs().whole(&conda.config, CONFIG_BYTES_MAX)?;
-    let packages: Option<Vec<_>> = package_urls(&String::from_utf8_lossy(&list)).map(package).collect();
-    let packages = packages.filter(|packages| packages.len() == conda.archives.len());
-    let packages =
-        packages.ok_or_else(|| failed("the list of conda packages does not have one URL for each archive"))?;
+    let list = CondaList::parse(&String::from_utf8_lossy(&list))
+        .map_err(|error| failed(&format!("the list of conda packages has invalid variables: {error}")))?;
+    let packages: Option<Vec<_>> = list.packages.iter().map(|url| package(url)).collect();
+    let wheels: Option<Vec<_>> = list.wheels.iter().map(|name| wheel(name)).collect();
+    let (packages, wheels) = packages
+        .zip(wheels)
+        .filter(|(packages, wheels)| packages.len() + wheels.len() == conda.archives.len())
+        .ok_or_else(|| failed("the list of conda packages does not name each archive"))?;
 
     let mut installed = builder.create().map_err(unwritable)?;
     let prefix = installed.prefix().to_string_lossy().into_owned();
@@ -33,7 +37,7 @@ pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mu
         Access { readable, has_network, mounts: vec![Mount::in_place(prefix.clone(), true)], ..Access::default() };
     let mut build = builder.start(
         access,
-        packages.iter().map(|(path, _)| path.clone()).zip(conda.archives.iter().copied()),
+        packages.iter().map(|(path, _)| path.clone()).chain(wheels).zip(conda.archives.iter().copied()),
         host,
     )?;
     let [work, home, _] = build.workspace.directories();
@@ -50,6 +54,9 @@ pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mu
         return Err(failed("micromamba left processes or shared memory behind"));
     }
     builder.make_executable(&installed)?;
+    // As with `conda activate`, the packages' scripts see these variables, and may change them.
+    build.variables.extend(list.variables.clone());
+    installed.variables = list.variables;
     let activate = Vec::from_iter(
         ["bash", "-c", ACTIVATE, "bash", &prefix].into_iter().chain(packages.iter().map(|(path, _)| &**path)),
     );
@@ -76,4 +83,10 @@ fn package(url: &str) -> Option<(String, String)> {
     let platform = names.next()?;
     let path = format!("packages/{platform}/{file}");
     check_path(&path).ok().map(|()| (path, checksum.into()))
+}
+
+/// Returns the path of a wheel in the build's working directory.
+fn wheel(name: &str) -> Option<String> {
+    let path = format!("wheels/{name}");
+    (name.ends_with(".whl") && !name.contains('/') && check_path(&path).is_ok()).then_some(path)
 }
