@@ -23,7 +23,9 @@ def test_image_is_the_same_from_any_source_and_is_prepared_once(lab):
     for source in ("a.tar.gz", "b.tar", name):
         assert lab.sh(f"forge run --image {source} -- tool") == "hello tool\n"
     builds = lab.log.read_text().count("unpacking")
-    assert lab.sh(f"forge run --image {name} -- tool 2>&1") == "hello tool\n", "nothing is copied"
+    warning, *rest = lab.sh(f"forge run --image {name} -- tool 2>&1").splitlines()
+    assert '`Entrypoint` ["false"] has no effect' in warning
+    assert rest == ["hello tool"], "nothing is copied"
     assert lab.log.read_text().count("unpacking") == builds
     digest = json.loads(lab.sh(f"skopeo inspect --tls-verify=false docker://{name}"))["Digest"]
     assert f"{name}@{digest}" in lab.sh("forge job show last")
@@ -85,7 +87,9 @@ def wheel(name, version, requires="", platform="any"):
     Path("env/wheels").mkdir(parents=True, exist_ok=True)
     with zipfile.ZipFile(f"env/wheels/{name}-{version}-py3-none-{platform}.whl", "w") as archive:
         archive.writestr(f"{name}.py", f"def main(): print('{version}')")
-        archive.writestr(f"{metadata}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{dependency}")
+        archive.writestr(
+            f"{metadata}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{dependency}"
+        )
         archive.writestr(f"{metadata}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
         archive.writestr(f"{metadata}/entry_points.txt", f"[console_scripts]\n{name} = {name}:main\n")
         archive.writestr(f"{metadata}/RECORD", "")

@@ -3,6 +3,7 @@
 mod archive;
 mod conda;
 mod environment_file;
+mod image_settings;
 mod pip;
 mod registry;
 mod requirements;
@@ -18,6 +19,9 @@ use serde_json::{Value, json};
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
+
+/// Maximum length of a warning that quotes an image's configuration.
+const WARNING_BYTES_MAX: usize = 1024;
 
 #[derive(Args)]
 #[group(multiple = false)]
@@ -64,6 +68,9 @@ impl Found {
             os == "linux" && matches!(architecture, "amd64" | "arm64"),
             "it is for {os}/{architecture}; expected linux/amd64 or linux/arm64"
         );
+        for warning in image_settings::warnings(&parsed["config"]) {
+            output::warn(&forge_api::text::clean(&warning, WARNING_BYTES_MAX));
+        }
         Ok(Found { name, architecture: architecture.into(), config, archives, _folder: None })
     }
 }

@@ -1,0 +1,76 @@
+//! Finds the settings of an image that Docker would apply to a command, and that a task does not get.
+//!
+//! Source: `config.md` of the OCI Image Format Specification, and Docker's additions to it.
+
+use forge_adapters::command::software::is_task_variable;
+use serde_json::Value;
+
+/// The keys that have no effect on `docker run IMAGE COMMAND` either. The command replaces `Cmd`, and the others
+/// describe the image or how it was built.
+const INERT: &str = "ArgsEscaped AttachStderr AttachStdin AttachStdout Cmd Domainname Hostname Image Labels OnBuild \
+    OpenStdin Shell StdinOnce Tty";
+
+/// Returns a warning for each key of an image's `config` that is not honoured.
+pub fn warnings(config: &Value) -> Vec<String> {
+    let variables = config["Env"].as_array().into_iter().flatten();
+    let names = variables.filter_map(|variable| variable.as_str()?.split('=').next());
+    let overridden = names.filter(|name| is_task_variable(name));
+    let settings = config.as_object().into_iter().flatten().filter(|(_, value)| is_set(value));
+    settings
+        .filter_map(|(key, value)| {
+            Some(format!("the image's `{key}` {value} has no effect: {}", objection(key, value)?))
+        })
+        .chain(overridden.map(|name| format!("the image's variable `{name}` has no effect: the agent sets it")))
+        .collect()
+}
+
+fn objection(key: &str, value: &Value) -> Option<&'static str> {
+    match key {
+        "Env" => None,
+        "WorkingDir" if value == "/" => None,
+        "StopSignal" if value == "SIGTERM" => None,
+        "Entrypoint" => Some("start the command with it if it is needed"),
+        "WorkingDir" => Some("a task starts in its own folder, so name the image's files by absolute paths"),
+        "User" => Some("a task runs as an unprivileged user"),
+        "Volumes" => Some("a task can write only its own folder, HOME, /tmp and the job's volumes"),
+        "ExposedPorts" => Some("no ports are published"),
+        "StopSignal" | "StopTimeout" => Some("a task gets SIGTERM, and the job's grace period"),
+        "Healthcheck" => Some("a task is judged by its exit code"),
+        _ if INERT.split(' ').any(|inert| inert == key) => None,
+        _ => Some("it is not supported"),
+    }
+}
+
+/// Docker writes the zero value of many keys that an image does not set.
+fn is_set(value: &Value) -> bool {
+    match value {
+        Value::Null => false,
+        Value::Bool(flag) => *flag,
+        Value::Number(number) => number.as_u64() != Some(0),
+        Value::String(text) => !text.is_empty(),
+        Value::Array(items) => items.iter().any(is_set),
+        Value::Object(entries) => !entries.is_empty(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn every_setting_that_a_task_lacks_is_reported() {
+        let config = json!({"Cmd": ["sh"], "Entrypoint": ["init"], "Env": ["A=1", "HOME=/app"], "ExposedPorts": {"80": {}},
+            "Healthcheck": {"Test": ["true"]}, "Labels": {"a": "b"}, "Novel": 1, "StopSignal": "SIGQUIT", "User": "app",
+            "Volumes": {"/data": {}}, "WorkingDir": "/app"});
+        let warnings = warnings(&config);
+        let keys = Vec::from_iter(warnings.iter().filter_map(|warning| warning.split('`').nth(1)));
+        assert_eq!(keys.join(" "), "Entrypoint ExposedPorts Healthcheck Novel StopSignal User Volumes WorkingDir HOME");
+    }
+
+    #[test]
+    fn defaults_are_not_reported() {
+        let config = json!({"Entrypoint": [""], "User": "", "Volumes": null, "WorkingDir": "/", "Memory": 0});
+        assert_eq!(warnings(&config), [""; 0]);
+    }
+}
