@@ -1,5 +1,6 @@
 //! Limits the disk space that the inputs of commands take in an agent's workspaces.
 
+use super::shared_copies::SharedCopies;
 use super::usage::ENTRY_BYTES;
 use crate::machine::disk;
 use forge_adapters::command::InputFile;
@@ -15,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct InputSpace {
     bytes_max: u64,
     copied_bytes: Arc<AtomicU64>,
+    pub(super) shared_copies: Arc<SharedCopies>,
 }
 
 /// The space of one copy, which is released on drop.
@@ -26,7 +28,7 @@ pub(super) struct Claim {
 
 impl InputSpace {
     pub fn new(bytes_max: u64) -> InputSpace {
-        InputSpace { bytes_max, copied_bytes: Arc::default() }
+        InputSpace { bytes_max, copied_bytes: Arc::default(), shared_copies: Arc::default() }
     }
 
     /// Checks that these inputs of a task fit if no other task is running.
@@ -42,6 +44,11 @@ impl InputSpace {
         let detail =
             format!("the task's inputs need {bytes} bytes, but the agent has {bytes_max} bytes of scratch space");
         Err(Stop::failed(FailureCode::InputsTooLarge, detail))
+    }
+
+    /// Returns whether a copy of an input would leave half of the space for the inputs that cannot be shared.
+    pub(super) fn has_room_to_spare(&self, input: &InputFile) -> bool {
+        self.copied_bytes.load(Ordering::Relaxed).saturating_add(disk_bytes(input)) <= self.bytes_max / 2
     }
 
     /// Reserves the space for a copy of an input.

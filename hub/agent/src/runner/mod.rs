@@ -33,6 +33,7 @@ mod process;
 pub(crate) mod readable;
 mod request;
 mod scratch;
+mod shared_copies;
 pub(crate) mod staging;
 mod supervisor;
 pub(crate) mod tree;

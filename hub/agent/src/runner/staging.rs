@@ -13,8 +13,8 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-/// A smaller input is always copied.
-const LINKED_BYTES_MIN: u64 = 16 << 20;
+/// Every workspace has its own copy of a smaller input.
+pub(super) const SHARED_BYTES_MIN: u64 = 16 << 20;
 
 fn mtime(entry: &TreeEntry) -> Option<SystemTime> {
     let ns = entry.mtime_ns?;
@@ -32,7 +32,7 @@ pub fn fetch<'e>(entries: impl IntoIterator<Item = &'e TreeEntry>, host: &dyn Ho
 /// Creates a hard link to a large file in the cache. Returns `false` if the file has to be copied.
 pub fn link(entry: &TreeEntry, path: &Path, host: &dyn Host) -> Result<bool, Stop> {
     let EntryKind::File { digest, is_executable: false, stored } = &entry.kind else { return Ok(false) };
-    let Some(blobs) = ShardBlobs::of(host).filter(|_| stored.digest == *digest && stored.bytes >= LINKED_BYTES_MIN)
+    let Some(blobs) = ShardBlobs::of(host).filter(|_| stored.digest == *digest && stored.bytes >= SHARED_BYTES_MIN)
     else {
         return Ok(false);
     };

@@ -10,6 +10,7 @@ use super::process::{Observer, Runner};
 use super::readable;
 use super::request::{Action, Isolation, Limits};
 use super::scratch::{Scratch, unwritable};
+use super::shared_copies::SharedCopy;
 use super::staging;
 use super::tree::Identity;
 use super::tree::{self, Snapshot};
@@ -21,11 +22,12 @@ use rustix::fs::{CWD, Mode, fchmod, mkdirat, renameat};
 use rustix::fs::{FileType, symlinkat};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io::{self};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::{PermissionsExt, chown, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Where an input is assembled, in the base of the scratch directory.
 const INCOMING: &str = "incoming";
@@ -53,7 +55,7 @@ pub struct SharedInputs<'a> {
     pub files: &'a [InputFile],
     /// The folders among them to which a task can add files. It includes the parents of each.
     pub writable_folders: &'a BTreeSet<String>,
-    /// Whether other tasks need the same files. Only then are large ones linked, which programs such as gzip dislike.
+    /// Whether other tasks need the same files. Only then do workspaces share the large ones.
     pub has_other_tasks: bool,
 }
 
@@ -69,6 +71,8 @@ pub struct Workspace {
     sealed_inputs: BTreeMap<String, Identity>,
     own_inputs: BTreeMap<String, Identity>,
     own_input_bytes: u64,
+    /// The path and the copy of each large input, by the inode of the empty file that it is mounted on.
+    mounted_inputs: BTreeMap<u64, (String, Arc<SharedCopy>)>,
     has_other_tasks: bool,
     work: OwnedFd,
     base: OwnedFd,
@@ -135,6 +139,7 @@ impl Workspace {
             sealed_inputs: BTreeMap::new(),
             own_inputs: BTreeMap::new(),
             own_input_bytes: 0,
+            mounted_inputs: BTreeMap::new(),
             has_other_tasks: inputs.has_other_tasks,
             work,
             base,
@@ -152,6 +157,11 @@ impl Workspace {
             symlinkat(target, &workspace.work, &name).map_err(|error| unwritable(error.into()))?;
             let (_, identity) = tree::inspect(&workspace.work, &name).map_err(unwritable)?;
             workspace.sealed_inputs.insert(name, identity);
+        }
+        for (path, copy) in workspace.mounted_inputs.values() {
+            let source = copy.path.to_string_lossy().into_owned();
+            mounts.push(Mount { source, target: format!("{MOUNTED_BASE}/{WORK}/{path}"), is_writable: false });
+            workspace.profile.input_inodes.insert(copy.inode);
         }
         let input_bytes: u64 = inputs.files.iter().map(staged_bytes).sum();
         let inputs = workspace.seal(inputs).map_err(unwritable)?;
@@ -209,8 +219,14 @@ impl Workspace {
         let isolation = self.profile.isolation;
         let is_protected = (is_root() && isolation != Isolation::Host) || (is_shared && isolation.has_namespaces());
         let may_link = is_protected || denies_chmod(isolation);
-        if may_link && is_shared && self.has_other_tasks && staging::link(&input.entry, path, host)? {
-            return Ok(());
+        if is_shared && self.has_other_tasks && input.entry.bytes() >= staging::SHARED_BYTES_MIN {
+            if isolation.has_namespaces() {
+                return self.create_mount_point(input, path, host);
+            }
+            // Some programs refuse a hard link, so it is only for a task that would otherwise run out of space.
+            if may_link && !self.space.has_room_to_spare(input) && staging::link(&input.entry, path, host)? {
+                return Ok(());
+            }
         }
         let claims = if is_shared { &mut self.shared_claims } else { &mut self.own_claims };
         claims.push(self.space.claim(input)?);
@@ -223,6 +239,15 @@ impl Workspace {
         if input.is_writable && is_root() {
             fchown(&file, Some(NOBODY), Some(NOBODY)).map_err(unwritable)?;
         }
+        Ok(())
+    }
+
+    /// Creates the empty file on which the runner mounts the agent's only copy of a large input.
+    fn create_mount_point(&mut self, input: &InputFile, path: &Path, host: &mut dyn Host) -> Result<(), Stop> {
+        let folder = self.path.parent().expect("a scratch directory is inside a folder");
+        let copy = self.space.shared_copies.get(input, folder, &self.space, host)?;
+        let inode = File::create_new(path).and_then(|file| file.metadata()).map_err(unwritable)?.ino();
+        self.mounted_inputs.insert(inode, (input.path().into(), copy));
         Ok(())
     }
 
@@ -351,6 +376,20 @@ impl Workspace {
     /// Returns the working directory. A task controls its contents, so access them only through [`tree`].
     pub fn work(&self) -> BorrowedFd<'_> {
         self.work.as_fd()
+    }
+
+    /// Opens the regular file that a task sees at a path in its working directory. No link is followed.
+    ///
+    /// # Errors
+    /// Fails if there is no such file.
+    pub fn open_file(&self, path: &str) -> io::Result<File> {
+        let file = tree::open_file(self.work(), path)?;
+        if !self.mounted_inputs.is_empty()
+            && let Some((_, copy)) = self.mounted_inputs.get(&file.metadata()?.ino())
+        {
+            return File::open(&copy.path);
+        }
+        Ok(file)
     }
 
     /// Whether the entry at `path` is a read-only input that the task has not replaced.

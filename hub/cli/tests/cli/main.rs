@@ -10,6 +10,7 @@ mod files;
 mod finding;
 mod fleet;
 mod interruption;
+mod kept;
 mod machine;
 mod pools;
 mod pruning;

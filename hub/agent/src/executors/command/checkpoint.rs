@@ -4,7 +4,7 @@ use super::outputs::{self, Found};
 use crate::attempt::Attempt;
 use crate::blobs::is_refusal;
 use crate::machine::disk;
-use crate::runner::{Workspace, tree};
+use crate::runner::Workspace;
 use forge_adapters::command::{EntryKind, Invocation, Outcome, checkpoint};
 use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
@@ -48,7 +48,7 @@ fn contents(workspace: &Workspace, file: &Found) -> impl Iterator<Item = Result<
     disk::split(0..file.entry.bytes()).map(move |part| {
         let path = file.source.as_deref().unwrap_or_default();
         let mut bytes = vec![0; (part.end - part.start) as usize];
-        let read = tree::open_file(workspace.work(), path).and_then(|file| file.read_exact_at(&mut bytes, part.start));
+        let read = workspace.open_file(path).and_then(|file| file.read_exact_at(&mut bytes, part.start));
         read.map(|()| bytes)
             .map_err(|error| Fault::new(FailureCode::ScratchUnreadable, format!("cannot read `{path}`: {error}")))
     })

@@ -3,7 +3,7 @@
 use crate::attempt::Identity;
 use crate::executors::environments::Installed;
 use crate::executors::gpus;
-use crate::runner::{self, Isolation, ProcessSpec, Workspace, readable, tree};
+use crate::runner::{self, Isolation, ProcessSpec, Workspace, readable};
 use forge_adapters::command::check_path;
 use forge_event::{FailureCode, Resources};
 use forge_kernels::host::Stop;
@@ -147,7 +147,7 @@ impl Environment {
             return Stop::failed(FailureCode::LauncherFailed, detail);
         }
         let relative = name.trim_start_matches("./");
-        let input = check_path(relative).ok().and_then(|()| tree::open_file(workspace.work(), relative).ok());
+        let input = check_path(relative).ok().and_then(|()| workspace.open_file(relative).ok());
         let is_name = !name.contains('/');
         let code = match errno {
             Errno::NOENT if input.is_some() && !is_name => FailureCode::InterpreterNotFound,

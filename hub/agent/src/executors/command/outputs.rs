@@ -115,7 +115,7 @@ pub fn open(outputs: Vec<Found>, workspace: Workspace) -> Result<(Vec<OutputFile
 
 impl KeptFolder for Mutex<Workspace> {
     fn open(&self, path: &str) -> io::Result<File> {
-        tree::open_file(self.lock().unwrap_or_else(PoisonError::into_inner).work(), path)
+        self.lock().unwrap_or_else(PoisonError::into_inner).open_file(path)
     }
 }
 
@@ -220,7 +220,7 @@ impl<'a> Search<'a> {
     }
 
     fn file(&self, path: &str, source: String) -> io::Result<Found> {
-        let found = tree::open_file(self.workspace.work(), &source)?.metadata()?;
+        let found = self.workspace.open_file(&source)?.metadata()?;
         let stored = Slice { bytes: found.len(), ..Slice::default() };
         let kind = EntryKind::File { digest: Digest::default(), is_executable: found.mode() & 0o100 != 0, stored };
         let mtime_ns = TreeEntry::mtime_ns_of(found.mtime(), found.mtime_nsec());

@@ -6,7 +6,7 @@
 use crate::attempt::{Contents, KeptFolder, OutputFile};
 use crate::executors::command::outputs::{self, Found};
 use crate::machine::disk;
-use crate::runner::{Workspace, tree};
+use crate::runner::Workspace;
 use forge_adapters::command::{Outcome, Pattern};
 use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
@@ -51,7 +51,7 @@ pub fn copy(
         let path = files.len().to_string();
         let bytes = entry.bytes();
         let mut copy = File::create_new(folder.path().join(&path)).map_err(unwritable)?;
-        let original = source.and_then(|source| tree::open_file(workspace.work(), &source).ok());
+        let original = source.and_then(|source| workspace.open_file(&source).ok());
         for part in disk::split(0..bytes) {
             host.progress(0, 1)?;
             let copied =
