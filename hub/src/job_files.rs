@@ -74,7 +74,7 @@ impl FinishedJob {
         found.map_err(|error| unreadable(id, &error))
     }
 
-    /// Calls `visit` with each output file, under the path that `forge job result --save` gives it.
+    /// Calls `visit` with each output file, under the path by which later jobs refer to it.
     ///
     /// # Errors
     /// The first error from `visit` or `blobs`, or `job-unreadable`.
@@ -118,7 +118,7 @@ impl FinishedJob {
         let mut visit_row = |tasks: &TaskList, task, result: &[u8]| -> Result<(), E> {
             blobs.ensure_wanted()?;
             let outputs = TaskResult::decode(result).unwrap_or_default().outputs.load(blobs)?;
-            let paths = tasks.saved_paths(task, &tasks.values(task, blobs)?, &outputs);
+            let paths = tasks.provided_paths(task, &tasks.values(task, blobs)?, &outputs);
             paths.into_iter().zip(outputs).try_for_each(|(path, output)| visit(TreeEntry { path, ..output }))
         };
         let scanned = hub.retired().scan(|reader| {

@@ -83,9 +83,21 @@ pub struct TaskOutput {
     #[serde(flatten)]
     pub entry: FileEntry,
     /// Where the file goes among the outputs of the whole job: `path` if the pattern that declares it differs between all
-    /// tasks, and otherwise `path` in a folder named after the task.
-    #[schema(example = "17/plot.png")]
+    /// tasks, and otherwise `path` in a folder named after the task's parameters.
+    #[schema(example = "rate-0.1_run-2/plot.png")]
     pub saved_path: String,
+}
+
+impl TaskOutput {
+    /// Returns the task's own folder, if the file is saved in that.
+    pub fn folder(&self) -> Option<&str> {
+        self.saved_path.split_once('/').filter(|(_, path)| *path == self.entry.path).map(|(folder, _)| folder)
+    }
+
+    /// Returns the path by which later jobs refer to this output of a task.
+    pub fn provided_path(&self, task: u32) -> String {
+        self.folder().map_or_else(|| self.entry.path.clone(), |_| format!("{task}/{}", self.entry.path))
+    }
 }
 
 /// One run of a command with one combination of parameters, or one call of a Python function.

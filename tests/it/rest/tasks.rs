@@ -69,7 +69,7 @@ async fn finished_tasks_are_filtered_sorted_summarized_and_downloaded() {
     );
     let html = |output: &Value| {
         of(output, &["path", "saved_path", "bytes", "executable"])
-            == json!(["out/a b.html", "2/out/a b.html", 9, false])
+            == json!(["out/a b.html", "Exit_code-0_size--1/out/a b.html", 9, false])
     };
     assert!(task["outputs"].as_array().is_some_and(|outputs| outputs.len() == 2 && outputs.iter().any(html)), "{task}");
 

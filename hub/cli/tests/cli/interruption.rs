@@ -155,7 +155,7 @@ fn open_job_takes_tasks_with_their_own_files_and_resources() {
     forge(&home, "job wait last", "").with(3);
     assert_eq!(column(&home, "/params/n"), json!(["7", "", ""]));
     assert_eq!(column(&home, "/memory_limit_bytes"), json!([1 << 30, 64 << 20, 128 << 20]));
-    assert_eq!(column(&home, "/outputs/0/saved_path"), json!(["0/out", "out1", null]));
+    assert_eq!(column(&home, "/outputs/0/saved_path"), json!(["0_n-7/out", "out1", null]));
     assert_eq!(
         [column(&home, "/cause"), column(&home, "/attempt")],
         [json!([null, null, "timeout"]), json!([1, 1, 2])]

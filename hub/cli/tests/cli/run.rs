@@ -42,7 +42,7 @@ fn script_runs_over_a_csv_in_one_command() {
     let line = "run --each params.csv --input sim.sh --output out --save saved -o csv -- sh sim.sh {n}";
     let run = forge(&home, line, "").with(3).and_error("task 2: exited with code 7").and_error("| too big");
     assert!(run.stdout.contains("\n1,2,\"b, c\",succeeded,,0,,4,"), "{}", run.stdout);
-    assert_eq!(fs::read_to_string(home.path("project/saved/1/out")).expect("a saved file"), "2\n");
+    assert_eq!(fs::read_to_string(home.path("project/saved/n-2/out")).expect("a saved file"), "2\n");
     let logs = forge(&home, "job logs last --failed --follow", "").with(0).stdout;
     assert!(logs.starts_with("[2 n=3 note=d stderr] too big\n"), "{logs}");
     let raw = forge(&home, "job logs last --raw", "").with(0).and_error("too big\n").and_error("task 2: failed");
@@ -51,9 +51,9 @@ fn script_runs_over_a_csv_in_one_command() {
     assert_eq!(home.json(&["job", "result", "last"])["data"][0]["fields"], json!({"twice": 2}));
 
     fs::create_dir(home.path("project/trap")).expect("a folder");
-    std::os::unix::fs::symlink(home.path(""), home.path("project/trap/0")).expect("a link");
+    std::os::unix::fs::symlink(home.path(""), home.path("project/trap/n-1")).expect("a link");
     forge(&home, "job result last --save trap", "").with(1).and_error("symbolic link");
-    assert!(Path::new(&home.path("project/trap/1/out")).exists() && !Path::new(&home.path("out")).exists());
+    assert!(Path::new(&home.path("project/trap/n-2/out")).exists() && !Path::new(&home.path("out")).exists());
     forge(&home, "job retry last --failed --memory 2GiB --wait", "").with(3).and_error("(2 reused), 1 failed");
 }
 

@@ -5,6 +5,7 @@
 
 use super::Parameter;
 use super::fields::{PARAMETERS_MAX, TASKS_MAX};
+use super::folders::Folders;
 use super::manifest::InputFile;
 use super::needs::{self, NEEDS_BYTES_MAX, Need};
 use super::pattern::{OutputTemplate, check_globs};
@@ -295,7 +296,17 @@ pub(super) fn check(
     let parameters = grid.names.iter().cloned().zip(numeric).map(|(name, is_numeric)| Parameter { name, is_numeric });
     let extents = grid.dimensions.iter().map(|dimension| Extent { rows: dimension.rows, ..Extent::default() });
     let needs = TaskNeeds { inputs, ..checker.needs(&mut faults) };
-    faults.finish(Some(Layout { needs, parameters: parameters.collect(), extents: extents.collect(), is_distinct }))
+    let mut folders = Folders::default();
+    for dimension in &grid.dimensions {
+        folders.add_axis(dimension.parameters.clone(), dimension.telling_rows(), |row| dimension.row(row));
+    }
+    faults.finish(Some(Layout {
+        needs,
+        parameters: parameters.collect(),
+        extents: extents.collect(),
+        is_distinct,
+        folders,
+    }))
 }
 
 fn known<T>(parsed: Result<T, Unknown>, pointer: &str, faults: &mut Faults) -> Option<T> {

@@ -8,6 +8,7 @@ pub mod checkpoint;
 pub mod comparison;
 pub(crate) mod contents;
 pub(crate) mod fields;
+mod folders;
 mod grid;
 pub mod manifest;
 mod needs;

@@ -1,7 +1,7 @@
 //! The tasks of one plan as part of their job's table. An open job has a plan for each addition.
 
 use super::tasks::Tasks;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault, Parameter, TreeEntry};
 
@@ -53,9 +53,19 @@ impl TaskList {
         Ok(values)
     }
 
-    /// See [`Tasks::saved_paths`].
+    /// Returns the [`Tasks::saved_paths`] for a client, where a task's folder is named after its parameters.
     pub fn saved_paths(&self, task: u32, values: &[String], outputs: &[TreeEntry]) -> Vec<String> {
-        let own = Vec::from_iter(self.columns.iter().map(|column| values[*column].clone()));
-        self.tasks.saved_paths(task, &own, outputs)
+        let own = self.own_values(values);
+        self.tasks.saved_paths(task, &own, &self.tasks.folder(task, &own), outputs)
+    }
+
+    /// Returns the same for a later job, where it is named after the task's number, which a placeholder can spell.
+    pub fn provided_paths(&self, task: u32, values: &[String], outputs: &[TreeEntry]) -> Vec<String> {
+        self.tasks.saved_paths(task, &self.own_values(values), &task.to_string(), outputs)
+    }
+
+    /// Picks the values of the plan's parameters from those of the job's.
+    fn own_values(&self, values: &[String]) -> Vec<String> {
+        self.columns.iter().map(|column| values[*column].clone()).collect()
     }
 }

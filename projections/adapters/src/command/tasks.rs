@@ -1,5 +1,6 @@
 //! The tasks of a planned job: their parameters, their output patterns, and where their outputs are saved.
 
+use super::folders::Folders;
 use super::pattern::{OutputTemplate, Pattern, check_globs};
 use super::spec::{Axis, Spec};
 use super::table::SEPARATOR;
@@ -45,6 +46,7 @@ pub(super) struct Layout {
     pub extents: Vec<Extent>,
     /// For each output pattern, whether it differs between all tasks.
     pub is_distinct: Vec<bool>,
+    pub folders: Folders,
     pub needs: TaskNeeds,
 }
 
@@ -128,6 +130,7 @@ impl Tasks {
             parameters: vec![Parameter { name: name.into(), is_numeric: true }],
             extents: vec![Extent { rows: count, ..Extent::default() }],
             is_distinct: outputs.iter().map(|output| count == 1 || output.0.sources().next().is_some()).collect(),
+            folders: Folders::default(),
             needs: TaskNeeds::default(),
         };
         Ok(Tasks { spec: Spec { each, ..spec }, layout, blob: Digest::default(), outputs, checkpoint: Vec::new() })
@@ -140,6 +143,7 @@ impl Tasks {
 
     /// Returns the tasks as part of an open job, whose other tasks can have the same outputs.
     pub(super) fn among_others(mut self) -> Tasks {
+        self.layout.folders.are_numbered = true;
         for (output, is_distinct) in self.outputs.iter().zip(&mut self.layout.is_distinct) {
             *is_distinct &= output.0.sources().next().is_some();
         }
@@ -227,21 +231,28 @@ impl Tasks {
         Ok(patterns)
     }
 
+    /// Returns the name of a task's own folder among saved outputs, given its [`Tasks::values`].
+    pub fn folder(&self, task: u32, values: &[String]) -> String {
+        self.layout.folders.name(task, self.parameters(), values)
+    }
+
     /// Returns where each of a task's `outputs` goes among those of the whole job, given the task's [`Tasks::values`].
     ///
-    /// That is its own path if it matches a pattern that differs between all tasks, and `TASK/path` otherwise. Patterns
+    /// That is its own path if it matches a pattern that differs between all tasks, and `folder/path` otherwise. Patterns
     /// that differ can still overlap, as `1*` and `10*` do, so whoever collects the files must look for a
     /// [`collision`](super::collision).
-    pub fn saved_paths(&self, task: u32, values: &[String], outputs: &[TreeEntry]) -> Vec<String> {
+    pub fn saved_paths(&self, task: u32, values: &[String], folder: &str, outputs: &[TreeEntry]) -> Vec<String> {
         if outputs.is_empty() {
             return Vec::new();
         }
         let values = self.placeholders(task, values.to_vec());
         let distinct = self.outputs.iter().zip(&self.layout.is_distinct).filter(|(_, is_distinct)| **is_distinct);
         let patterns: Vec<Pattern> = distinct.filter_map(|(output, _)| output.pattern(&values).ok()).collect();
-        let saved = |TreeEntry { path, .. }: &TreeEntry| match patterns.iter().any(|pattern| pattern.matches(path)) {
+        let is_alone = self.count() == 1 && !self.layout.folders.are_numbered;
+        let is_distinct = |path: &str| is_alone || patterns.iter().any(|pattern| pattern.matches(path));
+        let saved = |TreeEntry { path, .. }: &TreeEntry| match is_distinct(path) {
             true => path.clone(),
-            false => format!("{task}/{path}"),
+            false => format!("{folder}/{path}"),
         };
         outputs.iter().map(saved).collect()
     }

@@ -173,7 +173,7 @@ fn output_keeps_its_path_only_if_no_other_task_has_its_pattern() {
         let job = Job::plan(json!({"argv": ["true"], "each": each, "outputs": [pattern]}), MemoryBlobs::default());
         let tasks = Tasks::of(&job.spec, &job.plan.body).expect("a command");
         let values = tasks.values(0, &job.blobs).expect("inline values");
-        tasks.saved_paths(0, &values, &[output(path, Slice::default())]).concat()
+        tasks.saved_paths(0, &values, "0", &[output(path, Slice::default())]).concat()
     };
     assert_eq!(saved(json!(["x/a.tif"]), "out", "out/1"), "out/1");
     assert_eq!(saved(json!(["x/a.tif", "x/b.tif"]), "out", "out/1"), "0/out/1");

@@ -187,7 +187,7 @@ async fn each_file(
             if task.outputs.len() < task.output_count as usize {
                 task = session.client.json(Request::get(format!("/v1/jobs/{job}/tasks/{}", task.task))).await?;
             }
-            for path in task.outputs.into_iter().map(|output| output.saved_path) {
+            for path in task.outputs.iter().map(|output| output.provided_path(task.task)) {
                 values.extend(pattern.matches(&path).then(|| format!("{prefix}{path}")));
                 example.get_or_insert(path);
             }

@@ -17,6 +17,8 @@ const HOPS_MAX: usize = 8;
 pub struct Links<'a> {
     save: &'a Save,
     task: u32,
+    /// The task's own folder, if any of its outputs is saved in that.
+    own_folder: Option<&'a str>,
     links: Vec<&'a TaskOutput>,
     /// The device and inode of the task's folders that are new, or that the user has declared as outputs.
     folders: HashSet<(u64, u64)>,
@@ -25,7 +27,8 @@ pub struct Links<'a> {
 impl<'a> Links<'a> {
     /// Creates the folders. This has to come before the files, to tell which folders are new.
     pub fn prepare(save: &'a Save, task: u32, outputs: &'a [TaskOutput]) -> Links<'a> {
-        let mut this = Links { save, task, links: Vec::new(), folders: HashSet::new() };
+        let own_folder = outputs.iter().find_map(TaskOutput::folder);
+        let mut this = Links { save, task, own_folder, links: Vec::new(), folders: HashSet::new() };
         let admit = |output: &TaskOutput| save.admit(task, output);
         let has_links = outputs.iter().any(|output| output.entry.r#type == FileType::Link);
         let folders = outputs.iter().filter(|output| has_links && admit(output).is_ok()).flat_map(
@@ -86,7 +89,8 @@ impl<'a> Links<'a> {
     }
 
     fn may_be_output(&self, saved_path: &str) -> bool {
-        let path = saved_path.strip_prefix(&format!("{}/", self.task)).unwrap_or(saved_path).into();
+        let inside = self.own_folder.and_then(|folder| saved_path.strip_prefix(folder)?.strip_prefix('/'));
+        let path = inside.unwrap_or(saved_path).into();
         let output = TaskOutput { entry: FileEntry { path, ..FileEntry::default() }, saved_path: saved_path.into() };
         self.save.admit(self.task, &output).is_ok()
     }

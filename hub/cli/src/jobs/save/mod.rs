@@ -388,8 +388,8 @@ fn hash(mut file: &File) -> io::Result<blake3::Hash> {
 
 /// Checks that the hub's name for an output is one that the user can expect.
 fn check(declared: Option<&[Pattern]>, task: u32, output: &TaskOutput) -> io::Result<()> {
-    let is_own_name =
-        output.saved_path == output.entry.path || output.saved_path == format!("{task}/{}", output.entry.path);
+    let is_own_folder = |folder: &str| folder == task.to_string() || (folder.contains('-') && !folder.starts_with('.'));
+    let is_own_name = output.saved_path == output.entry.path || output.folder().is_some_and(is_own_folder);
     let is_declared =
         declared.is_none_or(|patterns| patterns.iter().any(|pattern| pattern.matches(&output.entry.path)));
     if !(is_own_name && is_declared) {
@@ -438,6 +438,9 @@ mod tests {
         };
         assert!(
             accepts("plots/a.png", "7/plots/a.png") && accepts("a.json", "a.json") && accepts("d/a.json", "d/a.json")
+        );
+        assert!(
+            accepts("a.json", "n-1/a.json") && !accepts("a.json", "src/a.json") && !accepts("a.json", "n-1/../a.json")
         );
         assert!(!accepts("Makefile", "Makefile") && !accepts("a.json", "Makefile"));
         assert!(!accepts(".vscode/tasks.json", ".vscode/tasks.json") && accepts("plots/.zarray", "plots/.zarray"));
