@@ -29,6 +29,7 @@ pub mod convergence;
 pub mod csv;
 pub mod dependency;
 pub mod diff;
+pub mod discarded;
 pub mod event;
 pub mod event_text;
 pub mod explain;

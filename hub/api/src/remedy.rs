@@ -12,6 +12,7 @@ use forge_contract::adapter::{Adapter, DEFAULT_ADVICE};
 use forge_contract::{Adapters, Remedy};
 use forge_event::*;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use utoipa::ToSchema;
 
 /// A step that would help, in the terms of each client.
@@ -239,7 +240,11 @@ pub fn of_cause(cause: Cause) -> Vec<Suggestion> {
             return vec![row!("reserve more memory", "--memory SIZE", "memory="), grow];
         }
         Cause::MissingOutput => {
-            row!("declare outputs relative to the program's working directory", "--output PATH", "outputs=")
+            row!(
+                "submit the job again with outputs relative to the program's working directory",
+                "forge run --output PATH",
+                "outputs="
+            )
         }
         Cause::UnsafeOutput => row!("make the link's target an output too, or leave the link or special file out"),
         Cause::TooManyOutputs => row!("put the files into an archive, and declare that as the output"),
@@ -248,6 +253,14 @@ pub fn of_cause(cause: Cause) -> Vec<Suggestion> {
         Cause::Lost => return of_code(FailureCode::Lost),
         Cause::QuotaExceeded => return of_code(FailureCode::BlobQuotaExceeded),
     }]
+}
+
+/// Returns how to keep the files that match these patterns, which contain no quotes. A retry cannot change outputs.
+pub(crate) fn declare_outputs(patterns: &BTreeSet<String>, are_required: bool) -> Suggestion {
+    let (flag, argument) = if are_required { ("output", "outputs") } else { ("optional-output", "optional_outputs") };
+    let flags: String = patterns.iter().map(|pattern| format!(" --{flag} {}", shell_word(pattern))).collect();
+    let list = Vec::from_iter(patterns.iter().map(|pattern| format!("'{pattern}'"))).join(", ");
+    row!("to keep them, submit the job again with these files as outputs", "forge run{flags} …", "{argument}=[{list}]")
 }
 
 /// Returns what to do about a failure code, whatever the job's kind.

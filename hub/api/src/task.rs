@@ -1,6 +1,7 @@
 //! The tasks of a `command` or `python` job.
 
 use crate::attempt::Phase;
+use crate::discarded::{DiscardedFiles, DiscardedSummary};
 use crate::job::TaskProgress;
 use crate::live::LiveUsage;
 use crate::readable::{binary_bytes, grouped, span};
@@ -147,6 +148,12 @@ pub struct Task {
     /// Sorted by path. In a list of tasks, this is empty if `output_count` exceeds 24; get the task itself to see them.
     pub outputs: Vec<TaskOutput>,
     pub output_count: u32,
+    /// The paths of those of the listed `outputs` that were kept only because the task failed. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub undeclared_outputs: Vec<String>,
+    /// What else a command has written. Absent if there was nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub discarded: Option<DiscardedFiles>,
     /// The digest of all `outputs`, or null if none is listed. It covers paths, contents, executable bits and links.
     pub outputs_digest: Option<String>,
     /// How much the program wrote, including what was omitted from the log.
@@ -173,6 +180,9 @@ impl Task {
     /// Lists the task's outputs, given its [`TaskList::values`].
     pub fn set_outputs(&mut self, tasks: &TaskList, values: &[String], entries: Vec<TreeEntry>) {
         self.outputs_digest = Some(tree_digest(&entries).to_string());
+        if self.cause.is_some() {
+            self.undeclared_outputs = tasks.undeclared_paths(self.task, values, &entries);
+        }
         let outputs = tasks.saved_paths(self.task, values, &entries).into_iter().zip(entries);
         self.outputs = outputs.map(|(saved_path, entry)| TaskOutput { entry: entry.into(), saved_path }).collect();
     }
@@ -309,6 +319,9 @@ pub struct TaskSummary {
     pub counts: TaskProgress,
     /// The largest group first.
     pub failures: Vec<FailureGroup>,
+    /// Absent unless a command has written files that were not kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub discarded: Option<DiscardedSummary>,
     /// The parameters in the order of the spec, followed by the fields in the order in which they first appear.
     pub columns: Vec<TaskColumn>,
     /// False if the job is so large that `failures` or `columns` cover only its first tasks. `counts` covers all.

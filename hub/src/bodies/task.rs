@@ -1,6 +1,7 @@
 //! The tasks of `command` and `python` jobs.
 
 use forge_adapters::command::{Log, TaskList, TaskResult, TaskValue};
+use forge_api::discarded::DiscardedFiles;
 use forge_api::remedy::{self, Suggestion};
 use forge_api::task::{Cause, Task, TaskFailure};
 use forge_event::Abandonment;
@@ -33,6 +34,7 @@ pub fn task(tasks: &TaskList, number: u32, values: Vec<String>, row: Option<&Tas
         task.stdout_digest = result.stdout_digest().map(|digest| digest.to_string());
         task.stderr_bytes = written(result.stderr);
         task.output_count = result.outputs.count() as u32;
+        task.discarded = DiscardedFiles::of(&result.discarded);
     }
     let names = tasks.parameters().iter().map(|parameter| parameter.name.clone());
     Task { params: names.zip(values.into_iter().map(Value::String)).collect(), ..task }

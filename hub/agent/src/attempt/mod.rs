@@ -96,6 +96,8 @@ pub struct OutputFile {
     pub entry: TreeEntry,
     /// Empty unless the entry is a file.
     pub contents: Contents,
+    /// Whether the job has asked for it. Any other file is given up if it does not fit into the project's quota.
+    pub is_declared: bool,
 }
 
 /// A folder that nothing changes any more, and that exists until it is dropped.

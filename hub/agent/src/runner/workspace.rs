@@ -70,6 +70,8 @@ pub struct Workspace {
     /// By path: the outermost read-only inputs, and the files that only the current task has.
     sealed_inputs: BTreeMap<String, Identity>,
     own_inputs: BTreeMap<String, Identity>,
+    /// The current task's writable files, as they were staged.
+    writable_inputs: BTreeMap<String, Identity>,
     own_input_bytes: u64,
     /// The path and the copy of each large input, by the inode of the empty file that it is mounted on.
     mounted_inputs: BTreeMap<u64, (String, Arc<SharedCopy>)>,
@@ -138,6 +140,7 @@ impl Workspace {
             snapshots: Vec::new(),
             sealed_inputs: BTreeMap::new(),
             own_inputs: BTreeMap::new(),
+            writable_inputs: BTreeMap::new(),
             own_input_bytes: 0,
             mounted_inputs: BTreeMap::new(),
             has_other_tasks: inputs.has_other_tasks,
@@ -355,8 +358,9 @@ impl Workspace {
     /// Fails if the input cannot be downloaded or written.
     pub fn add_input(&mut self, input: &InputFile, host: &mut dyn Host) -> Result<(), Stop> {
         let staged = self.stage(input, None, host)?;
-        if input.entry.kind != EntryKind::Folder && !input.is_writable {
-            self.own_inputs.insert(input.path().into(), staged);
+        if input.entry.kind != EntryKind::Folder {
+            let inputs = if input.is_writable { &mut self.writable_inputs } else { &mut self.own_inputs };
+            inputs.insert(input.path().into(), staged);
         }
         self.own_input_bytes += staged_bytes(input);
         Ok(())
@@ -397,9 +401,15 @@ impl Workspace {
         self.sealed_inputs.get(path).or(self.own_inputs.get(path)) == Some(&identity)
     }
 
+    /// Like [`Workspace::is_input`], but also for a writable file that the task has left as it was.
+    pub fn is_unchanged_input(&self, path: &str, identity: Identity) -> bool {
+        self.is_input(path, identity) || self.writable_inputs.get(path) == Some(&identity)
+    }
+
     /// Removes everything that the last task had or made. Returns `None` if it has removed or replaced a shared input.
     pub fn reset(mut self) -> Option<Workspace> {
         (self.own_inputs, self.own_input_bytes, self.own_claims) = Default::default();
+        self.writable_inputs.clear();
         let restore = |(name, snapshot): &(&str, Snapshot)| snapshot.restore(self.base.as_fd(), name.as_ref()).is_ok();
         self.snapshots.iter().all(restore).then_some(self)
     }

@@ -22,6 +22,8 @@ const WIDTH: usize = 100;
 /// What further requests have found out about a job, as lines of text.
 #[derive(Default)]
 pub struct Diagnosis {
+    /// What the job has not kept.
+    pub warnings: Vec<String>,
     /// The failed tasks, by cause.
     pub failures: Vec<String>,
     /// Whether `failures` make the job's own error redundant.
@@ -93,6 +95,7 @@ const DETAILS: &[Column<View>] = &[
     column("result", |view| join(view.result(), "", summary)),
     column("error", |view| if view.diagnosis.replaces_error { String::new() } else { error(&view.job) }),
     column("failures", |view| view.diagnosis.failures.join("\n")),
+    column("warning", |view| view.diagnosis.warnings.join("\n")),
     column("help", |view| view.diagnosis.help.join("\n")),
     column("progress", |view| if view.job.state.is_final() { String::new() } else { percent(view) }),
     column("shards", |view| shards(&view.job)),

@@ -12,6 +12,7 @@ const LINE_INTERVAL: Duration = Duration::from_secs(10);
 const FIRST_LINE: Duration = Duration::from_secs(1);
 
 /// Progress output: a bar on a terminal, periodic lines otherwise, and nothing with `-o json`.
+#[derive(Clone)]
 pub struct Progress {
     bar: Option<ProgressBar>,
     lines: bool,
@@ -42,6 +43,14 @@ impl Progress {
         } else if self.lines && Instant::now() >= self.next_line {
             self.next_line = Instant::now() + LINE_INTERVAL;
             output::err(&format!("{label}: {percent}%, {line}"));
+        }
+    }
+
+    /// Prints a warning above the bar, which clones share.
+    pub fn warn(&self, text: &str) {
+        match &self.bar {
+            Some(bar) => bar.suspend(|| output::warn(text)),
+            None => output::warn(text),
         }
     }
 

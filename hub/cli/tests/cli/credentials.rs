@@ -26,9 +26,11 @@ fn secrets_and_variables_reach_only_their_tasks() {
     dev.line();
     home.run(&["run", "--secret", "OTHER", "--", "true"]).and_error("missing: OTHER");
     home.run(&["run", "--", "sh", "-c", "test -z \"$TOKEN\""]).with(0);
-    let script = "echo $TOKEN ${#TOKEN} ${#OWN}; exit 1";
+    let script = "echo $TOKEN ${#TOKEN} ${#OWN} | tee run.log $TOKEN.txt; exit 1";
     let ran = home.run(&["run", "--secret", "TOKEN", "--env", "OWN=client-canary", "--", "sh", "-c", script]);
     assert_eq!(ran.stdout, "*** 12 13\n");
+    ran.and_error("discarded: `run.log` and 1 more");
+    assert_eq!(home.json(&["job", "result", "last"])["data"][0]["output_count"], 0);
 
     let job = home.json(&["job", "show", "last"]);
     assert_eq!(job["request"]["spec"]["env"]["OWN"], "client-canary");

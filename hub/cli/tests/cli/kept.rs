@@ -16,3 +16,32 @@ fn large_shared_input_is_an_ordinary_file() {
     forge(&home, "run --each n=1,2 --input large --optional-output copy{task} --save out", script).with(0);
     assert!(read(&home, "out/copy0") == contents, "a link to the input stands for its contents");
 }
+
+#[test]
+fn undeclared_files_are_named_with_an_option_that_keeps_them() {
+    let (home, _dev) = start(&[("untouched", "")]);
+    let run = "run --each n=1,2 --writable-input untouched";
+    let script = "echo $FORGE_TASK > result.csv; touch frame$FORGE_TASK.png";
+    let advice = "forge run --output '*.png' --output result.csv ";
+    forge(&home, run, script).with(0).and_error(": `frame0.png`, `result.csv` in task 0").and_error(advice);
+    forge(&home, &format!("{run} --reuse last"), script).with(0).and_error("(2 reused)").and_error(advice);
+    assert!(forge(&home, "job show last", "").with(0).stdout.contains(advice));
+    forge(&home, "run", script).with(0).and_error(advice);
+
+    let kept = forge(&home, &format!("{run} --output *.png --output result.csv --save out"), script).with(0);
+    assert!(!kept.stderr.contains("warning"), "{}", kept.stderr);
+    assert_eq!(read(&home, "out/n-2/result.csv"), "1\n");
+}
+
+#[test]
+fn failed_task_keeps_its_small_files() {
+    let (home, _dev) = start(&[("run.log", "mine")]);
+    let script = "echo diverged > run.log; echo 1 > z0; head -c 2000000 /dev/zero > large; touch .netrc; exit 9";
+    forge(&home, "run --output z{task}", script).with(9).and_error("`.netrc`, `large`").and_error("--failed --save");
+    assert_eq!([read(&home, "run.log"), read(&home, "z0")], ["mine", "1\n"]);
+    forge(&home, "job result last --failed --save out", "").with(0).and_error("saved 2 files");
+    assert_eq!(read(&home, "out/run.log"), "diverged\n");
+
+    forge(&home, "project quota demo --blob-bytes 1e5", "").with(0);
+    forge(&home, "run", "head -c 200000 /dev/urandom > run.log; exit 9").with(9).and_error("discarded: `run.log`");
+}

@@ -28,6 +28,7 @@ mod task_result;
 mod tasks;
 mod template;
 mod tree;
+pub mod undeclared;
 pub mod variables;
 pub mod verify;
 
@@ -192,7 +193,8 @@ impl Adapter for Command {
     ) -> Result<u32, Fault> {
         let patterns =
             |tasks: Tasks| Ok(tasks.output_patterns(PlanHead::of(plan).first + shard, tasks.values(shard, blobs)?));
-        verify::check_blobs(result, || Tasks::of(spec, plan).map_or(Ok(Vec::new()), patterns), blobs)
+        let keeps_undeclared = || parse_checked::<Spec>(spec).options.secrets.is_empty();
+        verify::check_blobs(result, || Tasks::of(spec, plan).map_or(Ok(Vec::new()), patterns), keeps_undeclared, blobs)
     }
 
     fn tasks(&self) -> Option<&dyn TaskAdapter> {

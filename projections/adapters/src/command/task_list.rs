@@ -64,6 +64,13 @@ impl TaskList {
         self.tasks.saved_paths(task, &self.own_values(values), &task.to_string(), outputs)
     }
 
+    /// Returns the paths of those of a task's `outputs` that match none of its patterns.
+    pub fn undeclared_paths(&self, task: u32, values: &[String], outputs: &[TreeEntry]) -> Vec<String> {
+        let patterns = self.tasks.output_patterns(task, self.own_values(values));
+        let paths = outputs.iter().map(|output| &output.path);
+        paths.filter(|path| !patterns.iter().any(|pattern| pattern.matches(path))).cloned().collect()
+    }
+
     /// Picks the values of the plan's parameters from those of the job's.
     fn own_values(&self, values: &[String]) -> Vec<String> {
         self.columns.iter().map(|column| values[*column].clone()).collect()

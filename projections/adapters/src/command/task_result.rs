@@ -1,6 +1,7 @@
 //! What an agent reports about a task whose program has run.
 
 use super::path::PATH_BYTES_MAX;
+use super::undeclared::Discarded;
 use super::{CallSums, Outputs, Slice};
 use crate::encoding::{self};
 use alloc::string::String;
@@ -181,6 +182,8 @@ pub struct TaskResult {
     pub value: Option<TaskValue>,
     /// Set for a batch of Python calls. `outcome` is that of the last, which also gets the logs.
     pub earlier: Option<EarlierCalls>,
+    /// What a command has written besides its `outputs`.
+    pub discarded: Discarded,
 }
 
 /// The calls of a batch before its last. They have succeeded, because a batch ends with the first call that fails or is
@@ -237,7 +240,14 @@ impl TaskResult {
 
     /// Returns just the measurements and the logs, with another outcome.
     pub fn without_products(self, outcome: Outcome) -> TaskResult {
-        TaskResult { outcome, fields: None, outputs: Outputs::default(), value: None, ..self }
+        TaskResult {
+            outcome,
+            fields: None,
+            outputs: Outputs::default(),
+            value: None,
+            discarded: Discarded::default(),
+            ..self
+        }
     }
 
     /// Returns the slices of the logs, the outputs and the value that are not empty.
@@ -337,6 +347,7 @@ mod tests {
             outputs,
             value: None,
             earlier: None,
+            discarded: Discarded { names: vec![long()], unnamed_count: u32::MAX },
         };
         assert!(result.encode().len() <= INLINE_BYTES_MAX, "{}", result.encode().len());
     }

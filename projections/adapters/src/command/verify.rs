@@ -3,6 +3,7 @@
 
 use super::task_result::{INLINE_VALUE_BYTES_MAX, Log, TaskResult, TaskValue, parse_fields};
 use super::tasks::PlanHead;
+use super::undeclared::Allowance;
 use super::{Outputs, Pattern, Slice, TREE_ENTRIES_MAX, TreeEntry, tree};
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};
@@ -47,6 +48,7 @@ pub(crate) fn check_limits(result: &TaskResult, log_limit: u64) -> u32 {
     unless(name_fits && paths_fit && value_fits && result.stdout.iter().chain(&result.stderr).all(log_fits), CHECK_SIZE)
         | unless(result.fields.as_deref().is_none_or(|fields| parse_fields(fields).is_some()), CHECK_FIELDS)
         | unless(result.slices().all(|slice| slice.offset.checked_add(slice.bytes).is_some()), CHECK_SLICE)
+        | unless(result.discarded.is_valid(), CHECK_PATH)
         | unless(are_disjoint(result.slices()), CHECK_SLICE)
 }
 
@@ -78,9 +80,12 @@ pub(crate) fn check_inline_tree(result: &TaskResult) -> u32 {
 }
 
 /// Checks the slices against the sizes of their blobs, and the outputs against the patterns of this very task.
+///
+/// `keeps_undeclared` returns whether the task may have [other small files](super::undeclared) if it has failed.
 pub(crate) fn check_blobs(
     result: &[u8],
     patterns: impl FnOnce() -> Result<Vec<Pattern>, Fault>,
+    keeps_undeclared: impl FnOnce() -> bool,
     blobs: &dyn Blobs,
 ) -> Result<u32, Fault> {
     let Some(result) = TaskResult::decode(result) else { return Ok(CHECK_DECODE) };
@@ -104,9 +109,11 @@ pub(crate) fn check_blobs(
         return Ok(bits);
     }
     let patterns = patterns()?;
+    let mut allowance = (!result.outcome.is_success() && keeps_undeclared()).then(Allowance::default);
     for entry in &entries {
         blobs.ensure_wanted()?;
-        if !patterns.iter().any(|pattern| pattern.matches(&entry.path)) {
+        let is_declared = patterns.iter().any(|pattern| pattern.matches(&entry.path));
+        if !is_declared && !allowance.as_mut().is_some_and(|allowance| allowance.take(entry)) {
             return Ok(CHECK_UNDECLARED);
         }
     }

@@ -235,7 +235,7 @@ impl Adapter for Python {
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
         let patterns = || Ok(parse_checked::<Spec>(spec).output_patterns(PlanBody::of(plan).first + shard));
-        verify::check_blobs(result, patterns, blobs)
+        verify::check_blobs(result, patterns, || false, blobs)
     }
 
     fn tasks(&self) -> Option<&dyn TaskAdapter> {

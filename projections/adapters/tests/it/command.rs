@@ -272,6 +272,30 @@ fn globs_of_a_task_have_a_total_length() {
 }
 
 #[test]
+fn only_a_failed_task_without_secrets_keeps_undeclared_files() {
+    let check = |secrets: &[&str], code: u8, paths: &[&str]| {
+        let job = Job::plan(json!({"argv": ["true"], "secrets": secrets}), MemoryBlobs::default());
+        let outputs = Outputs::Inline(paths.iter().map(|path| output(path, Slice::default())).collect());
+        job.check(0, &TaskResult { outcome: Outcome::Exited(code), outputs, ..TaskResult::default() })
+    };
+    assert_eq!(check(&[], 1, &["run.log"]), (0, 0));
+    assert_eq!(check(&[], 0, &["run.log"]), (0, CHECK_UNDECLARED));
+    assert_eq!(check(&["TOKEN"], 1, &["run.log"]), (0, CHECK_UNDECLARED));
+    assert_eq!(check(&[], 1, &["a/.bashrc"]), (0, CHECK_UNDECLARED));
+    assert_eq!(check(&[], 1, &Vec::from_iter("a b c d e f g h i j k l m n o p q".split(' '))), (0, CHECK_UNDECLARED));
+}
+
+#[test]
+fn unsafe_name_of_a_discarded_file_is_rejected() {
+    let job = Job::plan(json!({"argv": ["true"]}), MemoryBlobs::default());
+    for name in ["../a", "/a", "a\u{1b}[2J", ""] {
+        let mut result = TaskResult::default();
+        result.discarded.names.push(name.into());
+        assert_eq!(job.check(0, &result).0, CHECK_PATH, "{name:?}");
+    }
+}
+
+#[test]
 fn only_exit_code_zero_succeeds() {
     let outcomes = [Outcome::Exited(0), Outcome::Exited(1), Outcome::UnsafeOutput("a".into()), Outcome::OutOfMemory];
     let verdicts = outcomes

@@ -7,6 +7,7 @@ pub(super) mod denials;
 pub(super) mod environment;
 pub(super) mod outputs;
 mod sandboxes;
+mod undeclared;
 
 pub(super) use sandboxes::Sandboxes;
 
@@ -229,7 +230,13 @@ impl Executor for Commands {
         // A misspelt program fails every task, and must not cost a new sandbox each time.
         let is_untouched = matches!(report.end, End::NotExecuted(_));
         let mut found = Vec::new();
-        let concluded = self.conclude(report, &invocation, &workspace, attempt_of(host)?, &mut found);
+        let mut concluded = self.conclude(report, &invocation, &workspace, attempt_of(host)?, &mut found);
+        if let Ok(result) = &mut concluded
+            && !matches!(result.outcome, Outcome::Interrupted | Outcome::Checkpointed(_))
+        {
+            undeclared::hide_secrets(&mut result.outcome, &secrets);
+            result.discarded = undeclared::settle(&workspace, &invocation, &result.outcome, &secrets, &mut found);
+        }
         let (files, workspace) = outputs::open(found, workspace)?;
         attempt_of(host)?.attach(files);
         if (concluded.is_ok() || is_untouched)

@@ -34,6 +34,19 @@ const TASK_ERRORS: [Errno; 7] =
 pub struct Found {
     pub entry: TreeEntry,
     pub source: Option<String>,
+    /// See [`OutputFile::is_declared`].
+    pub is_declared: bool,
+}
+
+impl Found {
+    /// Describes the regular file at `source` as the output `path`.
+    pub(super) fn file(workspace: &Workspace, path: &str, source: String) -> io::Result<Found> {
+        let found = workspace.open_file(&source)?.metadata()?;
+        let stored = Slice { bytes: found.len(), ..Slice::default() };
+        let kind = EntryKind::File { digest: Digest::default(), is_executable: found.mode() & 0o100 != 0, stored };
+        let mtime_ns = TreeEntry::mtime_ns_of(found.mtime(), found.mtime_nsec());
+        Ok(Found { entry: TreeEntry { path: path.into(), kind, mtime_ns }, source: Some(source), is_declared: true })
+    }
 }
 
 /// Returns what matches `patterns`, sorted by path, and what is wrong with that, if anything.
@@ -95,7 +108,7 @@ fn missing(workspace: &Workspace, pattern: &Pattern) -> Result<Outcome, Fault> {
 pub fn open(outputs: Vec<Found>, workspace: Workspace) -> Result<(Vec<OutputFile>, Option<Workspace>), Fault> {
     let folder = Arc::new(Mutex::new(workspace));
     let is_kept = outputs.len() > OPEN_MAX;
-    let open = |Found { entry, source }| {
+    let open = |Found { entry, source, is_declared }| {
         let contents = match (source, entry.bytes()) {
             (Some(path), bytes) if is_kept => Contents::Closed { folder: folder.clone(), path, bytes },
             (Some(path), bytes) if bytes > READ_BYTES_MAX => Contents::File { file: folder.open(&path)?, bytes },
@@ -105,7 +118,7 @@ pub fn open(outputs: Vec<Found>, workspace: Workspace) -> Result<(Vec<OutputFile
                 Contents::Bytes(contents)
             }
         };
-        Ok(OutputFile { entry, contents })
+        Ok(OutputFile { entry, contents, is_declared })
     };
     let files: io::Result<_> = outputs.into_iter().map(open).collect();
     let files =
@@ -181,7 +194,9 @@ impl<'a> Search<'a> {
 
     /// Fails with `PermissionDenied` if the entry cannot be kept.
     fn describe(&self, path: &str, kind: FileType) -> io::Result<Found> {
-        let bare = |kind| Ok(Found { entry: TreeEntry { path: path.into(), kind, mtime_ns: None }, source: None });
+        let bare = |kind| {
+            Ok(Found { entry: TreeEntry { path: path.into(), kind, mtime_ns: None }, source: None, is_declared: true })
+        };
         match kind {
             FileType::Directory => bare(EntryKind::Folder),
             FileType::Symlink => {
@@ -197,12 +212,12 @@ impl<'a> Search<'a> {
                 for _ in 0..HOPS_MAX {
                     resolved = self.read_link(&resolved).map_or(resolved, |(_, next)| next);
                 }
-                match self.file(path, resolved) {
+                match Found::file(self.workspace, path, resolved) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => bare(EntryKind::Link { target }),
                     found => found.map_err(|_| io::ErrorKind::PermissionDenied.into()),
                 }
             }
-            _ => self.file(path, path.into()),
+            _ => Found::file(self.workspace, path, path.into()),
         }
     }
 
@@ -217,14 +232,6 @@ impl<'a> Search<'a> {
             target = sibling.unwrap_or_else(|| "../".repeat(parents(path).count()) + inside);
         }
         resolve_link(path, &target).filter(|resolved| !resolved.is_empty()).map(|resolved| (target, resolved))
-    }
-
-    fn file(&self, path: &str, source: String) -> io::Result<Found> {
-        let found = self.workspace.open_file(&source)?.metadata()?;
-        let stored = Slice { bytes: found.len(), ..Slice::default() };
-        let kind = EntryKind::File { digest: Digest::default(), is_executable: found.mode() & 0o100 != 0, stored };
-        let mtime_ns = TreeEntry::mtime_ns_of(found.mtime(), found.mtime_nsec());
-        Ok(Found { entry: TreeEntry { path: path.into(), kind, mtime_ns }, source: Some(source) })
     }
 
     fn reject(&mut self, path: &str) {

@@ -47,7 +47,7 @@ pub fn copy(
     let folder = std::fs::create_dir_all(scratch).and_then(|()| tempfile::tempdir_in(scratch)).map_err(unwritable)?;
     let folder = Arc::new(folder);
     let mut files = Vec::new();
-    for Found { entry, source } in found {
+    for Found { entry, source, is_declared } in found {
         let path = files.len().to_string();
         let bytes = entry.bytes();
         let mut copy = File::create_new(folder.path().join(&path)).map_err(unwritable)?;
@@ -60,7 +60,11 @@ pub fn copy(
                 return Ok(Err(Outcome::UnsafeOutput(entry.path)));
             }
         }
-        files.push(OutputFile { entry, contents: Contents::Closed { folder: folder.clone(), path, bytes } });
+        files.push(OutputFile {
+            entry,
+            is_declared,
+            contents: Contents::Closed { folder: folder.clone(), path, bytes },
+        });
     }
     Ok(Ok(files))
 }

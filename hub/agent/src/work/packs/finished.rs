@@ -68,6 +68,7 @@ impl Finished {
     /// Returns whether the task is small enough to share a pack.
     pub fn is_small(&self) -> bool {
         self.outputs.len() <= Outputs::INLINE_MAX
+            && self.outputs.iter().all(|output| output.is_declared)
             && self.pieces().iter().map(Piece::bytes).sum::<u64>() <= SHARED_BYTES_MAX
     }
 
@@ -92,6 +93,13 @@ impl Finished {
             Err(fault) if is_refusal(&fault) => fault,
             uploaded => return uploaded,
         };
+        // Files that nobody has asked for must not change the task's outcome.
+        if self.outputs.iter().any(|output| !output.is_declared) {
+            for output in self.outputs.extract_if(.., |output| !output.is_declared) {
+                self.result.discarded.add(&output.entry.path);
+            }
+            return self.upload_alone();
+        }
         // The logs may still fit.
         self.outputs = Vec::new();
         self.value = None;

@@ -125,6 +125,12 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
         save.finish(id).await?;
     }
     tasks::note_reuse(format, &job);
+    if task.discarded.is_some() {
+        tasks::losses::warn(session, &job).await?;
+    }
+    if let Some(step) = tasks::losses::kept_files(id, &task) {
+        output::note(format, &step);
+    }
     let code = exit_code(&job, &task)?;
     job.advice.iter().for_each(|advice| output::hint(format, &advice.for_cli()));
     let expects_repeats = ["retries", "max_memory"].iter().any(|name| options.task.given.get(name).is_some());

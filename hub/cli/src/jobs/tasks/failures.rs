@@ -1,7 +1,7 @@
 //! The failures of a job's tasks by cause, and the command that retries them.
 
 use super::log_reader::{LogReader, text};
-use super::rows;
+use super::losses;
 use crate::jobs::job_output::Diagnosis;
 use crate::jobs::{command_output, explain};
 use crate::session::Session;
@@ -39,11 +39,12 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     };
     let cost = if job.credits.unlimited { String::new() } else { format!("; {} credits", credits(&job.credits.spent)) };
     output::err(&format!("{id}{state}{counts}{cost}"));
-    let Diagnosis { failures, replaces_error, help, .. } = diagnose(session, job).await?;
+    let Diagnosis { warnings, failures, replaces_error, help, .. } = diagnose(session, job).await?;
     if let Some(error) = job.error.as_ref().filter(|_| !replaces_error && job.state != JobState::Cancelled) {
         output::err(&format!("  {}: {}", error.code, output::escaped_line(&error.detail)));
     }
     failures.iter().for_each(|line| output::err(&format!("  {line}")));
+    warnings.iter().for_each(|warning| output::warn(warning));
     help.iter().for_each(|line| output::styled(Style::new().green(), "help:", &format!(" {line}")));
     Ok(())
 }
@@ -52,7 +53,9 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
 pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure> {
     let id = &job.id;
     let tasks = job.tasks.unwrap_or_default();
-    let groups = if tasks.failed > 0 { rows::summary(&session.client, id).await?.failures } else { Vec::new() };
+    let summary = losses::summary(session, job).await?;
+    let warnings = Vec::from_iter(losses::discarded(&summary));
+    let groups = summary.failures;
     let mut failures = Vec::new();
     let mut help = Vec::new();
     let mut examples = Vec::new();
@@ -80,6 +83,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     if examples.iter().any(|task| task.stdout_bytes.max(task.stderr_bytes) > Some(0)) {
         help.push(format!("read their output: forge job logs {id} --failed"));
     }
+    help.extend(examples.iter().find_map(|task| losses::kept_files(id, task)));
     if let Some(example) = examples.first() {
         help.push(format!("try one on this machine: forge job reproduce {id}.{}", example.task));
     }
@@ -103,7 +107,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     help.extend(job.advice.iter().map(Suggestion::for_cli));
     // Failed tasks speak for themselves, unless they have stopped the others.
     let replaces_error = is_own_error && tasks.failed > 0 && tasks.cancelled == 0;
-    Ok(Diagnosis { failures, replaces_error, help, ..Diagnosis::default() })
+    Ok(Diagnosis { warnings, failures, replaces_error, help, ..Diagnosis::default() })
 }
 
 /// Formats a group as `2 tasks (3, 17): exited with code 1`.

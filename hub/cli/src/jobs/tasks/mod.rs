@@ -3,6 +3,7 @@
 mod failures;
 mod log_reader;
 pub mod logs;
+pub mod losses;
 mod rows;
 pub mod running;
 mod table;
@@ -38,6 +39,9 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
         }
     };
     failures::print(session, job).await?;
+    if format.is_json() {
+        losses::warn(session, job).await?;
+    }
     saved.map(|()| exit_of_state(job.state).unwrap_or(OTHER))
 }
 

@@ -153,6 +153,13 @@ impl<'j> Command<'j> {
         let plot = listing.plot(session, view).await;
         let plot = plot.unwrap_or_else(|problem| unavailable("plot", "Plot", &problem, view));
         html! {
+            @if let Some(discarded) = &summary.discarded {
+                section #discarded {
+                    h2 { "Discarded files" }
+                    p { (crate::components::sentence(&discarded.detail)) }
+                    div class="muted" { (crate::pages::failure::steps(&discarded.suggestions)) }
+                }
+            }
             (failures::section(session, self.job, summary, &self.retry(), view).await)
             @if listing.has_numeric_result() { (plot) (table) } @else { (table) (plot) }
         }

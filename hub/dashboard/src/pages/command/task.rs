@@ -123,6 +123,13 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
                 }
             }
         }
+        @if let Some(files) = &task.discarded {
+            section #discarded {
+                h2 { "Discarded files" }
+                p { (sentence(&format!("the task wrote files that are not outputs: {}", files.list()))) }
+                p class="muted" { "To keep them, submit the job again with these files as outputs." }
+            }
+        }
         div #task class=[has_sidebar.then_some("with-sidebar")] {
             div {
                 (stdout)

@@ -2,7 +2,9 @@
 
 use super::table::{Entry, Rows};
 use crate::bodies;
+use forge_adapters::command::undeclared::Discarded;
 use forge_api::Problem;
+use forge_api::discarded::{DiscardedFiles, DiscardedSummary};
 use forge_api::task::{Cause, ColumnSource, FailureGroup, SCAN_TASKS_MAX, TaskColumn, TaskFailure, TaskSummary};
 use serde_json::Value;
 use std::cmp::Reverse;
@@ -22,6 +24,7 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
     let mut fields: BTreeMap<String, (usize, Option<bool>)> = BTreeMap::new();
     // Bounded, because exit codes and signals have 8 bits, and by `EXCEPTION_GROUPS_MAX`.
     let mut groups = BTreeMap::new();
+    let mut discards = Discards::default();
     let mut complete = true;
     let mut bytes = 0;
     for (scanned, row) in (0..).zip(rows.finished()?) {
@@ -49,9 +52,12 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
             group.count += 1;
             group.tasks.extend((group.tasks.len() < EXAMPLES_MAX).then_some(row.task));
         }
+        let has_succeeded = row.has_succeeded;
         let entry = Entry::from(row);
         bytes += entry.result_bytes().len();
-        for (name, value) in entry.result().map(|result| result.parsed_fields()).unwrap_or_default() {
+        let result = entry.result().unwrap_or_default();
+        discards.add(entry.task, has_succeeded, &result.discarded);
+        for (name, value) in result.parsed_fields() {
             let position = fields.len();
             if position == FIELDS_MAX && !fields.contains_key(&name) {
                 complete = false;
@@ -73,5 +79,36 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
     let fields =
         fields.into_iter().map(|(name, (_, is_numeric))| column(ColumnSource::Fields, name, is_numeric == Some(true)));
     let counts = bodies::task_progress(&rows.table.job).unwrap_or_default();
-    Ok(TaskSummary { counts, failures, columns: parameters.chain(fields).collect(), complete })
+    let discarded = discards.summarize(rows, counts.succeeded)?;
+    Ok(TaskSummary { counts, failures, discarded, columns: parameters.chain(fields).collect(), complete })
+}
+
+/// The tasks that have discarded files.
+#[derive(Default)]
+struct Discards {
+    task_count: u64,
+    example: Option<(u32, DiscardedFiles)>,
+    /// The number of tasks that have succeeded with as many names as the example, which is then one of them.
+    alike_count: u64,
+}
+
+impl Discards {
+    fn add(&mut self, task: u32, has_succeeded: bool, discarded: &Discarded) {
+        if discarded.is_empty() {
+            return;
+        }
+        self.task_count += 1;
+        if self.example.is_none() || (has_succeeded && self.alike_count == 0) {
+            self.example = DiscardedFiles::of(discarded).map(|files| (task, files));
+        }
+        let is_alike = self.example.as_ref().is_some_and(|(_, files)| files.names.len() == discarded.names.len());
+        self.alike_count += u64::from(has_succeeded && is_alike);
+    }
+
+    fn summarize(self, rows: Rows<'_>, succeeded_count: u64) -> Result<Option<DiscardedSummary>, Problem> {
+        // A job has the rows that it reuses before it has a plan.
+        let Some((task, files)) = self.example.filter(|_| rows.table.count() > 0) else { return Ok(None) };
+        let is_typical = self.alike_count > 0 && self.alike_count == succeeded_count;
+        Ok(Some(DiscardedSummary::new(self.task_count, task, files, &rows.values(task)?, is_typical)))
+    }
 }

@@ -1,0 +1,108 @@
+//! Finds the [undeclared](forge_adapters::command::undeclared) files of a command, and decides which of them are kept.
+
+use super::outputs::Found;
+use crate::runner::{Workspace, tree};
+use forge_adapters::command::undeclared::{Allowance, Discarded, KEPT_FILES_MAX};
+use forge_adapters::command::{Invocation, Outcome, TREE_ENTRIES_MAX, check_path};
+use forge_api::private::holds_credentials;
+use rustix::fs::FileType;
+use std::collections::{BTreeSet, VecDeque};
+use std::os::fd::AsFd;
+use std::path::Path;
+
+/// The search ends once it has found this many files and folders.
+const ENTRIES_MAX: usize = 10_000;
+/// Python writes this folder next to any module that it imports.
+const BYTECODE_FOLDER: &str = "__pycache__";
+
+/// Adds the small files of a task that has failed to its `outputs`, unless it had secrets, and returns what is left.
+pub fn settle(
+    workspace: &Workspace,
+    invocation: &Invocation,
+    outcome: &Outcome,
+    secrets: &[(String, String)],
+    outputs: &mut Vec<Found>,
+) -> Discarded {
+    let mut paths = find(workspace, invocation);
+    if paths.is_empty() {
+        return Discarded::default();
+    }
+    // An output that is a link may stand for one of these files.
+    let sources = BTreeSet::from_iter(outputs.iter().filter_map(|output| output.source.as_ref()));
+    paths.retain(|path| !sources.contains(path));
+
+    let has_room = *outcome != Outcome::TooManyOutputs && outputs.len() + KEPT_FILES_MAX <= TREE_ENTRIES_MAX;
+    if !outcome.is_success() && secrets.is_empty() && has_room {
+        keep_small(workspace, &mut paths, outputs);
+    }
+    let (secret, public): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| has_secret(path, secrets));
+    let mut discarded = Discarded::of(&public);
+    discarded.unnamed_count += secret.len() as u32;
+    discarded
+}
+
+/// Leaves the files whose names contain a secret out of the list of what a task wrote instead of an output.
+pub fn hide_secrets(outcome: &mut Outcome, secrets: &[(String, String)]) {
+    if let Outcome::MissingOutput { written, .. } = outcome {
+        *written = Vec::from_iter(written.lines().filter(|path| !has_secret(path, secrets))).join("\n");
+    }
+}
+
+fn has_secret(path: &str, secrets: &[(String, String)]) -> bool {
+    secrets.iter().any(|(_, value)| path.contains(value.as_str()))
+}
+
+/// Moves the files that may be kept from `paths` to `outputs`. Logs come first, and then the outermost files.
+fn keep_small(workspace: &Workspace, paths: &mut Vec<String>, outputs: &mut Vec<Found>) {
+    let is_log = |path: &str| ["log", "err", ".out"].iter().any(|word| path.to_ascii_lowercase().contains(word));
+    paths.sort_by_cached_key(|path| (!is_log(path), path.matches('/').count(), path.clone()));
+    let mut allowance = Allowance::default();
+    for path in std::mem::take(paths) {
+        if check_path(&path).is_ok()
+            && !holds_credentials(&Path::new("/").join(&path), false)
+            && let Ok(found) = Found::file(workspace, &path, path.clone())
+            && allowance.take(&found.entry)
+        {
+            outputs.push(Found { is_declared: false, ..found });
+        } else {
+            paths.push(path);
+        }
+    }
+    outputs.sort_by(|a, b| a.entry.path.cmp(&b.entry.path));
+}
+
+/// Returns the regular files that a task has created or changed, other than its outputs and its checkpoint.
+///
+/// A folder that is not searched stands for its files, and has a final slash. Nothing here fails the task.
+fn find(workspace: &Workspace, invocation: &Invocation) -> Vec<String> {
+    let is_declared =
+        |path: &str| invocation.outputs.iter().chain(&invocation.checkpoint).any(|pattern| pattern.matches(path));
+    let mut paths = Vec::new();
+    let mut pending = VecDeque::from([String::new()]);
+    let mut entries_left = ENTRIES_MAX;
+    while let Some(prefix) = pending.pop_front() {
+        let Ok(folder) = tree::open_folders(workspace.work(), &prefix) else {
+            paths.push(prefix);
+            continue;
+        };
+        for name in tree::names(folder.as_fd()).into_iter().flatten().map_while(Result::ok) {
+            let path = format!("{prefix}{}", name.to_string_lossy());
+            if name == BYTECODE_FOLDER || is_declared(&path) {
+                continue;
+            }
+            match tree::inspect(&folder, &name) {
+                Ok((_, identity)) if workspace.is_unchanged_input(&path, identity) => continue,
+                Ok((FileType::RegularFile, _)) => paths.push(path),
+                Ok((FileType::Directory, _)) if check_path(&path).is_ok() => pending.push_back(path + "/"),
+                Ok((FileType::Directory, _)) => paths.push(path + "/"),
+                _ => continue,
+            }
+            entries_left -= 1;
+            if entries_left == 0 {
+                paths.extend(pending);
+                return paths;
+            }
+        }
+    }
+    paths
+}

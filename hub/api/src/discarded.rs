@@ -1,0 +1,125 @@
+//! The files that a command has written but not declared, and the outputs that would keep them.
+
+use crate::readable::grouped;
+use crate::remedy::{self, Suggestion};
+use crate::text;
+use forge_adapters::command::undeclared::Discarded;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use utoipa::ToSchema;
+
+/// Files that a task has written, and that were discarded because they match none of its outputs.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct DiscardedFiles {
+    /// Up to 8 paths. One with a final slash is a folder that has such files.
+    pub names: Vec<String>,
+    /// The number of further files and folders.
+    pub unnamed_count: u32,
+}
+
+/// What the tasks of a job have discarded, by the example of one of them.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct DiscardedSummary {
+    /// The number of tasks that have discarded any files.
+    pub task_count: u64,
+    /// The first of them that has succeeded, or else the first of all.
+    pub task: u32,
+    pub files: DiscardedFiles,
+    /// The same for people to read.
+    #[schema(example = "task 0 wrote files that are not outputs, and they were discarded: `result.csv`")]
+    pub detail: String,
+    /// How to keep such files.
+    pub suggestions: Vec<Suggestion>,
+}
+
+impl DiscardedFiles {
+    /// Returns `None` if nothing was discarded. The names are safe to print.
+    pub fn of(discarded: &Discarded) -> Option<DiscardedFiles> {
+        let printable = |name: &String| name.replace(|c| text::is_control(c) || c == '`', "?");
+        let names = discarded.names.iter().map(printable).collect();
+        (!discarded.is_empty()).then_some(DiscardedFiles { names, unnamed_count: discarded.unnamed_count })
+    }
+
+    /// Formats the files as `` `a.csv`, `plots/` and 3 more``.
+    pub fn list(&self) -> String {
+        let names = Vec::from_iter(self.names.iter().map(|name| format!("`{name}`"))).join(", ");
+        match u64::from(self.unnamed_count) {
+            0 => names,
+            count if names.is_empty() => format!("{} whose name cannot be shown", grouped(count)),
+            count => format!("{names} and {} more", grouped(count)),
+        }
+    }
+
+    /// Returns output patterns for these files, and for their likely names in tasks with other `parameters`.
+    fn patterns(&self, parameters: &[String]) -> BTreeSet<String> {
+        if self.unnamed_count > 0 {
+            return ["*".into()].into();
+        }
+        let pattern = |path: &String| {
+            Vec::from_iter(path.split_terminator('/').map(|name| generalize(name, parameters))).join("/")
+        };
+        self.names.iter().map(pattern).collect()
+    }
+}
+
+/// Returns a file's name, or a glob for its extension if the name may vary or cannot be spelled in a pattern.
+fn generalize(name: &str, parameters: &[String]) -> String {
+    fn words(text: &str) -> impl Iterator<Item = &str> {
+        text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty())
+    }
+    let is_plain = |text: &str| text.chars().all(|c| c.is_alphanumeric() || " +,-._".contains(c));
+    let has_letters = |dot: &usize| name[*dot..].contains(char::is_alphabetic);
+    let (stem, extension) = name.split_at(name.rfind('.').filter(has_letters).unwrap_or(name.len()));
+    let has_parameter = words(stem).any(|word| parameters.iter().any(|value| words(value).any(|other| other == word)));
+    let may_vary = has_parameter || stem.contains(|c: char| c.is_ascii_digit());
+    if !may_vary && is_plain(name) && !name.starts_with('-') {
+        return name.into();
+    }
+    let dot = if name.starts_with('.') { "." } else { "" };
+    format!("{dot}*{}", if is_plain(extension) { extension } else { "" })
+}
+
+impl DiscardedSummary {
+    /// Describes the `files` of a task with these parameters. `is_typical` says that every task is expected to write them.
+    pub fn new(
+        task_count: u64,
+        task: u32,
+        files: DiscardedFiles,
+        parameters: &[String],
+        is_typical: bool,
+    ) -> DiscardedSummary {
+        let (who, example) = match task_count {
+            1 => (format!("task {task}"), String::new()),
+            _ => (format!("{} tasks", grouped(task_count)), format!(" in task {task}")),
+        };
+        let detail =
+            format!("{who} wrote files that are not outputs, and they were discarded: {}{example}", files.list());
+        let suggestions = vec![remedy::declare_outputs(&files.patterns(parameters), is_typical)];
+        DiscardedSummary { task_count, task, files, detail, suggestions }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_adapters::command::Pattern;
+
+    #[test]
+    fn suggested_pattern_is_harmless_and_matches_its_file() {
+        for (path, expected) in [
+            ("result.h5", "result.h5"),
+            ("my plots/a.png", "my plots/a.png"),
+            ("run7/liver.sorted.bam", "*/*.bam"),
+            ("core.4711", "*"),
+            ("$(reboot)'`.txt", "*.txt"),
+            ("a.{n}[x]", "*"),
+            ("--help", "*"),
+            (".a\u{202e}.csv", ".*.csv"),
+        ] {
+            let files = DiscardedFiles::of(&Discarded::of(&[path.into()])).expect("a file");
+            assert_eq!(Vec::from_iter(files.patterns(&["reads/liver.fq".into()])), [expected]);
+            assert!(Pattern::new(expected).matches(path), "{path}");
+            assert!(!files.list().contains(text::is_control), "{files:?}");
+        }
+    }
+}

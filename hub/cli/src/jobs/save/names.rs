@@ -1,0 +1,90 @@
+//! The names under which the outputs of a task may be saved.
+
+use forge_adapters::command::Pattern;
+use forge_api::private::is_version_control;
+use forge_api::task::TaskOutput;
+use std::io;
+
+/// An output lies where a file may run as the user. That is no failure, since a task may well have cloned a repository.
+#[derive(Debug, thiserror::Error)]
+pub enum Protected {
+    #[error("not saving `{0}` (version control); to save it, name it as an output when you run the job")]
+    VersionControl(String),
+    #[error("not saving `{0}` (hidden); to save it, choose an empty folder")]
+    Hidden(String),
+    #[error("leaving out `{0}` (version control), because its hooks would run as you")]
+    Hooks(String),
+}
+
+/// Checks that the hub's name for an output is one that the user can expect.
+pub fn check(declared: Option<&[Pattern]>, task: u32, output: &TaskOutput) -> io::Result<()> {
+    let is_own_folder = |folder: &str| folder == task.to_string() || (folder.contains('-') && !folder.starts_with('.'));
+    let is_own_name = output.saved_path == output.entry.path || output.folder().is_some_and(is_own_folder);
+    let is_declared =
+        declared.is_none_or(|patterns| patterns.iter().any(|pattern| pattern.matches(&output.entry.path)));
+    if !(is_own_name && is_declared) {
+        return Err(io::Error::other("it is not a declared output"));
+    }
+    check_version_control(declared.unwrap_or_default(), &output.entry.path).map_err(io::Error::other)?;
+    // Otherwise `--output '*'` would let a task replace `.bashrc`.
+    let names_it = |pattern: &Pattern| pattern.as_str().starts_with('.') && pattern.matches(&output.entry.path);
+    if output.saved_path.starts_with('.') && declared.is_some_and(|patterns| !patterns.iter().any(names_it)) {
+        return Err(io::Error::other("it is hidden, and no --output that starts with a dot matches it"));
+    }
+    Ok(())
+}
+
+/// Checks that a pattern spells out each version-control folder in a path. A hook there would run outside any sandbox.
+fn check_version_control(declared: &[Pattern], path: &str) -> Result<(), Protected> {
+    let names = Vec::from_iter(path.split('/'));
+    let spelled_out = |pattern: &Pattern| pattern.as_str().split('/').filter(|name| is_version_control(name)).count();
+    let named_count = declared.iter().filter(|pattern| pattern.matches(path)).map(spelled_out).max().unwrap_or(0);
+    let unnamed = (0..names.len()).filter(|at| is_version_control(names[*at])).nth(named_count);
+    unnamed.map_or(Ok(()), |at| Err(Protected::VersionControl(names[..=at].join("/"))))
+}
+
+/// Returns a pattern that matches what an `--output` stands for in any task.
+pub fn pattern_for_any_task(output: &str) -> Pattern {
+    let output = output.trim_start_matches("./").trim_end_matches('/');
+    match output.find('{').zip(output.rfind('}')).filter(|(open, close)| open < close) {
+        Some((open, close)) => Pattern::new(&format!("{}**{}", &output[..open], &output[close + 1..])),
+        None => Pattern::new(output),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_api::tree::FileEntry;
+
+    #[test]
+    fn only_declared_names_are_accepted() {
+        let declared = ["./plots/", "{f.dir}/{f.stem}.json"].map(pattern_for_any_task);
+        let accepts = |path: &str, saved_path: &str| {
+            let output = TaskOutput {
+                entry: FileEntry { path: path.into(), ..FileEntry::default() },
+                saved_path: saved_path.into(),
+            };
+            check(Some(&declared), 7, &output).is_ok()
+        };
+        assert!(
+            accepts("plots/a.png", "7/plots/a.png") && accepts("a.json", "a.json") && accepts("d/a.json", "d/a.json")
+        );
+        assert!(
+            accepts("a.json", "n-1/a.json") && !accepts("a.json", "src/a.json") && !accepts("a.json", "n-1/../a.json")
+        );
+        assert!(!accepts("Makefile", "Makefile") && !accepts("a.json", "Makefile"));
+        assert!(!accepts(".vscode/tasks.json", ".vscode/tasks.json") && accepts("plots/.zarray", "plots/.zarray"));
+    }
+
+    #[test]
+    fn version_control_folder_has_to_be_spelled_out() {
+        let declared = ["*", ".*", "{name}", "mine/.git"].map(pattern_for_any_task);
+        for path in [".git/hooks/a", "a/b/.GIT/config", "a/.git", "mine/.hg/hgrc", "mine/.git/a/.git/config"] {
+            assert!(check_version_control(&declared, path).is_err(), "{path}");
+        }
+        for path in ["mine/.git/config", "a/.gitignore"] {
+            assert!(check_version_control(&declared, path).is_ok(), "{path}");
+        }
+    }
+}
