@@ -175,6 +175,8 @@ class PythonJob(TaskJob[T]):
             raise ForgeError("with `local()`, calls write straight to your folder, so there is nothing to download")
         tasks = [row["task"] for row in self._transport.items(f"{self._path}/tasks") if row["output_count"]]
         entries = [(entry["saved_path"], entry) for outputs in self._outputs(tasks) for entry in outputs]
+        if not entries:
+            warn(f"no files were saved to {folder}: job {self.id} has no output files; list them in `outputs=`")
         _saving.save(self._transport, folder, entries)
 
     def _outputs(self, tasks: list[int]) -> list[list[_saving.Entry]]:

@@ -18,7 +18,7 @@ pub use retry::update_inputs;
 use crate::jobs::save::{Existing, Save};
 use crate::jobs::{job_output, tasks, watch};
 use crate::session::Session;
-use crate::terminal::fail::CommandResult;
+use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Format};
 use forge_api::job::Job;
 use forge_api::readable::counted;
@@ -28,6 +28,10 @@ use serde_json::json;
 
 pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     let format = session.global.output;
+    if options.save.is_some() && options.all_outputs().is_empty() {
+        return Err(Failure::usage("`--save` would have nothing to download, because the job has no outputs")
+            .with_fix("name what the program writes with `--output PATH`, or keep all of it with `--output '*'`"));
+    }
     let prepared = request::prepare(options, earlier::Earlier::resolve(session, options).await?)?;
     if options.dry_run {
         return dry_run::print(session, options, prepared).await;

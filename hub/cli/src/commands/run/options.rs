@@ -42,7 +42,6 @@ Without --each, Ctrl-C cancels the job, and the exit code is the program's, or 1
 #[derive(Args)]
 #[command(help_template = HELP, after_help = AFTER_HELP, disable_help_flag = true, arg_required_else_help = true)]
 #[command(override_usage = "forge run [OPTIONS] -- COMMAND [ARGUMENT]...")]
-#[command(group = clap::ArgGroup::new("kept").multiple(true))]
 pub struct RunOptions {
     /// Run one task for each row or value: FILE.csv, NAME=A,B,C, NAME=1..100[..STEP], 'NAME=@[JOB:]FILES', NAME=- (lines of
     /// stdin) or JOB: (its tasks); repeat for a grid
@@ -55,25 +54,22 @@ pub struct RunOptions {
     #[arg(long = "writable-input", value_name = "PATH[=NAME]", num_args = 1..)]
     pub writable_inputs: Vec<String>,
     /// A file, folder or glob that the program writes and you want to keep (repeatable)
-    #[arg(long = "output", value_name = "PATH", group = "kept")]
+    #[arg(long = "output", value_name = "PATH")]
     pub outputs: Vec<String>,
     /// Like --output, but a task need not produce it
-    #[arg(long = "optional-output", value_name = "PATH", group = "kept")]
+    #[arg(long = "optional-output", value_name = "PATH")]
     pub optional_outputs: Vec<String>,
     /// Keep all of stdout as this output file, in place of a log
-    #[arg(long, value_name = "PATH", group = "kept")]
+    #[arg(long, value_name = "PATH")]
     pub stdout: Option<String>,
     /// Download the outputs to this folder or s3:// URL [default without --each: .]
-    #[arg(long, value_name = "DIR", requires = "kept", conflicts_with = "open")]
+    #[arg(long, value_name = "DIR", conflicts_with = "open")]
     pub save: Option<PathBuf>,
     #[command(flatten)]
     pub software: crate::software::SoftwareOptions,
     /// Run only the tasks whose command, inputs, image or conda packages differ from this job's
     #[arg(long, value_name = "JOB", conflicts_with_all = ["open", "add_to"])]
     pub reuse: Option<String>,
-    /// Let --reuse trust that volumes and network data are the same
-    #[arg(long, requires = "reuse")]
-    pub assume_unchanged: bool,
     /// Submit the job and return at once
     #[arg(long, conflicts_with = "save")]
     pub detach: bool,
@@ -111,12 +107,15 @@ pub struct RunOptions {
     /// Derive each task's {seed} from this number [default: 0]
     #[arg(long, value_name = "N", help_heading = TASK)]
     pub seed: Option<u64>,
-    /// The program has no side effects, so a slow task may also be started on a second agent
+    /// The program has no side effects, so a slow task may run twice
     #[arg(long, help_heading = TASK)]
     pub deterministic: bool,
     /// Set no FORGE_TASK or FORGE_SEED, so --reuse covers moved rows
     #[arg(long, conflicts_with = "add_to", help_heading = TASK)]
     pub unnumbered: bool,
+    /// Let --reuse trust that volumes and network data are the same
+    #[arg(long, requires = "reuse", help_heading = TASK)]
+    pub assume_unchanged: bool,
 
     #[command(flatten, next_help_heading = JOB)]
     pub after: After,

@@ -123,6 +123,9 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
     }
     if let Some(save) = save {
         save.finish(id).await?;
+        if options.save.is_some() {
+            save.warn_if_empty("the task wrote none of its outputs");
+        }
     }
     tasks::note_reuse(format, &job);
     if task.discarded.is_some() {

@@ -115,6 +115,16 @@ impl Save {
         self.bucket.as_ref().map_or(&self.path, |(_, temporary)| temporary.path())
     }
 
+    /// Warns if no file has been saved, and returns whether that is so.
+    pub fn warn_if_empty(&self, reason: &str) -> bool {
+        let tally = self.tally();
+        if tally.saved.is_empty() {
+            let reason = if tally.protected.is_empty() { reason } else { "all were left out" };
+            output::warn(&format!("no files were saved to {}: {reason}", self.path.display()));
+        }
+        tally.saved.is_empty()
+    }
+
     /// Says how much has been saved.
     pub fn summary(&self) -> String {
         let Tally { saved, replaced, bytes: size, .. } = &*self.tally();

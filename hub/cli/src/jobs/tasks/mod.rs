@@ -79,7 +79,32 @@ pub async fn save_all(session: &Session, job: &Job, save: Save, state: TaskState
     while let Some(tasks) = pages.next(&session.client).await? {
         save.add_tasks(session, &job.id, &tasks).await?;
     }
-    save.finish(&job.id).await.inspect(|()| output::note(session.global.output, &save.summary()))
+    conclude(session, job, &save, &why_no_files(job, state)).await
+}
+
+/// Completes a save, and says how much it has saved or why there was nothing.
+async fn conclude(session: &Session, job: &Job, save: &Save, reason_if_empty: &str) -> Result<(), Failure> {
+    save.finish(&job.id).await?;
+    if !save.warn_if_empty(reason_if_empty) {
+        output::note(session.global.output, &save.summary());
+    }
+    Ok(())
+}
+
+/// Says why the tasks in a state have no files, supposing that they have none.
+fn why_no_files(job: &Job, state: TaskState) -> String {
+    let id = &job.id;
+    let tasks = job.tasks.unwrap_or_default();
+    let count = if state == TaskState::Failed { tasks.failed } else { tasks.succeeded };
+    if count == 0 && tasks.failed > 0 {
+        format!("no task of {id} has succeeded; for the others, run `forge job result {id} --failed --save DIR`")
+    } else if count == 0 {
+        format!("no task of {id} has {state}{}", if job.state.is_final() { "" } else { " yet" })
+    } else if state == TaskState::Succeeded && job.kind == forge_adapters::command::KIND && !has_outputs(job) {
+        format!("{id} has no outputs; submit it again with `--output PATH`")
+    } else {
+        format!("the tasks of {id} that {state} have no output files")
+    }
 }
 
 fn hint_at_outputs(format: Format, job: &Job) {
