@@ -246,6 +246,13 @@ pub fn of_cause(cause: Cause) -> Vec<Suggestion> {
                 "outputs="
             )
         }
+        Cause::MissingCheckpoint => {
+            row!(
+                "submit the job again with the path where the program saves its state",
+                "forge run --checkpoint PATH",
+                "checkpoint="
+            )
+        }
         Cause::UnsafeOutput => row!("make the link's target an output too, or leave the link or special file out"),
         Cause::TooManyOutputs => row!("put the files into an archive, and declare that as the output"),
         Cause::NotStarted => row!("check that the agents can run the program and install what it needs"),

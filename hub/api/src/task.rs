@@ -65,6 +65,8 @@ named! {
         OutOfDisk = "out_of_disk",
         /// The program succeeded, but nothing matches one of the declared outputs.
         MissingOutput = "missing_output",
+        /// The program asked for a checkpoint, but nothing matches one of its `checkpoint` paths.
+        MissingCheckpoint = "missing_checkpoint",
         /// An output is a special file or a link that cannot be kept, or has an unsafe name.
         UnsafeOutput = "unsafe_output",
         /// The task has more than 100,000 output files.
@@ -234,13 +236,14 @@ impl TaskFailure {
             }
             Outcome::OutOfDisk => failure(Cause::OutOfDisk, "ran out of scratch space"),
             Outcome::MissingOutput { pattern, written, written_count } => {
-                let names: Vec<String> = written.lines().map(|path| format!("`{path}`")).collect();
-                let instead = match u64::from(written_count).saturating_sub(names.len() as u64) {
-                    _ if names.is_empty() => "no other files".into(),
-                    0 => names.join(", "),
-                    more => format!("{} and {} more", names.join(", "), grouped(more)),
-                };
+                let instead = written_instead(&written, written_count);
                 failure(Cause::MissingOutput, &format!("did not produce the output `{pattern}`; it wrote {instead}"))
+            }
+            Outcome::MissingCheckpoint { pattern, written, written_count } => {
+                let instead = written_instead(&written, written_count);
+                let detail =
+                    format!("exited with code 85, but did not write the checkpoint `{pattern}`; it wrote {instead}");
+                failure(Cause::MissingCheckpoint, &detail)
             }
             Outcome::UnsafeOutput(path) => failure(
                 Cause::UnsafeOutput,
@@ -257,6 +260,13 @@ impl TaskFailure {
             }
         }
     }
+}
+
+/// Lists the files of a task that lacks another. `written` has some of their paths, one per line.
+fn written_instead(written: &str, count: u32) -> String {
+    let names = Vec::from_iter(written.lines().map(String::from));
+    let files = DiscardedFiles { unnamed_count: count.saturating_sub(names.len() as u32), names };
+    if count == 0 { "no other files".into() } else { files.list() }
 }
 
 /// Shortens a message to one line without control characters.
@@ -360,6 +370,7 @@ mod tests {
         let of_programs = [Exited(1), Signalled(9), Timeout, OutOfMemory, OutOfDisk];
         let others = [
             MissingOutput { pattern: name(), written: name(), written_count: 1 },
+            MissingCheckpoint { pattern: name(), written: name(), written_count: 1 },
             UnsafeOutput(name()),
             TooManyOutputs,
             Raised(name()),

@@ -44,6 +44,10 @@ fn failed_task_keeps_its_small_files() {
     forge(&home, "job result last --failed --save out", "").with(0).and_error("saved 2 files");
     assert_eq!(read(&home, "out/run.log"), "diverged\n");
 
+    forge(&home, "run --checkpoint stat", "touch state; exit 85")
+        .with(125)
+        .and_error("the checkpoint `stat`; it wrote `state`");
+
     forge(&home, "project quota demo --blob-bytes 1e5", "").with(0);
     forge(&home, "run", "head -c 200000 /dev/urandom > run.log; exit 9").with(9).and_error("discarded: `run.log`");
 }

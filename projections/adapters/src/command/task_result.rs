@@ -105,6 +105,12 @@ pub enum Outcome {
     Interrupted,
     /// It has saved its state in this [`checkpoint`](super::checkpoint).
     Checkpointed(Digest),
+    /// Like [`Outcome::MissingOutput`], for a program that asked for a checkpoint and a path of that.
+    MissingCheckpoint {
+        pattern: String,
+        written: String,
+        written_count: u32,
+    },
 }
 
 impl Outcome {
@@ -112,7 +118,9 @@ impl Outcome {
     pub(super) fn truncate(&mut self) -> bool {
         let cut = |text: &mut String| !text.split_off(text.floor_char_boundary(PATH_BYTES_MAX)).is_empty();
         match self {
-            Outcome::MissingOutput { pattern, written, .. } => cut(pattern) | cut(written),
+            Outcome::MissingOutput { pattern, written, .. } | Outcome::MissingCheckpoint { pattern, written, .. } => {
+                cut(pattern) | cut(written)
+            }
             Outcome::UnsafeOutput(text) | Outcome::Raised(text) | Outcome::NotStored(text) => cut(text),
             _ => false,
         }
@@ -146,6 +154,7 @@ impl Outcome {
             Outcome::OutOfMemory => "out_of_memory",
             Outcome::OutOfDisk => "out_of_disk",
             Outcome::MissingOutput { .. } => "missing_output",
+            Outcome::MissingCheckpoint { .. } => "missing_checkpoint",
             Outcome::UnsafeOutput(_) => "unsafe_output",
             Outcome::TooManyOutputs => "too_many_outputs",
             Outcome::Raised(_) => "exception",

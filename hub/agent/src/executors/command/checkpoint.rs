@@ -19,6 +19,9 @@ pub fn save(workspace: &Workspace, invocation: &Invocation, attempt: &Attempt) -
     // Without its state, the program would start over for ever.
     let found = match outputs::collect(workspace, &patterns, &invocation.checkpoint)? {
         (found, None) => found,
+        (_, Some(Outcome::MissingOutput { pattern, written, written_count })) => {
+            return Ok(Outcome::MissingCheckpoint { pattern, written, written_count });
+        }
         (_, Some(problem)) => return Ok(problem),
     };
     let mut entries = Vec::new();

@@ -43,7 +43,7 @@ pub fn settle(
 
 /// Leaves the files whose names contain a secret out of the list of what a task wrote instead of an output.
 pub fn hide_secrets(outcome: &mut Outcome, secrets: &[(String, String)]) {
-    if let Outcome::MissingOutput { written, .. } = outcome {
+    if let Outcome::MissingOutput { written, .. } | Outcome::MissingCheckpoint { written, .. } = outcome {
         *written = Vec::from_iter(written.lines().filter(|path| !has_secret(path, secrets))).join("\n");
     }
 }
