@@ -28,6 +28,7 @@ pub mod planner;
 pub mod retention;
 pub mod sequencer;
 pub mod storage;
+mod task_checkpoints;
 mod task_plans;
 pub mod telemetry;
 

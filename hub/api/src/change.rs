@@ -66,7 +66,12 @@ fn time_limit_field() -> Option<Field> {
 fn task_fields() -> impl Iterator<Item = Field> {
     let inputs = "The digest of a manifest of input files, in place of the original's. Only for a command.";
     let failed = "Run only the tasks that did not succeed. The new job also has the rows and files of those that did.";
-    let own = [optional("inputs", Type::Blob, inputs), optional("failed_only", Type::Boolean, failed)];
+    let from_start = "Start every task from the beginning instead of its last checkpoint.";
+    let own = [
+        optional("inputs", Type::Blob, inputs),
+        optional("failed_only", Type::Boolean, failed),
+        optional("from_start", Type::Boolean, from_start),
+    ];
     // The job's requirements follow from its software, so that stays.
     TaskOptions::fields().into_iter().filter(|field| !matches!(field.name, "image" | "conda")).chain(own)
 }
@@ -122,6 +127,8 @@ pub struct Retry {
     pub request: Value,
     /// With `failed_only`, the job whose successful tasks do not run again, if there are any.
     pub reused: Option<JobId>,
+    /// Whether tasks start from their last checkpoints.
+    pub resumes: bool,
 }
 
 /// Reads the request to retry a job. Some of its fields are allowed only if the job has tasks, and so a number that have `succeeded`.
@@ -139,6 +146,7 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
     }
     fields::finish(faults, Some(()))?;
     let is_failed_only = spec.remove("failed_only") == Some(true.into());
+    let is_from_start = spec.remove("from_start") == Some(true.into());
     // A new value replaces the column that the original took it from.
     let requires = |name: &str| patch.get("requirements").is_some_and(|required| required.get(name).is_some());
     let columns = [
@@ -173,7 +181,8 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
     merge(&mut request, &json!({"labels": {TRACEPARENT: null}, "open": null}));
     merge(&mut request, &Value::Object(patch));
     merge(&mut request, &json!({"labels": {RETRY_OF: id.to_string()}}));
-    Ok(Retry { request, reused })
+    let resumes = !is_from_start && request["spec"]["checkpoint"].as_array().is_some_and(|paths| !paths.is_empty());
+    Ok(Retry { request, reused, resumes })
 }
 
 request! {
@@ -300,7 +309,7 @@ mod tests {
         let inputs = Digest::of(b"[]").to_string();
         let body = json!({"failed_only": true, "time_limit": "2h", "retries": 2, "inputs": inputs,
             "requirements": {"mem_bytes_min": 200}});
-        let Retry { request, reused } = retry(&body, JobId(7), &job, Some(1)).expect("valid");
+        let Retry { request, reused, .. } = retry(&body, JobId(7), &job, Some(1)).expect("valid");
         assert!(reused == Some(JobId(7)) && request.get("failed_only").is_none(), "{request}");
         assert_eq!(request["spec"], json!({"argv": ["true"], "time_limit": "2h", "retries": 2, "inputs": inputs}));
         let required = &request["requirements"];

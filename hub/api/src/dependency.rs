@@ -53,6 +53,7 @@ impl DependencyRequest {
             job: valid(&self.job),
             folder: folder.filter(|folder| !folder.is_empty()),
             accepts_failure: self.accepts_failure == Some(true),
+            resumes: false,
             is_met: false,
             reuse: (self.reuse == Some(true)).then_some(reuse),
         }

@@ -168,6 +168,8 @@ fn details(data: EventData) -> Option<String> {
         AttemptsObserved { attempts, .. } => {
             format!("{} entered a new phase", counted(attempts.len() as u64, "attempt"))
         }
+        AttemptSaving { shard, agent, .. } => format!("Task {shard} was asked for a last checkpoint on {agent}"),
+        TasksResumed { checkpoints, .. } => format!("{} taken over", counted(checkpoints.len() as u64, "checkpoint")),
         AttemptSalvaged { shard, agent, .. } => format!("Logs of interrupted task {shard} received from {agent}"),
         LeasesRenewed { .. } => "Leases renewed".into(),
         AgentsObserved { node, .. } => format!("Agent load and latency measured by {node}"),

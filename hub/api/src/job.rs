@@ -1,5 +1,6 @@
 //! Jobs, their progress and their results.
 
+use crate::checkpoint::Resumption;
 use crate::dependency::JobDependency;
 use crate::explain::Reason;
 use crate::file::InputFile;
@@ -163,6 +164,9 @@ pub struct Job {
     /// Present if this job only runs a sample of that one's tasks again. See `GET /v1/jobs/{id}/recheck`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recheck_of: Option<String>,
+    /// Absent unless the job is a retry whose tasks start from their checkpoints.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumed: Option<Resumption>,
     pub progress: Progress,
     /// Present if the job runs the client's own program, except in the response to its submission.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -240,7 +244,13 @@ impl Job {
             group: submitted.group.as_ref().map(Membership::from),
             state: if submitted.after.is_empty() { JobState::Planning } else { JobState::Queued },
             waiting_reason: None,
-            after: submitted.after.iter().map(|dependency| JobDependency::new(dependency, submitted)).collect(),
+            after: submitted
+                .after
+                .iter()
+                .filter(|after| !after.is_only_resumed())
+                .map(|dependency| JobDependency::new(dependency, submitted))
+                .collect(),
+            resumed: submitted.after.iter().find(|after| after.resumes).map(|after| Resumption::new(after.job, 0, 0)),
             waiting_for: Vec::new(),
             recheck_of: submitted.recheck.as_ref().map(|recheck| recheck.job.to_string()),
             progress: Progress::default(),

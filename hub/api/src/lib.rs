@@ -23,6 +23,7 @@ pub mod arguments;
 pub mod attempt;
 pub mod blob;
 pub mod change;
+pub mod checkpoint;
 pub mod cluster;
 pub mod code;
 pub mod convergence;

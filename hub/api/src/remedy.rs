@@ -276,6 +276,9 @@ pub fn of_code(code: FailureCode) -> Vec<Suggestion> {
         || row!("if it is installed, the agent's owner can grant access to it", "forge agent run --sandbox-read PATH");
     vec![match code {
         FailureCode::InputsTooLarge => row!("reserve more scratch space", "--disk SIZE", "disk="),
+        FailureCode::BadCheckpoint => {
+            row!("retry without the checkpoints", "forge job retry JOB --failed --from-start", "from_start=True")
+        }
         FailureCode::BlobLost => row!("upload the file again or, if it is an output, submit its job again"),
         FailureCode::Lost => row!("check why its agents crashed or disconnected, then retry"),
         FailureCode::ProgramNotFound => {

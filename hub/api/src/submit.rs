@@ -289,7 +289,7 @@ pub fn request_of(fact: &JobSubmitted) -> Map<String, Value> {
     }
     // The hub adds a retry's dependency on the original, so it is not part of the request.
     let requested = fact.after.iter().filter(|after| after.reuse != Some(Reuse::Succeeded) || after.folder.is_some());
-    let after = Vec::from_iter(requested.map(DependencyRequest::from));
+    let after = Vec::from_iter(requested.filter(|after| !after.is_only_resumed()).map(DependencyRequest::from));
     if !after.is_empty() {
         request.insert("after".into(), json!(after));
     }

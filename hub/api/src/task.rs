@@ -1,6 +1,7 @@
 //! The tasks of a `command` or `python` job.
 
 use crate::attempt::Phase;
+use crate::checkpoint::Checkpoint;
 use crate::discarded::{DiscardedFiles, DiscardedSummary};
 use crate::job::TaskProgress;
 use crate::live::LiveUsage;
@@ -92,6 +93,12 @@ pub struct TaskOutput {
 }
 
 impl TaskOutput {
+    /// Gives each file of a task its place, given the task's [`TaskList::values`].
+    pub fn list(tasks: &TaskList, task: u32, values: &[String], entries: Vec<TreeEntry>) -> Vec<TaskOutput> {
+        let outputs = tasks.saved_paths(task, values, &entries).into_iter().zip(entries);
+        outputs.map(|(saved_path, entry)| TaskOutput { entry: entry.into(), saved_path }).collect()
+    }
+
     /// Returns the task's own folder, if the file is saved in that.
     pub fn folder(&self) -> Option<&str> {
         self.saved_path.split_once('/').filter(|(_, path)| *path == self.entry.path).map(|(folder, _)| folder)
@@ -156,6 +163,12 @@ pub struct Task {
     /// What else a command has written. Absent if there was nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub discarded: Option<DiscardedFiles>,
+    /// Absent unless the task has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<Checkpoint>,
+    /// Whether the task was stopped, and a newer checkpoint is still on its way or has been lost. Absent if not.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub checkpoint_undelivered: bool,
     /// The digest of all `outputs`, or null if none is listed. It covers paths, contents, executable bits and links.
     pub outputs_digest: Option<String>,
     /// How much the program wrote, including what was omitted from the log.
@@ -185,8 +198,7 @@ impl Task {
         if self.cause.is_some() {
             self.undeclared_outputs = tasks.undeclared_paths(self.task, values, &entries);
         }
-        let outputs = tasks.saved_paths(self.task, values, &entries).into_iter().zip(entries);
-        self.outputs = outputs.map(|(saved_path, entry)| TaskOutput { entry: entry.into(), saved_path }).collect();
+        self.outputs = TaskOutput::list(tasks, self.task, values, entries);
     }
 }
 

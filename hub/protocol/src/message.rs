@@ -53,6 +53,8 @@ pub enum AgentToHub {
     Salvaged { lease: LeaseId, bytes: Vec<u8> },
     /// Control stream: the rate of the agent's recent large downloads has changed.
     Bandwidth { bytes_per_s: u32 },
+    /// Control stream: a cancelled task may save a checkpoint, and [`AgentToHub::Salvaged`] will follow in any case.
+    Saving { lease: LeaseId },
 }
 
 /// A message from the hub to the agent.

@@ -1,6 +1,7 @@
 //! Jobs, their progress and their results.
 
 use forge_adapters::fields::duration;
+use forge_api::checkpoint::Resumption;
 use forge_api::explain::Reason;
 use forge_api::file::{InputFile, OCTET_STREAM};
 use forge_api::job::{
@@ -34,6 +35,9 @@ pub fn job(
         owner_id: world.tenants.user_of(job.by.key).map(|user| user.to_string()),
         state: job.reported_state(),
         waiting_reason: waiting_reason(id, job, world),
+        resumed: job
+            .resumed_dependency()
+            .map(|earlier| Resumption::new(earlier, job.reused.checkpoints.len() as u32, job.reused.undelivered_count)),
         waiting_for: job.awaited.iter().map(ToString::to_string).collect(),
         progress: progress(id, job, world, adapters, running, now),
         tasks: task_progress(job),
@@ -161,8 +165,8 @@ fn progress(
     running: &RunningShards,
     now: Timestamp,
 ) -> Progress {
-    let completed =
-        job.accepted_count.min(job.shard_count).saturating_sub(job.task_counts().failed + job.task_counts().cancelled);
+    let without_result = job.task_counts().failed + job.task_counts().cancelled + job.skipped_count();
+    let completed = job.accepted_count.min(job.shard_count).saturating_sub(without_result);
     let failed = matches!(job.error, Some(Failure::Attempts { .. } | Failure::TooManyRecalls));
     Progress {
         planned: job.shard_count - job.skipped_count(),
@@ -220,7 +224,8 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     let result = job.result.as_ref().filter(|_| job.state == JobState::Succeeded)?;
     let spot_checks = world.verification.of_job(id);
     let spot_checked = spot_checks.confirmed_count;
-    let verification = Verification { spot_checked, structural: job.shard_count.saturating_sub(spot_checked) };
+    let structural = job.shard_count.saturating_sub(spot_checked + job.skipped_count());
+    let verification = Verification { spot_checked, structural };
     let recalled = world.verification.recalled_at(job);
     let (assurance, error_bound) = if recalled.is_some() { ("none", "1".into()) } else { spot_checks.assurance(job) };
     let summary = forge_adapters::result_format(&job.submitted.kind).zip(result.document.as_deref());
@@ -252,6 +257,9 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
     }
     if job.is_awaiting_dependencies() {
         return Some(reason(Reason::WaitingForDependencies, &Explainer(world).awaited_jobs(job)));
+    }
+    if let Some(text) = Explainer(world).checkpoints_on_their_way(id) {
+        return Some(reason(Reason::WaitingForDependencies, &text));
     }
     if world.jobs.is_unfunded(id) {
         let text = match world.is_unlimited(job.project()) {

@@ -69,7 +69,7 @@ impl JobCache {
                 project_name: needed.map(|needed| needed.project_name.clone()).unwrap_or_default(),
                 batch_size: work.batch_of(task).count() as u32,
                 time_left: work.time_left(job, task)?,
-                checkpoint: work.checkpoint(task),
+                checkpoint: work.checkpoint(job, task),
                 gpus: world.scheduler.leases().find(agent, lease).map(|grant| grant.gpus).unwrap_or_default(),
             })
         };

@@ -281,6 +281,7 @@ impl<'a, C: Connection> Session<'a, C> {
             Ok(AgentToHub::Bandwidth { bytes_per_s }) => {
                 self.registered.iter().for_each(|own| own.report_bandwidth(bytes_per_s))
             }
+            Ok(AgentToHub::Saving { lease }) => self.handle_saving(lease),
             Ok(AgentToHub::Salvaged { lease, bytes }) => self.handle_salvaged(lease, bytes),
             Ok(AgentToHub::Checkpoint(checkpoint)) => self.handle_checkpoint(checkpoint),
             Ok(AgentToHub::Draining) => self.machine.handle_draining(),

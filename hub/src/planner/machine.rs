@@ -1,6 +1,6 @@
 //! Chooses which effects to start: those that are due and not already running. Pure.
 
-use forge_event::{EffectId, JobId, ProjectId, Term};
+use forge_event::{EffectId, JobId, ProjectId, Term, Timestamp};
 use forge_projections::World;
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub struct Machine {
 
 impl Machine {
     /// Returns the effects to start.
-    pub fn poll(&mut self, world: &World, term: Term) -> Vec<Start> {
+    pub fn poll(&mut self, world: &World, term: Term, now: Timestamp) -> Vec<Start> {
         if term != self.term {
             // Effects from earlier terms are started again, both here and in the log.
             *self = Machine { term, ..Machine::default() };
@@ -41,7 +41,7 @@ impl Machine {
         }
         let mut starts = Vec::new();
         while self.running.len() < RUNNING_MAX
-            && let Some(start) = self.next(world)
+            && let Some(start) = self.next(world, now)
         {
             self.running.insert(start.effect, start);
             self.last = start.project;
@@ -51,21 +51,22 @@ impl Machine {
     }
 
     /// Picks the next effect, round-robin across projects regardless of how many jobs each has.
-    fn next(&self, world: &World) -> Option<Start> {
+    fn next(&self, world: &World, now: Timestamp) -> Option<Start> {
         let project_from =
             |from: ProjectId| world.jobs.with_effects_from((from, JobId(0))).next().map(|(project, _)| project);
         let next_after = |project: &ProjectId| project_from(ProjectId(project.0 + 1));
         let rest = std::iter::successors(next_after(&self.last), next_after);
         let again = std::iter::successors(project_from(ProjectId(0)), next_after).take_while(|p| *p <= self.last);
-        rest.chain(again).find_map(|project| self.first_of(world, project))
+        rest.chain(again).find_map(|project| self.first_of(world, project, now))
     }
 
-    fn first_of(&self, world: &World, project: ProjectId) -> Option<Start> {
+    fn first_of(&self, world: &World, project: ProjectId, now: Timestamp) -> Option<Start> {
         if self.running.values().filter(|start| start.project == project).count() >= RUNNING_PER_PROJECT_MAX {
             return None;
         }
         let due = world.jobs.with_effects_from((project, JobId(0)));
-        let due = due.take_while(|(p, _)| *p == project).take(SCAN_MAX);
+        let due = due.take_while(|(p, _)| *p == project);
+        let due = due.filter(|(_, job)| world.awaited_checkpoints(*job, now).is_none()).take(SCAN_MAX);
         let mut due = due.filter_map(|(_, job)| world.jobs.effect_due(job, &world.cluster));
         let (effect, try_number) = due.find(|(effect, _)| !self.running.contains_key(effect))?;
         Some(Start { project, effect, try_number })
@@ -119,12 +120,12 @@ mod tests {
     fn projects_are_served_round_robin() {
         let world = world_with(&[vec![1; 100], vec![2], vec![3; 2]].concat());
         let mut machine = Machine::default();
-        let starts = machine.poll(&world, 1);
+        let starts = machine.poll(&world, 1, world.at);
         assert_eq!(projects(&starts), [1, 2, 3, 1, 3, 1, 1, 1, 1]);
-        assert!(machine.poll(&world, 1).is_empty(), "the first project has reached its limit");
+        assert!(machine.poll(&world, 1, world.at).is_empty(), "the first project has reached its limit");
         machine.ended(starts[0].effect);
         machine.ended(starts[8].effect);
-        assert_eq!(projects(&machine.poll(&world, 1)), [1, 1]);
+        assert_eq!(projects(&machine.poll(&world, 1, world.at)), [1, 1]);
     }
 
     #[test]
@@ -132,7 +133,7 @@ mod tests {
         let mut world = world_with(&[1, 2]);
         let mut machine = Machine::default();
         for term in 1..300 {
-            let starts = machine.poll(&world, term);
+            let starts = machine.poll(&world, term, world.at);
             assert_eq!(projects(&starts), [1, 2]);
             for Start { effect, try_number, .. } in starts {
                 world.apply(None, &EffectStarted { effect, try_number, node: NodeId(1) }.into(), &Registry);

@@ -7,6 +7,7 @@ mod machine;
 mod outputs;
 mod plan;
 mod reduce;
+mod resumption;
 mod reuse;
 mod task;
 

@@ -24,6 +24,7 @@ pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Resu
     })?;
     let shards = shards(&plan, first)?;
     super::reuse::record(context, job, &plan)?;
+    super::resumption::record(context, job)?;
     let Plan { last, body, .. } = plan;
     Ok(StagePlanned { job, stage, try_number, shards, last, plan_body: body }.into())
 }

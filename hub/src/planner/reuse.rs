@@ -11,8 +11,8 @@ use crate::handle::retired::Reader;
 use crate::job_files::{FinishedJob, unreadable};
 use forge_adapters::command::comparison::Change;
 use forge_event::{
-    ChangedTasks, EffectFailure, FailureCode, JobId, Reuse, ReusedRange, RowOrigin, Run, Runs, ShardIndex, TaskChange,
-    TasksReused,
+    ChangedTasks, EffectFailure, Fact, FailureCode, JobId, Reuse, ReusedRange, RowOrigin, Run, Runs, ShardIndex,
+    TaskChange, TasksReused,
 };
 use forge_projections::adapter::{Fault, Plan};
 use forge_projections::jobs::Job;
@@ -158,13 +158,18 @@ impl Selection<'_> {
     }
 
     fn commit(&mut self, changes: Vec<ChangedTasks>) -> Result<(), Fault> {
-        let Context { hub, meter, runtime, blobs, .. } = self.context;
         let fact = TasksReused { job: self.id, ranges: std::mem::take(&mut self.ranges), changes };
-        match block_on(runtime, meter.stop().run_until_cancelled(commit(hub, fact.into()))) {
-            // The part has been committed before, or the job has ended.
-            None | Some(Ok(()) | Err(Rejection::EffectNotCurrent(_))) => blobs.ensure_wanted(),
-            Some(Err(rejection)) => Err(Fault::new(FailureCode::JobUnreadable, rejection.to_string())),
-        }
+        commit_part(self.context, fact.into())
+    }
+}
+
+/// Commits part of what a job takes over from another. Blocks.
+pub(super) fn commit_part(context: Context<'_>, fact: Fact) -> Result<(), Fault> {
+    let Context { hub, meter, runtime, blobs, .. } = context;
+    match block_on(runtime, meter.stop().run_until_cancelled(commit(hub, fact))) {
+        // The part has been committed before, or the job has ended.
+        None | Some(Ok(()) | Err(Rejection::EffectNotCurrent(_))) => blobs.ensure_wanted(),
+        Some(Err(rejection)) => Err(Fault::new(FailureCode::JobUnreadable, rejection.to_string())),
     }
 }
 

@@ -27,7 +27,7 @@ pub async fn run(planner: &Planner) {
             running.clear();
         }
         if leads {
-            for start in hub.read(|world| machine.poll(world, now.term)) {
+            for start in hub.read(|world| machine.poll(world, now.term, hub.clock().now())) {
                 running
                     .push(Box::pin(work(planner.clone(), start).instrument(info_span!("effect", id = %start.effect))));
             }

@@ -195,6 +195,8 @@ events! {
     PoolForgotten Decision "pool.forgotten",
     MachineRequested Decision "machine.requested",
     MachineEnded Decision "machine.ended",
+    AttemptSaving Fact "attempt.saving" (job),
+    TasksResumed Fact "tasks.resumed" boxed (job),
 }
 
 impl Event {

@@ -66,6 +66,15 @@ pub struct Dependency {
     pub is_met: bool,
     /// Set if tasks take over this job's results instead of running.
     pub reuse: Option<Reuse>,
+    /// Whether the tasks that did not succeed in this job start from their last checkpoints. Only a retry sets it.
+    pub resumes: bool,
+}
+
+impl Dependency {
+    /// Returns whether the job is a dependency for nothing but its checkpoints.
+    pub fn is_only_resumed(&self) -> bool {
+        self.resumes && self.reuse.is_none() && self.folder.is_none()
+    }
 }
 
 named! {

@@ -1,6 +1,8 @@
 //! Events about tasks, which are the rows or calls of a client's own program.
 
-use crate::{AgentId, AttemptNumber, Digest, DurationMs, Epoch, JobId, LeaseId, Run, Runs, ShardIndex, named};
+use crate::{
+    AgentId, AttemptNumber, Digest, DurationMs, Epoch, JobId, LeaseId, Run, Runs, ShardIndex, Timestamp, named,
+};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -69,6 +71,49 @@ impl AttemptSalvaged {
     pub fn lease(&self) -> LeaseId {
         LeaseId { job: self.job, shard: self.shard, attempt: self.attempt }
     }
+}
+
+/// An agent is stopping a task that may save a checkpoint, and will say with [`AttemptSalvaged`] whether it has.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AttemptSaving {
+    pub job: JobId,
+    pub agent: AgentId,
+    pub shard: ShardIndex,
+    pub attempt: AttemptNumber,
+}
+
+impl AttemptSaving {
+    pub fn lease(&self) -> LeaseId {
+        LeaseId { job: self.job, shard: self.shard, attempt: self.attempt }
+    }
+}
+
+/// Part of the checkpoints that a retry takes over from the dependency that it [resumes](crate::Dependency::resumes). All
+/// parts precede its plan.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct TasksResumed {
+    pub job: JobId,
+    /// The checkpoints, in ascending order of tasks across all parts.
+    pub checkpoints: Vec<TaskCheckpoint>,
+    /// The number of tasks whose newest checkpoint has not arrived, so that they go back to an older one or to the start.
+    pub undelivered_count: u32,
+}
+
+impl TasksResumed {
+    /// Maximum number of `checkpoints` in one part.
+    pub const PART_MAX: usize = 512;
+    /// Maximum number in all parts.
+    pub const TASKS_MAX: usize = 16_384;
+}
+
+/// The state that a task has saved.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct TaskCheckpoint {
+    pub task: ShardIndex,
+    pub digest: Digest,
+    /// The job whose attempt has uploaded the blob.
+    pub source: JobId,
+    pub saved_at: Timestamp,
 }
 
 /// A client has added tasks to an open job.

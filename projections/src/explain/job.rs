@@ -54,6 +54,9 @@ impl Explainer<'_> {
             why.suggestions.push(Remedy::Explain(*first));
             return why;
         }
+        if let Some(headline) = self.checkpoints_on_their_way(id) {
+            return Why::new(Reason::WaitingForDependencies, EventIndex(id.0), headline);
+        }
         if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
             let since = if job.stages.is_empty() { EventIndex(id.0) } else { job.updated };
             let since = job.running.map_or(since, |r| r.started);
@@ -77,6 +80,12 @@ impl Explainer<'_> {
             return Why::new(Reason::Reducing, since, "All results are in; the result document is being built");
         }
         self.why_open(id, job, sees_agents)
+    }
+
+    /// Says that a retry is waiting for the last checkpoints of the job that it resumes, if it is.
+    pub fn checkpoints_on_their_way(&self, id: JobId) -> Option<String> {
+        let earlier = self.awaited_checkpoints(id, self.at)?;
+        Some(format!("Waiting for the tasks of {earlier} to deliver their last checkpoints"))
     }
 
     /// Returns a sentence about the dependencies that a job is waiting for.

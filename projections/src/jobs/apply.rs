@@ -219,6 +219,12 @@ impl Jobs {
         rows
     }
 
+    pub(crate) fn resume_tasks(&mut self, e: &TasksResumed) {
+        let reused = Arc::make_mut(&mut self.job_mut(e.job).reused);
+        reused.checkpoints.extend_from_slice(&e.checkpoints);
+        reused.undelivered_count = e.undelivered_count;
+    }
+
     /// Changes the demand of all of a job's tasks.
     fn change_demand(&mut self, id: JobId, change: impl Fn(&mut Demand)) {
         for stage in &mut self.job_mut(id).stages {

@@ -1,5 +1,6 @@
 //! The record of one job.
 
+use super::Reused;
 use super::{AddedStage, Execution, TaskCounts, TaskTimes, Tasks};
 use crate::adapter::{Accumulator, Adapter, Adapters, Reducer, Reliance, TaskNeeds};
 use crate::demand::Demand;
@@ -164,13 +165,6 @@ pub struct Job {
     pub expected_accumulator_bytes: u64,
 }
 
-/// What a job takes over from the job that it retries or reuses. It is complete once the job has been planned.
-#[derive(Clone, Serialize, Deserialize, Debug, Default)]
-pub struct Reused {
-    pub tasks: Runs,
-    pub changes: Vec<ChangedTasks>,
-}
-
 impl Job {
     pub fn project(&self) -> ProjectId {
         self.submitted.project
@@ -305,6 +299,11 @@ impl Job {
     /// Returns the job whose results this one takes over, and which of them.
     pub fn reused_dependency(&self) -> Option<(JobId, Reuse)> {
         self.submitted.after.iter().find_map(|after| Some((after.job, after.reuse?)))
+    }
+
+    /// Returns the job from whose checkpoints this one starts.
+    pub fn resumed_dependency(&self) -> Option<JobId> {
+        self.submitted.after.iter().find(|after| after.resumes).map(|after| after.job)
     }
 
     /// Returns whether the job's first stage is known to be its only one.

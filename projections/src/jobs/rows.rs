@@ -107,6 +107,23 @@ pub struct EndedAttempt {
     pub reported: Option<Diagnostic>,
     /// In the adapter's encoding, if its agent could deliver one.
     pub result: Option<Arc<[u8]>>,
+    pub checkpoint: Option<AttemptCheckpoint>,
+}
+
+impl EndedAttempt {
+    /// Returns whether the hub has stopped the attempt for a reason that leaves its state worth keeping.
+    pub(crate) fn may_deliver_checkpoint(&self) -> bool {
+        matches!(self.reason, RequeueReason::Cancelled | RequeueReason::Unfunded)
+    }
+}
+
+/// The state that an attempt has saved as it ended.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum AttemptCheckpoint {
+    /// Its agent has announced one, which is still on its way or has been lost.
+    Undelivered,
+    /// This blob exists for as long as the job, unless a later attempt delivers another.
+    Delivered(Digest),
 }
 
 /// What became of a task.

@@ -103,6 +103,8 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::TasksReused(e) => tasks::reuse::admit_part(world, e),
         Event::TasksCancelRequested(e) => tasks::cancel::admit(world, by, e),
         Event::AttemptsObserved(e) => tasks::phases::admit(world, e),
+        Event::AttemptSaving(e) => tasks::resumption::admit_saving(world, e),
+        Event::TasksResumed(e) => tasks::resumption::admit_part(world, e),
         Event::AttemptSalvaged(e) => tasks::interruptions::admit_salvage(world, e),
 
         Event::TrustLevelRequested(e) => verification::trust::admit_request(world, e),

@@ -147,6 +147,8 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         }
         Event::TasksCancelled(e) => tasks::cancel::cancelled(world, e),
         Event::AttemptsObserved(e) => tasks::phases::observed(world, e),
+        Event::AttemptSaving(e) => tasks::resumption::saving(world, e),
+        Event::TasksResumed(e) => tasks::resumption::apply_part(world, e),
         Event::AttemptSalvaged(e) => tasks::interruptions::salvaged(world, e, adapters),
 
         Event::ResultReceived(e) => results::apply::received(world, e),

@@ -8,8 +8,8 @@ use alloc::format;
 use forge_event::limits::LISTED_INPUTS_MAX;
 use forge_event::*;
 
-/// How long an attempt that the hub has interrupted may still upload its logs.
-const SALVAGE_TIME: DurationMs = DurationMs(3_600_000);
+/// How long an attempt that the hub has interrupted may still upload its logs and its checkpoint.
+pub(super) const SALVAGE_TIME: DurationMs = DurationMs(3_600_000);
 
 impl World {
     /// Returns whether an agent may read the blobs of a lease: it holds the lease, and the job is open.

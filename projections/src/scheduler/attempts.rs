@@ -72,6 +72,8 @@ pub(crate) struct Interrupted {
     pub gpus: GpuSet,
     /// Whether the lease covered several tasks. They are requeued separately, so it cannot be granted again.
     pub is_batch: bool,
+    /// The session in which the agent has announced a checkpoint, if it has.
+    pub saving: Option<Epoch>,
 }
 
 type Key = (JobId, (ShardIndex, AttemptNumber));
@@ -162,6 +164,10 @@ impl Attempts {
 
     pub(crate) fn interrupted(&self, agent: AgentId, lease: LeaseId) -> Option<&Interrupted> {
         self.interrupted.get(&key(lease)).filter(|found| found.record.agent == agent)
+    }
+
+    pub(crate) fn interrupted_of(&self, job: JobId) -> impl Iterator<Item = &Interrupted> {
+        self.interrupted.of(job).map(|(_, attempt)| attempt)
     }
 
     pub(crate) fn interrupt(&mut self, attempt: Interrupted) {

@@ -58,7 +58,7 @@ pub struct Setbacks {
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub(crate) struct SavedState {
     pub digest: Digest,
-    /// The attempt's own upload of the blob, which is all that is deleted when the task is done with it.
+    /// The attempt's own upload of the blob, which is all that is deleted when the next checkpoint replaces it.
     pub upload: Option<Upload>,
 }
 

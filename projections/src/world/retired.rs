@@ -64,6 +64,11 @@ pub enum RetiredChange {
     /// Adds rows of one job, in the order of [`TaskRow::sequence`].
     AddRows(Arc<[TaskRow]>),
     AddBlob(TaskBlob),
+    /// Keeps the blobs of `source` for as long as `job`, which starts from checkpoints among them.
+    AddSource {
+        job: JobId,
+        source: JobId,
+    },
     AddAddition(Arc<Addition>),
     /// Removes the upload of a checkpoint that is no longer needed, by its [`TaskBlob::recorded`].
     RemoveBlob(JobId, Digest, EventIndex),

@@ -49,6 +49,8 @@ pub(super) struct SimHost {
     building: BTreeMap<LeaseId, Instant>,
     /// The cancelled tasks whose logs have yet to be delivered.
     salvaged: Vec<LeaseId>,
+    /// What suspended commands have yet to report about their checkpoints, last first.
+    suspended: Vec<ShardEvent>,
 }
 
 fn after_ms(ms: u64) -> Instant {
@@ -65,6 +67,7 @@ impl SimHost {
             running: BTreeMap::new(),
             building: BTreeMap::new(),
             salvaged: Vec::new(),
+            suspended: Vec::new(),
         }
     }
 
@@ -124,6 +127,9 @@ impl SimHost {
     }
 
     fn take_due(&mut self) -> Option<ShardEvent> {
+        if let Some(event) = self.suspended.pop() {
+            return Some(event);
+        }
         if let Some(lease) = self.salvaged.pop() {
             return Some(ShardEvent::Salvaged(
                 lease,
@@ -224,6 +230,15 @@ impl Host for SimHost {
         self.building.remove(&lease);
         self.stop(lease);
         self.start_waiting();
+    }
+
+    fn suspend(&mut self, lease: LeaseId) {
+        let saved = self.running.get(&lease).and_then(|shard| super::program::last_checkpoint(&shard.assign));
+        self.cancel(lease);
+        if let Some(result) = saved {
+            self.salvaged.retain(|other| *other != lease);
+            self.suspended.extend([ShardEvent::Salvaged(lease, result.encode()), ShardEvent::Saving(lease)]);
+        }
     }
 
     async fn next(&mut self) -> ShardEvent {

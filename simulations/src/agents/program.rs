@@ -13,6 +13,12 @@ pub fn value_of(task: u32) -> Vec<u8> {
     record::encode(Status::Returned, &[task as u8])
 }
 
+/// Returns what a command delivers when the hub stops it, or `None` for any other shard.
+pub(super) fn last_checkpoint(assign: &Assign) -> Option<TaskResult> {
+    let payload = command::Payload::decode(&assign.payload).filter(|_| assign.kind == command::KIND)?;
+    Some(TaskResult { outcome: Outcome::Checkpointed(payload.program.digest), ..TaskResult::default() })
+}
+
 /// Returns the result of an attempt, or `None` if its shard is not a task.
 pub(super) fn result(assign: &Assign) -> Option<TaskResult> {
     let terms = assign.task.as_ref()?;

@@ -58,8 +58,15 @@ impl Client {
             return;
         }
         let is_met = known.ended.is_some();
-        let after =
-            vec![Dependency { job, folder: None, accepts_failure: true, is_met, reuse: Some(Reuse::Succeeded) }];
+        let resumes = known.submitted.kind == "command";
+        let after = vec![Dependency {
+            job,
+            folder: None,
+            accepts_failure: true,
+            is_met,
+            reuse: Some(Reuse::Succeeded),
+            resumes,
+        }];
         let retry = JobSubmitted { after, is_open: false, ..JobSubmitted::clone(&known.submitted) };
         if let Response::Done(_) = self.send(&format!("retry {job}"), &retry.into()).await {
             self.trace.count_workload("failed tasks retried");

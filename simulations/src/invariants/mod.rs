@@ -46,6 +46,7 @@ mod replicas_agree;
 mod resources_within_capacity;
 mod result_matches_oracle;
 mod retired_jobs_leave_no_trace;
+pub mod retries_resume;
 mod rolled_back_node_is_repaired;
 mod runnable_work_starts;
 pub mod secrets_are_provided;
@@ -145,6 +146,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(secrets_are_provided::SecretsAreProvided::default()),
         Box::new(only_changed_tasks_run::OnlyChangedTasksRun::default()),
         Box::new(rechecks_are_contained::RechecksAreContained::default()),
+        Box::new(retries_resume::RetriesResume::default()),
         Box::new(additions_leave_the_state::AdditionsLeaveTheState::default()),
         Box::new(arguments_are_complete::ArgumentsAreComplete::default()),
         Box::new(leases_exclusive_and_fenced::LeasesExclusiveAndFenced::default()),

@@ -24,6 +24,8 @@ const FIXED_SIZE_FIELDS: [&str; 6] = [
 ];
 /// The most text between the beginning of such a field and an id in it.
 const FIELD_BYTES_MAX: usize = 64;
+/// What precedes the job that saved a checkpoint, which a retry names until it retires itself.
+const CHECKPOINT_SOURCE: &str = ", source: ";
 
 #[derive(Default)]
 pub struct RetiredJobsLeaveNoTrace(Lifecycles);
@@ -75,6 +77,7 @@ impl RetiredJobsLeaveNoTrace {
                 let before = |bytes: usize| &text[text.floor_char_boundary(at.saturating_sub(bytes))..at];
                 let is_exempt = may_have_retired && job.deleted.is_none()
                     || dependencies.contains(&id)
+                    || text[..at].ends_with(CHECKPOINT_SOURCE)
                     || FIXED_SIZE_FIELDS.iter().any(|field| before(FIELD_BYTES_MAX).contains(field));
                 ensure(job.retired.is_none() || is_exempt, || {
                     let before = before(300);

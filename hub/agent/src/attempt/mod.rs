@@ -73,6 +73,8 @@ struct Course {
     is_revoked: bool,
     /// Whether a checkpoint is wanted even so.
     is_suspended: bool,
+    /// Whether the program may yet save a checkpoint, or has saved one.
+    may_checkpoint: bool,
 }
 
 /// What an executor needs to know if it keeps processes between shards.
@@ -197,7 +199,7 @@ impl Attempt {
     /// Has the program of a task that has lost its lease stop in an orderly way. Returns `false` if none is running.
     pub(crate) fn revoke(&self) -> bool {
         let mut course = self.course();
-        course.is_revoked |= course.started.is_some() && course.ended.is_none();
+        course.is_revoked |= course.is_suspended || (course.started.is_some() && course.ended.is_none());
         self.blobs.iter().for_each(ShardBlobs::stop_retrying);
         course.is_revoked
     }
@@ -230,8 +232,19 @@ impl Attempt {
         course.gauge.sample(self.lease, started.elapsed())
     }
 
-    pub(crate) fn suspend(&self) {
-        self.course().is_suspended = true;
+    pub(crate) fn set_may_checkpoint(&self, may_checkpoint: bool) {
+        self.course().may_checkpoint = may_checkpoint;
+    }
+
+    /// Lets a task that is about to be revoked save a checkpoint, or finish uploading one. Returns `false` if it has none.
+    pub(crate) fn suspend(&self) -> bool {
+        let mut course = self.course();
+        course.is_suspended |= course.may_checkpoint;
+        course.is_suspended
+    }
+
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.course().is_suspended
     }
 
     pub(crate) fn wants_checkpoint(&self) -> bool {

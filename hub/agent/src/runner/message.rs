@@ -164,6 +164,8 @@ impl End {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Report {
     pub end: End,
+    /// The code with which the program exited, even if that was after it had exceeded a limit.
+    pub exit_code: Option<i32>,
     pub duration: Duration,
     /// Counted in steps of 10 ms.
     pub cpu_time: Duration,
@@ -178,6 +180,7 @@ pub struct Report {
 impl Report {
     pub(super) fn new(end: End, is_reusable: bool) -> Report {
         Report {
+            exit_code: if let End::Exited(code) = end { Some(code) } else { None },
             end,
             duration: Duration::ZERO,
             cpu_time: Duration::ZERO,

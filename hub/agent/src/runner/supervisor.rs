@@ -114,7 +114,7 @@ impl Confined {
         self.free_bytes = usage::free_bytes();
         message::send_order(&self.socket, order, channel)?;
         let mut peak_memory_bytes = 0;
-        let Report { end, is_reusable, .. } = self.watch(order, agent, &mut peak_memory_bytes)?;
+        let Report { end, exit_code, is_reusable, .. } = self.watch(order, agent, &mut peak_memory_bytes)?;
         let duration = start.elapsed();
         let is_out_of_memory = self.is_out_of_memory();
         let is_reusable = is_reusable && self.stopping.is_none() && !is_out_of_memory;
@@ -133,7 +133,15 @@ impl Confined {
             End::Exited(_) if self.exceeds_scratch(order, &Held::default()) => End::ScratchExceeded,
             end => end,
         };
-        Ok(Report { end, duration, cpu_time, peak_memory_bytes, is_interrupted: self.is_interrupted(), is_reusable })
+        Ok(Report {
+            end,
+            exit_code,
+            duration,
+            cpu_time,
+            peak_memory_bytes,
+            is_interrupted: self.is_interrupted(),
+            is_reusable,
+        })
     }
 
     fn is_out_of_memory(&self) -> bool {

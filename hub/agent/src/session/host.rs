@@ -17,6 +17,8 @@ pub enum ShardEvent {
     Ended(LeaseId, AttemptOutcome),
     /// A task that was cancelled has stopped, and this result says where its logs are.
     Salvaged(LeaseId, Vec<u8>),
+    /// A task that was suspended may save a checkpoint. [`ShardEvent::Salvaged`] has to follow.
+    Saving(LeaseId),
 }
 
 /// Runs a session's shards and persists the agent's state. Simulations provide their own implementation.

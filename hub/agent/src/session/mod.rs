@@ -8,6 +8,7 @@ mod streams;
 pub use end::End;
 pub use host::{Host, ShardEvent};
 
+use forge_event::RevokeReason::{Cancelled, Unfunded};
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Capabilities, Digest, LeaseId, ResultOutcome, signing};
 use forge_network::{Connection, Identity, StreamSender};
@@ -250,6 +251,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
     async fn handle_shard(&mut self, event: ShardEvent) -> Result<(), End> {
         match event {
             ShardEvent::Checkpoint { lease, cells, result } => self.send_checkpoint(lease, cells, result).await,
+            ShardEvent::Saving(lease) => self.send_control(&AgentToHub::Saving { lease }).await,
             ShardEvent::Salvaged(lease, bytes) => self.send_control(&AgentToHub::Salvaged { lease, bytes }).await,
             ShardEvent::Ended(lease, outcome) => {
                 if self.agent.machine.handle_finished(lease, outcome)
@@ -425,7 +427,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 self.streams.remove(&lease);
                 if self.agent.machine.handle_cancel(lease) {
                     match reason {
-                        CancelReason::Revoked(forge_event::RevokeReason::Unfunded) => self.agent.host.suspend(lease),
+                        CancelReason::Revoked(Unfunded | Cancelled) => self.agent.host.suspend(lease),
                         _ => self.agent.host.cancel(lease),
                     }
                 }

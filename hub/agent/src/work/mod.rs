@@ -162,7 +162,9 @@ impl Work {
 
     /// Like [`Work::cancel`], but a task may still deliver a checkpoint.
     pub(crate) fn suspend(&mut self, lease: LeaseId) {
-        self.running.get(&lease).and_then(ShardHost::attempt).into_iter().for_each(Attempt::suspend);
+        if self.running.get(&lease).and_then(ShardHost::attempt).is_some_and(Attempt::suspend) {
+            self.events.push_back(ShardEvent::Saving(lease));
+        }
         self.cancel(lease);
     }
 
@@ -305,11 +307,7 @@ impl Work {
         let outcome = match result {
             _ if host.is_cancelled() || host.is_revoked() => {
                 self.count(|counts| counts.cancelled += 1);
-                let logs = result.ok().filter(|_| host.is_task()).and_then(|bytes| TaskResult::decode(&bytes));
-                self.events.extend(logs.map(|logs| {
-                    let outcome = logs.outcome.checkpoint().map_or(Outcome::Interrupted, |_| logs.outcome.clone());
-                    ShardEvent::Salvaged(lease, logs.without_products(outcome).encode())
-                }));
+                self.events.extend(salvage(&host, result).map(|result| ShardEvent::Salvaged(lease, result.encode())));
                 self.successors.remove(&lease).and_then(|assign| self.start(assign))
             }
             // Whatever is stopping the agent may have killed the sandbox, or an installer.
@@ -394,6 +392,21 @@ impl Drop for Work {
         self.running.values().for_each(ShardHost::cancel);
         self.running_file.disable();
     }
+}
+
+/// Returns what the hub still wants to know about a task that has lost its lease: where its logs and its checkpoint are.
+fn salvage(host: &ShardHost, result: Result<Vec<u8>, Stop>) -> Option<TaskResult> {
+    let was_announced = host.attempt().is_some_and(Attempt::is_suspended);
+    let undelivered = Outcome::NotStored(String::new());
+    let Some(result) = result.ok().filter(|_| host.is_task()).and_then(|bytes| TaskResult::decode(&bytes)) else {
+        return was_announced.then(|| TaskResult { outcome: undelivered, ..TaskResult::default() });
+    };
+    let outcome = match result.checkpoint() {
+        Some(digest) => Outcome::Checkpointed(digest),
+        None if was_announced && matches!(result.outcome, Outcome::NotStored(_)) => undelivered,
+        None => Outcome::Interrupted,
+    };
+    Some(result.without_products(outcome))
 }
 
 pub(crate) fn handed_back(why: &str) -> AttemptOutcome {

@@ -54,6 +54,7 @@ pub fn options(job: &Job, spec: &Spec) -> Vec<String> {
     options.extend(spec.outputs.iter().map(|output| ("output", output.clone())));
     options.extend(spec.optional_outputs.iter().map(|output| ("optional-output", output.clone())));
     options.extend(spec.stdout.iter().map(|output| ("stdout", output.clone())));
+    options.extend(spec.checkpoint.iter().map(|path| ("checkpoint", path.clone())));
     // The values may be secrets, which should not appear on a shared screen.
     options.extend(spec.env.keys().map(|name| ("env", name.clone())));
     options.extend((spec.seed > 0).then(|| ("seed", spec.seed.to_string())));

@@ -24,6 +24,8 @@ const WIDTH: usize = 100;
 pub struct Diagnosis {
     /// What the job has not kept.
     pub warnings: Vec<String>,
+    /// When the first few tasks last saved their state.
+    pub checkpoints: Vec<String>,
     /// The failed tasks, by cause.
     pub failures: Vec<String>,
     /// Whether `failures` make the job's own error redundant.
@@ -86,6 +88,10 @@ const DETAILS: &[Column<View>] = &[
             [vec![reused.job.clone()], reused.comparison_lines()].concat().join("\n")
         })
     }),
+    column("resumes", |view| {
+        let resumed = view.job.resumed.as_ref().filter(|resumed| resumed.tasks > 0);
+        join(resumed, "", |resumed| format!("{} of {}", counted(resumed.tasks.into(), "task"), resumed.job))
+    }),
     with_symbol(field!("state", job.state)),
     column("waiting", |view| match view.diagnosis.scheduling {
         Some(_) => String::new(),
@@ -95,6 +101,7 @@ const DETAILS: &[Column<View>] = &[
     column("result", |view| join(view.result(), "", summary)),
     column("error", |view| if view.diagnosis.replaces_error { String::new() } else { error(&view.job) }),
     column("failures", |view| view.diagnosis.failures.join("\n")),
+    column("checkpoints", |view| view.diagnosis.checkpoints.join("\n")),
     column("warning", |view| view.diagnosis.warnings.join("\n")),
     column("help", |view| view.diagnosis.help.join("\n")),
     column("progress", |view| if view.job.state.is_final() { String::new() } else { percent(view) }),

@@ -51,3 +51,41 @@ fn failed_task_keeps_its_small_files() {
     forge(&home, "project quota demo --blob-bytes 1e5", "").with(0);
     forge(&home, "run", "head -c 200000 /dev/urandom > run.log; exit 9").with(9).and_error("discarded: `run.log`");
 }
+
+#[test]
+fn checkpoint_outlasts_failures_and_the_job_that_saved_it() {
+    let (home, _dev) = start(&[]);
+    let script = "cat state && exit 1; echo $FORGE_JOB > state; echo $FORGE_TASK > other; exit 85";
+    let run = forge(&home, "run -o id --each n=1,2 --checkpoint state --checkpoint other", script).with(3);
+    let first = run.and_error("--checkpoints --save").stdout;
+    let printed = || forge(&home, "job logs last --task 1", "").stdout;
+    forge(&home, "job retry last --wait", "").with(3);
+    assert_eq!(printed(), first);
+
+    forge(&home, &format!("job delete {}", first.trim()), "").with(0);
+    forge(&home, "job retry last --failed --wait", "").with(3);
+    assert_eq!(printed(), first);
+    assert!(forge(&home, "job show last", "").stdout.contains("task 1: saved at"));
+    forge(&home, "job result last --checkpoints --save out", "").with(0);
+    assert_eq!([read(&home, "out/n-2/state"), read(&home, "out/n-2/other")], [&first, "1\n"]);
+
+    let afresh = forge(&home, "job retry last --from-start --wait -o id", "").with(3).stdout;
+    assert_eq!(printed(), afresh);
+}
+
+#[test]
+fn retry_resumes_from_what_a_task_saved_when_it_was_stopped() {
+    let (home, _dev) = start(&[]);
+    let script = "cat state && exit; trap 'sleep 1; echo late > state; exit 85' TERM; echo ready; sleep 60 & wait";
+    let retry = || {
+        forge(&home, "job retry last --time-limit 10s --wait", "").with(0);
+        forge(&home, "job logs last --task 0", "").stdout
+    };
+    forge(&home, "run --detach --checkpoint state", script).with(0);
+    home.wait_for(&["job", "logs", "last"], "the program", |lines| lines.to_string().contains("ready"));
+    forge(&home, "job cancel last", "").with(0);
+    assert_eq!(retry(), "late\n");
+
+    forge(&home, "run --checkpoint state --time-limit 2s", script).with(124);
+    assert_eq!(retry(), "late\n");
+}

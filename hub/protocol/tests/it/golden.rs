@@ -71,6 +71,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
                 }],
             },
         ),
+        ("saving", AgentToHub::Saving { lease: lease() }),
         ("salvaged", AgentToHub::Salvaged { lease: lease(), bytes: vec![1, 2, 3] }),
         ("draining", AgentToHub::Draining),
         ("bandwidth", AgentToHub::Bandwidth { bytes_per_s: 1_250_000 }),

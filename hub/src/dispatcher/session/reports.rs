@@ -5,7 +5,9 @@ use crate::dispatcher::streams::StreamResult;
 use crate::handle::SampleSource;
 use forge_api::running::AttemptProgress;
 use forge_event::limits::{LISTED_ATTEMPTS_MAX, SALVAGED_BYTES_MAX};
-use forge_event::{AttemptSalvaged, AttemptStatus, AttemptsObserved, DurationMs, Elapsed, Fact, LeaseId};
+use forge_event::{
+    AttemptSalvaged, AttemptSaving, AttemptStatus, AttemptsObserved, DurationMs, Elapsed, Fact, LeaseId,
+};
 use forge_network::Connection;
 use forge_projections::Command;
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
@@ -82,7 +84,7 @@ impl<C: Connection> Session<'_, C> {
         }
     }
 
-    /// Proposes a fact that the next report repeats if it is not recorded.
+    /// Proposes a fact that a later message repeats or supersedes if it is not recorded.
     fn record(&mut self, fact: Fact) {
         let hub = self.hub.clone();
         self.push(async move {
@@ -91,6 +93,13 @@ impl<C: Connection> Session<'_, C> {
             }
             StreamResult::NothingToDo
         });
+    }
+
+    /// Records that a task which the hub has stopped may still deliver a checkpoint.
+    pub(super) fn handle_saving(&mut self, lease @ LeaseId { job, shard, attempt }: LeaseId) {
+        if !self.machine.holds(lease) && self.hub.read(|world| world.upload_grant(self.agent, lease)).is_some() {
+            self.record(AttemptSaving { job, agent: self.agent, shard, attempt }.into());
+        }
     }
 
     /// Records where the logs of an interrupted attempt are, if that passes the checks of a result.

@@ -78,6 +78,8 @@ pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::TasksCancelled(_)
         | Event::AttemptsObserved(_)
         | Event::AttemptSalvaged(_)
+        | Event::AttemptSaving(_)
+        | Event::TasksResumed(_)
         | Event::AgentsObserved(_)
         | Event::JobSubmitted(_)
         | Event::JobCancelRequested(_)

@@ -127,6 +127,7 @@ async fn apply(
 /// The new job's `retry-of` label holds the original job's ID. The body can override the name, labels, priority,
 /// limits and requirements, the options of tasks, and a command's input files. With `failed_only`, the new job runs only the
 /// tasks that did not succeed, and has the rows and files of the others even after the original is deleted.
+/// A task that did not succeed resumes from its last checkpoint, unless `from_start` is set.
 ///
 /// The new job belongs to the caller. A Python job can be retried only by its owner.
 #[utoipa::path(post, path = "/v1/jobs/{id}/retry", operation_id = "retryJob", tag = "jobs", params(("id" = String, Path)),
@@ -151,7 +152,7 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
         let submitted = bodies::current_submission(&known);
-        let Retry { request: mut again, reused } =
+        let Retry { request: mut again, reused, resumes } =
             change::retry(&body, job, &submitted, known.has_tasks().then_some(known.task_counts().succeeded))
                 .map_err(Problem::fields)?;
         if let Some(env) = &env {
@@ -160,7 +161,12 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
         let mut submission = submit::read(&again, known.project(), adapters).map_err(Problem::fields)?;
         if let Some(earlier) = reused {
             check_failed_tasks(job, &known, &submission.fact)?;
-            reuse_successes(&mut submission.fact, earlier);
+            depend_on(&mut submission.fact, earlier).reuse = Some(Reuse::Succeeded);
+        }
+        // A retry that ended before its plan has no checkpoints, so those of the job that it retried still apply.
+        let resumed = if known.shard_count > 0 { Some(job) } else { known.resumed_dependency() };
+        if let Some(earlier) = resumed.filter(|_| resumes) {
+            depend_on(&mut submission.fact, earlier).resumes = true;
         }
         Ok(submission)
     })?;
@@ -201,13 +207,13 @@ fn check_failed_tasks(id: JobId, job: &JobRecord, retry: &JobSubmitted) -> Resul
     Err(Rejection::InvalidTransition { asked: "retry the failed tasks".into(), reason })
 }
 
-/// Has a retry depend on an earlier job, and take over the results of all its tasks that succeeded.
-fn reuse_successes(retry: &mut JobSubmitted, job: JobId) {
-    let reuse = Some(Reuse::Succeeded);
-    match retry.after.iter_mut().find(|after| after.job == job) {
-        Some(known) => known.reuse = reuse,
-        None => retry.after.push(Dependency { job, accepts_failure: true, reuse, ..Dependency::default() }),
+/// Returns a retry's dependency on an earlier job, which is added if necessary.
+fn depend_on(retry: &mut JobSubmitted, job: JobId) -> &mut Dependency {
+    let position = retry.after.iter().position(|after| after.job == job).unwrap_or(retry.after.len());
+    if position == retry.after.len() {
+        retry.after.push(Dependency { job, accepts_failure: true, ..Dependency::default() });
     }
+    &mut retry.after[position]
 }
 
 /// Cancels a job and waits for it to stop.

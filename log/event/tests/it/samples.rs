@@ -49,6 +49,7 @@ fn submitted() -> JobSubmitted {
             folder: Some("fits".into()),
             accepts_failure: false,
             is_met: true,
+            resumes: true,
             reuse: Some(Reuse::Unchanged),
         }],
         verify: Some(Verify::Adaptive { assurance: Assurance::Standard }),
@@ -292,6 +293,13 @@ pub fn events() -> Vec<Event> {
         }
         .into(),
         AttemptSalvaged { job, agent, shard: 17, attempt: 1, result: vec![1, 2] }.into(),
+        AttemptSaving { job, agent, shard: 17, attempt: 1 }.into(),
+        TasksResumed {
+            job,
+            checkpoints: vec![TaskCheckpoint { task: 3, digest: digest(7), source: job, saved_at: Timestamp(9) }],
+            undelivered_count: 1,
+        }
+        .into(),
         LeaseExpired { job, agent, shards: runs(), attempt: 2 }.into(),
         LeaseRevoked { job, agent, shards: runs(), attempt: 2, reason: RevokeReason::Raced }.into(),
         ResultAccepted { job, agent, attempt: 2, shards: runs(), class: Class::Structural }.into(),

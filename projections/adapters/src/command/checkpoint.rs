@@ -3,19 +3,20 @@
 //! A program asks for a checkpoint by exiting with [`EXIT_CODE`], as in HTCondor's "Self-Checkpointing Applications".
 //! Its files are then known to be complete, which they may not be at any other time.
 
-use super::tree::{TREE_BYTES_MAX, TREE_ENTRIES_MAX};
+use super::tree::{TREE_BYTES_MAX, TREE_ENTRIES_MAX, TREE_FACTOR};
 use crate::encoding;
 use alloc::vec::Vec;
-use forge_contract::adapter::{Blobs, EntryKind, Fault, TreeEntry};
+use forge_contract::adapter::{Blobs, EntryKind, Fault, MemoryCause, TreeEntry};
 use forge_event::{Digest, FailureCode, LeaseId};
 use serde::{Deserialize, Serialize};
 
 /// The exit code that means "my state is saved; start me again".
 pub const EXIT_CODE: u8 = 85;
+const INDEX: MemoryCause = MemoryCause { pointer: "/spec/checkpoint", fix: "save the state in fewer files" };
 
 #[derive(Serialize, Deserialize)]
 struct Index {
-    /// Makes the blob unique, so that it can be deleted as soon as its task is done with it.
+    /// Makes the blob unique, so that it can be deleted as soon as the next has replaced it.
     lease: LeaseId,
     #[serde(deserialize_with = "encoding::at_most::<_, _, TREE_ENTRIES_MAX>")]
     entries: Vec<TreeEntry>,
@@ -35,6 +36,7 @@ pub(super) fn load(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<TreeEntry>,
     blobs.read(digest, end, &mut offset)?;
     let length =
         end.checked_sub(u64::from_le_bytes(offset)).filter(|length| *length <= TREE_BYTES_MAX).ok_or_else(invalid)?;
+    blobs.reserve(TREE_FACTOR * length, INDEX)?;
     let mut index = alloc::vec![0; length as usize];
     blobs.read(digest, end - length, &mut index)?;
     let Index { mut entries, .. } = encoding::decode(&index).ok_or_else(invalid)?;

@@ -178,8 +178,7 @@ impl Adapter for Command {
 
     fn result_blobs(&self, _spec: &[u8], _plan: &[u8], result: &[u8]) -> Vec<Digest> {
         let result = TaskResult::decode(result).unwrap_or_default();
-        let digests: BTreeSet<Digest> =
-            result.slices().map(|slice| slice.digest).chain(result.outcome.checkpoint()).collect();
+        let digests: BTreeSet<Digest> = result.slices().map(|slice| slice.digest).chain(result.checkpoint()).collect();
         digests.into_iter().collect()
     }
 

@@ -4,6 +4,7 @@ use super::tasks::Tasks;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault, Parameter, TreeEntry};
+use forge_event::Digest;
 
 /// Like [`Tasks`], with the task numbers and the parameters of the whole job. A task's value is blank for a parameter
 /// that only other tasks have.
@@ -69,6 +70,19 @@ impl TaskList {
         let patterns = self.tasks.output_patterns(task, self.own_values(values));
         let paths = outputs.iter().map(|output| &output.path);
         paths.filter(|path| !patterns.iter().any(|pattern| pattern.matches(path))).cloned().collect()
+    }
+
+    /// Returns whether these tasks can save checkpoints.
+    pub fn has_checkpoints(&self) -> bool {
+        !self.tasks.spec().checkpoint.is_empty()
+    }
+
+    /// Returns the files in a task's checkpoint, sorted by path. They are safe to save.
+    ///
+    /// # Errors
+    /// Any error from `blobs`, or what is wrong with the checkpoint.
+    pub fn checkpoint_files(&self, task: u32, checkpoint: &Digest, blobs: &dyn Blobs) -> Result<Vec<TreeEntry>, Fault> {
+        self.tasks.checkpoint_files(task, self.tasks.values(task - self.first, blobs)?, checkpoint, blobs)
     }
 
     /// Picks the values of the plan's parameters from those of the job's.

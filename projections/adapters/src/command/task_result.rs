@@ -193,6 +193,8 @@ pub struct TaskResult {
     pub earlier: Option<EarlierCalls>,
     /// What a command has written besides its `outputs`.
     pub discarded: Discarded,
+    /// The checkpoint that a program has saved when it was stopped at its time limit.
+    pub final_checkpoint: Option<Digest>,
 }
 
 /// The calls of a batch before its last. They have succeeded, because a batch ends with the first call that fails or is
@@ -213,6 +215,7 @@ pub(super) fn outcomes(bytes: &Arc<[u8]>) -> Vec<TaskOutcome> {
     let outcome = |count, of: &TaskResult, result| TaskOutcome {
         count,
         verdict: of.outcome.verdict(),
+        checkpoint: of.checkpoint(),
         duration: DurationMs(of.duration_ms),
         cpu_time: DurationMs(of.cpu_ms),
         peak_memory_bytes: of.peak_memory_bytes,
@@ -257,6 +260,11 @@ impl TaskResult {
             discarded: Discarded::default(),
             ..self
         }
+    }
+
+    /// Returns the checkpoint that the attempt has delivered, if any.
+    pub fn checkpoint(&self) -> Option<Digest> {
+        self.outcome.checkpoint().or(self.final_checkpoint)
     }
 
     /// Returns the slices of the logs, the outputs and the value that are not empty.
@@ -357,6 +365,7 @@ mod tests {
             value: None,
             earlier: None,
             discarded: Discarded { names: vec![long()], unnamed_count: u32::MAX },
+            final_checkpoint: Some(kept.digest),
         };
         assert!(result.encode().len() <= INLINE_BYTES_MAX, "{}", result.encode().len());
     }

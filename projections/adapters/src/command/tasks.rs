@@ -221,6 +221,30 @@ impl Tasks {
         Tasks::render(&self.checkpoint, values)
     }
 
+    /// Returns the files in a checkpoint of a task with these parameters, sorted by path.
+    pub(super) fn checkpoint_files(
+        &self,
+        task: u32,
+        parameters: Vec<String>,
+        checkpoint: &Digest,
+        blobs: &dyn Blobs,
+    ) -> Result<Vec<TreeEntry>, Fault> {
+        let values = self.placeholders(task, parameters);
+        let patterns = [self.patterns(&values)?, self.checkpoint_patterns(&values)?].concat();
+        let mut entries = super::checkpoint::load(checkpoint, blobs)?;
+        // An agent has written the index, and nothing has checked it yet.
+        entries.sort_by(|a, b| a.path.cmp(&b.path));
+        super::tree::check(&entries, |entry| entry)?;
+        for entry in &entries {
+            blobs.ensure_wanted()?;
+            if !patterns.iter().any(|pattern| pattern.matches(&entry.path)) {
+                let detail = format!("the checkpoint has the undeclared file {:?}", excerpt(&entry.path));
+                return Err(Fault::new(FailureCode::BadCheckpoint, detail));
+            }
+        }
+        Ok(entries)
+    }
+
     fn render(templates: &[OutputTemplate], values: &Values) -> Result<Vec<Pattern>, Fault> {
         let fault = |(text, why): (String, &str)| {
             Fault::new(FailureCode::UnsafePath, format!("output {:?} {why}", excerpt(&text)))

@@ -71,7 +71,7 @@ pub(super) fn check_result(plan: &[u8], result: &[u8]) -> u32 {
     let Some(result) = TaskResult::decode(result) else { return CHECK_DECODE };
     let bits = check_limits(&result, PlanHead::of(plan).log_limit)
         | unless(result.value.is_none() && result.earlier.is_none(), CHECK_UNDECLARED)
-        | unless(result.outcome.checkpoint().is_none() || PlanHead::of(plan).has_checkpoint, CHECK_UNDECLARED);
+        | unless(result.checkpoint().is_none() || PlanHead::of(plan).has_checkpoint, CHECK_UNDECLARED);
     if bits == 0 { check_inline_tree(&result) } else { bits }
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn check_blobs(
     blobs: &dyn Blobs,
 ) -> Result<u32, Fault> {
     let Some(result) = TaskResult::decode(result) else { return Ok(CHECK_DECODE) };
-    result.outcome.checkpoint().map(|digest| blobs.bytes(&digest)).transpose()?;
+    result.checkpoint().map(|digest| blobs.bytes(&digest)).transpose()?;
     let bits = check_slices(result.slices(), blobs)?;
     if bits != 0 || result.outputs.count() == 0 {
         return Ok(bits);

@@ -215,7 +215,7 @@ impl Adapter for Python {
         let Some(result) = TaskResult::decode(result) else { return CHECK_DECODE };
         let has_records = result.value.as_ref().is_some_and(|value| value.bytes() >= record::HEADER_BYTES as u64);
         let PlanBody { log_limit, has_outputs, .. } = PlanBody::of(plan);
-        let is_declared = (has_outputs || result.outputs.count() == 0) && result.outcome.checkpoint().is_none();
+        let is_declared = (has_outputs || result.outputs.count() == 0) && result.checkpoint().is_none();
         verify::check_limits(&result, log_limit)
             | verify::check_inline_tree(&result)
             | verify::unless(is_declared, CHECK_UNDECLARED)

@@ -89,6 +89,8 @@ pub struct TaskOutcome {
     /// At least 1.
     pub count: u32,
     pub verdict: TaskVerdict,
+    /// The blob in which the program has saved its state. One that has failed at its time limit can have one too.
+    pub checkpoint: Option<Digest>,
     /// How long they ran in all, according to their agent.
     pub duration: DurationMs,
     pub cpu_time: DurationMs,

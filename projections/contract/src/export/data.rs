@@ -285,6 +285,10 @@ event_data! { |e, cx|
     AttemptSalvaged "attempt.salvaged" {
         agent: String, shard: ShardIndex, attempt: AttemptNumber, result: String = hex(&e.result),
     }
+    AttemptSaving "attempt.saving" { agent: String, shard: ShardIndex, attempt: AttemptNumber }
+    TasksResumed "tasks.resumed" {
+        checkpoints: Vec<Value> = e.checkpoints.iter().map(super::request::checkpoint).collect(), undelivered_count: u32,
+    }
     LeasesRenewed "leases.renewed" { epoch: Epoch, grants: Vec<EventIndex> }
     LeaseExpired "lease.expired" { agent: String, shards: Runs, attempt: AttemptNumber }
     LeaseRevoked "lease.revoked" { agent: String, shards: Runs, attempt: AttemptNumber, reason: RevokeReason }

@@ -53,8 +53,12 @@ fn duration(ms: u128) -> Value {
 }
 
 /// Renders one of a submission's dependencies.
-pub(super) fn dependency(Dependency { job, folder, accepts_failure, is_met, reuse }: &Dependency) -> Value {
-    json!({"accepts_failure": accepts_failure, "folder": folder, "is_met": is_met, "job": format!("{job}"), "reuse": reuse.map(|reuse| reuse.name())})
+pub(super) fn dependency(Dependency { job, folder, accepts_failure, is_met, reuse, resumes }: &Dependency) -> Value {
+    json!({"accepts_failure": accepts_failure, "folder": folder, "is_met": is_met, "job": format!("{job}"), "resumes": resumes, "reuse": reuse.map(|reuse| reuse.name())})
+}
+
+pub(super) fn checkpoint(TaskCheckpoint { task, digest, source, saved_at }: &TaskCheckpoint) -> Value {
+    json!({"digest": format!("{digest}"), "saved_at": format!("{saved_at}"), "source": format!("{source}"), "task": task})
 }
 
 /// Renders the sample of a recheck.

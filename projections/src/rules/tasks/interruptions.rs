@@ -1,6 +1,7 @@
 //! Attempts that end before their tasks do: their records, their logs, and giving them back to an agent that returns.
 
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
+use crate::jobs::AttemptCheckpoint;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::decide::Decider;
 use crate::rules::scheduling::apply::amend_history;
@@ -47,6 +48,7 @@ pub fn record(
                 reason,
                 reported: reported.cloned(),
                 result: None,
+                checkpoint: None,
             },
         );
         if reason == Revoked {
@@ -54,7 +56,7 @@ pub fn record(
         }
         if has_consent && matches!(reason, Revoked | Expired | Cancelled | Unfunded) {
             let is_batch = world.scheduler.work(end.job).is_some_and(|work| work.batch_of(lease.shard).count() > 1);
-            let attempt = Interrupted { record, assigned, assigned_at, gpus, is_batch };
+            let attempt = Interrupted { record, assigned, assigned_at, gpus, is_batch, saving: None };
             world.scheduler.attempts_mut().interrupt(attempt);
         }
     }
@@ -83,7 +85,7 @@ pub fn admit_salvage(world: &World, e: &AttemptSalvaged) -> Admitted {
 
 /// Returns the outcome of the task after which a lease is named.
 fn outcome_of(world: &World, job: JobId, result: &Arc<[u8]>, adapters: &dyn Adapters) -> Option<TaskOutcome> {
-    world.jobs.open(job)?.adapter(adapters).tasks()?.outcomes(result).into_iter().next()
+    world.jobs.get(job)?.adapter(adapters).tasks()?.outcomes(result).into_iter().next()
 }
 
 /// Ends the attempts that report a preemption which the hub does not accept. Their results then find no lease.
@@ -142,10 +144,21 @@ pub fn salvaged(world: &mut World, e: &AttemptSalvaged, adapters: &dyn Adapters)
     if record.reason == RequeueReason::Unfunded {
         adopt_checkpoint(world, e, assigned, adapters);
     }
+    let outcome = outcome_of(world, e.job, &e.result[..].into(), adapters).filter(|_| record.may_deliver_checkpoint());
+    let checkpoint = match outcome.map(|outcome| outcome.verdict) {
+        Some(TaskVerdict::Checkpointed(digest)) => Some(AttemptCheckpoint::Delivered(digest)),
+        Some(TaskVerdict::Refused) => Some(AttemptCheckpoint::Undelivered),
+        _ => None,
+    };
     world.tenants.blobs_mut().forget_uploads(e.job, (assigned, e.shard));
     keep(
         world,
-        EndedAttempt { recorded: world.batch.index, result: Some(e.result[..].into()), ..Arc::unwrap_or_clone(record) },
+        EndedAttempt {
+            recorded: world.batch.index,
+            result: Some(e.result[..].into()),
+            checkpoint,
+            ..Arc::unwrap_or_clone(record)
+        },
     );
 }
 

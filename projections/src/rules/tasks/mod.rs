@@ -10,6 +10,7 @@ pub(super) mod cancel;
 pub(super) mod interruptions;
 pub(super) mod phases;
 pub(super) mod rechecks;
+pub(super) mod resumption;
 pub(super) mod reuse;
 pub(super) mod rows;
 pub(super) mod time_limit;

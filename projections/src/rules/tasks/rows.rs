@@ -3,7 +3,7 @@
 use super::interruptions;
 use crate::adapter::{Adapters, TaskOutcome, TaskUsage, TaskVerdict};
 use crate::aggregation::UnsignedResult;
-use crate::jobs::Progress;
+use crate::jobs::{AttemptCheckpoint, Progress};
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::decide::fail;
@@ -46,9 +46,7 @@ impl Finished {
                 left -= part.count;
                 part.count > 0
             });
-            if let (TaskVerdict::Checkpointed(digest), Some(assigned)) =
-                (parts[0].verdict, world.upload_grant(e.agent, *lease))
-            {
+            if let (Some(digest), Some(assigned)) = (parts[0].checkpoint, world.upload_grant(e.agent, *lease)) {
                 let (_, upload) = world.tenants.blobs().other_uploads(e.job, (assigned, lease.shard), digest);
                 finished.checkpoints.extend(upload.map(|upload| (lease.shard, upload)));
             }
@@ -82,7 +80,13 @@ impl Finished {
             world.jobs.advance(end.job, Progress::Settled { were_started: false }, u64::from(count - 1));
             for part in parts {
                 let has_succeeded = part.verdict == TaskVerdict::Succeeded;
-                match Self::reason_to_rerun(world, lease, &part) {
+                let reason = Self::reason_to_rerun(world, lease, &part);
+                if reason.is_none() && self.checkpoints.contains_key(&lease.shard) {
+                    // The row has the task's last checkpoint. Otherwise that is the one before, which then stays.
+                    let replaced = world.scheduler.history(lease.job, lease.shard).checkpoint;
+                    drop_checkpoint(world, lease.job, replaced);
+                }
+                match reason {
                     Some(reason) => self.run_again(world, end.agent, lease, &part, reason),
                     None => {
                         let usage = world.scheduler.history(end.job, lease.shard).saved_usage.followed_by(part.usage());
@@ -145,7 +149,7 @@ impl Finished {
         let rerun = Rerun { agent, attempt, reason, accepted: now.index };
         for shard in first.shard..first.shard + outcome.count {
             let lease = LeaseId { shard, ..first };
-            if let TaskVerdict::Checkpointed(digest) = outcome.verdict {
+            if let Some(digest) = outcome.checkpoint {
                 let saved = SavedState { digest, upload: self.checkpoints.remove(&shard) };
                 save_checkpoint(world, id, shard, saved, outcome.usage());
             } else if reason == RequeueReason::OutOfMemory {
@@ -165,6 +169,7 @@ impl Finished {
                 reason,
                 reported: None,
                 result,
+                checkpoint: outcome.checkpoint.map(AttemptCheckpoint::Delivered),
             };
             interruptions::keep(world, ended);
         }
@@ -199,10 +204,7 @@ pub(super) fn finish(
     let history = world.scheduler.history(job, task);
     let number = history.attempt_number(attempt);
     let resumed = history.saved_usage;
-    // Only the first task of a row can have had earlier attempts.
-    let checkpoint = history.checkpoint;
     world.scheduler.finish(job, &world.jobs[job], batch);
-    drop_checkpoint(world, job, checkpoint);
     let mut row = TaskRow {
         job,
         task,

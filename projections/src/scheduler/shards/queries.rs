@@ -68,8 +68,9 @@ impl JobWork {
     }
 
     /// Returns the blob from which a task's next attempt resumes.
-    pub fn checkpoint(&self, task: ShardIndex) -> Option<Digest> {
-        self.history(task).checkpoint.map(|saved| saved.digest)
+    pub fn checkpoint(&self, job: &Job, task: ShardIndex) -> Option<Digest> {
+        let own = self.history(task).checkpoint.map(|saved| saved.digest);
+        own.or_else(|| Some(job.reused.checkpoint(task)?.digest))
     }
 
     /// Returns what is left of a task's time limit, or `None` for a shard of a built-in kind.

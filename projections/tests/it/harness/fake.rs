@@ -241,8 +241,17 @@ impl TaskAdapter for Fake {
             _ => (TaskVerdict::Succeeded, 1000),
         };
         let count = result.get(5).map_or(1, |count| u32::from(*count));
+        let checkpoint = if let TaskVerdict::Checkpointed(digest) = verdict { Some(digest) } else { None };
         let duration = DurationMs(ms.into());
-        vec![TaskOutcome { count, verdict, duration, cpu_time: duration, peak_memory_bytes: 0, result: result.clone() }]
+        vec![TaskOutcome {
+            count,
+            verdict,
+            checkpoint,
+            duration,
+            cpu_time: duration,
+            peak_memory_bytes: 0,
+            result: result.clone(),
+        }]
     }
 
     fn document(&self, task_count: u64, _results: forge_projections::adapter::TaskResults<'_>) -> Vec<u8> {

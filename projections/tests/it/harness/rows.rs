@@ -38,7 +38,7 @@ impl Rows {
                 RetiredChange::RemoveBlob(job, digest, upload) => {
                     assert!(self.blobs.remove(&(*job, *digest, *upload)), "an upload should be removed only once")
                 }
-                RetiredChange::AddAttempt(_) => {}
+                RetiredChange::AddAttempt(_) | RetiredChange::AddSource { .. } => {}
                 RetiredChange::AddRows(rows) => {
                     rows.iter().cloned().flat_map(TaskRow::each_task).for_each(|row| self.add(&row))
                 }
@@ -55,8 +55,10 @@ impl Rows {
                 (succeeded, failed),
                 "rows of {id}"
             );
-            assert!(job.ended.is_some() || job.folded_count == succeeded + failed, "{id} has a task without a row");
-            assert!(job.state != JobState::Succeeded || succeeded == job.shard_count, "{id} succeeded too easily");
+            let total = job.submitted.recheck.as_ref().map_or(job.shard_count, |recheck| recheck.tasks.len() as u64);
+            let finished = job.folded_count - (job.shard_count - total);
+            assert!(job.ended.is_some() || finished == succeeded + failed, "{id} has a task without a row");
+            assert!(job.state != JobState::Succeeded || succeeded == total, "{id} succeeded too easily");
             assert!(job.ended.is_some() || failed == 0 || !job.is_complete(), "{id} should have failed");
         }
     }

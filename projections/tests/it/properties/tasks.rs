@@ -127,6 +127,27 @@ fn checkpoint_takes_only_its_own_upload_with_it() {
     }
     assert!(cluster.await_lease(agent, job));
     cluster.finish(agent, TaskVerdict::Succeeded);
-    assert_eq!(cluster.hub.rows.blobs, [(job, digest, output)].into());
-    assert_eq!(cluster.hub.leader.tenants.blobs().usage(project).bytes, 5);
+    assert!(cluster.hub.rows.blobs.contains(&(job, digest, output)));
+    assert_eq!(cluster.hub.leader.tenants.blobs().usage(project).bytes, 10, "the last checkpoint outlasts its task");
+}
+
+#[test]
+fn retry_waits_for_a_checkpoint_that_has_been_announced() {
+    let mut cluster = Cluster::new();
+    let agent = cluster.agent(1, 1);
+    let job = cluster.job(1, 1);
+    cluster.commit(cluster.hub.api_fact(JobCancelRequested { job, reason: None }));
+    let after = vec![Dependency { job, accepts_failure: true, resumes: true, ..Dependency::default() }];
+    let retry = JobSubmitted { after, ..JobSubmitted::clone(&cluster.hub.leader.jobs[job].submitted) };
+    let retry = JobId::from_event(cluster.commit(cluster.hub.api_fact(retry)));
+    // At once, after five minutes and after two hours.
+    let waits = |hub: &Hub| {
+        [0, 300_000, 7_200_000].map(|ms| hub.leader.awaited_checkpoints(retry, hub.now.after(DurationMs(ms))).is_some())
+    };
+    assert_eq!(waits(&cluster.hub), [true, false, false]);
+    cluster.commit(AttemptSaving { job, agent, shard: 0, attempt: 1 });
+    assert_eq!(waits(&cluster.hub), [true, true, false]);
+    let result = fake::task_result(TaskVerdict::Checkpointed(Digest([0; 32])), 10);
+    cluster.commit(AttemptSalvaged { job, agent, shard: 0, attempt: 1, result });
+    assert_eq!(waits(&cluster.hub), [false; 3]);
 }

@@ -342,6 +342,7 @@ impl Runner {
             folder: folder.clone(),
             accepts_failure,
             is_met,
+            resumes: false,
             reuse: command.has("retry").then_some(Reuse::Succeeded),
         };
         job.after = command.list("after").iter().map(dependency).collect();

@@ -121,14 +121,21 @@ impl Commands {
         let not_started = |errno| self.sandboxes.environment.not_started(&invocation.argv[0], errno, workspace);
         let mut outcome = outcome_of(report.end).map_err(not_started)?;
         let is_interrupted = attempt.end(&outcome) || report.is_interrupted;
-        if outcome == Outcome::Exited(command::checkpoint::EXIT_CODE)
+        let has_saved = report.exit_code == Some(command::checkpoint::EXIT_CODE.into())
+            && matches!(outcome, Outcome::Exited(_) | Outcome::Timeout)
             && !invocation.checkpoint.is_empty()
-            && attempt.wants_checkpoint()
-        {
-            outcome = checkpoint::save(workspace, invocation, attempt)?;
+            && attempt.wants_checkpoint();
+        attempt.set_may_checkpoint(has_saved);
+        let mut final_checkpoint = None;
+        if has_saved {
+            match checkpoint::save(workspace, invocation, attempt)? {
+                Outcome::Checkpointed(digest) if outcome == Outcome::Timeout => final_checkpoint = Some(digest),
+                saved => outcome = saved,
+            }
         } else if is_interrupted {
             outcome = Outcome::Interrupted;
-        } else if outcome != Outcome::OutOfDisk {
+        }
+        if !matches!(outcome, Outcome::Interrupted | Outcome::Checkpointed(_) | Outcome::OutOfDisk) {
             // What a failed program has written may help to find out why it failed.
             let (files, problem) =
                 outputs::collect(workspace, &invocation.outputs, &invocation.outputs[..invocation.required_count])?;
@@ -140,6 +147,7 @@ impl Commands {
         let cpu_time = report.cpu_time.min(report.duration * machine::cores());
         Ok(TaskResult {
             outcome,
+            final_checkpoint,
             duration_ms: report.duration.as_micros().div_ceil(1000) as u64,
             cpu_ms: cpu_time.as_millis() as u64,
             peak_memory_bytes: report.peak_memory_bytes,
@@ -223,6 +231,7 @@ impl Executor for Commands {
         attempt_of(host)?.start();
         let grace_period = limits.grace_period;
         let can_checkpoint = !invocation.checkpoint.is_empty();
+        attempt_of(host)?.set_may_checkpoint(can_checkpoint);
         let mut capture =
             Capture { logs: &logs, masks: masks(&secrets), host: &mut *host, grace_period, can_checkpoint };
         let report = workspace.run(runner::Action::Exec(process), &mut capture)?;

@@ -23,7 +23,12 @@ pub async fn set(session: &Session, id: &str, changes: &Changes) -> CommandResul
     }
     let id = ids::JOB.find(&session.client, id).await?;
     let request = Request::patch(format!("/v1/jobs/{id}"), &changes.given);
-    diagnosis::print(session, &session.client.json(request).await?).await;
+    let mut job: Body<Job> = session.client.json(request).await?;
+    if session.global.output.is_table() {
+        // Only the job's details have its limits. The change stands even if they cannot be read.
+        job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await.unwrap_or(job);
+    }
+    diagnosis::print(session, &job).await;
     Ok(0)
 }
 
@@ -76,6 +81,11 @@ pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
         session.stay_with_job();
     }
     let job: Body<Job> = session.client.json(Request::post(format!("/v1/jobs/{id}/retry"), &body)).await?;
+    if let Some(resumed) = &job.resumed {
+        let note =
+            format!("tasks resume from their checkpoints in {}, if any; `--from-start` ignores those", resumed.job);
+        output::note(session.global.output, &note);
+    }
     if *wait {
         output::hint(session.global.output, &format!("submitted {}", job.id));
         return watch::finish(session, &job.id).await;

@@ -69,6 +69,9 @@ pub enum Verb {
         /// Show, and save the outputs of, only the tasks that have failed
         #[arg(long)]
         failed: bool,
+        /// Save the last checkpoint of each task instead of its outputs
+        #[arg(long, requires = "save", conflicts_with = "failed")]
+        checkpoints: bool,
     },
     /// Plot a job's result as SVG: a histogram, loss curve, map or heatmap
     #[command(after_help = "Examples:\n  forge job plot last values.svg")]
@@ -262,7 +265,10 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
     }
     match verb {
         Verb::Show(IdArgument { id }) if ids::is_group(&id) => group::show(session, &id, None).await,
-        Verb::Result { id, save, failed: false } if ids::is_group(&id) => {
+        Verb::Result { id, save: Some(folder), checkpoints: true, .. } => {
+            tasks::checkpoints::save(session, &*get(session, &id).await?, &folder).await
+        }
+        Verb::Result { id, save, failed: false, .. } if ids::is_group(&id) => {
             group::show(session, &id, save.as_deref()).await
         }
         Verb::Pause { id, reason } if ids::is_group(&id) => group::transition(session, &id, "pause", reason).await,
@@ -277,7 +283,7 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
             session.client.set_timeout(timeout);
             wait(session, &ids, &filters).await
         }
-        Verb::Result { id, save, failed } => result(session, &id, save, failed).await,
+        Verb::Result { id, save, failed, .. } => result(session, &id, save, failed).await,
         Verb::Plot { id, file } => plot::run(session, &id, &file).await,
         Verb::Events { id, r#type, follow } => events(session, &id, r#type, follow).await,
         Verb::Logs { id, task, follow, failed, raw } => {

@@ -134,6 +134,9 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
     if let Some(step) = tasks::losses::kept_files(id, &task) {
         output::note(format, &step);
     }
+    if task.checkpoint.is_some() && task.state != TaskState::Succeeded {
+        output::note(format, &tasks::checkpoints::help(id));
+    }
     let code = exit_code(&job, &task)?;
     job.advice.iter().for_each(|advice| output::hint(format, &advice.for_cli()));
     let expects_repeats = ["retries", "max_memory"].iter().any(|name| options.task.given.get(name).is_some());
@@ -263,7 +266,8 @@ fn exit_code(job: &Job, task: &Task) -> CommandResult {
         (_, None) => Err(job_failure(job)),
         (_, Some(Cause::Exit)) => Ok(task.exit_code.filter(|code| *code != 0).unwrap_or(RUN_FAILED)),
         (_, Some(Cause::Signal)) => {
-            failure(RUN_FAILED, Cause::Signal).print(Format::Table);
+            let debug = format!("debug it on this machine: forge job reproduce {}", job.id);
+            failure(RUN_FAILED, Cause::Signal).with_fix(debug).print(Format::Table);
             Ok(task.signal.and_then(|signal| signal.checked_add(128)).unwrap_or(RUN_FAILED))
         }
         (_, Some(cause @ Cause::Timeout)) => Err(failure(TIMED_OUT, cause)),

@@ -173,6 +173,33 @@ impl Save {
                 Err(error) => return self.skip_if_lost(error, [format!("task {}", task.task).as_str()].into_iter()),
             }
         }
+        self.add_files(session, &url, "", task, &outputs).await
+    }
+
+    /// Saves the last checkpoints of those of these tasks that have one.
+    pub async fn add_checkpoints(&self, session: &Session, job: &str, tasks: &[Task]) -> Result<(), Failure> {
+        const QUERY: &str = "?checkpoint=true";
+        let add = async |task: &Task| {
+            let url = format!("/v1/jobs/{job}/tasks/{}", task.task);
+            let files = match session.client.json::<Task>(Request::get(format!("{url}{QUERY}"))).await {
+                Ok(listed) => listed.checkpoint.map(|checkpoint| checkpoint.files).unwrap_or_default(),
+                Err(error) => return self.skip_if_lost(error, [format!("task {}", task.task).as_str()].into_iter()),
+            };
+            self.add_files(session, &url, QUERY, task, &files).await
+        };
+        let saved = tasks.iter().filter(|task| task.checkpoint.is_some());
+        stream::iter(saved).map(add).buffer_unordered(DOWNLOADS_MAX).try_collect().await
+    }
+
+    /// Saves the tree that `query` selects among the files of the task at `url`.
+    async fn add_files(
+        &self,
+        session: &Session,
+        url: &str,
+        query: &str,
+        task: &Task,
+        outputs: &[TaskOutput],
+    ) -> Result<(), Failure> {
         let admit = |output: &TaskOutput| {
             if self.declared.is_some() && task.undeclared_outputs.contains(&output.entry.path) {
                 return Err(io::Error::other(Unwanted));
@@ -180,8 +207,8 @@ impl Save {
             self.admit(task.task, output)
         };
         let files = Vec::from_iter(outputs.iter().filter(|output| output.entry.r#type == FileType::File));
-        let links = Links::prepare(self, task.task, &outputs);
-        let own_url = |file: &TaskOutput| format!("{url}/files/{}", forge_client::encode(&file.entry.path));
+        let links = Links::prepare(self, task.task, outputs);
+        let own_url = |file: &TaskOutput| format!("{url}/files/{}{query}", forge_client::encode(&file.entry.path));
         // Neighbouring small files are one range of the task's files.
         let are_small = |a: &&TaskOutput, b: &&TaskOutput| a.entry.bytes.max(b.entry.bytes) < SEPARATE_BYTES_MIN;
         let groups =
@@ -189,7 +216,7 @@ impl Save {
         let download = async |(offset, group): (u64, &[&TaskOutput])| {
             let rest = match group {
                 [_] => group,
-                _ => self.download(session, (&format!("{url}/files"), offset), group, &admit).await?,
+                _ => self.download(session, (&format!("{url}/files{query}"), offset), group, &admit).await?,
             };
             for file in rest {
                 self.download(session, (&own_url(file), 0), &[file], &admit).await?;
@@ -337,7 +364,7 @@ impl Save {
 
 impl Tally {
     fn skip(&mut self, name: &str, folder: &Path, error: &io::Error) {
-        if let Some(Protected::VersionControl(path) | Protected::Hidden(path)) =
+        if let Some(Protected::VersionControl(path) | Protected::Hidden(path) | Protected::Hooks(path)) =
             error.get_ref().and_then(|inner| inner.downcast_ref::<Protected>())
         {
             if self.protected.len() < REPORTED_MAX as usize && self.protected.insert(path.clone()) {

@@ -1,7 +1,7 @@
 //! The failures of a job's tasks by cause, and the command that retries them.
 
 use super::log_reader::{LogReader, text};
-use super::losses;
+use super::{checkpoints, losses};
 use crate::jobs::job_output::Diagnosis;
 use crate::jobs::{command_output, explain};
 use crate::session::Session;
@@ -54,7 +54,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     let id = &job.id;
     let tasks = job.tasks.unwrap_or_default();
     let summary = losses::summary(session, job).await?;
-    let warnings = Vec::from_iter(losses::discarded(&summary));
+    let warnings = Vec::from_iter(losses::undelivered(job).into_iter().chain(losses::discarded(&summary)));
     let groups = summary.failures;
     let mut failures = Vec::new();
     let mut help = Vec::new();
@@ -105,9 +105,13 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
         }
     }
     help.extend(job.advice.iter().map(Suggestion::for_cli));
+    let checkpoints = checkpoints::describe(session, job).await?;
+    if !checkpoints.is_empty() && job.recheck_of.is_none() && matches!(job.state, JobState::Failed | JobState::Cancelled) {
+        help.push(checkpoints::help(id));
+    }
     // Failed tasks speak for themselves, unless they have stopped the others.
     let replaces_error = is_own_error && tasks.failed > 0 && tasks.cancelled == 0;
-    Ok(Diagnosis { warnings, failures, replaces_error, help, ..Diagnosis::default() })
+    Ok(Diagnosis { checkpoints, warnings, failures, replaces_error, help, ..Diagnosis::default() })
 }
 
 /// Formats a group as `2 tasks (3, 17): exited with code 1`.

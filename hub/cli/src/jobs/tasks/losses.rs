@@ -30,9 +30,14 @@ pub(super) fn discarded(summary: &TaskSummary) -> Option<String> {
     Some(output::escaped_line(&format!("{}; {steps}", discarded.detail)))
 }
 
-/// Warns if any of a job's tasks has discarded files.
+/// Says that a retry has had to do without some checkpoints, if it has.
+pub(super) fn undelivered(job: &Job) -> Option<String> {
+    job.resumed.as_ref()?.warning.clone()
+}
+
+/// Warns if any of a job's tasks has discarded files or lost a checkpoint.
 pub async fn warn(session: &Session, job: &Job) -> Result<(), Failure> {
-    if let Some(warning) = discarded(&summary(session, job).await?) {
+    for warning in undelivered(job).into_iter().chain(discarded(&summary(session, job).await?)) {
         output::warn(&warning);
     }
     Ok(())
@@ -41,11 +46,16 @@ pub async fn warn(session: &Session, job: &Job) -> Result<(), Failure> {
 /// Warns as soon as the first tasks have ended, while cancelling the others is still worth it.
 pub async fn warn_early(session: &Session, id: &str, progress: Progress) -> Result<(), Failure> {
     let mut has_failures = false;
+    let mut has_undelivered = false;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let job = session.client.poll_job(id, Duration::ZERO).await?;
         if job.kind != command::KIND || job.state.is_final() {
             return Ok(());
+        }
+        if let Some(warning) = undelivered(&job).filter(|_| !has_undelivered) {
+            progress.warn(&warning);
+            has_undelivered = true;
         }
         let tasks = job.tasks.unwrap_or_default();
         // A task that has failed may not have got as far as writing its results.

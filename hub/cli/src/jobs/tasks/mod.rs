@@ -1,5 +1,6 @@
 //! The tasks of a `command` or `python` job: their table, logs and files. `forge run` and `forge job` share all of it.
 
+pub mod checkpoints;
 mod failures;
 mod log_reader;
 pub mod logs;

@@ -99,17 +99,30 @@ impl<'j> Command<'j> {
             }));
         }
         html! {
+            @if let Some(resumed) = &self.job.resumed {
+                @if resumed.tasks > 0 {
+                    p class="muted small" { "Tasks resumed from the checkpoints of " (resumed.job) ": " (grouped(resumed.tasks.into())) }
+                }
+                @if let Some(warning) = &resumed.warning { p { (sentence(warning)) } }
+            }
+            @if let Some(original) = &self.job.recheck_of {
+                p class="muted" {
+                    "This runs a sample of " (link(&format!("/jobs/{original}"), original)) " again. To see whether the "
+                    "outputs differ, run " code { "forge job recheck " (self.job.id) } "."
+                }
+            }
             @if total > 1 {
                 div #progress class="progress" {
                     (stats.stats())
                     (lane(&stretches))
-                    @if reused > 0 {
-                        p class="muted small" {
-                            (grouped(reused)) " of the results were kept from an earlier job."
-                            @for line in self.job.after.iter().flat_map(JobDependency::comparison_lines) {
-                                br; (sentence(&line))
-                            }
-                        }
+                }
+            }
+            @if reused > 0 {
+                p class="muted small" {
+                    @if total > 1 { (grouped(reused)) " of the results were" } @else { "The result was" }
+                    " kept from an earlier job."
+                    @for line in self.job.after.iter().flat_map(JobDependency::comparison_lines) {
+                        br; (sentence(&line))
                     }
                 }
             }
@@ -141,7 +154,7 @@ impl<'j> Command<'j> {
             Ok(summary) => summary,
             Err(problem) => return unavailable("table", "Tasks", problem, view),
         };
-        if self.counts.total == 1 {
+        if self.counts.total == 1 && self.job.recheck_of.is_none() {
             return match session.api.get::<Task>(format!("/v1/jobs/{}/tasks/0", self.job.id)).await {
                 Ok(only) => task::details(session, self.job, &only).await,
                 Err(problem) => unavailable("table", "Task", &problem, view),
@@ -156,7 +169,7 @@ impl<'j> Command<'j> {
             @if let Some(discarded) = &summary.discarded {
                 section #discarded {
                     h2 { "Discarded files" }
-                    p { (crate::components::sentence(&discarded.detail)) }
+                    p { (sentence(&discarded.detail)) }
                     div class="muted" { (crate::pages::failure::steps(&discarded.suggestions)) }
                 }
             }
@@ -183,6 +196,7 @@ impl<'j> Command<'j> {
             .fold(rows.add_if_some("packages", packages), add_option)
             .add_if_some("outputs", lines(spec.outputs.clone()))
             .add_if_some("optional_outputs", lines(spec.optional_outputs.clone()))
+            .add_if_some("checkpoint", lines(spec.checkpoint.clone()))
             .add_if_some("stdout", spec.stdout.as_deref())
             .add_if_some("env", lines(spec.env.iter().map(|(name, value)| format!("{name}={value}")).collect()))
             .add_if_some("deterministic", self.python.is_none().then(|| readable::value(&spec.deterministic.into())))

@@ -59,7 +59,10 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
     let next = Some(number + 1).filter(|next| job.tasks.is_some_and(|tasks| u64::from(*next) < tasks.total));
     let neighbours = html! {
         @for (name, other) in [("Previous task", number.checked_sub(1)), ("Next task", next)] {
-            @if let Some(other) = other { a class="btn" href={ "/jobs/" (id) "/tasks/" (other) } { (name) } }
+            // The tasks of a recheck are not consecutive.
+            @if let Some(other) = other.filter(|_| job.recheck_of.is_none()) {
+                a class="btn" href={ "/jobs/" (id) "/tasks/" (other) } { (name) }
+            }
         }
     };
     let main = html! {
@@ -110,7 +113,9 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
     let is_image =
         |output: &&FileEntry| image_type(&output.path).is_some() && (1..=IMAGE_BYTES_MAX).contains(&output.bytes);
     let images: Vec<&FileEntry> = outputs().filter(is_image).take(IMAGES_MAX).collect();
-    let has_sidebar = !(task.params.is_empty() && task.fields.is_empty() && task.outputs.is_empty());
+    let has_sidebar =
+        !(task.params.is_empty() && task.fields.is_empty() && task.outputs.is_empty()) || task.checkpoint.is_some();
+    let checkpoint = checkpoint(session, job, task).await;
     html! {
         @if !stats.is_empty() { div #measurements { (stats.stats()) } }
         @if let Some(cause) = task.cause {
@@ -149,6 +154,7 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
             div {
                 (values("params", "Parameters", &task.params))
                 (values("fields", "Results", &task.fields))
+                (checkpoint)
                 @if !task.outputs.is_empty() {
                     section #outputs {
                         h2 { "Output files" }
@@ -178,7 +184,29 @@ fn live_stats(live: &LiveUsage) -> Properties {
         .add("Time left", gauge(span(live.time_left_ms), span(live.time_limit_ms), time_share))
         .add_if_some("CPU", live.cpus.map(cores))
         .add_if_some("Memory", live.memory_bytes.map(memory))
-        .add_if_some("Peak memory", live.peak_memory_bytes.map(binary_bytes))
+        .add_if_some("Peak memory", live.earlier_peak_bytes().map(binary_bytes))
+}
+
+/// Renders a task's last checkpoint, or nothing if it has none.
+async fn checkpoint(session: &Session, job: &Job, task: &Task) -> Markup {
+    let Some(last) = &task.checkpoint else { return html! {} };
+    let page = format!("/jobs/{}/tasks/{}", job.id, task.task);
+    let listed = session.api.get::<Task>(format!("/v1{page}?checkpoint=true")).await;
+    let listed = listed.map(|task| task.checkpoint.map(|last| last.files).unwrap_or_default());
+    let url = |path: &str| with_query(&format!("{page}/file"), [("path", path), ("checkpoint", "true")]);
+    html! {
+        section #checkpoint {
+            h2 { "Last checkpoint" }
+            p class="muted" {
+                "Saved " (session.clock.seconds(&last.saved_at)) "."
+                @if task.checkpoint_undelivered { " A newer one has not arrived." }
+            }
+            @match &listed {
+                Ok(saved) => { (files::tree(saved.iter().map(|file| &file.entry), saved.len() as u64, url)) }
+                Err(problem) => { p { (sentence(&problem.detail)) } }
+            }
+        }
+    }
 }
 
 fn clean(written: &str) -> String {
@@ -203,6 +231,8 @@ pub struct Params {
     task: String,
     /// The path of an output file. It may contain any character, so it is not part of the URL's own path.
     path: String,
+    /// Whether the file is one of the task's last checkpoint.
+    checkpoint: bool,
 }
 
 /// Redirects to the task whose number was typed into a form.
@@ -216,7 +246,7 @@ pub async fn find(Path(id): Path<String>, Query(params): Query<Params>) -> PageR
 pub async fn file(
     session: Session,
     Path((id, task)): Path<(String, u32)>,
-    Query(Params { path, .. }): Query<Params>,
+    Query(Params { path, checkpoint, .. }): Query<Params>,
     headers: HeaderMap,
 ) -> PageResult {
     if path.is_empty() {
@@ -225,7 +255,7 @@ pub async fn file(
     let escaped = form_urlencoded::byte_serialize(path.as_bytes()).collect::<String>().replace('+', "%20");
     let mut forwarded = HeaderMap::new();
     forwarded.extend(headers.get(header::RANGE).map(|range| (header::RANGE, range.clone())));
-    let url = format!("/v1/jobs/{id}/tasks/{task}/files/{escaped}");
+    let url = format!("/v1/jobs/{id}/tasks/{task}/files/{escaped}?checkpoint={checkpoint}");
     let mut response = session.api.send(Method::GET, &url, forwarded, Body::empty()).await?;
     if let Some(media_type) = image_type(&path) {
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));

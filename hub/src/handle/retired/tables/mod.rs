@@ -182,6 +182,7 @@ pub fn write(
                     tables.add_row(row, &encode(row))?;
                 }
             }
+            RetiredChange::AddSource { job, source } => tables.add_source(job.0, source.0)?,
             RetiredChange::AddBlob(blob) => {
                 tables.add_source(blob.job.0, blob.job.0)?;
                 tables.add_blob(blob, &encode(blob))?;

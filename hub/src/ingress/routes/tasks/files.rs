@@ -3,7 +3,7 @@
 use super::super::blob_download::{REPR_DIGEST, digest_field, redirect_to_store};
 use super::super::blob_request::read_slice;
 use super::table::TaskTable;
-use super::task_number;
+use super::{task_number, wants_checkpoint};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
@@ -62,6 +62,7 @@ pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>
 /// runs it.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files/{*path}", operation_id = "getTaskFile", tag = "jobs",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
+        ("checkpoint" = Option<bool>, Query, description = "Read from the task's last checkpoint instead of its outputs"),
         ("path" = String, Path, description = "The `path` of one of the task's outputs. Its slashes need not be escaped"),
         ("Range" = Option<String>, Header)),
     responses((status = 200, description = "The file's contents", content_type = "application/octet-stream"),
@@ -73,13 +74,14 @@ pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>
 pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, String, String)>) -> ApiResult {
     let (view, table) = TaskTable::open(&request, &id).await?;
     let number = task_number(&table, &n)?;
+    let of_checkpoint = wants_checkpoint(&request)?;
     let project = table.job.project();
     let find = move |entries| {
         Download::of_file(entries, &path)
             .ok_or_else(|| Problem::not_found(format!("output `{path:.256}` of task {number} of job {id}")))
     };
     table
-        .query(&request, move |rows| find(rows.outputs(&rows.entry(number)?)?))
+        .query(&request, move |rows| find(rows.files(&rows.entry(number)?, of_checkpoint)?))
         .await?
         .send(request, view, project)
         .await
@@ -89,7 +91,8 @@ pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, St
 ///
 /// Their contents follow one another in the order of the task's `outputs`, which have their sizes and digests.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files", operation_id = "getTaskFiles", tag = "jobs",
-    params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"), ("Range" = Option<String>, Header)),
+    params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
+        ("checkpoint" = Option<bool>, Query, description = "Read from the task's last checkpoint instead of its outputs"), ("Range" = Option<String>, Header)),
     responses((status = 200, description = "The contents", content_type = "application/octet-stream"),
         (status = 206, description = "The requested range", content_type = "application/octet-stream"),
         (status = 304, description = "Not modified"),
@@ -99,10 +102,11 @@ pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, St
 pub async fn download_all(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let (view, table) = TaskTable::open(&request, &id).await?;
     let number = task_number(&table, &n)?;
+    let of_checkpoint = wants_checkpoint(&request)?;
     let project = table.job.project();
     let all = |entries: Vec<TreeEntry>| Download::of_tree(&entries);
     table
-        .query(&request, move |rows| rows.outputs(&rows.entry(number)?).map(all))
+        .query(&request, move |rows| rows.files(&rows.entry(number)?, of_checkpoint).map(all))
         .await?
         .send(request, view, project)
         .await

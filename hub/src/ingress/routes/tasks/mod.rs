@@ -15,7 +15,7 @@ use super::blob_request::read_slice;
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiResult};
+use crate::ingress::response::{self, ApiError, ApiResult};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, header};
@@ -68,6 +68,7 @@ pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Returns one task of a job, with all its outputs.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}", operation_id = "getTask", tag = "jobs",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
+        ("checkpoint" = Option<bool>, Query, description = "Also list the files of the task's last checkpoint"),
         ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for the job to finish")),
     responses((status = 200, body = Task)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
@@ -80,8 +81,13 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
     }
     let (view, table) = TaskTable::in_view(&request, view, &id)?;
     let number = task_number(&table, &n)?;
-    let task = table.query(&request, move |rows| rows.task(&rows.entry(number)?, usize::MAX)).await?;
+    let lists_checkpoint = wants_checkpoint(&request)?;
+    let task = table.query(&request, move |rows| rows.whole_task(&rows.entry(number)?, lists_checkpoint)).await?;
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &task), view.index())))
+}
+
+fn wants_checkpoint(request: &ApiRequest) -> Result<bool, ApiError> {
+    Ok(request.parse_parameter("checkpoint", str::parse::<bool>)? == Some(true))
 }
 
 fn task_number(table: &TaskTable, text: &str) -> Result<ShardIndex, Problem> {

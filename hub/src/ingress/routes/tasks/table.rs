@@ -9,12 +9,14 @@ use crate::ingress::response::ApiError;
 use crate::ingress::view::{View, retired_problem};
 use crate::ingress::work;
 use crate::storage::blobs::{Owner, View as BlobView};
+use crate::task_checkpoints::{self, LastCheckpoint};
 use crate::task_plans::{TaskPlans, tasks_of};
 use forge_adapters::Registry;
 use forge_adapters::command::{Parameter, Slice, TaskList, TaskResult, TreeEntry, manifest};
+use forge_api::checkpoint::Checkpoint;
 use forge_api::live::LiveUsage;
 use forge_api::remedy::Suggestion;
-use forge_api::task::{Task, TaskState};
+use forge_api::task::{Task, TaskOutput, TaskState};
 use forge_api::{Code, Problem};
 use forge_event::{AgentId, AttemptNumber, EventIndex, FailureCode, JobId, LeaseId, Phase, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault};
@@ -322,6 +324,45 @@ impl<'a> Rows<'a> {
         entry.result().unwrap_or_default().outputs.load(self.blobs).map_err(blob_problem)
     }
 
+    fn checkpoint(self, entry: &Entry) -> Result<LastCheckpoint, Problem> {
+        if !self.plan_of(entry.task)?.has_checkpoints() {
+            return Ok(LastCheckpoint::default());
+        }
+        let TaskTable { id, job, .. } = self.table;
+        task_checkpoints::find(self.reader, *id, job, entry.task, entry.row.as_ref()).map_err(retired_problem)
+    }
+
+    /// Returns a task's outputs, or the files of its last checkpoint.
+    pub fn files(self, entry: &Entry, of_checkpoint: bool) -> Result<Vec<TreeEntry>, Problem> {
+        if !of_checkpoint {
+            return self.outputs(entry);
+        }
+        let missing = || Problem::not_found(format!("checkpoint of task {} of job {}", entry.task, self.table.id));
+        let checkpoint = self.checkpoint(entry)?.delivered.ok_or_else(missing)?;
+        let files = self.plan_of(entry.task)?.checkpoint_files(entry.task, &checkpoint.digest, self.blobs);
+        files.map_err(|fault| match fault.code {
+            // Asking again would not help.
+            FailureCode::BadCheckpoint
+            | FailureCode::BadManifest
+            | FailureCode::UnsafePath
+            | FailureCode::PathCollision => {
+                lost(format!("the checkpoint of task {} is invalid: {}", entry.task, fault.detail))
+            }
+            _ => blob_problem(fault),
+        })
+    }
+
+    /// Returns a task with all its outputs and, if asked, with the files of its checkpoint.
+    pub fn whole_task(self, entry: &Entry, lists_checkpoint: bool) -> Result<Task, Problem> {
+        let mut task = self.task(entry, usize::MAX)?;
+        if let Some(checkpoint) = task.checkpoint.as_mut().filter(|_| lists_checkpoint) {
+            let tasks = self.plan_of(entry.task)?;
+            checkpoint.files =
+                TaskOutput::list(&tasks, entry.task, &self.values(entry.task)?, self.files(entry, true)?);
+        }
+        Ok(task)
+    }
+
     /// Returns a task, with its outputs unless it has more than `outputs_max`.
     pub fn task(self, entry: &Entry, outputs_max: usize) -> Result<Task, Problem> {
         let tasks = &*self.plan_of(entry.task)?;
@@ -332,6 +373,13 @@ impl<'a> Rows<'a> {
         }
         task.live = self.live(entry);
         task.suggestions = self.table.applicable(task.suggestions);
+        let last = self.checkpoint(entry)?;
+        task.checkpoint_undelivered = last.has_undelivered;
+        task.checkpoint = last.delivered.map(|saved| Checkpoint {
+            job: saved.source.to_string(),
+            saved_at: saved.saved_at.to_string(),
+            files: Vec::new(),
+        });
         let (agent, attempt) = self.attempt(entry)?.unzip();
         let state = self.state(entry);
         let phase =

@@ -1,0 +1,41 @@
+//! The checkpoints of commands, and the retries that start from them.
+
+use crate::readable::counted;
+use crate::task::TaskOutput;
+use forge_event::JobId;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The last state that a task has saved and delivered. It is kept however the task ends.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Checkpoint {
+    /// The job in which it was saved. That is an earlier one until the task of a retry has saved its own.
+    pub job: String,
+    pub saved_at: String,
+    /// The checkpoint paths and the outputs at that time. Absent unless the task was requested with `checkpoint=true`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<TaskOutput>,
+}
+
+/// The checkpoints from which a retry starts. The counts are 0 until it has been planned.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Resumption {
+    /// The job that is retried.
+    pub job: String,
+    /// The number of tasks that start from a checkpoint.
+    pub tasks: u32,
+    /// The number of tasks whose newest checkpoint did not arrive. They start from an older one, or from the beginning.
+    pub undelivered: u32,
+    /// The same for people to read. Null if there are none.
+    pub warning: Option<String>,
+}
+
+impl Resumption {
+    pub fn new(job: JobId, tasks: u32, undelivered: u32) -> Resumption {
+        let warning = (undelivered > 0).then(|| {
+            let tasks = counted(undelivered.into(), "task");
+            format!("the last checkpoint of {tasks} of {job} did not arrive, so the work that it had saved is repeated")
+        });
+        Resumption { job: job.to_string(), tasks, undelivered, warning }
+    }
+}

@@ -1,0 +1,58 @@
+//! Records the checkpoints from which the tasks of a retry start.
+//!
+//! After a failover, the next try records only the tasks that follow the last recorded one.
+
+use super::effect::Context;
+use super::reuse::commit_part;
+use crate::handle::retired::Reader;
+use crate::job_files::{FinishedJob, unreadable};
+use crate::task_checkpoints;
+use forge_event::{EffectFailure, FailureCode, JobId, ShardIndex, TaskCheckpoint, TasksResumed};
+use forge_projections::adapter::Fault;
+use forge_projections::jobs::Job;
+
+/// Does nothing unless the job resumes a dependency.
+///
+/// # Errors
+/// A failure that becomes the job's `error`.
+pub fn record(context: Context<'_>, id: JobId) -> Result<(), EffectFailure> {
+    let known = context.hub.read(|world| {
+        let job = world.jobs.get(id)?;
+        Some((job.resumed_dependency()?, job.reused.checkpoints.last().map(|last| last.task)))
+    });
+    let Some((from, last_recorded)) = known else { return Ok(()) };
+    let earlier = FinishedJob::read(context.hub, from)?.ok_or(EffectFailure::DependencyDeleted(from))?.job;
+    let found = context.hub.retired().scan(|reader| Ok(find_all(context, reader, from, &earlier)));
+    let (mut checkpoints, undelivered_count) = found.map_err(|error| unreadable(from, &error))??;
+    checkpoints.retain(|checkpoint| Some(checkpoint.task) > last_recorded);
+    loop {
+        let part = checkpoints.drain(..checkpoints.len().min(TasksResumed::PART_MAX)).collect();
+        commit_part(context, TasksResumed { job: id, checkpoints: part, undelivered_count }.into())?;
+        if checkpoints.is_empty() {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns the last checkpoints of the tasks that did not succeed, and the number of those that have lost a newer one.
+fn find_all(context: Context<'_>, reader: &Reader, id: JobId, job: &Job) -> Result<(Vec<TaskCheckpoint>, u32), Fault> {
+    let mut checkpoints = Vec::new();
+    let mut undelivered_count = 0;
+    for task in 0..job.shard_count as ShardIndex {
+        context.blobs.ensure_wanted()?;
+        let row = reader.row(id, task).map_err(|error| unreadable(id, &error))?;
+        if row.as_ref().is_some_and(|row| row.has_succeeded) {
+            continue;
+        }
+        let last =
+            task_checkpoints::find(reader, id, job, task, row.as_ref()).map_err(|error| unreadable(id, &error))?;
+        checkpoints.extend(last.delivered);
+        undelivered_count += u32::from(last.has_undelivered);
+        if checkpoints.len() > TasksResumed::TASKS_MAX {
+            let limit = TasksResumed::TASKS_MAX;
+            let detail = format!("cannot resume more than {limit} tasks of {id}; retry it with `from_start`");
+            return Err(Fault::new(FailureCode::BadInput, detail));
+        }
+    }
+    Ok((checkpoints, undelivered_count))
+}

@@ -1,0 +1,24 @@
+//! What a job has taken over from an earlier one.
+
+use alloc::vec::Vec;
+use forge_event::{ChangedTasks, Runs, ShardIndex, TaskCheckpoint};
+use serde::{Deserialize, Serialize};
+
+/// What a job takes over from the job that it retries or reuses. It is complete once the job has been planned.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct Reused {
+    pub tasks: Runs,
+    pub changes: Vec<ChangedTasks>,
+    /// The checkpoints from which other tasks start, sorted by task.
+    pub checkpoints: Vec<TaskCheckpoint>,
+    /// See [`TasksResumed::undelivered_count`](forge_event::TasksResumed::undelivered_count).
+    pub undelivered_count: u32,
+}
+
+impl Reused {
+    /// Returns the checkpoint from which a task starts until it has saved its own.
+    pub fn checkpoint(&self, task: ShardIndex) -> Option<TaskCheckpoint> {
+        let position = self.checkpoints.binary_search_by_key(&task, |checkpoint| checkpoint.task).ok()?;
+        Some(self.checkpoints[position])
+    }
+}

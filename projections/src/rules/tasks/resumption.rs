@@ -1,0 +1,74 @@
+//! Retries whose tasks start from the checkpoints of an earlier job, which is one of their dependencies.
+//!
+//! The rules cannot read the records of ended attempts, so the planner finds the checkpoints. It first waits for those
+//! that tasks are saving because the earlier job has just been stopped.
+
+use super::interruptions;
+use crate::jobs::{AttemptCheckpoint, EndedAttempt};
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::rules::blobs::SALVAGE_TIME;
+use crate::scheduler::Interrupted;
+use crate::world::{RetiredChange, World};
+use alloc::collections::BTreeSet;
+use alloc::sync::Arc;
+use forge_event::*;
+
+/// How long an agent has to say that a task which the hub has stopped is saving a checkpoint.
+const ANNOUNCEMENT_TIME: DurationMs = DurationMs(10_000);
+
+impl World {
+    /// Returns the job that a retry resumes, if a connected agent may yet deliver a checkpoint of that job.
+    pub fn awaited_checkpoints(&self, retry: JobId, now: Timestamp) -> Option<JobId> {
+        let job = self.jobs.open(retry).filter(|job| job.stages.is_empty() && job.awaited.is_empty())?;
+        let earlier = job.resumed_dependency()?;
+        let is_awaited = |attempt: &Interrupted| {
+            let agent = self.agents.get(attempt.record.agent).filter(|agent| agent.session.is_some());
+            let patience = if attempt.saving.is_some() { SALVAGE_TIME } else { ANNOUNCEMENT_TIME };
+            attempt.record.may_deliver_checkpoint()
+                && agent.is_some_and(|agent| attempt.saving.is_none_or(|epoch| epoch == agent.epoch))
+                && now.0.abs_diff(attempt.record.ended_at.0) < patience.0
+        };
+        let has_leases = self.scheduler.leases().of_job(earlier).next().is_some();
+        (has_leases || self.scheduler.attempts().interrupted_of(earlier).any(is_awaited)).then_some(earlier)
+    }
+}
+
+pub fn admit_saving(world: &World, e: &AttemptSaving) -> Admitted {
+    let attempt = world.scheduler.attempts().interrupted(e.agent, e.lease());
+    let is_news = attempt.is_some_and(|attempt| attempt.saving.is_none() && attempt.record.may_deliver_checkpoint());
+    ensure(is_news && world.agents.get(e.agent).is_some() && world.upload_grant(e.agent, e.lease()).is_some(), || {
+        Rejection::internal("only an attempt that the hub has stopped can announce a checkpoint, and only once")
+    })
+}
+
+pub fn saving(world: &mut World, e: &AttemptSaving) {
+    let attempt = world.scheduler.attempts_mut().take_interrupted(e.lease()).expect("admitted with this attempt");
+    let ended =
+        EndedAttempt { checkpoint: Some(AttemptCheckpoint::Undelivered), ..Arc::unwrap_or_clone(attempt.record) };
+    let record = interruptions::keep(world, ended);
+    let saving = Some(world.agents[e.agent].epoch);
+    world.scheduler.attempts_mut().interrupt(Interrupted { record, saving, ..attempt });
+}
+
+pub fn admit_part(world: &World, e: &TasksResumed) -> Admitted {
+    let stale = || Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 });
+    let job = world.jobs.open(e.job).filter(|job| job.stages.is_empty() && job.awaited.is_empty()).ok_or_else(stale)?;
+    let recorded = &job.reused.checkpoints;
+    ensure(recorded.last().zip(e.checkpoints.first()).is_none_or(|(last, next)| last.task < next.task), stale)?;
+    let is_ascending = e.checkpoints.is_sorted_by(|a, b| a.task < b.task);
+    let count = e.checkpoints.len();
+    let is_bounded = count <= TasksResumed::PART_MAX && recorded.len() + count <= TasksResumed::TASKS_MAX;
+    ensure(job.resumed_dependency().is_some() && is_ascending && is_bounded, || {
+        Rejection::internal("resumed tasks must ascend, and their number is bounded")
+    })
+}
+
+/// The retry shares the blobs of the jobs that saved the checkpoints, and keeps them when those jobs are deleted.
+pub fn apply_part(world: &mut World, e: &TasksResumed) {
+    let earlier = world.jobs[e.job].resumed_dependency().expect("admitted with this dependency");
+    for source in BTreeSet::from_iter(e.checkpoints.iter().map(|checkpoint| checkpoint.source)) {
+        world.tenants.blobs_mut().share_of_tasks(source, earlier, e.job);
+        world.batch.retired_changes.push(RetiredChange::AddSource { job: e.job, source });
+    }
+    world.jobs.resume_tasks(e);
+}
