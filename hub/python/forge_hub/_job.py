@@ -127,9 +127,7 @@ class Job(Generic[T]):
         **options
             What to change: the `TaskOptions` other than `group`, `verify`, `env` and `seed`.
         """
-        body = _options.place(self._retry_request(), options, _options.RETRY_OPTIONS)
-        body |= body.pop("spec", {})
-        return self._retried(self._transport.json("POST", f"{self._path}/retry", body=body))
+        return self._resubmit(self._retry_request(), options)
 
     def save(self, folder: str | os.PathLike[str]) -> Path:
         """Wait for the job, download its output files like ``forge job result --save``, and return the folder."""
@@ -209,6 +207,11 @@ class Job(Generic[T]):
 
     def _retry_request(self) -> dict[str, Any]:
         return {}
+
+    def _resubmit(self, request: dict[str, Any], options: Mapping[str, Any]) -> Self:
+        body = _options.place(request, options, _options.RETRY_OPTIONS)
+        body |= body.pop("spec", {})
+        return self._retried(self._transport.json("POST", f"{self._path}/retry", body=body))
 
     def _retried(self, status: Mapping[str, Any]) -> Self:
         return type(self)(self._transport, status)

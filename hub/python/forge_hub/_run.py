@@ -9,20 +9,68 @@ import shlex
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from . import _options, _program
 from ._inputs import PathLike as PathLike
+from ._progress import Watch
 from ._tasks import TaskJob, TaskTable
 from ._transport import Transport
-from .errors import InvalidRequestError
+from .errors import InvalidRequestError, hints, warn
 
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+#: The length of a long poll until the first task has succeeded.
+FIRST_TASK_POLL_SECONDS = 2.0
 #: The options whose flag is not their name.
 _FLAGS = {"labels": "label", "regions": "region", "secrets": "secret", "volumes": "volume"}
 
 
 class CommandJob(TaskJob[TaskTable]):
     """A job that runs a program. Its result is the table of its tasks."""
+
+    #: The topics of the warnings that have been issued.
+    _warned: frozenset[str] = frozenset()
+
+    def retry(self, *, from_start: bool = False, **options: Any) -> Self:
+        """Like `Job.retry`. Tasks resume from their last checkpoints, unless `from_start` is set."""
+        return self._resubmit(self._retry_request() | {"from_start": from_start}, options)
+
+    def save_checkpoints(self, folder: PathLike) -> Path:
+        """Download the last checkpoint of each task without waiting for the job, and return the folder."""
+        folder = Path(folder).expanduser()
+        _program.run(self._transport, ["job", "result", self.id, "-o", "json", "--checkpoints", f"--save={folder}"])
+        return folder
+
+    def _wait(self, watch: Watch) -> None:
+        # The first results show whether files are being discarded, while cancelling the job is still worth it.
+        while not self._finished() and not self._has_own_success():
+            wait = min(watch.next_wait(), FIRST_TASK_POLL_SECONDS)
+            self._status = self._transport.json("GET", self._path, wait=wait)
+            watch.show(self._status)
+            self._warn_of_lost_checkpoints()
+        if not self._finished():
+            self._warn_of_discarded_files()
+        super()._wait(watch)
+        self._warn_of_lost_checkpoints()
+        self._warn_of_discarded_files()
+
+    def _has_own_success(self) -> bool:
+        tasks = self._status.get("tasks") or {}
+        return bool(tasks.get("succeeded", 0) > tasks.get("reused", 0))
+
+    def _warn_of_lost_checkpoints(self) -> None:
+        if "checkpoints" not in self._warned and (warning := self._status.get("resumed", {}).get("warning")):
+            self._warned |= {"checkpoints"}
+            warn(warning)
+
+    def _warn_of_discarded_files(self) -> None:
+        if "discarded" in self._warned:
+            return
+        if discarded := self._transport.json("GET", f"{self._path}/tasks/summary").get("discarded"):
+            self._warned |= {"discarded"}
+            warn("; ".join([f"job {self.id}: {discarded['detail']}", *hints(discarded)]))
 
     def _read(self) -> TaskTable:
         return self.tasks()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from pathlib import Path
 
 import pytest
@@ -60,7 +61,7 @@ def test_failure_is_explained_and_only_failed_tasks_are_retried(hub: forge_hub.C
     with pytest.raises(forge_hub.JobFailedError, match=r"(?s)task 1 and 1 more: .*3.*no luck with 1"):
         job.result()
     assert [(task.state, task.exit_code) for task in job.tasks()] == [("succeeded", 0), ("failed", 3), ("failed", 3)]
-    with pytest.warns(forge_hub.ForgeWarning, match="incomplete"):
+    with pytest.warns(forge_hub.ForgeWarning, match="incomplete|no files were saved"):
         job.save("partial")
     assert job.retry(time_limit="5m", memory="300M").wait().status()["tasks"]["reused"] == 1
 
@@ -99,3 +100,20 @@ def test_mistakes_are_rejected_before_anything_runs(hub: forge_hub.Client) -> No
         hub.run("true", each=[{"a": 1, "b": 2}, {"a": None, "b": ""}])
     with pytest.raises(forge_hub.InvalidRequestError, match="no values"):
         hub.run("true", each={"a": []})
+
+
+def test_discarded_files_are_named_while_the_job_runs(hub: forge_hub.Client) -> None:
+    job = hub.run(["sh", "-c", "touch result.csv; sleep {s}"], each={"s": [0, 600]})
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", forge_hub.ForgeWarning)
+        with pytest.raises(forge_hub.ForgeWarning, match=r"outputs=\['result.csv'\]"):
+            job.wait(60)
+    assert job.cancel()
+
+
+def test_checkpoint_can_be_downloaded_resumed_and_ignored(hub: forge_hub.Client) -> None:
+    job = hub.run(["sh", "-c", "cat state && exit 1; printf $FORGE_JOB > state; exit 85"], checkpoint="state").wait()
+    assert (job.save_checkpoints("saved") / "state").read_text() == job.id
+    assert job.retry().wait().log() == job.id
+    afresh = job.retry(from_start=True).wait()
+    assert afresh.log() == afresh.id
