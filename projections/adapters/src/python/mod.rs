@@ -104,7 +104,7 @@ impl Adapter for Python {
     }
 
     fn version(&self) -> u16 {
-        8
+        9
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
