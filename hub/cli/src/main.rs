@@ -23,7 +23,7 @@ use commands::job::Verb;
 use commands::local::HubVerb;
 use session::contexts;
 use std::process::ExitCode;
-use terminal::{fail, output, stdio};
+use terminal::{diagnostics, fail, output, stdio};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -68,6 +68,10 @@ fn main() -> ExitCode {
     );
     let _output = is_daemon.then(stdio::detach);
     let format = cli.global.output;
+    // A daemon's stderr is its log.
+    if format.is_json() && !is_daemon {
+        diagnostics::use_json();
+    }
     let is_single_run = matches!(&cli.command, TopLevel::Run(options) if options.is_single());
     match commands::run(cli) {
         Ok(code) => ExitCode::from(code),

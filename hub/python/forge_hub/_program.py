@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -22,13 +21,10 @@ from ._transport import Transport
 
 #: The HTTP status that corresponds to each exit code of the program.
 _STATUS_BY_EXIT_CODE = {2: 400, 5: 404, 6: 403, 7: 409, 8: 503}
-#: An option in one of the program's own messages, and those whose keyword argument has another name.
-_OPTION = re.compile(r"`--([a-z][a-z-]*)(?:[ =]([^`]+))?`")
+#: The options whose keyword argument has another name.
 _KEYWORDS = {"input": "inputs", "output": "outputs", "label": "labels", "region": "regions"}
 #: With these variables, the program waits for the hub from its first request.
 PATIENT = {"FORGE_WAIT_FOR_HUB": "1"}
-#: The start of the line with which the program announces an outage.
-_OUTAGE_PREFIX = "waiting for the hub: "
 #: How often the stderr of a running program is read.
 POLL_SECONDS = 0.2
 
@@ -68,17 +64,24 @@ def run(transport: Transport, arguments: Sequence[str]) -> str:
     if transport.is_patient:
         access |= PATIENT
     process = _supervise(transport, [find(), *arguments], access)
-    lines = _OPTION.sub(_as_keyword, process.stderr).splitlines()
+    problem = {"detail": process.stderr.strip() or f"`forge` exited with code {process.returncode}"}
+    for document in map(diagnostic, process.stderr.split("\n")):
+        if "code" in document:
+            problem = _with_keywords(document)
+        elif document.get("notice") == "warning" and process.returncode == 0:
+            warnings.warn(_with_keywords(document)["detail"], errors.ForgeWarning, stacklevel=4)
     if process.returncode != 0:
-        try:
-            problem = dict(json.loads(lines[-1]))
-        except (IndexError, TypeError, ValueError):
-            problem = {"detail": process.stderr.strip() or f"`forge` exited with code {process.returncode}"}
         raise errors.from_problem(_STATUS_BY_EXIT_CODE.get(process.returncode, 500), problem)
-    for line in lines:
-        if line.startswith("warning: "):
-            warnings.warn(line.removeprefix("warning: "), errors.ForgeWarning, stacklevel=4)
     return process.stdout
+
+
+def diagnostic(line: str) -> dict[str, Any]:
+    """Return the notice or the problem in a line of stderr. It is empty for text, such as that of a solver."""
+    try:
+        document = json.loads(line)
+    except ValueError:
+        return {}
+    return document if isinstance(document, dict) else {}
 
 
 def _supervise(transport: Transport, command: list[str], access: dict[str, str]) -> subprocess.CompletedProcess[str]:
@@ -105,9 +108,9 @@ def _supervise(transport: Transport, command: list[str], access: dict[str, str])
                 stdout, _ = process.communicate(timeout=POLL_SECONDS)
             stderr = log.read_text(encoding="utf-8", errors="replace")
             complete_lines = stderr.split("\n")[:-1]
-            for line in complete_lines[seen_count:]:
-                if line.startswith(_OUTAGE_PREFIX):
-                    _waiting.report(line.removeprefix(_OUTAGE_PREFIX))
+            for document in map(diagnostic, complete_lines[seen_count:]):
+                if document.get("notice") == "waiting":
+                    _waiting.report(document["detail"])
             seen_count = len(complete_lines)
         return subprocess.CompletedProcess(command, process.returncode, stdout, stderr)
 
@@ -127,8 +130,14 @@ def resolve(transport: Transport, option: str, given: list[str] | dict[str, Any]
     return json.loads(run(transport, ["resolve", "-o", "json", *flags]))
 
 
-def _as_keyword(option: re.Match[str]) -> str:
-    name, value = option.groups()
-    # The text is JSON, in which single quotes need no escape.
-    quoted = "'" + value.strip("'") + "'" if value else ""
-    return f"`{_KEYWORDS.get(name, name.replace('-', '_'))}={quoted}`"
+def _with_keywords(document: dict[str, Any]) -> dict[str, Any]:
+    """Return a notice or a problem with keyword arguments in place of the options that it lists."""
+
+    def translate(text: str) -> str:
+        for quotation, option in document.get("options", {}).items():
+            keyword = _KEYWORDS.get(option["name"], option["name"].replace("-", "_"))
+            value = repr(option["value"]) if option["value"] else ""
+            text = text.replace(quotation, f"`{keyword}={value}`")
+        return text
+
+    return document | {"detail": translate(document["detail"]), "fix": list(map(translate, document.get("fix", ())))}

@@ -191,7 +191,7 @@ def test_program_is_told_to_wait_and_its_line_is_passed_on(
 ) -> None:
     job = hub.run(["true"])
     program = Path("forge").absolute()
-    program.write_text('#!/bin/sh\necho "waiting for the hub: $FORGE_WAIT_FOR_HUB" >&2')
+    program.write_text("""#!/bin/sh\nprintf '{"notice": "waiting", "detail": "%s"}\\n' $FORGE_WAIT_FOR_HUB >&2""")
     program.chmod(0o755)
     monkeypatch.setenv("FORGE", str(program))
     job.save("saved")

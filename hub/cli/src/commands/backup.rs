@@ -118,7 +118,7 @@ fn report(global: &Global, backup: &Backup, fields: Value, lines: &[(&str, Strin
         output::warn(&format!("the backup lacks records of finished jobs that {node} had lost: {damage}"));
     }
     for (first, last) in damaged {
-        output::err(&format!("warning: the backup lacks events {first} to {last}, which {node} had lost"));
+        output::warn(&format!("the backup lacks events {first} to {last}, which {node} had lost"));
     }
     Ok(())
 }
@@ -256,9 +256,7 @@ pub fn restore(global: &Global, path: &Path, data: &Path, settings: Settings, al
     lines.extend((restored.objects_missing > 0).then(|| ("missing objects", restored.objects_missing.to_string())));
     report(global, &backup, fields, &lines)?;
     if restored.had_object_store {
-        output::err(
-            "warning: blobs are now on this node's disk; add `[blobs]` to node.toml once the old cluster is gone",
-        );
+        output::warn("blobs are now on this node's disk; add `[blobs]` to node.toml once the old cluster is gone");
     }
     let agents = "then, on each agent, if the address has changed:".into();
     output::next_steps(global.output, &[run_command(data), agents, format!("forge agent run --data DIR --hub {hub}")]);

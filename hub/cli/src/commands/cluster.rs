@@ -160,7 +160,7 @@ async fn status(session: &Session, local: bool) -> CommandResult {
         // This is when the user most needs to see which nodes are down.
         Err(failure) if failure.code() == Code::NoLeader.name() => {
             let cluster: Body<Cluster> = session.client.json(local_view()).await?;
-            output::err(&format!("warning: the cluster has no leader; showing the local view of {}", cluster.node));
+            output::warn(&format!("the cluster has no leader; showing the local view of {}", cluster.node));
             cluster
         }
         response => response?,
@@ -207,7 +207,7 @@ async fn invite(session: &Session, ttl: &str) -> CommandResult {
     output::object::<NodeInvite>(format, &invite, &[field!("token", token), field!("expires", expires_at)]);
     let token = invite.token.as_deref().unwrap_or_default();
     if !format.is_json() && token.parse().is_ok_and(|token| is_local_only(&token)) {
-        output::err("warning: this token contains only loopback addresses, so other machines cannot use it");
+        output::warn("this token contains only loopback addresses, so other machines cannot use it");
         output::err("  help: restart the nodes with `--listen 0.0.0.0:7400 --advertise HOST`, then create a new token");
     }
     let join = format!("forge hub init --data DIR --join {token}");

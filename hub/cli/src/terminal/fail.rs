@@ -1,5 +1,6 @@
 //! Command failures and their exit codes. Scripts rely on the codes, so they must not change.
 
+use super::diagnostics;
 use super::output::{self, Format};
 use super::retry_command::retry_command;
 use super::systemd;
@@ -187,7 +188,7 @@ impl Failure {
         if let Some(key) = &self.idempotency_key {
             document["idempotency_key"] = key.as_str().into();
         }
-        document
+        diagnostics::with_options(document)
     }
 }
 

@@ -32,7 +32,7 @@ impl Observer for Notices {
         let (once, hint) = match notice {
             Notice::Retrying { .. } if !self.verbose => return,
             Notice::Retrying { node, cause } => return output::err(&format!("{node}: {cause}; retrying")),
-            Notice::Waiting { cause } => return output::err(&format!("waiting for the hub: {cause}")),
+            Notice::Waiting { cause } => return output::waiting(cause),
             Notice::Warning(text) => return self.warning.call_once(|| output::warn(text)),
             Notice::Delayed { cause, remaining } => {
                 (delayed, format!("{cause}; retrying for {:.0} s", remaining.as_secs_f64()))

@@ -3,6 +3,7 @@
 //! Job names, agent metadata and tool output are untrusted and may contain terminal control sequences, so
 //! everything but the output that `forge run` [relays](relay) passes through [`escaped`].
 
+use super::diagnostics::{self, Kind};
 use super::stdio;
 use forge_api::csv;
 use forge_api::task_log::LogStream;
@@ -172,8 +173,17 @@ pub fn note(format: Format, text: &str) {
     }
 }
 
+/// Prints a warning to stderr, as text or as JSON.
 pub fn warn(text: &str) {
-    styled_at(Level::WARN, Style::new().yellow().bold(), "warning", &format!(": {text}"));
+    match diagnostics::notice(Kind::Warning, text) {
+        Some(line) => styled_at(Level::WARN, Style::new(), "", &line),
+        None => styled_at(Level::WARN, Style::new().yellow().bold(), "warning", &format!(": {text}")),
+    }
+}
+
+/// Announces an outage on stderr, as text or as JSON.
+pub fn waiting(cause: &str) {
+    err(&diagnostics::notice(Kind::Waiting, cause).unwrap_or_else(|| format!("waiting for the hub: {cause}")));
 }
 
 /// Prints suggested commands to stderr, if the output is human-readable.

@@ -18,7 +18,7 @@ pub fn print(format: Format, document: &impl Serialize, group: &Group) {
         Format::Table | Format::Wide => print_text(format, group),
     }
     if let Some(shortfall) = super::shortfall(group).filter(|_| !format.is_json()) {
-        output::err(&format!("warning: group {} is incomplete: {shortfall}", group.id));
+        output::warn(&format!("group {} is incomplete: {shortfall}", group.id));
     }
 }
 
