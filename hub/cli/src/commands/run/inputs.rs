@@ -70,6 +70,8 @@ pub struct Inputs {
     filter: InputFilter,
     /// The entries that folders have left out, by the path that they would have had.
     left_out: Vec<(Reason, String)>,
+    /// The local folders whose contents go to the top of a task's folder, as with `--input .`.
+    top_folders: Vec<PathBuf>,
 }
 
 impl Inputs {
@@ -109,7 +111,26 @@ impl Inputs {
         if !metadata.is_file() && !metadata.is_dir() {
             return self.add_pipe(fs::File::open(local).map_err(|error| unreadable(local, &error))?, path, name);
         }
+        if name.is_empty() && !self.top_folders.iter().any(|folder| folder == local) {
+            self.top_folders.push(local.into());
+        }
         self.walk(local, name, name, role, &mut Vec::new())
+    }
+
+    /// Returns the local inputs in groups that must not share a pack.
+    ///
+    /// A task should not have to download other tasks' files to get the shared ones, and a project's folder should not
+    /// be uploaded again because each job adds a small file to it.
+    pub fn pack_groups(&self) -> Vec<Vec<(&String, &Input)>> {
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for (name, input) in self.files.iter().filter(|(_, input)| input.url().is_none()) {
+            let top_folder = match &input.source {
+                Source::File(path) => self.top_folders.iter().position(|folder| path.starts_with(folder)),
+                _ => None,
+            };
+            groups.entry((!input.role.is_shared, top_folder)).or_default().push((name, input));
+        }
+        groups.into_values().collect()
     }
 
     /// Warns about what folders have left out, unless the user has named it too. Call it after the last input.

@@ -76,14 +76,11 @@ impl Blobs {
 
     fn add_packed(&mut self, inputs: &Inputs, mean_bytes: u64) -> Result<Vec<InputFile>, Failure> {
         let mut manifest = Vec::new();
-        // A task should not have to download other tasks' files to get the shared ones.
-        for is_shared in [true, false] {
+        for group in inputs.pack_groups() {
             let mut pack = Pack::default();
             let mut places = BTreeMap::new();
             let mut files = Vec::new();
-            for (name, input) in
-                inputs.files.iter().filter(|(_, input)| input.role.is_shared == is_shared && input.url().is_none())
-            {
+            for (name, input) in group {
                 if let Source::File(path) = &input.source
                     && input.bytes > PACKED_BYTES_MAX
                 {
@@ -248,6 +245,18 @@ mod tests {
         }
         let manifest = blobs.add_packed(&inputs, 640).expect("readable inputs");
         (blobs, manifest)
+    }
+
+    #[test]
+    fn file_beside_a_project_folder_leaves_its_packs_unchanged() {
+        let mut inputs = Inputs::default();
+        inputs.add("src/terminal", "", super::super::inputs::Role::SHARED).expect("a readable folder");
+        let mut blobs = Blobs::default();
+        blobs.add_inputs(&inputs).expect("readable inputs");
+        let folder_bytes = blobs.bytes();
+        inputs.add_pipe(&b"rate=1"[..], "", "parameters").expect("a new name");
+        blobs.add_inputs(&inputs).expect("readable inputs");
+        assert_eq!(blobs.bytes() - folder_bytes, 6);
     }
 
     #[test]
