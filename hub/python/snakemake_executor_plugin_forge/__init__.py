@@ -1,12 +1,9 @@
 """``snakemake --executor forge``: runs each job with ``forge run``, which carries its files there and back."""
 
-import argparse
 import os
 import shlex
-import subprocess
+import signal
 import tempfile
-import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,14 +16,8 @@ from snakemake_interface_executor_plugins.settings import CommonSettings, ExecMo
 
 #: Each running job has a thread and a process here. Further ones wait.
 JOBS_MAX = 512
-#: The options of a spawned Snakemake that describe this machine.
-_LOCAL_OPTIONS = {"--deployment-method", "--directory", "--shared-fs-usage"}
-#: The options of `forge run` that select a hub.
-_HUB_OPTIONS = ("--context", "--url", "--key", "--ca")
-#: The exit code of `forge` for a hub that is unavailable.
-_EXIT_UNAVAILABLE = 8
-#: How long the running commands get to cancel their jobs.
-CANCEL_SECONDS = 10
+#: The default of `--forge-folder-mb`.
+FOLDER_MB = 50
 
 common_settings = CommonSettings(
     non_local_exec=True,
@@ -43,45 +34,44 @@ class ExecutorSettings(ExecutorSettingsBase):
     # Snakemake builds its flags from these annotations, and does not understand `str | None`.
     options: Optional[str] = field(  # noqa: UP045
         default=None,
-        metadata={"help": "Further options of `forge run` for every job, such as '--input samples.tsv --allow-wait'."},
+        metadata={"help": "Further options of `forge run` for every job, such as '--volume lab:rw --allow-wait'."},
     )
+    folder_mb: int = field(
+        default=FOLDER_MB,
+        metadata={"help": "Megabytes of the workflow's folder that each job gets besides its declared inputs."},
+    )
+
+    def __post_init__(self) -> None:
+        # Snakemake creates the executor only after it has decided what to run.
+        from ._software import track_changes
+
+        track_changes()
 
 
 class Executor(RealExecutor):
     def __post_init__(self) -> None:
         # Snakemake imports every plugin at every start, and while it is being imported itself.
-        from forge_hub import _program
+        from ._folder import Folder
+        from ._forge import Forge, Options
 
-        from ._task import Task, place
-
-        self._warned_rules: set[str] = set()
-        self._forge, self._new_task, self._place = _program.find(), Task, place
-        self._check_hub()
-        # From here on, the workflow counts as accepted, so even a job that starts during an outage waits.
-        self._patience = _program.PATIENT
+        self._options = shlex.split(self.executor_settings.options or "")
+        self._forge = Forge(self.envvars())
+        self._forge.check(Options(self._options))
         # Outputs come back before a job is reported, so Snakemake can check, touch and protect them as usual.
         self.workflow.storage_settings.shared_fs_usage |= {SharedFSUsage.INPUT_OUTPUT}
-        self.snakefile = place(self.workflow.main_snakefile)
-        data = {os.path.relpath(path) for job in self.dag.jobs for path in job.products()}
-        self._sources = sorted(filter(os.path.isfile, map(os.path.relpath, self.dag.get_sources() - data)))
-        self._folder = tempfile.TemporaryDirectory(prefix="forge-", dir=os.path.abspath(".snakemake"))
-        self._resolved: dict[tuple[str, ...], str] = {}
-        self._threads, self._lock = ThreadPoolExecutor(JOBS_MAX), threading.Lock()
-        self._processes: set[subprocess.Popen[bytes]] = set()
-        self._is_cancelled = False
+        self._state = Path(".snakemake/forge").absolute()
+        self._state.mkdir(parents=True, exist_ok=True)
+        self._scratch = tempfile.TemporaryDirectory(prefix="run-", dir=self._state)
+        self._folder = Folder(self.workflow, self.executor_settings.folder_mb * 10**6, self._state / "not-sent.tsv")
+        self._warned_rules: set[str] = set()
+        self._resolved: dict[tuple[str, ...], Path] = {}
+        self._volumes: dict[tuple[str, ...], Any] = {}
+        # Commands inherit the mask, so that Ctrl-C does not end a submission before it has named its job.
+        self._threads = ThreadPoolExecutor(
+            JOBS_MAX, initializer=signal.pthread_sigmask, initargs=(signal.SIG_BLOCK, [signal.SIGINT])
+        )
         # Each run of the workflow is a group of its own.
         self._group = f"{Path.cwd().name[:32] or 'snakemake'}-{os.urandom(4).hex()}"
-
-    def _check_hub(self) -> None:
-        """Fail if the hub cannot be reached at the start, when a wrong URL is likelier than an outage."""
-        parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-        for option in _HUB_OPTIONS:
-            parser.add_argument(option)
-        given, _ = parser.parse_known_args(shlex.split(self.executor_settings.options or ""))
-        options = [f"--{name}={value}" for name, value in vars(given).items() if value]
-        probe = subprocess.run([self._forge, "job", "list", "--limit=1", *options], capture_output=True, text=True)
-        if probe.returncode == _EXIT_UNAVAILABLE:
-            raise WorkflowError(probe.stderr.strip())
 
     @property
     def cores(self) -> str:
@@ -93,28 +83,52 @@ class Executor(RealExecutor):
     def get_python_executable(self) -> str:
         return "python"
 
+    def run_jobs(self, jobs: list[Any]) -> None:
+        self._folder.refresh()
+        super().run_jobs(jobs)
+
     def run_job(self, job: Any) -> None:
+        from forge_hub import ForgeError
+
+        from ._forge import Options
+        from ._task import Task
+
         info = SubmittedJobInfo(job)
         self.report_job_submission(info)
         self._warn_about_rounded_gpu(job)
+        options = Options([*self._options, *shlex.split(job.resources.get("forge_options", ""))])
+        arguments = []
         try:
-            task = self._new_task(job, Path(tempfile.mkdtemp(dir=self._folder.name)), self.executor_settings.options)
-            options = [*task.options(self._group), *self._software(task), *(f"--env={name}" for name in self.envvars())]
-            options += task.prepare(self._sources, self._spawn_arguments(job) if task.needs_snakemake else [])
-        except (WorkflowError, OSError) as error:
+            task = Task(job, options, self._folder, self._volume(options), self._state)
+            info.external_jobid = self._attach(task)
+            if not info.external_jobid:
+                arguments += [*self._software(task), *(f"--env={name}" for name in self.envvars())]
+                arguments += task.prepare(self._group, self.format_job_exec(job) if task.needs_snakemake else "")
+        except (WorkflowError, ForgeError, OSError) as error:
             self.report_job_error(info, str(error))
         else:
-            self._threads.submit(self._run, info, task, options)
+            self._threads.submit(self._run, info, task, arguments)
 
-    def _spawn_arguments(self, job: Any) -> list[str]:
-        """Return the arguments with which a Snakemake on the agent runs just this job."""
-        kept, option = [], ""
-        for word in shlex.split(self.format_job_exec(job).partition("python -m snakemake")[2]):
-            option = word if word.startswith("--") else option
-            word = self._place(word) if option == "--configfiles" != word else word
-            kept += [] if option in _LOCAL_OPTIONS else [word]
-        # Another process would read the Snakefile without the values that we send.
-        return [*kept, "--force-use-threads", "--directory=.", "--shared-fs-usage=none", f"--cores={job.threads}"]
+    def _attach(self, task: Any) -> str | None:
+        """Return the ID of the job that an earlier Snakemake has submitted for this task, if it is still of use."""
+        earlier = self._forge.find(task.receipt, task.options)
+        if not earlier or earlier["state"] in ("failed", "cancelled"):
+            return None
+        if task.resume(has_ended=bool(earlier.get("ended_at"))):
+            self.logger.info(f"Attaching to {earlier['id']} ({task.name}), which an earlier run has submitted")
+            return earlier["id"]
+        if not earlier.get("ended_at"):
+            self.logger.info(f"Cancelling {earlier['id']} ({task.name}) of an earlier run, which is out of date")
+            self._forge.cancel(earlier["id"], task.options)
+        return None
+
+    def _volume(self, options: Any) -> Any:
+        from ._layout import find_volume
+
+        key = tuple(options.volumes)
+        if key not in self._volumes:
+            self._volumes[key] = find_volume(self._forge, options, self._group, Path(self._scratch.name))
+        return self._volumes[key]
 
     def _warn_about_rounded_gpu(self, job: Any) -> None:
         """Snakemake rounds a float as it reads a rule, so a plugin cannot tell ``gpu=0.25`` from ``gpu=0``."""
@@ -128,55 +142,37 @@ class Executor(RealExecutor):
 
     def _software(self, task: Any) -> list[str]:
         """Return the option for a job's image or conda environment, which is resolved once for the workflow."""
-        if not (wanted := task.software()):
+        if not (wanted := task.software):
             return []
         if wanted not in self._resolved:
             self.logger.info(f"Resolving {os.path.basename(wanted[1])}, which Forge Hub deploys with or without --sdm")
-            with tempfile.NamedTemporaryFile(suffix=".json", dir=self._folder.name, delete=False) as file:
-                resolving = subprocess.run(
-                    [self._forge, "resolve", *wanted], stdout=file, env=os.environ | self._patience
-                )
-                if resolving.returncode != 0:
-                    raise WorkflowError(f"cannot resolve {wanted[1]}")
-            self._resolved[wanted] = file.name
-        return [wanted[0], self._resolved[wanted]]
+            record = Path(self._scratch.name, f"software-{len(self._resolved)}.json")
+            self._forge.resolve(*wanted, task.options, record)
+            self._resolved[wanted] = record
+        return [f"{wanted[0]}={self._resolved[wanted]}"]
 
-    def _run(self, info: SubmittedJobInfo, task: Any, options: list[str]) -> None:
+    def _run(self, info: SubmittedJobInfo, task: Any, arguments: list[str]) -> None:
         try:
-            with self._lock:
-                if self._is_cancelled:
-                    return
-                command = [self._forge, "run", *options, "--", *task.COMMAND]
-                variables = os.environ | self.envvars() | self._patience
-                process = subprocess.Popen(command, stdin=subprocess.DEVNULL, env=variables)
-                self._processes.add(process)
-            code = process.wait()
-            with self._lock:
-                self._processes.remove(process)
-            task.collect()
-            if code != 0:
-                raise WorkflowError(f"`forge run` exited with code {code}")
+            if not info.external_jobid:
+                info.external_jobid = self._forge.submit(arguments, task.receipt)
+                self.logger.info(f"Submitted job {info.job.jobid} ({task.name}) as {info.external_jobid}")
+            task.unstage()
+            with tempfile.TemporaryDirectory(dir=self._scratch.name) as saved:
+                _, failure = self._forge.finish(info.external_jobid, task.options, Path(saved))
+                task.collect(info.external_jobid, Path(saved), failure)
         except Exception as error:  # Snakemake would wait for ever for a job that is not reported.
-            if not self._is_cancelled:
+            task.unstage()
+            if not self._forge.is_interrupted:
                 self.report_job_error(info, str(error))
+            elif info.external_jobid:
+                self._forge.cancel(info.external_jobid, task.options)
         else:
             self.report_job_success(info)
 
     def cancel(self) -> None:
-        with self._lock:
-            self._is_cancelled = True
-            processes = list(self._processes)
-        for process in processes:
-            process.terminate()  # It then cancels its job.
-        deadline = time.monotonic() + CANCEL_SECONDS
-        for process in processes:
-            try:
-                process.wait(deadline - time.monotonic())
-            except subprocess.TimeoutExpired:
-                process.kill()
-                self.logger.warning("The hub has not confirmed that a job is cancelled; check `forge jobs`")
+        self._forge.interrupt()
         self.shutdown()
 
     def shutdown(self) -> None:
         self._threads.shutdown()
-        self._folder.cleanup()
+        self._scratch.cleanup()

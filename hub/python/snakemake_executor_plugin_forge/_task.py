@@ -1,15 +1,18 @@
 """Turns a job or a group of jobs into the files and options of one task.
 
-A plain ``shell:`` rule runs as it is, so that its image or agent needs only Bash. Any other job starts Snakemake there.
+A plain ``shell:`` rule runs as it is, so that its image or agent needs no Python. Any other job starts Snakemake there.
 """
 
 from __future__ import annotations
 
+import glob
+import hashlib
+import json
 import os
 import re
 import shlex
 import shutil
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -17,32 +20,22 @@ from snakemake.io import is_flagged
 from snakemake.shell import shell
 from snakemake_interface_common.exceptions import WorkflowError
 
-from forge_hub import ForgeError
-from forge_hub._private import IGNORE_FILE, InputFilter
-
-from ._values import HERE, program
+from . import _software
+from ._folder import Folder, describe, scripts
+from ._forge import Options
+from ._layout import TOP, Layout, Volume
+from ._returns import CONFLICT, LOCK, PRODUCTS, Changes, Returns
+from ._staging import Stage, stamp, stamps
+from ._values import program
 
 #: The least memory for Bash, and for Snakemake. A rule's own figure does not include them.
 MEMORY_MB_MIN = {False: 64, True: 512}
-#: The folder in which a task leaves its products, by number. They may be too many to be declared one by one.
-PRODUCTS = "forge-products"
-#: The folder that has the files from outside the working directory, under their absolute paths.
-OUTSIDE = "forge-root"
 #: So many logs are declared as outputs of their own, which come back even if the task is killed.
 LOGS_MAX = 16
+#: The options of a spawned Snakemake that describe this machine, and those that name files which travel.
+_LOCAL_OPTIONS = {"--deployment-method", "--directory", "--shared-fs-usage"}
+_FILE_OPTIONS = {"--snakefile", "--configfiles"}
 
-_SCRIPT = """exec >&2
-mkdir -p -- {folders} || exit
-( {body}
-)
-code=$? number=0
-for path in {products}; do
-    [ ! -e "$path" ] || cp -RLl -- "$path" {kept}/$number 2> /dev/null ||
-        {{ rm -rf {kept}/$number; cp -RL -- "$path" {kept}/$number; }} || code=1
-    number=$((number + 1))
-done
-exit $code
-"""
 _SNAKEMAKE = """for python in $(type -ap python3); do
     "$python" -c 'import importlib.util; exit(not importlib.util.find_spec("snakemake"))' && exec "$python" {arguments}
 done
@@ -51,183 +44,257 @@ exit 127"""
 
 
 class Task:
-    """One attempt at a job. Its inputs and outputs are staged in `folder`."""
+    """One attempt at a job. Until its files are back, it has a record below `state`, for a restarted Snakemake."""
 
-    COMMAND = ("bash", ".forge-task.sh")
-
-    def __init__(self, job: Any, folder: Path, options: str | None) -> None:
-        self._job, self._folder, self._workflow = job, folder, job.dag.workflow
-        self._members = list(job) if job.is_group() else [job]
-        self._given = shlex.split(f"{options or ''} {job.resources.get('forge_options', '')}")
+    def __init__(self, job: Any, options: Options, folder: Folder, volume: Volume | None, state: Path) -> None:
+        self._job = job
+        self._workflow = job.dag.workflow
+        self._members = sorted(job, key=_identity) if job.is_group() else [job]
+        self._folder = folder
+        self._state = state
+        self._record = state / "jobs" / _digest(list(map(_identity, self._members)))
+        self.receipt = self._record / "job.json"
+        self.options = options
+        self.name = " ".join([job.name, *([] if job.is_group() else job.wildcards_dict.values())])[:60]
         self.needs_snakemake = bool(job.is_group() or not job.is_shell or job.benchmark)
-        products = [path for member in self._members for path in member.products()]
-        self._products = self._travelling(products)
-        self._logs = self._travelling(path for member in self._members for path in member.log)
-        self._declared = [path for path in self._logs if re.fullmatch(r"[\w./-]+", place(path))][:LOGS_MAX]
-        self._numbered = [path for path in self._products if path not in self._declared]
-        self._inputs = self._travelling([*job.input, *(path for path in products if is_flagged(path, "update"))])
+        self.software, *others = {_software.wanted(member) for member in self._members}
+        if others:
+            raise WorkflowError("the rules of a group must have the same `conda:` or `container:`")
+
+        # The task's folder serves as the shadow directory.
+        self._shadows = {member.rule.shadow_depth for member in self._members}
+        self._layout = Layout(folder.sources, None if any(self._shadows) else volume)
+        declared = [path for member in self._members for path in member.products()]
+        products = self._travelling(declared)
+        inputs = self._travelling([*job.input, *(path for path in declared if is_flagged(path, "update"))])
+        self._relocate = self._layout.relocator([*folder.roots, *map(os.path.dirname, [*inputs, *products])])
+        self._inputs = set(map(os.path.abspath, inputs))
+        self._products = set(map(os.path.abspath, products))
+        self._logs = self._products & {os.path.abspath(path) for member in self._members for path in member.log}
+        plain_logs = (path for path in self._logs if re.fullmatch(r"\w[\w./-]*", self._layout.place(path)))
+        self._named_logs = sorted(plain_logs)[:LOGS_MAX]
+        self._numbered = sorted(self._products.difference(self._named_logs))
 
     def _travelling(self, paths: Iterable[Any]) -> list[str]:
-        """Return the paths that have to be copied. For a job with a volume, absolute ones are taken to be on it."""
-        has_volume, found = any(word.startswith("--volume") for word in self._given), []
+        """Return the paths that have to be copied. For a job with a volume, outside ones are taken to be on it."""
+        found = []
         for path in paths:
             if path.is_storage:
                 raise WorkflowError(f"{path} belongs to a storage plugin; copy it in a rule with `localrule: True`")
-            is_outside = place(path).startswith(OUTSIDE)
-            if is_flagged(path, "pipe") or (has_volume and is_outside):
-                continue
-            if self.needs_snakemake and is_flagged(path, "sourcecache_entry"):
-                continue
-            if self.needs_snakemake and is_outside:
-                raise WorkflowError(f"{path} is outside the working directory; link to it from there, or use a volume")
-            found.append(str(path))
+            if is_flagged(path, "sourcecache_entry"):
+                stays = self.needs_snakemake
+            else:
+                stays = self.options.volumes and not self._folder.contains(os.path.abspath(path))
+            is_stream = is_flagged(path, "pipe") or is_flagged(path, "service") or path == os.devnull
+            if not (stays or is_stream or self._layout.is_in_place(path)):
+                found.append(str(path))
         return found
 
-    def software(self) -> tuple[str, ...]:
-        """Return the flag and the value that name the job's software, if it has any."""
-        first, *others = {self._software_of(member) for member in self._members}
-        if others:
-            raise WorkflowError("the rules of a group must have the same `conda:` or `container:`")
-        return first
+    def resume(self, has_ended: bool) -> bool:
+        """Return whether the recorded job did what this one would, and if so, prepare for its files."""
+        dag = self._job.dag
+        is_forced = any(member.rule in dag.forcerules for member in self._members)
+        if is_forced or self._read_record()["fingerprint"] != self._fingerprint():
+            return False
+        if self._layout.volume:
+            # Its outputs are the only copy, and may have been deleted since.
+            outputs = (path for path in self._job.output if not is_flagged(path, "touch"))
+            return not has_ended or all(map(os.path.lexists, outputs))
+        self._remove_outputs()
+        return True
 
-    def _software_of(self, job: Any) -> tuple[str, ...]:
-        methods = {method.name for method in self._workflow.deployment_settings.deployment_method}
-        if (conda := job.conda_env_spec) and not (job.container_img_url and methods == {"APPTAINER"}):
-            if not conda.is_file:
-                raise WorkflowError(f"`conda:` of rule {job.name} must be a file, since agents lack your environments")
-            stem = os.path.splitext(conda.file.get_path_or_uri(secret_free=True))[0]
-            if os.path.exists(f"{stem}.post-deploy.sh"):
-                raise WorkflowError(f"{stem}.post-deploy.sh is not supported; use a container for rule {job.name}")
-            pins = f"{stem}.linux-{os.uname().machine.removeprefix('x86_')}.pin.txt"
-            return "--conda", pins if os.path.exists(pins) else str(self._workflow.sourcecache.get_path(conda.file))
-        return ("--image", job.container_img_url) if job.container_img_url else ()
-
-    def options(self, group: str) -> Iterator[str]:
-        """Yield the options of `forge run`, other than the software."""
-        job, known = self._job, {name: value for name, value in self._job.resources.items() if isinstance(value, int)}
-        wildcards = {} if job.is_group() else job.wildcards_dict
-        own = {"--name": " ".join([job.name, *wildcards.values()])[:60], "--cpus": str(max(job.threads, 1))}
-        own["--group"] = group
-        if "mem_mb" in known:
-            own["--memory"] = f"{max(known['mem_mb'], MEMORY_MB_MIN[self.needs_snakemake])}MB"
-        if known.get("disk_mb") and any(map(self._declares_disk, self._members)):
-            own["--disk"] = f"{known['disk_mb']}MB"
-        if known.get("runtime"):
-            own["--time-limit"] = f"{known['runtime']}m"
-        # Snakemake rounds a float, so a share of a GPU has to be a string.
-        if (gpus := job.resources.get("gpu")) and gpus != "0":
-            own["--gpu"] = f"{job.resources.get('gpu_model', 'any')}:{gpus}"
-        given = {word.partition("=")[0] for word in self._given}
-        yield from (f"{flag}={value}" for flag, value in own.items() if flag not in given)
-        yield from (
-            f"--writable-input={self._folder / 'in'}=.",
-            f"--save={self._folder / 'out'}",
-            f"--output={PRODUCTS}",
+    def _fingerprint(self) -> str:
+        """Return a digest of all for which Snakemake would run a finished job again."""
+        declared = {os.path.abspath(path) for path in self._job.input if not is_flagged(path, "sourcecache_entry")}
+        return _digest(
+            [
+                self._code(),
+                self.needs_snakemake and [self._program(), self._workflow.config],
+                self.software and _software.digest(id(self._workflow), *self.software),
+                sorted(stamps(declared - {os.getcwd()})),
+                [(name, os.environ[name]) for name in sorted(self._workflow.envvars)],
+                [self._numbered, self._named_logs, self._layout.place(".")],
+            ]
         )
-        yield from (f"--optional-output={place(path)}" for path in self._declared)
-        yield from self._given
+
+    def _code(self) -> str:
+        texts = [_shell_command(member) or member.rule.run_func_src or "" for member in self._members]
+        files = sorted(scripts(member.rule for member in self._members))
+        return "\n".join([*texts, *(Path(file).read_text(errors="replace") for file in files)])
+
+    def _read_record(self) -> dict[str, Any]:
+        return json.loads((self._record / "sent.json").read_text())
+
+    def prepare(self, group: str, spawn_command: str) -> list[str]:
+        """Remove the job's old outputs, stage its files, and return the arguments of `forge run` but the software."""
+        self._remove_outputs()
+        shutil.rmtree(self._record, ignore_errors=True)
+        stage = Stage(self._record / "stage", self._layout)
+        sent, left_out = self._stage_files(stage)
+        if self.needs_snakemake:
+            (stage.own / ".forge-main.py").write_text(self._program())
+        body = self._snakemake_body(spawn_command) if self.needs_snakemake else self._shell_body()
+        (stage.own / ".forge-task.sh").write_text(self._script(body))
+        record = {"fingerprint": self._fingerprint(), "sent": sent, "left_out": left_out}
+        (self._record / "sent.json").write_text(json.dumps(record))
+        return [
+            *stage.options(),
+            f"--output={PRODUCTS}",
+            *(f"--optional-output={self._layout.place(path)}" for path in self._named_logs),
+            *self.options.with_defaults({"--name": self.name, "--group": group, **self._resources()}),
+            *("--", "bash", ".forge-task.sh"),
+        ]
+
+    def unstage(self) -> None:
+        shutil.rmtree(self._record / "stage", ignore_errors=True)
+
+    def _remove_outputs(self) -> None:
+        for member in self._members:
+            shadow_depth = member.rule.shadow_depth
+            member.rule.shadow_depth = None
+            try:
+                self._workflow.async_run(member.prepare() if member is self._job else member.remove_existing_output())
+            finally:
+                member.rule.shadow_depth = shadow_depth
+
+    def _stage_files(self, stage: Stage) -> tuple[dict[str, str], str | None]:
+        """Return the stamps of the files that are sent, and a sentence about those that are not."""
+        sources = {path for path in self._folder.sources - self._products if not self._layout.is_in_place(path)}
+        named = (self._inputs | sources) - {os.getcwd()}
+        given = [path for value in self.options.inputs for path in glob.glob(value.rpartition("=")[2])]
+        volumes = [volume.partition(":")[0] for volume in self.options.volumes]
+        skipped = {*filter(os.path.isdir, named), *self._products, *map(os.path.abspath, [*given, *volumes])}
+        selection = self._folder.select(self._members, lambda path: path in skipped or self._layout.is_in_place(path))
+        # The folder's selection does not depend on a job's input files, so that jobs share its upload.
+        left_out = {path: reason for path, reason in selection.left_out.items() if path not in named}
+        self._folder.report(left_out)
+        stage.add_undeclared(
+            selection, self._folder, [*named, *self._products, *map(os.path.abspath, given), os.getcwd()]
+        )
+        stage.add_declared(named - selection.files.keys())
+        sent = dict(stamps(named)) | {path: stamp(status) for path, status in selection.files.items()}
+        return sent, self._folder.explain(left_out) if left_out else None
+
+    def _resources(self) -> dict[str, str]:
+        resources = self._job.resources
+        known = {name: value for name, value in resources.items() if isinstance(value, int)}
+        flags = {"--cpus": str(max(self._job.threads, 1))}
+        if "mem_mb" in known:
+            flags["--memory"] = f"{max(known['mem_mb'], MEMORY_MB_MIN[self.needs_snakemake])}MB"
+        if known.get("disk_mb") and any(map(self._declares_disk, self._members)):
+            flags["--disk"] = f"{known['disk_mb']}MB"
+        if known.get("runtime"):
+            flags["--time-limit"] = f"{known['runtime']}m"
+        # Snakemake rounds a float, so a share of a GPU has to be a string.
+        if (gpus := resources.get("gpu")) and gpus != "0":
+            flags["--gpu"] = f"{resources.get('gpu_model', 'any')}:{gpus}"
+        return flags
 
     def _declares_disk(self, job: Any) -> bool:
         """Snakemake's default is a guess, which is too low for a limit or too high for a reservation."""
         default = self._workflow.resource_settings._parsed_default_resources.get("disk")
         return any(name.startswith("disk") and own.raw != default.raw for name, own in job.rule.resources.items())
 
-    def prepare(self, sources: list[str], arguments: list[str]) -> list[str]:
-        """Remove the job's old outputs, and stage its script and its inputs. `arguments` are those of Snakemake.
+    def _script(self, body: str) -> str:
+        layout = self._layout
+        if before := self._workflow.remote_execution_settings.precommand:
+            body = f"{before} || exit\n{body}"
+        texts = {"body": body, "workdir": layout.place("."), "volume": layout.volume.name if layout.volume else ""}
+        lists = {
+            "stale": self._removed_outputs(),
+            "folders": sorted(set(map(os.path.dirname, self._products))),
+            "products": self._numbered,
+            "logs": self._named_logs,
+        }
+        lines = [f"{name}={shlex.quote(text)}" for name, text in texts.items()]
+        lines += [f"{name}=({shlex.join(map(layout.place, paths))})" for name, paths in lists.items()]
+        return "\n".join([*lines, Path(__file__).with_name("task.sh").read_text()])
 
-        Return the options for the inputs that are not staged.
-        """
-        for member in self._members:
-            member.rule.shadow_depth = None  # The task's folder serves that purpose.
-            self._workflow.async_run(member.prepare() if member is self._job else member.remove_existing_output())
-        (staged := self._folder / "in").mkdir()
-        try:
-            options = [f"--writable-input={value}" for value in _stage([*sources, *self._inputs], staged)]
-        except ForgeError as error:
-            raise WorkflowError(str(error)) from error
-        if self.needs_snakemake:
-            (staged / ".forge-main.py").write_text(
-                program(self._members, "--conda" in self.software(), self._relocator())
-            )
-            body = _SNAKEMAKE.format(arguments=shlex.join([".forge-main.py", *arguments]))
-        else:
-            body = self._shell_body()
-        products = [place(path) for path in self._numbered]
-        folders = shlex.join(sorted({PRODUCTS, *(os.path.dirname(place(path)) or "." for path in self._products)}))
-        before = self._workflow.remote_execution_settings.precommand
-        body = f"{before} || exit\n{body}" if before else body
-        script = _SCRIPT.format(folders=folders, body=body, products=shlex.join(products), kept=PRODUCTS)
-        (staged / self.COMMAND[1]).write_text(script)
-        return options
+    def _removed_outputs(self) -> list[Any]:
+        """Return the outputs on the volume that Snakemake has removed. It leaves a folder that is not `directory()`."""
+        outputs = (path for member in self._members for path in member.output)
+        return [path for path in outputs if self._layout.is_in_place(path) and not os.path.lexists(path)]
 
-    def _relocator(self) -> Callable[[str], str]:
-        """Return a function that replaces the folders of the job's files in a text."""
-        folders = {os.getcwd(), self._workflow.basedir, *map(os.path.dirname, [*self._inputs, *self._products])}
-        moved = sorted((folder for folder in folders if folder.startswith(("/", ".."))), key=len, reverse=True)
-        # A path may follow a flag directly, as in `-I/usr/include`.
-        pattern = re.compile(rf"(?:(?<![\w./])|(?<=\s-\w))(?:{'|'.join(map(re.escape, moved))})(?![\w.-])")
-        return lambda text: pattern.sub(lambda match: os.path.normpath(f"{HERE}/{place(match[0])}"), text)
+    def _program(self) -> str:
+        return program(self._members, "--conda" in self.software, self._relocate)
+
+    def _snakemake_body(self, spawn_command: str) -> str:
+        """Return the commands with which a Snakemake on the agent runs just this job."""
+        arguments = [f"{TOP}/.forge-main.py"]
+        option = ""
+        for word in shlex.split(spawn_command.partition("python -m snakemake")[2]):
+            option = word if word.startswith("--") else option
+            if option in _FILE_OPTIONS and os.path.exists(word):
+                arguments.append(self._layout.absolute(word))
+            elif option not in _LOCAL_OPTIONS:
+                arguments.append(word)
+        # Another process would read the Snakefile without the values that we send.
+        arguments += ["--force-use-threads", "--directory=.", "--shared-fs-usage=none", f"--cores={self._job.threads}"]
+        return _SNAKEMAKE.format(arguments=shlex.join(arguments))
 
     def _shell_body(self) -> str:
         name = os.path.basename(self._job.resources.get("shell_exec") or shell.get_executable() or "bash")
-        command = f"{shell._get_process_prefix(name)} {self._job.shellcmd} {shell._process_suffix}"
+        command = f"{shell._get_process_prefix(name)} {_shell_command(self._job)} {shell._process_suffix}"
         # That is what `resources.tmpdir` is until a job has reached its machine.
-        command = self._relocator()(command).replace("<TBD>", HERE)
-        return f'text={shlex.quote(command)}\necho "${{text//{HERE}/$PWD}}" > .forge-rule.sh\n{name} .forge-rule.sh'
+        command = self._relocate(command).replace("<TBD>", "@FORGE_TMPDIR@")
+        return f'echo {shlex.quote(command)} > "$TMPDIR/.forge-rule.sh"\n{name} "$TMPDIR/.forge-rule.sh"'
 
-    def collect(self) -> None:
-        """Move the outputs and logs that have come back to their places."""
-        out = self._folder / "out"
-        # Once it has been moved, a link could lead to any of the user's files. The task's script leaves none.
-        if any(path.is_symlink() for path in out.rglob("*")):
-            raise WorkflowError("the task has returned a symbolic link in place of an output or a log")
-        returned = {path: out / PRODUCTS / str(number) for number, path in enumerate(self._numbered)}
-        for path, saved in sorted((returned | {path: out / place(path) for path in self._declared}).items()):
-            if not saved.exists():
-                continue
-            os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
-            if path not in self._logs:
-                shutil.rmtree(path, ignore_errors=True)
-            if saved.is_dir():
-                shutil.copytree(saved, path, copy_function=shutil.move, dirs_exist_ok=True)
-            else:
-                shutil.move(saved, path)
-            os.utime(path)  # The agent's clock may be behind.
-        shutil.rmtree(self._folder)
+    def collect(self, job_id: str, saved: Path, failure: str | None) -> None:
+        """Move the files that have come back to their places, and raise the job's `failure` or any that this causes."""
+        record = self._read_record()
+        try:
+            refused = self._install(job_id, saved, record["sent"])
+        finally:
+            shutil.rmtree(self._record)
+        problems = [failure] if failure else []
+        if refused:
+            fix = "list such a file under `output:`, or discard it with `shadow:` or in a .forgeignore"
+            if CONFLICT in refused.values():
+                fix += "; jobs that share a file have to run one after another"
+            problems.append(f"{job_id} made undeclared changes that were not applied: {describe(refused)}; {fix}")
+        if failure and record["left_out"]:
+            problems.append(record["left_out"])
+        if problems:
+            raise WorkflowError("\n".join(problems))
 
+    def _install(self, job_id: str, saved: Path, sent: dict[str, str]) -> dict[str, str]:
+        """Return why undeclared changes were refused. None of them is applied then, so that the job can run again."""
+        changes = Changes.read(saved, self._layout)
+        returns = Returns(changes, self._folder, sent, self._inputs | self._products, self._code())
+        copies = {path: saved / PRODUCTS / str(number) for number, path in enumerate(self._numbered)}
+        copies |= {path: saved / self._layout.place(path) for path in self._named_logs}
+        with LOCK:
+            paths = {path for path in changes.paths() if not (self._is_shadowed(path) or returns.is_ignored(path))}
+            refused = {path: reason for path in paths if (reason := returns.refusal(path))}
+            if not refused:
+                returns.apply(paths, self._state / "replaced" / job_id)
+            for path, copy in sorted(copies.items()):
+                if copy.exists() and path not in self._logs:
+                    shutil.rmtree(path, ignore_errors=True)
+                returns.install(path, copy)
+        return refused
 
-def _stage(paths: list[str], staged: Path) -> Iterator[str]:
-    """Link inputs into a folder, since a command line cannot hold them all, and yield those that it has to name.
-
-    These are the private files, which `staged` would leave out, and the folders, to which a `.forgeignore` may apply.
-    """
-    # The workflow has named every staged file, so its `.forgeignore` does not apply to them.
-    (staged.parent / IGNORE_FILE).write_text("!*\n")
-    private = InputFilter()
-
-    def provides(folder: Path, path: Path) -> bool:
-        return all(private.admits(step, folder) for step in (path, *path.parents) if folder in step.parents)
-
-    folders: set[Path] = set()
-    # A folder comes before its files.
-    for path in sorted({Path(os.path.abspath(path)) for path in paths if os.path.exists(path)} - {Path.cwd()}):
-        name = place(str(path))
-        is_outside = name.startswith(OUTSIDE)
-        around = [each for each in path.parents if each in folders and (is_outside or Path.cwd() in each.parents)]
-        if any(provides(folder, path) for folder in around):
-            continue
-        if path.is_dir():
-            folders.add(path)
-        # These characters have a meaning in `PATH=NAME`.
-        can_be_named = not (is_outside and re.search("[={]", name))
-        if not (can_be_named and path.is_dir()) and not (link := staged / name).exists():
-            link.parent.mkdir(parents=True, exist_ok=True)
-            link.symlink_to(path)
-        if can_be_named and (path.is_dir() or not provides(staged, staged / name)):
-            yield f"{path}={name}" if is_outside else name
+    def _is_shadowed(self, path: str) -> bool:
+        """Return whether a local run would have discarded an undeclared file with its shadow directory."""
+        if None in self._shadows:
+            return False
+        # A shallow one has links to the folders at the top.
+        return not ("shallow" in self._shadows and os.path.isdir(os.path.relpath(path).split("/")[0]))
 
 
-def place(path: str) -> str:
-    """Return where a file is in the task's working directory."""
-    relative = os.path.relpath(path)
-    return OUTSIDE + os.path.abspath(path) if relative.split("/")[0] == ".." else relative
+def _shell_command(job: Any) -> str | None:
+    """`job.shellcmd` has the variables of the main Snakefile, but a module's rule runs with those of its module."""
+    if not (command := job.rule.shellcmd):
+        return None
+    function = job.rule.run_func
+    names = set(re.findall(r"\{(\w+)", command)) - set(function.__code__.co_varnames)
+    variables = {name: value for name, value in function.__globals__.items() if name in names}
+    return job.format_wildcards(command, **variables)
+
+
+def _identity(job: Any) -> tuple[str, list[tuple[str, str]]]:
+    return job.name, sorted(job.wildcards_dict.items())
+
+
+def _digest(value: Any) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:32]

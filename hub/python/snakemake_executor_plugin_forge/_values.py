@@ -9,8 +9,8 @@ from typing import Any
 
 from snakemake.io import is_flagged
 
-#: Stands for the task's working directory until that is known.
-HERE = "@FORGE_WORK@"
+from ._layout import TOP, VOLUME
+
 #: A shorter value would occur in file names by chance.
 SECRET_LENGTH_MIN = 8
 
@@ -29,7 +29,8 @@ def program(jobs: list[Any], has_conda: bool, relocate: Callable[[str], str]) ->
     def text(value: str) -> str:
         if any(part in value for part in local) or is_flagged(value, "sourcecache_entry"):
             raise _NotPortableError
-        return " + os.getcwd() + ".join(map(repr, relocate(str(value)).split(HERE)))
+        parts = re.split(f"({TOP}|{VOLUME})", relocate(str(value)))
+        return " + ".join(f"os.environ[{part.strip('@')!r}]" if part in (TOP, VOLUME) else repr(part) for part in parts)
 
     def source(value: Any) -> str:
         try:
@@ -60,7 +61,9 @@ def _literal(value: Any, text: Callable[[str], str]) -> str:
         return f"collections.namedtuple({kind.__name__!r}, {kind._fields})(*{_literal(list(value), text)})"
     if kind in (list, tuple, set, frozenset, dict):
         items = value.items() if kind is dict else value
-        return f"{kind.__name__}([{', '.join(_literal(item, text) for item in items)}])"
+        literals = [_literal(item, text) for item in items]
+        # The order of a set differs between runs, and a restarted one has to recognise its program.
+        return f"{kind.__name__}([{', '.join(sorted(literals) if kind in (set, frozenset) else literals)}])"
     raise _NotPortableError
 
 

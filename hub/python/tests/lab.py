@@ -25,7 +25,7 @@ from forge_hub import _program
 class Lab(contextlib.ExitStack):
     """A hub from `forge hub start` with one agent, which is started after the words in `wrapper`."""
 
-    def __init__(self, folder: Path, wrapper: str = "", options: str = "") -> None:
+    def __init__(self, folder: Path, wrapper: str = "", options: str = "", slots: int = 2) -> None:
         super().__init__()
         programs = [os.path.dirname(_program.find()), os.path.dirname(sys.executable), os.environ["PATH"]]
         self.folder, self.log = folder, folder / "log"
@@ -36,7 +36,7 @@ class Lab(contextlib.ExitStack):
             "XDG_CACHE_HOME": str(folder / "cache"),
         }
         line = json.loads(self.start("forge hub start --listen 127.0.0.1:0 -o json").readline())["agent_command"]
-        options += f" --data {folder}/agent --slots 2 --sandbox auto"
+        options += f" --data {folder}/agent --slots {slots} --sandbox auto"
         assert self.start(f"{wrapper} env {line} {options}").readline()
         self.variables["PYTHONPATH"] = str(Path(forge_hub.__file__).parent.parent)
         self.software: list[str] = json.loads(self.sh("forge agents -o json"))["data"][0]["software"]
@@ -97,7 +97,7 @@ def programs(names: str) -> dict[str, bytes]:
 
 def image(path: str, *layers: Mapping[str, bytes | str], architecture: str = "") -> str:
     """Write an image in the format of `docker save`, with Bash and a few tools below `layers`."""
-    base = programs("bash cat cp ls mkdir true") | {"bin/sh": "bash"}
+    base = programs("bash cat cp ln ls mkdir readlink rm stat true") | {"bin/sh": "bash"}
     archives = {f"{number}.tar": tar(layer) for number, layer in enumerate([base, *layers])}
     config = {
         "architecture": architecture or {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine],

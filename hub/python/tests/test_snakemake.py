@@ -98,12 +98,21 @@ def test_rules_get_their_software_resources_and_files(lab, tmp_path_factory):
     reserved = [request["requirements"][name] for name in ("cpus", "mem_bytes_min", "scratch_bytes_min")]
     assert (reserved, request["spec"]["time_limit"]) == ([2, 300e6, 200e6], "5m")
     assert "Nothing to be done" in lab.sh(f"{SNAKEMAKE} 2>&1")
+    plan = lab.sh(f"echo '# changed' >> tool.*.pin.txt; {SNAKEMAKE} --dry-run 2>&1")
+    assert "Software environment definition has changed" in plan and "triggered jobs: gather\n" in plan
 
     lab.sh(f"{SNAKEMAKE} -- broken", 1)
     assert Path("logs/broken").read_text() == "why\n" and not Path("half").exists()
     newest = json.loads(lab.sh("forge jobs --limit 3 -o json"))["data"]
     broken, gather, contained = (job["group"]["id"] for job in newest)
     assert broken != gather == contained, "each run should be one group"
+
+
+def test_rule_of_a_module_has_the_configuration_of_its_module(lab):
+    Path("part.smk").write_text('rule a:\n    output: "a"\n    shell: "echo {config[size]} > a"')
+    module = 'module part:\n    snakefile: "part.smk"\n    config: {"size": 2}\nuse rule * from part\n'
+    Path("Snakefile").write_text(module)
+    assert lab.sh(f"{SNAKEMAKE} --config size=1 -- a; cat a") == "2\n"
 
 
 def test_new_workflow_does_not_wait_for_an_unreachable_hub(lab):
@@ -125,6 +134,7 @@ def test_share_of_a_gpu_that_is_rounded_to_none_is_reported(lab):
 
 def test_job_has_the_values_of_the_client_and_changes_only_its_own_files(lab):
     Path("Snakefile").write_text(DERIVED)
+    Path(".forgeignore").write_text("data")
     lab.sh(f"mkdir -p analysis/data analysis/logs; (cd analysis; touch data/a.fq data/b.fq logs/old); {SNAKEMAKE}")
     lab.sh(f"{SNAKEMAKE} --keep-going -- slow hostile", 1)
     assert (

@@ -1,0 +1,157 @@
+"""The files that a Snakemake workflow uses without declaring them, and a Snakemake that is restarted."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from lab import Lab
+
+pytest.importorskip("snakemake")
+
+LOCAL = "python -m snakemake --scheduler greedy --jobs 2"
+SNAKEMAKE = f"{LOCAL} --executor forge"
+UNDECLARED = """
+rule count:
+    input: "parts/done", "link"
+    output: "count"
+    shadow: "shallow"
+    run:
+        from helper import WORD
+        shell("cat parts/*.csv notes > count; echo {WORD} >> count; touch junk")
+rule split:
+    input: "data"
+    output: touch("parts/done"), "link"
+    shell:
+        "cp data.index 'parts/a [$x].csv'; cp -p ../code/table parts/b.csv; echo more >> notes; "
+        "cp -p data.index replaced; rm old; mkdir empty; ln -s data link; touch {resources.tmpdir}/scratch"
+"""
+FAULTY = """
+rule all:
+    input: "a.done", "b.done", "sum"
+rule append:
+    output: touch("{name}.done")
+    shell: "echo line >> shared"
+rule sum:
+    output: "sum"
+    shell: "cat data/* > sum"
+"""
+GATED = """
+rule all:
+    input: "finished.out", "running.out", "changed.out"
+rule wait:
+    input: "{name}.in"
+    output: "{name}.out"
+    shell: "until [ -e v/{wildcards.name} ]; do sleep 0.1; done; cp {input} {output}"
+"""
+
+
+def write(files):
+    for name, text in files.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+
+
+def tree(folder):
+    paths = (path for path in Path(folder).rglob("*") if ".snakemake" not in path.parts)
+    return {
+        str(path.relative_to(folder)): path.readlink() if path.is_symlink() else path.is_dir() or path.read_text()
+        for path in paths
+    }
+
+
+@pytest.fixture(scope="module")
+def volume_lab(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("lab")
+    (folder / "volume").mkdir()
+    (folder / "volume").chmod(0o777)
+    with Lab(folder, options=f"--volume v={folder}/volume:rw", slots=3) as lab:
+        yield lab
+
+
+def test_directory_ends_up_as_after_a_local_run(lab):
+    write({"code/Snakefile": UNDECLARED, "code/helper.py": "WORD = 'word'", "code/table": "table"})
+    for folder, command in {"local": f"TMPDIR=$PWD {LOCAL} --force-use-threads", "remote": SNAKEMAKE}.items():
+        write({f"{folder}/{name}": name for name in ("data", "data.index", "notes", "old", "replaced")})
+        lab.sh(f"{command} --snakefile code/Snakefile --directory {folder}")
+    assert tree("remote") == tree("local")
+    (backups,) = Path("remote/.snakemake/forge/replaced").iterdir()
+    assert (backups / "remote/old").read_text() == "old"
+
+
+def test_file_that_is_left_out_or_written_twice_is_an_error(lab):
+    write({"Snakefile": FAULTY, "data/small": "1", "data/large": "1" * 1_000_001})
+    said = lab.sh(f"{SNAKEMAKE} --jobs 3 --keep-going --forge-folder-mb 1", 1)
+    assert "`data/large` (the folder exceeds --forge-folder-mb=1)" in said and not Path("sum").exists()
+    assert "`shared` (another job or you changed it meanwhile)" in said
+    lab.sh(SNAKEMAKE)
+    assert (Path("shared").read_text(), Path("sum").stat().st_size) == ("line\nline\n", 1_000_002)
+
+
+def test_dishonest_agent_reaches_neither_code_nor_private_files_nor_edits(tmp_path, monkeypatch):
+    from snakemake_executor_plugin_forge._layout import Layout, is_within
+    from snakemake_executor_plugin_forge._returns import Changes, Returns
+    from snakemake_executor_plugin_forge._staging import stamps
+
+    (work := tmp_path / "work").mkdir()
+    monkeypatch.chdir(work)
+    write(dict.fromkeys(["config.json", "run.sh", "edited", "plain", ".git/hooks/a", ".env"], "mine"))
+    Path("hooks").symlink_to(".git/hooks")
+    sent = dict(stamps([str(work)]))
+    write({"edited": "my edit", "created": "mine"})
+    allowed = ["plain", "new/file", "new/.zarray"]
+    forbidden = ["../a", "/a", "forge-root/a", ".bashrc", ".snakemake/a", "a/.GIT/config", "hooks/b", "a/.envrc"]
+    forbidden += ["config.json", "run.sh", "Snakefile", "yaml.py", "profiles/default/config.yaml", "edited", "created"]
+    listing = "".join(f"file\0{path}\0{0}\0" for path in allowed + forbidden) + "link\0new/file\0../.env\0"
+    write({"../forge-products/changes": listing, "../forge-products/0": "theirs"})
+    folder = SimpleNamespace(
+        roots=[str(work)], sources={str(work / "config.json")}, contains=lambda path: is_within(path, str(work))
+    )
+    changes = Changes.read(tmp_path, Layout([], None))
+    returns = Returns(changes, folder, sent, set(), "")
+    assert {os.path.relpath(path) for path in changes.paths() if not returns.refusal(path)} == set(allowed)
+    returns.install(str(work / "new/file"), tmp_path / "forge-products/0")
+    assert Path("new/file").read_text() == "theirs"
+
+
+def test_restarted_snakemake_attaches_to_the_jobs_that_are_up_to_date(volume_lab, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write({"Snakefile": GATED, "finished.in": "1", "running.in": "2", "changed.in": "3"})
+    gates = volume_lab.folder / "volume"
+    command = [*SNAKEMAKE.split(), "--jobs=3", "--nolock", "--forge-options=--volume v --memory 64MB"]
+
+    def start():
+        """Return a Snakemake once it has named its three jobs, and their IDs."""
+        process = subprocess.Popen(
+            command, env=volume_lab.variables, stderr=subprocess.PIPE, text=True, process_group=0
+        )
+        lines = (line for line in process.stderr if line.startswith(("Submitted", "Attaching")))
+        named = [next(lines) for _ in range(3)]
+        return process, {re.search(r"wait (\w+)", line)[1]: re.search(r"j\d+", line)[0] for line in named}
+
+    process, first = start()
+    os.killpg(process.pid, signal.SIGKILL)
+    process.communicate()
+    write({gates / "finished": "", "changed.in": "new"})
+    volume_lab.sh(f"forge job wait {first['finished']}")
+    process, second = start()
+    write({gates / "running": "", gates / "changed": ""})
+    _, said = process.communicate()
+    assert process.returncode == 0, said
+    assert volume_lab.sh("cat finished.out running.out changed.out") == "12new"
+    assert [name for name in first if first[name] != second[name]] == ["changed"]
+    assert json.loads(volume_lab.sh(f"forge job show {first['changed']} -o json"))["state"] == "cancelled"
+
+
+def test_workflow_on_a_volume_runs_in_place(volume_lab, monkeypatch):
+    folder = volume_lab.folder / "volume/a study"
+    rule = 'rule:\n    input: "data"\n    output: "out"\n    run: shell("stat -c %i data ../beside > out")'
+    write({folder / "Snakefile": rule, folder / "data": "", folder / "../beside": ""})
+    folder.chmod(0o777)
+    monkeypatch.chdir(folder)
+    volume_lab.sh(f"umask 0; {SNAKEMAKE} --forge-options='--volume v:rw'")
+    assert Path("out").read_text() == volume_lab.sh("stat -c %i data ../beside")
