@@ -8,8 +8,9 @@ use forge_adapters::command::comparison::{Change, Planned};
 use forge_event::{Digest, JobId, KeyId, ShardIndex, TaskChange};
 use forge_projections::TaskRow;
 use forge_projections::adapter::{Fault, MemoryCause};
-use forge_projections::jobs::Job;
+use forge_projections::jobs::{Job, Reused};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// An upper bound on the memory for each earlier task.
 const TASK_BYTES: u64 = 80;
@@ -24,6 +25,8 @@ pub struct Comparison<'a> {
     new: Planned,
     /// The plans of the earlier job and of those that it has retried, each with what has changed for all of its tasks.
     earlier: BTreeMap<JobId, Vec<(Planned, Option<Change>)>>,
+    /// What each of those jobs has taken over, which includes checkpoints.
+    taken_over: BTreeMap<JobId, Arc<Reused>>,
     /// The earlier tasks by their identity. Each is paired only once, so that replicates stay distinct.
     unpaired: BTreeSet<(Digest, ShardIndex)>,
 }
@@ -47,6 +50,7 @@ impl<'a> Comparison<'a> {
             from,
             new,
             earlier: BTreeMap::new(),
+            taken_over: BTreeMap::new(),
             unpaired: BTreeSet::new(),
         };
         comparison.load_earlier(from)?;
@@ -66,6 +70,7 @@ impl<'a> Comparison<'a> {
     fn load_earlier(&mut self, id: JobId) -> Result<(), Fault> {
         let mut plans = Vec::new();
         if let Some(FinishedJob { job, .. }) = FinishedJob::read(self.context.hub, id)? {
+            self.taken_over.insert(id, job.reused.clone());
             // The memory is reserved at once, because the work starts again whenever it needs more.
             let mut bytes = 0;
             self.visit_plans(id, &job, |plan, _| {
@@ -117,17 +122,24 @@ impl<'a> Comparison<'a> {
         let row = self.reader.row(self.from, paired).map_err(|error| unreadable(self.from, &error))?;
         let Some(row) = row.filter(|row| row.has_succeeded) else { return runs(TaskChange::NotSucceeded) };
         // A retry keeps the rows of the original under the same numbers, even if it has replaced their inputs.
-        let described_by = row.described_by();
-        if !self.earlier.contains_key(&described_by) {
-            self.load_earlier(described_by)?;
+        let mut next = Some(row.described_by());
+        while let Some(described_by) = next {
+            if !self.earlier.contains_key(&described_by) {
+                self.load_earlier(described_by)?;
+            }
+            let plans = &self.earlier[&described_by];
+            let change = match plans.get(plans.partition_point(|(planned, _)| planned.tasks.end <= paired)) {
+                None => return runs(TaskChange::Unknown),
+                Some((planned, None)) => self.new.task_change(task, planned, paired, blobs)?,
+                Some((_, shared)) => shared.clone(),
+            };
+            if let Some(change) = change {
+                return Ok(Err(change));
+            }
+            // A task that has resumed did part of its work with the inputs of the job that saved its checkpoint.
+            next = self.taken_over[&described_by].checkpoint(paired).map(|checkpoint| checkpoint.source);
         }
-        let plans = &self.earlier[&described_by];
-        let change = match plans.get(plans.partition_point(|(planned, _)| planned.tasks.end <= paired)) {
-            None => return runs(TaskChange::Unknown),
-            Some((planned, None)) => self.new.task_change(task, planned, paired, blobs)?,
-            Some((_, shared)) => shared.clone(),
-        };
-        Ok(change.map_or(Ok(row), Err))
+        Ok(Ok(row))
     }
 }
 

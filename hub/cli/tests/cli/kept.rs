@@ -89,3 +89,13 @@ fn retry_resumes_from_what_a_task_saved_when_it_was_stopped() {
     forge(&home, "run --checkpoint state --time-limit 2s", script).with(124);
     assert_eq!(retry(), "late\n");
 }
+
+#[test]
+fn result_that_resumed_with_other_inputs_is_not_reused() {
+    let (home, _dev) = start(&[("model", "old\n")]);
+    let script = "[ -e state ] || { cat model > state; exit 85; }; cat state; grep -q new model";
+    forge(&home, "run --input model --checkpoint state", script).with(1);
+    std::fs::write(home.path("project/model"), "new\n").expect("a file");
+    forge(&home, "job retry last --input model --wait", "").with(0).and_error("`--from-start`");
+    assert_eq!(forge(&home, "run --reuse last --input model --checkpoint state", script).with(0).stdout, "new\n");
+}
