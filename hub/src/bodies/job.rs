@@ -121,8 +121,8 @@ fn reservation_advice(job: &JobRecord) -> Option<Vec<Suggestion>> {
     let tasks = job.tasks().filter(|_| job.ended.is_some())?;
     let usage = tasks.usage;
     let cores_permille = usage.cores_permille_max?;
-    // A retry may have resumed from the checkpoints of its original, and commands that are added bring their own needs.
-    let is_partial = usage.count < job.shard_count || job.reused_dependency().is_some();
+    let is_partial = usage.count < job.shard_count;
+    // Commands that are added bring their own needs.
     let is_mixed = tasks.additions.is_some() && job.submitted.kind == forge_adapters::command::KIND;
     if is_partial || is_mixed || tasks.counts.failed >= tasks.counts.succeeded {
         return None;

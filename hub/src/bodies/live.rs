@@ -27,11 +27,14 @@ pub fn live_usage(
     let sample = sample.map(|(sample, _)| sample);
     let saved = work.history(lease.shard).saved_usage;
     let elapsed_ms = saved.duration.0.saturating_add(ran_ms);
+    // This job does not know how far a task had got in an earlier one.
+    let estimate_ms =
+        job.tasks()?.usage.remaining_ms(elapsed_ms).filter(|_| job.reused.checkpoint(lease.shard).is_none());
     Some(LiveUsage {
         elapsed_ms,
         time_limit_ms: job.time_limit(lease.shard)?.0,
         time_left_ms: work.time_left(job, lease.shard)?.0.saturating_sub(ran_ms),
-        remaining_ms: if is_running { job.tasks()?.usage.remaining_ms(elapsed_ms) } else { Some(0) },
+        remaining_ms: if is_running { estimate_ms } else { Some(0) },
         cpus: sample.map(|sample| f64::from(sample.cores_permille) / 1000.0),
         cpu_ms: sample.map(|sample| sample.cpu_time.0.saturating_add(saved.cpu_time.0)),
         memory_bytes: sample.map(|sample| sample.memory_bytes),

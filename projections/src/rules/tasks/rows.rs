@@ -90,7 +90,10 @@ impl Finished {
                     Some(reason) => self.run_again(world, end.agent, lease, &part, reason),
                     None => {
                         let usage = world.scheduler.history(end.job, lease.shard).saved_usage.followed_by(part.usage());
-                        world.jobs.usage_mut(end.job).add(usage, part.count, has_succeeded);
+                        // A task that began in an earlier job says nothing about the length of a whole one.
+                        if world.jobs[end.job].reused.checkpoint(lease.shard).is_none() {
+                            world.jobs.usage_mut(end.job).add(usage, part.count, has_succeeded);
+                        }
                         finish(world, end.agent, lease, part.count, has_succeeded, RowOutcome::Result(part.result));
                     }
                 }
