@@ -20,7 +20,7 @@ PASSING_PERCENT_MIN = 95
 EXPECTED = "expected-results"
 #: SIGINT makes Snakemake cancel its jobs.
 LOCAL = "timeout -s INT -k 10 120 snakemake --scheduler greedy --cores 2"
-REMOTE = "timeout -s INT -k 20 900 snakemake --scheduler greedy --executor forge --jobs 2 --max-threads 2"
+REMOTE = "timeout -s INT -k 20 900 snakemake --scheduler greedy --cores 2 --executor forge --jobs 2 --max-threads 2"
 
 
 def run(command, source, folder, variables=None):

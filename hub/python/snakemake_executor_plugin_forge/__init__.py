@@ -46,6 +46,8 @@ class ExecutorSettings(ExecutorSettingsBase):
         from ._software import track_changes
 
         track_changes()
+        #: The environment before the Snakefile is read.
+        self.inherited_variables = dict(os.environ)
 
 
 class Executor(RealExecutor):
@@ -53,6 +55,7 @@ class Executor(RealExecutor):
         # Snakemake imports every plugin at every start, and while it is being imported itself.
         from ._folder import Folder
         from ._forge import Forge, Options
+        from ._variables import Variables
 
         self._options = shlex.split(self.executor_settings.options or "")
         self._forge = Forge(self.envvars())
@@ -63,6 +66,7 @@ class Executor(RealExecutor):
         self._state.mkdir(parents=True, exist_ok=True)
         self._scratch = tempfile.TemporaryDirectory(prefix="run-", dir=self._state)
         self._folder = Folder(self.workflow, self.executor_settings.folder_mb * 10**6, self._state / "not-sent.tsv")
+        self._variables = Variables(self.executor_settings.inherited_variables, self._folder.sources)
         self._warned_rules: set[str] = set()
         self._resolved: dict[tuple[str, ...], Path] = {}
         self._volumes: dict[tuple[str, ...], Any] = {}
@@ -99,7 +103,7 @@ class Executor(RealExecutor):
         options = Options([*self._options, *shlex.split(job.resources.get("forge_options", ""))])
         arguments = []
         try:
-            task = Task(job, options, self._folder, self._volume(options), self._state)
+            task = Task(job, options, self._folder, self._variables, self._volume(options), self._state)
             info.external_jobid = self._attach(task)
             if not info.external_jobid:
                 arguments += [*self._software(task), *(f"--env={name}" for name in self.envvars())]

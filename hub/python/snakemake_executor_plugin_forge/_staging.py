@@ -4,7 +4,7 @@ import contextlib
 import os
 import re
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
 from forge_hub._private import IGNORE_FILE, InputFilter
@@ -81,6 +81,17 @@ class Stage:
         entry = staged / self._layout.place(path)
         entry.parent.mkdir(parents=True, exist_ok=True)
         return entry
+
+
+def links(sent: Collection[str], layout: Layout) -> Iterator[str]:
+    """Yield the place, the target and the time of each link from one sent file to another. It travels as a copy."""
+    for path in filter(os.path.islink, sent):
+        target = os.path.normpath(os.path.join(os.path.dirname(path), os.readlink(path)))
+        if target in sent and os.path.samefile(path, target):
+            place = layout.place(path)
+            yield place
+            yield os.path.relpath(layout.place(target), os.path.dirname(place) or ".")
+            yield str(int(os.lstat(path).st_mtime))
 
 
 def stamp(status: os.stat_result) -> str:

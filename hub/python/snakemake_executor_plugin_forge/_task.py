@@ -25,8 +25,9 @@ from ._folder import Folder, describe, scripts
 from ._forge import Options
 from ._layout import TOP, Layout, Volume
 from ._returns import CONFLICT, LOCK, PRODUCTS, Changes, Returns
-from ._staging import Stage, stamp, stamps
+from ._staging import Stage, links, stamp, stamps
 from ._values import program
+from ._variables import Variables
 
 #: The least memory for Bash, and for Snakemake. A rule's own figure does not include them.
 MEMORY_MB_MIN = {False: 64, True: 512}
@@ -46,7 +47,9 @@ exit 127"""
 class Task:
     """One attempt at a job. Until its files are back, it has a record below `state`, for a restarted Snakemake."""
 
-    def __init__(self, job: Any, options: Options, folder: Folder, volume: Volume | None, state: Path) -> None:
+    def __init__(
+        self, job: Any, options: Options, folder: Folder, variables: Variables, volume: Volume | None, state: Path
+    ) -> None:
         self._job = job
         self._workflow = job.dag.workflow
         self._members = sorted(job, key=_identity) if job.is_group() else [job]
@@ -68,6 +71,8 @@ class Task:
         products = self._travelling(declared)
         inputs = self._travelling([*job.input, *(path for path in declared if is_flagged(path, "update"))])
         self._relocate = self._layout.relocator([*folder.roots, *map(os.path.dirname, [*inputs, *products])])
+        self._variables = variables.values
+        self._exports = variables.exports(self._relocate)
         self._inputs = set(map(os.path.abspath, inputs))
         self._products = set(map(os.path.abspath, products))
         self._logs = self._products & {os.path.abspath(path) for member in self._members for path in member.log}
@@ -112,7 +117,7 @@ class Task:
                 self.needs_snakemake and [self._program(), self._workflow.config],
                 self.software and _software.digest(id(self._workflow), *self.software),
                 sorted(stamps(declared - {os.getcwd()})),
-                [(name, os.environ[name]) for name in sorted(self._workflow.envvars)],
+                [(name, os.environ[name]) for name in sorted({*self._workflow.envvars, *self._variables})],
                 [self._numbered, self._named_logs, self._layout.place(".")],
             ]
         )
@@ -134,11 +139,12 @@ class Task:
         if self.needs_snakemake:
             (stage.own / ".forge-main.py").write_text(self._program())
         body = self._snakemake_body(spawn_command) if self.needs_snakemake else self._shell_body()
-        (stage.own / ".forge-task.sh").write_text(self._script(body))
+        (stage.own / ".forge-task.sh").write_text(self._script(body, sent))
         record = {"fingerprint": self._fingerprint(), "sent": sent, "left_out": left_out}
         (self._record / "sent.json").write_text(json.dumps(record))
         return [
             *stage.options(),
+            *(f"--env={name}" for name in self._variables if name not in self._exports),
             f"--output={PRODUCTS}",
             *(f"--optional-output={self._layout.place(path)}" for path in self._named_logs),
             *self.options.with_defaults({"--name": self.name, "--group": group, **self._resources()}),
@@ -195,10 +201,11 @@ class Task:
         default = self._workflow.resource_settings._parsed_default_resources.get("disk")
         return any(name.startswith("disk") and own.raw != default.raw for name, own in job.rule.resources.items())
 
-    def _script(self, body: str) -> str:
+    def _script(self, body: str, sent: dict[str, str]) -> str:
         layout = self._layout
         if before := self._workflow.remote_execution_settings.precommand:
             body = f"{before} || exit\n{body}"
+        body = "\n".join([*self._exports.values(), body])
         texts = {"body": body, "workdir": layout.place("."), "volume": layout.volume.name if layout.volume else ""}
         lists = {
             "stale": self._removed_outputs(),
@@ -208,6 +215,7 @@ class Task:
         }
         lines = [f"{name}={shlex.quote(text)}" for name, text in texts.items()]
         lines += [f"{name}=({shlex.join(map(layout.place, paths))})" for name, paths in lists.items()]
+        lines.append(f"links=({shlex.join(links(sent, layout))})")
         return "\n".join([*lines, Path(__file__).with_name("task.sh").read_text()])
 
     def _removed_outputs(self) -> list[Any]:
@@ -229,7 +237,11 @@ class Task:
             elif option not in _LOCAL_OPTIONS:
                 arguments.append(word)
         # Another process would read the Snakefile without the values that we send.
-        arguments += ["--force-use-threads", "--directory=.", "--shared-fs-usage=none", f"--cores={self._job.threads}"]
+        arguments += ["--force-use-threads", "--directory=.", "--shared-fs-usage=none"]
+        # A rule may derive its threads from `workflow.cores`. Those of a group have to share the task's cores.
+        cores = 0 if self._job.is_group() else self._workflow.resource_settings.cores or 0
+        threads = max(self._job.threads, 1)
+        arguments += [f"--cores={max(cores, threads)}", f"--max-threads={threads}"]
         return _SNAKEMAKE.format(arguments=shlex.join(arguments))
 
     def _shell_body(self) -> str:

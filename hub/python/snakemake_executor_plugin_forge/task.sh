@@ -6,6 +6,7 @@
 #   volume     the volume that has `workdir`, if the job runs in place
 #   stale      its outputs on that volume, which an attempt on a lost agent may have left
 #   folders    the folders to create first
+#   links      the path, the target and the modification time of each link to restore
 #   products   the declared files, which are kept under their position in this list
 #   logs       the declared files that stay where they are
 #
@@ -72,6 +73,9 @@ fi
 rm -rf -- "${stale[@]}" || exit
 mkdir -p -- $kept "$workdir" "${folders[@]}" || exit
 : > $kept/changes
+for ((start = 0; start < ${#links[@]}; start += 3)); do
+    ln -sfn -- "${links[start + 1]}" "${links[start]}" && touch -h -d "@${links[start + 2]}" -- "${links[start]}" || exit
+done
 if [ -z "$volume" ] && [ "$workdir" != . ]; then
     # Volumes and further inputs belong in the working directory.
     for path in *; do

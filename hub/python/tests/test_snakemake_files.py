@@ -16,18 +16,20 @@ pytest.importorskip("snakemake")
 LOCAL = "python -m snakemake --scheduler greedy --jobs 2"
 SNAKEMAKE = f"{LOCAL} --executor forge"
 UNDECLARED = """
+os.environ["NOTE"] = "more"
+os.environ["PATH"] += f":{workflow.basedir}"
 rule count:
     input: "parts/done", "link"
     output: "count"
     shadow: "shallow"
     run:
         from helper import WORD
-        shell("cat parts/*.csv notes > count; echo {WORD} >> count; touch junk")
+        shell("cat parts/*.csv notes > count; echo {WORD} >> count; realpath link | xargs basename >> count; touch junk")
 rule split:
     input: "data"
     output: touch("parts/done"), "link"
     shell:
-        "cp data.index 'parts/a [$x].csv'; cp -p ../code/table parts/b.csv; echo more >> notes; "
+        "cp data.index 'parts/a [$x].csv'; cp -p ../code/table parts/b.csv; . tool; echo $NOTE >> notes; "
         "cp -p data.index replaced; rm old; mkdir empty; ln -s data link; touch {resources.tmpdir}/scratch"
 """
 FAULTY = """
@@ -74,7 +76,7 @@ def volume_lab(tmp_path_factory):
 
 
 def test_directory_ends_up_as_after_a_local_run(lab):
-    write({"code/Snakefile": UNDECLARED, "code/helper.py": "WORD = 'word'", "code/table": "table"})
+    write({"code/Snakefile": UNDECLARED, "code/helper.py": "WORD = 'word'", "code/table": "table", "code/tool": ""})
     for folder, command in {"local": f"TMPDIR=$PWD {LOCAL} --force-use-threads", "remote": SNAKEMAKE}.items():
         write({f"{folder}/{name}": name for name in ("data", "data.index", "notes", "old", "replaced")})
         lab.sh(f"{command} --snakefile code/Snakefile --directory {folder}")
