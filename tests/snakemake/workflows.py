@@ -98,10 +98,10 @@ def remove_date(folder):
     calls.write_text(re.sub("; Date=.*", "", calls.read_text()))
 
 
-def judge(source, work, lab):
+def judge(source, work, lab, command=REMOTE):
     """Run a workflow on the hub, and return `same`, `error`, or `wrong` if it succeeded with other files."""
     folder = work / "forge" / source.name
-    if not run(REMOTE, source, folder, lab.variables):
+    if not run(command, source, folder, lab.variables):
         print(f"error  {source.name}")
         print(textwrap.indent(Path(f"{folder}.log").read_text(errors="replace")[-1500:], " " * 7))
         return "error"
@@ -142,8 +142,13 @@ def main(stack):
     skips_tutorial = options.only and "tutorial" not in options.only
     tutorial_passes = skips_tutorial or judge(tutorial(options.source, work), work, lab) == "same"
     verdicts = [judge(source, work, lab) for source in sources]
+    same_by_default = verdicts.count("same")
+    for number, source in enumerate(sources):
+        if verdicts[number] == "error" and ": ignored" in (work / f"local/{source.name}.log").read_text():
+            print(f"repeating {source.name} without its software, which the local run has ignored")
+            verdicts[number] = judge(source, work, lab, f"{REMOTE} --forge-ignore-software")
     counts = {verdict: verdicts.count(verdict) for verdict in ("same", "error", "wrong")}
-    print(json.dumps({"seed": options.seed, **counts}))
+    print(json.dumps({"seed": options.seed, **counts, "same_by_default": same_by_default}))
     percent_min = 100 if options.only else PASSING_PERCENT_MIN
     return tutorial_passes and not counts["wrong"] and 100 * counts["same"] >= percent_min * len(sources)
 

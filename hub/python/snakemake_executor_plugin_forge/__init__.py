@@ -40,12 +40,17 @@ class ExecutorSettings(ExecutorSettingsBase):
         default=FOLDER_MB,
         metadata={"help": "Megabytes of the workflow's folder that each job gets besides its declared inputs."},
     )
+    ignore_software: bool = field(
+        default=False,
+        metadata={"help": "Use the agents' programs instead of `conda:` and `container:`, like a run without --sdm."},
+    )
 
     def __post_init__(self) -> None:
         # Snakemake creates the executor only after it has decided what to run.
         from ._software import track_changes
 
-        track_changes()
+        if not self.ignore_software:
+            track_changes()
         #: The environment before the Snakefile is read.
         self.inherited_variables = dict(os.environ)
 
@@ -149,7 +154,9 @@ class Executor(RealExecutor):
         if not (wanted := task.software):
             return []
         if wanted not in self._resolved:
-            self.logger.info(f"Resolving {os.path.basename(wanted[1])}, which Forge Hub deploys with or without --sdm")
+            self.logger.info(
+                f"Resolving {os.path.basename(wanted[1])}, even without --sdm; see --forge-ignore-software"
+            )
             record = Path(self._scratch.name, f"software-{len(self._resolved)}.json")
             self._forge.resolve(*wanted, task.options, record)
             self._resolved[wanted] = record

@@ -17,6 +17,8 @@ _PIP_FILE = re.compile(r"""^\s*-\s+["']?(?:-[rc]|--requirement|--constraint)[ =]
 def wanted(job: Any) -> tuple[str, ...]:
     """Return the flag and the value that name a job's software, if it has any."""
     workflow = job.dag.workflow
+    if getattr(workflow.executor_settings, "ignore_software", False):
+        return ()
     methods = {method.name for method in workflow.deployment_settings.deployment_method}
     conda = job.conda_env_spec
     if not conda or (job.container_img_url and methods == {"APPTAINER"}):

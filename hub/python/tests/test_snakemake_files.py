@@ -24,7 +24,8 @@ rule count:
     shadow: "shallow"
     run:
         from helper import WORD
-        shell("cat parts/*.csv notes > count; echo {WORD} >> count; realpath link | xargs basename >> count; touch junk")
+        shell("cat parts/*.csv notes > count; echo {WORD} >> count")
+        shell("realpath link | xargs basename >> count; touch junk")
 rule split:
     input: "data"
     output: touch("parts/done"), "link"
@@ -40,6 +41,7 @@ rule append:
     shell: "echo line >> shared"
 rule sum:
     output: "sum"
+    container: "missing.tar"
     shell: "cat data/* > sum"
 """
 GATED = """
@@ -87,10 +89,10 @@ def test_directory_ends_up_as_after_a_local_run(lab):
 
 def test_file_that_is_left_out_or_written_twice_is_an_error(lab):
     write({"Snakefile": FAULTY, "data/small": "1", "data/large": "1" * 1_000_001})
-    said = lab.sh(f"{SNAKEMAKE} --jobs 3 --keep-going --forge-folder-mb 1", 1)
+    said = lab.sh(f"{SNAKEMAKE} --jobs 3 --keep-going --forge-ignore-software --forge-folder-mb 1", 1)
     assert "`data/large` (the folder exceeds --forge-folder-mb=1)" in said and not Path("sum").exists()
     assert "`shared` (another job or you changed it meanwhile)" in said
-    lab.sh(SNAKEMAKE)
+    lab.sh(f"{SNAKEMAKE} --forge-ignore-software")
     assert (Path("shared").read_text(), Path("sum").stat().st_size) == ("line\nline\n", 1_000_002)
 
 
