@@ -44,6 +44,11 @@ fn failed_task_keeps_its_small_files() {
     forge(&home, "job result last --failed --save out", "").with(0).and_error("saved 2 files");
     assert_eq!(read(&home, "out/run.log"), "diverged\n");
 
+    let dump = "env > crash.log; echo $THREADS > run.log; exit 9";
+    forge(&home, "run --env TOKEN=correct-horse --env THREADS=4", dump).with(9).and_error("discarded: `crash.log`");
+    forge(&home, "job result last --failed --save public", "").with(0).and_error("saved 1 file");
+    assert_eq!(read(&home, "public/run.log"), "4\n");
+
     forge(&home, "run --checkpoint stat", "touch state; exit 85")
         .with(125)
         .and_error("the checkpoint `stat`; it wrote `state`");

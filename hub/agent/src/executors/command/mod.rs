@@ -244,7 +244,8 @@ impl Executor for Commands {
             && !matches!(result.outcome, Outcome::Interrupted | Outcome::Checkpointed(_))
         {
             undeclared::hide_secrets(&mut result.outcome, &secrets);
-            result.discarded = undeclared::settle(&workspace, &invocation, &result.outcome, &secrets, &mut found);
+            result.discarded =
+                undeclared::settle(&workspace, program.spec(), &invocation, &result.outcome, &secrets, &mut found);
         }
         let (files, workspace) = outputs::open(found, workspace)?;
         attempt_of(host)?.attach(files);

@@ -3,21 +3,25 @@
 use super::outputs::Found;
 use crate::runner::{Workspace, tree};
 use forge_adapters::command::undeclared::{Allowance, Discarded, KEPT_FILES_MAX};
-use forge_adapters::command::{Invocation, Outcome, TREE_ENTRIES_MAX, check_path};
+use forge_adapters::command::{Invocation, Outcome, Spec, TREE_ENTRIES_MAX, check_path};
 use forge_api::private::holds_credentials;
 use rustix::fs::FileType;
 use std::collections::{BTreeSet, VecDeque};
 use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// The search ends once it has found this many files and folders.
 const ENTRIES_MAX: usize = 10_000;
 /// Python writes this folder next to any module that it imports.
 const BYTECODE_FOLDER: &str = "__pycache__";
+/// A variable with a shorter value is a setting such as `4`, which any log could contain.
+const PRIVATE_BYTES_MIN: usize = 8;
 
 /// Adds the small files of a task that has failed to its `outputs`, unless it had secrets, and returns what is left.
 pub fn settle(
     workspace: &Workspace,
+    spec: &Spec,
     invocation: &Invocation,
     outcome: &Outcome,
     secrets: &[(String, String)],
@@ -33,7 +37,11 @@ pub fn settle(
 
     let has_room = *outcome != Outcome::TooManyOutputs && outputs.len() + KEPT_FILES_MAX <= TREE_ENTRIES_MAX;
     if !outcome.is_success() && secrets.is_empty() && has_room {
-        keep_small(workspace, &mut paths, outputs);
+        let private = invocation
+            .env
+            .iter()
+            .filter(|(name, value)| spec.env.contains_key(name) && value.len() >= PRIVATE_BYTES_MIN);
+        keep_small(workspace, &Vec::from_iter(private.cloned()), &mut paths, outputs);
     }
     let (secret, public): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| has_secret(path, secrets));
     let mut discarded = Discarded::of(&public);
@@ -48,12 +56,22 @@ pub fn hide_secrets(outcome: &mut Outcome, secrets: &[(String, String)]) {
     }
 }
 
-fn has_secret(path: &str, secrets: &[(String, String)]) -> bool {
-    secrets.iter().any(|(_, value)| path.contains(value.as_str()))
+fn has_secret(text: &str, secrets: &[(String, String)]) -> bool {
+    secrets.iter().any(|(_, value)| text.contains(value.as_str()))
+}
+
+/// Returns whether a small file could show the project the value of a variable that only the job's owner may see.
+fn may_reveal(workspace: &Workspace, file: &Found, private: &[(String, String)]) -> bool {
+    if private.is_empty() {
+        return false;
+    }
+    let mut bytes = vec![0; file.entry.bytes() as usize];
+    let read = workspace.open_file(&file.entry.path).and_then(|file| file.read_exact_at(&mut bytes, 0));
+    read.is_err() || has_secret(&String::from_utf8_lossy(&bytes), private)
 }
 
 /// Moves the files that may be kept from `paths` to `outputs`. Logs come first, and then the outermost files.
-fn keep_small(workspace: &Workspace, paths: &mut Vec<String>, outputs: &mut Vec<Found>) {
+fn keep_small(workspace: &Workspace, private: &[(String, String)], paths: &mut Vec<String>, outputs: &mut Vec<Found>) {
     let is_log = |path: &str| ["log", "err", ".out"].iter().any(|word| path.to_ascii_lowercase().contains(word));
     paths.sort_by_cached_key(|path| (!is_log(path), path.matches('/').count(), path.clone()));
     let mut allowance = Allowance::default();
@@ -62,6 +80,7 @@ fn keep_small(workspace: &Workspace, paths: &mut Vec<String>, outputs: &mut Vec<
             && !holds_credentials(&Path::new("/").join(&path), false)
             && let Ok(found) = Found::file(workspace, &path, path.clone())
             && allowance.take(&found.entry)
+            && !may_reveal(workspace, &found, private)
         {
             outputs.push(Found { is_declared: false, ..found });
         } else {
