@@ -1,32 +1,47 @@
 //! Compares what two runs of a task have produced.
 
-use super::table::{Entry, Rows, blob_problem};
-use crate::bodies;
+use super::table::{Entry, Rows, TaskTable, blob_problem};
 use crate::ingress::view::retired_problem;
-use forge_adapters::command::{self, TaskValue};
+use crate::{bodies, task_checkpoints};
+use forge_adapters::command::{self, Log, TaskValue};
 use forge_adapters::python::record::{HEADER_BYTES, Status};
 use forge_api::Problem;
 use forge_api::recheck::{DIFFERENCES_MAX, Product, ProductChange, ProductDifference, RecheckVerdict, RecheckedTask};
 use forge_api::task::{Cause, TaskState};
-use forge_event::{Digest, JobId, ShardIndex};
+use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
-/// Size of the parts in which a value is read.
+/// Size of the parts in which a value or a log is read.
 const PART_BYTES: u64 = 256 << 10;
+const PARTIAL_STDOUT: &str = "files and fields are identical, but a resumed run has only the stdout since its last \
+    checkpoint; keep stdout as a file, or print progress to stderr";
 
 /// Compares a task of a recheck, which `rows` belong to, with the same task of the `original` job.
-pub fn compare(rows: Rows<'_>, original: JobId, task: ShardIndex) -> Result<RecheckedTask, Problem> {
-    let first = rows.reader.row(original, task).map_err(retired_problem)?;
-    let first = first.ok_or_else(|| Problem::not_found(format!("task {task} of job {original}")))?;
+pub fn compare(rows: Rows<'_>, original: &TaskTable, task: ShardIndex) -> Result<RecheckedTask, Problem> {
+    let first = rows.reader.row(original.id, task).map_err(retired_problem)?;
+    let first = first.ok_or_else(|| Problem::not_found(format!("task {task} of job {}", original.id)))?;
     let second = rows.entry(task)?;
     let first_agent = first.agent.to_string();
     let second_agent = rows.attempt(&second)?.map(|(agent, _)| agent.to_string());
     let mut differences = Vec::new();
     let (verdict, detail) = match (rows.state(&second), second.row.as_ref().and_then(bodies::task_failure)) {
         (TaskState::Succeeded, _) => {
-            differences = between(rows, &first.into(), &second)?;
-            (if differences.is_empty() { RecheckVerdict::Identical } else { RecheckVerdict::Different }, None)
+            let first = Entry::from(first);
+            differences = between(rows, &first, &second)?;
+            if differences.is_empty() {
+                (RecheckVerdict::Identical, None)
+            } else {
+                if has_resumed(rows, original, &first)? || has_resumed(rows, rows.table, &second)? {
+                    differences.retain(|difference| difference.product != Product::Stdout);
+                }
+                if differences.is_empty() {
+                    (RecheckVerdict::NotCompared, Some(PARTIAL_STDOUT.into()))
+                } else {
+                    (RecheckVerdict::Different, None)
+                }
+            }
         }
         // These causes say nothing about the program.
         (_, Some(failure)) if matches!(failure.cause, Cause::Lost | Cause::NotStarted | Cause::QuotaExceeded) => {
@@ -38,6 +53,12 @@ pub fn compare(rows: Rows<'_>, original: JobId, task: ShardIndex) -> Result<Rech
     let difference_count = differences.len() as u64;
     differences.truncate(DIFFERENCES_MAX);
     Ok(RecheckedTask { task, verdict, detail, first_agent, second_agent, differences, difference_count })
+}
+
+/// Returns whether a task that has succeeded went on from a checkpoint, so that its stdout starts midway.
+fn has_resumed(rows: Rows<'_>, table: &TaskTable, entry: &Entry) -> Result<bool, Problem> {
+    let last = task_checkpoints::find(rows.reader, table.id, &table.job, entry.task, entry.row.as_ref());
+    Ok(last.map_err(retired_problem)?.delivered.is_some())
 }
 
 fn between(rows: Rows<'_>, first: &Entry, second: &Entry) -> Result<Vec<ProductDifference>, Problem> {
@@ -72,13 +93,35 @@ fn digests(rows: Rows<'_>, entry: &Entry, product: Product) -> Result<BTreeMap<O
             let fields = result.parsed_fields().into_iter();
             fields.map(|(name, value)| (Some(name), Digest::of(value.to_string().as_bytes()))).collect()
         }
-        Product::Stdout => result.stdout.iter().map(|log| (None, log.digest)).collect(),
+        Product::Stdout => {
+            let digest = result
+                .stdout
+                .map(|log| printed_digest(&log, |offset, buffer| rows.blobs.read(&log.kept.digest, offset, buffer)));
+            digest.transpose().map_err(blob_problem)?.map(|digest| (None, digest)).into_iter().collect()
+        }
         Product::Value => {
             let position = entry.row.as_ref().map_or(0, |row| row.task - row.batch.first);
             let digest = result.value.map(|value| returned_digest(&value, position, rows.blobs));
             digest.transpose().map_err(blob_problem)?.flatten().map(|digest| (None, digest)).into_iter().collect()
         }
     })
+}
+
+/// Hashes a range of the bytes that `read` provides by offset.
+fn hash_range(range: Range<u64>, read: impl Fn(u64, &mut [u8]) -> Result<(), Fault>) -> Result<Digest, Fault> {
+    let mut hasher = blake3::Hasher::new();
+    for first in range.clone().step_by(PART_BYTES as usize) {
+        let mut part = vec![0; (range.end - first).min(PART_BYTES) as usize];
+        read(first, &mut part)?;
+        hasher.update(&part);
+    }
+    Ok(Digest(hasher.finalize().into()))
+}
+
+/// Returns a digest of a log that covers the bytes which users read. Its own digest is only its agent's claim.
+fn printed_digest(log: &Log, read: impl Fn(u64, &mut [u8]) -> Result<(), Fault>) -> Result<Digest, Fault> {
+    let kept = hash_range(log.kept.offset..log.kept.offset + log.kept.bytes, read)?;
+    Ok(Digest::of(&[kept.0, log.digest.0].concat()))
 }
 
 /// Returns the digest of what the call at `position` in a batch has returned, or `None` if there is no such record.
@@ -107,13 +150,7 @@ fn returned_digest(value: &TaskValue, mut position: u32, blobs: &dyn Blobs) -> R
             position -= 1;
             continue;
         }
-        let mut hasher = blake3::Hasher::new();
-        for first in (start..offset).step_by(PART_BYTES as usize) {
-            let mut part = vec![0; (offset - first).min(PART_BYTES) as usize];
-            read(first, &mut part)?;
-            hasher.update(&part);
-        }
-        return Ok(Some(Digest(hasher.finalize().into())));
+        return hash_range(start..offset, read).map(Some);
     }
     Ok(None)
 }
@@ -123,6 +160,21 @@ mod tests {
     use super::*;
     use forge_adapters::python::record::encode;
     use forge_projections::adapter::NoBlobs;
+
+    #[test]
+    fn true_digest_does_not_vouch_for_other_bytes() {
+        let digest = |offset, claim: &[u8]| {
+            let kept = command::Slice { offset, bytes: 2, ..command::Slice::default() };
+            let read = |first: u64, buffer: &mut [u8]| {
+                buffer.copy_from_slice(&b"42 42 17"[first as usize..][..2]);
+                Ok(())
+            };
+            printed_digest(&Log { kept, digest: Digest::of(claim), ..Log::default() }, read).expect("readable")
+        };
+        assert_eq!(digest(0, b"42"), digest(3, b"42"));
+        assert_ne!(digest(0, b"42"), digest(6, b"42"));
+        assert_ne!(digest(0, b"4 omitted 2"), digest(0, b"4 changed 2"));
+    }
 
     #[test]
     fn call_is_found_in_its_batch_unless_its_record_is_cut_off() {
