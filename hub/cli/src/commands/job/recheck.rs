@@ -69,7 +69,8 @@ pub async fn run(session: &Session, options: &Recheck) -> CommandResult {
         output::err(&summary(&report));
     }
     let has = |verdict| report.tasks.iter().any(|task| task.verdict == verdict);
-    if let Some(error) = job.error.as_ref().filter(|_| has(RecheckVerdict::NotCompared)) {
+    if let Some(error) = job.error.as_ref().filter(|error| !error.detail.is_empty() && has(RecheckVerdict::NotCompared))
+    {
         output::warn(&format!("{id} did not compare all of its tasks: {}", error.detail));
     }
     if has(RecheckVerdict::Different) {
@@ -81,7 +82,10 @@ pub async fn run(session: &Session, options: &Recheck) -> CommandResult {
     if has(RecheckVerdict::Different) || has(RecheckVerdict::Failed) {
         return Ok(VERIFICATION);
     }
-    Ok(exit_of_state(job.state).unwrap_or(JOB_FAILED))
+    match exit_of_state(job.state) {
+        Some(0) if has(RecheckVerdict::NotCompared) => Ok(JOB_FAILED),
+        code => Ok(code.unwrap_or(JOB_FAILED)),
+    }
 }
 
 /// Submits the recheck. If the hub names side effects, this takes the user's consent, which is never assumed.
@@ -142,8 +146,8 @@ fn summary(report: &RecheckReport) -> String {
     let count = |verdict| report.tasks.iter().filter(|task| task.verdict == verdict).count();
     let verdicts = RecheckVerdict::ALL.into_iter().filter(|verdict| count(*verdict) > 0);
     let verdicts = join(verdicts, ", ", |verdict| format!("{} {}", count(verdict), words(verdict)));
-    let compared = report.tasks.iter().filter(|task| task.verdict != RecheckVerdict::NotCompared);
-    let moved = compared.filter(|task| task.second_agent.as_ref() != Some(&task.first_agent)).count();
+    let has_moved = |task: &&RecheckedTask| task.second_agent.as_ref().is_some_and(|agent| *agent != task.first_agent);
+    let moved = report.tasks.iter().filter(has_moved).count();
     let moved = if moved == 0 { "none".into() } else { grouped(moved as u64) };
     let total = counted(report.task_count, "task");
     format!(
