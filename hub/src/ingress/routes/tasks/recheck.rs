@@ -174,7 +174,7 @@ pub async fn report(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let (_, original) = TaskTable::open(&request, &recheck.job.to_string()).await?;
     let task_count = original.count();
     let compare = move |rows: Rows<'_>| {
-        let tasks = recheck.tasks.iter().map(|(task, _)| differences::compare(rows, recheck.job, *task));
+        let tasks = recheck.tasks.iter().map(|(task, _)| differences::compare(rows, &original, *task));
         let tasks = tasks.collect::<Result<_, Problem>>()?;
         Ok(RecheckReport { job: rows.table.id.to_string(), recheck_of: recheck.job.to_string(), task_count, tasks })
     };
