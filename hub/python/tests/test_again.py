@@ -146,6 +146,27 @@ def test_recheck_of_a_deterministic_job_reports_nothing(lab):
         assert (progress["planned"], progress["completed"]) == (4, 4)
 
 
+@pytest.mark.parametrize(
+    ("result", "finding", "code"), [("echo 1", "not compared (", 3), ("date +%N", "file `out` changed", 9)]
+)
+def test_recheck_does_not_blame_the_partial_stdout_of_a_resumed_task(lab, result, finding, code):
+    # The job's ID stands for the step at which a run happens to be interrupted.
+    Path("a.sh").write_text(f"test -e state || {{ touch state; exit 85; }}; echo $FORGE_JOB; {result} > out")
+    job = run(lab, "--input a.sh --checkpoint state --output out -- sh a.sh")
+    found, status = lab.sh(f"forge job recheck {job} --allow-side-effects || echo $?").splitlines()
+    assert found.startswith(finding)
+    assert int(status) == code
+
+
+def test_advice_leads_to_the_checkpoint_of_a_task_that_ran_out_of_time(lab):
+    Path("a.sh").write_text("cat state && exit; trap 'echo resumed > state; exit 85' TERM; sleep 60 & wait")
+    line = "forge run --name sim --input a.sh --checkpoint state --time-limit 1s"
+    advice = lab.sh(f"{line} -- sh a.sh", 124).split("go on from the checkpoint: ")[1].splitlines()[0]
+    for earlier in ("sim", "last"):
+        assert "start over" in lab.sh(f"{line} --reuse {earlier} --dry-run -- sh a.sh 2>&1")
+    assert lab.sh(f"{advice} --wait >&2; forge job logs last --raw") == "resumed\n"
+
+
 def test_recheck_compares_the_values_of_batched_calls(hub):
     job = hub.map_async(lambda n: time.time() if n == 45 else [n] * 50, range(60), batch_size=20).wait()
     recheck = job.recheck(60, allow_side_effects=True)

@@ -3,7 +3,7 @@
 use super::options::RunOptions;
 use super::parameters::table_of;
 use crate::arguments::each::Each;
-use crate::jobs::tasks::Pages;
+use crate::jobs::tasks::{Pages, checkpoints};
 use crate::jobs::watch;
 use crate::session::{Session, ids};
 use crate::submission::after::check_can_succeed;
@@ -68,8 +68,16 @@ impl Earlier {
                 .insert(text.clone(), each.map_err(|failure| failure.with_context(&format!("`--each {text}`")))?);
         }
         match &options.reuse {
-            Some(name) if options.job.given["name"] == **name => earlier.reuse(previous_run(session, name).await?),
-            Some(name) => earlier.reuse(Some(ids::JOB.find(&session.client, name).await?)),
+            Some(name) if options.job.given["name"] == **name => {
+                earlier.reuse(previous_run(session, options, name).await?)
+            }
+            Some(name) => {
+                let id = ids::JOB.find(&session.client, name).await?;
+                if !options.checkpoint.is_empty() {
+                    checkpoints::warn_if_passed_over(session, &id).await?;
+                }
+                earlier.reuse(Some(id));
+            }
             None => {}
         }
         if let Some(reused) = earlier.after.iter_mut().find(|dependency| dependency.reuse.is_some()) {
@@ -120,9 +128,12 @@ impl Earlier {
 }
 
 /// Returns the newest job of this name that has results, or may yet have them. A script's first run has none.
-async fn previous_run(session: &Session, name: &str) -> Result<Option<String>, Failure> {
+async fn previous_run(session: &Session, options: &RunOptions, name: &str) -> Result<Option<String>, Failure> {
     let path = forge_client::path("/v1/jobs?order=desc&owner=self", &[("name", Some(name.into()))]);
     let runs = session.client.list::<Job>(&path, RUNS_SEARCHED_MAX).await?.data;
+    if let Some(newest) = runs.first().filter(|_| !options.checkpoint.is_empty()) {
+        checkpoints::warn_if_passed_over(session, &newest.id).await?;
+    }
     let usable = runs.iter().find(|run| !run.state.is_final() || run.tasks.is_some_and(|tasks| tasks.succeeded > 0));
     Ok(usable.map(|run| run.id.clone()))
 }

@@ -2,6 +2,7 @@
 
 use super::RunOptions;
 use super::inputs::Inputs;
+use crate::jobs::command_output;
 use crate::jobs::save::Save;
 use crate::jobs::tasks::{self, LogReader};
 use crate::session::Session;
@@ -13,6 +14,7 @@ use forge_api::explain::Reason;
 use forge_api::job::{Job, JobState};
 use forge_api::readable::bytes;
 use forge_api::readable::counted;
+use forge_api::remedy::{RaisedLimit, Suggestion};
 use forge_api::requests::ReasonRequest;
 use forge_api::task::{Cause, Task, TaskState};
 use forge_api::task_log::LogStream;
@@ -259,7 +261,7 @@ fn exit_code(job: &Job, task: &Task) -> CommandResult {
     let failure = |exit: u8, cause: Cause| {
         let detail = task.detail.as_deref().unwrap_or("the task failed");
         Failure::new(exit, &cause.name().replace('_', "-"), format!("{}: {detail}", job.id))
-            .with_remedies(&task.suggestions)
+            .with_remedies(&remedies(job, task, cause))
     };
     match (task.state, task.cause) {
         (TaskState::Succeeded, _) => Ok(0),
@@ -274,6 +276,15 @@ fn exit_code(job: &Job, task: &Task) -> CommandResult {
         (_, Some(cause @ Cause::OutOfMemory)) => Err(failure(OUT_OF_MEMORY, cause)),
         (_, Some(cause @ Cause::NotStarted)) => Err(failure(NOT_STARTED, cause)),
         (_, Some(cause)) => Err(failure(RUN_FAILED, cause)),
+    }
+}
+
+/// Running the command again with a higher limit would start over, so a task with a checkpoint is told to retry.
+fn remedies(job: &Job, task: &Task, cause: Cause) -> Vec<Suggestion> {
+    let raised = command_output::spec(job).and_then(|spec| RaisedLimit::against(cause, job, &spec));
+    match raised.filter(|_| task.checkpoint.is_some()) {
+        Some(limit) => vec![Suggestion::retry("go on from the checkpoint", &job.id, true, vec![limit])],
+        None => task.suggestions.clone(),
     }
 }
 

@@ -8,7 +8,7 @@ use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output;
 use forge_api::job::Job;
 use forge_api::readable::counted;
-use forge_api::task::Task;
+use forge_api::task::{Task, TaskState};
 use std::path::Path;
 
 /// Maximum number of tasks whose checkpoints are described.
@@ -50,6 +50,21 @@ pub(super) async fn describe(session: &Session, job: &Job) -> Result<Vec<String>
     let mut lines = Vec::from_iter(all.by_ref().take(DESCRIBED_MAX));
     lines.extend(all.next().map(|_| "…".into()));
     Ok(lines)
+}
+
+/// Warns that `--reuse` starts over, if one of the first tasks that failed or were cancelled has a checkpoint.
+pub async fn warn_if_passed_over(session: &Session, id: &str) -> Result<(), Failure> {
+    for state in [TaskState::Failed, TaskState::Cancelled] {
+        let tasks: Vec<Task> = Pages::new(id, Some(state)).next(&session.client).await?.unwrap_or_default();
+        if tasks.iter().any(|task| task.checkpoint.is_some()) {
+            output::warn(&format!(
+                "`--reuse` takes no checkpoints, so the unfinished tasks of {id} start over; \
+                 to resume them instead: forge job retry {id} --failed"
+            ));
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Says what can be done with the checkpoints of a job that has not succeeded.
