@@ -49,6 +49,7 @@ impl Rehearsal<'_> {
             return Ok(Vec::new());
         }
 
+        let pins = Vec::from_iter(pins.into_iter().map(|pin| with_hashes(pin, &requirements.packages)));
         let mut wheel = self.pip("wheel", &requirements.options, &pins)?;
         run("pip wheel", wheel.args(["--no-deps", "--wheel-dir"]).arg(self.scratch.join("wheels"))).await?;
         let wheels = self.find("wheels/*.whl")?;
@@ -131,6 +132,20 @@ fn pin(metadata: &Path) -> anyhow::Result<String> {
     Ok(format!("{name} @ {}", url.with_context(|| format!("pip did not record the URL of {name}"))?))
 }
 
+/// Returns the user's own lines for a pinned package if they have hashes, so that pip checks its second download too.
+fn with_hashes(pin: String, lines: &[String]) -> String {
+    let name = package_name(&pin);
+    let hashed = lines.iter().filter(|line| line.contains("--hash") && package_name(line) == name);
+    let hashed = Vec::from_iter(hashed.map(String::as_str));
+    if hashed.is_empty() { pin } else { hashed.join("\n") }
+}
+
+/// Returns the normalized name at the start of a requirement (PEP 503).
+fn package_name(requirement: &str) -> String {
+    let name = requirement.split(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c)).next();
+    name.unwrap_or_default().to_ascii_lowercase().replace(['_', '.'], "-")
+}
+
 /// Source: the Direct URL Data Structure of the Python packaging specifications.
 fn direct_url(origin: &Value) -> Option<String> {
     let mut url = origin["url"].as_str()?.to_owned();
@@ -158,6 +173,13 @@ async fn run(name: &str, command: &mut Command) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pin_keeps_the_hashes_of_its_own_package() {
+        let lines = ["Ruamel.Yaml[jinja2]==1 --hash=sha256:a", "ruamel.yaml.clib==2 --hash=sha256:b"].map(String::from);
+        assert_eq!(with_hashes("ruamel_yaml==1".into(), &lines), lines[0]);
+        assert_eq!(with_hashes("six==1".into(), &["six".into()]), "six==1");
+    }
 
     #[test]
     fn branch_is_pinned_to_the_commit_that_was_installed() {
