@@ -14,7 +14,7 @@ from ._job import Job
 from ._output import log_chunks
 from ._progress import Watch
 from ._transport import Transport
-from .errors import ConflictError, JobError, JobFailedError, NotFoundError, hints
+from .errors import ConflictError, JobError, JobFailedError, NotFoundError, hints, warn
 
 if TYPE_CHECKING:
     import pandas
@@ -223,6 +223,8 @@ class Recheck(TaskJob[list[dict[str, Any]]]):
     def _collect(self, watch: Watch) -> list[dict[str, Any]]:
         self._wait(watch)
         report = self._transport.json("GET", f"{self._path}/recheck")
+        if discarded := self._transport.json("GET", f"{self._path}/tasks/summary").get("discarded"):
+            warn(f"job {self.id}: only outputs were compared; {discarded['detail']}")
         return [task for task in report["tasks"] if task["verdict"] != "identical"]
 
 

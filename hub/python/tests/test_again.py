@@ -134,6 +134,14 @@ def test_recheck_names_the_one_file_with_a_timestamp(lab):
     assert lab.sh(state) == before
 
 
+def test_recheck_names_the_files_that_it_could_not_compare(lab):
+    job = run(lab, "-- sh -c 'date +%N > forgotten'")
+    printed = lab.sh(f"forge job recheck {job} --allow-side-effects 2>&1")
+    assert "`forgotten`" in printed.partition("only outputs were compared")[2]
+    with forge_hub.Client() as hub, pytest.warns(match="only outputs were compared.*`forgotten`"):
+        assert hub.job(job).recheck(allow_side_effects=True).result() == []
+
+
 def test_recheck_of_a_deterministic_job_reports_nothing(lab):
     job = run(lab, "--each n=1..12 --env A=b --output out -- sh -c 'echo {n} {task} $A $FORGE_SEED | tee out'")
     assert lab.sh(f"forge job recheck {job} --sample 4 --allow-side-effects") == ""

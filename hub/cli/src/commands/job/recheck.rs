@@ -1,5 +1,6 @@
 //! `forge job recheck`: runs a sample of a job's tasks again, and reports which outputs differ.
 
+use crate::jobs::tasks::losses;
 use crate::jobs::watch;
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, JOB_FAILED, VERIFICATION, exit_of_state};
@@ -67,6 +68,9 @@ pub async fn run(session: &Session, options: &Recheck) -> CommandResult {
     }
     if format.is_table() {
         output::err(&summary(&report));
+    }
+    if let Some(discarded) = losses::summary(session, &job).await?.discarded {
+        output::warn(&output::escaped_line(&format!("only outputs were compared; {}", discarded.detail)));
     }
     let has = |verdict| report.tasks.iter().any(|task| task.verdict == verdict);
     if let Some(error) = job.error.as_ref().filter(|error| !error.detail.is_empty() && has(RecheckVerdict::NotCompared))

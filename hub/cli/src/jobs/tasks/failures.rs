@@ -106,7 +106,10 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     }
     help.extend(job.advice.iter().map(Suggestion::for_cli));
     let checkpoints = checkpoints::describe(session, job).await?;
-    if !checkpoints.is_empty() && job.recheck_of.is_none() && matches!(job.state, JobState::Failed | JobState::Cancelled) {
+    if !checkpoints.is_empty()
+        && job.recheck_of.is_none()
+        && matches!(job.state, JobState::Failed | JobState::Cancelled)
+    {
         help.push(checkpoints::help(id));
     }
     // Failed tasks speak for themselves, unless they have stopped the others.
