@@ -15,6 +15,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// After this many panics, a request gets a batch of its own, because the bug may need two requests in one batch. After
 /// one more, it is rejected.
 const PANICS_MAX: u8 = 2;
+/// Maximum number of requests without a response. Rejected and repeated ones wait for a batch without filling it.
+const PENDING_MAX: usize = 8192;
 
 /// A request that has no response yet.
 struct Pending<T> {
@@ -85,7 +87,7 @@ impl<T> Guard<T> {
 
     /// Returns whether the open batch can accept another command.
     pub fn has_room(&self) -> bool {
-        self.panic.is_none() && self.replays.is_empty() && self.machine.has_room()
+        self.panic.is_none() && self.replays.is_empty() && self.submitted.len() < PENDING_MAX && self.machine.has_room()
     }
 
     /// Returns the speculative state if the next command would begin a new batch.

@@ -26,7 +26,7 @@ const DECIDE_PAUSE: DurationMs = DurationMs(5);
 #[derive(Debug)]
 struct Waiter<T> {
     token: T,
-    committed: Committed,
+    response: CommandResult,
 }
 
 /// Results buffered until the batch is closed.
@@ -127,7 +127,7 @@ impl<T> Machine<T> {
         self.head.next_decision_time().map(|at| at.max(self.head.clocks().date_of(self.decide_after)))
     }
 
-    /// Submits a command. A rejection is reported immediately, and success once the batch is committed.
+    /// Submits a command. Its response waits until the state that it is based on has been committed.
     pub fn submit(
         &mut self,
         command: Command,
@@ -147,29 +147,26 @@ impl<T> Machine<T> {
         if let Command::Flush = command {
             let index = EventIndex(self.head.head.events);
             let committed = Committed { index, at, replayed: false, recorded: Vec::new() };
-            return self.respond_after_commit(Waiter { token, committed });
+            return self.respond_after_commit(token, Ok(committed));
         }
         if let Some(log) = attempt_log_of(&command)
             && let Err(error) = self.apply_fact(log.into(), at, adapters)
         {
-            return self.responses.push((token, Err(error)));
+            return self.respond_after_commit(token, Err(error));
         }
         let fact = match fact_of(&self.head, command, at) {
             Ok(fact) => fact,
-            Err(rejection) => return self.responses.push((token, Err(rejection.into()))),
+            Err(rejection) => return self.respond_after_commit(token, Err(rejection.into())),
         };
         if let Some(committed) = self.find_earlier_response(&fact, at) {
-            return match committed {
-                Ok(committed) => self.respond_after_commit(Waiter { token, committed }),
-                Err(rejection) => self.responses.push((token, Err(rejection.into()))),
-            };
+            return self.respond_after_commit(token, committed.map_err(Into::into));
         }
         match self.apply_fact(fact, at, adapters) {
             Ok(index) => {
                 let committed = Committed { index, at, replayed: false, recorded: Vec::new() };
-                self.batch().waiters.push(Waiter { token, committed });
+                self.batch().waiters.push(Waiter { token, response: Ok(committed) });
             }
-            Err(error) => self.responses.push((token, Err(error))),
+            Err(error) => self.respond_after_commit(token, Err(error)),
         }
     }
 
@@ -232,11 +229,14 @@ impl<T> Machine<T> {
     }
 
     /// Responds once everything in `head` has been committed.
-    fn respond_after_commit(&mut self, waiter: Waiter<T>) {
+    ///
+    /// A rejection waits too. A retried command may conflict only with its own first try, which can still be lost.
+    fn respond_after_commit(&mut self, token: T, response: CommandResult) {
+        let waiter = Waiter { token, response };
         match (&mut self.open, self.in_flight.back_mut()) {
             (Some(open), _) if !open.facts.is_empty() || !open.delivering.is_empty() => open.waiters.push(waiter),
             (_, Some(last)) => last.push(waiter),
-            _ => self.responses.push((waiter.token, Ok(waiter.committed))),
+            _ => self.responses.push((waiter.token, waiter.response)),
         }
     }
 
@@ -250,7 +250,7 @@ impl<T> Machine<T> {
             Some(_) => None,
         };
         match rejection {
-            Some(rejection) => self.responses.push((delivering.token, Err(rejection.into()))),
+            Some(rejection) => self.respond_after_commit(delivering.token, Err(rejection.into())),
             None => {
                 let bytes: usize =
                     delivering.deliveries.iter().map(|d| d.inline.as_ref().map_or(0, Vec::len) + DELIVERY_BYTES).sum();
@@ -292,7 +292,7 @@ impl<T> Machine<T> {
             }
             match self.in_flight.back_mut() {
                 Some(last) => last.append(&mut waiters),
-                None => self.responses.extend(waiters.into_iter().map(|w| (w.token, Ok(w.committed)))),
+                None => self.responses.extend(waiters.into_iter().map(|w| (w.token, w.response))),
             }
             return None;
         }
@@ -334,7 +334,11 @@ impl<T> Machine<T> {
             let facts = group_results::group_results(agent, epoch, position, &fresh);
             let rejected = facts.into_iter().find_map(|fact| self.apply_fact(fact.into(), at, adapters).err());
             match rejected {
-                Some(error) => self.responses.extend(results.into_iter().map(|(token, _)| (token, Err(error.clone())))),
+                Some(error) => {
+                    for (token, _) in results {
+                        self.respond_after_commit(token, Err(error.clone()));
+                    }
+                }
                 None => {
                     let fresh = fresh.iter().map(|d| (d.lease, d.digest)).collect();
                     self.batch().delivered.push(NumberedDeliveries { agent, position, fresh, requests: results });
@@ -377,7 +381,7 @@ impl<T> Machine<T> {
         };
         let waiters = requests.into_iter().map(|(token, results)| {
             let recorded = results.into_iter().filter_map(recorded).collect();
-            Waiter { token, committed: Committed { index, at, replayed: false, recorded } }
+            Waiter { token, response: Ok(Committed { index, at, replayed: false, recorded }) }
         });
         waiters.collect()
     }
@@ -385,7 +389,7 @@ impl<T> Machine<T> {
     /// Records that the oldest in-flight batch was committed.
     pub fn committed(&mut self) {
         let waiters = self.in_flight.pop_front().expect("every outcome has a matching append");
-        self.responses.extend(waiters.into_iter().map(|w| (w.token, Ok(w.committed))));
+        self.responses.extend(waiters.into_iter().map(|w| (w.token, w.response)));
     }
 
     /// Records that the oldest in-flight batch failed or has an unknown outcome, which invalidates `head`.
@@ -431,5 +435,39 @@ fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Reject
         Command::Deliver { agent, .. } => Err(Rejection::Internal {
             detail: format!("deliveries from {agent} must be batched, not converted to a fact"),
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_adapters::Registry;
+
+    /// Returns a machine with an invite in flight, and a retry that conflicts with it.
+    fn with_retry() -> Machine<&'static str> {
+        let now = Clocks::steady(Timestamp(1));
+        let invite = NodeInvited { token_digest: Digest::of(b"token"), expires_at: Timestamp(1000) };
+        let mut machine = Machine::new(World::default());
+        for token in ["first", "retry"] {
+            machine.submit(Command::Fact(invite.clone().into()), token, now, || [0; 32], &Registry);
+            machine.close_batch(now, || [0; 32], &Registry);
+        }
+        machine
+    }
+
+    #[test]
+    fn rejection_stands_only_if_its_cause_is_committed() {
+        let mut machine = with_retry();
+        machine.committed();
+        let responses = machine.take_responses();
+        assert!(
+            matches!(responses[..], [("first", Ok(_)), ("retry", Err(CommandError::Rejected(_)))]),
+            "{responses:?}"
+        );
+
+        let mut machine = with_retry();
+        machine.not_committed(CommandError::Unknown);
+        let responses = machine.take_responses();
+        assert!(matches!(responses[..], [_, ("retry", Err(CommandError::Unknown))]), "{responses:?}");
     }
 }
