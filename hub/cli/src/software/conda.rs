@@ -10,6 +10,7 @@ use crate::terminal::output::{self, Format, join};
 use anyhow::Context as _;
 use forge_adapters::command::software::{ARCHITECTURE, CondaList};
 use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -35,6 +36,10 @@ struct Actions {
 
 #[derive(Deserialize)]
 struct Package {
+    name: String,
+    /// Requirements such as `python >=3.9`.
+    #[serde(default)]
+    depends: Vec<String>,
     url: String,
     sha256: Option<String>,
     md5: Option<String>,
@@ -211,15 +216,52 @@ async fn solve(given: &[String], architecture: &str) -> Result<Vec<String>, Fail
         );
         return Err(failed(&why).with_fix("give each package its own `--conda`, and name any channel other than conda-forge, as in bioconda::samtools"));
     }
-    let line = |Package { url, sha256, md5 }| {
+    let line = |Package { url, sha256, md5, .. }| {
         join([url].into_iter().chain(sha256.into_iter().chain(md5).find(|sum| !sum.is_empty())), "#", |part| part)
     };
-    Ok(actions.link.into_iter().map(line).collect())
+    Ok(in_install_order(actions.link).into_iter().map(line).collect())
+}
+
+/// Sorts packages after their dependencies, and otherwise by name. micromamba's own order depends on its cache, which
+/// would give the same environment different digests.
+fn in_install_order(packages: Vec<Package>) -> Vec<Package> {
+    let mut remaining = BTreeMap::from_iter(packages.into_iter().map(|package| (package.name.clone(), package)));
+    let mut ordered = Vec::new();
+    while let Some(name) = remaining.keys().next().cloned() {
+        move_with_dependencies(&name, &mut remaining, &mut ordered);
+    }
+    ordered
+}
+
+fn move_with_dependencies(name: &str, remaining: &mut BTreeMap<String, Package>, ordered: &mut Vec<Package>) {
+    let Some(package) = remaining.remove(name) else { return };
+    let names = package.depends.iter().filter_map(|spec| spec.split([' ', '=', '<', '>', '!', '~', '[']).next());
+    for dependency in BTreeSet::from_iter(names) {
+        // The solver adds this dependency so that pip is installed, although it is pip that needs Python.
+        if (name, dependency) != ("python", "pip") {
+            move_with_dependencies(dependency, remaining, ordered);
+        }
+    }
+    ordered.push(package);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn install_order_follows_dependencies_whatever_the_solver_prints() {
+        let mut solved = [("zlib", "__glibc"), ("python", "zlib >=1;pip"), ("pip", "python"), ("attrs", "python>=3")];
+        for _ in 0..solved.len() {
+            solved.rotate_left(1);
+            let packages = solved.map(|(name, depends)| {
+                let depends = depends.split(';').map(String::from).collect();
+                Package { name: name.into(), depends, url: String::new(), sha256: None, md5: None }
+            });
+            let names = Vec::from_iter(in_install_order(packages.into()).into_iter().map(|package| package.name));
+            assert_eq!(names, ["zlib", "python", "attrs", "pip"]);
+        }
+    }
 
     #[test]
     fn credentials_of_a_channel_are_not_recorded() {
