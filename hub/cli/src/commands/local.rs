@@ -25,6 +25,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::runtime::Runtime;
 
+/// How long blocking work, such as a write to a stalled disk, may hold up the exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
 const DEV_CONTEXT: &str = "dev";
 /// Timeout for probing whether a dev hub is still running.
 const DEV_TIMEOUT: Duration = Duration::from_secs(1);
@@ -139,7 +142,9 @@ pub(super) fn block<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
 fn block_on<T>(runtime: io::Result<Runtime>, work: impl Future<Output = T>) -> Result<T, Failure> {
     let runtime =
         runtime.map_err(|e| Failure::new(OTHER, "runtime", format!("failed to start the async runtime: {e}")))?;
-    Ok(runtime.block_on(work))
+    let outcome = runtime.block_on(work);
+    runtime.shutdown_timeout(EXIT_TIMEOUT);
+    Ok(outcome)
 }
 
 pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
