@@ -164,7 +164,7 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
     }
     let mut job = job.clone();
     if reads_outside_data {
-        // Nobody has vouched for that data, so the tasks run.
+        // Nobody has declared that data unchanged, so the tasks run.
         for after in &mut job.after {
             after.reuse.take_if(|reuse| *reuse == Reuse::Unchanged);
         }

@@ -127,7 +127,7 @@ fn compared_options(dependency: &Dependency, job: &JobSubmitted) -> Option<TaskO
     serde_json::from_slice::<Spec>(spec).ok().map(|spec| spec.options)
 }
 
-/// Rejects the reuse of results that depend on a volume or the network, unless the client vouches for those.
+/// Rejects the reuse of results that depend on a volume or the network, unless these are assumed unchanged.
 pub(crate) fn check_reuse(job: &JobSubmitted) -> Result<(), Vec<FieldFault>> {
     let mut faults = Faults::default();
     if let Some(at) = job.after.iter().position(|dependency| dependency.reuse == Some(Reuse::Unchanged))

@@ -37,7 +37,7 @@ class Selection:
     folders: list[str] = field(default_factory=list)
     #: The reason for each path that is not sent.
     left_out: dict[str, str] = field(default_factory=dict)
-    #: Those that exceed a limit. The task has broken links in their place, so that a glob does not just miss them.
+    #: Paths that exceed a limit. The task has broken links in their place, so that a glob does not just miss them.
     excess: list[str] = field(default_factory=list)
 
 

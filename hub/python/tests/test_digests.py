@@ -87,6 +87,6 @@ def test_calls_have_the_digest_of_their_values_across_agents_batches_and_retries
     assert reported(failed.retry()) == expected
 
 
-def test_log_verification_does_not_vouch_for_the_digest_of_tasks(lab: Lab) -> None:
+def test_log_verification_reports_the_digest_of_tasks_as_unchecked(lab: Lab) -> None:
     said = lab.sh("forge run -- true; forge log export log.forge; forge log verify log.forge")
     assert "made from files or tasks" in said.partition("not checked")[2]

@@ -14,7 +14,7 @@ const WAITING_MAX: usize = 1024;
 /// Shorter than the idle timeout of an upload: on a shared HTTP/2 connection, unread bodies can hold up the others.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// Each has its own queue, so that a job's outputs do not delay a colleague's submission.
+/// Clients and tasks have separate queues, so that a job's outputs do not delay a colleague's submission.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Uploader {
     Client,

@@ -24,7 +24,7 @@ pub struct TaskRow {
     pub attempt: AttemptNumber,
     /// The number under which users see the last attempt.
     pub number: AttemptNumber,
-    /// What had been used up to the checkpoint from which the last attempt resumed.
+    /// The resource usage up to the checkpoint from which the last attempt resumed.
     pub resumed: TaskUsage,
     pub has_succeeded: bool,
     pub outcome: RowOutcome,
@@ -120,7 +120,7 @@ impl EndedAttempt {
 /// The state that an attempt has saved as it ended.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum AttemptCheckpoint {
-    /// Its agent has announced one, which is still on its way or has been lost.
+    /// The task's agent has announced a checkpoint, which is still on its way or has been lost.
     Undelivered,
     /// This blob exists for as long as the job, unless a later attempt delivers another.
     Delivered(Digest),

@@ -31,7 +31,7 @@ pub struct History {
     pub(crate) checkpoint: Option<SavedState>,
     /// How much of a task's time limit its checkpoints have used since the program last failed.
     pub(crate) used_time: DurationMs,
-    /// What the attempts that led up to the checkpoint have used.
+    /// The resource usage of the attempts that led up to the checkpoint.
     pub saved_usage: TaskUsage,
     /// How long a task's next agent has to stay, because the task has outlasted others without saving a checkpoint.
     pub stay_min: DurationMs,

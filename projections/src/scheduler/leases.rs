@@ -39,7 +39,7 @@ pub struct Grant {
     /// The event that withdrew the consent to these tasks, which are about to be revoked.
     pub withdrawn: Option<EventIndex>,
     pub shards: Runs,
-    /// Those of `shards` that wait for a build, and to which `reserved` and `gpus` no longer apply.
+    /// The shards that wait for a build, and to which `reserved` and `gpus` no longer apply.
     pub set_aside: Runs,
 }
 

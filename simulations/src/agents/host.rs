@@ -49,7 +49,7 @@ pub(super) struct SimHost {
     building: BTreeMap<LeaseId, Instant>,
     /// The cancelled tasks whose logs have yet to be delivered.
     salvaged: Vec<LeaseId>,
-    /// What suspended commands have yet to report about their checkpoints, last first.
+    /// The unsent checkpoint events of suspended commands, last first.
     suspended: Vec<ShardEvent>,
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 /// CPU time is counted in steps of 10 ms, so a rate over a shorter period would mostly be noise.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 
-/// What a program has used, in all and lately. Times count from its start.
+/// A program's total and recent resource usage. Times count from its start.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Gauge {
     whole: Period,

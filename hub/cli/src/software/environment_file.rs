@@ -17,7 +17,7 @@ pub struct EnvironmentFile {
     /// Lines in the format of `requirements.txt`.
     pub pip: Vec<String>,
     pub variables: BTreeMap<String, String>,
-    /// Each says what has no effect, and why.
+    /// One message for each setting that has no effect, with the reason.
     pub warnings: Vec<String>,
 }
 

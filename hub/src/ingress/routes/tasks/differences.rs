@@ -162,7 +162,7 @@ mod tests {
     use forge_projections::adapter::NoBlobs;
 
     #[test]
-    fn true_digest_does_not_vouch_for_other_bytes() {
+    fn claimed_digest_does_not_hide_different_bytes() {
         let digest = |offset, claim: &[u8]| {
             let kept = command::Slice { offset, bytes: 2, ..command::Slice::default() };
             let read = |first: u64, buffer: &mut [u8]| {

@@ -41,7 +41,7 @@ pub struct TaskTable {
     agents: forge_projections::agents::Agents,
     /// The latest attempt of each task that is assigned.
     leases: BTreeMap<ShardIndex, (AgentId, AttemptNumber, Phase)>,
-    /// What those attempts are using, if their programs have started.
+    /// The resource usage of the attempts whose programs have started.
     live: BTreeMap<ShardIndex, LiveUsage>,
 }
 
