@@ -6,19 +6,8 @@
 [1, 2]
 """
 
-from . import _joblib_hook
-from ._calls import Caller, CallOptions
 from ._client import Client
-from ._executor import Executor
-from ._filters import JobFilters
-from ._group import Group
-from ._job import Job
 from ._local import LocalClient, local
-from ._options import JobOptions, TaskOptions
-from ._pickling import Ref
-from ._results import Estimate, Histogram, Losses, Video
-from ._tasks import Recheck, Task, TaskJob, TaskTable
-from ._values import PythonJob
 from .errors import (
     AuthenticationError,
     CallError,
@@ -34,6 +23,17 @@ from .errors import (
     UnpicklableError,
     WorkerError,
 )
+from .executors import _joblib_hook
+from .executors._executor import Executor
+from .functions._calls import Caller, CallOptions
+from .functions._pickling import Ref
+from .functions._values import PythonJob
+from .jobs._filters import JobFilters
+from .jobs._group import Group
+from .jobs._job import Job
+from .jobs._options import JobOptions, TaskOptions
+from .jobs._tasks import Recheck, Task, TaskJob, TaskTable
+from .kinds._results import Estimate, Histogram, Losses, Video
 
 __all__ = [
     "AuthenticationError",

@@ -9,20 +9,24 @@ import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
-from . import _context, _display, _kinds, _pool, _run
-from ._calls import Caller, CallOptions
-from ._executor import Executor
-from ._filters import JobFilters, job_query
-from ._group import Group
-from ._host import Host
-from ._job import Job
-from ._options import JobOptions, TaskOptions
-from ._pickling import Ref
-from ._results import DECODERS, Estimate, Losses, Video
-from ._tasks import Recheck, TaskJob, TaskTable
-from ._transport import PAGE_ITEMS_MAX, Transport
-from ._values import PythonJob
+from .display import _display
 from .errors import InvalidRequestError, NotFoundError
+from .executors import _pool
+from .executors._executor import Executor
+from .functions._calls import Caller, CallOptions
+from .functions._pickling import Ref
+from .functions._values import PythonJob
+from .jobs import _run
+from .jobs._filters import JobFilters, job_query
+from .jobs._group import Group
+from .jobs._job import Job
+from .jobs._options import JobOptions, TaskOptions
+from .jobs._tasks import Recheck, TaskJob, TaskTable
+from .kinds import _kinds
+from .kinds._results import DECODERS, Estimate, Losses, Video
+from .project._host import Host
+from .transport import _context
+from .transport._transport import PAGE_ITEMS_MAX, Transport
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack

@@ -14,12 +14,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from . import _display, _program
 from ._client import Client
-from ._context import Context
-from ._host import Host
-from ._transport import Transport
+from .display import _display
 from .errors import ForgeError
+from .project._host import Host
+from .transport import _program
+from .transport._context import Context
+from .transport._transport import Transport
 
 START_SECONDS = 120
 LOG_LINES_MAX = 15

@@ -120,7 +120,7 @@ class ForgeWarning(UserWarning):
 def warn(message: str) -> None:
     """Issue a `ForgeWarning` that points at the user's own code."""
     level, frame = 1, sys._getframe()
-    while frame.f_back and frame.f_globals.get("__package__") in (__package__, "cloudpickle"):
+    while frame.f_back and str(frame.f_globals.get("__package__")).partition(".")[0] in (__package__, "cloudpickle"):
         level, frame = level + 1, frame.f_back
     warnings.warn(message, ForgeWarning, level)
 

@@ -13,7 +13,7 @@ from typing import Any
 from snakemake.io import is_flagged
 from snakemake.sourcecache import LocalSourceFile
 
-from forge_hub._private import IGNORE_FILE, NAMED_MAX, InputFilter, is_version_control
+from forge_hub.files._private import IGNORE_FILE, NAMED_MAX, InputFilter, is_version_control
 
 from ._forge import warn
 from ._layout import is_within

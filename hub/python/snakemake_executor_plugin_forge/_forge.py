@@ -16,7 +16,7 @@ from typing import IO, Any
 from snakemake.logging import logger
 from snakemake_interface_common.exceptions import WorkflowError
 
-from forge_hub import _program
+from forge_hub.transport import _program
 
 #: The options of `forge run` that select a hub, which every other command needs too.
 _HUB_OPTIONS = ("context", "url", "key", "ca", "in-project")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from snakemake_interface_common.exceptions import WorkflowError
 
-from forge_hub._private import InputFilter, well_known
+from forge_hub.files._private import InputFilter, well_known
 
 from ._folder import Folder, describe
 from ._forge import warn

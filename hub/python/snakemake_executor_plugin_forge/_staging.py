@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
-from forge_hub._private import IGNORE_FILE, InputFilter
+from forge_hub.files._private import IGNORE_FILE, InputFilter
 
 from ._folder import Folder, Selection
 from ._layout import Layout

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import forge_hub
-from forge_hub import _program
+from forge_hub.transport import _program
 
 WAIT_SECONDS_MAX = 120
 SCOPES = ["jobs:read", "jobs:write", "blobs"]

@@ -15,7 +15,7 @@ from lab import Lab
 from proxy import Proxy
 
 import forge_hub
-from forge_hub._context import VARIABLES
+from forge_hub.transport._context import VARIABLES
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

@@ -19,7 +19,7 @@ from pathlib import Path
 from cluster import wait_until
 
 import forge_hub
-from forge_hub import _program
+from forge_hub.transport import _program
 
 
 class Lab(contextlib.ExitStack):

@@ -14,8 +14,10 @@ import numpy
 import pandas
 import pytest
 
-from forge_hub import Client, JobFailedError, LocalClient, UnpicklableError, _blobs, _shipping
-from forge_hub._spool import Span, Spool, Writer
+from forge_hub import Client, JobFailedError, LocalClient, UnpicklableError
+from forge_hub.files import _blobs
+from forge_hub.files._spool import Span, Spool, Writer
+from forge_hub.functions import _shipping
 
 rng = numpy.random.default_rng(0)
 LARGE: dict[str, Callable[[], Any]] = {

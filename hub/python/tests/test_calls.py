@@ -14,7 +14,8 @@ import cloudpickle
 import pytest
 
 import forge_hub
-from forge_hub import CallError, Client, InvalidRequestError, JobCancelledError, JobFailedError, _calls
+from forge_hub import CallError, Client, InvalidRequestError, JobCancelledError, JobFailedError
+from forge_hub.functions import _calls
 
 # By reference, every worker would import this module and pytest.
 cloudpickle.register_pickle_by_value(sys.modules[__name__])

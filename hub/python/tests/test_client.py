@@ -16,7 +16,10 @@ import pytest
 from cluster import wait_until
 
 import forge_hub
-from forge_hub import _client, _context, _display, _options, _progress
+from forge_hub import _client
+from forge_hub.display import _display, _progress
+from forge_hub.jobs import _options
+from forge_hub.transport import _context
 
 PACKAGE_PARENT = Path(forge_hub.__file__).parent.parent
 

@@ -21,7 +21,10 @@ import pytest
 from cluster import wait_until
 
 import forge_hub
-from forge_hub import CallError, Client, InvalidRequestError, LocalClient, _environment, _output, _program
+from forge_hub import CallError, Client, InvalidRequestError, LocalClient
+from forge_hub.jobs import _output
+from forge_hub.project import _environment
+from forge_hub.transport import _program
 
 REGIONS = ("east", "west")
 

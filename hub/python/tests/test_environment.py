@@ -15,8 +15,9 @@ from typing import Any
 
 import pytest
 
-from forge_hub import ForgeWarning, InvalidRequestError, _environment
-from forge_hub._environment import Environment, RecordingPickler, capture
+from forge_hub import ForgeWarning, InvalidRequestError
+from forge_hub.project import _environment
+from forge_hub.project._environment import Environment, RecordingPickler, capture
 
 
 @pytest.fixture

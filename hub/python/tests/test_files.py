@@ -11,7 +11,8 @@ from pathlib import Path
 import numpy
 import pytest
 
-from forge_hub import CallError, Client, ConflictError, ForgeError, ForgeWarning, InvalidRequestError, _saving
+from forge_hub import CallError, Client, ConflictError, ForgeError, ForgeWarning, InvalidRequestError
+from forge_hub.files import _saving
 
 pytestmark = pytest.mark.filterwarnings("error::forge_hub.ForgeWarning")
 

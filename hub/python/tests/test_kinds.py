@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import forge_hub
-from forge_hub import _kinds
+from forge_hub.kinds import _kinds
 
 np = pytest.importorskip("numpy")
 pd = pytest.importorskip("pandas")

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from pages import DEADLINE_S, Reader, blocks, missing_line
 
-from forge_hub import _program
+from forge_hub.transport import _program
 
 ROOT = Path(__file__).resolve().parents[3]
 MANUAL = ROOT / "hub/docs"

@@ -17,7 +17,9 @@ from cluster import wait_until
 from proxy import Proxy
 
 import forge_hub
-from forge_hub import Client, LocalClient, _pool, _transport, _waiting
+from forge_hub import Client, LocalClient
+from forge_hub.executors import _pool
+from forge_hub.transport import _transport, _waiting
 
 
 @pytest.fixture(autouse=True)

@@ -11,8 +11,10 @@ import pytest
 from lab import Lab
 
 import forge_hub
-from forge_hub import ForgeWarning, _environment, _private
-from forge_hub._transport import Transport
+from forge_hub import ForgeWarning
+from forge_hub.files import _private
+from forge_hub.project import _environment
+from forge_hub.transport._transport import Transport
 
 MANUAL = Path(__file__).parents[2] / "docs/reference/private-files.md"
 WAYS = ["cli", "python", "snakemake"]

@@ -13,7 +13,8 @@ from cluster import Cluster
 from proxy import Proxy
 
 import forge_hub
-from forge_hub import _blobs, _transport
+from forge_hub.files import _blobs
+from forge_hub.transport import _transport
 
 
 @pytest.fixture
@@ -81,7 +82,7 @@ def test_download_resumes_after_ctrl_c(
     data = os.urandom(300_000)
     digest = _blobs.upload(client._transport, [data])
     with monkeypatch.context() as patch:
-        patch.setattr("forge_hub._progress.Bar.show", interrupt)
+        patch.setattr("forge_hub.display._progress.Bar.show", interrupt)
         with pytest.raises(KeyboardInterrupt):
             _blobs.save(client._transport, f"/v1/blobs/{digest}", digest, tmp_path / "file")
     proxy.requests.clear()

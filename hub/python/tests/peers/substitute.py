@@ -25,7 +25,7 @@ elif os.environ.get("PEER") == "cpython":
 elif os.environ.get("PEER") == "joblib":
     import joblib
 
-    from forge_hub._joblib import Backend
+    from forge_hub.executors._joblib import Backend
 
     class LokyBackend(Backend):
         default_n_jobs = 1  # Ours is -1, like Dask's, but then ours is never the default backend.

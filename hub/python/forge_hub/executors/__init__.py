@@ -1,0 +1,1 @@
+"""`concurrent.futures` and joblib on top of an open job."""

@@ -1,0 +1,119 @@
+"""A `concurrent.futures.Executor`, whose calls are the tasks of one open job."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import itertools
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
+from concurrent.futures.process import BrokenProcessPool
+from typing import Any, ParamSpec, TypeVar
+
+from ..functions import _remote
+from ..functions._calls import Caller, name_of
+from ._pool import Pool
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Executor(concurrent.futures.Executor):
+    """Runs calls on the hub, in place of a `ProcessPoolExecutor`. `Client.executor` returns one.
+
+    Unlike there, `submit` copies the arguments at once, and a worker that crashes fails only its own call.
+    """
+
+    def __init__(
+        self,
+        caller: Caller,
+        max_workers: int | None,
+        initializer: Callable[..., object] | None,
+        initargs: tuple[Any, ...],
+        max_tasks_per_child: int | None,
+    ) -> None:
+        _check_positive(max_workers=max_workers, max_tasks_per_child=max_tasks_per_child)
+        self._pool = Pool(caller, max_workers, initializer, initargs)
+        self._pool.sender.fields["calls_per_worker"] = max_tasks_per_child
+        weakref.finalize(self, self._pool.close).atexit = False
+
+    @property
+    def _max_workers(self) -> int:
+        """Dask and others read the standard library's attribute."""
+        return self._pool.size
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Schedule ``fn(*args, **kwargs)``, and return its future."""
+        return self._pool.submit(name_of(fn), fn, args, kwargs)
+
+    def map(
+        self,
+        fn: Callable[..., T],
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int = 1,
+        buffersize: int | None = None,
+    ) -> Iterator[T]:
+        """Return an iterator like ``map(fn, *iterables)``. If you stop early, the waiting calls are cancelled.
+
+        Parameters
+        ----------
+        timeout : float, optional
+            Seconds from now, after which the iterator raises `concurrent.futures.TimeoutError` instead of waiting.
+        chunksize : int
+            How many calls make up one task. They share their copies of the arguments, and fail together.
+        buffersize : int, optional
+            Read the iterables only this many tasks ahead of the results, so that neither has to fit into memory.
+        """
+        _check_positive(chunksize=chunksize, buffersize=buffersize)
+        if chunksize > 1 and self._pool.sender.inputs.selectors:
+            raise ValueError("calls with their own input files need chunksize=1")
+        name, calls = name_of(fn), zip(*iterables, strict=False)
+        deadline = None if timeout is None else time.monotonic() + timeout
+        if chunksize == 1:
+            unsent: Iterator[Future[Any]] = (self.submit(fn, *args) for args in calls)
+        else:
+            chunks = iter(lambda: list(itertools.islice(calls, chunksize)), [])
+            unsent = (self._pool.submit(name, _remote.call_each, (fn, each), {}, (each[0], {})) for each in chunks)
+        values = _results(deque(itertools.islice(unsent, buffersize)), unsent, deadline)
+        return values if chunksize == 1 else (value for chunk in values for value in chunk)
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Accept no more calls. With `cancel_futures`, also cancel those that have not started."""
+        self._pool.close(cancel_futures)
+        if wait:
+            self._pool.join()
+
+    def terminate_workers(self) -> None:
+        """Shut down, and stop the running calls too, whose futures raise `BrokenProcessPool`."""
+        self._pool.close(cancel=True)
+        self._pool.abort(BrokenProcessPool("the workers were terminated"))
+        self._pool.join()
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        # Ctrl-C would reach the workers of a process pool too.
+        if kind is not None and issubclass(kind, KeyboardInterrupt):
+            self.terminate_workers()
+        else:
+            self.shutdown()
+
+
+def _check_positive(**counts: int | None) -> None:
+    for name, count in counts.items():
+        if count is not None and not hasattr(count, "__index__"):
+            raise TypeError(f"{name} must be an integer or None")
+        if count is not None and count <= 0:
+            raise ValueError(f"{name} must be greater than 0")
+
+
+def _results(futures: deque[Future[Any]], unsent: Iterator[Future[Any]], deadline: float | None) -> Iterator[Any]:
+    try:
+        while futures:
+            futures[0].exception(None if deadline is None else deadline - time.monotonic())
+            futures.extend(itertools.islice(unsent, 1))
+            yield futures.popleft().result()
+    finally:
+        for future in futures:
+            future.cancel()

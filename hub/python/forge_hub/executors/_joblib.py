@@ -1,0 +1,154 @@
+"""The joblib backend ``"forge"``. Importing this module imports joblib."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import sys
+import threading
+import warnings
+from collections.abc import Callable
+from concurrent.futures import Future
+from concurrent.futures.process import BrokenProcessPool
+from typing import Any
+
+from joblib import _memmapping_reducer
+from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
+
+from .. import _client
+from ..errors import ForgeWarning
+from ..functions import _calls
+from . import _pool
+
+#: What `Parallel` passes to every backend, and what it passes for memory mapping unless the user has set that.
+_GENERAL = ("prefer", "require", "verbose", "context")
+_MAPPING_DEFAULTS = {"max_nbytes": (1 << 20, None), "temp_folder": (None,), "mmap_mode": ("r", "c", None)}
+
+
+class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
+    """Runs joblib's calls on `client`, by default the most recent open one.
+
+    The other keywords are `initializer`, `initargs` and `CallOptions`.
+    """
+
+    default_n_jobs = -1
+    supports_retrieve_callback = True
+    supports_inner_max_num_threads = True
+
+    def __init__(self, client: _client.Client | None = None, **options: Any) -> None:
+        super().__init__(**options)
+        self._client = client or _client.current()
+        self._options: dict[str, Any] = dict(self.backend_kwargs)
+        self._workers: _pool.Pool | None = None
+        self._slots: int | None = None
+
+    def _caller(self) -> _calls.Caller:
+        options = {name: value for name, value in self._options.items() if name not in ("initializer", "initargs")}
+        if self.inner_max_num_threads is not None:
+            options["env"] = dict.fromkeys(self.MAX_NUM_THREADS_VARS, self.inner_max_num_threads) | options.get(
+                "env", {}
+            )
+        return self._client.options(**options)
+
+    def effective_n_jobs(self, n_jobs: int | None) -> int:
+        if n_jobs == 0:
+            raise ValueError("n_jobs == 0 in Parallel has no meaning")
+        n_jobs = n_jobs or self.default_n_jobs
+        if n_jobs > 0:
+            return n_jobs
+        self._slots = self._slots or _pool.slots(self._caller())
+        # With one, joblib would run the calls in this process.
+        return max(2, self._slots + 1 + n_jobs)
+
+    def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
+        for name, defaults in _MAPPING_DEFAULTS.items():
+            if options.pop(name, None) not in defaults:
+                warnings.warn(f"`{name}` has no effect, because each call gets a copy of its arrays", ForgeWarning, 4)
+        self._client, self.parallel, self._slots = options.pop("client", self._client), parallel, None
+        self._options = self.backend_kwargs | {name: value for name, value in options.items() if name not in _GENERAL}
+        self._n_jobs = self.effective_n_jobs(n_jobs)
+        self._open()
+        return self._n_jobs
+
+    def _open(self) -> None:
+        caller, options = self._caller(), self._options
+        self.terminate()
+        self._workers = _pool.Pool(caller, self._n_jobs, options.get("initializer"), options.get("initargs", ()), True)
+        self._workers.sender.reduce = _share_mapped if caller._host else _protect_mapped
+        self.MIN_IDEAL_BATCH_DURATION = self._workers.horizon()
+        self.MAX_IDEAL_BATCH_DURATION = 10 * self.MIN_IDEAL_BATCH_DURATION
+
+    def start_call(self) -> None:
+        if self._workers:
+            self._workers.renew_script()
+
+    def submit(self, func: Any, callback: Callable[[Future[Any]], None] | None = None) -> Future[Any]:
+        # Two `Parallel`s in one `parallel_config` share the backend, and the other may have ended.
+        if self._workers is None:
+            self._open()
+        assert self._workers
+        # The size of a batch depends on timing, so its calls must not share their arguments.
+        futures = []
+        for function, args, kwargs in func.items:
+            single = copy.copy(func)
+            single.items = [(function, args, kwargs)]
+            futures.append(self._workers.submit(_calls.name_of(function), single, (), {}, (args, kwargs)))
+        batch = _gather(futures)
+        if callback is not None:
+            batch.add_done_callback(callback)
+        return batch
+
+    def retrieve_result_callback(self, out: Future[Any]) -> Any:
+        return out.result()
+
+    def terminate(self) -> None:
+        workers, self._workers = self._workers, None
+        if workers:
+            workers.close()
+        self.reset_batch_stats()
+
+    def abort_everything(self, ensure_ready: bool = True) -> None:
+        if self._workers:
+            self._workers.abort(BrokenProcessPool("the calls were aborted"))
+        self._open() if ensure_ready else self.terminate()
+
+
+def _gather(futures: list[Future[list[Any]]]) -> Future[Any]:
+    """Return a future for the concatenated values, or for the first exception."""
+    batch: Future[Any] = Future()
+    values: dict[int, list[Any]] = {}
+    count, first = len(futures), threading.Lock()
+
+    def note(position: int, future: Future[list[Any]]) -> None:
+        try:
+            values[position] = future.result()
+        except BaseException as error:
+            if first.acquire(blocking=False):
+                batch.set_exception(error)
+        if len(values) == count and first.acquire(blocking=False):
+            batch.set_result([value for at in range(count) for value in values.pop(at)])
+
+    for position, future in enumerate(futures):
+        future.add_done_callback(functools.partial(note, position))
+    return batch
+
+
+def _mapping_of(value: Any) -> Any:
+    """Return the `numpy.memmap` through which changes to an array reach a file, if there is one."""
+    is_array = "numpy" in sys.modules and type(value) in (sys.modules["numpy"].ndarray, sys.modules["numpy"].memmap)
+    mapping = _memmapping_reducer._get_backing_memmap(value) if is_array else None
+    return mapping if getattr(mapping, "mode", None) in ("r+", "w+") else None
+
+
+def _share_mapped(value: Any) -> Any:
+    """With loky, calls can fill such an array."""
+    mapping = _mapping_of(value)
+    return None if mapping is None else _memmapping_reducer._reduce_memmap_backed(value, mapping)
+
+
+def _protect_mapped(value: Any) -> Any:
+    """On another machine, changes to such an array would be lost, so it is read-only."""
+    if _mapping_of(value) is None:
+        return None
+    numpy = sys.modules["numpy"]
+    return numpy.asarray, (numpy.array(value),), False, None, None, numpy.ndarray.setflags

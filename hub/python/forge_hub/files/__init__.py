@@ -1,0 +1,1 @@
+"""Moving files: resumable transfers, inputs, outputs, and the files that must not travel."""

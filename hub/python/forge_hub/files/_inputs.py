@@ -1,0 +1,223 @@
+"""The input files of calls, and the warning about files that calls name but do not get."""
+
+from __future__ import annotations
+
+import fnmatch
+import functools
+import glob
+import os
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path, PurePath
+from typing import Any
+
+from ..errors import InvalidRequestError, warn
+from ..transport._transport import Transport
+from . import _blobs
+from ._private import InputFilter
+from ._spool import Part, Spool
+
+PathLike = str | os.PathLike[str]
+Paths = PathLike | Iterable[PathLike]
+
+FILES_MAX = 100_000
+#: Smaller files are uploaded in packs of about the second size.
+PACKED_BYTES_MAX = 1 << 20
+PACK_BYTES = 16 << 20
+#: How many strings a job or an executor looks up on the disk.
+LOOKUPS_MAX = 1000
+PATH_CHARACTERS_MAX = 1024
+#: What an agent has of its own, code, and network shares, which are slow to look up.
+_NOT_DATA = re.compile(r"/(bin|dev|etc|lib|proc|sys|usr)\b|/(tmp/?)?$|[\\/]{2}|.*\.py$")
+
+
+def listed(paths: Any) -> list[Any]:
+    """Return an option that is one path, or several, as a list."""
+    return [] if paths is None else [paths] if isinstance(paths, (str, os.PathLike)) or callable(paths) else list(paths)
+
+
+def _matches(given: PathLike) -> list[str]:
+    pattern = os.path.expanduser(given)
+    if matches := [pattern] if os.path.exists(pattern) else sorted(glob.glob(pattern, recursive=True)):
+        return matches
+    raise InvalidRequestError(f"no file matches the input `{pattern}`", "invalid-request")
+
+
+def _find(patterns: Paths) -> dict[str, Path]:
+    """Return the files and empty folders, by their path on the worker. One outside this folder goes by its name."""
+    found: dict[str, Path] = {}
+    named: set[Path] = set()
+    private = InputFilter()
+    for pattern in map(os.path.expanduser, listed(patterns)):
+        matches = [Path(os.path.abspath(match)) for match in _matches(pattern) if private.admits_match(match, pattern)]
+        if not matches:
+            detail = f"every match of the input `{pattern}` is private or listed in a `.forgeignore`"
+            raise InvalidRequestError(detail, "invalid-request", ["to send a file anyway, name it without wildcards"])
+        named.update(matches)
+        for match in matches:
+            base = Path.cwd() if match.is_relative_to(Path.cwd()) else match.parent
+            for source in _walk(match, (), private):
+                if found.setdefault(path := source.relative_to(base).as_posix(), source) != source:
+                    raise InvalidRequestError(
+                        f"the inputs {found[path]} and {source} would both be `{path}`", "path-collision"
+                    )
+                if len(found) > FILES_MAX:
+                    fix = "put small files into an archive"
+                    raise InvalidRequestError(f"`inputs` has more than {FILES_MAX:,} files", "too-many-inputs", [fix])
+    private.report(named)
+    # A folder looks empty if it has left out all that it has.
+    filled = {folder.as_posix() for path in found for folder in PurePath(path).parents}
+    return {path: source for path, source in found.items() if not (path in filled and source.is_dir())}
+
+
+def _walk(path: Path, parents: tuple[Path, ...], private: InputFilter) -> Iterator[Path]:
+    root = parents[0] if parents else path
+    if path.is_file():
+        yield path
+    elif not path.is_dir() or path.resolve() in parents:
+        raise InvalidRequestError(
+            f"the input {path} is a special file, or a broken or circular link", "invalid-request"
+        )
+    elif entries := sorted(entry for entry in path.iterdir() if private.admits(entry, root)):
+        inside = (*parents, path.resolve())
+        for entry in entries:
+            yield from _walk(entry, inside, private)
+    elif path != Path.cwd():
+        yield path
+
+
+def _places_of(files: dict[str, Path]) -> dict[Path, Path]:
+    """Return the path on the worker of each file and of its folders, by their paths here."""
+    pairs = (
+        zip((source, *source.parents), (Path(path), *Path(path).parents[:-1]), strict=False)
+        for path, source in files.items()
+    )
+    return {here: there for each in pairs for here, there in each}
+
+
+def prepare_in_place(inputs: Sequence[Any], outputs: Sequence[str]) -> None:
+    """For calls that run in the current folder, check the inputs and create the folders of the outputs."""
+    for pattern in inputs:
+        if not callable(pattern):
+            _matches(pattern)
+    for pattern in outputs:
+        os.makedirs(os.path.dirname(re.split(r"[*?[{]", pattern)[0]) or ".", exist_ok=True)
+
+
+def upload_pack(transport: Transport, files: dict[str, bytes], name: str) -> list[dict[str, Any]]:
+    """Upload small files as one blob, and return their entries in a manifest."""
+    pack, entries = build_pack(files)
+    if pack:
+        _blobs.upload(transport, [pack], name, entries[0]["blob"])
+    return entries
+
+
+def build_pack(files: dict[str, bytes]) -> tuple[bytes, list[dict[str, Any]]]:
+    """Return one blob with the contents of small files, and their entries in a manifest."""
+    pack = b"".join(files.values())
+    blob = _blobs.digest_of(pack) if pack else None
+    entries = []
+    offset = 0
+    for path, contents in files.items():
+        entries.append(
+            {"path": path, "digest": _blobs.digest_of(contents), "bytes": len(contents), "blob": blob, "offset": offset}
+        )
+        offset += len(contents)
+    return pack, entries
+
+
+class Inputs:
+    """The option `inputs` of one job or executor. It warns about the first local file that calls will miss."""
+
+    def __init__(self, given: Any, outputs: Sequence[str], warns: bool) -> None:
+        self._shared = _find([each for each in given if not callable(each)])
+        self.selectors: list[Callable[..., Paths]] = [each for each in given if callable(each)]
+        self._outputs = [re.sub(r"\{\w+\}", "*", pattern) for pattern in outputs]
+        self._own: dict[str, Path] = {}
+        self._seen: set[str] = set()
+        for path, source in self._shared.items():
+            if self._is_output(f"{path}/") and source.is_file():
+                fix = "inputs are read-only; leave it out of them, or have each call write new files"
+                raise InvalidRequestError(f"`{path}` is both an input and an output", "path-collision", [fix])
+        self.warns = warns
+
+    def upload(self, transport: Transport) -> list[dict[str, Any]]:
+        """Upload the files that all calls get, and return their entries in a manifest."""
+        entries: list[dict[str, Any]] = []
+        small, size = {}, 0
+        for path, source in self._shared.items():
+            if source.is_dir():
+                entries.append({"path": path, "type": "folder"})
+            elif (length := source.stat().st_size) > PACKED_BYTES_MAX:
+                entries.append({"path": path, "digest": _blobs.upload_file(transport, source), "bytes": length})
+            else:
+                small[path], size = source.read_bytes(), size + length
+            if size > PACK_BYTES:
+                entries += upload_pack(transport, small, "inputs")
+                small, size = {}, 0
+        entries += upload_pack(transport, small, "inputs")
+        for entry in entries:
+            if "digest" in entry:
+                status = self._shared[entry["path"]].stat()
+                entry |= {"mtime_ns": status.st_mtime_ns, "executable": bool(status.st_mode & 0o100)}
+        return entries
+
+    def select(self, args: tuple[Any, ...], kwargs: dict[str, Any], spool: Spool) -> list[tuple[str, int, list[Part]]]:
+        """Return the files that only the call with these arguments gets."""
+        files = []
+        if self.selectors:
+            self._own = _find([path for select in self.selectors for path in listed(select(*args, **kwargs))])
+        for path, source in self._own.items():
+            if path not in self._shared and source.is_file():
+                with source.open("rb") as file:
+                    parts = [spool.add(chunk) for chunk in iter(functools.partial(file.read, PACK_BYTES), b"")]
+                files.append((path, 0o555 if source.stat().st_mode & 0o100 else 0o444, parts))
+        for value in (*args, *kwargs.values()) if self.warns else ():
+            self.notice(value, is_argument=True)
+        return files
+
+    def relocate(self, path: Path) -> Path:
+        """Return where a worker finds an input, since libraries such as xarray make paths absolute."""
+        if not path.is_absolute():
+            return path
+        return self._places.get(path) or _places_of(self._own).get(path, path)
+
+    @functools.cached_property
+    def _places(self) -> dict[Path, Path]:
+        return _places_of(self._shared)
+
+    def _is_output(self, prefix: str) -> bool:
+        # In `fnmatch`, `*` also matches a slash.
+        names = prefix.split("/")[:-1]
+        return any(
+            fnmatch.fnmatch(prefix, f"{output}/*")
+            if "**" in output
+            else fnmatch.fnmatch("/".join(names[: output.count("/") + 1]), output)
+            for output in self._outputs
+        )
+
+    def notice(self, value: Any, is_argument: bool = False) -> None:
+        """Warn if a value names a local file that calls do not get. A mere word counts only if it `is_argument`."""
+        if issubclass(type(value), PurePath):
+            value, is_argument = self.relocate(Path(value)).as_posix(), True
+        if not (self.warns and type(value) is str and len(value) < PATH_CHARACTERS_MAX) or value in self._seen:
+            return
+        if not (is_argument or re.search(r"\w[./\\]|[./\\]\w", value)):
+            return
+        self._seen.add(value)
+        self.warns = len(self._seen) < LOOKUPS_MAX
+        path = re.sub("^(sqlite:/|file:)//", "", value)
+        if not path.isprintable() or _NOT_DATA.match(path) or not self._is_missing(path):
+            return
+        self.warns = False
+        fix = "if they need it, add it to `inputs=`, and name it by a `Path` or a relative path with forward slashes"
+        warn(f"`{value}` exists on this machine, but calls will not find it; {fix}")
+
+    def _is_missing(self, path: str) -> bool:
+        if "*" in os.path.basename(path) and "*" not in os.path.dirname(path) and re.search(r"\w", path):
+            path = next(glob.iglob(path), "").replace(os.sep, "/")
+        if not os.path.exists(os.path.expanduser(path)) or os.path.exists(f"{path}/__init__.py"):
+            return False
+        prefix = f"{PurePath(path).as_posix()}/".removeprefix("./")
+        is_sent = any(f"{known}/".startswith(prefix) for known in (*self._own, *self._shared, *self._outputs))
+        return "\\" in path or not (is_sent or self._is_output(prefix))

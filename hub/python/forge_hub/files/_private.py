@@ -1,0 +1,139 @@
+"""The files that never travel by accident. The CLI has the same rule, and `test_private.py` compares the two."""
+
+from __future__ import annotations
+
+import fnmatch
+import os
+import re
+from collections.abc import Container, Sequence
+from pathlib import Path, PurePath
+from typing import NamedTuple
+
+from ..errors import InvalidRequestError, warn
+
+VERSION_CONTROL = (".bzr", ".git", ".hg", ".jj", ".svn")
+#: How the paths of credentials end. A final slash marks a folder.
+CREDENTIALS = (
+    *(".env", ".env.local", ".envrc", ".git-credentials", ".netrc", ".npmrc", ".pgpass", ".pypirc", ".s3cfg"),
+    *("id_dsa", "id_ecdsa", "id_ed25519", "id_rsa"),
+    *(".cache/huggingface/token", ".cargo/credentials.toml", ".docker/config.json"),
+    *(".aws/", ".azure/", ".gnupg/", ".kube/", ".ssh/", ".config/gcloud/", ".config/gh/", ".config/rclone/"),
+    *(".config/forge/", ".forge-dev/", ".local/share/forge/hub/"),
+)
+#: The files by which the data directory of a node, and that of an agent, is recognised.
+DATA_DIRECTORIES = (("node.key", "node.toml"), ("agent.key", "agent.toml"))
+IGNORE_FILE = ".forgeignore"
+#: How many paths a warning names for each reason.
+NAMED_MAX = 5
+
+#: The folder to which the data files of git-annex and DataLad link.
+_ANNEX = "/.git/annex/objects/"
+_ENDINGS = tuple(f"/{name}" for name in CREDENTIALS)
+#: The parts of a name that HFS+ or NTFS disregards.
+_DISREGARDED = re.compile("[\u200c-\u200f\u202a-\u202e\u206a-\u206f\ufeff]|:.*")
+_SPELLINGS = {*VERSION_CONTROL, *(f"{name[1:]}~1" for name in VERSION_CONTROL)}
+
+
+def is_version_control(name: str) -> bool:
+    """Return whether some file system would take a name for that of a version-control folder."""
+    return _DISREGARDED.sub("", name).lower().rstrip(". ") in _SPELLINGS
+
+
+def well_known(path: Path) -> str | None:
+    """Return why an absolute path is private, whatever a `.forgeignore` says."""
+    if is_version_control(path.name):
+        return "version control"
+    is_folder = os.path.isdir(path)
+    is_listed = (path.as_posix().lower() + "/" * is_folder).endswith(_ENDINGS)
+    is_data = is_folder and any(all(os.path.exists(path / name) for name in names) for names in DATA_DIRECTORIES)
+    return "credentials" if is_listed or is_data else None
+
+
+class InputFilter:
+    """Decides what folders and wildcards leave out, and remembers that for one warning. Paths are absolute."""
+
+    def __init__(self) -> None:
+        #: The rules that apply in each folder, strongest first, each with the depth of the folder that defines it.
+        self._rules: dict[Path, list[tuple[int, _Rule]]] = {}
+        self._left_out: dict[Path, str] = {}
+
+    def admits(self, path: Path, root: Path) -> bool:
+        """Return whether an entry travels with the folder `root`, which the user has named."""
+        if reason := self._check_name(path) or self._check_target(path, root):
+            self._left_out[path] = reason
+        return not reason
+
+    def admits_match(self, match: str, pattern: str) -> bool:
+        """Return whether a match travels. The user has named the components that the pattern spells out."""
+        named = ("", *PurePath(pattern).parts)
+        steps = (*reversed(Path(match).parents), Path(match))
+        unnamed = (Path(os.path.abspath(step)) for step in steps if step.name not in named)
+        return all(self.admits(step, step.parent) for step in unnamed)
+
+    def report(self, named: Container[Path] = ()) -> None:
+        """Warn about what has been left out, unless the user has `named` it too."""
+        groups = []
+        for reason in ("credentials", "version control", IGNORE_FILE):
+            paths = sorted(path for path, why in self._left_out.items() if why == reason and path not in named)
+            if paths:
+                names = (str(path).removeprefix(os.getcwd() + os.sep) for path in paths[:NAMED_MAX])
+                more = f" and {len(paths) - NAMED_MAX} more" if len(paths) > NAMED_MAX else ""
+                groups.append(f"`{'`, `'.join(names)}`{more} ({reason})")
+        if groups:
+            warn(f"not sending {'; '.join(groups)}; to send one, name it as an input")
+
+    def _check_target(self, path: Path, root: Path) -> str | None:
+        if not (path.is_symlink() and os.path.exists(path)) or _ANNEX in (target := path.resolve()).as_posix():
+            return None
+        root = root.resolve()
+        steps = (step for step in (target, *target.parents) if not root.is_relative_to(step))
+        reasons = (self._check_name(step) if step.is_relative_to(root) else well_known(step) for step in steps)
+        return next(filter(None, reasons), None)
+
+    def _check_name(self, path: Path) -> str | None:
+        if reason := well_known(path):
+            return reason
+        for depth, rule in self._rules_in(path.parent):
+            if matches(rule.parts, path.parts[depth:]) and (not rule.is_for_folders or path.is_dir()):
+                return None if rule.is_negated else IGNORE_FILE
+        return None
+
+    def _rules_in(self, folder: Path) -> list[tuple[int, _Rule]]:
+        if folder not in self._rules:
+            own = [(len(folder.parts), rule) for rule in reversed(_read_rules(folder / IGNORE_FILE))]
+            self._rules[folder] = own + (self._rules_in(folder.parent) if folder.name else [])
+        return self._rules[folder]
+
+
+class _Rule(NamedTuple):
+    """A line of a `.forgeignore`, with one pattern for each component of a path. Source: gitignore(5)."""
+
+    parts: list[str]
+    is_negated: bool
+    is_for_folders: bool
+
+
+def _parse(line: str) -> _Rule:
+    text = line.removeprefix("!").rstrip("/")
+    anywhere = "" if "/" in text else "**/"
+    contents = "/*" if text.endswith("/**") else ""
+    unescaped = re.sub(r"\\([*?\[])", r"[\1]", text.lstrip("/").replace("[^", "[!")).replace("\\", "")
+    parts = [part for part in f"{anywhere}{unescaped}{contents}".split("/") if part != "."]
+    return _Rule(parts, line.startswith("!"), line.endswith("/"))
+
+
+def _read_rules(file: Path) -> list[_Rule]:
+    try:
+        text = file.read_text(encoding="utf-8-sig") if os.path.exists(file) else ""
+    except (OSError, UnicodeError) as error:
+        raise InvalidRequestError(f"cannot read {file}: {error}", "invalid-request") from error
+    return [_parse(line) for line in map(str.rstrip, text.splitlines()) if line and not line.startswith("#")]
+
+
+def matches(parts: Sequence[str], names: Sequence[str]) -> bool:
+    """Return whether the components of a pattern match those of a path."""
+    if not parts:
+        return not names
+    if parts[0] == "**":
+        return any(matches(parts[1:], names[skipped:]) for skipped in range(len(names) + 1))
+    return bool(names) and fnmatch.fnmatchcase(names[0], parts[0]) and matches(parts[1:], names[1:])

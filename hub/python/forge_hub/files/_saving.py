@@ -1,0 +1,147 @@
+"""Downloads the output files of calls and of the built-in kinds, without the `forge` program."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import re
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from email.message import Message
+from email.utils import collapse_rfc2231_value
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from ..errors import ConflictError, ForgeError, warn
+from ..transport._transport import Transport
+from . import _blobs
+from ._private import NAMED_MAX, is_version_control, matches
+
+#: An entry of a task's `outputs`, with the `url` of its contents, and their `offset` in the `bundle` of all its files.
+Entry = Mapping[str, Any]
+
+#: Smaller files are downloaded together, about this much at a time.
+BUNDLE_BYTES = 1 << 20
+
+
+def outputs_of(transport: Transport, job_path: str, task: int) -> list[Entry]:
+    """Return all outputs of a task."""
+    outputs, bundle = transport.json("GET", f"{job_path}/tasks/{task}")["outputs"], f"{job_path}/tasks/{task}/files"
+    offsets = itertools.accumulate((each["bytes"] for each in outputs), initial=0)
+    return [
+        each | {"url": f"{bundle}/{quote(each['path'])}", "bundle": bundle, "offset": offset}
+        for each, offset in zip(outputs, offsets, strict=False)
+    ]
+
+
+def save(
+    transport: Transport, folder: Path, entries: Iterable[tuple[str, Entry]], declared: Sequence[str] = ()
+) -> None:
+    """Create entries under these paths.
+
+    Outputs that the user has `declared` in this process replace files. Otherwise a difference is a `ConflictError`.
+    """
+    # Someone else may have chosen undeclared outputs, such as `.ssh/authorized_keys`.
+    skips_hidden = not declared and folder.is_dir() and any(folder.iterdir())
+    protected: set[str] = set()
+    by_path: dict[str, Entry] = {}
+    for path, entry in entries:
+        if part := _protected_part(folder, path, declared):
+            protected.add(f"{part}; to save it, name it as an output when you run the job")
+        elif skips_hidden and path.startswith(".") and not path.startswith("../"):
+            protected.add(f"`{path.partition('/')[0]}` (hidden); to save it, choose an empty folder")
+        elif by_path.setdefault(os.path.normcase(path), {**entry, "path": path})["digest"] != entry["digest"]:
+            raise ConflictError(f"two different outputs would be saved as `{path}`", "path-collision")
+    for part in sorted(protected)[:NAMED_MAX]:
+        warn(f"not saving {part}")
+    groups: dict[object, list[Entry]] = {}
+    for entry in by_path.values():
+        target = _prepare(folder, entry["path"])
+        if entry["type"] == "folder":
+            target.mkdir(exist_ok=True)
+        elif entry["type"] == "file" and not (target.is_file() and _blobs.digest_of_file(target) == entry["digest"]):
+            if os.path.lexists(target) and not declared:
+                raise ConflictError(f"{target} exists and has other contents", "conflict", ["save to another folder"])
+            is_small = entry.get("bytes", BUNDLE_BYTES) < BUNDLE_BYTES
+            groups.setdefault((entry["bundle"], entry["offset"] // BUNDLE_BYTES) if is_small else target, []).append(
+                entry
+            )
+    _blobs.in_parallel(lambda group: _download(transport, folder, group), list(groups.values()))
+    saved = {each for entry in by_path.values() for each in (Path(entry["path"]), *Path(entry["path"]).parents[:-1])}
+    for entry in by_path.values():
+        if entry["type"] != "link":
+            continue
+        if Path(os.path.normpath(Path(entry["path"]).parent / entry["target"])) not in saved:
+            warn(f"the link `{entry['path']}` is not saved, because it leads to no output")
+            continue
+        if (link := _prepare(folder, entry["path"])).is_symlink():
+            link.unlink()
+        link.symlink_to(entry["target"])
+
+
+def _protected_part(folder: Path, path: str, declared: Sequence[str]) -> str | None:
+    """Describe the part of a path that the user would have had to name, because a file there may run as the user."""
+    names = Path(path).parts
+    patterns = (re.sub(r"\{\w+\}", "*", pattern).split("/") for pattern in declared)
+    matching = [parts for parts in patterns if matches([*parts, "**"], names)]
+    named_count = max((sum(map(is_version_control, parts)) for parts in matching), default=0)
+    positions = [at for at, name in enumerate(names) if is_version_control(name)]
+    # The outermost folder is the only one that may be a link.
+    if names and 0 not in positions and (outermost := folder / names[0]).is_symlink():
+        target = Path(os.path.realpath(outermost))
+        steps = (step for step in (target, *target.parents) if not folder.resolve().is_relative_to(step))
+        positions[:0] = [0 for step in steps if is_version_control(step.name)]
+    if len(positions) > named_count:
+        return f"`{'/'.join(names[: positions[named_count] + 1])}` (version control)"
+    if declared and path.startswith(".") and not any(parts[0].startswith(".") for parts in matching):
+        return f"`{names[0]}` (hidden)"
+    return None
+
+
+def _prepare(folder: Path, name: str) -> Path:
+    """Create the folders of an output. Only the outermost may be a link, such as the user's own to a larger disk."""
+    path = Path(name)
+    if ".." in path.parts or path.anchor or (os.name == "nt" and ":" in name):
+        raise ForgeError(f"cannot save the output `{name}` under that name", "unsafe-path")
+    if any((folder / parent).is_symlink() for parent in path.parents[:-2]):
+        raise ForgeError(f"cannot save the output `{name}`, because one of its folders is a link", "unsafe-path")
+    (folder / path).parent.mkdir(parents=True, exist_ok=True)
+    return folder / path
+
+
+def _download(transport: Transport, folder: Path, files: list[Entry]) -> None:
+    """Save one file, or neighbours in a bundle."""
+    contents: list[bytes | None] = [None]
+    if len(files) > 1:
+        start, end = min(each["offset"] for each in files), max(each["offset"] + each["bytes"] for each in files)
+        data = _blobs.read_range(transport, files[0]["bundle"], start, end)
+        contents = [data[each["offset"] - start : each["offset"] - start + each["bytes"]] for each in files]
+    for entry, known in zip(files, contents, strict=True):
+        _blobs.save(transport, entry["url"], entry["digest"], target := folder / entry["path"], known)
+        if entry.get("executable"):
+            target.chmod((mode := target.stat().st_mode) | (mode & 0o444) >> 2)
+        if entry.get("mtime_ns"):
+            os.utime(target, ns=(now := time.time_ns(), min(entry["mtime_ns"], now)))
+
+
+def save_result(transport: Transport, job_id: str, folder: Path) -> None:
+    """Save the result document of a built-in kind, and the files that it refers to."""
+    document, entries = transport.request("GET", url := f"/v1/jobs/{job_id}/result").data, []
+    for digest in set(_digests(json.loads(document))):
+        header = Message()
+        header["Content-Disposition"] = transport.request("HEAD", f"/v1/blobs/{digest}").headers["Content-Disposition"]
+        # The last name is the one that need not be ASCII.
+        *_, (_, name) = header.get_params([], header="Content-Disposition")
+        entries.append((collapse_rfc2231_value(name), {"type": "file", "digest": digest, "url": f"/v1/blobs/{digest}"}))
+    entries.append((f"{job_id}.json", {"type": "file", "digest": _blobs.digest_of(document), "url": url}))
+    save(transport, folder, entries)
+
+
+def _digests(value: Any) -> Iterator[str]:
+    if isinstance(value, dict) and value.keys() >= {"digest", "bytes"}:
+        yield value["digest"]
+    elif isinstance(value, (dict, list)):
+        for inner in value.values() if isinstance(value, dict) else value:
+            yield from _digests(inner)

@@ -1,0 +1,354 @@
+"""Submits calls of Python functions as jobs of the kind `python`."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import json
+import os
+import types
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from importlib.resources import files
+from pathlib import Path, PurePath
+from typing import Any, ParamSpec, TypeVar
+
+from ..errors import ConflictError, ForgeError, InvalidRequestError
+from ..files._inputs import Inputs, PathLike, Paths, listed, prepare_in_place
+from ..files._spool import SPOOLED_BYTES_MIN, Spool
+from ..jobs import _options
+from ..jobs._options import TaskOptions
+from ..project import _environment
+from ..project._host import Host
+from ..transport import _program
+from ..transport._transport import Transport
+from . import _settings
+from ._pickling import Packed, Pickler, Ref, Script, is_global
+from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, Item, Shipper
+from ._values import SINGLE_CALL_LABEL, PythonJob
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+#: A lease costs the hub about a millisecond, so a larger map of short calls is divided into about this many batches.
+BATCHES_WANTED_MAX = 4096
+BATCH_SIZE_MAX = 1000
+ITEMS_MAX = 10_000_000
+NAME_CHARACTERS_MAX = 60
+SEARCHED_MAX = 64
+#: How often other clients may take an open job's next task number before an addition fails.
+CONFLICTS_MAX = 1000
+#: A process pool has no time limit, and this is the longest that the hub accepts.
+HOST_TIME_LIMIT = "30d"
+
+_SCALARS = frozenset({type(None), bool, int, float})
+_CONTAINERS = frozenset({list, tuple, dict})
+#: Iterating over these runs none of the user's code, which could change an array between two calls.
+_STATIC_ITERABLES = frozenset({list, tuple, range, itertools.repeat})
+_REMOTE = {".forge/forge_remote.py": files("forge_hub.functions").joinpath("_remote.py").read_bytes()}
+
+
+class CallOptions(TaskOptions, total=False):
+    """Keyword arguments of the jobs that call Python functions, in addition to `TaskOptions`.
+
+    Attributes
+    ----------
+    inputs : path, callable, or an iterable of them
+        Files, folders or globs that every call finds in its working directory, read-only. A callable gets the
+        arguments of each call, and returns the paths that only that call needs.
+    outputs : path or iterable of paths
+        Files, folders or globs that each call writes. They are saved in the current folder along with its value.
+    optional_outputs : path or iterable of paths
+        Like `outputs`, but a call need not write them.
+    packages : sequence of str, or False
+        Agents install your versions of the packages that the function uses. Requirements such as ``"numpy>=2"`` add
+        to those, or override them. False uses an agent's interpreter as it is, which is the default for `local`.
+    batch_size : int
+        The most calls that go to a worker together once they have proved to be short, up to 1,000. It changes no
+        outcome. By default, it is the number of items divided by 4,096, and 100 for an executor.
+    logs : bool
+        Whether to show what the calls print. The default is True.
+    """
+
+    inputs: PathLike | Callable[..., Paths] | Iterable[PathLike | Callable[..., Paths]]
+    outputs: Paths
+    optional_outputs: Paths
+    packages: Sequence[str] | bool
+    batch_size: int
+    logs: bool
+
+
+class Caller:
+    """Submits calls with certain options. `Client.options` returns one."""
+
+    def __init__(
+        self, transport: Transport, options: Mapping[str, Any], pins_packages: bool, host: Host | None
+    ) -> None:
+        _options.convert(dict.fromkeys(options), CallOptions.__optional_keys__)
+        software = _options.convert({name: options.get(name) for name in ("image", "conda")})
+        if software and options.get("packages"):
+            raise TypeError("`packages` cannot be added to an image or a conda environment; make them part of it")
+        if software:
+            host, pins_packages = None, False
+        self._transport, self._host = transport, host
+        self._options = {name: value for name, value in options.items() if value is not None}
+        self._batch_size: int | None = self._options.pop("batch_size", None)
+        self._logs = self._options.pop("logs", None) is not False
+        self._inputs = listed(self._options.pop("inputs", None))
+        self._outputs = {
+            name: [PurePath(path).as_posix() for path in listed(self._options.pop(name, None))]
+            for name in ("outputs", "optional_outputs")
+        }
+        packages = self._options.pop("packages", None)
+        self._pin = pins_packages if packages is None else packages is not False
+        self._packages = None if packages in (None, True, False) else _options._list(packages)
+        _options.convert(self._options)
+        for name, given in software.items():
+            self._options[name] = _program.resolve(transport, name, given, _environment.python_version())
+        if host:
+            self._options.setdefault("time_limit", HOST_TIME_LIMIT)
+            if not self._options.setdefault("network", True):
+                raise InvalidRequestError(
+                    "`network=False` needs a sandbox", "invalid-request", ["use `local(isolate=True)`"]
+                )
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> PythonJob[T]:
+        """Start ``function(*args, **kwargs)``, like `Client.submit`."""
+        if self._options.get("open"):
+            raise TypeError("a single call cannot be an open job; use `map_async`")
+        name, sender = name_of(function), Sender(self, self._transport)
+        item = sender.pack(function, args, kwargs, "the function, a variable that it uses, or an argument")
+        labels = {**self._options.get("labels", {}), **SINGLE_CALL_LABEL}
+        return sender.start(name, sender.script, [item], 1, labels=labels)
+
+    def _map(self, function: Callable[..., T], iterables: Sequence[Iterable[Any]]) -> PythonJob[list[T]] | None:
+        """Start a map, unless it has no items."""
+        name, sender = name_of(function), Sender(self, self._transport)
+        items = sender.pack_map(function, iterables)
+        batch_size = min(-(-len(items) // BATCHES_WANTED_MAX), BATCH_SIZE_MAX)
+        return sender.start(name, sender.script, items, batch_size) if items else None
+
+    def _add(self, job: PythonJob[Any], function: Any, iterable: Iterable[Any]) -> range:
+        first = (job._status.get("request") or job.status()["request"])["spec"]
+        if first.get("image") or first.get("conda"):
+            self._host, self._pin = None, False
+        self._outputs, self._options["env"] = {name: first[name] for name in self._outputs}, first["env"]
+        name = name_of(function)
+        sender = Sender(self, self._transport.patient())
+        sender.fields["packages"] = first.get("packages")
+        items = sender.pack_map(function, [iterable])
+        job._imported |= sender.imported
+        return sender.add(job, name, sender.script, items) if items else range(0)
+
+
+class Sender:
+    """Packs the calls of one job or one executor, and sends them. One thread may pack while another sends.
+
+    Attributes
+    ----------
+    pool : str or None
+        Set for an executor. Only calls with the same value share workers.
+    fields : dict
+        Further fields of each spec.
+    reduce : callable or None
+        See `Pickler`.
+    """
+
+    def __init__(self, caller: Caller, transport: Transport, pool: str | None = None) -> None:
+        self._caller, self._transport, self.pool = caller, transport, pool
+        self.fields: dict[str, Any] = {}
+        self.reduce: Callable[[Any], Any] | None = None
+        self.has_initializer = self.inherits_settings = False
+        self.imported: set[str] = set()
+        outputs = [path for paths in caller._outputs.values() for path in paths]
+        if caller._host:
+            prepare_in_place(caller._inputs, outputs)
+            self._folder, self.inputs = None, Inputs((), (), warns=False)
+        else:
+            self._folder, self.inputs = Path.cwd() if outputs else None, Inputs(caller._inputs, outputs, warns=True)
+            self.fields |= caller._outputs
+        #: What workers inherit, as of the first call, and the entries of the uploaded inputs.
+        self._context: dict[str, Any] = {}
+        self._uploaded: list[dict[str, Any]] | None = None
+        self._spool, self._shipper = Spool(), Shipper(transport, is_open=pool is not None)
+        self.script = self.new_script()
+        self._head: tuple[Pickler, Packed] | None = None
+        self._is_head_a_name = False
+        #: The long strings among the last call's arguments, by position.
+        self._strings: dict[int, tuple[Any, Ref[Any] | None]] = {}
+        #: The fields that select a worker, and the modules that they provide for.
+        self._environment: tuple[dict[str, Any], set[str]] | None = None
+
+    def new_script(self, shares_globals: bool = True) -> Script:
+        return Script(self.imported, shares_globals, self.inputs)
+
+    def _pickler(self) -> Pickler:
+        if not self._context:
+            host, options = self._caller._host, self._caller._options
+            self._context = {"pool": self.pool} | ({"settings": _settings.describe()} if self.inherits_settings else {})
+            self._context |= host.process([*options.get("env", ()), *listed(options.get("secrets"))]) if host else {}
+        return Pickler(self._spool, self.imported, self.script, self.inputs, self.reduce)
+
+    def pack(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], what: str, seen: Any = None) -> Item:
+        """Return a copy of a call. `seen` has the arguments and keywords as the user gave them, if they differ."""
+        seen_args, seen_kwargs = seen or (args, kwargs)
+        own_files = self.inputs.select(seen_args, seen_kwargs, self._spool)
+        if self._head and not own_files and all(map(_is_scalar, args)):
+            return args
+        if not seen:
+            seen_args = args = tuple(map(self._shared_if_constant, args, itertools.count()))
+        pickler = self._pickler()
+        if self._head:
+            pickler.follow(self._head[0])
+        first = _likely_shared([*([] if seen else [function]), *seen_args, *seen_kwargs.values()])
+        packed = pickler.pack((first, function, args, kwargs), what)
+        packed.files = own_files
+        return packed
+
+    def _shared_if_constant(self, value: Any, position: int) -> Any:
+        """No call can change a long string, so one that recurs need not be copied."""
+        last, ref = self._strings.pop(position, (None, None))
+        if type(value) not in (bytes, str) or len(value) < OWN_BLOB_BYTES_MIN:
+            return value
+        self._strings[position] = (value, ref := (ref or Ref(value)) if value is last else None)
+        return ref or value
+
+    def pack_map(self, function: Any, iterables: Sequence[Iterable[Any]]) -> list[Item]:
+        """Pack a call for each item, while holding only one of them in memory."""
+        self._spool = Spool(is_static=_STATIC_ITERABLES.issuperset(map(type, iterables)))
+        self._is_head_a_name = is_global(function)
+        # The function is pickled once, unless a generator could change what it holds between two calls.
+        if self._is_head_a_name or types.GeneratorType not in map(type, iterables):
+            self._head = (
+                pickler := self._pickler(),
+                pickler.pack(function, "the function, or a variable that it uses,"),
+            )
+        calls = itertools.islice(zip(*iterables, strict=False), ITEMS_MAX + 1)
+        items = [self.pack(function, args, {}, f"item {number}") for number, args in enumerate(calls)]
+        if len(items) > ITEMS_MAX:
+            fix = "do more work in each call, or use an executor's `map` with `buffersize=`"
+            raise InvalidRequestError(f"a map is limited to {ITEMS_MAX:,} items", "too-many-items", [fix])
+        return items
+
+    def environment(self) -> dict[str, Any]:
+        """Upload the modules and inputs, unless no further module has been needed, and return their part of a spec."""
+        caller, imported = self._caller, set(self.imported)
+        if self._environment is None or self._environment[1] != imported:
+            context, in_place = dict(self._context), caller._host is not None and not caller._pin
+            if caller._host:
+                context |= caller._host.modules(imported, context["path"]) if in_place else {"path": []}
+            if self._uploaded is None:
+                self._uploaded = self.inputs.upload(self._transport)
+            found = _environment.capture(
+                () if in_place else imported, pin=caller._pin, requirements=caller._packages or ()
+            )
+            modules = found.files | _REMOTE | {CONTEXT_PATH: json.dumps(context).encode()}
+            fields: dict[str, Any] = {"modules": self._shipper.manifest(modules, self._uploaded)}
+            if caller._packages is not None or found.packages:
+                fields["packages"] = found.packages
+            self._environment = (fields, imported)
+        return self._environment[0]
+
+    def start(
+        self, name: str, script: Script, items: Sequence[Item], batch_size: int, **overrides: Any
+    ) -> PythonJob[Any]:
+        """Submit a job. `batch_size` is a default, and `overrides` are `TaskOptions`."""
+        caller = self._caller
+        batch_size = caller._batch_size if caller._batch_size is not None else 1 if self._folder else batch_size
+
+        def submit(spec: dict[str, Any]) -> Any:
+            options = {"name": name} | caller._options | overrides
+            body = _options.submission("python", spec | {"batch_size": batch_size}, options)
+            # An argument has to succeed, even if `after_any` names it too.
+            after = [*body.get("after", ()), *({"job": job} for job in spec["argument_jobs"])]
+            body["after"] = list({each["job"]: each for each in after}.values())
+            return self._transport.json("POST", "/v1/jobs", body=body)
+
+        status = self._post(submit, name, script, items)
+        job = PythonJob[Any](self._transport, status)
+        job._own(None if status.get("open") else len(items), caller._logs, self._folder, self.pool is not None)
+        job._next_task = len(items)
+        job._declared = [path for paths in caller._outputs.values() for path in paths]
+        job._is_in_place = caller._host is not None
+        job._imported, job._caller = self.imported, caller
+        return job
+
+    def add(self, job: PythonJob[Any], name: str, script: Script, items: Sequence[Item]) -> range:
+        """Add calls to an open job, and return their numbers."""
+
+        def append(spec: dict[str, Any]) -> Any:
+            body = _options.place({"spec": spec}, {"env": self._caller._options.get("env")})
+            body |= {"first": job._next_task, "nonce": os.urandom(16).hex()}
+            conflict_count = 0
+            while True:
+                try:
+                    return self._transport.json("POST", f"{job._path}/tasks", body=body)
+                except ConflictError as error:
+                    if "next_task" not in error.problem or conflict_count == CONFLICTS_MAX:
+                        raise
+                    body["first"] = error.problem["next_task"]
+                    conflict_count += 1
+
+        added = self._post(append, name, script, items)
+        tasks = range(added["first"], added["first"] + added["count"])
+        job._next_task = tasks.stop
+        return tasks
+
+    def _post(self, send: Callable[[dict[str, Any]], Any], name: str, script: Script, items: Sequence[Item]) -> Any:
+        """Upload what some calls need, and pass their spec to `send`."""
+
+        def attempt() -> Any:
+            head, definitions = self._head[1] if self._head else None, list(script.definitions)
+            spec = self._shipper.calls(
+                head,
+                definitions,
+                items,
+                is_head_a_name=self._is_head_a_name,
+                is_pool=self.pool is not None,
+                has_initializer=self.has_initializer,
+            )
+            spec |= {"python": _environment.python_version(), "name": name}
+            return send(spec | self.environment() | self.fields)
+
+        try:
+            return attempt()
+        except ForgeError as error:
+            if error.code != "blob-missing":
+                raise
+        # A file has just been deleted with the last job that used it.
+        self.forget_uploads()
+        return attempt()
+
+    def forget_uploads(self) -> None:
+        """Assume that the hub has none of the files that were sent so far."""
+        self._shipper.forget()
+        self._environment = self._uploaded = None
+
+
+def _likely_shared(values: list[Any]) -> list[Any]:
+    """Return the long containers, and then the other objects, among some arguments or in short containers of theirs.
+
+    A pickle numbers its objects, so these have the same opcodes in several calls only if they come before what varies.
+    """
+    long, others = [], []
+    for value in itertools.islice(values, SEARCHED_MAX):  # Breadth first
+        if type(value) not in _CONTAINERS:
+            others += [] if _is_scalar(value) else [value]
+        elif len(value) > SEARCHED_MAX:
+            long.append(value)
+        else:
+            values += value.values() if type(value) is dict else value
+    return sorted(long, key=len, reverse=True) + others
+
+
+def _is_scalar(value: Any) -> bool:
+    return type(value) in _SCALARS or (type(value) is str and len(value) < SPOOLED_BYTES_MIN)
+
+
+def name_of(function: Any) -> str:
+    """Return a function's name for display. Raises `TypeError` if it is not callable."""
+    if not callable(function):
+        raise TypeError(f"expected a function, but got {type(function).__name__}")
+    while isinstance(function, functools.partial):
+        function = function.func
+    name = str(getattr(function, "__name__", None) or type(function).__name__)
+    return "".join(filter(str.isprintable, name))[:NAME_CHARACTERS_MAX] or "function"

@@ -1,0 +1,363 @@
+"""The half of the client that runs on a worker. It travels with each job, as the module `forge_remote`.
+
+It loads what `_pickling` has packed: a fresh copy of each call, and once the script's definitions and the shared
+values. It may import only the standard library and cloudpickle.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import io
+import json
+import mmap
+import os
+import pickle
+import struct
+import sys
+import tempfile
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable
+from typing import Any
+
+import cloudpickle
+
+__tracebackhide__ = True
+
+#: Some bytes, or the name of a blob with an offset and a size.
+Part = bytes | bytearray | tuple[str, int, int]
+#: The parts of a pickle, and its out-of-band buffers.
+Envelope = tuple[list[Part], list[Part]]
+
+RECORD = struct.Struct("<BQ")
+RETURNED, RAISED, DISCARDED = 0, 1, 3
+#: The functions of cloudpickle that fill in a class and a function that were pickled by value.
+FILL_CLASS, FILL_FUNCTION = "_class_setstate", "_function_setstate"
+#: A buffer of this size is kept in a file, which each call maps copy-on-write. Each mapping holds a file descriptor.
+MAPPED_BYTES_MIN = 1 << 20
+MAPPED_MAX = 64
+#: What is not in use is kept only while the worker is within this fraction of its memory or scratch space.
+CACHE_DIVISOR = 4
+KEPT_MAX = 32
+
+#: The namespaces and shared values that this worker has loaded, and the keys of those that the last two calls used.
+_kept: dict[Hashable, Any] = {}
+_used: deque[set[Hashable]] = deque(maxlen=2)
+#: The file of each mapped buffer, least recently used first.
+_mapped: dict[tuple[str, int, int], str] = {}
+_context: dict[str, Any] = {}
+_current: Function
+
+
+def defined(number: int) -> Any:
+    """Return a function or a class of the client's script."""
+    return _current.namespace.definitions[number]
+
+
+def shared(key: str) -> Any:
+    """Return the value of a `Ref`."""
+
+    def load() -> Any:
+        loader = Loader()
+        value, array = loader.load_from(_current.settings["shared"][key]), sys.modules.get("numpy")
+        for each in loader.memo.copy().values():
+            if array and isinstance(each, array.ndarray):
+                each.setflags(write=False)
+        return value
+
+    return _keep(key, load)
+
+
+def result_of(job: str, is_single: bool) -> Any:
+    """Return a copy of the result of an earlier job."""
+    file, values = _current.job.open(job), []
+    while header := file.read(RECORD.size):
+        status, size = RECORD.unpack(header)
+        contents = file.read(size)
+        if status == RETURNED:
+            values.append(Loader().load_from(([contents], [])))
+    return values[0] if is_single else values
+
+
+def writable_array(rebuild: Callable[..., Any], buffer: bytes | memoryview, *layout: Any) -> Any:
+    """Return the copy of a read-only array, which belongs to its call like any other."""
+    return rebuild(buffer.obj if isinstance(buffer, memoryview) else bytearray(buffer), *layout)
+
+
+def call_each(function: Callable[..., Any], chunk: Iterable[tuple[Any, ...]]) -> list[Any]:
+    """Return the values for one chunk of `Executor.map`."""
+    return [function(*args) for args in chunk]
+
+
+def _keep(key: Hashable, load: Callable[[], Any]) -> Any:
+    _used[-1].add(key)
+    if key not in _kept:
+        _make_room()
+        _kept[key] = load()
+    return _kept[key]
+
+
+def _make_room(needed: Iterable[Hashable] = ()) -> None:
+    """If the worker is full, drop what is neither in use nor `needed`."""
+    import resource
+
+    peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
+    is_full = len(_kept) >= KEPT_MAX or peak_bytes > _current.job.memory_bytes // CACHE_DIVISOR
+    if is_full and (unused := set(_kept).difference(needed, *_used)):
+        for old in unused:
+            del _kept[old]
+        gc.collect()  # A function refers to itself through its globals.
+
+
+def _read(part: Part) -> bytearray:
+    if not isinstance(part, tuple):
+        return part if isinstance(part, bytearray) else bytearray(part)
+    name, offset, size = part
+    _current.job.open(name, offset, offset + size).readinto(buffer := bytearray(size))
+    return buffer
+
+
+def _copy(part: Part, file: Any) -> None:
+    if not isinstance(part, tuple):
+        file.write(part)
+        return
+    source = _current.job.open(part[0], part[1], part[1] + part[2])
+    while chunk := source.read(MAPPED_BYTES_MIN):
+        file.write(chunk)
+
+
+def _map(part: Part) -> bytearray | mmap.mmap:
+    """Like `_read`, but a large buffer is copied only as far as the call writes to it."""
+    room = min(_current.job.scratch_bytes // CACHE_DIVISOR, _current.job.memory_bytes)
+    if not isinstance(part, tuple) or not MAPPED_BYTES_MIN <= part[2] <= room:
+        return _read(part)
+    _used[-1].add(part)
+    try:
+        if (path := _mapped.pop(part, None)) is None:
+            while len(_mapped) >= MAPPED_MAX or part[2] + sum(size for *_, size in _mapped) > room:
+                if (oldest := next(iter(_mapped))) in _used[-1]:
+                    return _read(part)
+                os.unlink(_mapped.pop(oldest))
+            descriptor, path = tempfile.mkstemp(dir=_current.job.scratch, prefix=".forge-")
+            with open(descriptor, "wb") as copy:
+                _copy(part, copy)
+        with open(path, "rb") as file:
+            _mapped[part] = path
+            return mmap.mmap(file.fileno(), part[2], access=mmap.ACCESS_COPY)
+    except OSError:
+        return _read(part)
+
+
+class Loader(pickle.Unpickler):
+    """Loads a series of pickles, each of which can refer to the objects of those before it."""
+
+    def __init__(self) -> None:
+        self._file = io.BytesIO()
+        self._buffers: deque[Any] = deque()
+        super().__init__(io.BufferedReader(self._file), buffers=iter(self._buffers.popleft, None))
+
+    def load_from(self, envelope: Envelope, read: Callable[[Part], Any] = _read) -> Any:
+        for part in envelope[0]:
+            _copy(part, self._file)
+        self._buffers.extend(map(read, envelope[1]))
+        self._file.seek(0)
+        value = self.load()
+        self._file.truncate(self._file.seek(0))
+        return value
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(__name__ if module == "forge_hub.functions._remote" else module, name)
+        return _class_filler(found, set()) if name == FILL_CLASS else found
+
+
+def _class_filler(fill: Callable[[type, Any], Any], filled: set[type]) -> Callable[[type, Any], Any]:
+    """cloudpickle makes each class only once, and gives it new methods, with new globals, whenever it is loaded."""
+
+    def fill_unless_defined(kind: type, state: Any) -> None:
+        if kind not in _current.namespace.classes:
+            for key, other in list(_kept.items()):
+                if type(other) is Namespace and kind in other.classes:
+                    del _kept[key]
+            filled.add(kind)
+            fill(kind, state)
+
+    return fill_unless_defined
+
+
+class Namespace(Loader):
+    """The functions and classes of the client's script, which share their globals like those of a module."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.digests: list[str] = []
+        self.definitions: list[Any] = []
+        self.classes: set[type] = set()
+
+    def find_class(self, module: str, name: str) -> Any:
+        if name not in (FILL_CLASS, FILL_FUNCTION):
+            return super().find_class(module, name)
+        fill = pickle.Unpickler.find_class(self, module, name)
+
+        def fill_function(function: Any, state: Any) -> None:
+            # An initializer or a call may have set them since.
+            known = dict(function.__globals__)
+            fill(function, state)
+            function.__globals__.update(known)
+
+        return _class_filler(fill, self.classes) if name == FILL_CLASS else fill_function
+
+
+class PoolPickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Leaves out the methods of the script's classes, and thus their globals, since only that script gets the value."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        reduced = super().reducer_override(obj)
+        return reduced[:2] if isinstance(obj, type) and obj in _current.namespace.classes else reduced
+
+
+def _broken(what: str, cause: BaseException, is_fatal: bool) -> Exception:
+    from concurrent.futures.process import BrokenProcessPool
+
+    error = BrokenProcessPool(f"{what}: {type(cause).__name__}: {cause}")
+    vars(error)["forge_is_fatal"] = is_fatal
+    return error
+
+
+def _adopt_context(work: str) -> None:
+    """Take on what a process pool's worker would inherit. `_host` describes it."""
+    with open(f"{work}/.forge/context.json", "rb") as file:
+        _context.update({"cwd": work} | json.load(file))
+    if "environ" in _context:
+        import multiprocessing
+
+        multiprocessing.current_process().authkey = bytes.fromhex(_context["authkey"])
+        sys.path[2:2], sys.argv = _context["path"], _context["argv"]
+        for name, value in _context["environ"].items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
+    os.chdir(_context["cwd"])
+    if "settings" in _context:
+        _adopt_settings(_context["settings"])
+
+
+def _adopt_settings(settings: dict[str, Any]) -> None:
+    """Apply what `_settings` describes. A module that is missing here is one that no call uses."""
+    import ast
+    import builtins
+    import decimal
+    import logging
+    import warnings
+    from importlib import import_module
+
+    sys.setrecursionlimit(settings["recursion"])
+    decimal.getcontext().prec, decimal.getcontext().rounding = settings["decimal"]
+    if settings["logging"] is not None:
+        # A handler on the root logger would turn an initializer's `basicConfig` into a no-op.
+        logging.getLogger().setLevel(settings["logging"])
+        logging.lastResort = logging.StreamHandler()
+    with contextlib.suppress(ImportError):
+        if settings["numpy"]:
+            import_module("numpy").seterr(**settings["numpy"])
+    for module, name, text in settings["constants"]:
+        with contextlib.suppress(ImportError):
+            variables, new = vars(import_module(module)), ast.literal_eval(text)
+            if isinstance(old := variables.get(name), (dict, list, set)) and isinstance(new, type(old)):
+                # Other modules may have imported the same object.
+                old.clear()
+                old.extend(new) if isinstance(old, list) else old.update(new)
+            else:
+                variables[name] = new
+    for action, text, kind, module in settings["warnings"]:
+        warnings.filterwarnings(action, text, getattr(builtins, kind), module)
+
+
+class Function:
+    """The function of every job. An item is a tuple of scalar arguments, or a list of an envelope and some files."""
+
+    def __init__(self, job: Any, settings: dict[str, Any]) -> None:
+        global _current
+        _current, self.job, self.settings = self, job, settings
+        self.namespace, self._is_defined = Namespace(), False
+        #: The function, if its pickle is just a name, so that loading it again would make no copy.
+        self._named: Any = None
+        if not _context:
+            _adopt_context(job.work)
+        if settings["is_pool"]:
+            job.pickler = PoolPickler
+        else:
+            os.chdir(_context["cwd"])
+            _used.clear()
+
+    def __call__(self, item: Any) -> Any:
+        _used.append(set())
+        try:
+            self._define()
+            if len(_used) == 1:
+                # What earlier jobs have left must not take the memory that this one has reserved.
+                _make_room(self.settings["shared"])
+            function, args, kwargs = self._load(item)
+        except BaseException as error:
+            if self.settings["is_pool"] and not hasattr(error, "forge_is_fatal"):
+                raise _broken("the worker could not unpickle the call", error, is_fatal=False) from error
+            raise
+        if joblib := sys.modules.get("joblib.parallel"):
+            # A call has no API key, so a nested loop runs on its own cores.
+            joblib.BACKENDS["forge"] = joblib.ThreadingBackend
+        if type(item) is tuple or not (files := item.pop()):
+            return function(*args, **kwargs)
+        with contextlib.ExitStack() as cleanup:
+            while files:
+                self._stage(cleanup, *files.pop())
+            return function(*args, **kwargs)
+
+    def _load(self, item: Any) -> Any:
+        if self._named and type(item) is tuple:
+            return self._named, item, {}
+        loader = Loader()
+        function = self.settings["head"] and loader.load_from(self.settings["head"], _map)
+        if function is not None and self.settings["is_head_a_name"]:
+            self._named = function
+        return (function, item, {}) if type(item) is tuple else loader.load_from(item.pop(0), _map)[1:]
+
+    def _define(self) -> None:
+        """Load the definitions that this worker lacks. If there is an initializer, it is the first."""
+        if not (script := self.settings["script"]):
+            return
+        _used[-1].add(key := ("script", script[0][0]))
+        if self._is_defined:
+            return
+        if key in _kept and any(old != new for old, (new, _) in zip(_kept[key].digests, script, strict=False)):
+            del _kept[key]
+            gc.collect()
+        self.namespace = namespace = _keep(key, Namespace)
+        del _kept[key]  # It is of no use if it is left half loaded.
+        for digest, envelope in script[len(namespace.digests) :]:
+            namespace.definitions.append(namespace.load_from(envelope))
+            if self.settings["has_initializer"] and not namespace.digests:
+                try:
+                    namespace.definitions[0]()
+                except BaseException as error:
+                    raise _broken("the initializer failed", error, is_fatal=True) from error
+            namespace.digests.append(digest)
+        _kept[key], self._is_defined = namespace, True
+
+    def _stage(self, cleanup: contextlib.ExitStack, path: str, mode: int, parts: list[Part]) -> None:
+        """Create an input file that only this call has."""
+        target = self.job.work
+        for name in path.split("/")[:-1]:
+            if not os.path.isdir(target := f"{target}/{name}"):
+                os.mkdir(target)
+                cleanup.callback(_try, os.rmdir, target)
+        with open(
+            os.open(target := f"{self.job.work}/{path}", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "wb"
+        ) as file:
+            cleanup.callback(_try, os.unlink, target)
+            for part in parts:
+                _copy(part, file)
+
+
+def _try(remove: Callable[[str], None], path: str) -> None:
+    with contextlib.suppress(OSError):
+        remove(path)

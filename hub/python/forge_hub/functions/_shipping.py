@@ -1,0 +1,149 @@
+"""Uploads packed calls, and builds the parts of a spec that refer to them."""
+
+from __future__ import annotations
+
+import array
+import base64
+import json
+import pickle
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from ..files import _blobs, _inputs
+from ..files._spool import SHARED_BYTES_MIN, File, Part, Piece, Span
+from ..transport._transport import Transport
+from . import _remote
+from ._pickling import Packed
+
+#: A call: its arguments if they are all scalars, or else its pickle.
+Item = tuple[Any, ...] | Packed
+
+#: The file that says what a worker inherits, and which pool it belongs to.
+CONTEXT_PATH = ".forge/context.json"
+INLINE_BYTES_MAX = 8 << 10
+#: A piece of this size is a blob of its own, which later jobs need not upload again. Smaller ones share one.
+OWN_BLOB_BYTES_MIN = 1 << 20
+#: The digests have to fit into the spec.
+OBJECTS_MAX = 256
+#: How many uploaded pieces a job remembers.
+PLACES_MAX = 65_536
+
+
+class Shipper:
+    """Uploads for one job, and remembers what that has. If it `is_open`, later calls may need any large piece again."""
+
+    def __init__(self, transport: Transport, is_open: bool) -> None:
+        self._transport, self._is_open = transport, is_open
+        #: The blob and the offset of each piece, by digest.
+        self._places: dict[str, tuple[str, int]] = {}
+
+    def forget(self) -> None:
+        """Assume that the hub has nothing."""
+        self._places.clear()
+
+    def calls(
+        self, head: Packed | None, script: Sequence[Packed], items: Sequence[Item], **settings: bool
+    ) -> dict[str, Any]:
+        """Return `function`, `items`, `objects` and `argument_jobs`. Each item's pickle continues that of `head`."""
+        common, own = [*script, *filter(None, [head])], [item for item in items if isinstance(item, Packed)]
+        refs = {key: value for packed in (*common, *own) for key, value in packed.refs.items()}
+        may_recur = self._is_open or len(items) == 1
+        shared = [piece for piece in _pieces(own) if piece.uses > 1 or (may_recur and len(piece) >= OWN_BLOB_BYTES_MIN)]
+        places = self._place(_pieces([*common, *refs.values()]) + shared)
+
+        def locate(parts: list[Part], inline: type) -> list[_remote.Part]:
+            return [_locate(part, places, inline) if isinstance(part, Span) else part for part in parts]
+
+        def envelope(packed: Packed, inline: type = bytes) -> _remote.Envelope:
+            return locate(packed.stream, bytes), locate(packed.buffers, inline)
+
+        arguments = settings | {
+            "head": head and envelope(head),
+            "script": [(each.digest, envelope(each)) for each in script],
+            "shared": {key: envelope(each) for key, each in refs.items()},
+        }
+        # `forge_remote.Function(job, arguments)`, which cannot be pickled from here. Protocol 3 has no frames.
+        function = b"cforge_remote\nFunction\n(Pjob\n" + pickle.dumps(arguments, 3)[:-1] + b"tR."
+        pickles, index = File(), array.array("Q", [len(items), 0])
+        for item in items:
+            if isinstance(item, Packed):
+                files = [(path, mode, locate(parts, bytes)) for path, mode, parts in item.files]
+                # An item is loaded for just one call, whose arrays can thus use its buffers.
+                pickle.dump([envelope(item, bytearray), files], pickles, 5)
+            else:
+                pickle.dump(item, pickles, 5)
+            index.append(len(pickles))
+        return {
+            "function": self._source([function], "function"),
+            "items": self._source([index.tobytes(), pickles], "items"),
+            "objects": sorted({blob for blob, _ in places.values()}),
+            "argument_jobs": sorted({job for packed in (*common, *own) for job in packed.jobs}),
+        }
+
+    def _place(self, pieces: Iterable[Piece]) -> dict[str, tuple[str, int]]:
+        places, blobs, alone, packed = {}, set[str](), [], []
+        for piece in sorted({piece.digest: piece for piece in pieces}.values(), key=len, reverse=True):
+            known = self._places.get(piece.digest)
+            if known and (known[0] in blobs or len(blobs) < OBJECTS_MAX):
+                places[piece.digest] = known
+            elif len(piece) >= OWN_BLOB_BYTES_MIN and len(blobs) < OBJECTS_MAX:
+                places[piece.digest] = (piece.digest, 0)
+                alone.append(piece)
+            else:
+                packed.append(piece)
+                continue
+            blobs.add(places[piece.digest][0])
+        _blobs.in_parallel(lambda piece: _blobs.upload(self._transport, [piece], "argument", piece.digest), alone)
+        pack, offset = _blobs.upload(self._transport, packed, "arguments") if packed else "", 0
+        for piece in packed:
+            places[piece.digest], offset = (pack, offset), offset + len(piece)
+        if len(self._places) > PLACES_MAX:
+            self._places.clear()
+        self._places |= places
+        return places
+
+    def _source(self, parts: Sequence[_blobs.Contents], name: str) -> str | dict[str, str]:
+        if sum(map(len, parts)) <= INLINE_BYTES_MAX:
+            return {"base64": base64.b64encode(b"".join(part[0 : len(part)] for part in parts)).decode()}
+        if (digest := _blobs.digest_of(*parts)) not in self._places:
+            self._places[digest] = (_blobs.upload(self._transport, parts, name, digest), 0)
+        return digest
+
+    def manifest(self, modules: Mapping[str, bytes], inputs: Sequence[Mapping[str, Any]]) -> str:
+        """Upload or claim modules, and return the digest of a manifest that adds `inputs`."""
+        # The context differs between executors, which should not make them upload all modules again.
+        code, code_entries = _inputs.build_pack({path: text for path, text in modules.items() if path != CONTEXT_PATH})
+        context, context_entries = _inputs.build_pack({CONTEXT_PATH: modules[CONTEXT_PATH]})
+        entries = [*code_entries, *context_entries, *(entry for entry in inputs if entry["path"] not in modules)]
+        manifest = json.dumps(entries).encode()
+        blobs = {_blobs.digest_of(contents): contents for contents in (code, context, manifest)}
+
+        def upload(digest: str) -> None:
+            name = "modules.json" if blobs[digest] is manifest else "modules"
+            _blobs.upload(self._transport, [blobs[digest]], name, digest)
+
+        # A second claim for the same job would never be used up.
+        new = [digest for digest in blobs if digest not in self._places]
+        if new:
+            _blobs.in_parallel(upload, _blobs.claim(self._transport, new))
+            self._places |= {digest: (digest, 0) for digest in new}
+        return _blobs.digest_of(manifest)
+
+
+def _pieces(packs: Iterable[Packed]) -> list[Piece]:
+    """Return the pieces that are large enough to be shared."""
+    lists = (
+        parts for packed in packs for parts in (packed.stream, packed.buffers, *(file[2] for file in packed.files))
+    )
+    return [
+        part.piece
+        for parts in lists
+        for part in parts
+        if isinstance(part, Span) and len(part.piece) >= SHARED_BYTES_MIN
+    ]
+
+
+def _locate(span: Span, places: Mapping[str, tuple[str, int]], inline: type) -> _remote.Part:
+    if place := places.get(span.piece.digest):
+        return place[0], place[1] + span.start, span.end - span.start
+    return inline(span.piece[span.start : span.end])  # type: ignore[no-any-return]

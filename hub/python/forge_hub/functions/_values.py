@@ -1,0 +1,418 @@
+"""A job that calls a Python function: reads its values while it runs, and raises its exceptions again."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import linecache
+import pickle
+import re
+import struct
+import time
+import weakref
+from collections.abc import Iterator, Mapping
+from importlib.resources import files
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+
+from ..display._progress import Watch
+from ..errors import AuthenticationError, CallError, ForgeError, JobCancelledError, JobError, WorkerError, hints, warn
+from ..files import _blobs, _saving
+from ..jobs._output import Output
+from ..jobs._tasks import TaskJob
+from ..project import _environment
+from ..transport import _waiting
+from ..transport._transport import Transport
+from . import _pickling
+from ._remote import DISCARDED, RAISED, RECORD, RETURNED
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+T = TypeVar("T")
+
+#: The label of a job whose result is the value of its only call, and not a list.
+SINGLE_CALL_LABEL = {"python-result": "value"}
+#: How often the state of a job and the output of its running tasks are read.
+REFRESH_SECONDS = 0.5
+
+_FRAME = struct.Struct("<IIBBQ")
+_WITHOUT_VALUE, _CANCELLED = 2, 3
+_WORKER_CAUSES = ("exit", "signal", "out_of_memory", "unpickling")
+_FRAME_WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
+#: Libraries often wrap this error in one of their own, so it may be anywhere in a traceback.
+_MISSING_MODULE = re.compile(r"^ModuleNotFoundError: No module named '(\w+)'", re.MULTILINE)
+_LATEST_FAILURES = {"state": "failed", "sort": "finished", "order": "desc"}
+#: Rows of the hub's table of remedies, by cause. The record of a call has none, unlike the row of a task.
+_REMEDIES = json.loads(files("forge_hub.functions").joinpath("_remedies.json").read_bytes())
+#: For code that works in the caller's process but not on a worker, by a pattern of the exception.
+_EXCEPTION_FIXES = {
+    "^FileNotFoundError": "on a cluster, a call finds only the files that are listed in `inputs=`",
+    "^OSError: .*Read-only file system": "`inputs` are read-only; write to another path, and list it in `outputs=`",
+    "^ValueError: .*read-only": "shared and memory-mapped arrays are read-only; use `.copy()` in the function",
+}
+
+
+class Outcome(NamedTuple):
+    """What a call returned, or else its exception."""
+
+    item: int
+    value: Any
+    has_failed: bool
+
+
+class PythonJob(TaskJob[T]):
+    """The job of `Client.submit`, whose result is the call's value, or of `Client.map_async`, whose result is a list.
+
+    While you wait for it, what the calls print is shown.
+    """
+
+    def __init__(self, transport: Transport, status: Mapping[str, Any]) -> None:
+        super().__init__(transport, status)
+        self._is_single = SINGLE_CALL_LABEL.items() <= status["labels"].items()
+        self._known_count: int | None = None
+        #: The number of the next call to be added, unless another client has added some.
+        self._next_task: int = status["progress"]["planned"]
+        #: Whether this process has submitted the job, or has been told to trust its owner.
+        self._is_trusted = False
+        #: The ID and the name of the user whose code the job runs. A retry keeps those of the original job.
+        self._author = (status.get("owner_id"), status.get("owner"))
+        self._is_pool = self._is_read = self._is_in_place = False
+        self._warnings: set[str] = set()
+        self._output: Output | None = Output(self._transport, self.id, not self._is_single)
+        #: Where output files go, and the call that wrote each of those that have been saved.
+        self._folder: Path | None = None
+        self._saved: dict[str, int] = {}
+        #: The output patterns that the user has given in this process.
+        self._declared: list[str] = []
+        #: If this process submitted the job: its `Caller`, and the modules that its values may need.
+        self._caller: Any = None
+        self._imported: set[str] = set()
+        #: What `result` has read so far.
+        self._reader = Reader(weakref.proxy(self))
+        self._outcomes: dict[int, Outcome] = {}
+
+    def _own(self, count: int | None, logs: bool, folder: Path | None, is_pool: bool) -> None:
+        """Record how this process has submitted the job."""
+        self._is_trusted = True
+        self._known_count = count
+        self._folder = folder
+        self._is_pool = is_pool
+        self._output = Output(self._transport, self.id, not (self._is_single or is_pool)) if logs else None
+
+    def result(
+        self, timeout: float | None = None, *, progress: bool | None = None, return_exceptions: bool = False
+    ) -> T:
+        """Wait for all calls, and return their values. Ctrl-C stops waiting, and leaves the job running.
+
+        Parameters
+        ----------
+        timeout : float, optional
+            Seconds to wait. By default, there is no limit.
+        progress : bool, optional
+            Whether to show a progress bar. By default, terminals and notebooks get one after half a second.
+        return_exceptions : bool
+            Return the exception of a call that has no value in its place, instead of raising the first one.
+
+        Raises
+        ------
+        Exception
+            What the function raised. Its ``__cause__`` is a `CallError` with the remote traceback.
+        CallError
+            If a call crashed or exceeded a limit, or its exception or value could not be unpickled.
+        JobFailedError, JobCancelledError
+            If the job ended before all calls did.
+        AuthenticationError
+            If the job is another user's. See `trust` in `Client.job`.
+        TimeoutError
+            If they have not finished in time. They keep running.
+        """
+        with Watch(self.id, timeout, progress) as watch:
+            while not self._reader.has_ended:
+                self._reader.read(watch, watch.next_wait(), self._outcomes)
+        outcomes, job_error = [self._outcomes[item] for item in range(len(self._outcomes))], self._reader.job_error
+        for _, error, has_failed in () if return_exceptions else outcomes:
+            if has_failed and error is not job_error:
+                raise error.with_traceback(None)
+        if job_error and not (return_exceptions and outcomes):
+            raise job_error.with_traceback(None)
+        values = [outcome.value for outcome in outcomes]
+        return cast(T, values[0] if self._is_single else values)
+
+    def as_completed(
+        self, timeout: float | None = None, *, progress: bool | None = None, return_exceptions: bool = False
+    ) -> Iterator[tuple[int, Any]]:
+        """Yield the position and the value of each call as soon as it has finished. The rest is as for `result`.
+
+        Values are downloaded as you go and are not kept, so they need not fit into memory together.
+        """
+        reader = Reader(self)
+        with Watch(self.id, timeout, progress) as watch:
+            while not reader.has_ended:
+                for item, value, has_failed in reader.read(watch, watch.next_wait()):
+                    if has_failed and not return_exceptions:
+                        raise value.with_traceback(None)
+                    yield item, value
+        if reader.job_error and not self._count():
+            raise reader.job_error
+
+    def status(self) -> dict[str, Any]:
+        """Return the job as the REST API describes it now, with its progress, cost and request."""
+        super().status()
+        if self._is_read:
+            self.wait(progress=False)
+        return self._status
+
+    def delete(self) -> None:
+        """Delete a finished job from the hub, with its values."""
+        self.status()
+        super().delete()
+
+    def _warn_once(self, topic: str, message: str) -> None:
+        if topic not in self._warnings:
+            self._warnings.add(topic)
+            warn(message)
+
+    def _save(self, folder: Path) -> None:
+        if self._is_in_place:
+            raise ForgeError("with `local()`, calls write straight to your folder, so there is nothing to download")
+        tasks = [row["task"] for row in self._transport.items(f"{self._path}/tasks") if row["output_count"]]
+        entries = [(entry["saved_path"], entry) for outputs in self._outputs(tasks) for entry in outputs]
+        if not entries:
+            warn(f"no files were saved to {folder}: job {self.id} has no output files; list them in `outputs=`")
+        _saving.save(self._transport, folder, entries)
+
+    def _outputs(self, tasks: list[int]) -> list[list[_saving.Entry]]:
+        return _blobs.in_parallel(lambda task: _saving.outputs_of(self._transport, self._path, task), tasks)
+
+    def _save_in_place(self, folder: Path, tasks: list[int]) -> None:
+        """Put the outputs of some calls where they would be if those had run here, one after another."""
+        entries: dict[str, tuple[int, _saving.Entry]] = {}
+        for task, outputs in zip(tasks, self._outputs(tasks), strict=True):
+            for entry in outputs:
+                other = entries[path][0] if (path := entry["path"]) in entries else self._saved.get(path, -1)
+                if other not in (-1, task) and entry["type"] != "folder":
+                    fix = f'`hub.job("{self.id}").save(FOLDER)` keeps all versions'
+                    self._warn_once("collision", f"several calls wrote `{path}`, and the last one's is kept; {fix}")
+                if task > other:
+                    entries[path] = (task, entry)
+        _saving.save(self._transport, folder, [(path, entry) for path, (_, entry) in entries.items()], self._declared)
+        self._saved |= {path: task for path, (task, _) in entries.items()}
+
+    def _retried(self, status: Mapping[str, Any]) -> Self:
+        job = super()._retried(status)
+        job._is_trusted = self._is_trusted
+        job._author = self._author
+        job._folder = self._folder
+        job._declared = self._declared
+        job._imported = self._imported
+        return job
+
+    def _count(self) -> int:
+        """Return the number of calls, which is known once no more values can follow."""
+        if self._known_count is None:
+            self._known_count = int(self.status()["metadata"].get("items", 0))
+        return self._known_count
+
+    def _check_trust(self) -> None:
+        """Refuse the pickles of another user, whether this process would load them or one of its calls."""
+        if self._is_trusted:
+            return
+        link = self._transport.link
+        if link.user_id is None:
+            link.user_id = self._transport.json("GET", "/v1/users/self")["id"]
+        owner_id, owner = self._author
+        if owner_id != link.user_id:
+            detail = f"job {self.id} belongs to {owner}, and unpickling its values could run any code as you"
+            fix = f"if you trust {owner}, use `hub.job({self.id!r}, trust={owner!r})`"
+            raise AuthenticationError(detail, "untrusted-owner", [fix])
+
+
+class _Seen:
+    """A set of item numbers that stores only its gaps, because an executor's job can go on for ever."""
+
+    def __init__(self) -> None:
+        self._end = 0
+        self._gaps: set[int] = set()
+
+    def add(self, item: int) -> None:
+        self._gaps.update(range(self._end, item))
+        self._gaps.discard(item)
+        self._end = max(self._end, item + 1)
+
+    def __contains__(self, item: int) -> bool:
+        return item < self._end and item not in self._gaps
+
+    def __len__(self) -> int:
+        return self._end - len(self._gaps)
+
+
+class Reader:
+    """Reads the outcomes of a job's calls once, in order of completion.
+
+    Attributes
+    ----------
+    has_ended : bool
+    job_error : JobError or None
+        The outcome of the calls that the job never completed.
+    """
+
+    def __init__(self, job: PythonJob[Any]) -> None:
+        self._job = job
+        self.has_ended = False
+        self.job_error: JobError | None = None
+        self._page_token: str | None = None
+        self._seen = _Seen()
+        self._failed_count = 0
+        #: The kind of the first failure.
+        self._first_failure = ""
+        self._refreshed = time.monotonic()
+        self._note = ""
+
+    def read(self, watch: Watch, wait: float, kept: dict[int, Outcome] | None = None) -> list[Outcome]:
+        """Return the next outcomes, and add them to `kept`. After an interruption, the same ones are read again."""
+        with _waiting.until(watch.deadline):
+            return self._read_page(watch, wait, kept)
+
+    def _read_page(self, watch: Watch, wait: float, kept: dict[int, Outcome] | None) -> list[Outcome]:
+        job = self._job
+        job._check_trust()
+        self._look_at_running(watch)
+        wait = max(0, min(wait, self._refreshed + REFRESH_SECONDS - time.monotonic()))
+        query = {"page_token": self._page_token}
+        page = job._transport.request("GET", f"{job._path}/values", query=query, wait=wait)
+        outcomes = self._read_frames(memoryview(page.data), watch)
+        for item, value, has_failed in outcomes:
+            if has_failed and item not in self._seen:
+                kind = str(value.code) if isinstance(value, ForgeError) else type(value).__name__
+                self._first_failure = self._first_failure or kind
+                self._failed_count += 1
+            self._seen.add(item)
+        if job._folder:
+            job._save_in_place(job._folder, [item for item, _, has_failed in outcomes if not has_failed])
+        if not (token := page.headers.get("Forge-Next-Page-Token")):
+            outcomes += self._fail_the_rest(watch)
+        if kept is not None:
+            kept |= {outcome.item: outcome for outcome in outcomes}
+        self._page_token, self.has_ended = token, not token
+        watch.bar.unit = "call"
+        watch.bar.show(len(self._seen), job._known_count or job._status["progress"]["planned"], self._describe())
+        return outcomes
+
+    def _look_at_running(self, watch: Watch) -> None:
+        job = self._job
+        if self._page_token and time.monotonic() >= self._refreshed + REFRESH_SECONDS:
+            job._status = job._transport.json("GET", job._path)
+            self._note = watch.note(job._status)
+            if job._output and job._status["progress"]["running"]:
+                job._output.follow(watch.bar.write)
+            self._refreshed = time.monotonic()
+
+    def _describe(self) -> str:
+        """Return what to say next to the progress bar."""
+        if self._failed_count:
+            return f"{self._failed_count:,} failed ({self._first_failure})"
+        return "" if self.has_ended else self._note
+
+    def _fail_the_rest(self, watch: Watch) -> list[Outcome]:
+        job = self._job
+        count = job._count()
+        if len(self._seen) == count > 0 and not self._failed_count:
+            # The hub records that a moment later, and a quick call should not have to wait for it.
+            job._status["state"] = "succeeded"
+        else:
+            job._wait(watch)
+        job._is_read = True
+        if len(self._seen) == count > 0:
+            return []
+        self.job_error = job._error()
+        return [Outcome(item, self.job_error, True) for item in range(count) if item not in self._seen]
+
+    def _read_frames(self, page: memoryview, watch: Watch) -> list[Outcome]:
+        job, outcomes, printed, offset = self._job, [], [], 0
+        without_value: set[int] = set()
+        tracebacks: dict[int, list[str]] = {}
+        while offset < len(page):
+            task, count, status, has_printed, size = _FRAME.unpack_from(page, offset)
+            offset += _FRAME.size + size
+            if status == _WITHOUT_VALUE:
+                without_value.update(range(task, task + count))
+            elif status == _CANCELLED:
+                error = JobCancelledError(f"call {task} of job {job.id} was cancelled", "cancelled", job_id=job.id)
+                outcomes.append(Outcome(task, error, True))
+            else:
+                records = page[offset - size : offset]
+                outcomes += self._read_records(range(task, task + count), records, tracebacks.setdefault(task, []))
+            if has_printed:
+                printed.append(task)
+        for row in job._transport.items(f"{job._path}/tasks", _LATEST_FAILURES) if without_value else ():
+            if (item := row["task"]) in without_value:
+                without_value.remove(item)
+                outcomes.append(
+                    Outcome(item, self._call_error(item, row["cause"], f"failed: {row['detail']}", row), True)
+                )
+            if not without_value:
+                break
+        if printed and job._output:
+            job._output.finish(printed, tracebacks, watch.bar.write)
+        return outcomes
+
+    def _read_records(self, items: range, records: memoryview, tracebacks: list[str]) -> list[Outcome]:
+        """Return the outcomes of a frame's calls, and collect the tracebacks among them."""
+        outcomes, offset = [], 0
+        for item in items:
+            try:
+                status, size = RECORD.unpack_from(records, offset)
+                offset += RECORD.size + size
+                contents = records[offset - size : offset]
+                if status == RETURNED:
+                    value = _pickling.load(contents)
+                elif status == RAISED:
+                    type_name, message, traceback, pickled = pickle.loads(contents)
+                    tracebacks.append(traceback)
+                    value = self._raised(item, type_name, message, traceback, pickled)
+                else:
+                    failure = json.loads(bytes(contents))
+                    value = self._call_error(item, failure["cause"], f"failed: {failure['detail']}")
+            except (Exception, SystemExit) as cause:
+                value = self._call_error(item, "unpickling", f"returned a value that cannot be unpickled: {cause!r}")
+                status, value.__cause__ = RAISED, cause
+            outcomes.append(Outcome(item, value, status != RETURNED))
+        if offset < len(records) and records[offset] == DISCARDED:
+            paths = ", ".join(map(repr, json.loads(bytes(records[offset + RECORD.size :]))))
+            message = f"job {self._job.id} wrote files that are discarded, such as {paths}; list them in `outputs=`"
+            self._job._warn_once("discarded", message)
+        return outcomes
+
+    def _raised(self, item: int, type_name: str, message: str, traceback: str, pickled: bytes | None) -> BaseException:
+        traceback = _FRAME_WITHOUT_SOURCE.sub(_add_source, traceback)
+        error = self._call_error(item, "exception", f"raised {type_name}: {message}\n\n{traceback.rstrip()}")
+        error.type_name, error.message, error.traceback = type_name, message, traceback
+        error.fixes[:0] = [fix for text, fix in _EXCEPTION_FIXES.items() if re.search(text, f"{type_name}: {message}")]
+        error.fixes[:0] = map(_environment.fix_for_missing, _MISSING_MODULE.findall(traceback)[-1:])
+        with contextlib.suppress(Exception):
+            # Only where a process pool would can a remote `SystemExit` or `KeyboardInterrupt` end this process.
+            passed_on = BaseException if self._job._is_pool else Exception
+            if pickled is not None and isinstance(original := _pickling.load(pickled), passed_on):
+                # A frozen dataclass refuses plain assignment.
+                BaseException.__setattr__(original, "__cause__", error)
+                return original
+        return error
+
+    def _call_error(self, item: int, cause: str, what: str, row: Mapping[str, Any] | None = None) -> CallError:
+        job, fixes = self._job, hints(row or _REMEDIES.get(cause, {}))
+        if not (job._is_single or job._is_pool) and job._known_count != 1:
+            fixes.append(f'`hub.job("{job.id}").result(return_exceptions=True)` has the values of the other calls')
+        subject, kind = (
+            "the call" if job._is_single else f"call {item}",
+            WorkerError if cause in _WORKER_CAUSES else CallError,
+        )
+        error = kind(f"{subject} of job {job.id} {what}", cause, fixes, job.id)
+        error.item = item
+        return error
+
+
+def _add_source(frame: re.Match[str]) -> str:
+    """Add the line of a script or a notebook's cell to a frame of a traceback. The worker has only its bytecode."""
+    line = linecache.getline(frame[1], int(frame[2])).strip()
+    return f"{frame[0]}    {line}\n" if line else frame[0]

@@ -1,0 +1,1 @@
+"""Job handles and options, task tables, logs, and jobs that run programs."""

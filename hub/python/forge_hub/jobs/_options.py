@@ -1,0 +1,269 @@
+"""The keyword arguments that jobs share, and their place in a submission."""
+
+from __future__ import annotations
+
+import difflib
+import math
+import numbers
+import os
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from datetime import timedelta
+from decimal import Decimal
+from typing import Any, Protocol, TypedDict
+
+from ..errors import InvalidRequestError
+
+Size = int | float | str
+Duration = int | float | str | timedelta
+
+#: A smaller reservation is taken for a number that lacks its unit.
+RESERVATION_BYTES_MIN = 1_000_000
+
+
+class HasId(Protocol):
+    """A job."""
+
+    id: str
+
+
+class JobOptions(TypedDict, total=False):
+    """Keyword arguments that every job accepts.
+
+    Attributes
+    ----------
+    name : str
+    group : str
+        Add the job to your group of this name, which is one row in job lists. See `Client.group`.
+    labels : mapping of str to str
+    priority : int
+        0 to 9, by default 5. Each step doubles the job's part of its owner's share.
+    cpus : int
+        Cores to reserve for each task.
+    memory, disk : int or str
+        Memory and scratch space to reserve for each task, in bytes or like ``"2G"`` or ``"512MiB"``.
+    gpu : int, float or str
+        A count, a share of one GPU (0.5, 0.25 or 0.125), a model, or ``"MODEL:COUNT:MEMORY"``.
+    regions, software : str or sequence of str
+        Use only agents that are in one of these regions, and have all of this software.
+    max_credits : number or str
+        Spending limit.
+    deadline : float, str or timedelta
+        Fail if the job has not finished this long after its submission, in seconds or like ``"2h"``.
+    max_attempts : int
+        Attempts per task when agents fail.
+    max_concurrency : int
+        Run at most this many tasks at a time.
+    allow_wait : bool
+        Wait for credits and matching agents instead of failing.
+    after : Job, str, or a sequence of them
+        Start once these jobs have succeeded.
+    after_any : Job, str, or a sequence of them
+        Start once these jobs have finished, even if they fail.
+    verify : str or mapping
+        ``"none"``, ``"standard"``, ``"high"``, ``"critical"``, or the REST API's object. Only for built-in kinds.
+    """
+
+    name: str
+    group: str
+    labels: Mapping[str, str]
+    priority: int
+    cpus: int | str
+    memory: Size
+    disk: Size
+    gpu: float | str
+    regions: str | Sequence[str]
+    software: str | Sequence[str]
+    max_credits: int | float | str | Decimal
+    deadline: Duration
+    max_attempts: int
+    max_concurrency: int
+    allow_wait: bool
+    after: HasId | str | Sequence[HasId | str]
+    after_any: HasId | str | Sequence[HasId | str]
+    verify: str | Mapping[str, Any]
+
+
+class TaskOptions(JobOptions, total=False):
+    """Keyword arguments of the jobs that run your own code, in addition to `JobOptions`.
+
+    Attributes
+    ----------
+    time_limit : float, str or timedelta
+        How long one call or task may run, by default an hour.
+    grace_period : float, str or timedelta
+        How long it gets between SIGTERM and SIGKILL, by default 10 seconds.
+    open : bool
+        Keep the job open for more tasks, until `TaskJob.close`. See `Client.add` and `Client.run`.
+    idle_timeout : float, str or timedelta
+        Close an open job after this long without an addition, or a keepalive from its executor. That cancels nothing.
+    retries : int
+        How many more times a task that fails is run.
+    max_failures : int
+        Stop the job once this many tasks have failed.
+    max_memory : int or str
+        Run a task that is out of memory again with twice as much, up to this.
+    env : mapping of str to str
+        Environment variables. Only your API key can see their values, which are deleted with the job.
+    secrets : sequence of str
+        Names of environment variables that the agent's owner provides, and that the hub never sees.
+    volumes : str or sequence of str
+        Folders that the agent's owner offers, as ``"NAME"`` or ``"NAME:rw"``. Each is in the working directory.
+    image : str or path
+        A container image in a registry or an archive. For a function, it needs your minor version of Python.
+    conda : str, path, or a sequence of them
+        Conda packages such as ``"gdal>=3.9"``, or an environment file. For a function, your Python is added.
+    network : bool
+        Allow network access.
+    seed : int
+        Determines each task's ``FORGE_SEED``.
+    log_limit : int or str
+        How much of a task's stdout, and stderr, is kept.
+    """
+
+    time_limit: Duration
+    grace_period: Duration
+    open: bool
+    idle_timeout: Duration
+    retries: int
+    max_failures: int
+    max_memory: Size
+    env: Mapping[str, str]
+    secrets: Sequence[str]
+    volumes: str | Sequence[str]
+    image: str | os.PathLike[str]
+    conda: str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
+    network: bool
+    seed: int
+    log_limit: Size
+
+
+def size_bytes(value: Size) -> int:
+    """Return a size in bytes. As in the CLI, ``G`` is 10⁹ and ``GiB`` is 2³⁰."""
+    if not isinstance(value, str):
+        return math.ceil(value)
+    match = re.fullmatch(r"(\d+(?:\.\d+)?) *(?:([kmgt])(i?))?b?", value.strip().lower())
+    if not match:
+        raise ValueError("expected a size such as '2G' or '512MiB'")
+    number, prefix, binary = match.groups()
+    factor: int = (1024 if binary else 1000) ** (" kmgt".index(prefix or " "))
+    return math.ceil(Decimal(number) * factor)
+
+
+def _reservation(value: Size) -> int | str:
+    if isinstance(value, str) and value.startswith("{"):  # A column of the table
+        return value
+    if (size := size_bytes(value)) < RESERVATION_BYTES_MIN:
+        raise ValueError("a number is a size in bytes; add a unit, as in '2G'")
+    return size
+
+
+def _duration(value: Duration) -> str:
+    if isinstance(value, str):
+        return value
+    return f"{math.ceil((value.total_seconds() if isinstance(value, timedelta) else value) * 1000)}ms"
+
+
+def _list(value: Any) -> list[Any]:
+    return list(value) if isinstance(value, Collection) and not isinstance(value, str) else [value]
+
+
+def _strings(value: Mapping[str, Any]) -> dict[str, str]:
+    return {name: str(text) for name, text in dict(value).items()}
+
+
+def _software(value: Any) -> Any:
+    """Return the values of its flag, unless it has been resolved."""
+    return value if isinstance(value, dict) else [os.fspath(part) for part in _list(value)]
+
+
+def _after(jobs: Any, **fields: bool) -> list[dict[str, Any]]:
+    return [{"job": getattr(job, "id", job), **fields} for job in _list(jobs)]
+
+
+def _verify(value: str | Mapping[str, Any]) -> Mapping[str, Any]:
+    if not isinstance(value, str):
+        return dict(value)
+    return {"mode": "none"} if value == "none" else {"mode": "adaptive", "assurance": value}
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+#: For each option, its path in the submission and the conversion of its value.
+_FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
+    "name": ("name", _same),
+    "group": ("group", _same),
+    "labels": ("labels", _strings),
+    "priority": ("priority", _same),
+    "cpus": ("requirements.cpus", _same),
+    "memory": ("requirements.mem_bytes_min", _reservation),
+    "disk": ("requirements.scratch_bytes_min", _reservation),
+    "gpu": (
+        "requirements.gpu",
+        lambda gpu: (f"{float(gpu):g}" if gpu else None) if isinstance(gpu, numbers.Real) else gpu,
+    ),
+    "regions": ("requirements.regions", _list),
+    "software": ("requirements.software", _list),
+    "max_credits": ("limits.max_credits", lambda credits: credits if isinstance(credits, str) else f"{credits:.6f}"),
+    "deadline": ("limits.deadline", _duration),
+    "idle_timeout": ("limits.idle_timeout", _duration),
+    "max_attempts": ("limits.max_attempts", _same),
+    "max_concurrency": ("limits.max_concurrency", _same),
+    "open": ("open", _same),
+    "allow_wait": ("allow_wait", _same),
+    "after": ("after", _after),
+    "after_any": ("after", lambda jobs: _after(jobs, accepts_failure=True)),
+    "verify": ("verify", _verify),
+    "time_limit": ("spec.time_limit", _duration),
+    "grace_period": ("spec.grace_period", _duration),
+    "retries": ("spec.retries", _same),
+    "max_failures": ("spec.max_failures", _same),
+    "max_memory": ("spec.max_memory", _reservation),
+    "env": ("spec.env", _strings),
+    "secrets": ("spec.secrets", _list),
+    "volumes": ("spec.volumes", _list),
+    "image": ("spec.image", _software),
+    "conda": ("spec.conda", _software),
+    "network": ("spec.network", _same),
+    "seed": ("spec.seed", _same),
+    "log_limit": ("spec.log_limit", size_bytes),
+}
+OPTIONS = frozenset(_FIELDS)
+JOB_OPTIONS = JobOptions.__optional_keys__
+RETRY_OPTIONS = OPTIONS - {"group", "verify", "env", "seed", "open", "image", "conda"}
+_LIMITS = {name for name in OPTIONS if _FIELDS[name][0].startswith("limits.")}
+UPDATE_OPTIONS = {"name", "labels", "priority", "time_limit"} | _LIMITS
+
+
+def convert(options: Mapping[str, Any], allowed: Collection[str] = _FIELDS) -> dict[str, Any]:
+    """Return the options that are not None, with their values as the hub expects them.
+
+    Raises `TypeError` for a name that is not allowed, and `InvalidRequestError` for an invalid value.
+    """
+    converted = {}
+    for name, value in options.items():
+        if name not in allowed:
+            close = difflib.get_close_matches(name, allowed, 1)
+            hint = f"did you mean `{close[0]}`?" if close else f"expected one of {', '.join(sorted(allowed))}"
+            raise TypeError(f"unknown option `{name}`; {hint}")
+        try:
+            converted[name] = None if value is None else _FIELDS[name][1](value)
+        except (TypeError, ValueError, OverflowError) as error:
+            raise InvalidRequestError(f"invalid {name}={value!r}: {error}", "invalid-request") from None
+    return {name: value for name, value in converted.items() if value is not None}
+
+
+def place(body: dict[str, Any], options: Mapping[str, Any], allowed: Collection[str] = _FIELDS) -> dict[str, Any]:
+    """Convert the options, put them into a request body, and return it."""
+    for name, value in convert(options, allowed).items():
+        section, _, field = _FIELDS[name][0].rpartition(".")
+        value = [*body.get(field, ()), *value] if field == "after" else value
+        (body.setdefault(section, {}) if section else body)[field] = value
+    return body
+
+
+def submission(kind: str, spec: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the body of ``POST /v1/jobs``. `options` are `TaskOptions`."""
+    return place({"kind": kind, "spec": dict(spec)}, options)

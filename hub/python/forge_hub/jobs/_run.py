@@ -1,0 +1,165 @@
+"""`Client.run`, which submits through ``forge run``, so that both read inputs and check commands in the same way."""
+
+from __future__ import annotations
+
+import csv
+import json
+import os
+import shlex
+import tempfile
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ..display._progress import Watch
+from ..errors import InvalidRequestError, hints, warn
+from ..files._inputs import PathLike as PathLike
+from ..transport import _program
+from ..transport._transport import Transport
+from . import _options
+from ._tasks import TaskJob, TaskTable
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+#: The length of a long poll until the first task has succeeded.
+FIRST_TASK_POLL_SECONDS = 2.0
+#: The options whose flag is not their name.
+_FLAGS = {"labels": "label", "regions": "region", "secrets": "secret", "volumes": "volume"}
+
+
+class CommandJob(TaskJob[TaskTable]):
+    """A job that runs a program. Its result is the table of its tasks."""
+
+    #: The topics of the warnings that have been issued.
+    _warned: frozenset[str] = frozenset()
+
+    def retry(self, *, from_start: bool = False, **options: Any) -> Self:
+        """Like `Job.retry`. Tasks resume from their last checkpoints, unless `from_start` is set."""
+        return self._resubmit(self._retry_request() | {"from_start": from_start}, options)
+
+    def save_checkpoints(self, folder: PathLike) -> Path:
+        """Download the last checkpoint of each task without waiting for the job, and return the folder."""
+        folder = Path(folder).expanduser()
+        _program.run(self._transport, ["job", "result", self.id, "-o", "json", "--checkpoints", f"--save={folder}"])
+        return folder
+
+    def _wait(self, watch: Watch) -> None:
+        # The first results show whether files are being discarded, while cancelling the job is still worth it.
+        while not self._finished() and not self._has_own_success():
+            wait = min(watch.next_wait(), FIRST_TASK_POLL_SECONDS)
+            self._status = self._transport.json("GET", self._path, wait=wait)
+            watch.show(self._status)
+            self._warn_of_lost_checkpoints()
+        if not self._finished():
+            self._warn_of_discarded_files()
+        super()._wait(watch)
+        self._warn_of_lost_checkpoints()
+        self._warn_of_discarded_files()
+
+    def _has_own_success(self) -> bool:
+        tasks = self._status.get("tasks") or {}
+        return bool(tasks.get("succeeded", 0) > tasks.get("reused", 0))
+
+    def _warn_of_lost_checkpoints(self) -> None:
+        if "checkpoints" not in self._warned and (warning := self._status.get("resumed", {}).get("warning")):
+            self._warned |= {"checkpoints"}
+            warn(warning)
+
+    def _warn_of_discarded_files(self) -> None:
+        if "discarded" in self._warned:
+            return
+        if discarded := self._transport.json("GET", f"{self._path}/tasks/summary").get("discarded"):
+            self._warned |= {"discarded"}
+            warn("; ".join([f"job {self.id}: {discarded['detail']}", *hints(discarded)]))
+
+    def _read(self) -> TaskTable:
+        return self.tasks()
+
+    def _save(self, folder: Path) -> None:
+        _program.run(self._transport, ["job", "result", self.id, "-o", "json", f"--save={folder}"])
+
+
+def submit(
+    transport: Transport,
+    command: str | Sequence[PathLike],
+    each: Any,
+    files: Mapping[str, PathLike | Iterable[PathLike]],
+    switches: Sequence[str],
+    job: str | None,
+    options: Mapping[str, Any],
+) -> CommandJob:
+    """Upload the inputs and submit the job. `files` has the values of further flags. See `Client.run`."""
+    if job:
+        transport = transport.patient()
+    argv = shlex.split(command) if isinstance(command, str) else [str(word) for word in command]
+    flags = [*_flags(options), *switches, *[f"--job={job}"] * bool(job)]
+    for flag, paths in files.items():
+        flags += [f"--{flag}={os.path.expanduser(path) if 'input' in flag else path}" for path in _paths(paths)]
+    with tempfile.TemporaryDirectory(prefix="forge-") as folder:
+        for number, axis in enumerate(_axes(each)):
+            flags += [f"--each={axis}"] if isinstance(axis, str) else _table(axis, Path(folder, f"each-{number}.csv"))
+        status = _program.run(transport, ["run", "--detach", "-o", "json", *flags, "--", *argv])
+    submitted = json.loads(status)
+    return CommandJob(transport, transport.json("GET", f"/v1/jobs/{submitted['id']}") if job else submitted)
+
+
+def _paths(paths: PathLike | Iterable[PathLike]) -> list[str]:
+    return [os.fspath(path) for path in ([paths] if isinstance(paths, (str, os.PathLike)) else paths)]
+
+
+def _flags(options: Mapping[str, Any]) -> Iterator[str]:
+    for name, value in _options.convert(options, _options.OPTIONS - {"verify"}).items():
+        flag = f"--{_FLAGS.get(name, name.replace('_', '-'))}"
+        if name in ("after", "after_any"):
+            yield from (f"{flag}={job['job']}" for job in value)
+        elif isinstance(value, bool):
+            yield from [flag] * value
+        elif isinstance(value, dict):
+            yield from (f"{flag}={key}={text}" for key, text in value.items())
+        else:
+            yield from (f"{flag}={item}" for item in (value if isinstance(value, list) else [value]))
+
+
+def _axes(each: Any) -> Iterator[str | dict[str, list[Any]]]:
+    """Yield each axis of the grid, as the CLI's syntax or as columns."""
+    if each is None:
+        return
+    if isinstance(each, (str, os.PathLike)):
+        yield os.path.expanduser(each)
+    elif hasattr(each, "columns"):  # a DataFrame
+        frame = each.reset_index() if any(name is not None for name in each.index.names) else each
+        yield {str(name): list(column.astype(object).where(column.notna(), None)) for name, column in frame.items()}
+    elif isinstance(each, Mapping):
+        for name, values in each.items():
+            if isinstance(values, range) and values and values.step > 0:
+                values = f"{values.start}..{values[-1]}..{values.step}"
+            if isinstance(values, str):
+                yield f"{name}={values}"
+            else:
+                yield {name: list(values) if isinstance(values, Iterable) else [values]}
+    else:
+        rows = list(each)
+        for number, row in enumerate(rows):
+            if not isinstance(row, Mapping) or row.keys() != rows[0].keys():
+                fix = "pass dicts with the same keys, or name the parameter, as in each={'rate': [0.1, 0.2]}"
+                raise InvalidRequestError(f"invalid row {number} of `each`: {row!r}", "invalid-request", [fix])
+        yield {name: [row[name] for row in rows] for name in (rows[0] if rows else ())}
+
+
+def _table(columns: dict[str, list[Any]], path: Path) -> list[str]:
+    """Write columns to a file, and return the flags that use it. A column of paths gives each task its own file."""
+    if not any(columns.values()):
+        raise InvalidRequestError("`each` has no values, so the job would have no tasks", "invalid-request")
+    files = [name for name, values in columns.items() if all(isinstance(value, os.PathLike) for value in values)]
+    columns |= {name: [os.path.relpath(value) for value in columns[name]] for name in files}
+    with path.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.writer(file, quoting=csv.QUOTE_ALL)
+        writer.writerow(columns)
+        for number, row in enumerate(zip(*columns.values(), strict=True)):
+            cells = ["" if cell is None else str(cell) for cell in row]
+            # The hub would skip such a row, and the later ones would no longer match their tasks' numbers.
+            if len(cells) > 1 and not any(cells):
+                raise InvalidRequestError(f"row {number} of `each` is empty", "invalid-request", ["remove it"])
+            writer.writerow(cells)
+    return [f"--each={path}", *(f"--input={{{name}}}" for name in files)]

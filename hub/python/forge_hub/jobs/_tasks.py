@@ -1,0 +1,240 @@
+"""Jobs that consist of tasks, each with its own row, logs and files."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from urllib.parse import quote
+
+from ..display import _display
+from ..display._progress import Watch
+from ..errors import ConflictError, JobError, JobFailedError, NotFoundError, hints, warn
+from ..files import _blobs
+from ..transport._transport import Transport
+from ._job import Job
+from ._output import log_chunks
+
+if TYPE_CHECKING:
+    import pandas
+    from typing_extensions import Self
+
+T = TypeVar("T")
+
+#: How much of a failed task's stderr, and how many causes of failure, an exception quotes.
+STDERR_BYTES_MAX = 2000
+CAUSES_MAX = 5
+CANCELLED_TASKS_MAX = 4096
+#: What a terminal would interpret: sequences such as colours, and control characters other than tab and line feed.
+_CONTROL = re.compile(r"\x1b\[[0-?]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+#: Text that loses nothing as a number: no leading zeros, and no more digits than a float holds.
+_NUMBER = re.compile(r"-?(0|[1-9]\d{0,14})(\.\d+)?([eE][-+]?\d{1,2})?")
+
+
+@dataclass(frozen=True)
+class Task:
+    """One task of a job.
+
+    Attributes
+    ----------
+    task : int
+        Its number, from 0.
+    state : str
+        ``queued``, ``running``, ``succeeded``, ``failed`` or ``cancelled``.
+    params : dict of str to str
+        Its parameters.
+    fields : dict
+        The JSON object in the last line of its stdout, if there is one.
+    cause, detail : str or None
+        Why it failed, as a code such as ``timeout`` and as a sentence.
+    phase : str or None
+        ``assigned``, ``fetching``, ``building``, ``running`` or ``delivering`` while it has an agent.
+    live : dict or None
+        Once its program has started and until the task ends: ``elapsed_ms``, ``time_left_ms``, the ``cpus`` and
+        ``memory_bytes`` that it is using, and what it has ``reserved``.
+    attempt : int or None
+        The number of its current or last attempt, from 1.
+    """
+
+    task: int
+    state: str
+    params: dict[str, str]
+    fields: dict[str, Any]
+    cause: str | None = field(repr=False)
+    detail: str | None = field(repr=False)
+    exit_code: int | None = field(repr=False)
+    signal: int | None = field(repr=False)
+    duration_ms: int | None = field(repr=False)
+    cpu_ms: int | None = field(repr=False)
+    peak_memory_bytes: int | None = field(repr=False)
+    agent: str | None = field(repr=False)
+    phase: str | None = field(repr=False)
+    live: dict[str, Any] | None = field(repr=False, compare=False)
+    attempt: int | None = field(repr=False)
+    _listed: list[dict[str, Any]] | None = field(repr=False, compare=False)
+    _job: TaskJob[Any] = field(repr=False, compare=False)
+
+    @cached_property
+    def digests(self) -> dict[str, str]:
+        """The BLAKE3 digest of each of its output files, by path."""
+        outputs = self._listed
+        if outputs is None:
+            outputs = self._job._transport.json("GET", f"{self._job._path}/tasks/{self.task}")["outputs"]
+        return {output["path"]: output["digest"] for output in outputs if output["type"] == "file"}
+
+    @property
+    def outputs(self) -> list[str]:
+        """The paths of its output files, for `read`."""
+        return list(self.digests)
+
+    def attempts(self) -> list[dict[str, Any]]:
+        """Fetch the task's attempts, oldest first, each with its ``n``, ``agent``, ``outcome`` and ``detail``."""
+        return list(self._job._transport.json("GET", f"/v1/shards/{self._job.id}.{self.task}")["attempts"])
+
+    def log(self, stream: Literal["stdout", "stderr"] = "stdout", attempt: int | None = None) -> str:
+        """Return what the task has printed so far, by default in its latest attempt."""
+        return self._job.log(self.task, stream, attempt)
+
+    def read(self, path: str) -> bytes:
+        """Return the contents of one of its output files, verified against its digest."""
+        if path not in self.digests:
+            raise NotFoundError(f"task {self.task} has no output file `{path}`", "not-found")
+        url = f"{self._job._path}/tasks/{self.task}/files/{quote(path)}"
+        return _blobs.read(self._job._transport, url, self.digests[path]).getvalue()
+
+
+_COLUMNS = ("state", "cause", "detail", "exit_code", "signal", "duration_ms", "cpu_ms", "peak_memory_bytes", "agent")
+
+
+def _row(task: Task) -> dict[str, Any]:
+    """Flatten a task. A parameter or field whose name is taken becomes ``params.NAME`` or ``fields.NAME``."""
+    row: dict[str, Any] = {"task": task.task}
+    for source, values in (("params", task.params), ("fields", task.fields)):
+        for name, value in values.items():
+            row[f"{source}.{name}" if name in row or name in _COLUMNS else name] = value
+    return row | {name: getattr(task, name) for name in _COLUMNS}
+
+
+class TaskTable(list[Task]):
+    """A list of tasks that displays as a table."""
+
+    def to_pandas(self) -> pandas.DataFrame:
+        """Return one row for each task, with its parameters, fields, state and measurements.
+
+        A parameter whose values are all numbers becomes a numeric column, unless one has leading zeros.
+        """
+        import pandas
+
+        if not self:
+            return pandas.DataFrame(columns=["task", *_COLUMNS]).set_index("task")
+        frame = pandas.DataFrame([_row(task) for task in self]).set_index("task")
+        for name in frame.columns[: len(self[0].params)]:
+            if all(_NUMBER.fullmatch(str(value)) for value in frame[name]):
+                frame[name] = [
+                    int(text) if text.lstrip("-").isdigit() else float(text) for text in map(str, frame[name])
+                ]
+        return frame[[*(name for name in frame.columns if name not in _COLUMNS), *_COLUMNS]]
+
+    def _repr_html_(self) -> str:
+        brief = dict.fromkeys(("cause", "exit_code", "signal", "cpu_ms", "peak_memory_bytes"))
+        rows = [_row(task) | brief | {"state": _display.badge(task.state)} for task in self[: _display.ROWS_MAX]]
+        return _display.table(rows, len(self))
+
+
+class TaskJob(Job[T]):
+    """A job that runs your own program or function."""
+
+    def tasks(self, state: str | None = None) -> TaskTable:
+        """Return the tasks, or only those in one state, without waiting. This works after a failure too."""
+        rows = self._transport.items(f"{self._path}/tasks", {"state": state})
+        return TaskTable(self._task(row) for row in rows)
+
+    def log(self, task: int = 0, stream: Literal["stdout", "stderr"] = "stdout", attempt: int | None = None) -> str:
+        """Return what a task has printed so far. A gap in a log that exceeded `log_limit` is marked."""
+        return _read_log(self._transport, f"{self._path}/tasks/{task}/log", stream, only=attempt)
+
+    def close(self) -> Self:
+        """Close an open job, which then ends with its last task, and return it."""
+        self._status = self._transport.json("POST", f"{self._path}/close", body={})
+        return self
+
+    def cancel_tasks(self, tasks: Iterable[int]) -> None:
+        """Cancel some tasks or calls by number, while the others go on. Those that have finished keep their outcome."""
+        numbers = [int(task) for task in tasks]
+        for start in range(0, len(numbers), CANCELLED_TASKS_MAX):
+            try:
+                self._transport.request(
+                    "POST", f"{self._path}/tasks/cancel", body={"tasks": numbers[start : start + CANCELLED_TASKS_MAX]}
+                )
+            except ConflictError:
+                if not self.done():
+                    raise
+
+    def recheck(self, sample: int | None = None, *, allow_side_effects: bool = False) -> Recheck:
+        """Run a random sample of a finished job's successful tasks again, on other agents where there are any.
+
+        Parameters
+        ----------
+        sample : int, optional
+            The number of tasks, up to 200. The default is 20.
+        allow_side_effects : bool
+            Required if the tasks have the network, a writable volume or secrets, or could run without a sandbox.
+        """
+        body = {"sample": sample, "allow_side_effects": allow_side_effects}
+        return Recheck(self._transport, self._transport.json("POST", f"{self._path}/recheck", body=body))
+
+    def _task(self, row: Mapping[str, Any]) -> Task:
+        plain = {name: row.get(name) for name in ("task", "params", "fields", "phase", "live", "attempt", *_COLUMNS)}
+        values: dict[str, Any] = plain | {
+            "_listed": row["outputs"] if len(row["outputs"]) == row["output_count"] else None
+        }
+        return Task(**values, _job=self)
+
+    def _retry_request(self) -> dict[str, Any]:
+        return {"failed_only": True}
+
+    def _error(self) -> JobError:
+        error = super()._error()
+        if not isinstance(error, JobFailedError) or not (self._status.get("tasks") or {}).get("failed"):
+            return error
+        groups = self._transport.json("GET", f"{self._path}/tasks/summary")["failures"]
+        lines = [error.detail]
+        for group in groups[:CAUSES_MAX]:
+            more = f" and {group['count'] - 1:,} more" if group["count"] > 1 else ""
+            lines.append(f"  task {group['tasks'][0]}{more}: {group['detail']}")
+        if groups:
+            first = groups[0]["tasks"][0]
+            written = self._transport.json("GET", f"{self._path}/tasks/{first}")["stderr_bytes"] or 0
+            start = max(0, written - STDERR_BYTES_MAX)
+            if tail := _read_log(self._transport, f"{self._path}/tasks/{first}/log", "stderr", start).strip():
+                lines += [f"stderr of task {first}:", *(f"  {line}" for line in tail.splitlines())]
+        fixes = dict.fromkeys([*(hint for group in groups[:CAUSES_MAX] for hint in hints(group)), *error.fixes])
+        return JobFailedError(_CONTROL.sub("", "\n".join(lines)), error.code, fixes, self.id)
+
+
+class Recheck(TaskJob[list[dict[str, Any]]]):
+    """A second run of some tasks, from `TaskJob.recheck`.
+
+    Its result lists those that were not found to be identical, each with its ``task``, its ``verdict`` (``different``,
+    ``failed`` or ``not_compared``) and its ``differences``.
+    """
+
+    def _collect(self, watch: Watch) -> list[dict[str, Any]]:
+        self._wait(watch)
+        report = self._transport.json("GET", f"{self._path}/recheck")
+        if discarded := self._transport.json("GET", f"{self._path}/tasks/summary").get("discarded"):
+            warn(f"job {self.id}: only outputs were compared; {discarded['detail']}")
+        return [task for task in report["tasks"] if task["verdict"] != "identical"]
+
+
+def _read_log(transport: Transport, path: str, stream: str, offset: int = 0, only: int | None = None) -> str:
+    text = bytearray()
+    for chunk in log_chunks(transport, path, stream, offset, only=only):
+        if chunk["restarted"]:
+            text.clear()
+        if chunk["omitted_bytes"]:
+            text += f"\n[{chunk['omitted_bytes']:,} bytes omitted]\n".encode()
+        text += chunk["data"]
+    return text.decode(errors="replace")

@@ -1,0 +1,150 @@
+"""Submits jobs of the built-in kinds. The hub validates their fields; this module aligns and uploads arrays."""
+
+from __future__ import annotations
+
+import difflib
+import os
+import re
+import warnings
+from collections.abc import Callable, Hashable, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from ..errors import ForgeWarning, InvalidRequestError
+from ..files import _blobs
+from ..jobs import _options
+from ..jobs._job import Job
+from ..transport._transport import Transport
+from . import _alignment, _arrays, _labels, _results
+from ._alignment import Label
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+T = TypeVar("T")
+
+#: The most files that a `climate_pca` spec can list itself.
+MEMBERS_MAX = 512
+_FILE_FIELDS = {
+    "monte_carlo": ("covariance", "column"),
+    "blas": ("A", "B", "C"),
+    "climate_pca": ("manifest", "lat", "area"),
+    "cat_model": ("tracks", "exposure", "rates"),
+    "ffmpeg": ("input",),
+}
+#: File fields that also accept lists, which then need no NumPy.
+_INLINE_FIELDS = ("covariance", "rates")
+#: The fields of `monte_carlo` that are not parameters of the model.
+_SAMPLING_FIELDS = ("samples", "seed", "stream", "antithetic", "outputs", "hist", "quantiles", "exact_tail", "strict")
+#: What the hub resolves itself: a blob, another job's output file, or the latitudes of NetCDF files.
+_REFERENCE = re.compile(r"blake3:[0-9a-f]{64}|j\d+:.+|from_file")
+
+
+class BuiltinJob(Job[T]):
+    """A job of a built-in kind."""
+
+    def __init__(self, transport: Transport, status: Mapping[str, Any], label: Label | None = None) -> None:
+        super().__init__(transport, status)
+        #: Puts the labels of the caller's input on the result. Only the submitting process knows them.
+        self._label = label
+
+    def _read(self) -> T:
+        document = _results.exact(super()._read())
+        for warning in document.get("warnings") or ():
+            warnings.warn(f"job {self.id}: {warning}", ForgeWarning, stacklevel=4)
+        result = _results.DECODERS[self.kind](self._transport, document)
+        return cast(T, self._label(result) if self._label else result)
+
+    def _retried(self, status: Mapping[str, Any]) -> Self:
+        job = super()._retried(status)
+        job._label = self._label
+        return job
+
+
+def submit(
+    transport: Transport, kind: str, fields: Mapping[str, Any], dim: Hashable = "time"
+) -> tuple[dict[str, Any], Label | None]:
+    """Submit the fields of a spec and `JobOptions`. Return the new job, and a function that labels its result."""
+    spec = {name: value for name, value in fields.items() if name not in _options.JOB_OPTIONS and value is not None}
+    body = _options.submission(kind, spec, {name: fields[name] for name in fields.keys() & _options.JOB_OPTIONS})
+    spec = body["spec"]
+    if "shard_cells" in spec:
+        body["shard_cells"] = spec.pop("shard_cells")
+    aligners: dict[str, Callable[[dict[str, Any]], Label | None]] = {
+        "monte_carlo": _alignment.monte_carlo,
+        "blas": _alignment.blas,
+        "climate_pca": lambda spec: _alignment.climate_pca(spec, dim),
+        "cat_model": _alignment.cat_model,
+    }
+    label = aligners[kind](spec) if kind in aligners else None
+    if kind == "monte_carlo":
+        spec = spec.get("params", {})
+    for name in _FILE_FIELDS.get(kind, ()):
+        if name in spec and not (name in _INLINE_FIELDS and isinstance(spec[name], (list, tuple))):
+            spec[name] = _upload(transport, kind, name, spec[name], dim)
+    if kind == "climate_pca" and "members" in spec:
+        spec["members"] = [_upload(transport, kind, "members", member, dim) for member in spec["members"]]
+        if len(spec["members"]) > MEMBERS_MAX:
+            spec["manifest"] = _blobs.upload(transport, ["\n".join(spec.pop("members")).encode()], "manifest.txt")
+    return dict(transport.json("POST", "/v1/jobs", body=body)), label
+
+
+def _upload(transport: Transport, kind: str, name: str, value: Any, dim: Hashable) -> str:
+    if isinstance(value, str) and _REFERENCE.fullmatch(value):
+        return value
+    if isinstance(value, (str, os.PathLike)):
+        return _blobs.upload_file(transport, value)
+    if name == "members" and _arrays.is_a(value, "xarray", "DataArray"):
+        return _blobs.upload(transport, _arrays.netcdf(value, dim), f"{value.name or 'field'}.nc")
+    if name == "area" and _arrays.is_a(value, "xarray", "DataArray"):
+        sample = value if dim in value.dims else value.drop_vars([dim], errors="ignore").expand_dims(dim)
+        return _blobs.upload(transport, _arrays.netcdf(sample, dim), "area.nc")
+    if name in ("tracks", "exposure") and _arrays.is_a(value, "pandas", "DataFrame"):
+        return _blobs.upload(transport, _arrays.csv(value), f"{name}.csv")
+    if kind == "ffmpeg" or name in ("tracks", "exposure", "manifest"):
+        expected = "a path or a DataFrame" if kind == "cat_model" else "a path"
+        raise TypeError(f"`{name}` must be {expected}, not {type(value).__name__}")
+    return _blobs.upload(transport, _arrays.npy(value, name), f"{name}.npy")
+
+
+def monte_carlo(transport: Transport, model: str, fields: Mapping[str, Any]) -> BuiltinJob[_results.Estimate]:
+    """See `Client.monte_carlo`."""
+    own = {*_SAMPLING_FIELDS, *_options.JOB_OPTIONS, "shard_cells"}
+    # The hub can correct a misspelling such as `sample` only if it is not taken for a parameter of the model.
+    own |= {name for name in fields if difflib.get_close_matches(name, _SAMPLING_FIELDS, cutoff=0.85)}
+    spec = {name: value for name, value in fields.items() if name in own}
+    params = {name: value for name, value in fields.items() if name not in own}
+    if spec.get("hist") is not None and not isinstance(spec["hist"], Mapping):
+        spec["hist"] = {"edges": spec["hist"]}
+    if isinstance(spec.get("quantiles"), float):
+        spec["quantiles"] = [spec["quantiles"]]
+    return BuiltinJob(transport, *submit(transport, "monte_carlo", {"model": model, "params": params or None, **spec}))
+
+
+def matmul(transport: Transport, a: Any, b: Any, fields: Mapping[str, Any]) -> BuiltinJob[Any]:
+    """See `Client.matmul`."""
+    import numpy
+
+    a, b = _labels.table(a), _labels.table(b)
+    ranks = tuple(
+        2 if isinstance(each, (str, os.PathLike)) else len(_labels.of(each)) or numpy.ndim(each) for each in (a, b)
+    )
+    operations: dict[tuple[int, ...], str] = {(2, 2): "gemm", (2, 1): "gemv", (3, 3): "gemm_batched"}
+    if ranks not in operations:
+        fix = "multiply a matrix by a matrix or a vector, or two stacks of matrices"
+        raise InvalidRequestError(f"cannot multiply a {ranks[0]}-D by a {ranks[1]}-D array", "invalid-request", [fix])
+    left, right = getattr(a, "shape", None), getattr(b, "shape", None)
+    if left and right and left[-1] != right[-2:][0]:
+        # The hub would refer to `transA` and `transB`, which this method lacks.
+        detail = f"cannot multiply the shapes {left} and {right}: the inner dimensions differ"
+        raise InvalidRequestError(detail, "invalid-request")
+    _options.convert(fields, _options.JOB_OPTIONS)
+    return BuiltinJob(transport, *submit(transport, "blas", {"op": operations[ranks], "A": a, "B": b, **fields}))
+
+
+def eof(transport: Transport, data: Any, dim: Hashable, fields: Mapping[str, Any]) -> BuiltinJob[Any]:
+    """See `Client.eof`."""
+    members = _alignment.members_of(data)
+    first = members[0] if members else None
+    is_plain = not _arrays.is_a(first, "xarray", "DataArray") and not isinstance(first, (str, os.PathLike))
+    defaults = {"outputs": ["eigenvalues", "eofs", "pcs"]} if is_plain else {}
+    return BuiltinJob(transport, *submit(transport, "climate_pca", {**defaults, "members": members, **fields}, dim))

@@ -1,0 +1,222 @@
+"""The results of the built-in kinds, decoded from their result documents."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from os import PathLike
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ..display import _display
+from ..files import _blobs
+from ..transport._transport import Transport
+
+if TYPE_CHECKING:
+    import pandas
+
+Document = dict[str, Any]
+
+
+def exact(value: Any) -> Any:
+    """Return a result document with each float taken from its bits, which unlike JSON can be NaN or infinite."""
+    if isinstance(value, list):
+        return [exact(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    if value.keys() == {"value", "bits"}:
+        return struct.unpack(">d", int(value["bits"], 16).to_bytes(8, "big"))[0]
+    return {name: exact(item) for name, item in value.items()}
+
+
+@dataclass(frozen=True)
+class Histogram:
+    """The `counts` between `edges`, as for ``matplotlib.pyplot.stairs``, and those `under` and `over` all bins."""
+
+    counts: list[int]
+    edges: list[float]
+    under: int
+    over: int
+
+
+@dataclass(frozen=True, repr=False)
+class Estimate:
+    """The result of `Client.monte_carlo`. It prints as ``7.1291 ± 0.0013``, and ``float()`` returns the mean.
+
+    Attributes
+    ----------
+    mean : float
+    stderr, variance : float or None
+        The standard error of the mean and the sample variance, if they were among the `outputs`.
+    samples : int
+    quantiles, expected_shortfall : dict of float to float
+        For each requested probability, the quantile and the mean of the tail beyond it.
+    histogram : Histogram or None
+    document : dict
+        The complete result document.
+    assets : tuple or None
+        The labels of a portfolio's assets, in the order in which they were submitted.
+    """
+
+    mean: float
+    stderr: float | None
+    variance: float | None
+    samples: int
+    quantiles: dict[float, float]
+    expected_shortfall: dict[float, float]
+    histogram: Histogram | None
+    document: Document
+    assets: tuple[Any, ...] | None = None
+
+    def __float__(self) -> float:
+        return self.mean
+
+    def __format__(self, spec: str) -> str:
+        return format(self.mean, spec) if spec else repr(self)
+
+    def __repr__(self) -> str:
+        return _display.estimate(self.mean, self.stderr)
+
+    def _repr_html_(self) -> str:
+        facts = {"Mean ± standard error": repr(self), "Samples": f"{self.samples:,}", "Variance": self.variance}
+        rows = [
+            {"Quantile": f"p{100 * q:g}", "Value": value, "Expected shortfall": self.expected_shortfall[q]}
+            for q, value in self.quantiles.items()
+        ]
+        return _display.card("Monte Carlo estimate", facts, _display.table(rows) if rows else "")
+
+
+@dataclass(frozen=True, repr=False, eq=False)
+class Losses:
+    """The result of `Client.cat_model`. Losses are gross: after deductibles and limits.
+
+    Attributes
+    ----------
+    aal, aal_stderr : float
+        The average annual loss, and its standard error, which is NaN without synthetic tracks.
+    curves : pandas.DataFrame
+        Losses by return period: ``oep`` and ``frequency``, and with `years_simulated` also ``aep``, ``aep_low``,
+        ``aep_high``, ``tvar`` and ``tvar_stderr``.
+    elt : pandas.DataFrame
+        The event loss table, with each event's ``storm_id``.
+    document : dict
+        The complete result document, including the ``ground_up`` losses.
+    """
+
+    aal: float
+    aal_stderr: float
+    curves: pandas.DataFrame
+    elt: pandas.DataFrame
+    document: Document
+
+    def __repr__(self) -> str:
+        return f"AAL {_display.estimate(self.aal, self.aal_stderr)} from {len(self.elt):,} events\n{self.curves}"
+
+    def _repr_html_(self) -> str:
+        facts = {"AAL": _display.estimate(self.aal, self.aal_stderr), "Events": f"{len(self.elt):,}"}
+        return _display.card("Modelled losses", facts, self.curves.to_html(float_format="{:,.0f}".format))
+
+
+@dataclass(frozen=True)
+class Video:
+    """The result of `Client.transcode`. The file stays on the hub until you `save` it.
+
+    Attributes
+    ----------
+    container : str
+    width, height, frames, size_bytes : int
+    document : dict
+        The complete result document, including the audio and subtitle tracks.
+    """
+
+    container: str
+    width: int
+    height: int
+    frames: int
+    size_bytes: int
+    document: Document = field(repr=False)
+    _transport: Transport = field(repr=False, compare=False)
+
+    def save(self, path: str | PathLike[str]) -> Path:
+        """Download the video to a file, replacing any that exists, and return its path."""
+        path = Path(path).expanduser()
+        digest = self.document["output"]["digest"]
+        _blobs.save(self._transport, f"/v1/blobs/{digest}", digest, path)
+        return path
+
+    def _repr_html_(self) -> str:
+        facts = {
+            "Container": self.container,
+            "Resolution": f"{self.width}x{self.height}",
+            "Frames": f"{self.frames:,}",
+            "Size": f"{self.size_bytes / 1e6:,.1f} MB",
+        }
+        return _display.card("Video", facts)
+
+
+def _estimate(_: Transport, document: Document) -> Estimate:
+    quantiles, bins = document["quantiles"] or (), document["hist"]
+    return Estimate(
+        mean=document["mean"],
+        stderr=document["stderr"],
+        variance=document["variance"],
+        samples=document["samples"],
+        quantiles={each["q"]: each["value"] for each in quantiles},
+        expected_shortfall={each["q"]: each["expected_shortfall"] for each in quantiles},
+        histogram=bins and Histogram(bins["counts"], bins["edges"], bins["under"], bins["over"]),
+        document=document,
+    )
+
+
+def _array(transport: Transport, file: Document) -> Any:
+    import numpy
+
+    return numpy.load(_blobs.read_blob(transport, file["digest"]), allow_pickle=False)
+
+
+def _eofs(transport: Transport, document: Document) -> Any:
+    if document.get("netcdf"):
+        import xarray
+
+        file = _blobs.read_blob(transport, document["netcdf"]["digest"])
+        return xarray.load_dataset(file, engine="scipy", decode_timedelta=False)
+    import numpy
+
+    per_mode = {"eigenvalue": "eigenvalues", "variance_fraction": "variance_fraction", "north_error": "north_error"}
+    arrays = {name: numpy.array(document[key]) for name, key in per_mode.items() if document.get(key)}
+    return arrays | {
+        name: _array(transport, document[f"{name}s"]) for name in ("eof", "pc") if document.get(f"{name}s")
+    }
+
+
+def _losses(transport: Transport, document: Document) -> Losses:
+    import pandas
+
+    curves: dict[str, dict[float, float]] = {}
+    for curve in ("oep", "frequency", "aep", "tvar"):
+        for point in document[curve]:
+            for name in [name for name in point if name != "return_period"]:
+                column = curves.setdefault(curve if name == "loss" else f"{curve}_{name}", {})
+                column[point["return_period"]] = point[name]
+    file = _blobs.read_blob(transport, document["elt"]["digest"])
+    # IDs such as `007` and `NA` are neither numbers nor missing.
+    elt = pandas.read_csv(file, dtype={"storm_id": str}, keep_default_na=False, float_precision="round_trip")
+    frame = pandas.DataFrame(curves).rename_axis("return_period")
+    return Losses(document["aal"], document["aal_stderr"], frame, elt, document)
+
+
+def _video(transport: Transport, document: Document) -> Video:
+    width, height = document["resolution"]
+    size = document["output"]["bytes"]
+    return Video(document["container"], width, height, document["frames"], size, document, transport)
+
+
+#: For each built-in kind, the function that decodes its result document.
+DECODERS: dict[str, Callable[[Transport, Document], Any]] = {
+    "monte_carlo": _estimate,
+    "blas": lambda transport, document: _array(transport, document["C"]),
+    "climate_pca": _eofs,
+    "cat_model": _losses,
+    "ffmpeg": _video,
+}

@@ -1,0 +1,1 @@
+"""What a worker needs of the user's project: its modules, files and packages."""

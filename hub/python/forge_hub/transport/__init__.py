@@ -1,0 +1,1 @@
+"""Reaching the hub: credentials, requests that outlast outages, timeouts, and the `forge` program."""
