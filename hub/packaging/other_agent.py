@@ -12,21 +12,20 @@ DEMO = Path(__file__).parents[1] / "cli/src/local/demo"
 CALL = {"option": "call", "spot": 100, "strike": 105, "rate": 0.03, "maturity": 1, "samples": 20_000, "seed": 1}
 field = numpy.random.default_rng(1).normal(size=(90, 130))
 JOBS = {
-    "european": lambda hub, **where: hub.monte_carlo("european", volatility=0.2, quantiles=[0.99], **CALL, **where),
-    "heston": lambda hub, **where: hub.monte_carlo(
-        "heston", v0=0.04, kappa=2, theta=0.04, xi=0.3, rho=-0.7, **CALL, **where
-    ),
-    "gemm": lambda hub, **where: hub.matmul(field, field.T, **where),
-    "cholesky": lambda hub, **where: hub.submit_job("blas", op="cholesky", A=numpy.cov(field), **where),
-    "climate_pca": lambda hub, **where: hub.eof(field, modes=4, **where),
-    "cat_model": lambda hub, **where: hub.cat_model(
-        DEMO / "storm.csv", DEMO / "towns.csv", members=20, years_simulated=1000, **where
+    "european": lambda kinds: kinds.monte_carlo("european", volatility=0.2, quantiles=[0.99], **CALL),
+    "heston": lambda kinds: kinds.monte_carlo("heston", v0=0.04, kappa=2, theta=0.04, xi=0.3, rho=-0.7, **CALL),
+    "gemm": lambda kinds: kinds.blas(field, field.T),
+    "cholesky": lambda kinds: kinds.blas(op="cholesky", A=numpy.cov(field)),
+    "climate_pca": lambda kinds: kinds.climate_pca(field, modes=4),
+    "cat_model": lambda kinds: kinds.cat_model(
+        DEMO / "storm.csv", DEMO / "towns.csv", members=20, years_simulated=1000
     ),
 }
 
 
 def digests(hub, **where):
-    jobs = {name: start(hub, verify="none", **where) for name, start in JOBS.items()}
+    kinds = hub.options(verify="none", **where).kinds
+    jobs = {name: start(kinds) for name, start in JOBS.items()}
     return {name: job.wait(600).status()["result"]["digest"] for name, job in jobs.items()}
 
 

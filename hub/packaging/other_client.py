@@ -25,16 +25,15 @@ def use():
     Path("greeting.py").write_text("WORD = 'Dear '")
     sys.path.insert(0, os.getcwd())
     with forge_hub.Client() as hub:
-        values = hub.map(
-            greet, sorted(Path("names").iterdir()), inputs=["ending.txt", lambda path: path], outputs="letters/*"
-        )
+        with_files = hub.options(inputs=["ending.txt", lambda path: path], outputs="letters/*")
+        values = with_files.map(greet, sorted(Path("names").iterdir()))
         assert [(path.read_text()[:9], where) for path, where in values] == [
             ("Dear Ada!", "linux"),
             ("Dear Emmy", "linux"),
         ]
         with hub.executor() as pool:
             assert list(pool.map(len, [hub.put(bytes(5 << 20)), hub.submit(str, 123)])) == [5 << 20, 3]
-        job = hub.monte_carlo("pi", samples=1e5)
+        job = hub.kinds.monte_carlo("pi", samples=1e5)
         assert abs(job.result().mean - 3.14) < 0.05 and (job.save("pi") / f"{job.id}.json").exists()
     print("ok client on", sys.platform)
 

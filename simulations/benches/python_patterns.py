@@ -98,13 +98,13 @@ class Forge(System):
         return self.hub.submit(function, x).result(progress=False)
 
     def map(self, function, xs):
-        return self.hub.map(function, xs, progress=False)
+        return self.hub.options(progress=False).map(function, xs)
 
     def increment_batched(self, xs):
-        return self.hub.map(increment, xs, batch_size=BATCH, progress=False)
+        return self.hub.options(batch_size=BATCH, progress=False).map(increment, xs)
 
     def share(self, array, xs):
-        return self.hub.map(sample, [array] * len(xs), xs, progress=False)
+        return self.hub.options(progress=False).map(sample, [array] * len(xs), xs)
 
 
 class Ray(System):

@@ -18,7 +18,7 @@ main_pid() { systemctl show --property MainPID --value "$@"; }
 # check_host PID DATA: what must hold on every host. The current context's only agent has this process and directory.
 check_host() {
     expect 'ordinary programs work' "$(run --input probe.py -- python3 probe.py)" $'^(ok [^\n]*\n?){9}$'
-    local call='import forge_hub; print(forge_hub.Client().map(lambda n: n * n, [7], packages=False))'
+    local call='import forge_hub; print(forge_hub.Client().options(packages=False).map(lambda n: n * n, [7]))'
     expect 'a Python function runs' "$(timeout 240 python3 -c "$call")" '^\[49\]$'
 
     test -s "$2/agent.key"

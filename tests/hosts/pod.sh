@@ -80,7 +80,7 @@ forge job cancel "$neighbour" > /dev/null
 
 # The image has the client too.
 in_pod sh -c "$(forge invite ben)" > /dev/null
-call='import forge_hub; print(forge_hub.Client().map(lambda n: n * n, [7], packages=False))'
+call='import forge_hub; print(forge_hub.Client().options(packages=False).map(lambda n: n * n, [7]))'
 expect 'a Python function runs' "$(in_pod timeout 240 python3 -c "$call")" '^\[49\]$'
 in_pod forge doctor --data /var/lib/forge/agent
 echo OK

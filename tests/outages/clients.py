@@ -39,16 +39,15 @@ def write_output(line):
 def run_map(hub):
     """One call outlasts the outage, one ends during it, and one is queued."""
     names = ["map-0", "map-1", "map-2"]
-    values = hub.map(
-        call, names, ["repaired", "struck", "struck"], max_concurrency=2, name="map", regions="a1", **OPTIONS
-    )
+    runner = hub.options(max_concurrency=2, name="map", regions="a1", **OPTIONS)
+    values = runner.map(call, names, ["repaired", "struck", "struck"])
     assert [name for name, _ in values] == names, values
 
 
 def run_executor(hub):
     """One call outlasts the outage, one ends during it, and one is submitted during it, with an upload."""
     argument = os.urandom(2 << 20)
-    with hub.executor(3, name="executor", regions="a2", **OPTIONS) as pool:
+    with hub.options(name="executor", regions="a2", **OPTIONS).executor(3) as pool:
         futures = [pool.submit(call, "executor-0", "repaired"), pool.submit(call, "executor-1", "struck")]
         wait_for_event("struck")
         futures.append(pool.submit(call, "executor-2", "struck", argument))
@@ -59,7 +58,8 @@ def run_executor(hub):
 
 def run_download(hub):
     """The output of a map is being saved."""
-    hub.map(write_output, ["data of download\n"], outputs="download.txt", name="download", regions="a1", **OPTIONS)
+    runner = hub.options(outputs="download.txt", name="download", regions="a1", **OPTIONS)
+    runner.map(write_output, ["data of download\n"])
     assert Path("download.txt").read_text() == "DATA OF DOWNLOAD\n" * 300_000, "the output is wrong"
 
 

@@ -84,7 +84,7 @@ class Soak:
         # Commands also start during outages, so with this variable, none has a reason to fail.
         os.environ["FORGE_WAIT_FOR_HUB"] = "1"
         self.hub = forge_hub.Client()
-        self.pool = self.hub.executor(2, **CALL_OPTIONS)
+        self.pool = self.hub.options(**CALL_OPTIONS).executor(2)
         self.table = self.hub.put(contents("table"))
 
     def run(self, minutes):
@@ -129,7 +129,7 @@ class Soak:
 
     def passing_executor(self, number):
         shared = contents(number % 3)
-        with self.hub.executor(2, **CALL_OPTIONS) as pool:
+        with self.hub.options(**CALL_OPTIONS).executor(2) as pool:
             values = list(pool.map(call, range(6), [shared] * 6, timeout=STEP_SECONDS_MAX))
         assert values == [call(seed, shared) for seed in range(6)], "wrong values"
 
@@ -137,7 +137,7 @@ class Soak:
         """Delete a job that has the same modules and arguments as the passing executors."""
         shared = contents(number % 3)
         try:
-            job = self.hub.map_async(call, range(10), [shared] * 10, **CALL_OPTIONS)
+            job = self.hub.options(**CALL_OPTIONS).map_async(call, range(10), [shared] * 10)
         except forge_hub.UnavailableError as error:
             self.report.note(f"a new map was not accepted, which the rule allows: {error.detail}")
             return

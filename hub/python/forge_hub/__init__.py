@@ -6,8 +6,10 @@
 [1, 2]
 """
 
+from . import _client
 from ._client import Client
 from ._local import LocalClient, local
+from ._runner import Runner
 from .errors import (
     AuthenticationError,
     CallError,
@@ -25,22 +27,23 @@ from .errors import (
 )
 from .executors import _joblib_hook
 from .executors._executor import Executor
-from .functions._calls import Caller, CallOptions
 from .functions._pickling import Ref
 from .functions._values import PythonJob
 from .jobs._filters import JobFilters
 from .jobs._group import Group
 from .jobs._job import Job
-from .jobs._options import JobOptions, TaskOptions
+from .jobs._options import CallOptions, JobOptions, TaskOptions
+from .jobs._run import CommandJob
 from .jobs._tasks import Recheck, Task, TaskJob, TaskTable
+from .kinds._methods import Kinds
 from .kinds._results import Estimate, Histogram, Losses, Video
 
 __all__ = [
     "AuthenticationError",
     "CallError",
     "CallOptions",
-    "Caller",
     "Client",
+    "CommandJob",
     "ConflictError",
     "Estimate",
     "Executor",
@@ -55,12 +58,14 @@ __all__ = [
     "JobFailedError",
     "JobFilters",
     "JobOptions",
+    "Kinds",
     "LocalClient",
     "Losses",
     "NotFoundError",
     "PythonJob",
     "Recheck",
     "Ref",
+    "Runner",
     "Task",
     "TaskJob",
     "TaskOptions",
@@ -72,4 +77,4 @@ __all__ = [
     "local",
 ]
 
-_joblib_hook.install()
+_joblib_hook.install(_client.current)

@@ -163,7 +163,10 @@ class LocalClient(Client):
         if options.get("memory") is not None or options.get("max_memory") is not None:
             return dict(options)
         cores, memory = self._capacity["cpus"], self._capacity["mem_bytes"]
-        share = memory * min(options.get("cpus") or 1, cores) // cores
+        cpus = options.get("cpus") or 1
+        if isinstance(cpus, str):  # A column of the table
+            cpus = 1
+        share = memory * min(cpus, cores) // cores
         return {**options, "memory": max(share, TASK_MEMORY_BYTES_MIN)}
 
     def _repr_html_(self) -> str:

@@ -90,8 +90,8 @@ def test_added_call_is_reproduced(lab):
         return large[n], os.environ["FORGE_SEED"], os.environ["TEXT"]
 
     with forge_hub.Client() as hub:
-        job = hub.map_async(function, [1], packages=False, open=True, env={"TEXT": "{task} }}"})
-        hub.add(job, function, [2, 3])
+        job = hub.options(packages=False, open=True, env={"TEXT": "{task} }}"}).map_async(function, [1])
+        job.add(function, [2, 3])
         values = job.close().result()
     assert lab.sh(f"forge job reproduce {job.id}.2 call >&2; call/run.sh") == f"{values[2]!r}\n"
 
@@ -176,7 +176,7 @@ def test_advice_leads_to_the_checkpoint_of_a_task_that_ran_out_of_time(lab):
 
 
 def test_recheck_compares_the_values_of_batched_calls(hub):
-    job = hub.map_async(lambda n: time.time() if n == 45 else [n] * 50, range(60), batch_size=20).wait()
+    job = hub.options(batch_size=20).map_async(lambda n: time.time() if n == 45 else [n] * 50, range(60)).wait()
     recheck = job.recheck(60, allow_side_effects=True)
     found = [(task["task"], task["differences"]) for task in recheck.result()]
     assert found == [(45, [{"product": "value", "name": None, "change": "changed"}])]

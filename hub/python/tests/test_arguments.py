@@ -80,7 +80,9 @@ def test_each_call_gets_its_own_copy(hub: Client, size: int) -> None:
             each[-1] += 1
         return [int(each[-1]) for each in (first, same, equal, rows, captured)]
 
-    assert hub.map(change, [array] * 5, [array] * 5, [array.copy()] * 5, [rows] * 5, batch_size=5) == [[1] * 5] * 5
+    assert (
+        hub.options(batch_size=5).map(change, [array] * 5, [array] * 5, [array.copy()] * 5, [rows] * 5) == [[1] * 5] * 5
+    )
 
 
 def test_function_and_arguments_keep_their_identities(hub: Client) -> None:
@@ -105,19 +107,19 @@ def test_shared_value_is_a_read_only_snapshot_that_a_worker_loads_once(hub: Clie
     value.clear()
     tokens = [*hub.map(lambda model: model["token"], [ref] * 6), *hub.map(lambda _: ref["token"], range(6))]
     assert len(set(tokens)) <= 2
-    errors = hub.map(lambda name: ref[name].fill(1), ["small", "large"], return_exceptions=True)
+    errors = hub.options(return_exceptions=True).map(lambda name: ref[name].fill(1), ["small", "large"])
     assert all("read-only" in str(error) for error in errors), errors
 
 
 def test_job_stands_for_its_result(hub: Client, uploads: list[int]) -> None:
-    large, many = hub.submit(bytes, 3 << 20), hub.map_async(str, range(300), batch_size=50)
+    large, many = hub.submit(bytes, 3 << 20), hub.options(batch_size=50).map_async(str, range(300))
     both = hub.submit(lambda data, named: (len(data), named["many"]), large, {"many": many})
     with hub.executor(1) as pool:
         assert pool.submit(abs, -1).result() == 1
         assert pool.submit(list, both).result() == [3 << 20, list(map(str, range(300)))]
     assert sum(uploads) < 20_000
     with pytest.raises(UnpicklableError, match=r"pass its `result\(\)`"):
-        hub.submit(abs, hub.monte_carlo("pi", samples=100))
+        hub.submit(abs, hub.kinds.monte_carlo("pi", samples=100))
 
 
 def test_job_of_another_project_is_no_argument(hub: LocalClient) -> None:

@@ -115,8 +115,10 @@ def test_limits_fail_one_call_of_a_batch(hub: Client) -> None:
         kept = b"x" * (x * 200_000_000)
         return forever() or len(kept) if x else 0
 
-    slow: list[Any] = hub.map(lambda x: x and forever(), [1, 0], batch_size=2, time_limit=1, return_exceptions=True)
-    large: list[Any] = hub.map(hoard, [1, 0], batch_size=2, memory="100M", return_exceptions=True)
+    slow: list[Any] = hub.options(batch_size=2, time_limit=1, return_exceptions=True).map(
+        lambda x: x and forever(), [1, 0]
+    )
+    large: list[Any] = hub.options(batch_size=2, memory="100M", return_exceptions=True).map(hoard, [1, 0])
     assert [getattr(value, "code", value) for value in slow + large] == ["timeout", 0, "out_of_memory", 0]
     assert "time_limit=" in str(slow[0]) and "memory=" in str(large[0])
 
@@ -126,12 +128,12 @@ def test_value_that_cannot_travel_fails_only_its_call(hub: Client) -> None:
         def __reduce__(self) -> Any:
             return int, ("not a number",)
 
-    values: list[Any] = hub.map(lambda make: make(), [threading.Lock, Broken, int], return_exceptions=True)
+    values: list[Any] = hub.options(return_exceptions=True).map(lambda make: make(), [threading.Lock, Broken, int])
     assert "cannot pickle" in str(values[0]) and values[1].code == "unpickling" and values[2] == 0
 
 
 def test_retry_completes_the_values(hub: Client) -> None:
-    first = hub.map_async(lambda x: 12 // (int(os.environ["FORGE_CPUS"]) - x), [0, 1], memory="200M")
+    first = hub.options(memory="200M").map_async(lambda x: 12 // (int(os.environ["FORGE_CPUS"]) - x), [0, 1])
     with pytest.raises(ZeroDivisionError):
         first.result()
     # The first call would return 6 if it ran again.
@@ -160,7 +162,7 @@ def test_job_that_never_started_raises_why(hub: Client) -> None:
 
 
 def test_max_failures_stops_a_map_and_raises_the_real_exception(hub: Client) -> None:
-    job = hub.map_async(lambda x: forever() if x else 1 // x, [1, 0], max_failures=1)
+    job = hub.options(max_failures=1).map_async(lambda x: forever() if x else 1 // x, [1, 0])
     with pytest.raises(ZeroDivisionError):
         job.result()
     assert [type(value) for value in job.result(return_exceptions=True)] == [JobFailedError, ZeroDivisionError]
@@ -173,11 +175,11 @@ def test_mistakes_are_reported_before_anything_runs(hub: Client) -> None:
     with pytest.raises(InvalidRequestError, match="the function, or a variable that it uses, cannot be pickled"):
         hub.map(lambda _: lock, [1])
     with pytest.raises(TypeError, match="did you mean `batch_size`"):
-        hub.map(abs, [1], batchsize=2)  # type: ignore[call-arg]
+        hub.options(batchsize=2)  # type: ignore[call-arg]
     with pytest.raises(TypeError, match="expected a function, but got list"):
         hub.map([1], abs)  # type: ignore[arg-type]
     with pytest.raises(forge_hub.InvalidRequestError, match="batch_size"):
-        hub.map(abs, [1], batch_size=0)
+        hub.options(batch_size=0).map(abs, [1])
 
 
 def test_operator_does_not_unpickle_the_values_of_another_project(hub: forge_hub.LocalClient) -> None:
@@ -226,7 +228,7 @@ def test_errors_that_occur_only_remotely_have_a_fix(hub: Client) -> None:
         hub.submit(open, "table.csv").result()
     assert "`inputs=`" in str(missing.value.__cause__)
     with pytest.raises(JobFailedError, match="max_credits") as poor:
-        hub.map(abs, [-1, -2, -3], batch_size=2, max_credits="0.01")
+        hub.options(batch_size=2, max_credits="0.01").map(abs, [-1, -2, -3])
     assert hub.job(poor.value.job_id).retry(max_credits=5).result() == [1, 2, 3]
 
 

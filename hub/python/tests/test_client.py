@@ -76,9 +76,7 @@ def test_invalid_option_is_named(options: dict[str, Any], error: type[Exception]
 
 
 def test_job_can_be_awaited_cancelled_retried_and_found_again(hub: forge_hub.LocalClient) -> None:
-    job = hub.submit_job(
-        "null",
-        shards=1,
+    job = hub.options(
         name="<b>stuck",
         labels={"test": "life"},
         regions="nowhere",
@@ -86,7 +84,7 @@ def test_job_can_be_awaited_cancelled_retried_and_found_again(hub: forge_hub.Loc
         memory="1.5GiB",
         deadline=timedelta(hours=1),
         max_credits=2.5,
-    )
+    ).kinds._submit("null", shards=1)
     assert job.status()["request"]["requirements"]["mem_bytes_min"] == 3 << 29
     with pytest.raises(TimeoutError, match=job.id):
         job.result(timeout=0)
@@ -115,7 +113,7 @@ def test_job_can_be_awaited_cancelled_retried_and_found_again(hub: forge_hub.Loc
 def test_ctrl_c_detaches_and_says_how_to_cancel(
     hub: forge_hub.LocalClient, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    job = hub.submit_job("null", shards=1, regions="nowhere", allow_wait=True)
+    job = hub.options(regions="nowhere", allow_wait=True).kinds._submit("null", shards=1)
     monkeypatch.setattr(_progress.Watch, "show", lambda *_: signal.raise_signal(signal.SIGINT))
     with pytest.raises(KeyboardInterrupt):
         job.result(progress=True)
@@ -126,7 +124,7 @@ def test_ctrl_c_detaches_and_says_how_to_cancel(
 
 
 def test_progress_bar_appears_only_when_wanted(hub: forge_hub.LocalClient, capsys: pytest.CaptureFixture[str]) -> None:
-    hub.submit_job("null", shards=2).result()
+    hub.kinds._submit("null", shards=2).result()
     assert capsys.readouterr().err == ""
     job = hub.run("true", each={"n": range(3)})
     job.result(progress=True)
@@ -208,7 +206,7 @@ def test_nothing_is_sent_to_the_port_of_a_local_hub_that_has_stopped() -> None:
 
 def test_local_hub_keeps_results_in_its_data_folder(tmp_path: Path) -> None:
     with forge_hub.local(slots=1, data=tmp_path / "data") as first:
-        job = first.monte_carlo("pi", samples=1000)
+        job = first.kinds.monte_carlo("pi", samples=1000)
         estimate = job.result()
     assert not is_listening(first.url)
     with forge_hub.local(slots=1, data=tmp_path / "data") as second:
@@ -230,6 +228,6 @@ def test_secret_is_masked_in_an_exception(monkeypatch: pytest.MonkeyPatch) -> No
         # The second summary is truncated within the secret.
         for padding in (0, 980):
             with pytest.raises(ValueError, match=r"\*{14}"):
-                hub.map(leak, [padding], secrets=["TOKEN"])
+                hub.options(secrets=["TOKEN"]).map(leak, [padding])
         for job in hub.request("GET", "/v1/jobs")["data"]:
             assert "hunter" not in str(hub.request("GET", f"/v1/jobs/{job['id']}/tasks"))

@@ -94,12 +94,12 @@ def test_prints_of_quick_calls_appear_without_their_tracebacks(hub: Client, caps
         print("1%\r100%", file=sys.stderr)
         return 1 / n
 
-    hub.map(call, [0, 1], return_exceptions=True)
+    hub.options(return_exceptions=True).map(call, [0, 1])
     shown = capsys.readouterr()
     assert sorted(shown.out.splitlines()) == ["[0] from C 0", "[1] from C 1"]
     assert sorted(shown.err.splitlines()) == ["[0] 100%", "[1] 100%"]
     hub.submit(print, "alone").result()
-    hub.map(print, ["unwanted"], logs=False)
+    hub.options(logs=False).map(print, ["unwanted"])
     assert capsys.readouterr() == ("alone\n", "")
 
 
@@ -127,7 +127,7 @@ def test_results_outlive_a_killed_client(hub: LocalClient) -> None:
     script = f"""if True:
         import forge_hub
         hub = forge_hub.Client({hub.url!r}, {hub.key!r})
-        hub.map(lambda x: x * x, range(10), name="laptop", packages=False, memory="200M", time_limit="1m")
+        hub.options(name="laptop", packages=False, memory="200M", time_limit="1m").map(lambda x: x * x, range(10))
     """
     with subprocess.Popen([sys.executable, "-c", script]) as laptop:
         wait_until(lambda: hub.jobs(name="laptop") or laptop.poll() is not None)
@@ -141,7 +141,7 @@ def test_results_outlive_a_killed_client(hub: LocalClient) -> None:
 @pytest.mark.parametrize("cores", [1, 2])
 def test_thread_variables_equal_the_cores(hub: Client, cores: int) -> None:
     names = ["OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"]
-    assert hub.map(os.getenv, names, cpus=cores) == [str(cores)] * 3
+    assert hub.options(cpus=cores).map(os.getenv, names) == [str(cores)] * 3
 
 
 @pytest.mark.skipif(not os.path.exists("/proc/self/io"), reason="requires the kernel's I/O accounting")
@@ -159,11 +159,11 @@ def test_large_argument_reaches_each_agent_once(fleet: Fleet) -> None:
 
     data, positions = os.urandom(size), range(0, size, size // tasks)
     before, stored_before = {region: written(region) for region in REGIONS}, stored()
-    values = fleet.hub.map(look_up, [data] * tasks, positions, regions=REGIONS, memory="600M")
+    values = fleet.hub.options(regions=REGIONS, memory="600M").map(look_up, [data] * tasks, positions)
     assert values == [data[at] for at in positions]
     for region in REGIONS:
         # Now as part of the function, and on each agent for certain.
-        assert fleet.hub.map(lambda at: data[at], [7], regions=region, memory="600M") == [data[7]]
+        assert fleet.hub.options(regions=region, memory="600M").map(lambda at: data[at], [7]) == [data[7]]
         assert (written(region) - before[region]) / size == pytest.approx(1, abs=0.3)
     assert (stored() - stored_before) / size == pytest.approx(1, abs=0.1)
 
@@ -222,7 +222,7 @@ def test_environment_is_built_once_per_agent(fleet: Fleet) -> None:
 
             return str(answer.__file__)
 
-        return set(fleet.hub.map(call, range(4), packages=["answer==1"], regions=region, env=env))
+        return set(fleet.hub.options(packages=["answer==1"], regions=region, env=env).map(call, range(4)))
 
     # Each build has a random folder. Another `env` needs another worker.
     first = [folders(region) for region in REGIONS]

@@ -17,7 +17,7 @@ def test_only_the_call_that_failed_is_retried(hub: Client) -> None:
             raise OSError("flaky")
         return int(os.environ["FORGE_TASK"]), int(os.environ["FORGE_ATTEMPT"])
 
-    job = hub.map_async(attempt, range(1000), batch_size=25, retries=1, logs=False)
+    job = hub.options(batch_size=25, retries=1, logs=False).map_async(attempt, range(1000))
     values = job.result()
     tasks = job.tasks()
     assert [task.params["item"] for task in tasks] == [str(n) for n in range(1000)]
@@ -30,7 +30,7 @@ def test_only_the_call_that_failed_is_retried(hub: Client) -> None:
 
 
 def test_calls_behind_a_slow_one_do_not_wait_for_it(hub: Client) -> None:
-    job = hub.map_async(time.sleep, [600 if n == 503 else 0 for n in range(1000)], batch_size=100)
+    job = hub.options(batch_size=100).map_async(time.sleep, [600 if n == 503 else 0 for n in range(1000)])
     wait_until(lambda: job.status()["tasks"]["succeeded"] > 900 and job.tasks()[504].state == "succeeded")
     job.cancel_tasks([503])
     values = job.result(return_exceptions=True)
@@ -43,29 +43,29 @@ def test_running_call_shows_its_memory_and_can_be_given_more_time(hub: Client) -
         time.sleep(10)
         return len(held) >> 20
 
-    job = hub.map_async(hold, [100], time_limit=9, memory="2GiB", open=True)
+    job = hub.options(time_limit=9, memory="2GiB", open=True).map_async(hold, [100])
     wait_until(lambda: any(task.live for task in job.tasks()))
     job.update(time_limit="1m")
     wait_until(lambda: 100 << 20 < ((job.tasks()[0].live or {}).get("memory_bytes") or 0) < 150 << 20)
-    hub.add(job, abs, [-1])
+    job.add(abs, [-1])
     job.close()
     assert list(job.result()) == [100, 1]
     assert [advice["python"] for advice in job.status()["advice"]] == ["memory='192MiB'", "time_limit='1m'"]
 
 
 def test_open_job_yields_the_calls_that_are_added(hub: Client) -> None:
-    job = hub.map_async(abs, [-1], open=True)
+    job = hub.options(open=True).map_async(abs, [-1])
     for position, value in job.as_completed():
         if value < 8:
-            assert hub.add(job, lambda n: 2 * n, [value]) == range(position + 1, position + 2)
+            assert job.add(lambda n: 2 * n, [value]) == range(position + 1, position + 2)
         else:
             job.close()
     assert job.result() == hub.job(job.id).result() == [1, 2, 4, 8]
     with pytest.raises(ConflictError):
-        hub.add(job, abs, [1])
+        job.add(abs, [1])
 
 
 def test_open_job_takes_commands(hub: Client) -> None:
-    job = hub.run("echo first", open=True)
-    hub.run("echo {ram}", each={"ram": ["64MiB"]}, memory="{ram}", job=job)
+    job = hub.options(open=True).run("echo first")
+    job.add("echo {ram}", each={"ram": ["64MiB"]}, memory="{ram}")
     assert [task.log() for task in job.close().result()] == ["first\n", "64MiB\n"]

@@ -38,10 +38,10 @@ def reported(job: Job[Any]) -> str:
 def test_commands_have_the_digest_of_their_bytes_across_agents_retries_and_reuse(hub: Client, host: Client) -> None:
     file_counts = {"a": 1, "b": 30, "c": 2}
 
-    def run(client: Client, words: str, failures: int = 0, **options: Any) -> Any:
+    def run(client: Client, words: str, failures: int = 0, reuse: Any = None, **options: Any) -> Any:
         rows = [{"word": word, "files": file_counts[word]} for word in words]
         command = ["sh", "-c", SCRIPT, "sh", "{word}", "{files}", str(failures)]
-        return client.run(command, each=rows, outputs="out", unnumbered=True, **options).wait()
+        return client.options(**options).run(command, each=rows, outputs="out", unnumbered=True, reuse=reuse).wait()
 
     def expected(words: str) -> str:
         numbers = "".join(f"{n}\n" for n in range(1, 501)).encode()
@@ -79,10 +79,12 @@ def test_calls_have_the_digest_of_their_values_across_agents_batches_and_retries
     total = sum(int.from_bytes(one, "little") for one in hashes) % 2**256
     expected = job_digest("python", len(values), total.to_bytes(32, "little"))
     for client, batch_size in [(hub, 1), (hub, 50), (host, 4)]:
-        assert reported(client.map_async(call, values, batch_size=batch_size, logs=False)) == expected, batch_size
+        assert reported(client.options(batch_size=batch_size, logs=False).map_async(call, values)) == expected, (
+            batch_size
+        )
 
     Path(broken).touch()
-    failed = host.map_async(call, values, batch_size=10, logs=False).wait()
+    failed = host.options(batch_size=10, logs=False).map_async(call, values).wait()
     Path(broken).unlink()
     assert reported(failed.retry()) == expected
 

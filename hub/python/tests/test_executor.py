@@ -31,7 +31,7 @@ from forge_hub import (
 
 
 def test_executor_behaves_like_the_standard_one(hub: Client) -> None:
-    with hub.executor(labels={"test": "standard"}) as pool:
+    with hub.options(labels={"test": "standard"}).executor() as pool:
         assert list(pool.map(pow, range(100), [2] * 100)) == [n * n for n in range(100)]
         mixed = [pool.submit(lambda n=n: n) for n in range(3)] + [pool.submit(int, "ff", base=16)]
         raises, unpicklable = pool.submit(int, "x"), pool.submit(repr, threading.Lock())
@@ -52,7 +52,7 @@ def test_executor_serves_asyncio(hub: Client) -> None:
 
 
 def test_cancelled_call_never_runs_and_a_running_one_can_only_be_terminated(hub: Client) -> None:
-    pool = hub.executor(1, name="never ends")
+    pool = hub.options(name="never ends").executor(1)
     slow, waiting = pool.submit(time.sleep, 3600), pool.submit(abs, 1)
     assert slow.running() and not slow.cancel()
     assert not waiting.running() and waiting.cancel() and concurrent.futures.wait([waiting]).done == {waiting}
@@ -65,7 +65,7 @@ def test_cancelled_call_never_runs_and_a_running_one_can_only_be_terminated(hub:
 
 
 def test_cancelling_the_job_breaks_its_executor(hub: Client) -> None:
-    with hub.executor(1, name="unwanted") as pool:
+    with hub.options(name="unwanted").executor(1) as pool:
         futures = [pool.submit(time.sleep, 3600) for _ in range(3)]
         wait_until(lambda: any(job.tasks("running") for job in hub.jobs(name="unwanted")))
         hub.job("unwanted").cancel()
@@ -73,7 +73,7 @@ def test_cancelling_the_job_breaks_its_executor(hub: Client) -> None:
 
 
 def test_workers_are_limited_and_keep_their_state_across_additions(hub: Client) -> None:
-    with hub.executor(1, initializer=lambda: vars(sys).update(count=itertools.count()), name="counter") as pool:
+    with hub.options(name="counter").executor(1, initializer=lambda: vars(sys).update(count=itertools.count())) as pool:
         assert sorted(pool.map(lambda _: next(vars(sys)["count"]), range(40), buffersize=5)) == list(range(40))
     assert [job.wait().state for job in hub.jobs(name="counter")] == ["succeeded"]
 
@@ -88,7 +88,7 @@ def test_executor_rides_out_an_outage_and_repeats_no_call(hub: Client, monkeypat
             raise ProtocolError("no network")
         return response
 
-    with hub.executor(name="outage") as pool:
+    with hub.options(name="outage").executor() as pool:
         assert pool.submit(abs, -1).result() == 1
         monkeypatch.setattr(_transport, "RETRY_SECONDS", 0)
         monkeypatch.setattr(_transport.Transport, "send", lose_responses)
@@ -115,14 +115,18 @@ def test_map_with_a_buffer_reads_an_endless_iterable(hub: Client) -> None:
 def test_options_that_would_have_no_effect_are_rejected(hub: Client, host: Client) -> None:
     for option in ("mp_context", "max_concurrency", "open"):
         with pytest.raises(TypeError, match=option):
-            hub.executor(**{option: 1})
+            hub.options(**{option: 1}).executor()
     with pytest.raises(InvalidRequestError, match="isolate=True"):
-        host.executor(network=False)
+        host.options(network=False).executor()
 
 
 def test_dask_and_joblib_see_the_size_of_the_cluster() -> None:
     dask, joblib = pytest.importorskip("dask"), pytest.importorskip("joblib")
-    with forge_hub.local(slots=6) as hub, hub.executor(cpus=2) as pool, joblib.parallel_config(backend="forge"):
+    with (
+        forge_hub.local(slots=6) as hub,
+        hub.options(cpus=2).executor() as pool,
+        joblib.parallel_config(backend="forge"),
+    ):
         assert (pool._max_workers, joblib.effective_n_jobs(-1), joblib.effective_n_jobs(-2)) == (3, 6, 5)
         assert dask.delayed(sum)([dask.delayed(abs)(-n) for n in range(5)]).compute(scheduler=pool) == 10
 
@@ -139,7 +143,7 @@ def test_joblib_fills_a_memory_map_or_refuses_to(hub: Client, host: Client, tmp_
 
 
 def test_rejected_job_fails_its_futures(hub: Client) -> None:
-    with hub.executor(cpus=999) as pool:
+    with hub.options(cpus=999).executor() as pool:
         assert isinstance(pool.submit(abs, 1).exception(), InvalidRequestError)
 
 

@@ -33,7 +33,7 @@ def test_local_calls_follow_this_process(host: Client, monkeypatch: pytest.Monke
     monkeypatch.chdir("data")
     monkeypatch.setenv("MODE", "late")
     assert host.submit(look).result() == look()
-    assert host.map(os.getenv, ["MODE"], env={"MODE": "own"}) == ["own"]
+    assert host.options(env={"MODE": "own"}).map(os.getenv, ["MODE"]) == ["own"]
 
 
 def test_local_module_stays_in_place_and_an_edit_arrives(host: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -51,7 +51,7 @@ def test_local_module_stays_in_place_and_an_edit_arrives(host: Client, monkeypat
 
 
 def test_local_calls_change_their_files_in_place(host: Client) -> None:
-    host.map(os.rename, ["data/b.txt"], ["moved/b.txt"], inputs="data", outputs="moved/*")
+    host.options(inputs="data", outputs="moved/*").map(os.rename, ["data/b.txt"], ["moved/b.txt"])
     assert glob.glob("*/b.txt") == ["moved/b.txt"]
 
 
@@ -60,7 +60,7 @@ def test_inputs_arrive_and_each_call_has_its_own_outputs(hub: Client) -> None:
         Path(f"data/{name}.out").write_text(2 * Path(f"data/{name}.txt").read_text())
         return glob.glob("data/*.out"), os.listdir("data/empty")
 
-    job = hub.map_async(double, "abc", inputs="data", outputs="data/*.out")
+    job = hub.options(inputs="data", outputs="data/*.out").map_async(double, "abc")
     assert job.result() == [([f"data/{name}.out"], []) for name in "abc"]
     assert [os.path.getsize(f"data/{name}.out") for name in "abc"] == [0, 4, 3_000_000]
     assert (job.save("saved") / "1/data/b.out").read_text() == "bbbb"
@@ -68,22 +68,24 @@ def test_inputs_arrive_and_each_call_has_its_own_outputs(hub: Client) -> None:
     with pytest.raises(ConflictError, match="other contents"):
         job.save("saved")
     with pytest.raises(InvalidRequestError, match="both an input and an output"):
-        hub.map(double, "a", inputs="data", outputs="data/*.out")
+        hub.options(inputs="data", outputs="data/*.out").map(double, "a")
 
 
 def test_absolute_path_of_an_input_leads_to_it(hub: Client) -> None:
-    assert hub.map(os.listdir, [Path("data").absolute()], inputs="data/b.txt") == [["b.txt"]]
+    assert hub.options(inputs="data/b.txt").map(os.listdir, [Path("data").absolute()]) == [["b.txt"]]
 
 
 def test_small_outputs_are_downloaded_together(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(_saving._blobs, "_get")
-    hub.map(lambda count: [Path(f"out/{n}").write_text(str(n) * n) for n in range(count)], [200], outputs="out/*")
+    hub.options(outputs="out/*").map(
+        lambda count: [Path(f"out/{n}").write_text(str(n) * n) for n in range(count)], [200]
+    )
     assert all(Path(f"out/{n}").read_text() == str(n) * n for n in range(200))
 
 
 def test_call_gets_only_the_files_that_it_selects(hub: Client) -> None:
     paths = sorted(Path("data").glob("*.txt"))
-    values = hub.map(lambda path: (os.listdir("data"), path.read_text()), paths, inputs=lambda path: path)
+    values = hub.options(inputs=lambda path: path).map(lambda path: (os.listdir("data"), path.read_text()), paths)
     assert values == [([path.name], path.read_text()) for path in paths]
 
 
@@ -93,19 +95,19 @@ def test_future_is_done_once_its_files_are_here(hub: Client) -> None:
         Path("out", name).write_text(name)
         Path("out", f"{name}.link").symlink_to(name)
 
-    with hub.executor(1, outputs="out") as pool:
+    with hub.options(outputs="out").executor(1) as pool:
         for name in "xy":
             pool.submit(write, name).result()
             assert Path("out", f"{name}.link").read_text() == name
 
 
 def test_output_that_is_missing_or_leads_outside_fails_its_call(hub: Client) -> None:
-    errors = hub.map(
-        lambda to: to and os.symlink(to, "out"), ["", "/etc/passwd"], outputs="out", return_exceptions=True
+    errors = hub.options(outputs="out", return_exceptions=True).map(
+        lambda to: to and os.symlink(to, "out"), ["", "/etc/passwd"]
     )
     assert [error.code for error in errors if isinstance(error, CallError)] == ["missing_output", "unsafe_output"]
     with pytest.raises(InvalidRequestError, match="no file matches the input `nothing"):
-        hub.map(abs, [1], inputs="nothing/*")
+        hub.options(inputs="nothing/*").map(abs, [1])
     Path("data/empty/planted").symlink_to("../..")
     for entry in (
         {"path": "../a", "type": "folder"},
@@ -120,7 +122,7 @@ def test_files_that_do_not_travel_are_reported(hub: Client) -> None:
     with pytest.warns(ForgeWarning, match="discarded, such as 'lost.csv'"):
         hub.submit(lambda: Path("lost.csv").touch()).result()
     with pytest.warns(ForgeWarning, match="several calls wrote `same`"):
-        hub.map(Path("same").write_text, "xyz", outputs="same")
+        hub.options(outputs="same").map(Path("same").write_text, "xyz")
     assert Path("same").read_text() == "z"
     for argument in ("data", ".", "data/*.txt", Path("data").absolute(), {"storage": "sqlite:///data/a.txt"}):
         with pytest.warns(ForgeWarning, match="add it to `inputs=`") as caught:
@@ -133,5 +135,5 @@ def test_files_that_do_not_travel_are_reported(hub: Client) -> None:
 
 def test_result_of_a_built_in_kind_is_saved_without_the_program(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FORGE", "missing")
-    folder = (job := hub.matmul([[2.0]], [[3.0]])).save("product")
+    folder = (job := hub.kinds.blas([[2.0]], [[3.0]])).save("product")
     assert numpy.load(folder / "C.npy") == 6 and "C" in json.loads((folder / f"{job.id}.json").read_text())

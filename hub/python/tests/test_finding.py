@@ -21,8 +21,8 @@ def test_finished_job_is_labelled_and_found(hub: Client) -> None:
 
 
 def test_group_is_cancelled_and_deleted_as_one(hub: Client) -> None:
-    done = hub.map_async(abs, [-1], group="fits").wait()
-    waiting = hub.run(["true"], group="fits", regions="nowhere", allow_wait=True)
+    done = hub.options(group="fits").map_async(abs, [-1]).wait()
+    waiting = hub.options(group="fits", regions="nowhere", allow_wait=True).run(["true"])
     group = hub.group("fits")
     assert [job.id for job in group.jobs()] == [done.id, waiting.id]
     with pytest.raises(ConflictError, match="1 active job"):

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.filterwarnings("error::forge_hub.ForgeWarning")
 
 def test_option_price_matches_black_scholes(hub: forge_hub.Client) -> None:
     contract = {"spot": 100, "strike": np.int64(105), "rate": 0.03, "volatility": 0.2, "maturity": 1, "option": "call"}
-    price = hub.monte_carlo("european", **contract, samples=1e5, name="call").result()
+    price = hub.options(name="call").kinds.monte_carlo("european", **contract, samples=1e5).result()
     d1 = (math.log(100 / 105) + 0.03 + 0.02) / 0.2
     exact = 100 * NormalDist().cdf(d1) - 105 * math.exp(-0.03) * NormalDist().cdf(d1 - 0.2)
     assert price.stderr and abs(float(price) - exact) < 4 * price.stderr
@@ -32,15 +32,15 @@ def test_option_price_matches_black_scholes(hub: forge_hub.Client) -> None:
 
 def test_misspelt_field_is_corrected(hub: forge_hub.Client) -> None:
     with pytest.raises(forge_hub.InvalidRequestError, match="did you mean `samples`"):
-        hub.monte_carlo("pi", sample=100)
+        hub.kinds.monte_carlo("pi", sample=100)
     with pytest.raises(forge_hub.InvalidRequestError, match="did you mean `strike`"):
-        hub.monte_carlo("european", strik=100)
+        hub.kinds.monte_carlo("european", strik=100)
 
 
 def test_portfolio_takes_arrays_and_has_quantiles(hub: forge_hub.Client) -> None:
     weights, covariance = np.array([0.6, 0.4]), np.array([[0.04, 0.01], [0.01, 0.09]])
     fields = {"weights": weights, "covariance": covariance, "quantiles": 0.05, "hist": np.array([-9.0, 0, 9])}
-    returns = hub.monte_carlo("portfolio_var", **fields, samples=50_000).result()
+    returns = hub.kinds.monte_carlo("portfolio_var", **fields, samples=50_000).result()
     exact = NormalDist(0, math.sqrt(weights @ covariance @ weights)).inv_cdf(0.05)
     assert returns.quantiles == {0.05: pytest.approx(exact, rel=0.03)}
     assert returns.histogram and returns.histogram.counts == pytest.approx([25_000] * 2, rel=0.03)
@@ -51,16 +51,16 @@ def test_model_takes_files_and_arrays_that_exceed_a_request(hub: forge_hub.Clien
     column = np.random.default_rng(0).normal(3, 1, 100_000)
     np.save(tmp_path / "column.npy", column)
     for source in (column, tmp_path / "column.npy"):
-        mean = hub.monte_carlo("bootstrap", column=source, samples=1000).result()
+        mean = hub.kinds.monte_carlo("bootstrap", column=source, samples=1000).result()
         assert float(mean) == pytest.approx(column.mean(), abs=0.003)
     covariance, weights = np.cov(column.reshape(250, 400)), np.full(250, 1 / 250)
-    returns = hub.monte_carlo("portfolio_var", weights=weights, covariance=covariance, samples=5000).result()
+    returns = hub.kinds.monte_carlo("portfolio_var", weights=weights, covariance=covariance, samples=5000).result()
     assert returns.stderr == pytest.approx(math.sqrt(weights @ covariance @ weights / 5000), rel=0.05)
 
 
 def test_infinite_result_is_exact_and_warns(hub: forge_hub.Client) -> None:
     with pytest.warns(forge_hub.ForgeWarning) as warned:
-        assert hub.monte_carlo("expr", expression="1 / (u0 - u0)", samples=1000).result().mean == math.inf
+        assert hub.kinds.monte_carlo("expr", expression="1 / (u0 - u0)", samples=1000).result().mean == math.inf
     assert warned[0].filename == __file__
 
 
@@ -68,7 +68,7 @@ def test_infinite_result_is_exact_and_warns(hub: forge_hub.Client) -> None:
 def test_product_matches_numpy(hub: forge_hub.Client, left: tuple[int, ...], right: tuple[int, ...]) -> None:
     random = np.random.default_rng(0)
     a, b = np.asfortranarray(random.integers(-9, 9, left)), random.integers(-9, 9, right).astype(">f8")[::-1]
-    product = hub.matmul(a, b).result()
+    product = hub.kinds.blas(a, b).result()
     np.testing.assert_array_equal(product, a @ b)
     assert product.flags.writeable
 
@@ -76,25 +76,25 @@ def test_product_matches_numpy(hub: forge_hub.Client, left: tuple[int, ...], rig
 def test_product_keeps_labels_and_rejects_misaligned_ones(hub: forge_hub.Client) -> None:
     a = pd.DataFrame([[1.0, 2], [3, 4]], ["r", "s"], ["x", "y"])
     b = pd.DataFrame([[5.0], [6]], ["x", "y"], ["c"])
-    pd.testing.assert_frame_equal(hub.matmul(a, b).result(), a @ b)
+    pd.testing.assert_frame_equal(hub.kinds.blas(a, b).result(), a @ b)
     left, right = xr.DataArray(a, dims=("i", "k")), xr.DataArray(b, dims=("k", "j"))
-    xr.testing.assert_equal(hub.matmul(left, right).result(), left @ right)
+    xr.testing.assert_equal(hub.kinds.blas(left, right).result(), left @ right)
     for operands in ((a, b.rename({"x": "z"})), (left.T, right), (a.values * 1j, b), ([1], [1])):
         with pytest.raises(forge_hub.InvalidRequestError):
-            hub.matmul(*operands)
+            hub.kinds.blas(*operands)
 
 
 def test_product_accepts_mixed_columns_and_names_mismatched_shapes(hub: forge_hub.Client) -> None:
     frame = pd.DataFrame({"x": [0.5, 2], "dummy": [True, False], "count": pd.array([3, 4], "Int64")})
-    np.testing.assert_array_equal(hub.matmul(frame, np.ones(3)).result(), [4.5, 6])
+    np.testing.assert_array_equal(hub.kinds.blas(frame, np.ones(3)).result(), [4.5, 6])
     with pytest.raises(forge_hub.InvalidRequestError, match=r"shapes \(2, 3\) and \(2, 3\)"):
-        hub.matmul(frame, frame.to_numpy(float))
+        hub.kinds.blas(frame, frame.to_numpy(float))
 
 
 def test_output_of_one_job_is_the_input_of_the_next(hub: forge_hub.Client) -> None:
     a = np.array([[2.0, 0], [1, 3]])
-    gram = hub.matmul(a, a.T).wait()
-    np.testing.assert_allclose(hub.submit_job("blas", op="cholesky", A=f"{gram.id}:C.npy").result(), a)
+    gram = hub.kinds.blas(a, a.T).wait()
+    np.testing.assert_allclose(hub.kinds.blas(op="cholesky", A=f"{gram.id}:C.npy").result(), a)
 
 
 @pytest.fixture
@@ -121,7 +121,7 @@ def svd(samples: Any) -> tuple[Any, Any]:
 
 
 def test_eofs_of_a_dataarray_match_an_svd_on_its_coordinates(hub: forge_hub.Client, sst: Any) -> None:
-    job = hub.eof(sst, dim="date", modes=2)
+    job = hub.kinds.climate_pca(sst, dim="date", modes=2)
     result = job.result()
     weighted = (sst * np.sqrt(np.cos(np.radians(sst["latitude"])))).transpose("date", ...)
     eigenvalues, anomalies = svd(weighted.values)
@@ -136,27 +136,29 @@ def test_eofs_of_parts_and_of_masked_arrays(hub: forge_hub.Client, sst: Any, mon
     values = sst.transpose("date", ...).values
     eigenvalues, _ = svd(values)
     monkeypatch.setattr(_kinds, "MEMBERS_MAX", 1)
-    parts = hub.eof([sst.isel(date=slice(24)), sst.isel(date=slice(24, None))], dim="date", modes=2, weights="none")
-    masked = hub.eof(np.ma.array(np.nan_to_num(values, nan=7e3), mask=np.isnan(values)), modes=2).result()
+    parts = hub.kinds.climate_pca(
+        [sst.isel(date=slice(24)), sst.isel(date=slice(24, None))], dim="date", modes=2, weights="none"
+    )
+    masked = hub.kinds.climate_pca(np.ma.array(np.nan_to_num(values, nan=7e3), mask=np.isnan(values)), modes=2).result()
     np.testing.assert_allclose(parts.result()["eigenvalue"], eigenvalues)
     np.testing.assert_array_equal(parts.result()["time"], sst["date"])
     np.testing.assert_allclose(masked["eigenvalue"], eigenvalues)
     assert masked["eof"].shape == (2, 4, 1, 3) and np.isnan(masked["eof"][:, 0, 0, 0]).all()
     with pytest.raises(forge_hub.InvalidRequestError, match="no dimension `time`"):
-        hub.eof(sst)
+        hub.kinds.climate_pca(sst)
 
 
 def test_eofs_along_a_dimension_without_dates(hub: forge_hub.Client, sst: Any) -> None:
     runs = sst.rename(date="run").assign_coords(run=[f"r{n}" for n in range(48)])
-    assert list(hub.eof(runs, dim="run", modes=2).result()["pc"]["run"]) == list(runs["run"])
+    assert list(hub.kinds.climate_pca(runs, dim="run", modes=2).result()["pc"]["run"]) == list(runs["run"])
 
 
 def test_cat_model_takes_and_returns_dataframes(hub: forge_hub.Client) -> None:
     demo = Path(__file__).parents[2] / "cli/src/local/demo"
     fields = {"members": 3, "years": 10, "years_simulated": 1000, "return_periods": [20, 25]}
     frames = pd.read_csv(demo / "storm.csv", index_col="track"), pd.read_csv(demo / "towns.csv")
-    losses = hub.cat_model(*frames, **fields).result()
-    assert losses.aal == hub.cat_model(demo / "storm.csv", demo / "towns.csv", **fields).result().aal > 0
+    losses = hub.kinds.cat_model(*frames, **fields).result()
+    assert losses.aal == hub.kinds.cat_model(demo / "storm.csv", demo / "towns.csv", **fields).result().aal > 0
     assert losses.aal == pytest.approx((losses.elt["rate"] * losses.elt["loss"]).sum())
     assert list(losses.curves.index) == [20, 25]
     assert list(losses.curves) == ["oep", "frequency", "aep", "aep_low", "aep_high", "tvar", "tvar_stderr"]
@@ -167,7 +169,7 @@ def test_cat_model_takes_and_returns_dataframes(hub: forge_hub.Client) -> None:
 def test_transcoded_video_has_all_frames(hub: forge_hub.Client, tmp_path: Path) -> None:
     source = tmp_path / "clip é.mkv"
     subprocess.run(["ffmpeg", "-v", "error", "-f", "lavfi", "-i", "testsrc=s=64x48:d=0.4", source], check=True)
-    job = hub.transcode(source, video={"height": 24})
+    job = hub.kinds.ffmpeg(source, video={"height": 24})
     video = job.result()
     probe = ["ffprobe", "-v", "error", "-show_entries", "stream=width,height,nb_frames", "-of", "csv=p=0"]
     assert subprocess.check_output([*probe, video.save(tmp_path / "out.mp4")], text=True).strip() == "32,24,10"

@@ -43,12 +43,12 @@ def test_repeated_addition_is_recognized_even_after_the_job_has_ended(hub: Clien
 
 
 def test_identical_concurrent_additions_all_run(hub: Client) -> None:
-    calls = hub.map_async(abs, [-1], open=True)
-    commands = hub.run(["true"], open=True)
+    calls = hub.options(open=True).map_async(abs, [-1])
+    commands = hub.options(open=True).run(["true"])
     with ThreadPoolExecutor(8) as threads:
-        added = threads.map(lambda _: hub.add(calls, abs, [-1]), range(16))
+        added = threads.map(lambda _: calls.add(abs, [-1]), range(16))
         assert sorted(tasks.start for tasks in added) == list(range(1, 17))
-        list(threads.map(lambda _: hub.run(["true"], job=commands), range(16)))
+        list(threads.map(lambda _: commands.add(["true"]), range(16)))
     assert calls.close().result() == [1] * 17
     assert commands.close().wait().status()["tasks"]["succeeded"] == 17
 

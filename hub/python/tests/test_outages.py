@@ -57,15 +57,15 @@ def writer() -> Callable[[int], int]:
 
 def test_map_has_no_gap_or_repetition(client: Client, proxy: Proxy, capsys: pytest.CaptureFixture[str]) -> None:
     disrupt_every_request(proxy)
-    assert client.map(writer(), range(2), outputs="*.bin") == [300_000] * 2
+    assert client.options(outputs="*.bin").map(writer(), range(2)) == [300_000] * 2
     assert sorted(capsys.readouterr().out.splitlines()) == ["[0] call 0", "[1] call 1"]
     assert Path("1.bin").read_bytes() == b"\1" * 300_000
 
 
 def test_every_method_of_a_job_waits(client: Client, proxy: Proxy) -> None:
     disrupt_every_request(proxy)
-    job = client.map_async(writer(), [0], outputs="*.bin", open=True)
-    assert client.add(job, writer(), [1]) == range(1, 2)
+    job = client.options(outputs="*.bin", open=True).map_async(writer(), [0])
+    assert job.add(writer(), [1]) == range(1, 2)
     job.update(priority=6)
     assert job.explain() and not job.done()
     assert sorted(job.close().as_completed()) == [(0, 300_000), (1, 300_000)]
@@ -80,7 +80,7 @@ def test_every_method_of_a_job_waits(client: Client, proxy: Proxy) -> None:
 def test_attached_job_waits_for_its_failure_and_its_retry(hub: Client, client: Client, proxy: Proxy) -> None:
     job = client.job(hub.run(["sh", "-c", "echo why >&2; false"]).id)
     disrupt_every_request(proxy)
-    client.submit_job("null", shards=1)
+    client.kinds._submit("null", shards=1)
     with pytest.raises(forge_hub.JobFailedError, match="why"):
         job.result()
     assert job.retry().wait().state == "failed"
@@ -89,14 +89,14 @@ def test_attached_job_waits_for_its_failure_and_its_retry(hub: Client, client: C
 def test_result_of_a_builtin_kind_waits(client: Client, proxy: Proxy) -> None:
     numpy = pytest.importorskip("numpy")
     disrupt_every_request(proxy)
-    job = client.matmul(numpy.ones((200, 2)), numpy.ones((2, 200)))
+    job = client.kinds.blas(numpy.ones((200, 2)), numpy.ones((2, 200)))
     assert (job.result() == 2).all()
     assert (numpy.load(job.save("saved") / "C.npy") == 2).all()
 
 
 def test_executor_uploads_further_calls_and_shuts_down(hub: Client, client: Client, proxy: Proxy) -> None:
     disrupt_every_request(proxy)
-    with client.executor(1, name="disrupted") as pool:
+    with client.options(name="disrupted").executor(1) as pool:
         futures = [pool.submit(len, os.urandom(size)) for size in (1, 2_000_000)]
     assert [future.result() for future in futures] == [1, 2_000_000]
     assert [len(job.wait().tasks()) for job in hub.jobs(name="disrupted")] == [2]
@@ -115,7 +115,7 @@ def test_executor_carries_on_after_its_job_has_ended(hub: Client, is_deleted: bo
 
 
 def test_executor_does_not_escape_its_limit_in_a_new_job(hub: Client) -> None:
-    with hub.executor(1, max_failures=1) as pool:
+    with hub.options(max_failures=1).executor(1) as pool:
         job = hub.job(pool.submit(os.getenv, "FORGE_JOB").result())
         assert pool.submit(int, "x").exception()
         job.wait()
@@ -148,7 +148,7 @@ def test_job_stays_open_only_while_its_executor_sends_keepalives(
     hub: Client, client: Client, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_pool, "KEEPALIVE_SECONDS", 0.1)
-    with client.executor(1, idle_timeout=2) as pool:
+    with client.options(idle_timeout=2).executor(1) as pool:
         job = hub.job(pool.submit(os.getenv, "FORGE_JOB").result())
         with pytest.raises(TimeoutError):
             job.wait(3)
@@ -162,7 +162,7 @@ def test_deleting_a_job_with_the_same_inputs_disturbs_nothing(
     hub: Client, client: Client, proxy: Proxy, is_addition: bool
 ) -> None:
     argument = os.urandom(2 << 20)
-    target = client.map_async(len, [b""], open=True) if is_addition else None
+    target = client.options(open=True).map_async(len, [b""]) if is_addition else None
     other = hub.map_async(len, [argument]).wait()
     posts = []
 
@@ -174,7 +174,7 @@ def test_deleting_a_job_with_the_same_inputs_disturbs_nothing(
 
     proxy.rule = delete_after_the_uploads
     if target:
-        client.add(target, len, [argument])
+        target.add(len, [argument])
         assert target.close().result() == [0, len(argument)]
     else:
         assert client.map(len, [argument]) == [len(argument)]
@@ -201,7 +201,7 @@ def test_program_is_told_to_wait_and_its_line_is_passed_on(
 
 
 def test_each_outage_is_one_line(client: Client, proxy: Proxy, caplog: pytest.LogCaptureFixture) -> None:
-    job = client.submit_job("null", shards=1)
+    job = client.kinds._submit("null", shards=1)
     for outage_count in (1, 2):
         proxy.faults = ["bad gateway"] * 30
         with ThreadPoolExecutor(3) as threads:
@@ -213,7 +213,7 @@ def test_each_outage_is_one_line(client: Client, proxy: Proxy, caplog: pytest.Lo
 def test_dead_connection_takes_the_idle_ones_with_it(
     client: Client, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job = client.submit_job("null", shards=1)
+    job = client.kinds._submit("null", shards=1)
     (before,) = client._transport._pools.values()
     monkeypatch.setattr(_transport, "SILENCE_SECONDS", 0.3)
     proxy.faults = ["silence"]
@@ -222,11 +222,11 @@ def test_dead_connection_takes_the_idle_ones_with_it(
 
 
 def test_new_request_gives_up(client: Client, proxy: Proxy) -> None:
-    client.submit_job("null", shards=1)
+    client.kinds._submit("null", shards=1)
     proxy.shutdown()
     proxy.server_close()
     with pytest.raises(forge_hub.UnavailableError) as raised:
-        client.submit_job("null", shards=1)
+        client.kinds._submit("null", shards=1)
     assert not raised.value.outcome_unknown
 
 
@@ -236,7 +236,7 @@ def test_new_request_gives_up(client: Client, proxy: Proxy) -> None:
 def test_timeout_keeps_running_and_loses_nothing(
     client: Client, proxy: Proxy, capsys: pytest.CaptureFixture[str], part: str, fault: str
 ) -> None:
-    job = client.map_async(writer(), range(2), outputs="*.bin").wait()
+    job = client.options(outputs="*.bin").map_async(writer(), range(2)).wait()
     proxy.rule = lambda _, path: fault if part in path else None
     with pytest.raises(TimeoutError):
         job.result(timeout=0.2)

@@ -73,9 +73,9 @@ def test_each_set_of_packages_gets_one_environment(offline: forge_hub.Client) ->
         return greeting.VERSION, sys.prefix, has_bytecode, is_isolated
 
     # The prefix is random for each build, and another `env` needs another worker.
-    first = offline.map(describe, range(4), packages=["greeting==1.0"])
-    newer = offline.map(describe, [0], packages=["greeting"])
-    again = offline.map(describe, [0], packages=["greeting==1.0"], env={"OTHER": "worker"})
+    first = offline.options(packages=["greeting==1.0"]).map(describe, range(4))
+    newer = offline.options(packages=["greeting"]).map(describe, [0])
+    again = offline.options(packages=["greeting==1.0"], env={"OTHER": "worker"}).map(describe, [0])
     assert first + again == [("1.0", first[0][1], True, True)] * 5
     assert newer[0][0] == "2.0"
 
@@ -101,18 +101,18 @@ def test_wheel_runs_only_in_the_sandbox_and_cannot_be_changed(offline: forge_hub
 
     require_confinement(offline)
     with pytest.raises(OSError, match=r"Read-only file system|Permission denied"):
-        offline.map(tamper, [0], packages=["greeting==1.0"])
+        offline.options(packages=["greeting==1.0"]).map(tamper, [0])
     assert not (index / "escaped").exists()
 
 
 def test_source_distribution_is_not_built(offline: forge_hub.Client, index: Path) -> None:
     (index / "escaped").unlink(missing_ok=True)
     with pytest.raises(forge_hub.ForgeError, match=r"(?s)cannot install the job's software.*unbuilt.*wheels"):
-        offline.map(abs, range(10), packages=["unbuilt"])
+        offline.options(packages=["unbuilt"]).map(abs, range(10))
     assert not (index / "escaped").exists()
 
 
 def test_missing_module_names_the_package_to_add(offline: forge_hub.Client) -> None:
     with pytest.raises(ModuleNotFoundError) as raised:
-        offline.map(lambda name: __import__(name), ["_pytest"], packages=["greeting==1.0"])
+        offline.options(packages=["greeting==1.0"]).map(lambda name: __import__(name), ["_pytest"])
     assert f"packages=['pytest=={pytest.__version__}']" in str(raised.value.__cause__)

@@ -44,7 +44,7 @@ def run(lab, way, script, inputs=(), outputs=()):
         return lab.sh("python -m snakemake --executor forge --jobs 1 --forceall --quiet all 2>&1")
     with forge_hub.Client() as hub, warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        hub.map(subprocess.check_call, [["sh", "-c", script]], inputs=inputs, outputs=outputs, packages=False)
+        hub.options(inputs=inputs, outputs=outputs, packages=False).map(subprocess.check_call, [["sh", "-c", script]])
     return "\n".join(str(warning.message) for warning in caught)
 
 

@@ -29,11 +29,11 @@ def test_every_way_to_read_a_recalled_result_warns(tmp_path: Path, monkeypatch: 
         lab.sh(f"forge agents remove {own} --reason test --yes")
         start_agent("dishonest", "", "--lie")
         hub = lab.enter_context(Client())
-        spoilt = hub.monte_carlo("expr", expression="z0", samples=4000, shard_cells=1000, hist=[-1, 0, 1]).wait()
+        spoilt = hub.kinds.monte_carlo("expr", expression="z0", samples=4000, shard_cells=1000, hist=[-1, 0, 1]).wait()
         assert "recalled" not in lab.sh(f"forge job result {spoilt.id} 2>&1")
 
         start_agent("honest", "--anchor")
-        hub.monte_carlo("expr", expression="z0", samples=100_000, shard_cells=1000).wait()
+        hub.kinds.monte_carlo("expr", expression="z0", samples=100_000, shard_cells=1000).wait()
         wait_until(lambda: hub.job(spoilt.id).status()["result"].get("recalled_index"))
         for verb in ("result {}", "result {} -o json", "result {} -o csv", "result {} --save out", "plot {} a.svg"):
             assert lab.sh(f"forge job {verb.format(spoilt.id)} 2>&1").count("was recalled") == 1, verb

@@ -20,7 +20,7 @@ def test_retries_keep_scattered_batches_of_values_when_the_originals_are_deleted
     # The successes form more ranges than one event has room for.
     limit = tmp_path / "limit"
     limit.write_text("0")
-    jobs = [host.map_async(call, range(9000), batch_size=50, logs=False).wait()]
+    jobs = [host.options(batch_size=50, logs=False).map_async(call, range(9000)).wait()]
     for fixed in (8000, 9000):
         limit.write_text(str(fixed))
         jobs.append(jobs[-1].retry().wait())
@@ -31,9 +31,9 @@ def test_retries_keep_scattered_batches_of_values_when_the_originals_are_deleted
 
 
 def test_added_commands_are_reused_under_other_numbers(hub: Client) -> None:
-    earlier = hub.run("echo {n}", each={"n": [1]}, open=True, unnumbered=True)
+    earlier = hub.options(open=True).run("echo {n}", each={"n": [1]}, unnumbered=True)
     for n in (2, 3):
-        hub.run("echo {n}", each={"n": [n]}, job=earlier)
+        earlier.add("echo {n}", each={"n": [n]})
     job = hub.run("echo {n}", each={"n": [3, 0, 1, 2]}, reuse=earlier.close().wait(), unnumbered=True).wait()
     hub.request("DELETE", f"/v1/jobs/{earlier.id}")
     assert job.status()["tasks"]["reused"] == 3
@@ -51,16 +51,16 @@ def test_reuse_says_what_it_has_not_compared(lab: Lab) -> None:
 
 
 def test_reuse_with_a_volume_or_the_network_needs_the_users_word(host: Client) -> None:
-    earlier = host.run("true", network=True).wait()
+    earlier = host.options(network=True).run("true").wait()
     with pytest.raises(ForgeError, match=r"assume.unchanged.*data on the network"):
-        host.run("true", network=True, reuse=earlier)
+        host.options(network=True).run("true", reuse=earlier)
     spec = {"argv": ["true"], "volumes": ["genomes:rw"]}
     with pytest.raises(ForgeError, match="changes to the volume `genomes`"):
         host.request(
             "POST", "/v1/jobs", {"kind": "command", "spec": spec, "after": [{"job": earlier.id, "reuse": True}]}
         )
 
-    status = host.run("true", network=True, reuse=earlier, assume_unchanged=True).wait().status()
+    status = host.options(network=True).run("true", reuse=earlier, assume_unchanged=True).wait().status()
     assert status["tasks"]["reused"] == 1
     assert "data on the network" in status["after"][0]["not_compared"]
     assert status["request"]["after"][0]["assume_unchanged"]

@@ -19,7 +19,7 @@ def test_grid_becomes_a_table(hub: forge_hub.Client) -> None:
     pytest.importorskip("pandas")
     Path("sim.sh").write_text('echo "{\\"double\\": $(($1 * 2)), \\"state\\": \\"$UNIT\\"}"')
     each = {"id": ["007", "008"], "rate": 0.5, "n": range(1, 6, 4)}
-    table = hub.run("sh sim.sh {n}", each=each, inputs="sim.sh", env={"UNIT": "<m>"}, time_limit=90.5).result()
+    table = hub.options(env={"UNIT": "<m>"}, time_limit=90.5).run("sh sim.sh {n}", each=each, inputs="sim.sh").result()
     frame = table.to_pandas()
     assert frame.iloc[:, :6].to_dict("list") == {
         "id": ["007", "007", "008", "008"],
@@ -73,8 +73,10 @@ def test_failure_quotes_stderr_without_terminal_escapes(hub: forge_hub.Client) -
 
 
 def test_options_reach_the_hub(hub: forge_hub.Client) -> None:
-    first = hub.run("seq 1000", log_limit=100)
-    job = hub.run("true", after=first, labels={"k": "a=b"}, cpus=2, memory="300M", network=True, retries=1, gpu=0)
+    first = hub.options(log_limit=100).run("seq 1000")
+    job = hub.options(after=first, labels={"k": "a=b"}, cpus=2, memory="300M", network=True, retries=1, gpu=0).run(
+        "true"
+    )
     request = job.wait().status()["request"]
     assert (request["labels"], request["after"][0]["job"]) == ({"k": "a=b"}, first.id)
     assert (request["requirements"]["cpus"], request["requirements"]["mem_bytes_min"]) == (2, 300_000_000)
@@ -83,11 +85,11 @@ def test_options_reach_the_hub(hub: forge_hub.Client) -> None:
 
 
 def test_share_of_a_gpu_reaches_the_hub(hub: forge_hub.Client) -> None:
-    job = hub.run("true", gpu=0.25, allow_wait=True)
+    job = hub.options(gpu=0.25, allow_wait=True).run("true")
     job.cancel()
     assert job.status()["request"]["requirements"]["gpu"] == "any:0.25"
     with pytest.raises(forge_hub.InvalidRequestError, match=r"0\.125"):
-        hub.run("true", gpu=0.3)
+        hub.options(gpu=0.3).run("true")
 
 
 def test_mistakes_are_rejected_before_anything_runs(hub: forge_hub.Client) -> None:

@@ -26,7 +26,7 @@ def dead_url() -> Iterator[str]:
 
 def test_lost_responses_submit_one_job(client: forge_hub.Client, proxy: Proxy) -> None:
     proxy.faults = ["lose response", "cut response"]
-    job = client.submit_job("null", shards=1, name="only once")
+    job = client.options(name="only once").kinds._submit("null", shards=1)
     assert [method for method, _ in proxy.requests] == ["POST"] * 3
     assert [each.id for each in client.jobs(name="only once")] == [job.id]
 
@@ -37,7 +37,7 @@ def test_giving_up_says_that_the_outcome_is_unknown(
     monkeypatch.setattr(_transport, "RESUBMIT_SECONDS_MAX", 0)
     proxy.faults = ["lose response"] * 2
     with pytest.raises(forge_hub.UnavailableError, match="may have been applied") as raised:
-        client.submit_job("null", shards=1)
+        client.kinds._submit("null", shards=1)
     assert raised.value.outcome_unknown
 
 
@@ -112,7 +112,7 @@ def test_proxy_variable_is_honoured_except_for_this_machine(
 
 def test_errors_are_typed_and_carry_the_explanation(hub: forge_hub.LocalClient) -> None:
     with pytest.raises(forge_hub.InvalidRequestError, match="did you mean `shards`") as raised:
-        hub.submit_job("null", shard=1)
+        hub.kinds._submit("null", shard=1)
     copy = pickle.loads(pickle.dumps(raised.value))
     assert (str(copy), copy.code, copy.problem["status"]) == (str(raised.value), "unknown-field", 422)
     with pytest.raises(forge_hub.AuthenticationError):
@@ -127,7 +127,7 @@ def test_warning_of_the_hub_is_shown_once(client: forge_hub.Client, proxy: Proxy
     proxy.faults = ["warn"] * 2
     with pytest.warns(forge_hub.ForgeWarning) as shown:
         for _ in range(2):
-            client.submit_job("null", shards=1)
+            client.kinds._submit("null", shards=1)
     assert [str(each.message) for each in shown] == ["the disk is nearly full"]
 
 
@@ -142,9 +142,9 @@ def test_client_verifies_tls_and_outlasts_the_leader(cluster: Cluster) -> None:
         leader = client.url
         with pytest.raises(forge_hub.AuthenticationError, match="not trusted"):
             forge_hub.Client(leader, cluster.key)
-        before = client.monte_carlo("pi", samples=10_000, seed=1)
+        before = client.kinds.monte_carlo("pi", samples=10_000, seed=1)
         cluster.kill_leader()
-        after = client.monte_carlo("pi", samples=10_000, seed=1)
+        after = client.kinds.monte_carlo("pi", samples=10_000, seed=1)
         assert before.result() == after.result()
         assert client.url != leader
         assert [job.id for job in client.jobs()] == [after.id, before.id]

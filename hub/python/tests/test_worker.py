@@ -40,33 +40,33 @@ def test_each_way_to_end_a_worker_fails_one_call_of_its_batch(hub: forge_hub.Cli
         return how
 
     items = ["fine", "exit", "fine", "signal", "out_of_memory", "fine", "out_of_disk", "fine"]
-    job = hub.map_async(misbehave, items, batch_size=len(items), memory="100M", disk="2M", logs=False)
+    job = hub.options(batch_size=len(items), memory="100M", disk="2M", logs=False).map_async(misbehave, items)
     assert [getattr(value, "code", value) for value in job.result(return_exceptions=True)] == items
     row = rows(hub, job)[items.index("out_of_memory")]
     assert row["cause"] == "out_of_memory" and row["peak_memory_bytes"] > 90e6
 
 
 def test_time_limit_applies_to_each_call(hub: forge_hub.Client) -> None:
-    values = hub.map(time.sleep, [0, 1000, 0], batch_size=3, time_limit="1s", return_exceptions=True)
+    values = hub.options(batch_size=3, time_limit="1s", return_exceptions=True).map(time.sleep, [0, 1000, 0])
     assert [getattr(value, "code", value) for value in values] == [None, "timeout", None]
 
 
 def test_seeds_do_not_depend_on_the_batch_size(hub: forge_hub.Client) -> None:
-    single, batched = (hub.map(os.getenv, ["FORGE_SEED"] * 7, batch_size=size, seed=5) for size in (1, 3))
+    single, batched = (hub.options(batch_size=size, seed=5).map(os.getenv, ["FORGE_SEED"] * 7) for size in (1, 3))
     assert single == batched and len(set(single)) == 7
-    assert hub.map(os.getenv, ["FORGE_TASK"] * 4, batch_size=3) == ["0", "1", "2", "3"]
+    assert hub.options(batch_size=3).map(os.getenv, ["FORGE_TASK"] * 4) == ["0", "1", "2", "3"]
 
 
 def test_large_items_and_values_arrive_intact(hub: forge_hub.Client) -> None:
     rng = np.random.default_rng(1)
     items = [np.asfortranarray(rng.random((rows, 100))) for rows in (0, 1, 400, 3000, 2, 1500)]
     for batch_size in (1, 4):
-        for item, value in zip(items, hub.map(np.negative, items, batch_size=batch_size), strict=True):
+        for item, value in zip(items, hub.options(batch_size=batch_size).map(np.negative, items), strict=True):
             np.testing.assert_array_equal(value, -item)
 
 
 def test_value_beyond_the_scratch_space_fails_only_its_call(hub: forge_hub.Client) -> None:
-    first, large, last = hub.map(bytes, [1, 5 << 20, 2], batch_size=3, disk="2M", return_exceptions=True)
+    first, large, last = hub.options(batch_size=3, disk="2M", return_exceptions=True).map(bytes, [1, 5 << 20, 2])
     assert (first, last) == (bytes(1), bytes(2)) and "a value is limited to 2 MiB" in str(large)
 
 
@@ -83,7 +83,7 @@ def test_only_small_flat_dictionaries_become_fields(hub: forge_hub.Client) -> No
 
 
 def test_output_of_c_code_belongs_to_its_task(hub: forge_hub.Client) -> None:
-    job = hub.map_async(lambda count: ctypes.CDLL(None).printf(b"x" * count), range(20), logs=False)
+    job = hub.options(logs=False).map_async(lambda count: ctypes.CDLL(None).printf(b"x" * count), range(20))
     job.result()
     assert [row["stdout_bytes"] for row in rows(hub, job)] == list(range(20))
 
@@ -92,7 +92,7 @@ def test_forked_child_does_not_reply(hub: forge_hub.Client) -> None:
     def fork(number: int) -> int:
         return number if os.fork() and os.wait() else -1
 
-    assert hub.map(fork, range(3), batch_size=3) == [0, 1, 2]
+    assert hub.options(batch_size=3).map(fork, range(3)) == [0, 1, 2]
 
 
 def test_function_of_a_notebook_can_use_a_process_pool(hub: forge_hub.Client) -> None:

@@ -10,15 +10,17 @@ import warnings
 from collections.abc import Callable
 from concurrent.futures import Future
 from concurrent.futures.process import BrokenProcessPool
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from joblib import _memmapping_reducer
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
-from .. import _client
 from ..errors import ForgeWarning
 from ..functions import _calls
 from . import _pool
+
+if TYPE_CHECKING:
+    from .._runner import Runner
 
 #: What `Parallel` passes to every backend, and what it passes for memory mapping unless the user has set that.
 _GENERAL = ("prefer", "require", "verbose", "context")
@@ -26,7 +28,7 @@ _MAPPING_DEFAULTS = {"max_nbytes": (1 << 20, None), "temp_folder": (None,), "mma
 
 
 class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
-    """Runs joblib's calls on `client`, by default the most recent open one.
+    """Runs joblib's calls on `client`: a `Client` or a `Runner`, by default the most recent open client.
 
     The other keywords are `initializer`, `initargs` and `CallOptions`.
     """
@@ -35,9 +37,9 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     supports_retrieve_callback = True
     supports_inner_max_num_threads = True
 
-    def __init__(self, client: _client.Client | None = None, **options: Any) -> None:
+    def __init__(self, client: Runner, **options: Any) -> None:
         super().__init__(**options)
-        self._client = client or _client.current()
+        self._client = client
         self._options: dict[str, Any] = dict(self.backend_kwargs)
         self._workers: _pool.Pool | None = None
         self._slots: int | None = None
@@ -45,10 +47,9 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     def _caller(self) -> _calls.Caller:
         options = {name: value for name, value in self._options.items() if name not in ("initializer", "initargs")}
         if self.inner_max_num_threads is not None:
-            options["env"] = dict.fromkeys(self.MAX_NUM_THREADS_VARS, self.inner_max_num_threads) | options.get(
-                "env", {}
-            )
-        return self._client.options(**options)
+            limits = dict.fromkeys(self.MAX_NUM_THREADS_VARS, self.inner_max_num_threads)
+            options["env"] = limits | (options.get("env", self._client._options.get("env")) or {})
+        return self._client.options(**options)._caller("executor")
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:

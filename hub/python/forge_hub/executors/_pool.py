@@ -131,9 +131,6 @@ class Pool:
     ) -> None:
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
-        for name, fix in {"open": "its job is always open", "max_concurrency": "limit the number of workers"}.items():
-            if name in caller._options:
-                raise TypeError(f"`{name}` does not apply to an executor; {fix}")
         self.caller, self._max_workers, self._is_for_joblib = caller, max_workers, is_for_joblib
         self.size, self._sized_at = max_workers or slots(caller), time.monotonic()
         #: Why no call can run any more.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import itertools
 import json
@@ -13,10 +14,9 @@ from pathlib import Path, PurePath
 from typing import Any, ParamSpec, TypeVar
 
 from ..errors import ConflictError, ForgeError, InvalidRequestError
-from ..files._inputs import Inputs, PathLike, Paths, listed, prepare_in_place
+from ..files._inputs import Inputs, listed, prepare_in_place
 from ..files._spool import SPOOLED_BYTES_MIN, Spool
 from ..jobs import _options
-from ..jobs._options import TaskOptions
 from ..project import _environment
 from ..project._host import Host
 from ..transport import _program
@@ -47,43 +47,12 @@ _STATIC_ITERABLES = frozenset({list, tuple, range, itertools.repeat})
 _REMOTE = {".forge/forge_remote.py": files("forge_hub.functions").joinpath("_remote.py").read_bytes()}
 
 
-class CallOptions(TaskOptions, total=False):
-    """Keyword arguments of the jobs that call Python functions, in addition to `TaskOptions`.
-
-    Attributes
-    ----------
-    inputs : path, callable, or an iterable of them
-        Files, folders or globs that every call finds in its working directory, read-only. A callable gets the
-        arguments of each call, and returns the paths that only that call needs.
-    outputs : path or iterable of paths
-        Files, folders or globs that each call writes. They are saved in the current folder along with its value.
-    optional_outputs : path or iterable of paths
-        Like `outputs`, but a call need not write them.
-    packages : sequence of str, or False
-        Agents install your versions of the packages that the function uses. Requirements such as ``"numpy>=2"`` add
-        to those, or override them. False uses an agent's interpreter as it is, which is the default for `local`.
-    batch_size : int
-        The most calls that go to a worker together once they have proved to be short, up to 1,000. It changes no
-        outcome. By default, it is the number of items divided by 4,096, and 100 for an executor.
-    logs : bool
-        Whether to show what the calls print. The default is True.
-    """
-
-    inputs: PathLike | Callable[..., Paths] | Iterable[PathLike | Callable[..., Paths]]
-    outputs: Paths
-    optional_outputs: Paths
-    packages: Sequence[str] | bool
-    batch_size: int
-    logs: bool
-
-
 class Caller:
-    """Submits calls with certain options. `Client.options` returns one."""
+    """Submits calls with the `CallOptions` that a `Runner` has validated."""
 
     def __init__(
         self, transport: Transport, options: Mapping[str, Any], pins_packages: bool, host: Host | None
     ) -> None:
-        _options.convert(dict.fromkeys(options), CallOptions.__optional_keys__)
         software = _options.convert({name: options.get(name) for name in ("image", "conda")})
         if software and options.get("packages"):
             raise TypeError("`packages` cannot be added to an image or a conda environment; make them part of it")
@@ -93,6 +62,8 @@ class Caller:
         self._options = {name: value for name, value in options.items() if value is not None}
         self._batch_size: int | None = self._options.pop("batch_size", None)
         self._logs = self._options.pop("logs", None) is not False
+        self._progress: bool | None = self._options.pop("progress", None)
+        self._returns_exceptions = bool(self._options.pop("return_exceptions", False))
         self._inputs = listed(self._options.pop("inputs", None))
         self._outputs = {
             name: [PurePath(path).as_posix() for path in listed(self._options.pop(name, None))]
@@ -101,7 +72,6 @@ class Caller:
         packages = self._options.pop("packages", None)
         self._pin = pins_packages if packages is None else packages is not False
         self._packages = None if packages in (None, True, False) else _options._list(packages)
-        _options.convert(self._options)
         for name, given in software.items():
             self._options[name] = _program.resolve(transport, name, given, _environment.python_version())
         if host:
@@ -113,8 +83,6 @@ class Caller:
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> PythonJob[T]:
         """Start ``function(*args, **kwargs)``, like `Client.submit`."""
-        if self._options.get("open"):
-            raise TypeError("a single call cannot be an open job; use `map_async`")
         name, sender = name_of(function), Sender(self, self._transport)
         item = sender.pack(function, args, kwargs, "the function, a variable that it uses, or an argument")
         labels = {**self._options.get("labels", {}), **SINGLE_CALL_LABEL}
@@ -127,15 +95,19 @@ class Caller:
         batch_size = min(-(-len(items) // BATCHES_WANTED_MAX), BATCH_SIZE_MAX)
         return sender.start(name, sender.script, items, batch_size) if items else None
 
-    def _add(self, job: PythonJob[Any], function: Any, iterable: Iterable[Any]) -> range:
+    def _add(self, job: PythonJob[Any], function: Any, iterables: Sequence[Iterable[Any]]) -> range:
         first = (job._status.get("request") or job.status()["request"])["spec"]
+        # Other jobs share this caller, and must not inherit from this one.
+        caller = copy.copy(self)
         if first.get("image") or first.get("conda"):
-            self._host, self._pin = None, False
-        self._outputs, self._options["env"] = {name: first[name] for name in self._outputs}, first["env"]
+            caller._host = None
+            caller._pin = False
+        caller._outputs = {name: first[name] for name in self._outputs}
+        caller._options = self._options | {"env": first["env"]}
         name = name_of(function)
-        sender = Sender(self, self._transport.patient())
+        sender = Sender(caller, self._transport.patient())
         sender.fields["packages"] = first.get("packages")
-        items = sender.pack_map(function, [iterable])
+        items = sender.pack_map(function, iterables)
         job._imported |= sender.imported
         return sender.add(job, name, sender.script, items) if items else range(0)
 
@@ -267,6 +239,8 @@ class Sender:
         job = PythonJob[Any](self._transport, status)
         job._own(None if status.get("open") else len(items), caller._logs, self._folder, self.pool is not None)
         job._next_task = len(items)
+        job._progress = caller._progress
+        job._returns_exceptions = caller._returns_exceptions
         job._declared = [path for paths in caller._outputs.values() for path in paths]
         job._is_in_place = caller._host is not None
         job._imported, job._caller = self.imported, caller

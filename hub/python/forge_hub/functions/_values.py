@@ -8,9 +8,10 @@ import linecache
 import pickle
 import re
 import struct
+import threading
 import time
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from importlib.resources import files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
@@ -23,7 +24,7 @@ from ..jobs._tasks import TaskJob
 from ..project import _environment
 from ..transport import _waiting
 from ..transport._transport import Transport
-from . import _pickling
+from . import _keywords, _pickling
 from ._remote import DISCARDED, RAISED, RECORD, RETURNED
 
 if TYPE_CHECKING:
@@ -85,9 +86,12 @@ class PythonJob(TaskJob[T]):
         self._saved: dict[str, int] = {}
         #: The output patterns that the user has given in this process.
         self._declared: list[str] = []
-        #: If this process submitted the job: its `Caller`, and the modules that its values may need.
+        #: The `Caller` for further calls, without options if the job was attached, and the modules that values need.
         self._caller: Any = None
         self._imported: set[str] = set()
+        self._returns_exceptions = False
+        #: Guards the reader, which the thread of a cancelled ``await`` may still be using.
+        self._reader_lock = threading.RLock()
         #: What `result` has read so far.
         self._reader = Reader(weakref.proxy(self))
         self._outcomes: dict[int, Outcome] = {}
@@ -101,7 +105,7 @@ class PythonJob(TaskJob[T]):
         self._output = Output(self._transport, self.id, not (self._is_single or is_pool)) if logs else None
 
     def result(
-        self, timeout: float | None = None, *, progress: bool | None = None, return_exceptions: bool = False
+        self, timeout: float | None = None, *, progress: bool | None = None, return_exceptions: bool | None = None
     ) -> T:
         """Wait for all calls, and return their values. Ctrl-C stops waiting, and leaves the job running.
 
@@ -111,8 +115,9 @@ class PythonJob(TaskJob[T]):
             Seconds to wait. By default, there is no limit.
         progress : bool, optional
             Whether to show a progress bar. By default, terminals and notebooks get one after half a second.
-        return_exceptions : bool
-            Return the exception of a call that has no value in its place, instead of raising the first one.
+        return_exceptions : bool, optional
+            Return the exception of a call that has no value in its place, instead of raising the first one. This and
+            `progress` override the options of the same names.
 
         Raises
         ------
@@ -127,9 +132,11 @@ class PythonJob(TaskJob[T]):
         TimeoutError
             If they have not finished in time. They keep running.
         """
-        with Watch(self.id, timeout, progress) as watch:
+        if return_exceptions is None:
+            return_exceptions = self._returns_exceptions
+        with self._watch(timeout, progress) as watch:
             while not self._reader.has_ended:
-                self._reader.read(watch, watch.next_wait(), self._outcomes)
+                self._advance(watch, watch.next_wait())
         outcomes, job_error = [self._outcomes[item] for item in range(len(self._outcomes))], self._reader.job_error
         for _, error, has_failed in () if return_exceptions else outcomes:
             if has_failed and error is not job_error:
@@ -140,14 +147,16 @@ class PythonJob(TaskJob[T]):
         return cast(T, values[0] if self._is_single else values)
 
     def as_completed(
-        self, timeout: float | None = None, *, progress: bool | None = None, return_exceptions: bool = False
+        self, timeout: float | None = None, *, progress: bool | None = None, return_exceptions: bool | None = None
     ) -> Iterator[tuple[int, Any]]:
         """Yield the position and the value of each call as soon as it has finished. The rest is as for `result`.
 
         Values are downloaded as you go and are not kept, so they need not fit into memory together.
         """
         reader = Reader(self)
-        with Watch(self.id, timeout, progress) as watch:
+        if return_exceptions is None:
+            return_exceptions = self._returns_exceptions
+        with self._watch(timeout, progress) as watch:
             while not reader.has_ended:
                 for item, value, has_failed in reader.read(watch, watch.next_wait()):
                     if has_failed and not return_exceptions:
@@ -155,6 +164,24 @@ class PythonJob(TaskJob[T]):
                     yield item, value
         if reader.job_error and not self._count():
             raise reader.job_error
+
+    def add(
+        self, function: Callable[..., Any], items: Iterable[Any], /, *more_items: Iterable[Any], **kwargs: Any
+    ) -> range:
+        """Add calls to an open job, and return their positions in its result. The arguments are those of `Runner.map`.
+
+        The calls have the job's options, environment variables and packages. They get its `inputs` only through the
+        handle that `map_async` returned, because those are paths on the machine that submitted it.
+
+        Examples
+        --------
+        >>> job = hub.options(open=True).map_async(simulate, [0.1, 0.5])
+        >>> job.add(simulate, [0.3])
+        range(2, 3)
+        >>> job.close().result()
+        """
+        function = _keywords.bind(function, kwargs)
+        return cast(range, self._caller._add(self, function, (items, *more_items)))
 
     def status(self) -> dict[str, Any]:
         """Return the job as the REST API describes it now, with its progress, cost and request."""
@@ -167,6 +194,15 @@ class PythonJob(TaskJob[T]):
         """Delete a finished job from the hub, with its values."""
         self.status()
         super().delete()
+
+    def _advance(self, watch: Watch, wait: float) -> bool:
+        if self._reader_lock.acquire(timeout=wait):
+            try:
+                if not self._reader.has_ended:
+                    self._reader.read(watch, wait, self._outcomes)
+            finally:
+                self._reader_lock.release()
+        return self._reader.has_ended
 
     def _warn_once(self, topic: str, message: str) -> None:
         if topic not in self._warnings:
@@ -202,6 +238,8 @@ class PythonJob(TaskJob[T]):
     def _retried(self, status: Mapping[str, Any]) -> Self:
         job = super()._retried(status)
         job._is_trusted = self._is_trusted
+        job._caller = self._caller
+        job._returns_exceptions = self._returns_exceptions
         job._author = self._author
         job._folder = self._folder
         job._declared = self._declared

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import warnings
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
@@ -30,6 +30,8 @@ class Job(Generic[T]):
 
     While the hub is unavailable, its methods wait, until their `timeout` if they have one.
 
+    ``await job`` returns its `result` without blocking the event loop. Cancelling that wait leaves the job running.
+
     Attributes
     ----------
     id : str
@@ -45,6 +47,8 @@ class Job(Generic[T]):
         #: The REST representation that was seen last.
         self._status: dict[str, Any] = dict(status)
         self._result: tuple[T] | None = None
+        #: The option `progress`.
+        self._progress: bool | None = None
 
     @property
     def url(self) -> str:
@@ -67,7 +71,7 @@ class Job(Generic[T]):
 
     def wait(self, timeout: float | None = None, *, progress: bool | None = None) -> Self:
         """Wait until the job has finished, however it ends, and return it. The parameters are those of `result`."""
-        with Watch(self.id, timeout, progress) as watch, _waiting.until(watch.deadline):
+        with self._watch(timeout, progress) as watch, _waiting.until(watch.deadline):
             self._wait(watch)
         return self
 
@@ -89,9 +93,15 @@ class Job(Generic[T]):
             If it has not finished in time. It keeps running.
         """
         if self._result is None:
-            with Watch(self.id, timeout, progress) as watch, _waiting.until(watch.deadline):
+            with self._watch(timeout, progress) as watch, _waiting.until(watch.deadline):
                 self._result = (self._collect(watch),)
         return self._result[0]
+
+    def __await__(self) -> Generator[Any, None, T]:
+        # Most programs never need asyncio, which is slow to import.
+        from . import _awaiting
+
+        return _awaiting.result(self).__await__()
 
     def explain(self) -> str:
         """Return why the job is in its current state, and what would help."""
@@ -172,10 +182,25 @@ class Job(Generic[T]):
     def _finished(self) -> bool:
         return self._status["state"] in _FINISHED
 
+    def _watch(self, timeout: float | None, progress: bool | None) -> Watch:
+        return Watch(self.id, timeout, self._progress if progress is None else progress)
+
     def _wait(self, watch: Watch) -> None:
         while not self._finished():
-            self._status = self._transport.json("GET", self._path, wait=watch.next_wait())
-            watch.show(self._status)
+            self._poll(watch, watch.next_wait())
+
+    def _poll(self, watch: Watch, wait: float) -> None:
+        status = self._transport.json("GET", self._path, wait=wait)
+        # Another thread may have seen the job finish meanwhile.
+        if not self._finished():
+            self._status = status
+        watch.show(self._status)
+
+    def _advance(self, watch: Watch, wait: float) -> bool:
+        """Follow the job for up to `wait` seconds, and return whether `result` no longer has to wait for it."""
+        if not self._finished():
+            self._poll(watch, wait)
+        return self._finished()
 
     def _collect(self, watch: Watch) -> T:
         """Wait for the job and return its result. A kind that reads results while the job runs overrides this."""
@@ -217,4 +242,6 @@ class Job(Generic[T]):
         return self._retried(self._transport.json("POST", f"{self._path}/retry", body=body))
 
     def _retried(self, status: Mapping[str, Any]) -> Self:
-        return type(self)(self._transport, status)
+        job = type(self)(self._transport, status)
+        job._progress = self._progress
+        return job

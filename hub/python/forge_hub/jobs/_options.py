@@ -1,4 +1,4 @@
-"""The keyword arguments that jobs share, and their place in a submission."""
+"""The options of jobs, and their place in a submission."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ import math
 import numbers
 import os
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import timedelta
 from decimal import Decimal
 from typing import Any, Protocol, TypedDict
 
 from ..errors import InvalidRequestError
+from ..files._inputs import PathLike, Paths
 
 Size = int | float | str
 Duration = int | float | str | timedelta
@@ -28,7 +29,7 @@ class HasId(Protocol):
 
 
 class JobOptions(TypedDict, total=False):
-    """Keyword arguments that every job accepts.
+    """The options of every job, for `Runner.options`.
 
     Attributes
     ----------
@@ -62,30 +63,33 @@ class JobOptions(TypedDict, total=False):
         Start once these jobs have finished, even if they fail.
     verify : str or mapping
         ``"none"``, ``"standard"``, ``"high"``, ``"critical"``, or the REST API's object. Only for built-in kinds.
+    progress : bool
+        Whether waiting shows a progress bar. By default, terminals and notebooks get one, except with ``await``.
     """
 
-    name: str
-    group: str
-    labels: Mapping[str, str]
-    priority: int
-    cpus: int | str
-    memory: Size
-    disk: Size
-    gpu: float | str
-    regions: str | Sequence[str]
-    software: str | Sequence[str]
-    max_credits: int | float | str | Decimal
-    deadline: Duration
-    max_attempts: int
-    max_concurrency: int
-    allow_wait: bool
-    after: HasId | str | Sequence[HasId | str]
-    after_any: HasId | str | Sequence[HasId | str]
-    verify: str | Mapping[str, Any]
+    name: str | None
+    group: str | None
+    labels: Mapping[str, str] | None
+    priority: int | None
+    cpus: int | str | None
+    memory: Size | None
+    disk: Size | None
+    gpu: float | str | None
+    regions: str | Sequence[str] | None
+    software: str | Sequence[str] | None
+    max_credits: int | float | str | Decimal | None
+    deadline: Duration | None
+    max_attempts: int | None
+    max_concurrency: int | None
+    allow_wait: bool | None
+    after: HasId | str | Sequence[HasId | str] | None
+    after_any: HasId | str | Sequence[HasId | str] | None
+    verify: str | Mapping[str, Any] | None
+    progress: bool | None
 
 
 class TaskOptions(JobOptions, total=False):
-    """Keyword arguments of the jobs that run your own code, in addition to `JobOptions`.
+    """The options of the jobs that run your own code, in addition to `JobOptions`.
 
     Attributes
     ----------
@@ -94,7 +98,7 @@ class TaskOptions(JobOptions, total=False):
     grace_period : float, str or timedelta
         How long it gets between SIGTERM and SIGKILL, by default 10 seconds.
     open : bool
-        Keep the job open for more tasks, until `TaskJob.close`. See `Client.add` and `Client.run`.
+        Keep the job open for more tasks, until `TaskJob.close`. See `PythonJob.add` and `CommandJob.add`.
     idle_timeout : float, str or timedelta
         Close an open job after this long without an addition, or a keepalive from its executor. That cancels nothing.
     retries : int
@@ -121,21 +125,54 @@ class TaskOptions(JobOptions, total=False):
         How much of a task's stdout, and stderr, is kept.
     """
 
-    time_limit: Duration
-    grace_period: Duration
-    open: bool
-    idle_timeout: Duration
-    retries: int
-    max_failures: int
-    max_memory: Size
-    env: Mapping[str, str]
-    secrets: Sequence[str]
-    volumes: str | Sequence[str]
-    image: str | os.PathLike[str]
-    conda: str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
-    network: bool
-    seed: int
-    log_limit: Size
+    time_limit: Duration | None
+    grace_period: Duration | None
+    open: bool | None
+    idle_timeout: Duration | None
+    retries: int | None
+    max_failures: int | None
+    max_memory: Size | None
+    env: Mapping[str, str] | None
+    secrets: Sequence[str] | None
+    volumes: str | Sequence[str] | None
+    image: str | os.PathLike[str] | None
+    conda: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | None
+    network: bool | None
+    seed: int | None
+    log_limit: Size | None
+
+
+class CallOptions(TaskOptions, total=False):
+    """The options of the jobs that call Python functions, in addition to `TaskOptions`.
+
+    Attributes
+    ----------
+    inputs : path, callable, or an iterable of them
+        Files, folders or globs that every call finds in its working directory, read-only. A callable gets the
+        arguments of each call, except the keywords of a map, and returns the paths that only that call needs.
+    outputs : path or iterable of paths
+        Files, folders or globs that each call writes. They are saved in the current folder along with its value.
+    optional_outputs : path or iterable of paths
+        Like `outputs`, but a call need not write them.
+    packages : sequence of str, or False
+        Agents install your versions of the packages that the function uses. Requirements such as ``"numpy>=2"`` add
+        to those, or override them. False uses an agent's interpreter as it is, which is the default for `local`.
+    batch_size : int
+        The most calls that go to a worker together once they have proved to be short, up to 1,000. It changes no
+        outcome. By default, it is the number of items divided by 4,096, and 100 for an executor.
+    logs : bool
+        Whether to show what the calls print. The default is True.
+    return_exceptions : bool
+        Return the exception of a call that fails in place of its value, instead of raising it.
+    """
+
+    inputs: PathLike | Callable[..., Paths] | Iterable[PathLike | Callable[..., Paths]] | None
+    outputs: Paths | None
+    optional_outputs: Paths | None
+    packages: Sequence[str] | bool | None
+    batch_size: int | None
+    logs: bool | None
+    return_exceptions: bool | None
 
 
 def size_bytes(value: Size) -> int:
@@ -231,7 +268,9 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "log_limit": ("spec.log_limit", size_bytes),
 }
 OPTIONS = frozenset(_FIELDS)
-JOB_OPTIONS = JobOptions.__optional_keys__
+JOB_OPTIONS = JobOptions.__optional_keys__ & OPTIONS
+#: The options that go to the hub, and those that the client applies itself.
+ALL_OPTIONS = CallOptions.__optional_keys__
 RETRY_OPTIONS = OPTIONS - {"group", "verify", "env", "seed", "open", "image", "conda"}
 _LIMITS = {name for name in OPTIONS if _FIELDS[name][0].startswith("limits.")}
 UPDATE_OPTIONS = {"name", "labels", "priority", "time_limit"} | _LIMITS
@@ -253,6 +292,22 @@ def convert(options: Mapping[str, Any], allowed: Collection[str] = _FIELDS) -> d
         except (TypeError, ValueError, OverflowError) as error:
             raise InvalidRequestError(f"invalid {name}={value!r}: {error}", "invalid-request") from None
     return {name: value for name, value in converted.items() if value is not None}
+
+
+def validate(options: Mapping[str, Any]) -> None:
+    """Raise like `convert`, but accept the options that the client applies itself."""
+    convert({name: value if name in OPTIONS else None for name, value in options.items()}, ALL_OPTIONS)
+
+
+def reject_keywords(function: str, names: Collection[str]) -> None:
+    """Raise `TypeError` if there are any `names`, which a function does not accept. Say where an option belongs."""
+    if not names:
+        return
+    name = min(names)
+    message = f"{function}() got an unexpected keyword argument '{name}'"
+    if close := difflib.get_close_matches(name, ALL_OPTIONS, 1, cutoff=0.85):
+        message += f"; to set the job's option, use `hub.options({close[0]}=...)`"
+    raise TypeError(message)
 
 
 def place(body: dict[str, Any], options: Mapping[str, Any], allowed: Collection[str] = _FIELDS) -> dict[str, Any]:

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any
 
 from ..display._progress import Watch
 from ..errors import InvalidRequestError, hints, warn
-from ..files._inputs import PathLike as PathLike
+from ..files._inputs import PathLike, Paths, listed
 from ..transport import _program
 from ..transport._transport import Transport
 from . import _options
 from ._tasks import TaskJob, TaskTable
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing_extensions import Self, Unpack
 
 #: The length of a long poll until the first task has succeeded.
 FIRST_TASK_POLL_SECONDS = 2.0
@@ -33,6 +33,42 @@ class CommandJob(TaskJob[TaskTable]):
 
     #: The topics of the warnings that have been issued.
     _warned: frozenset[str] = frozenset()
+
+    def add(
+        self,
+        command: str | Sequence[PathLike],
+        *,
+        each: Any = None,
+        inputs: Paths = (),
+        writable_inputs: Paths = (),
+        outputs: Paths = (),
+        optional_outputs: Paths = (),
+        stdout: PathLike | None = None,
+        checkpoint: Paths = (),
+        **options: Unpack[_options.TaskOptions],
+    ) -> range:
+        """Add tasks to an open job, and return their numbers. The arguments are those of `Runner.run`.
+
+        The tasks have their own program, parameters and files, and the job's requirements and limits. `options` are
+        those that ``forge run --job`` accepts, such as `env`, or a `memory` that names a column.
+
+        Examples
+        --------
+        >>> job = hub.options(open=True).run("python sim.py {rate}", each={"rate": [0.1, 0.5]}, inputs="sim.py")
+        >>> job.add("python sim.py {rate}", each={"rate": [0.3]}, inputs="sim.py")
+        range(2, 3)
+        >>> job.close().result()
+        """
+        flags = file_flags(
+            inputs=inputs,
+            writable_inputs=writable_inputs,
+            outputs=outputs,
+            optional_outputs=optional_outputs,
+            stdout=stdout,
+            checkpoint=checkpoint,
+        )
+        added = submit(self._transport, command, each, [*flags, f"--job={self.id}"], options)
+        return range(added["first"], added["first"] + added["count"])
 
     def retry(self, *, from_start: bool = False, **options: Any) -> Self:
         """Like `Job.retry`. Tasks resume from their last checkpoints, unless `from_start` is set."""
@@ -84,28 +120,29 @@ def submit(
     transport: Transport,
     command: str | Sequence[PathLike],
     each: Any,
-    files: Mapping[str, PathLike | Iterable[PathLike]],
-    switches: Sequence[str],
-    job: str | None,
+    flags: Sequence[str],
     options: Mapping[str, Any],
-) -> CommandJob:
-    """Upload the inputs and submit the job. `files` has the values of further flags. See `Client.run`."""
-    if job:
-        transport = transport.patient()
+) -> dict[str, Any]:
+    """Call ``forge run``, which uploads the inputs, and return what it prints: the new job, or the added tasks."""
     argv = shlex.split(command) if isinstance(command, str) else [str(word) for word in command]
-    flags = [*_flags(options), *switches, *[f"--job={job}"] * bool(job)]
-    for flag, paths in files.items():
-        flags += [f"--{flag}={os.path.expanduser(path) if 'input' in flag else path}" for path in _paths(paths)]
+    flags = [*_flags(options), *flags]
     with tempfile.TemporaryDirectory(prefix="forge-") as folder:
         for number, axis in enumerate(_axes(each)):
             flags += [f"--each={axis}"] if isinstance(axis, str) else _table(axis, Path(folder, f"each-{number}.csv"))
         status = _program.run(transport, ["run", "--detach", "-o", "json", *flags, "--", *argv])
-    submitted = json.loads(status)
-    return CommandJob(transport, transport.json("GET", f"/v1/jobs/{submitted['id']}") if job else submitted)
+    return dict(json.loads(status))
 
 
-def _paths(paths: PathLike | Iterable[PathLike]) -> list[str]:
-    return [os.fspath(path) for path in ([paths] if isinstance(paths, (str, os.PathLike)) else paths)]
+def file_flags(**files: Paths | None) -> list[str]:
+    """Return the flags for those arguments of `Runner.run` that name files."""
+    flags = []
+    for name, paths in files.items():
+        flag = name.removesuffix("s").replace("_", "-")
+        for path in listed(paths):
+            if callable(path):
+                raise TypeError(f"a program's `{name}` cannot be a function; use a placeholder such as '{{path}}'")
+            flags.append(f"--{flag}={os.path.expanduser(path) if 'input' in flag else os.fspath(path)}")
+    return flags
 
 
 def _flags(options: Mapping[str, Any]) -> Iterator[str]:

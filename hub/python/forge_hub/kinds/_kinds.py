@@ -107,7 +107,7 @@ def _upload(transport: Transport, kind: str, name: str, value: Any, dim: Hashabl
 
 
 def monte_carlo(transport: Transport, model: str, fields: Mapping[str, Any]) -> BuiltinJob[_results.Estimate]:
-    """See `Client.monte_carlo`."""
+    """See `Kinds.monte_carlo`."""
     own = {*_SAMPLING_FIELDS, *_options.JOB_OPTIONS, "shard_cells"}
     # The hub can correct a misspelling such as `sample` only if it is not taken for a parameter of the model.
     own |= {name for name in fields if difflib.get_close_matches(name, _SAMPLING_FIELDS, cutoff=0.85)}
@@ -121,7 +121,7 @@ def monte_carlo(transport: Transport, model: str, fields: Mapping[str, Any]) -> 
 
 
 def matmul(transport: Transport, a: Any, b: Any, fields: Mapping[str, Any]) -> BuiltinJob[Any]:
-    """See `Client.matmul`."""
+    """Submit the `blas` product that fits the dimensions of the operands."""
     import numpy
 
     a, b = _labels.table(a), _labels.table(b)
@@ -133,16 +133,16 @@ def matmul(transport: Transport, a: Any, b: Any, fields: Mapping[str, Any]) -> B
         fix = "multiply a matrix by a matrix or a vector, or two stacks of matrices"
         raise InvalidRequestError(f"cannot multiply a {ranks[0]}-D by a {ranks[1]}-D array", "invalid-request", [fix])
     left, right = getattr(a, "shape", None), getattr(b, "shape", None)
-    if left and right and left[-1] != right[-2:][0]:
-        # The hub would refer to `transA` and `transB`, which this method lacks.
+    is_transposed = fields.get("transA") or fields.get("transB")
+    if left and right and not is_transposed and left[-1] != right[-2:][0]:
+        # The hub would find this only after the upload.
         detail = f"cannot multiply the shapes {left} and {right}: the inner dimensions differ"
         raise InvalidRequestError(detail, "invalid-request")
-    _options.convert(fields, _options.JOB_OPTIONS)
     return BuiltinJob(transport, *submit(transport, "blas", {"op": operations[ranks], "A": a, "B": b, **fields}))
 
 
-def eof(transport: Transport, data: Any, dim: Hashable, fields: Mapping[str, Any]) -> BuiltinJob[Any]:
-    """See `Client.eof`."""
+def climate_pca(transport: Transport, data: Any, dim: Hashable, fields: Mapping[str, Any]) -> BuiltinJob[Any]:
+    """See `Kinds.climate_pca`."""
     members = _alignment.members_of(data)
     first = members[0] if members else None
     is_plain = not _arrays.is_a(first, "xarray", "DataArray") and not isinstance(first, (str, os.PathLike))
