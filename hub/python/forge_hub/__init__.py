@@ -37,6 +37,7 @@ from .jobs._run import CommandJob
 from .jobs._tasks import Recheck, Task, TaskJob, TaskTable
 from .kinds._methods import Kinds
 from .kinds._results import Estimate, Histogram, Losses, Video
+from .state import _imports
 
 __all__ = [
     "AuthenticationError",
@@ -77,4 +78,5 @@ __all__ = [
     "local",
 ]
 
+_imports.observe()
 _joblib_hook.install(_client.current)

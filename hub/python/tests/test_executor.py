@@ -219,8 +219,7 @@ def test_workers_see_the_globals_that_each_job_was_sent_with(hub: Client, monkey
     with hub.executor(1, initializer=main.start) as pool:
         assert pool.submit(lambda model: model.rate(), hub.put(main.Model())).result() == 5
         main.rate = 3
-        with pytest.warns(forge_hub.ForgeWarning, match="`rate` has changed"):
-            assert pool.submit(main.Model().rate).result() == 5
+        assert pool.submit(main.Model().rate).result() == 3
 
 
 def test_call_that_waits_for_a_job_holds_up_no_other(hub: Client) -> None:

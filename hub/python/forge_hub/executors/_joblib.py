@@ -79,10 +79,6 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         self.MIN_IDEAL_BATCH_DURATION = self._workers.horizon()
         self.MAX_IDEAL_BATCH_DURATION = 10 * self.MIN_IDEAL_BATCH_DURATION
 
-    def start_call(self) -> None:
-        if self._workers:
-            self._workers.renew_script()
-
     def submit(self, func: Any, callback: Callable[[Future[Any]], None] | None = None) -> Future[Any]:
         # Two `Parallel`s in one `parallel_config` share the backend, and the other may have ended.
         if self._workers is None:

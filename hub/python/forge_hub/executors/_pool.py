@@ -25,9 +25,9 @@ from concurrent.futures.process import BrokenProcessPool
 from typing import Any, NamedTuple
 
 from ..display._progress import Watch
-from ..errors import ConflictError, ForgeError, NotFoundError, warn
+from ..errors import ConflictError, ForgeError, NotFoundError
 from ..functions._calls import Caller, Sender
-from ..functions._pickling import Packed, Script
+from ..functions._pickling import Packed
 from ..functions._values import REFRESH_SECONDS, Outcome, PythonJob, Reader
 from ..jobs import _options
 from ..jobs._job import Job
@@ -94,13 +94,11 @@ def slots(caller: Caller) -> int:
 class _Call(NamedTuple):
     future: Future[Any]
     name: str
-    script: Script
     packed: Packed
 
     def unfinished_jobs(self) -> list[Job[Any]]:
         """Return the jobs among its arguments whose end the hub has not reported yet."""
-        jobs = (job for packed in (self.packed, *self.script.definitions) for job in packed.jobs.values())
-        return [job for job in jobs if not job._status.get("ended_at")]
+        return [job for job in self.packed.jobs.values() if not job._status.get("ended_at")]
 
 
 class _Feed:
@@ -138,10 +136,12 @@ class Pool:
         self._aborted_at = 0.0
         self.sender = Sender(caller, caller._transport.patient(self._check), os.urandom(16).hex())
         self._initializer = initializer and functools.partial(initializer, *initargs)
-        self.sender.has_initializer, self.sender.inherits_settings = initializer is not None, not is_for_joblib
-        self.renew_script()
+        self.sender.inherits_settings = not is_for_joblib
+        self.sender.tracker.tracks_modules = not is_for_joblib
+        self.sender.tracker.tracks_script = initializer is not None or not is_for_joblib
+        packed = self.sender.pack_initializer(self._initializer) if self._initializer else None
         if is_for_joblib:
-            self.sender.pool = self.sender.script.definitions[0].digest if initializer else "joblib"
+            self.sender.pool = _identity(packed) if packed else "joblib"
         self._packing = threading.RLock()
         # Futures run callbacks, which may submit calls, so none is completed while this is held.
         self._lock = threading.Condition()
@@ -156,19 +156,12 @@ class Pool:
         self._finish_times: deque[float] = deque(maxlen=RELEASED_AHEAD_MAX)
         #: The earlier jobs that may have unfinished calls, followed by the one that takes new calls.
         self._feeds: list[_Feed] = []
-        self._is_sending = self._is_closed = self._has_warned = False
+        self._is_sending = self._is_closed = False
         self._has_sent_all = threading.Event()
         self._threads = [
             threading.Thread(target=self._run, args=(work,), name="forge-executor", daemon=True)
             for work in (self._send_all, self._read_all)
         ]
-
-    def renew_script(self) -> None:
-        """Have the next calls see the script's globals as they are now."""
-        script = self.sender.new_script(shares_globals=self.sender.has_initializer or not self._is_for_joblib)
-        if self._initializer:
-            script.define(self._initializer)
-        self.sender.script = script
 
     def horizon(self) -> float:
         """Return how many seconds of work keep a worker busy while its next calls are on their way."""
@@ -182,14 +175,12 @@ class Pool:
         future: Future[Any] = Future()
         try:
             with self._packing:
-                if not self.sender.script.is_intact:
-                    self.renew_script()
-                if not self._has_warned and (changed := self.sender.script.reassigned()):
-                    self._has_warned = True
-                    warn(f"`{changed}` has changed, but this executor's workers keep their own; pass it as an argument")
+                initializer = self.sender.pack_initializer(self._initializer) if self._initializer else None
                 packed = self.sender.pack(function, args, kwargs, "the call", seen)
                 assert isinstance(packed, Packed)
-                call = _Call(future, name, self.sender.script, packed)
+                if initializer:
+                    packed.jobs |= initializer.jobs
+                call = _Call(future, name, packed)
         except ForgeError as error:
             future.set_exception(error)
             return future
@@ -333,7 +324,9 @@ class Pool:
                 self._lock.wait(HORIZON_SECONDS if self._blocked else None)
             if self._has_ended():
                 return False
-            alike = itertools.groupby(self._unsent[:RELEASED_AHEAD_MAX], lambda call: (call.script, call.packed.jobs))
+            alike = itertools.groupby(
+                self._unsent[:RELEASED_AHEAD_MAX], lambda call: (call.packed.epoch, call.packed.jobs)
+            )
             calls = list(next(alike, (None, ()))[1])
             del self._unsent[: len(calls)]
         if not calls:
@@ -378,18 +371,17 @@ class Pool:
 
     def _send(self, calls: list[_Call]) -> None:
         name = calls[0].name
-        script = calls[0].script
         items = [call.packed for call in calls]
-        tasks = self._add(self._feeds[-1].job, name, script, items) if self._feeds else None
+        tasks = self._add(self._feeds[-1].job, name, items) if self._feeds else None
         if tasks is None:
-            tasks = self._start(name, script, items)
+            tasks = self._start(name, items)
         with self._lock:
             self._feeds[-1].futures.update(zip(tasks, (call.future for call in calls), strict=True))
 
-    def _add(self, job: PythonJob[Any], name: str, script: Script, items: list[Packed]) -> range | None:
+    def _add(self, job: PythonJob[Any], name: str, items: list[Packed]) -> range | None:
         """Add calls to a job, and return their numbers. Return None if it has been closed or deleted."""
         try:
-            return self.sender.add(job, name, script, items)
+            return self.sender.add(job, name, items)
         except (ConflictError, NotFoundError):
             found = self._find(job.id)
             if found is None:
@@ -401,7 +393,7 @@ class Pool:
                 raise
             return None
 
-    def _start(self, name: str, script: Script, items: list[Packed]) -> range:
+    def _start(self, name: str, items: list[Packed]) -> range:
         """Start a job with these calls, and return their numbers."""
         options: dict[str, Any] = {"open": True, "max_concurrency": self._max_workers}
         options["idle_timeout"] = self.caller._options.get("idle_timeout", IDLE_SECONDS)
@@ -411,7 +403,7 @@ class Pool:
             for option in ("after", "after_any"):
                 jobs = _options._list(self.caller._options.get(option, ()))
                 options[option] = [job for job in jobs if self._find(getattr(job, "id", job))]
-        job = self.sender.start(name, script, items, BATCH_SIZE, **options)
+        job = self.sender.start(name, items, BATCH_SIZE, **options)
         with self._lock:
             self._feeds = [*self._awaited_feeds(), _Feed(job)]
         return range(len(items))
@@ -457,6 +449,11 @@ class Pool:
             # A value can overtake the response that says which call it belongs to.
             self._lock.wait_for(lambda: not self._is_sending or all(each.item in feed.futures for each in outcomes))
             return [(feed.futures.pop(each.item), each) for each in outcomes if each.item in feed.futures]
+
+
+def _identity(initializer: Packed) -> str:
+    """Return what two initializers have in common only if their code, arguments and variables are the same."""
+    return initializer.digest + (initializer.snapshot.packed.digest if initializer.snapshot else "")
 
 
 def _was_stopped(status: dict[str, Any], max_failures: int | None) -> bool:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import functools
 import itertools
 import json
 import os
 import types
+import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib.resources import files
 from pathlib import Path, PurePath
@@ -19,10 +21,13 @@ from ..files._spool import SPOOLED_BYTES_MIN, Spool
 from ..jobs import _options
 from ..project import _environment
 from ..project._host import Host
+from ..state import _imports
+from ..state._code import is_global
+from ..state._tracker import CallPickler, Tracker
 from ..transport import _program
 from ..transport._transport import Transport
 from . import _settings
-from ._pickling import Packed, Pickler, Ref, Script, is_global
+from ._pickling import Packed, Pickler, Ref
 from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, Item, Shipper
 from ._values import SINGLE_CALL_LABEL, PythonJob
 
@@ -44,7 +49,10 @@ _SCALARS = frozenset({type(None), bool, int, float})
 _CONTAINERS = frozenset({list, tuple, dict})
 #: Iterating over these runs none of the user's code, which could change an array between two calls.
 _STATIC_ITERABLES = frozenset({list, tuple, range, itertools.repeat})
-_REMOTE = {".forge/forge_remote.py": files("forge_hub.functions").joinpath("_remote.py").read_bytes()}
+_REMOTE = {
+    f".forge/forge{name}": files("forge_hub.functions").joinpath(name).read_bytes()
+    for name in ("_remote.py", "_replica.py")
+}
 
 
 class Caller:
@@ -86,14 +94,14 @@ class Caller:
         name, sender = name_of(function), Sender(self, self._transport)
         item = sender.pack(function, args, kwargs, "the function, a variable that it uses, or an argument")
         labels = {**self._options.get("labels", {}), **SINGLE_CALL_LABEL}
-        return sender.start(name, sender.script, [item], 1, labels=labels)
+        return sender.start(name, [item], 1, labels=labels)
 
     def _map(self, function: Callable[..., T], iterables: Sequence[Iterable[Any]]) -> PythonJob[list[T]] | None:
         """Start a map, unless it has no items."""
         name, sender = name_of(function), Sender(self, self._transport)
         items = sender.pack_map(function, iterables)
         batch_size = min(-(-len(items) // BATCHES_WANTED_MAX), BATCH_SIZE_MAX)
-        return sender.start(name, sender.script, items, batch_size) if items else None
+        return sender.start(name, items, batch_size) if items else None
 
     def _add(self, job: PythonJob[Any], function: Any, iterables: Sequence[Iterable[Any]]) -> range:
         first = (job._status.get("request") or job.status()["request"])["spec"]
@@ -109,7 +117,7 @@ class Caller:
         sender.fields["packages"] = first.get("packages")
         items = sender.pack_map(function, iterables)
         job._imported |= sender.imported
-        return sender.add(job, name, sender.script, items) if items else range(0)
+        return sender.add(job, name, items) if items else range(0)
 
 
 class Sender:
@@ -129,7 +137,7 @@ class Sender:
         self._caller, self._transport, self.pool = caller, transport, pool
         self.fields: dict[str, Any] = {}
         self.reduce: Callable[[Any], Any] | None = None
-        self.has_initializer = self.inherits_settings = False
+        self.inherits_settings = False
         self.imported: set[str] = set()
         outputs = [path for paths in caller._outputs.values() for path in paths]
         if caller._host:
@@ -142,7 +150,12 @@ class Sender:
         self._context: dict[str, Any] = {}
         self._uploaded: list[dict[str, Any]] | None = None
         self._spool, self._shipper = Spool(), Shipper(transport, is_open=pool is not None)
-        self.script = self.new_script()
+        self.tracker = Tracker(self.imported, self.inputs)
+        #: The initializer's pickle for each epoch that has calls.
+        self._initializers: weakref.WeakKeyDictionary[_imports.Epoch, Packed] = weakref.WeakKeyDictionary()
+        #: The epoch of the calls that are being sent, and its modules' source where a worker could find another.
+        self._epoch = _imports.epoch
+        self._sources: Packed | None = None
         self._head: tuple[Pickler, Packed] | None = None
         self._is_head_a_name = False
         #: The long strings among the last call's arguments, by position.
@@ -150,15 +163,22 @@ class Sender:
         #: The fields that select a worker, and the modules that they provide for.
         self._environment: tuple[dict[str, Any], set[str]] | None = None
 
-    def new_script(self, shares_globals: bool = True) -> Script:
-        return Script(self.imported, shares_globals, self.inputs)
+    def pack_initializer(self, initializer: Callable[[], object]) -> Packed:
+        """Copy what each worker calls first, unless that has been done since the last reload of a module."""
+        epoch = _imports.epoch
+        if epoch not in self._initializers:
+            packed = CallPickler(Spool(), self.tracker).pack_call(initializer, "the initializer")
+            self._initializers[epoch] = dataclasses.replace(packed, epoch=None)
+        return self._initializers[epoch]
 
-    def _pickler(self) -> Pickler:
+    def _pickler(self) -> CallPickler:
         if not self._context:
             host, options = self._caller._host, self._caller._options
-            self._context = {"pool": self.pool} | ({"settings": _settings.describe()} if self.inherits_settings else {})
+            self._context = {"pool": self.pool, "process": os.getpid()} | (
+                {"settings": _settings.describe()} if self.inherits_settings else {}
+            )
             self._context |= host.process([*options.get("env", ()), *listed(options.get("secrets"))]) if host else {}
-        return Pickler(self._spool, self.imported, self.script, self.inputs, self.reduce)
+        return CallPickler(self._spool, self.tracker, self.reduce)
 
     def pack(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], what: str, seen: Any = None) -> Item:
         """Return a copy of a call. `seen` has the arguments and keywords as the user gave them, if they differ."""
@@ -172,7 +192,7 @@ class Sender:
         if self._head:
             pickler.follow(self._head[0])
         first = _likely_shared([*([] if seen else [function]), *seen_args, *seen_kwargs.values()])
-        packed = pickler.pack((first, function, args, kwargs), what)
+        packed = pickler.pack_call((first, function, args, kwargs), what, may_have_changed=self._head is None)
         packed.files = own_files
         return packed
 
@@ -192,7 +212,7 @@ class Sender:
         if self._is_head_a_name or types.GeneratorType not in map(type, iterables):
             self._head = (
                 pickler := self._pickler(),
-                pickler.pack(function, "the function, or a variable that it uses,"),
+                pickler.pack_call(function, "the function, or a variable that it uses,"),
             )
         calls = itertools.islice(zip(*iterables, strict=False), ITEMS_MAX + 1)
         items = [self.pack(function, args, {}, f"item {number}") for number, args in enumerate(calls)]
@@ -208,6 +228,7 @@ class Sender:
             context, in_place = dict(self._context), caller._host is not None and not caller._pin
             if caller._host:
                 context |= caller._host.modules(imported, context["path"]) if in_place else {"path": []}
+            context["reloads"] = self._epoch.number
             if self._uploaded is None:
                 self._uploaded = self.inputs.upload(self._transport)
             found = _environment.capture(
@@ -217,12 +238,13 @@ class Sender:
             fields: dict[str, Any] = {"modules": self._shipper.manifest(modules, self._uploaded)}
             if caller._packages is not None or found.packages:
                 fields["packages"] = found.packages
+            # Workers on this machine read the files later, when any of them may have been edited.
+            sources = self._epoch.sources(imported, only_edited=not in_place)
+            self._sources = Pickler(Spool(), set()).pack(sources, "the source") if sources else None
             self._environment = (fields, imported)
         return self._environment[0]
 
-    def start(
-        self, name: str, script: Script, items: Sequence[Item], batch_size: int, **overrides: Any
-    ) -> PythonJob[Any]:
+    def start(self, name: str, items: Sequence[Item], batch_size: int, **overrides: Any) -> PythonJob[Any]:
         """Submit a job. `batch_size` is a default, and `overrides` are `TaskOptions`."""
         caller = self._caller
         batch_size = caller._batch_size if caller._batch_size is not None else 1 if self._folder else batch_size
@@ -235,7 +257,7 @@ class Sender:
             body["after"] = list({each["job"]: each for each in after}.values())
             return self._transport.json("POST", "/v1/jobs", body=body)
 
-        status = self._post(submit, name, script, items)
+        status = self._post(submit, name, items)
         job = PythonJob[Any](self._transport, status)
         job._own(None if status.get("open") else len(items), caller._logs, self._folder, self.pool is not None)
         job._next_task = len(items)
@@ -246,7 +268,7 @@ class Sender:
         job._imported, job._caller = self.imported, caller
         return job
 
-    def add(self, job: PythonJob[Any], name: str, script: Script, items: Sequence[Item]) -> range:
+    def add(self, job: PythonJob[Any], name: str, items: Sequence[Item]) -> range:
         """Add calls to an open job, and return their numbers."""
 
         def append(spec: dict[str, Any]) -> Any:
@@ -262,26 +284,29 @@ class Sender:
                     body["first"] = error.problem["next_task"]
                     conflict_count += 1
 
-        added = self._post(append, name, script, items)
+        added = self._post(append, name, items)
         tasks = range(added["first"], added["first"] + added["count"])
         job._next_task = tasks.stop
         return tasks
 
-    def _post(self, send: Callable[[dict[str, Any]], Any], name: str, script: Script, items: Sequence[Item]) -> Any:
+    def _post(self, send: Callable[[dict[str, Any]], Any], name: str, items: Sequence[Item]) -> Any:
         """Upload what some calls need, and pass their spec to `send`."""
+        head = self._head[1] if self._head else None
+        first = head or items[0]
+        if isinstance(first, Packed) and first.epoch and first.epoch is not self._epoch:
+            self._epoch = first.epoch
+            self._environment = None
 
         def attempt() -> Any:
-            head, definitions = self._head[1] if self._head else None, list(script.definitions)
+            environment = self.environment()
             spec = self._shipper.calls(
-                head,
-                definitions,
+                {"head": head, "initializer": self._initializers.get(self._epoch), "sources": self._sources},
                 items,
                 is_head_a_name=self._is_head_a_name,
                 is_pool=self.pool is not None,
-                has_initializer=self.has_initializer,
             )
             spec |= {"python": _environment.python_version(), "name": name}
-            return send(spec | self.environment() | self.fields)
+            return send(spec | environment | self.fields)
 
         try:
             return attempt()

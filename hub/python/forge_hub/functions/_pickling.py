@@ -1,7 +1,7 @@
 """Pickles calls for `_remote`, and loads what they return.
 
 A call is one pickle, as in a process pool, so it gets copies and they keep their identities. It refers to what is not
-copied: the definitions of the script, shared values, and the results of other jobs.
+copied: the user's code and variables, shared values, and the results of other jobs.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import types
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, Generic, NamedTuple, NewType, NoReturn, TypeVar
 
 from ..errors import UnpicklableError
 from ..files._blobs import digest_of
@@ -26,13 +26,13 @@ from ..files._inputs import Inputs
 from ..files._spool import SHARED_BYTES_MIN, Part, Span, Spool, Writer
 from ..jobs._job import Job
 from ..project._environment import RecordingPickler
-from . import _remote
+from ..state import _code, _imports
+from . import _remote, _replica
 
 T = TypeVar("T")
 
 #: A value without these needs no `_Unpickler`, which is slower to start.
 _SPECIAL_NAMES = re.compile(f"{_remote.FILL_CLASS}|PosixPath".encode())
-_CachedFunction = type(functools.cache(abs))
 _sent_classes: weakref.WeakSet[type] = weakref.WeakSet()
 #: On Windows, `os` gets its contents from modules that a worker lacks or must not use. This has their names, by ID.
 _PORTABLE_NAMES = {
@@ -53,6 +53,9 @@ class Packed:
     jobs: dict[str, Job[Any]] = field(default_factory=dict)
     #: The path, the mode and the contents of each input file that only this call has.
     files: list[tuple[str, int, list[Part]]] = field(default_factory=list)
+    #: The variables that a call needs, and the imports that it was submitted with.
+    snapshot: Snapshot | None = None
+    epoch: _imports.Epoch | None = None
 
     @functools.cached_property
     def digest(self) -> str:
@@ -60,6 +63,13 @@ class Packed:
             (part.piece.digest, *part[1:]) if isinstance(part, Span) else part for part in self.stream + self.buffers
         ]
         return digest_of(repr(parts).encode())
+
+
+class Snapshot(NamedTuple):
+    """The versions of some variables, for `_replica`, and the pickle of each version."""
+
+    packed: Packed
+    values: dict[str, Packed]
 
 
 class Ref(Generic[T]):
@@ -71,7 +81,8 @@ class Ref(Generic[T]):
     def __init__(self, value: T) -> None:
         self._imported: set[str] = set()
         pickler = Pickler(Spool(), self._imported)
-        self._packed, self._classes = pickler.pack(value, "the value"), pickler.classes
+        self._packed = pickler.pack(value, "the value")
+        self._uses = pickler.uses
         self._type = type(value).__name__
 
     def __repr__(self) -> str:
@@ -84,56 +95,6 @@ class Ref(Generic[T]):
         raise TypeError("a Ref can be passed only to calls that run on the hub")
 
 
-class Script:
-    """The top-level functions and classes of `__main__` that calls have used, with their globals as they were then.
-
-    They are a series of pickles with one memo, which a worker loads once, as it would import a module. Without
-    `shares_globals`, only cached functions are, and the rest is copied with each call, as loky does.
-    """
-
-    def __init__(self, imported: set[str], shares_globals: bool, inputs: Inputs) -> None:
-        self.definitions: list[Packed] = []
-        self._shares_globals = shares_globals
-        self._pickler = Pickler(Spool(), imported, inputs=inputs)
-        #: By ID. The pickler's memo keeps the objects alive.
-        self._numbers: dict[int, int] = {}
-        #: False once a definition has failed, after which no other can be added.
-        self.is_intact = True
-
-    def owns(self, obj: Any) -> bool:
-        return (
-            (self._shares_globals or type(obj) is _CachedFunction) and is_global(obj) and obj.__module__ == "__main__"
-        )
-
-    def define(self, obj: Any) -> int:
-        """Add a definition unless it is there, and return its number."""
-        if id(obj) not in self._numbers:
-            self.is_intact = False
-            what = f"`{obj.__name__}`" if hasattr(obj, "__name__") else "the initializer"
-            self.definitions.append(self._pickler.pack(obj, f"{what}, or a variable that it uses,"))
-            self._numbers[id(obj)], self.is_intact = len(self._numbers), True
-        return self._numbers[id(obj)]
-
-    def reassigned(self) -> str | None:
-        """Return the name of a global that has been assigned since it was sent."""
-        main, sent = vars(sys.modules["__main__"]), self._pickler.main_globals
-        return next((name for name, value in sent.items() if main.get(name, value) is not value), None)
-
-
-def is_global(obj: Any) -> bool:
-    """Return whether this is a function or a class that its module has under its name."""
-    if not issubclass(type(obj), (type, types.FunctionType, types.BuiltinFunctionType, _CachedFunction)):
-        return False
-    found: Any = sys.modules.get(obj.__module__)
-    for name in obj.__qualname__.split("."):
-        found = getattr(found, name, None)
-    return getattr(found, "__func__", found) is obj
-
-
-def _is_cached_by_value(obj: Any) -> bool:
-    return type(obj) is _CachedFunction and (obj.__module__ == "__main__" or "<locals>" in obj.__qualname__)
-
-
 class Pickler(RecordingPickler):
     """Writes pickles to a spool. `inputs` checks the paths in them, and `reduce` can override how an object is sent."""
 
@@ -141,20 +102,21 @@ class Pickler(RecordingPickler):
         self,
         spool: Spool,
         imported: set[str],
-        script: Script | None = None,
         inputs: Inputs | None = None,
         reduce: Callable[[Any], Any] | None = None,
     ) -> None:
         self._writer = Writer(spool)
         super().__init__(self._writer, imported, self._writer.is_in_band)
-        self._script, self._inputs, self._reduce = script, inputs, reduce
-        self.classes: list[type] = []
-        self.main_globals: dict[str, Any] = {}
+        self._inputs = inputs
+        self._reduce = reduce
+        #: The user's code that the pickles refer to.
+        self.uses = _code.Uses()
 
     def follow(self, first: Pickler) -> None:
         """Refer to the objects that another pickler has written, whose pickle thus has to be loaded first."""
         self.memo: Any = first.memo
         self.globals_ref: dict[int, Any] = dict(first.globals_ref)
+        self.uses.update(first.uses)
 
     def pack(self, value: Any, what: str) -> Packed:
         """Pickle a value, or raise `UnpicklableError` about `what` it is."""
@@ -178,15 +140,13 @@ class Pickler(RecordingPickler):
 
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
-        if kind is types.FunctionType and obj.__module__ == _remote.__name__:
+        if kind is types.FunctionType and obj.__module__ in (_remote.__name__, _replica.__name__):
             return NotImplemented
         if kind is Ref:
             self.imported |= obj._imported
             self._packed.refs |= obj._packed.refs | {obj._packed.digest: obj._packed}
             self._packed.jobs |= obj._packed.jobs
-            for each in obj._classes:
-                if self._script and self._script.owns(each):
-                    self._script.define(each)
+            self.uses.update(obj._uses)
             return _remote.shared, (obj._packed.digest,)
         if issubclass(kind, Job):
             if obj.kind != "python":
@@ -197,8 +157,6 @@ class Pickler(RecordingPickler):
             self.imported |= obj._imported
             self._packed.jobs[obj.id] = obj
             return _remote.result_of, (obj.id, obj._is_single)
-        if self._script and self._script.owns(obj):
-            return _remote.defined, (self._script.define(obj),)
         if self._reduce and (reduced := self._reduce(obj)):
             return reduced
         if kind in (pathlib.PosixPath, pathlib.WindowsPath):
@@ -212,24 +170,59 @@ class Pickler(RecordingPickler):
             )
         if id(obj) in _PORTABLE_NAMES:
             return pkgutil.resolve_name, (_PORTABLE_NAMES[id(obj)],)
-        if _is_cached_by_value(obj):
-            # It would be pickled as a name, which a worker cannot look up.
-            return functools.lru_cache(**obj.cache_parameters()), (obj.__wrapped__,)
+        if kind is NewType and obj.__module__ == _code.SCRIPT:
+            return NewType, (obj.__name__, obj.__supertype__)
+        if kind is functools.cached_property:
+            # Before Python 3.12, it holds a lock.
+            return kind, (obj.func,), {"attrname": obj.attrname}
         if kind is types.CodeType:
             # cloudpickle replaces the file name, without which a remote traceback says little.
             rebuild, fields = self.dispatch_table[types.CodeType](obj)
             return rebuild, tuple(obj.co_filename if field == "<dynamic-code>" else field for field in fields)
         if issubclass(kind, type):
             _sent_classes.add(obj)
-            self.classes.append(obj)
-        reduced = super().reducer_override(obj)
-        if (
-            kind is types.FunctionType
-            and reduced is not NotImplemented
-            and obj.__globals__.get("__name__") == "__main__"
-        ):
-            self.main_globals |= reduced[2][1]["__globals__"]
-        return reduced
+            if _code.is_tracked_class(obj):
+                self.uses.classes[obj] = None
+                return self.reduce_own(obj)
+        elif kind is types.FunctionType or kind is _code.CachedFunction:
+            if _code.is_own(obj.__module__) or (kind is types.FunctionType and _code.home_of(obj)):
+                return self.reduce_own(obj)
+            if kind is _code.CachedFunction and not _code.is_global(obj):
+                return self.reduce_copy(obj)
+        elif issubclass(kind, types.ModuleType) and _code.is_own(obj.__name__):
+            self.uses.modules[obj.__name__] = None
+        return super().reducer_override(obj)
+
+    def reduce_own(self, obj: Any) -> Any:
+        """Reduce one of the user's functions or classes: to its name if a worker can import it, or else to a copy."""
+        if not isinstance(obj, type):
+            if obj.__module__ == _code.SCRIPT or not _code.is_global(obj):
+                return self.reduce_copy(obj)
+            self.uses.variables[obj.__module__, obj.__qualname__.partition(".")[0]] = None
+        return super().reducer_override(obj)
+
+    def reduce_copy(self, function: Any) -> Any:
+        """Reduce a function to a copy, which has its own copy of its globals."""
+        if type(function) is _code.CachedFunction:
+            return _replica.make_cached, (function.__wrapped__, function.cache_parameters())
+        if _code.is_single_dispatch(function):
+            return _replica.make_single_dispatch, (dict(function.registry),)
+        self._note(function, None)
+        return self._dynamic_function_reduce(function)
+
+    def reduce_bound(self, function: types.FunctionType, module: str) -> Any:
+        """Reduce a function to a copy whose globals are the worker's variables of `module`."""
+        self._note(function, module)
+        _, _, (attributes, slots), *rest = self._dynamic_function_reduce(function)
+        slots["__globals__"] = {}
+        # cloudpickle lists the submodules that the function reaches through a package. The snapshot has the user's.
+        submodules = slots["_cloudpickle_submodules"]
+        submodules[:] = [each for each in submodules if not _code.is_own(getattr(each, "__name__", None))]
+        return _replica.make_function, (function.__code__, module), (attributes, slots), *rest
+
+    def _note(self, function: types.FunctionType, module: str | None) -> None:
+        self.record_imports(function)
+        self.uses.functions[module, function.__code__] = None
 
 
 def load(pickled: bytes | memoryview) -> Any:

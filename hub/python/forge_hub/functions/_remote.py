@@ -1,7 +1,7 @@
 """The half of the client that runs on a worker. It travels with each job, as the module `forge_remote`.
 
-It loads what `_pickling` has packed: a fresh copy of each call, and once the script's definitions and the shared
-values. It may import only the standard library and cloudpickle.
+It loads what `_pickling` has packed: a fresh copy of each call, and once each shared value and each version of a
+variable, which `_replica` installs. It may import only the standard library and cloudpickle.
 """
 
 from __future__ import annotations
@@ -18,9 +18,14 @@ import sys
 import tempfile
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import cloudpickle
+
+if TYPE_CHECKING or __package__:
+    from . import _replica
+else:
+    import forge_replica as _replica
 
 __tracebackhide__ = True
 
@@ -28,11 +33,14 @@ __tracebackhide__ = True
 Part = bytes | bytearray | tuple[str, int, int]
 #: The parts of a pickle, and its out-of-band buffers.
 Envelope = tuple[list[Part], list[Part]]
+#: A pickle, and the digest of the snapshot that has to be installed before it is loaded.
+Call = tuple[Envelope, str | None]
 
 RECORD = struct.Struct("<BQ")
 RETURNED, RAISED, DISCARDED = 0, 1, 3
-#: The functions of cloudpickle that fill in a class and a function that were pickled by value.
-FILL_CLASS, FILL_FUNCTION = "_class_setstate", "_function_setstate"
+#: The function of cloudpickle that fills in a class that was pickled by value.
+FILL_CLASS = "_class_setstate"
+_SHIPPED_MODULES = {"forge_hub.functions._remote": __name__, "forge_hub.functions._replica": _replica.__name__}
 #: A buffer of this size is kept in a file, which each call maps copy-on-write. Each mapping holds a file descriptor.
 MAPPED_BYTES_MIN = 1 << 20
 MAPPED_MAX = 64
@@ -40,18 +48,14 @@ MAPPED_MAX = 64
 CACHE_DIVISOR = 4
 KEPT_MAX = 32
 
-#: The namespaces and shared values that this worker has loaded, and the keys of those that the last two calls used.
+#: The shared values that this worker has loaded, and the keys of those that the last two calls used.
 _kept: dict[Hashable, Any] = {}
 _used: deque[set[Hashable]] = deque(maxlen=2)
 #: The file of each mapped buffer, least recently used first.
 _mapped: dict[tuple[str, int, int], str] = {}
 _context: dict[str, Any] = {}
 _current: Function
-
-
-def defined(number: int) -> Any:
-    """Return a function or a class of the client's script."""
-    return _current.namespace.definitions[number]
+_is_initialized = False
 
 
 def shared(key: str) -> Any:
@@ -103,6 +107,8 @@ def _make_room(needed: Iterable[Hashable] = ()) -> None:
 
     peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
     is_full = len(_kept) >= KEPT_MAX or peak_bytes > _current.job.memory_bytes // CACHE_DIVISOR
+    if is_full and not _current.settings["is_pool"]:
+        _replica.current.evict(_current.settings["state"])
     if is_full and (unused := set(_kept).difference(needed, *_used)):
         for old in unused:
             del _kept[old]
@@ -166,45 +172,11 @@ class Loader(pickle.Unpickler):
         return value
 
     def find_class(self, module: str, name: str) -> Any:
-        found = super().find_class(__name__ if module == "forge_hub.functions._remote" else module, name)
-        return _class_filler(found, set()) if name == FILL_CLASS else found
+        found = super().find_class(_SHIPPED_MODULES.get(module, module), name)
+        return _replica.fill_copied_class if name == FILL_CLASS else found
 
-
-def _class_filler(fill: Callable[[type, Any], Any], filled: set[type]) -> Callable[[type, Any], Any]:
-    """cloudpickle makes each class only once, and gives it new methods, with new globals, whenever it is loaded."""
-
-    def fill_unless_defined(kind: type, state: Any) -> None:
-        if kind not in _current.namespace.classes:
-            for key, other in list(_kept.items()):
-                if type(other) is Namespace and kind in other.classes:
-                    del _kept[key]
-            filled.add(kind)
-            fill(kind, state)
-
-    return fill_unless_defined
-
-
-class Namespace(Loader):
-    """The functions and classes of the client's script, which share their globals like those of a module."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.digests: list[str] = []
-        self.definitions: list[Any] = []
-        self.classes: set[type] = set()
-
-    def find_class(self, module: str, name: str) -> Any:
-        if name not in (FILL_CLASS, FILL_FUNCTION):
-            return super().find_class(module, name)
-        fill = pickle.Unpickler.find_class(self, module, name)
-
-        def fill_function(function: Any, state: Any) -> None:
-            # An initializer or a call may have set them since.
-            known = dict(function.__globals__)
-            fill(function, state)
-            function.__globals__.update(known)
-
-        return _class_filler(fill, self.classes) if name == FILL_CLASS else fill_function
+    def persistent_load(self, loan: Any) -> Any:
+        return _replica.current.borrow(*loan)
 
 
 class PoolPickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -212,7 +184,8 @@ class PoolPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, obj: Any) -> Any:
         reduced = super().reducer_override(obj)
-        return reduced[:2] if isinstance(obj, type) and obj in _current.namespace.classes else reduced
+        is_clients = isinstance(obj, type) and obj in _replica.made and reduced is not NotImplemented
+        return reduced[:2] if is_clients else reduced
 
 
 def _broken(what: str, cause: BaseException, is_fatal: bool) -> Exception:
@@ -244,7 +217,6 @@ def _adopt_context(work: str) -> None:
 
 def _adopt_settings(settings: dict[str, Any]) -> None:
     """Apply what `_settings` describes. A module that is missing here is one that no call uses."""
-    import ast
     import builtins
     import decimal
     import logging
@@ -260,30 +232,22 @@ def _adopt_settings(settings: dict[str, Any]) -> None:
     with contextlib.suppress(ImportError):
         if settings["numpy"]:
             import_module("numpy").seterr(**settings["numpy"])
-    for module, name, text in settings["constants"]:
-        with contextlib.suppress(ImportError):
-            variables, new = vars(import_module(module)), ast.literal_eval(text)
-            if isinstance(old := variables.get(name), (dict, list, set)) and isinstance(new, type(old)):
-                # Other modules may have imported the same object.
-                old.clear()
-                old.extend(new) if isinstance(old, list) else old.update(new)
-            else:
-                variables[name] = new
     for action, text, kind, module in settings["warnings"]:
         warnings.filterwarnings(action, text, getattr(builtins, kind), module)
 
 
 class Function:
-    """The function of every job. An item is a tuple of scalar arguments, or a list of an envelope and some files."""
+    """The function of every job. An item is a tuple of scalar arguments, or a list of a `Call` and some files."""
 
     def __init__(self, job: Any, settings: dict[str, Any]) -> None:
         global _current
         _current, self.job, self.settings = self, job, settings
-        self.namespace, self._is_defined = Namespace(), False
         #: The function, if its pickle is just a name, so that loading it again would make no copy.
         self._named: Any = None
         if not _context:
             _adopt_context(job.work)
+        if settings["sources"]:
+            _replica.use_sources(Loader().load_from(settings["sources"][0]))
         if settings["is_pool"]:
             job.pickler = PoolPickler
         else:
@@ -293,7 +257,6 @@ class Function:
     def __call__(self, item: Any) -> Any:
         _used.append(set())
         try:
-            self._define()
             if len(_used) == 1:
                 # What earlier jobs have left must not take the memory that this one has reserved.
                 _make_room(self.settings["shared"])
@@ -313,35 +276,40 @@ class Function:
             return function(*args, **kwargs)
 
     def _load(self, item: Any) -> Any:
+        """Install the variables of a call, and return its function, arguments and keywords."""
+        if self.settings["initializer"] and not _is_initialized:
+            self._initialize()
+        head = self.settings["head"]
+        envelope, snapshot = head if type(item) is tuple else item.pop(0)
+        if snapshot != _replica.current.digest:
+            self._install(snapshot)
         if self._named and type(item) is tuple:
             return self._named, item, {}
+        # An item's pickle continues that of the head.
         loader = Loader()
-        function = self.settings["head"] and loader.load_from(self.settings["head"], _map)
+        function = head and loader.load_from(head[0], _map)
         if function is not None and self.settings["is_head_a_name"]:
             self._named = function
-        return (function, item, {}) if type(item) is tuple else loader.load_from(item.pop(0), _map)[1:]
+        return (function, item, {}) if type(item) is tuple else loader.load_from(envelope, _map)[1:]
 
-    def _define(self) -> None:
-        """Load the definitions that this worker lacks. If there is an initializer, it is the first."""
-        if not (script := self.settings["script"]):
-            return
-        _used[-1].add(key := ("script", script[0][0]))
-        if self._is_defined:
-            return
-        if key in _kept and any(old != new for old, (new, _) in zip(_kept[key].digests, script, strict=False)):
-            del _kept[key]
-            gc.collect()
-        self.namespace = namespace = _keep(key, Namespace)
-        del _kept[key]  # It is of no use if it is left half loaded.
-        for digest, envelope in script[len(namespace.digests) :]:
-            namespace.definitions.append(namespace.load_from(envelope))
-            if self.settings["has_initializer"] and not namespace.digests:
-                try:
-                    namespace.definitions[0]()
-                except BaseException as error:
-                    raise _broken("the initializer failed", error, is_fatal=True) from error
-            namespace.digests.append(digest)
-        _kept[key], self._is_defined = namespace, True
+    def _install(self, snapshot: str | None) -> None:
+        def load(key: str) -> tuple[Any, int]:
+            stream, buffers = envelope = self.settings["state"][key]
+            size = sum(part[2] if isinstance(part, tuple) else len(part) for part in stream + buffers)
+            return Loader().load_from(envelope), size
+
+        _replica.current.install(snapshot, load)
+
+    def _initialize(self) -> None:
+        global _is_initialized
+        envelope, snapshot = self.settings["initializer"]
+        self._install(snapshot)
+        initializer = Loader().load_from(envelope)
+        try:
+            initializer()
+        except BaseException as error:
+            raise _broken("the initializer failed", error, is_fatal=True) from error
+        _is_initialized = True
 
     def _stage(self, cleanup: contextlib.ExitStack, path: str, mode: int, parts: list[Part]) -> None:
         """Create an input file that only this call has."""

@@ -41,11 +41,14 @@ class Shipper:
         """Assume that the hub has nothing."""
         self._places.clear()
 
-    def calls(
-        self, head: Packed | None, script: Sequence[Packed], items: Sequence[Item], **settings: bool
-    ) -> dict[str, Any]:
-        """Return `function`, `items`, `objects` and `argument_jobs`. Each item's pickle continues that of `head`."""
-        common, own = [*script, *filter(None, [head])], [item for item in items if isinstance(item, Packed)]
+    def calls(self, named: Mapping[str, Packed | None], items: Sequence[Item], **settings: bool) -> dict[str, Any]:
+        """Return `function`, `items`, `objects` and `argument_jobs`. `named` has the pickles common to all items."""
+        own = [item for item in items if isinstance(item, Packed)]
+        common = list(filter(None, named.values()))
+        snapshots = {each.snapshot.packed.digest: each.snapshot for each in (*common, *own) if each.snapshot}
+        state = {version: value for each in snapshots.values() for version, value in each.values.items()}
+        state |= {digest: each.packed for digest, each in snapshots.items()}
+        common += state.values()
         refs = {key: value for packed in (*common, *own) for key, value in packed.refs.items()}
         may_recur = self._is_open or len(items) == 1
         shared = [piece for piece in _pieces(own) if piece.uses > 1 or (may_recur and len(piece) >= OWN_BLOB_BYTES_MIN)]
@@ -57,9 +60,13 @@ class Shipper:
         def envelope(packed: Packed, inline: type = bytes) -> _remote.Envelope:
             return locate(packed.stream, bytes), locate(packed.buffers, inline)
 
-        arguments = settings | {
-            "head": head and envelope(head),
-            "script": [(each.digest, envelope(each)) for each in script],
+        def call(packed: Packed, inline: type = bytes) -> _remote.Call:
+            return envelope(packed, inline), packed.snapshot.packed.digest if packed.snapshot else None
+
+        arguments = {
+            **settings,
+            **{name: packed and call(packed) for name, packed in named.items()},
+            "state": {key: envelope(each) for key, each in state.items()},
             "shared": {key: envelope(each) for key, each in refs.items()},
         }
         # `forge_remote.Function(job, arguments)`, which cannot be pickled from here. Protocol 3 has no frames.
@@ -69,7 +76,7 @@ class Shipper:
             if isinstance(item, Packed):
                 files = [(path, mode, locate(parts, bytes)) for path, mode, parts in item.files]
                 # An item is loaded for just one call, whose arrays can thus use its buffers.
-                pickle.dump([envelope(item, bytearray), files], pickles, 5)
+                pickle.dump([call(item, bytearray), files], pickles, 5)
             else:
                 pickle.dump(item, pickles, 5)
             index.append(len(pickles))

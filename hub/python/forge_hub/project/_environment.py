@@ -50,15 +50,18 @@ class RecordingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         super().__init__(file, protocol=5, buffer_callback=buffer_callback)
         self.imported = imported
 
+    def record_imports(self, function: types.FunctionType) -> None:
+        """Add the modules that a function imports when it runs."""
+        package = function.__globals__.get("__package__") or ""
+        self.imported.update(name or package for name in _imports(function.__code__))
+
     def reducer_override(self, obj: Any) -> Any:
         reduced = super().reducer_override(obj)
         kind = type(obj)
         if reduced is not NotImplemented:
             # It is pickled by value. The pickler will visit its globals, but not what it imports when it runs.
             if kind is types.FunctionType:
-                self.imported.update(
-                    name or obj.__globals__.get("__package__") or "" for name in _imports(obj.__code__)
-                )
+                self.record_imports(obj)
         elif issubclass(kind, types.ModuleType):
             self.imported.add(obj.__name__)
         elif "<locals>" not in kind.__qualname__:

@@ -1,0 +1,325 @@
+"""A worker's copy of the client's variables. It travels with each job, as the module `forge_replica`.
+
+It installs the snapshots of `state._tracker`, in any order. It compares a variable's version with the one that it
+installed last, and never looks at the value, so what calls have done stays until the client changes that variable.
+It may import only the standard library and cloudpickle.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib.util
+import linecache
+import marshal
+import sys
+import types
+import weakref
+import zlib
+from collections.abc import Callable, Collection, Iterator, Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from typing import Any
+
+import cloudpickle.cloudpickle as cloudpickle
+
+__tracebackhide__ = True
+
+#: A module's name with the path of a class in it, if any; or no name with the version of a class's definition.
+OwnerKey = tuple[str, str]
+#: A variable's module or class, and its name.
+Key = tuple[OwnerKey, str]
+#: Unpickles a snapshot or a version, and returns it with the size of its pickle.
+Load = Callable[[str], tuple[Any, int]]
+
+#: The versions that have no pickle. `IMPORTED` may be followed by a checksum.
+DELETED = "deleted"
+IMPORTED = "imported"
+CLASSES_MAX = 1024
+EVICTED_BYTES_MIN = 1 << 20
+
+
+class ABSENT:
+    """Stands for the value of a variable that does not exist."""
+
+
+def imported_version(value: Any) -> str:
+    """Return the version of a variable that is left to the import. The checksum is too short to reveal a secret."""
+    # Paths are expected to differ between machines.
+    is_word = type(value) is str and "/" not in value and "\\" not in value
+    if is_word or type(value) in (type(None), bool, int, float):
+        return f"{IMPORTED} {zlib.crc32(marshal.dumps(value, 2)) & 0xFFF}"
+    return IMPORTED
+
+
+class _Value:
+    """A loaded pickle: a variable's object, followed by the objects in it that other pickles can borrow."""
+
+    def __init__(self) -> None:
+        self.objects: list[Any] = []
+        self.size = 0
+        self.lenders: set[_Value] = set()
+
+
+class Replica:
+    """The variables that have been installed in this process."""
+
+    def __init__(self) -> None:
+        #: The digest of the snapshot that is installed, and the classes that it defines.
+        self.digest: str | None = None
+        self.classes: set[type] = set()
+        self._installed: dict[Key, tuple[str, _Value | None]] = {}
+        #: What each variable held before its first snapshot.
+        self._originals: dict[Key, Any] = {}
+        self._values: weakref.WeakValueDictionary[str, _Value] = weakref.WeakValueDictionary()
+        self._owners: dict[OwnerKey, Any] = {}
+        self._cache_versions: dict[Key, list[str]] = {}
+        self._loading: list[_Value] = []
+        self._load: Load
+
+    def install(self, digest: str | None, load: Load) -> None:
+        """Make the variables of a snapshot current. A call without one uses none of the user's code."""
+        self.digest = None
+        self.classes = set()
+        if digest is None:
+            return
+        self._load = load
+        snapshot, _ = load(digest)
+        self._import(snapshot["modules"])
+        self.classes = {self.owner(key) for key in snapshot["classes"]}
+        for key, version in snapshot["versions"].items():
+            if version and (key not in self._installed or self._installed[key][0] != version):
+                self._install(key, version)
+        for key in list(self._installed):
+            # If the snapshot lists all variables of an owner, any other was added by a later snapshot.
+            if key not in snapshot["versions"] and key[0] in snapshot["listed"]:
+                self._uninstall(key)
+        for key, version in snapshot["caches"].items():
+            if self._cache_versions.get(key, version) != version:
+                _clear_cache(getattr(self.owner(key[0]), key[1], None))
+            self._cache_versions[key] = version
+        self._limit_classes()
+        self.digest = digest
+
+    def _install(self, key: Key, version: str) -> None:
+        is_first = key not in self._installed
+        original = self._original(key)
+        value = None
+        if version.startswith(IMPORTED):
+            if not is_first:
+                self._assign(key, original)
+            elif version not in (IMPORTED, imported_version(original)):
+                name = ".".join(filter(None, (*key[0], key[1])))
+                problem = f"importing its module gave `{name}` another value on this worker than on the client"
+                print(f"warning: {problem}; if they should agree, pass it as an argument", file=sys.stderr)
+        elif version == DELETED:
+            # An initializer may have created a variable of the script in a way that the client cannot see.
+            if not (is_first and key[0] == ("__main__", "")):
+                self._assign(key, ABSENT)
+        else:
+            # The previous value goes first, so that the two need not fit into memory together.
+            self._installed[key] = ("", None)
+            if not key[0][1]:
+                self._assign(key, original)
+            value = self._value(version)
+            self._assign(key, value.objects[0])
+        self._installed[key] = (version, value)
+
+    def _uninstall(self, key: Key) -> None:
+        self.digest = None
+        if not self._installed.pop(key)[0].startswith(IMPORTED):
+            self._assign(key, self._originals[key])
+
+    def _read(self, key: Key) -> Any:
+        return vars(self.owner(key[0])).get(key[1], ABSENT)
+
+    def _assign(self, key: Key, obj: Any) -> None:
+        if obj is self._read(key):
+            return
+        if obj is ABSENT:
+            delattr(self.owner(key[0]), key[1])
+        else:
+            setattr(self.owner(key[0]), key[1], obj)
+
+    def _original(self, key: Key) -> Any:
+        return self._originals.setdefault(key, self._read(key))
+
+    def _value(self, version: str) -> _Value:
+        value = self._values.get(version)
+        if value is None:
+            value = _Value()
+            self._loading.append(value)
+            try:
+                value.objects, value.size = self._load(version)
+            finally:
+                self._loading.pop()
+            self._values[version] = value
+        return value
+
+    def borrow(self, place: str | OwnerKey, position: Any) -> Any:
+        """Return an object of another version, or of an imported variable, for the pickle that is being loaded."""
+        if not isinstance(place, str):
+            return self._original((place, position))
+        lender = self._value(place)
+        self._loading[-1].lenders.add(lender)
+        return lender.objects[position]
+
+    def owner(self, key: OwnerKey) -> Any:
+        """Return a module or a class."""
+        if key not in self._owners:
+            module, path = key
+            if not module:
+                self._owners[key] = self._value(path).objects[0]
+            elif not path:
+                self._owners[key] = importlib.import_module(module)
+            else:
+                outer, _, name = path.rpartition(".")
+                self._owners[key] = self._original(((module, outer), name))
+        return self._owners[key]
+
+    def _import(self, modules: list[str]) -> None:
+        """Import modules as a new worker would, so that ``from config import RATE`` gets the original value."""
+        missing = [name for name in modules if name not in sys.modules]
+        if not missing:
+            return
+        with contextlib.ExitStack() as restore:
+            for key, (version, _) in self._installed.items():
+                if key[0][0] not in ("", "__main__") and not version.startswith(IMPORTED):
+                    restore.callback(self._assign, key, self._read(key))
+                    self._assign(key, self._originals[key])
+            for name in missing:
+                importlib.import_module(name)
+
+    def _limit_classes(self) -> None:
+        unused = [kind for key, kind in self._owners.items() if not key[0] and kind not in self.classes]
+        for kind in unused[:-CLASSES_MAX]:
+            self.forget_class(kind)
+
+    def forget_class(self, kind: type) -> None:
+        """Have the next snapshot that needs a class install all of its attributes again."""
+        for owner in [key for key, each in self._owners.items() if each is kind]:
+            del self._owners[owner]
+            for table in (self._installed, self._originals, self._cache_versions):
+                for key in [key for key in table if key[0] == owner]:
+                    del table[key]
+
+    def evict(self, needed: Collection[str]) -> None:
+        """Free the large versions that are not `needed`, except where a call has assigned something else."""
+        for key, (version, value) in list(self._installed.items()):
+            is_unwanted = value and value.size >= EVICTED_BYTES_MIN and version not in needed
+            if value and is_unwanted and self._read(key) is value.objects[0]:
+                self._uninstall(key)
+
+    def undo(self) -> None:
+        """Give all variables their original values, after a call was repeated in the client's own process."""
+        for key in list(self._installed):
+            self._uninstall(key)
+
+
+def _clear_cache(function: Any) -> None:
+    if hasattr(function, "cache_clear"):
+        function.cache_clear()
+    elif hasattr(function, "recompile"):
+        # numba compiles the values of globals into a function.
+        function.recompile()
+
+
+current = Replica()
+#: The classes that `make_class` has made, and those of them that have no attributes yet.
+made: weakref.WeakSet[type] = weakref.WeakSet()
+_empty: weakref.WeakSet[type] = weakref.WeakSet()
+
+# Pickles call the following functions.
+
+
+def owner(key: OwnerKey) -> Any:
+    return current.owner(key)
+
+
+def function(module: str, path: str) -> Any:
+    found = functools.reduce(getattr, path.split("."), current.owner((module, "")))
+    return getattr(found, "__func__", found)
+
+
+def make_function(code: types.CodeType, module: str) -> types.FunctionType:
+    cells = tuple(types.CellType() for _ in code.co_freevars)
+    return types.FunctionType(code, vars(current.owner((module, ""))), closure=cells)
+
+
+def make_cached(wrapped: Callable[..., Any], parameters: dict[str, Any]) -> Any:
+    return functools.lru_cache(**parameters)(wrapped)
+
+
+def make_single_dispatch(registry: dict[type, Any]) -> Any:
+    dispatcher = functools.singledispatch(registry[object])
+    for kind, implementation in registry.items():
+        dispatcher.register(kind, implementation)
+    return dispatcher
+
+
+def make_class(make: Callable[..., type], *arguments: Any) -> type:
+    """Return the class that one of cloudpickle's functions makes, unless this process has it already."""
+    kind: type | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(arguments[-2])
+    if kind is None:
+        with _without_class_hooks():
+            kind = make(*arguments)
+        made.add(kind)
+        _empty.add(kind)
+    return kind
+
+
+def fill_class(kind: type, state: Any) -> None:
+    if kind in _empty:
+        _empty.remove(kind)
+        cloudpickle._class_setstate(kind, state)
+
+
+def fill_copied_class(kind: type, state: Any) -> None:
+    """Fill in a class that a pickle has a copy of, unless the snapshot defines it. cloudpickle makes it only once."""
+    if kind not in current.classes:
+        current.forget_class(kind)
+        cloudpickle._class_setstate(kind, state)
+
+
+@contextlib.contextmanager
+def _without_class_hooks() -> Iterator[None]:
+    """Disable the script's hooks for new classes. They have run on the client, and the snapshot has their effects."""
+    with contextlib.ExitStack() as restore:
+        for kind in list(made):
+            for hook in ("__new__", "__init__") if issubclass(kind, type) else ("__init_subclass__",):
+                if hook in vars(kind):
+                    restore.callback(setattr, kind, hook, vars(kind)[hook])
+                    delattr(kind, hook)
+        yield
+
+
+class _SourceFinder:
+    """Imports modules from the source that the client has imported, if their files have been edited since."""
+
+    def __init__(self) -> None:
+        self.sources: dict[str, bytes] = {}
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: Any = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path, target) if name in self.sources else None
+        if spec and type(spec.loader) is SourceFileLoader:
+            spec.loader = _SourceLoader(name, spec.loader.path)
+        return spec
+
+
+class _SourceLoader(SourceFileLoader):
+    def get_code(self, name: str) -> types.CodeType | None:
+        source = _finder.sources[name]
+        if source == self.get_data(self.path):
+            return super().get_code(name)
+        lines = importlib.util.decode_source(source).splitlines(keepends=True)
+        linecache.cache[self.path] = (len(source), None, lines, self.path)
+        return compile(source, self.path, "exec", dont_inherit=True)
+
+
+_finder = _SourceFinder()
+
+
+def use_sources(sources: dict[str, bytes]) -> None:
+    """Have these modules imported from this source."""
+    _finder.sources |= sources
+    if _finder not in sys.meta_path:
+        sys.meta_path.insert(0, _finder)

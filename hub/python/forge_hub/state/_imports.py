@@ -1,0 +1,248 @@
+"""Records the source of each local module, and its variables, as they are right after its import.
+
+A variable that still matches this *baseline* is left to the worker's own import. So each worker has its own locks,
+temporary folders and unseeded generators, and a secret that a module has read stays on this machine.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dis
+import functools
+import sys
+import threading
+import traceback
+import types
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from typing import Any
+
+from ..functions._replica import ABSENT
+from . import _code
+from ._fingerprint import SCALARS, Fingerprint
+from ._source import Source
+
+
+class Import:
+    """One import of a module. Variables are named by paths such as `RATE` and `Model.rate`."""
+
+    def __init__(self, module: types.ModuleType, text: bytes, was_observed: bool) -> None:
+        self.module = module
+        self.text = text
+        #: The module and the classes that it has defined, by path.
+        self.owners: dict[str, Any] = {}
+        self.baselines: dict[str, Fingerprint] = {}
+        #: The variables whose baselines a worker's import would not reproduce.
+        self._irreproducible: set[str] = set()
+        #: The variables that may have been changed before their baselines were taken.
+        self.doubtful: set[str] = set()
+        self._needs_review = not was_observed
+        self._record("", module)
+
+    def _record(self, path: str, owner: Any) -> None:
+        self.owners[path] = owner
+        for name in _code.variable_names(owner):
+            value = vars(owner).get(name)
+            inner = f"{path}.{name}" if path else name
+            self.baselines[inner] = Fingerprint(value)
+            if issubclass(type(value), type) and (value.__module__, value.__qualname__) == (self.name, inner):
+                self._record(inner, value)
+
+    @property
+    def name(self) -> str:
+        return self.module.__name__
+
+    @functools.cached_property
+    def source(self) -> Source:
+        return Source(self.text, self.module.__package__)
+
+    def distrust(self, paths: Iterable[str]) -> None:
+        """Have these variables sent, even if they match their baselines."""
+        self._irreproducible.update(paths)
+
+    def is_reproducible(self, path: str) -> bool:
+        if self._needs_review:
+            self._needs_review = False
+            self._review()
+        return self._irreproducible.isdisjoint((path, path.partition(".")[0]))
+
+    def is_pristine(self, path: str) -> bool:
+        """Return whether a variable has the value that importing the module gives it."""
+        owner, _, name = path.rpartition(".")
+        value = vars(self.owners[owner]).get(name, ABSENT)
+        if not self.is_reproducible(path):
+            return False
+        if path in self.baselines:
+            return self.baselines[path].matches(value)
+        is_submodule = value is sys.modules.get(f"{self.name}.{path}", ABSENT)
+        return value is ABSENT or is_submodule or (name.endswith("__") and type(value) not in _code.METHOD_TYPES)
+
+    def changed_names(self) -> set[str]:
+        """Return the names through which another module would now get something else than on a worker."""
+        paths = {*self.baselines, *_code.variable_names(self.module)}
+        changed = {path.rpartition(".")[2] for path in paths if not self.is_pristine(path)}
+        return self.source.readers(changed) if changed else changed
+
+    def _review(self) -> None:
+        """Find what had changed before the baselines were taken, from the source and from the code that had run."""
+        literals = self.source.literals()
+        compiled = set(_code.nested(self.source.code))
+        called = [_code.names_in(code) for code in compiled if code.co_name in _history.read]
+        assigned = _history.assigned.union(*(names.assigned for names in called))
+        read = _history.read.union(*(names.globals for names in called))
+        self.distrust(path for path in literals if "." not in path and path not in self.baselines)
+        for path, baseline in self.baselines.items():
+            value = baseline.value
+            name = path.rpartition(".")[2]
+            if path in literals:
+                is_changed = Fingerprint(literals[path]).digest != baseline.digest
+            elif type(value) is types.FunctionType and value.__code__.co_filename == self.module.__file__:
+                # The file may have been edited. Other loaders, such as pytest's, rewrite code.
+                is_changed = type(self.module.__loader__) is SourceFileLoader and value.__code__ not in compiled
+            else:
+                is_changed = name in assigned or (path == name and not self.source.may_bind(name))
+                if name in read and baseline.shareable and not callable(value):
+                    self.doubtful.add(path)
+            if is_changed:
+                self.distrust([path])
+
+
+@dataclass(eq=False)
+class Epoch:
+    """The imports between two reloads. The calls of different epochs never share a worker."""
+
+    number: int = 0
+    imports: dict[str, Import] = field(default_factory=dict)
+    #: The module and the path of the first variable that held each object after an import, by the object's ID.
+    origins: dict[int, tuple[Import, str]] = field(default_factory=dict)
+
+    def add(self, record: Import) -> None:
+        self.imports[record.name] = record
+        for path, baseline in record.baselines.items():
+            if baseline.objects and type(baseline.value) not in (*SCALARS, tuple, frozenset):
+                self.origins.setdefault(id(baseline.value), (record, path))
+
+    def sources(self, modules: Iterable[str], only_edited: bool) -> dict[str, bytes]:
+        """Return the source, as it was imported, of these modules and of the local modules that they import."""
+        found: dict[str, Import] = {}
+        pending = list(modules)
+        while pending:
+            name = pending.pop()
+            if name in self.imports and name not in found:
+                found[name] = self.imports[name]
+                pending += [*found[name].source.imports, name.rpartition(".")[0]]
+        return {
+            name: record.text
+            for name, record in sorted(found.items())
+            if record.text and not (only_edited and record.text == _read(record.module))
+        }
+
+
+@dataclass
+class _History:
+    """The names that the user's code had used before this package was imported."""
+
+    read: set[str] = field(default_factory=set)
+    assigned: set[str] = field(default_factory=set)
+
+    def add(self, code: types.CodeType, end: int = sys.maxsize) -> None:
+        for step in dis.get_instructions(code):
+            if step.offset < end and step.opname == "STORE_ATTR":
+                self.assigned.add(step.argval)
+            elif step.offset < end and step.opname in ("LOAD_NAME", "LOAD_GLOBAL", "LOAD_ATTR", "LOAD_METHOD"):
+                self.read.add(step.argval)
+
+
+epoch = Epoch()
+_history = _History()
+#: `changes` is set while a thread imports a local module, to what the user had changed in other modules by then.
+_importing = threading.local()
+
+
+def find(name: str) -> Import:
+    """Return the import of a local module. If it was not observed, the baselines are taken now."""
+    module = sys.modules[name]
+    record = epoch.imports.get(name)
+    if record is None or record.module is not module:
+        record = Import(module, _read(module), was_observed=False)
+        _register(record)
+        epoch.imports[name] = record
+    return record
+
+
+def _read(module: types.ModuleType) -> bytes:
+    try:
+        return Path(vars(module).get("__file__") or "").read_bytes()
+    except OSError:
+        return b""
+
+
+def _register(record: Import) -> None:
+    global epoch
+    if previous := epoch.imports.get(record.name):
+        following = Epoch(epoch.number + 1)
+        # Other modules keep what they have taken from the previous import, which no worker can repeat.
+        stale = {record.name: set(previous.baselines)}
+        for other in list(epoch.imports.values()):
+            if other is not previous:
+                if any(name.rpartition(".")[2].encode() in other.text for name in stale):
+                    derived = other.source.derived(lambda name: stale.get(name, ()))
+                    other.distrust(derived)
+                    stale[other.name] = other.source.readers(derived | set(previous.baselines))
+                following.add(other)
+        epoch = following
+    epoch.add(record)
+
+
+class _Loader(SourceFileLoader):
+    def exec_module(self, module: types.ModuleType) -> None:
+        text = _read(module)
+        leftovers = _code.variable_names(module)
+        is_outermost = not hasattr(_importing, "changes")
+        if is_outermost:
+            _importing.changes = {name: each.changed_names() for name, each in list(epoch.imports.items())}
+        changes = _importing.changes
+        try:
+            super().exec_module(module)
+        finally:
+            if is_outermost:
+                del _importing.changes
+        record = Import(module, text, was_observed=True)
+        record.distrust(name for name in leftovers if not record.source.may_bind(name))
+        if any(changes.values()):
+            record.distrust(record.source.derived(lambda name: changes.get(name, ())))
+            changes[record.name] = record.changed_names()
+        _register(record)
+
+
+class _Finder:
+    """Finds modules as the finders after it do, and gives the local ones a `_Loader`."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: Any = None) -> ModuleSpec | None:
+        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            spec = finder.find_spec(name, path, target) if hasattr(finder, "find_spec") else None
+            if spec is not None:
+                if type(spec.loader) is SourceFileLoader and _code.is_own_file(name, spec.loader.path):
+                    spec.loader = _Loader(name, spec.loader.path)
+                return spec
+        return None
+
+
+def observe() -> None:
+    """Take the baselines of the local modules that are imported already, and of each further one."""
+    running = {_code.SCRIPT}
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if _code.is_own(frame.f_globals.get("__name__")):
+            _history.add(frame.f_code, frame.f_lasti)
+            if frame.f_code.co_name == "<module>":
+                running.add(frame.f_globals["__name__"])
+    # IPython keeps the source of the cells that have run.
+    for cell in getattr(sys.modules[_code.SCRIPT], "_ih", [])[:-1]:
+        with contextlib.suppress(SyntaxError, ValueError):
+            _history.add(compile(cell, "<cell>", "exec"))
+    for name, module in list(sys.modules.items()):
+        if type(module) is types.ModuleType and _code.is_own(name) and module.__name__ not in running:
+            find(name)
+    sys.meta_path.insert(sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0, _Finder())

@@ -1,0 +1,311 @@
+"""Finds the variables that a call can reach, and takes a snapshot of their versions.
+
+The rule: a call sees the user's own code, and the variables that this code uses, as they were when it was submitted.
+`_variables` numbers the versions. On a worker, `_replica` installs those that differ from what it installed last, so
+what an initializer or a call has set stays until the client changes that variable.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import types
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from ..errors import UnpicklableError, warn
+from ..files._inputs import Inputs
+from ..files._spool import Spool
+from ..functions import _replica
+from ..functions._pickling import Packed, Pickler, Snapshot
+from . import _code, _imports
+from ._code import SCRIPT, Uses
+from ._source import absolute
+from ._variables import Owner, Value, Variable, Variables
+
+#: How many different functions an executor can alternate between without searching their code again.
+SEARCHES_MAX = 64
+_IPYTHON_NAMES = ("In", "Out", "exit", "quit", "get_ipython", "open")
+
+#: Versions belong to the process, because its jobs share workers.
+_variables = Variables()
+_lock = threading.RLock()
+
+
+def _renew_lock() -> None:
+    global _lock
+    _lock = threading.RLock()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_renew_lock)
+
+
+def _current() -> Variables:
+    global _variables
+    if _variables.epoch is not _imports.epoch:
+        _variables = Variables()
+    return _variables
+
+
+class Tracker:
+    """Takes the snapshots of one job or one executor, and adds the modules that they need to `imported`.
+
+    Attributes
+    ----------
+    tracks_modules : bool
+        False to leave all modules to the worker's import, as loky does.
+    tracks_script : bool
+        False to copy the script's globals with each call, as loky does. Cached functions still keep their caches.
+    """
+
+    def __init__(self, imported: set[str], inputs: Inputs) -> None:
+        self.tracks_modules = True
+        self.tracks_script = True
+        self.imported = imported
+        self.inputs = inputs
+        self._searches: dict[tuple[Any, ...], tuple[_Search, Snapshot]] = {}
+        #: The variables that the initializer or a call assigns, and which workers thus can do without.
+        self._assigned: set[_replica.Key] = set()
+        self._warned: set[str] = set()
+
+    def snapshot(self, uses: Uses, may_have_changed: bool = True) -> Snapshot | None:
+        """Return the state that some code needs, if any. Raises `UnpicklableError` for a variable of the script."""
+        key = uses.key()
+        if not key:
+            return None
+        with _lock:
+            known = self._searches.get(key)
+            if known and (not may_have_changed or known[0].is_current()):
+                return known[1]
+            _current().release()
+            search = _Search(self, uses)
+            self._report(search)
+            snapshot = self._pack(search)
+            if len(self._searches) >= SEARCHES_MAX:
+                del self._searches[next(iter(self._searches))]
+            self._searches[key] = (search, snapshot)
+            return snapshot
+
+    def _report(self, search: _Search) -> None:
+        self._assigned |= search.assigned
+        for variable in search.found:
+            problem = variable.problem
+            if isinstance(problem, UnpicklableError):
+                is_needed = variable in search.named and variable.key not in self._assigned
+                if is_needed and not variable.owner.record:
+                    variable.forget()
+                    raise problem
+                problem = f"cannot be pickled ({problem.__cause__ or problem})"
+            if problem and variable.label not in self._warned:
+                self._warned.add(variable.label)
+                warn(f"`{variable.label}` {problem}; workers keep their own value, if they have one")
+
+    def _pack(self, search: _Search) -> Snapshot:
+        modules = sorted({owner.key[0] for owner in search.owners if owner.record})
+        self.imported.update(modules, *(value.imported for value in search.values))
+        # Unpickling an instance can run the user's code, which needs the variables that were found after it.
+        ordered = sorted(reversed(search.found), key=_has_instances)
+        contents = {
+            "modules": modules,
+            "classes": [owner.key for owner in search.owners if owner.definition],
+            "listed": [owner.key for owner in search.owners if owner in search.listed],
+            "versions": {variable.key: variable.version for variable in ordered},
+            "caches": {variable.key: self._cache_version(variable) for variable in ordered if _is_cache(variable)},
+        }
+        packed = Pickler(Spool(), set()).pack(contents, "the snapshot")
+        for value in search.values:
+            packed.refs |= value.packed.refs
+            packed.jobs |= value.packed.jobs
+        return Snapshot(packed, {value.version: value.packed for value in search.values})
+
+    def _cache_version(self, variable: Variable) -> list[str]:
+        """Return the versions of the variables that a cached function's results may depend on."""
+        found = _Search(self, variable.uses()).found
+        return sorted(each.copy.value.version for each in found if each.copy)
+
+
+def _has_instances(variable: Variable) -> bool:
+    obj = variable.read()
+    is_code = issubclass(type(obj), (type, *_code.METHOD_TYPES))
+    return not is_code and bool(variable.copy and variable.copy.value.uses.key())
+
+
+def _is_cache(variable: Variable) -> bool:
+    obj = variable.read()
+    if type(obj) in (staticmethod, classmethod):
+        obj = obj.__func__
+    return type(obj) is _code.CachedFunction or _code.is_jitted(obj)
+
+
+class CallPickler(Pickler):
+    """Pickles calls, which refer to the user's code and come with a snapshot of it."""
+
+    def __init__(self, spool: Spool, tracker: Tracker, reduce: Callable[[Any], Any] | None = None) -> None:
+        super().__init__(spool, tracker.imported, tracker.inputs, reduce)
+        self._tracker = tracker
+        self._cached = Uses()
+
+    def pack_call(self, value: Any, what: str, may_have_changed: bool = True) -> Packed:
+        packed = self.pack(value, what)
+        uses = self.uses if self._tracker.tracks_script else self._cached
+        packed.snapshot = self._tracker.snapshot(uses, may_have_changed)
+        packed.epoch = _imports.epoch
+        if packed.snapshot:
+            packed.jobs |= packed.snapshot.packed.jobs
+        return packed
+
+    def reduce_own(self, obj: Any) -> Any:
+        tracker = self._tracker
+        if obj.__module__ != SCRIPT and not tracker.tracks_modules:
+            return super().reduce_own(obj)
+        if not isinstance(obj, type) and _code.is_global(obj):
+            if tracker.tracks_script or type(obj) is _code.CachedFunction:
+                uses = self.uses if tracker.tracks_script else self._cached
+                uses.variables[obj.__module__, obj.__qualname__.partition(".")[0]] = None
+                return _replica.function, (obj.__module__, obj.__qualname__)
+        elif tracker.tracks_script and isinstance(obj, type):
+            with _lock:
+                return _current().reduce_class(obj)
+        elif tracker.tracks_modules and type(obj) is types.FunctionType:
+            home = _code.home_of(obj)
+            # A lambda is no reason to import the module that submits it, with all that this imports.
+            if home and (home == SCRIPT or home in self.imported):
+                return self.reduce_bound(obj, home)
+        return super().reduce_own(obj)
+
+
+class _Search:
+    """Follows code to the variables that it names, and their values to further code."""
+
+    def __init__(self, tracker: Tracker, uses: Uses) -> None:
+        self._tracker = tracker
+        self._variables = _current()
+        #: The variables, each with the fingerprint that it had.
+        self.found: dict[Variable, object] = {}
+        #: The variables that code spells out, unlike those that it might reach by a computed name.
+        self.named: set[Variable] = set()
+        self.assigned: set[_replica.Key] = set()
+        self.values: dict[Value, None] = {}
+        #: The modules and classes. Those to which a new variable would matter come with the names that they had.
+        self.owners: dict[Owner, set[str] | None] = {}
+        #: The owners all of whose variables were found.
+        self.listed: set[Owner] = set()
+        self._attributes = {"__getattr__"}
+        self._escaping: set[str] = set()
+        #: The modules that code holds, each with the names that it knows them by.
+        self._held: dict[Owner, set[str]] = {}
+        self._seen: set[object] = set()
+        self._pending = deque([uses])
+        while self._pending:
+            while self._pending:
+                self._follow(self._pending.popleft())
+            for owner, aliases in list(self._held.items()):
+                self._add_members(owner, is_whole=not aliases.isdisjoint(self._escaping))
+        self._import_count = len(self._variables.epoch.imports)
+
+    def is_current(self) -> bool:
+        """Return whether another search would find the same versions."""
+        if self._variables.epoch is not _imports.epoch or self._import_count != len(_imports.epoch.imports):
+            return False
+        for owner, names in self.owners.items():
+            if names is not None and vars(owner.obj).keys() != names:
+                return False
+        return all(each.fingerprint is seen and each.is_unchanged() for each, seen in self.found.items())
+
+    def _module(self, name: str | None) -> Owner | None:
+        if not (name and _code.is_own(name)) or (name != SCRIPT and not self._tracker.tracks_modules):
+            return None
+        owner = self._variables.module(name)
+        self.owners.setdefault(owner)
+        return owner
+
+    def _follow(self, uses: Uses) -> None:
+        for home, code in uses.functions:
+            if (home, code) not in self._seen:
+                self._seen.add((home, code))
+                self._add_function(self._module(home), _code.names_in(code))
+        for kind in uses.classes:
+            for each in (*kind.__mro__, type(kind)):
+                if each not in self._seen and (each is kind or _code.is_tracked_class(each)):
+                    self._seen.add(each)
+                    self._add_class(self._variables.of_class(each))
+        for module in uses.modules:
+            if owner := self._module(module):
+                self._add_members(owner, is_whole=True)
+        for module, name in uses.variables:
+            if owner := self._module(module):
+                self._add(owner.variable(name))
+
+    def _add_function(self, home: Owner | None, names: _code.Names) -> None:
+        self._attributes |= names.attributes
+        self._escaping |= names.escaping
+        is_reflective = bool({"getattr", "hasattr", "vars", "__dict__"} & (names.globals | names.attributes))
+        for module in sorted(absolute(names.imports, home.obj.__package__ if home else None)):
+            if owner := self._module(module):
+                self._held.setdefault(owner, set())
+                self._add_members(owner, is_whole=is_reflective)
+        if home is None:
+            return
+        self.assigned.update((home.key, name) for name in names.assigned)
+        for name in sorted(names.globals - {"__builtins__", "__name__"}):
+            self._add(home.variable(name))
+        if any(module.startswith(".") for module in names.imports):
+            self._add(home.variable("__package__"))
+        if names.has_computed_globals:
+            self._add_members(home, is_whole=True)
+
+    def _add_class(self, owner: Owner) -> None:
+        if owner.definition:
+            self._add_value(owner.definition)
+        elif not self._tracker.tracks_modules:
+            self._tracker.imported.add(owner.key[0])
+            return
+        self.owners[owner] = set(vars(owner.obj))
+        self.listed.add(owner)
+        for name in owner.names():
+            self._add(owner.variable(name))
+
+    def _add_members(self, module: Owner, is_whole: bool) -> None:
+        self.owners[module] = set(vars(module.obj))
+        if is_whole:
+            self.listed.add(module)
+        for name in module.names():
+            if name in self._attributes or (is_whole and (module.record or not _is_plumbing(module, name))):
+                self._add(module.variable(name), is_named=False)
+
+    def _add(self, variable: Variable, is_named: bool = True) -> None:
+        if is_named:
+            self.named.add(variable)
+        if variable in self.found:
+            return
+        self._variables.refresh(variable, self._tracker.inputs)
+        self.found[variable] = variable.fingerprint
+        uses = variable.uses()
+        if issubclass(type(variable.read()), types.ModuleType):
+            for owner in filter(None, map(self._module, uses.modules)):
+                self._held.setdefault(owner, set()).add(variable.name)
+            uses.modules.clear()
+        self._pending.append(uses)
+        if variable.copy:
+            self.values[variable.copy.value] = None
+            for lender in variable.copy.value.lenders:
+                self._add_value(lender)
+
+    def _add_value(self, value: Value) -> None:
+        if value not in self.values:
+            self.values[value] = None
+            self._pending.append(value.uses)
+            for lender in value.lenders:
+                self._add_value(lender)
+
+
+def _is_plumbing(script: Owner, name: str) -> bool:
+    """Return whether a variable of the script holds IPython's history, or a client with its key, a job or the like."""
+    variables = vars(script.obj)
+    if "get_ipython" in variables and (name.startswith("_") or name in _IPYTHON_NAMES):
+        return True
+    obj = variables.get(name)
+    return obj is sys.modules["forge_hub"] or str(type(obj).__module__).startswith(("forge_hub.", "concurrent."))

@@ -1,0 +1,284 @@
+"""Gives each variable a new version whenever this process changes it, and pickles that version.
+
+Variables are pickled separately, so that a change to one leaves the others alone. If an unchanged variable holds
+the same object, a pickle *borrows* it instead of copying it, so that the two are aliases on a worker too.
+"""
+
+from __future__ import annotations
+
+import sys
+import types
+import weakref
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+from cloudpickle.cloudpickle import _dynamic_class_reduce
+
+from ..errors import UnpicklableError
+from ..files._blobs import digest_of
+from ..files._inputs import Inputs
+from ..files._spool import Spool
+from ..functions import _replica
+from ..functions._pickling import Packed, Pickler
+from ..functions._replica import ABSENT, CLASSES_MAX, Key, OwnerKey
+from . import _code, _imports
+from ._fingerprint import Fingerprint
+
+
+@dataclass(eq=False)
+class Value:
+    """The pickle of one version of a variable, or of the definition of a class."""
+
+    version: str
+    packed: Packed
+    uses: _code.Uses
+    imported: set[str]
+    #: The values that the pickle borrows from.
+    lenders: list[Value]
+
+
+@dataclass(eq=False)
+class _Copy:
+    """What a value was pickled from. Queued calls hold only the value, which keeps none of these objects alive."""
+
+    value: Value
+    fingerprint: Fingerprint
+    #: The variable's object, followed by the objects in it that can be borrowed.
+    objects: list[Any]
+    #: Where a worker finds each borrowed object, by ID: at an index of another copy, or in an imported variable.
+    loans: dict[int, tuple[_Copy, int] | Key]
+    #: The inputs of the jobs and executors that have compared all of the value.
+    verified: weakref.WeakSet[Inputs] = field(default_factory=weakref.WeakSet)
+
+
+@dataclass(eq=False)
+class Owner:
+    """A module or a class. Workers get it from an import, from a definition, or else it is the script."""
+
+    obj: Any
+    key: OwnerKey
+    record: _imports.Import | None = None
+    definition: Value | None = None
+    variables: dict[str, Variable] = field(default_factory=dict)
+
+    def variable(self, name: str) -> Variable:
+        if name not in self.variables:
+            self.variables[name] = Variable(self, name)
+        return self.variables[name]
+
+    def names(self) -> list[str]:
+        """Return the names of its variables, including the deleted ones."""
+        paths = (path.rpartition(".") for path in (self.record.baselines if self.record else ()))
+        imported = (name for owner, _, name in paths if owner == self.key[1])
+        return list(dict.fromkeys([*_code.variable_names(self.obj), *imported, *self.variables]))
+
+
+class Variable:
+    """A name in a module or a class, as it was last seen."""
+
+    def __init__(self, owner: Owner, name: str) -> None:
+        self.owner = owner
+        self.name = name
+        self.key: Key = (owner.key, name)
+        self.path = f"{owner.key[1]}.{name}" if owner.key[1] else name
+        self.label = name if owner.key == (_code.SCRIPT, "") else f"{owner.obj.__name__}.{name}"
+        self.namespace = vars(owner.obj)
+        self.change_count = 0
+        self.forget()
+
+    def forget(self) -> None:
+        self.fingerprint: Fingerprint | None = None
+        self.copy: _Copy | None = None
+        #: None if workers keep whatever they have.
+        self.version: str | None = _replica.DELETED
+        #: Why workers may not get this value.
+        self.problem: str | UnpicklableError | None = None
+
+    def read(self) -> Any:
+        return self.namespace.get(self.name, ABSENT)
+
+    def is_unchanged(self) -> bool:
+        if self.fingerprint is None:
+            return False
+        return self.fingerprint.matches(self.read(), self.copy.objects[1:] if self.copy else ())
+
+    def uses(self) -> _code.Uses:
+        uses = _code.Uses()
+        if self.fingerprint:
+            uses.update(self.fingerprint.uses)
+        if self.copy:
+            uses.update(self.copy.value.uses)
+        return uses
+
+
+class Variables:
+    """The variables that calls have used in one epoch. The caller serializes access."""
+
+    def __init__(self) -> None:
+        self.epoch = _imports.epoch
+        self._modules: dict[str, Owner] = {}
+        #: The classes, least recently used first.
+        self._classes: dict[type, Owner] = {}
+        self._being_defined: set[type] = set()
+
+    def module(self, name: str) -> Owner:
+        if name not in self._modules or self._modules[name].obj is not sys.modules[name]:
+            record = None if name == _code.SCRIPT else _imports.find(name)
+            self._modules[name] = Owner(sys.modules[name], (name, ""), record)
+        return self._modules[name]
+
+    def of_class(self, kind: type) -> Owner:
+        owner = self._classes.pop(kind, None) or self._define(kind)
+        self._classes[kind] = owner
+        if len(self._classes) > CLASSES_MAX:
+            del self._classes[next(iter(self._classes))]
+        return owner
+
+    def _define(self, kind: type) -> Owner:
+        path = kind.__qualname__
+        record = self.module(kind.__module__).record if _code.is_own(kind.__module__) else None
+        if record and record.owners.get(path) is kind and record.is_reproducible(path):
+            return Owner(kind, (kind.__module__, path), record)
+        pickler = _ValuePickler(self, None)
+        self._being_defined.add(kind)
+        try:
+            packed = pickler.pack([kind], f"the class `{path}`")
+        finally:
+            self._being_defined.remove(kind)
+        definition = Value(_version(packed.digest), packed, pickler.uses, pickler.imported, [])
+        owner = Owner(kind, ("", definition.version), definition=definition)
+        for name in _code.variable_names(kind):
+            owner.variable(name)
+        return owner
+
+    def reduce_class(self, kind: type) -> Any:
+        """Return how a pickle refers to a class, or None if that pickle is part of its definition."""
+        return None if kind in self._being_defined else (_replica.owner, (self.of_class(kind).key,))
+
+    def _all(self) -> Iterator[Variable]:
+        for owner in [*self._modules.values(), *self._classes.values()]:
+            yield from list(owner.variables.values())
+
+    def release(self) -> None:
+        """Let go of the objects that their variables no longer hold."""
+        for variable in self._all():
+            if variable.copy and variable.copy.objects[0] is not variable.read() and not variable.is_unchanged():
+                variable.forget()
+
+    def refresh(self, variable: Variable, inputs: Inputs) -> None:
+        """Bring a variable's version up to date."""
+        if variable.is_unchanged() and (variable.copy is None or self._verify(variable.copy, inputs)):
+            return
+        variable.forget()
+        obj = variable.read()
+        record = variable.owner.record
+        fingerprint = Fingerprint(obj)
+        if record and record.is_pristine(variable.path):
+            variable.version = _replica.imported_version(obj)
+            if variable.path in record.doubtful:
+                variable.problem = "may have been changed before `forge_hub` was imported, which should come first"
+        elif record and obj is True and variable.path in record.source.names.guards:
+            variable.version = None
+            variable.problem = "seems to record that this process has been set up"
+        elif obj is not ABSENT:
+            try:
+                variable.copy = self._copy(variable, fingerprint, inputs)
+                variable.version = variable.copy.value.version
+            except UnpicklableError as error:
+                variable.version = None
+                variable.problem = error
+        variable.fingerprint = fingerprint
+
+    def _copy(self, variable: Variable, fingerprint: Fingerprint, inputs: Inputs) -> _Copy:
+        # The objects that a second visit does not find again were made just for the first.
+        lasting = Fingerprint(fingerprint.value, fingerprint).objects
+        objects = [fingerprint.value, *(each for each in fingerprint.shareable if id(each) in lasting)]
+        loans = self._loans(lasting, inputs)
+        pickler = self._pickler(loans, inputs)
+        packed = pickler.pack(objects, f"the variable `{variable.label}`")
+        variable.change_count += 1
+        version = _version(variable.key, variable.change_count, packed.digest)
+        lenders = [place.value for place, _ in loans.values() if isinstance(place, _Copy)]
+        value = Value(version, packed, pickler.uses, pickler.imported, list(dict.fromkeys(lenders)))
+        return _Copy(value, fingerprint, objects, loans, weakref.WeakSet([inputs]))
+
+    def _loans(self, objects: dict[int, Any], inputs: Inputs) -> dict[int, tuple[_Copy, int] | Key]:
+        loans: dict[int, tuple[_Copy, int] | Key] = {}
+        for other in self._all() if objects else ():
+            copy = other.copy
+            if copy is None or objects.keys().isdisjoint(copy.fingerprint.objects.keys()):
+                continue
+            common = {id(each): at for at, each in enumerate(copy.objects) if at and id(each) in objects}
+            if common and other.is_unchanged() and self._verify(copy, inputs):
+                loans |= {identity: copy.loans.get(identity, (copy, at)) for identity, at in common.items()}
+        for identity in objects.keys() & self.epoch.origins.keys():
+            record, path = self.epoch.origins[identity]
+            if sys.modules.get(record.name) is record.module and record.is_pristine(path):
+                owner, _, name = path.rpartition(".")
+                loans[identity] = ((record.name, owner), name)
+        return loans
+
+    def _verify(self, copy: _Copy, inputs: Inputs) -> bool:
+        """Compare what a fingerprint leaves out, once for each job or executor. Its inputs also relocate paths."""
+        if inputs in copy.verified:
+            return True
+        if copy.fingerprint.is_sampled or copy.fingerprint.has_paths:
+            lenders = {place for place, _ in copy.loans.values() if isinstance(place, _Copy)}
+            try:
+                packed = self._pickler(copy.loans, inputs).pack(copy.objects, "a variable")
+            except UnpicklableError:
+                return False
+            if packed.digest != copy.value.packed.digest or not all(self._verify(each, inputs) for each in lenders):
+                return False
+        inputs.notice(copy.objects[0])
+        copy.verified.add(inputs)
+        return True
+
+    def _pickler(self, loans: dict[int, tuple[_Copy, int] | Key], inputs: Inputs) -> Pickler:
+        return _BorrowingPickler(self, inputs, loans) if loans else _ValuePickler(self, inputs)
+
+
+def _version(*parts: object) -> str:
+    return digest_of(repr(parts).encode())[-24:]
+
+
+class _ValuePickler(Pickler):
+    """Pickles the user's functions by value, since their names may stand for others by the time it is loaded."""
+
+    def __init__(self, variables: Variables, inputs: Inputs | None) -> None:
+        super().__init__(Spool(), set(), inputs=inputs)
+        self._variables = variables
+
+    def reduce_own(self, obj: Any) -> Any:
+        if isinstance(obj, type):
+            return self._variables.reduce_class(obj) or self._reduce_definition(obj)
+        if type(obj) is types.FunctionType and (home := _code.home_of(obj)):
+            return self.reduce_bound(obj, home)
+        return self.reduce_copy(obj)
+
+    def _reduce_definition(self, kind: type) -> Any:
+        """Leave out the data attributes, which follow as variables."""
+        make, arguments, (attributes, slots), *_ = _dynamic_class_reduce(kind)
+        for name in _code.variable_names(kind):
+            if type(attributes.get(name)) not in _code.METHOD_TYPES:
+                attributes.pop(name, None)
+        return _replica.make_class, (make, *arguments), (attributes, slots), None, None, _replica.fill_class
+
+
+class _BorrowingPickler(_ValuePickler):
+    """A separate class, because pickle calls `persistent_id` for every object, which is slow."""
+
+    def __init__(self, variables: Variables, inputs: Inputs, loans: dict[int, tuple[_Copy, int] | Key]) -> None:
+        super().__init__(variables, inputs)
+        self._loans = loans
+
+    def persistent_id(self, obj: Any) -> Any:
+        if id(obj) not in self._loans:
+            return None
+        place, position = self._loans[id(obj)]
+        if isinstance(place, _Copy):
+            return place.value.version, position
+        module, path = place
+        self.uses.variables[module, path.partition(".")[0] or str(position)] = None
+        return place, position

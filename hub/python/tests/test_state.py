@@ -1,0 +1,233 @@
+"""A call sees the user's code and variables as they were when it was submitted, and workers keep what they set."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from sessions import Session
+
+from forge_hub import LocalClient
+
+
+@pytest.fixture(scope="module")
+def session(host: LocalClient, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Session]:
+    with contextlib.closing(Session(host, tmp_path_factory.mktemp("project"))) as started:
+        started.run("import abc, asyncio, collections, contextlib, dataclasses, enum, functools, os, threading, typing")
+        yield started
+
+
+#: Ways for `read` to reach `rate`.
+PATHS = {
+    "coroutine": """
+        async def fetch(): return rate
+        def read(_): return asyncio.run(fetch())""",
+    "dataclass": """
+        Id = typing.NewType("Id", int)
+        class Unit(enum.Enum):
+            METRE = 1
+            def scaled(self): return self.value * rate
+        @dataclasses.dataclass(frozen=True, slots=True)
+        class Point:
+            id: Id = Id(1)
+            unit: Unit = Unit.METRE
+        points = {Point()}
+        def read(_): return [(dataclasses.astuple(each), each.unit.scaled()) for each in points]""",
+    "named tuple": """
+        class Pair(typing.NamedTuple):
+            first: int
+            second: int = 2
+        def read(_): return Pair(rate)._replace(second=3)""",
+    "descriptors": """
+        class Shape(abc.ABC, typing.Generic[typing.TypeVar("T")]):
+            @abc.abstractmethod
+            def side(self): ...
+            @classmethod
+            def read(cls, _): return cls().area
+        class Square(Shape[int]):
+            side = property(lambda self: rate)
+            @functools.cached_property
+            def area(self): return self.side ** 2
+        read = Square.read""",
+    "pydantic": """
+        import pydantic
+        class Order(pydantic.BaseModel):
+            size: int = 1
+            @pydantic.field_validator("size")
+            @classmethod
+            def scale(cls, size): return size * rate
+        order = Order()
+        def read(_): return Order(size="2").model_dump(), order.size""",
+    "single dispatch": """
+        @functools.singledispatch
+        def read(_): return None
+        @read.register
+        def _(x: int): return rate""",
+    "decorator": """
+        @contextlib.contextmanager
+        def opened(): yield rate
+        def read(_):
+            with opened() as value: return value""",
+    "subclass registry": """
+        class Plugin:
+            known = []
+            def __init_subclass__(cls, name): Plugin.known.append((name, cls))
+        class First(Plugin, name="first"):
+            def run(self): return rate
+        def read(_): return [(name, kind().run()) for name, kind in Plugin.known]""",
+    "module's registry": """
+        write("plugins/registry.py", "KNOWN = []\\ndef read(_): return [each() for each in KNOWN]")
+        write("plugins/first.py", "from .registry import KNOWN\\n@KNOWN.append\\ndef first(): return 1")
+        import plugins.first
+        plugins.registry.KNOWN.append(lambda: rate)
+        def read(_): return plugins.registry.read(0)""",
+    "computed name": """
+        def read(_): return globals()["etar"[::-1]]""",
+}
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_call_sees_the_current_value(session: Session, path: str) -> None:
+    session.run(PATHS[path])
+    session.run("for rate in (1, 2, 1): check(read)")
+
+
+def test_initializers_model_survives_a_sweep(session: Session) -> None:
+    session.run("""
+        write("serving.py", "model = None\\nscale = 0")
+        import serving
+        model = None
+        class Holder:
+            model = None
+        def load():
+            global model
+            model = serving.model = Holder.model = os.urandom(8)
+        def predict(): return {model, serving.model, Holder.model}, rate + serving.scale + Holder.rate
+        with hub.executor(1, initializer=load) as warm:
+            futures = []
+            for rate in range(5):
+                serving.scale = Holder.rate = rate
+                futures.append(warm.submit(predict))
+            (loaded,) = futures[0].result()[0]
+            assert loaded and [each.result() for each in futures] == [({loaded}, 3 * n) for n in range(5)]
+            model = "the client's"
+            assert warm.submit(lambda: (model, serving.model)).result() == (model, loaded)
+    """)
+
+
+def test_cache_lasts_until_a_variable_that_it_uses_changes(session: Session) -> None:
+    session.run("""
+        @functools.cache
+        def cached(): return name, os.urandom(8)
+        name = "small"
+        models = set()
+        for rate in range(3):
+            models.add(pool.submit(lambda: (cached(), rate)).result()[0])
+        name = "large"
+        assert len(models) == 1 and pool.submit(cached).result()[0] == "large"
+    """)
+
+
+def test_call_that_is_overtaken_sees_its_own_snapshot(session: Session) -> None:
+    session.run("""
+        write("late.py", "RATE = 1")
+        import late
+        os.mkfifo("gate")
+        gate = hub.submit(lambda: open("gate").read())
+        def read(_): return rate, late.RATE, hasattr(late, "EXTRA")
+        rate = 1
+        first = pool.submit(read, gate)
+        rate = late.RATE = late.EXTRA = 2
+        second = pool.submit(read, None).result()
+        open("gate", "w").close()
+        assert (first.result(), second) == ((1, 1, False), (2, 2, True))
+    """)
+
+
+def test_unchanged_variables_of_a_module_are_the_workers_own(session: Session) -> None:
+    session.run("""
+        write("resources.py", '''
+            import os, random, threading
+            TOKEN = os.urandom(8)
+            generator = random.Random()
+            lock = threading.Lock()
+            def read(): return TOKEN, generator.random()
+        ''')
+        from resources import lock, read
+        warned.clear()
+        assert set(pool.submit(lambda: lock.locked() or read()).result()).isdisjoint(read()) and not warned
+    """)
+
+
+def test_variable_that_cannot_be_sent_is_named(session: Session) -> None:
+    session.run("""
+        write("lazy.py", '''
+            import threading
+            ready = False
+            connection = None
+            def connect():
+                global ready, connection
+                if not ready:
+                    connection = threading.Lock()
+                    ready = True
+                return connection.locked()
+        ''')
+        import lazy
+        warned.clear()
+        assert lazy.connect() == pool.submit(lazy.connect).result()
+        assert sorted(str(each.message).split()[0] for each in warned) == ["`lazy.connection`", "`lazy.ready`"]
+        guard = threading.Lock()
+        assert "`guard` cannot be pickled" in str(pool.submit(lambda: guard).exception())
+    """)
+
+
+def test_returned_instance_leaves_its_class_alone(session: Session) -> None:
+    session.run("""
+        class Result:
+            def read(self): return rate
+        rate = 1
+        results = [hub.submit(Result).result(), pool.submit(Result).result()]
+        rate = 2
+        assert [(type(each), each.read()) for each in results] == [(Result, 2)] * 2
+    """)
+
+
+def test_each_job_compares_all_of_a_large_value(session: Session) -> None:
+    session.run("""
+        table = bytearray(1 << 20)
+        alias = [table]
+        for table[12345] in (1, 2):
+            assert hub.submit(lambda: (table[12345], alias[0] is table)).result() == (table[12345], True)
+    """)
+
+
+def test_replaced_value_is_freed_on_both_sides(session: Session) -> None:
+    session.run("""
+        import gc
+        class Big: pass
+        def count(_):
+            gc.collect()
+            return sum(type(each) is type(big) for each in gc.get_objects())
+        for _ in range(3):
+            big = Big()
+            assert pool.submit(count, 0).result() == count(0) == 1
+    """)
+
+
+def test_changes_before_the_package_is_imported_are_sent_or_named(hub: LocalClient, tmp_path: Path) -> None:
+    (tmp_path / "early.py").write_text("A = [1]\nB = int('1')\nC = list('1')\ndef read(): return A, B, bool(C)")
+    script = f"""if True:
+        import early
+        early.A.append(2)
+        early.B = 2
+        early.C.append(2)
+        import forge_hub
+        print(forge_hub.Client({hub.url!r}, {hub.key!r}).options(packages=False).submit(early.read).result())"""
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
+    ran = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert ran.stdout == "([1, 2], 2, True)\n" and "`early.C` may have been changed" in ran.stderr, ran
