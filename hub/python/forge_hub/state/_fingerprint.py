@@ -91,7 +91,9 @@ class Fingerprint:
         while pending and self._budget > 0:
             obj, is_exposed = pending.popleft()
             kind = type(obj)
-            if kind in SCALARS:
+            if type(kind).__hash__ is None or kind.__hash__ is None and issubclass(kind, type):
+                self._tokens.append(id(obj))
+            elif kind in SCALARS:
                 self._tokens.append(hash(obj) if kind is str else _scalar_token(obj))
             elif id(obj) in numbers:
                 self._tokens.append((numbers[id(obj)],))
@@ -220,6 +222,12 @@ class Fingerprint:
         if kind.__module__ == "torch.storage":
             # A tensor makes a new wrapper for its storage each time, which would serialize all of it.
             self.is_sampled = True
+            return []
+        if kind.__module__ == "itertools":
+            # Pickling these is deprecated.
+            return [repr(obj)]
+        if any("__class__" in vars(base) for base in kind.__mro__[:-1]):
+            # Pickling a lazy proxy would make it load its target.
             return []
         if id(obj) not in self._opaque:
             reducer = copyreg.dispatch_table.get(kind)

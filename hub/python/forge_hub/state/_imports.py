@@ -28,8 +28,9 @@ from ._source import Source
 class Import:
     """One import of a module. Variables are named by paths such as `RATE` and `Model.rate`."""
 
-    def __init__(self, module: types.ModuleType, text: bytes, was_observed: bool) -> None:
+    def __init__(self, name: str, module: types.ModuleType, text: bytes, was_observed: bool) -> None:
         self.module = module
+        self.name = name
         self.text = text
         #: The module and the classes that it has defined, by path.
         self.owners: dict[str, Any] = {}
@@ -49,10 +50,6 @@ class Import:
             self.baselines[inner] = Fingerprint(value)
             if issubclass(type(value), type) and (value.__module__, value.__qualname__) == (self.name, inner):
                 self._record(inner, value)
-
-    @property
-    def name(self) -> str:
-        return self.module.__name__
 
     @functools.cached_property
     def source(self) -> Source:
@@ -166,9 +163,8 @@ def find(name: str) -> Import:
     module = sys.modules[name]
     record = epoch.imports.get(name)
     if record is None or record.module is not module:
-        record = Import(module, _read(module), was_observed=False)
+        record = Import(name, module, _read(module), was_observed=False)
         _register(record)
-        epoch.imports[name] = record
     return record
 
 
@@ -179,6 +175,11 @@ def _read(module: types.ModuleType) -> bytes:
         return b""
 
 
+def _may_import(text: bytes, module: str) -> bool:
+    """Rule out most modules without parsing the source."""
+    return module.rpartition(".")[2].encode() in text or b"from ." in text
+
+
 def _register(record: Import) -> None:
     global epoch
     if previous := epoch.imports.get(record.name):
@@ -187,7 +188,7 @@ def _register(record: Import) -> None:
         stale = {record.name: set(previous.baselines)}
         for other in list(epoch.imports.values()):
             if other is not previous:
-                if any(name.rpartition(".")[2].encode() in other.text for name in stale):
+                if any(_may_import(other.text, name) for name in stale):
                     derived = other.source.derived(lambda name: stale.get(name, ()))
                     other.distrust(derived)
                     stale[other.name] = other.source.readers(derived | set(previous.baselines))
@@ -202,15 +203,19 @@ class _Loader(SourceFileLoader):
         leftovers = _code.variable_names(module)
         is_outermost = not hasattr(_importing, "changes")
         if is_outermost:
-            _importing.changes = {name: each.changed_names() for name, each in list(epoch.imports.items())}
+            _importing.changes = {}
         changes = _importing.changes
+        for name, other in list(epoch.imports.items()):
+            if name not in changes and _may_import(text, name):
+                changes[name] = other.changed_names()
         try:
             super().exec_module(module)
         finally:
             if is_outermost:
                 del _importing.changes
-        record = Import(module, text, was_observed=True)
+        record = Import(self.name, module, text, was_observed=True)
         record.distrust(name for name in leftovers if not record.source.may_bind(name))
+        changes[record.name] = set()
         if any(changes.values()):
             record.distrust(record.source.derived(lambda name: changes.get(name, ())))
             changes[record.name] = record.changed_names()
