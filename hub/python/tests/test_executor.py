@@ -26,8 +26,8 @@ from forge_hub import (
     JobCancelledError,
     LocalClient,
     UnpicklableError,
-    _transport,
 )
+from forge_hub.transport import _transport
 
 
 def test_executor_behaves_like_the_standard_one(hub: Client) -> None:
