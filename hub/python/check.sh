@@ -13,5 +13,6 @@ worker=../agent/src/executors/python/worker.py
 "$python" -m ruff format --config pyproject.toml --check . "$worker"
 "$python" -m ruff check --config pyproject.toml . "$worker"
 "$python" -m mypy
+"$python" -m mypy tests/typed_usage.py
 "$python" -m mypy "$worker"
 "$python" -m pytest -p no:cacheprovider --timeout 300 "$@"

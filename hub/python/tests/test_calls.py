@@ -39,6 +39,7 @@ def test_map_agrees_with_the_built_in(hub: Client) -> None:
     assert hub.map(str.upper, (word for word in "ab")) == ["A", "B"]
 
 
+@pytest.mark.filterwarnings("ignore:.*does not affect the job")
 def test_submit_passes_every_keyword_to_the_function(hub: Client) -> None:
     job = hub.submit(dict, [("a", 1)], function=2, name=3, memory=4, self=5)
     assert job.result() == {"a": 1, "function": 2, "name": 3, "memory": 4, "self": 5}
@@ -226,7 +227,7 @@ def test_cached_function_travels_by_value(hub: Client) -> None:
 def test_errors_that_occur_only_remotely_have_a_fix(hub: Client) -> None:
     with pytest.raises(FileNotFoundError) as missing:
         hub.submit(open, "table.csv").result()
-    assert "`inputs=`" in str(missing.value.__cause__)
+    assert "the option `inputs`" in str(missing.value.__cause__)
     with pytest.raises(JobFailedError, match="max_credits") as poor:
         hub.options(batch_size=2, max_credits="0.01").map(abs, [-1, -2, -3])
     assert hub.job(poor.value.job_id).retry(max_credits=5).result() == [1, 2, 3]

@@ -58,7 +58,7 @@ def test_arguments_override_the_environment_which_overrides_the_file(
 
 
 def test_every_documented_option_is_converted() -> None:
-    assert forge_hub.TaskOptions.__optional_keys__ == _options.OPTIONS
+    assert forge_hub.TaskOptions.__optional_keys__ == _options.OPTIONS | {"progress"}
 
 
 @pytest.mark.parametrize(
@@ -133,8 +133,10 @@ def test_progress_bar_appears_only_when_wanted(hub: forge_hub.LocalClient, capsy
 
 def test_notebook_gets_a_progress_bar_and_html(hub: forge_hub.LocalClient) -> None:
     nbclient, nbformat = pytest.importorskip("nbclient"), pytest.importorskip("nbformat")
-    code = f"import forge_hub\nforge_hub.Client({hub.url!r}, {hub.key!r}).monte_carlo('pi').result(progress=True)"
+    code = f"import forge_hub\nforge_hub.Client({hub.url!r}, {hub.key!r}).kinds.monte_carlo('pi').result(progress=True)"
     notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(code)])
+    awaiting = f"assert await forge_hub.Client({hub.url!r}, {hub.key!r}).options(packages=False).submit(abs, -1) == 1"
+    notebook.cells.append(nbformat.v4.new_code_cell(awaiting))
     nbclient.NotebookClient(notebook).execute(cwd=PACKAGE_PARENT)
     bar, result = [output["data"]["text/html"] for output in notebook.cells[0].outputs]
     assert '<progress value="100" max="100"' in bar

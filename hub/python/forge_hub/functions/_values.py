@@ -48,8 +48,8 @@ _LATEST_FAILURES = {"state": "failed", "sort": "finished", "order": "desc"}
 _REMEDIES = json.loads(files("forge_hub.functions").joinpath("_remedies.json").read_bytes())
 #: For code that works in the caller's process but not on a worker, by a pattern of the exception.
 _EXCEPTION_FIXES = {
-    "^FileNotFoundError": "on a cluster, a call finds only the files that are listed in `inputs=`",
-    "^OSError: .*Read-only file system": "`inputs` are read-only; write to another path, and list it in `outputs=`",
+    "^FileNotFoundError": "on a cluster, a call finds only the files that are listed in the option `inputs`",
+    "^OSError: .*Read-only file system": "`inputs` are read-only; write elsewhere, and list it in the option `outputs`",
     "^ValueError: .*read-only": "shared and memory-mapped arrays are read-only; use `.copy()` in the function",
 }
 
@@ -215,7 +215,7 @@ class PythonJob(TaskJob[T]):
         tasks = [row["task"] for row in self._transport.items(f"{self._path}/tasks") if row["output_count"]]
         entries = [(entry["saved_path"], entry) for outputs in self._outputs(tasks) for entry in outputs]
         if not entries:
-            warn(f"no files were saved to {folder}: job {self.id} has no output files; list them in `outputs=`")
+            warn(f"no files were saved to {folder}: job {self.id} has no output files; use the option `outputs`")
         _saving.save(self._transport, folder, entries)
 
     def _outputs(self, tasks: list[int]) -> list[list[_saving.Entry]]:
@@ -418,8 +418,8 @@ class Reader:
             outcomes.append(Outcome(item, value, status != RETURNED))
         if offset < len(records) and records[offset] == DISCARDED:
             paths = ", ".join(map(repr, json.loads(bytes(records[offset + RECORD.size :]))))
-            message = f"job {self._job.id} wrote files that are discarded, such as {paths}; list them in `outputs=`"
-            self._job._warn_once("discarded", message)
+            message = f"job {self._job.id} wrote files that are discarded, such as {paths}"
+            self._job._warn_once("discarded", f"{message}; list them in the option `outputs`")
         return outcomes
 
     def _raised(self, item: int, type_name: str, message: str, traceback: str, pickled: bytes | None) -> BaseException:

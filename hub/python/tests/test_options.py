@@ -1,0 +1,139 @@
+"""Options go through `hub.options`, and keywords go to the function."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import joblib
+import numpy as np
+import pytest
+from proxy import Proxy
+
+from forge_hub import CallOptions, Client, CommandJob, ForgeWarning, InvalidRequestError, PythonJob
+
+STARTS: dict[str, Callable[..., Any]] = {
+    "map": lambda hub, **keywords: hub.map(abs, [1], **keywords),
+    "map_async": lambda hub, **keywords: hub.map_async(abs, [1], **keywords),
+    "submit": lambda hub, **keywords: hub.submit(abs, 1, **keywords),
+    "executor": lambda hub, **keywords: hub.executor(**keywords),
+    "run": lambda hub, **keywords: hub.run("true", **keywords),
+    "monte_carlo": lambda hub, **keywords: hub.kinds.monte_carlo("pi", **keywords),
+    "blas": lambda hub, **keywords: hub.kinds.blas("a.npy", "b.npy", **keywords),
+    "climate_pca": lambda hub, **keywords: hub.kinds.climate_pca("a.nc", **keywords),
+    "cat_model": lambda hub, **keywords: hub.kinds.cat_model("a.csv", "b.csv", **keywords),
+    "ffmpeg": lambda hub, **keywords: hub.kinds.ffmpeg("a.mp4", **keywords),
+}
+INAPPLICABLE: dict[str, dict[str, Any]] = {
+    "map": {"open": True, "idle_timeout": 1},
+    "map_async": {"verify": "high"},
+    "submit": {"open": True},
+    "executor": {"progress": True, "return_exceptions": True},
+    "run": {"packages": False, "batch_size": 2, "logs": False, "return_exceptions": True},
+    "monte_carlo": {"seed": 1},
+    "blas": {"retries": 1},
+    "climate_pca": {"outputs": "eofs"},
+    "cat_model": {"seed": 1},
+    "ffmpeg": {"time_limit": 1},
+}
+
+
+@pytest.mark.parametrize("method", STARTS)
+def test_misplaced_option_is_rejected_before_any_request(client: Client, proxy: Proxy, method: str) -> None:
+    with pytest.raises(TypeError, match=r"hub\.options\(memory="):
+        STARTS[method](client, memory="2G")
+    for name, value in INAPPLICABLE[method].items():
+        with pytest.raises(TypeError, match=f"`{name}` does not apply"):
+            STARTS[method](client.options(**{name: value}))
+    assert not proxy.requests
+
+
+@pytest.mark.filterwarnings("ignore:.*does not affect the job")
+def test_every_keyword_reaches_the_function(hub: Client) -> None:
+    keywords = dict.fromkeys([*CallOptions.__optional_keys__, "self", "function", "items"], 7)
+    assert hub.map(dict, [()], **keywords) == [keywords]
+    assert hub.map_async(dict, [()], **keywords).result() == [keywords]
+    assert hub.submit(lambda **given: given, **keywords).result() == keywords
+
+
+@pytest.mark.filterwarnings("error::forge_hub.ForgeWarning")
+def test_option_that_disappears_into_kwargs_causes_a_warning(hub: Client) -> None:
+    def train(rate: int, **settings: Any) -> Any:
+        return settings
+
+    with pytest.warns(ForgeWarning, match=r"hub\.options\(memory="):
+        assert hub.map(train, [1], memory="2G") == [{"memory": "2G"}]
+    hub.map(train, [], seed=7)
+    hub.map(functools.partial(train, memory="2G"), [])
+    hub.map(functools.wraps(lambda rate, memory: None)(train), [], memory="2G")
+
+
+def test_keywords_of_a_map_are_copied_and_resolved_like_arguments(hub: Client) -> None:
+    def collect(item: int, seen: list[int], shared: int, earlier: int) -> list[int]:
+        seen.append(item + shared + earlier)
+        return seen
+
+    values = hub.map(collect, range(4), seen=[], shared=hub.put(10), earlier=hub.submit(abs, -100))
+    assert values == [[110], [111], [112], [113]]
+
+
+def test_options_chain_and_never_change(hub: Client) -> None:
+    env = {"MODE": "fast"}
+    base = hub.options(env=env, priority=3, name="base")
+    env["MODE"] = "changed"
+    jobs = [runner.submit(os.getenv, "MODE") for runner in (base.options(priority=7, name=None), base)]
+    seen = [(job.result(), job.status()["priority"], job.status()["name"]) for job in jobs]
+    assert seen == [("fast", 7, "getenv"), ("fast", 3, "base")]
+    assert "fast" not in repr(base)
+
+
+def test_options_are_the_defaults_for_waiting(hub: Client) -> None:
+    job: PythonJob[Any] = hub.options(return_exceptions=True).map_async(int, ["x"])
+    assert isinstance(job.result()[0], ValueError)
+    assert isinstance(dict(job.as_completed())[0], ValueError)
+    with pytest.raises(ValueError, match="invalid literal"):
+        job.result(return_exceptions=False)
+
+
+def test_program_gets_the_files_of_its_options_too(
+    hub: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in "ab":
+        Path(name).write_text(name)
+    runner = hub.options(inputs=Path().glob("a"), cpus="{cores}")
+    for _ in range(2):
+        assert runner.run("cat a b", each={"cores": [1]}, inputs="b").wait().log() == "ab"
+
+
+def test_kind_takes_its_own_fields_next_to_options(hub: Client) -> None:
+    kinds = hub.options(name="own fields", progress=False).kinds
+    status = kinds.monte_carlo("pi", samples=100, seed=7).status()
+    assert (status["name"], int(status["request"]["spec"]["seed"])) == ("own fields", 7)
+    a = np.arange(6.0).reshape(2, 3)
+    np.testing.assert_array_equal(kinds.blas(a, a, transA=True, alpha=2).result(), 2 * a.T @ a)
+    np.testing.assert_array_equal(kinds.blas(a, op="syrk").result(), a @ a.T)
+
+
+def test_attached_jobs_accept_additions(hub: Client) -> None:
+    runner = hub.options(open=True, env={"MODE": "fast"})
+    calls = hub.job(runner.map_async(abs, [-1]).id)
+    assert isinstance(calls, PythonJob)
+    assert calls.add(os.getenv, ["MODE", "UNSET"], default="none") == range(1, 3)
+    assert calls.close().result() == [1, "fast", "none"]
+
+    commands = hub.job(runner.run("echo 0").id)
+    assert isinstance(commands, CommandJob)
+    assert commands.add("echo {n}", each={"n": [1, 2]}) == range(1, 3)
+    with pytest.raises(InvalidRequestError):
+        commands.add("true", priority=9)
+    assert [task.log() for task in commands.close().result()] == ["0\n", "1\n", "2\n"]
+
+
+def test_joblib_accepts_a_runner(hub: Client) -> None:
+    with joblib.parallel_config("forge", client=hub.options(env={"MODE": "fast"}), inner_max_num_threads=3):
+        values = joblib.Parallel(2)(joblib.delayed(os.getenv)(name) for name in ("MODE", "OMP_NUM_THREADS"))
+    assert values == ["fast", "3"]
