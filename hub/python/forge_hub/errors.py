@@ -9,6 +9,8 @@ from collections.abc import Iterable, Mapping
 from concurrent.futures.process import BrokenProcessPool
 from typing import Any
 
+from .display._screen import plain
+
 
 class ForgeError(Exception):
     """Base class of all errors.
@@ -33,7 +35,8 @@ class ForgeError(Exception):
         self.problem: dict[str, Any] = {}
 
     def __str__(self) -> str:
-        return "\n".join([self.detail, *(f"hint: {fix}" for fix in self.fixes)])
+        # The text may quote an agent or a colleague's program.
+        return plain("\n".join([self.detail, *(f"hint: {fix}" for fix in self.fixes)]))
 
 
 class InvalidRequestError(ForgeError, ValueError):
@@ -122,7 +125,7 @@ def warn(message: str) -> None:
     level, frame = 1, sys._getframe()
     while frame.f_back and str(frame.f_globals.get("__package__")).partition(".")[0] in (__package__, "cloudpickle"):
         level, frame = level + 1, frame.f_back
-    warnings.warn(message, ForgeWarning, level)
+    warnings.warn(plain(message), ForgeWarning, level)
 
 
 _BY_STATUS: dict[int, type[ForgeError]] = {

@@ -109,7 +109,7 @@ def test_endless_printer_is_truncated(hub: Client, capsys: pytest.CaptureFixture
             print("y" * 99)
 
     shown = watch_until(hub.submit(call), capsys, "stdout is truncated")
-    assert shown.startswith("y" * 99 + "\n") and len(shown) < _output.STREAM_BYTES_MAX + 200
+    assert shown.startswith("y" * 99 + "\n") and len(shown) < _output.STREAM_CHARACTERS_MAX + 200
 
 
 def test_output_of_many_calls_is_bounded(

@@ -7,9 +7,11 @@ import sys
 import threading
 import time
 from collections.abc import Mapping
-from typing import Any, TextIO
+from typing import Any
 
 from ._display import html
+from ._live import LiveLines, can_redraw, in_notebook
+from ._screen import plain
 
 #: Work that takes less than this shows no bar.
 DELAY_SECONDS = 0.5
@@ -31,11 +33,6 @@ _STUCK = (
 _log = logging.getLogger("forge_hub")
 
 
-def _in_notebook() -> bool:
-    ipython = sys.modules.get("IPython")
-    return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
-
-
 class Bar:
     """A progress bar, as a context manager.
 
@@ -49,8 +46,7 @@ class Bar:
         self.unit = unit
         self._due = time.monotonic() + (0 if enabled else DELAY_SECONDS)
         if enabled is None:
-            watched = _in_notebook() or (sys.stderr is not None and sys.stderr.isatty())
-            enabled = watched and threading.current_thread() is threading.main_thread()
+            enabled = can_redraw() and threading.current_thread() is threading.main_thread()
         self.enabled = enabled
         self._state = (0, 0, "")
         self._terminal: Any = None
@@ -64,17 +60,10 @@ class Bar:
 
     def show(self, done: int, total: int, note: str = "") -> None:
         """Record the progress, and draw it if a refresh is due. `total` is 0 while it is unknown."""
-        self._state = (done, total, note)
+        self._state = (done, total, plain(note))
         if self.enabled and time.monotonic() >= self._due:
             self._due = time.monotonic() + REFRESH_SECONDS / 2
             self._draw()
-
-    def write(self, line: str, file: TextIO | None = None) -> None:
-        """Print a line, by default to stdout, without garbling the bar."""
-        if self._terminal is not None:
-            self._terminal.write(line, file=file)
-        else:
-            print(line, file=file, flush=True)
 
     def close(self) -> None:
         """Draw the final state, if the bar has appeared."""
@@ -86,7 +75,7 @@ class Bar:
 
     def _draw(self) -> None:
         done, total, note = self._state
-        if _in_notebook():
+        if in_notebook():
             count = f"{done / 1e6:,.0f}/{total / 1e6:,.0f} MB" if self.unit == "B" else f"{done:,}/{total:,}"
             count = f"{done}%" if self.unit == "%" else count if total else ""
             value = f' value="{done}" max="{total}"' if total else ""
@@ -123,6 +112,8 @@ class Watch:
     def __init__(self, job_id: str, timeout: float | None, progress: bool | None) -> None:
         self.job_id = job_id
         self.bar = Bar(job_id, enabled=progress)
+        #: The progress bars of the job's own calls.
+        self.live = LiveLines()
         #: On the clock of `time.monotonic`.
         self.deadline = None if timeout is None else time.monotonic() + timeout
         self._timeout = timeout
@@ -133,6 +124,7 @@ class Watch:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.live.show([])
         self.bar.close()
         if kind is not None and issubclass(kind, KeyboardInterrupt):
             job = f'hub.job("{self.job_id}")'
@@ -142,9 +134,9 @@ class Watch:
                 file=sys.stderr,
             )
 
-    def next_wait(self) -> float:
+    def next_wait(self, interval: float | None = None) -> float:
         """Return how many seconds the next long poll may take. Raises `TimeoutError`, but never the first time."""
-        wait = REFRESH_SECONDS if self.bar.enabled else POLL_SECONDS
+        wait = interval or (REFRESH_SECONDS if self.bar.enabled else POLL_SECONDS)
         if self.deadline is not None:
             wait = min(wait, self.deadline - time.monotonic())
             if wait <= 0 and self._polled:
@@ -160,7 +152,7 @@ class Watch:
             news = reason["text"] if reason["code"] == "waiting-for-machines" else reason["code"]
             if news not in self._reported:
                 self._reported.add(news)
-                _log.warning("Job %s is waiting: %s", self.job_id, reason["text"])
+                _log.warning("Job %s is waiting: %s", self.job_id, plain(reason["text"]))
         if reason and not status["progress"]["running"]:
             return str(reason["text"])
         counts = [f"{tasks[state]:,} {state}" for state in ("running", "failed") if tasks and tasks[state]]

@@ -418,6 +418,13 @@ class Pool:
             return [] if self._has_ended() else self._awaited_feeds()
 
     def _read_all(self) -> None:
+        try:
+            self._read_until_end()
+        finally:
+            for feed in self._feeds:
+                feed.watch.live.show([])
+
+    def _read_until_end(self) -> None:
         while feeds := self._wait_for_sent_calls():
             wait = REFRESH_SECONDS if len(feeds) == 1 else SHARED_POLL_SECONDS
             for feed in feeds:
@@ -432,7 +439,10 @@ class Pool:
         if feed.reader.has_ended:
             raise feed.reader.job_error or BrokenProcessPool(f"job {feed.job.id} has ended")
         try:
-            return feed.reader.read(feed.watch, wait)
+            outcomes = feed.reader.read(feed.watch, wait)
+            if outcomes:
+                feed.watch.live.make_way()
+            return outcomes
         except NotFoundError:
             if self._find(feed.job.id):
                 raise

@@ -161,6 +161,7 @@ class PythonJob(TaskJob[T]):
                 for item, value, has_failed in reader.read(watch, watch.next_wait()):
                     if has_failed and not return_exceptions:
                         raise value.with_traceback(None)
+                    watch.live.make_way()
                     yield item, value
         if reader.job_error and not self._count():
             raise reader.job_error
@@ -194,6 +195,17 @@ class PythonJob(TaskJob[T]):
         """Delete a finished job from the hub, with its values."""
         self.status()
         super().delete()
+
+    def _follow(self, watch: Watch) -> None:
+        if self._output is None or self._is_read:
+            self._wait(watch)
+            return
+        while not self._finished():
+            self._poll(watch, watch.next_wait(REFRESH_SECONDS))
+            self._output.finish_latest(self._finished())
+            if self._status["progress"]["running"]:
+                self._output.follow()
+            watch.live.show(self._output.live_lines())
 
     def _advance(self, watch: Watch, wait: float) -> bool:
         if self._reader_lock.acquire(timeout=wait):
@@ -335,6 +347,8 @@ class Reader:
         self._page_token, self.has_ended = token, not token
         watch.bar.unit = "call"
         watch.bar.show(len(self._seen), job._known_count or job._status["progress"]["planned"], self._describe())
+        if job._output:
+            watch.live.show(job._output.live_lines())
         return outcomes
 
     def _look_at_running(self, watch: Watch) -> None:
@@ -343,7 +357,7 @@ class Reader:
             job._status = job._transport.json("GET", job._path)
             self._note = watch.note(job._status)
             if job._output and job._status["progress"]["running"]:
-                job._output.follow(watch.bar.write)
+                job._output.follow()
             self._refreshed = time.monotonic()
 
     def _describe(self) -> str:
@@ -392,7 +406,7 @@ class Reader:
             if not without_value:
                 break
         if printed and job._output:
-            job._output.finish(printed, tracebacks, watch.bar.write)
+            job._output.finish(printed, tracebacks)
         return outcomes
 
     def _read_records(self, items: range, records: memoryview, tracebacks: list[str]) -> list[Outcome]:

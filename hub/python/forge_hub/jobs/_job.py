@@ -72,7 +72,7 @@ class Job(Generic[T]):
     def wait(self, timeout: float | None = None, *, progress: bool | None = None) -> Self:
         """Wait until the job has finished, however it ends, and return it. The parameters are those of `result`."""
         with self._watch(timeout, progress) as watch, _waiting.until(watch.deadline):
-            self._wait(watch)
+            self._follow(watch)
         return self
 
     def result(self, timeout: float | None = None, *, progress: bool | None = None) -> T:
@@ -115,7 +115,9 @@ class Job(Generic[T]):
         except ConflictError:
             if not self.done():
                 raise
-        return self.wait(progress=False).state == "cancelled"
+        with self._watch(None, progress=False) as watch:
+            self._wait(watch)
+        return self.state == "cancelled"
 
     def update(self, **options: Any) -> None:
         """Change the `name` or `labels` of any job, or an active one's `priority` or limits. See `JobOptions`.
@@ -188,6 +190,10 @@ class Job(Generic[T]):
     def _wait(self, watch: Watch) -> None:
         while not self._finished():
             self._poll(watch, watch.next_wait())
+
+    def _follow(self, watch: Watch) -> None:
+        """Wait on the user's behalf. A kind that shows the output of its tasks overrides this."""
+        self._wait(watch)
 
     def _poll(self, watch: Watch, wait: float) -> None:
         status = self._transport.json("GET", self._path, wait=wait)

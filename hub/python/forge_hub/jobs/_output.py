@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import base64
+import contextlib
+import itertools
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, TextIO
+import threading
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
 
+from ..display._live import can_redraw, write
+from ..display._screen import Screen
+from ..errors import InvalidRequestError
 from ..files import _blobs
 from ..transport._transport import Transport
 
-#: How many tasks of a job have their output shown, and how much of each stream.
+#: How many tasks of a job have their output shown, and how much of each stream. A redrawn line counts once.
 TASKS_MAX = 200
-STREAM_BYTES_MAX = 100_000
+STREAM_CHARACTERS_MAX = 100_000
 #: How many running tasks are followed. The output of the others appears later.
 FOLLOWED_MAX = 32
+#: How many chunks of a stream are read at a time, so that an endless stream cannot hold up the wait.
+CHUNKS_MAX = 8
 
-Write = Callable[[str, TextIO], None]
+_STREAMS = ("stdout", "stderr")
 
 
 def log_chunks(
@@ -45,19 +53,52 @@ class _Stream:
     name: str
     offset: int = 0
     attempt: int | None = None
-    #: What has been read but not shown.
-    pending: bytes = b""
+    screen: Screen = field(default_factory=Screen)
+    #: The complete lines that have not been shown yet.
+    pending: str = ""
+    character_count: int = 0
+    has_more: bool = False
     is_held: bool = False
     is_truncated: bool = False
 
+    def feed(self, chunk: Mapping[str, Any]) -> None:
+        if chunk["restarted"] or chunk["omitted_bytes"]:
+            self.complete_lines()
+        if chunk["omitted_bytes"]:
+            self._append(f"({chunk['omitted_bytes']:,} bytes omitted)\n")
+        self._append(self.screen.feed(chunk["data"]))
+        self.offset = chunk["next_offset"]
+        self.attempt = chunk["attempt"]
+        self.has_more = self.offset < chunk["written_bytes"]
+
+    def complete_lines(self) -> None:
+        """Take the live lines as final."""
+        self._append("".join(f"{line}\n" for line in self.screen.live_lines()))
+        self.screen = Screen()
+
+    def _append(self, text: str) -> None:
+        room = STREAM_CHARACTERS_MAX - self.character_count
+        self.pending += text[:room]
+        self.character_count += min(len(text), room)
+        self.is_truncated |= len(text) > room
+
 
 class Output:
-    """The stdout and stderr of one job. Each line starts with its task's number, if `is_numbered`."""
+    """The stdout and stderr of one job. Each line starts with its task's number, if `is_numbered`.
+
+    Attributes
+    ----------
+    rerun : container of int, or None
+        For a retry, the tasks that run again. The output of the others is not repeated.
+    """
 
     def __init__(self, transport: Transport, job_id: str, is_numbered: bool) -> None:
+        self.rerun: Container[int] | None = None
         self._transport = transport
         self._job_id = job_id
         self._is_numbered = is_numbered
+        # Several threads may wait for one job.
+        self._lock = threading.Lock()
         self._streams: dict[int, list[_Stream]] = {}
         self._running: set[int] = set()
         #: The tasks whose output is shown, and whether any other has had some.
@@ -65,34 +106,65 @@ class Output:
         self._is_full = False
         self._finished: set[int] = set()
 
-    def follow(self, write: Write) -> None:
-        """Show what the running tasks have printed since the last time."""
-        query = {"state": "running", "limit": FOLLOWED_MAX}
-        rows = self._transport.json("GET", f"/v1/jobs/{self._job_id}/tasks", query=query)["data"]
-        before, self._running = self._running, {row["task"] for row in rows} - self._finished
-        if self._is_full:
-            self._running &= self._admitted
-        # A task that is seen for the first time is likely to be a quick one.
-        for stream in self._read(sorted(before & self._running)):
-            # A traceback waits for one round, in which its task will probably finish and the caller get the exception.
-            stream.is_held = not (stream.is_held or stream.is_truncated) and b"Traceback (most" in stream.pending
-            if not stream.is_held:
-                lines, _, stream.pending = stream.pending.rpartition(b"\n")
-                self._show(stream, lines, write)
+    def follow(self) -> None:
+        """Show the lines that the running tasks have completed since the last time."""
+        rows = self._rows(state="running", limit=FOLLOWED_MAX)
+        with self._lock:
+            before = self._running
+            self._running = {row["task"] for row in rows} - self._finished
+            for task in self._streams.keys() - self._running - self._admitted:
+                del self._streams[task]
+            # A task that is seen for the first time is likely to be a quick one.
+            for stream in self._read(sorted(before & self._running)):
+                # A traceback waits for one round, in which the caller will probably get the exception instead.
+                stream.is_held = not (stream.is_held or stream.is_truncated) and "Traceback (most" in stream.pending
+                if not stream.is_held:
+                    self._show(stream)
 
-    def finish(self, tasks: Iterable[int], tracebacks: Mapping[int, Sequence[str]], write: Write) -> None:
+    def live_lines(self) -> list[str]:
+        """Return the lines that running tasks may still change. For a pipe, those are only progress bars."""
+        with self._lock:
+            streams = [stream for task in sorted(self._running) for stream in self._streams.get(task, ())]
+            return [
+                self._prefix(stream) + line
+                for stream in streams
+                if not stream.is_truncated and (stream.screen.is_redrawn or can_redraw())
+                for line in stream.screen.live_lines()
+            ]
+
+    def finish(self, tasks: Iterable[int], tracebacks: Mapping[int, Sequence[str]]) -> None:
         """Show the rest of the output of tasks that have finished, except for the tracebacks of their exceptions."""
-        tasks = [task for task in tasks if task not in self._finished and self._admit(task, write)]
-        streams = self._read(tasks)
-        # If a timeout interrupts the reading, the next call has to continue it.
-        self._finished.update(tasks)
-        for stream in streams:
-            for traceback in tracebacks.get(stream.task, ()):
-                stream.pending = stream.pending.replace(traceback.encode(errors="backslashreplace"), b"", 1)
-            self._show(stream, stream.pending.removesuffix(b"\n"), write)
-            self._streams.pop(stream.task, None)
+        with self._lock:
+            tasks = [task for task in tasks if self.rerun is None or task in self.rerun]
+            self._running.difference_update(tasks)
+            tasks = [task for task in tasks if task not in self._finished and self._admit(task)]
+            streams = self._read(tasks)
+            # If a timeout interrupts the reading, the next call has to continue it.
+            self._finished.update(tasks)
+            for stream in streams:
+                stream.complete_lines()
+                stream.is_truncated |= stream.has_more
+                for traceback in tracebacks.get(stream.task, ()):
+                    printed = Screen().feed(traceback.encode(errors="backslashreplace"))
+                    stream.pending = stream.pending.replace(printed, "", 1)
+                self._show(stream)
+                self._streams.pop(stream.task, None)
 
-    def _admit(self, task: int, write: Write) -> bool:
+    def finish_latest(self, has_job_ended: bool) -> None:
+        """Like `finish`, for a caller that reads no values, and so does not know which tasks have finished."""
+        rows = self._rows(sort="finished", order="desc", limit=FOLLOWED_MAX)
+        if has_job_ended and len(rows) == FOLLOWED_MAX:
+            # The hub does not sort the largest jobs.
+            with contextlib.suppress(InvalidRequestError):
+                for name in _STREAMS:
+                    rows += self._rows(sort=f"{name}_bytes", order="desc", limit=TASKS_MAX + 1)
+        printed = {row["task"] for row in rows if row.get("stdout_bytes") or row.get("stderr_bytes")}
+        self.finish(sorted(printed), {})
+
+    def _rows(self, **query: Any) -> list[dict[str, Any]]:
+        return list(self._transport.json("GET", f"/v1/jobs/{self._job_id}/tasks", query=query)["data"])
+
+    def _admit(self, task: int) -> bool:
         if len(self._admitted) < TASKS_MAX:
             self._admitted.add(task)
         elif task not in self._admitted and not self._is_full:
@@ -104,30 +176,30 @@ class Output:
     def _read(self, tasks: Sequence[int]) -> list[_Stream]:
         """Continue reading the streams of these tasks, and return those that were not truncated before."""
         for task in tasks:
-            self._streams.setdefault(task, [_Stream(task, "stdout"), _Stream(task, "stderr")])
+            self._streams.setdefault(task, [_Stream(task, name) for name in _STREAMS])
         streams = [stream for task in tasks for stream in self._streams[task] if not stream.is_truncated]
         _blobs.in_parallel(self._read_stream, streams)
         return streams
 
     def _read_stream(self, stream: _Stream) -> None:
         path = f"/v1/jobs/{self._job_id}/tasks/{stream.task}/log"
-        for chunk in log_chunks(self._transport, path, stream.name, stream.offset, stream.attempt):
-            if chunk["restarted"]:
-                stream.pending = b""
-            if not chunk["omitted_bytes"]:
-                stream.pending += chunk["data"][: STREAM_BYTES_MAX - chunk["offset"]]
-            stream.offset, stream.attempt = chunk["next_offset"], chunk["attempt"]
-            stream.is_truncated = chunk["omitted_bytes"] > 0 or stream.offset > STREAM_BYTES_MAX
+        chunks = log_chunks(self._transport, path, stream.name, stream.offset, stream.attempt)
+        for chunk in itertools.islice(chunks, CHUNKS_MAX):
+            stream.feed(chunk)
             if stream.is_truncated:
                 return
 
-    def _show(self, stream: _Stream, text: bytes, write: Write) -> None:
-        if not (text or stream.is_truncated) or not self._admit(stream.task, write):
+    def _prefix(self, stream: _Stream) -> str:
+        return f"[{stream.task}] " if self._is_numbered else ""
+
+    def _show(self, stream: _Stream) -> None:
+        text = stream.pending
+        stream.pending = ""
+        if not (text or stream.is_truncated) or not self._admit(stream.task):
             return
-        prefix = f"[{stream.task}] " if self._is_numbered else ""
+        prefix = self._prefix(stream)
         if text:
-            # Of a line that was redrawn, such as a progress bar, only the last state is shown.
-            lines = (line.rstrip("\r").rpartition("\r")[2] for line in text.decode(errors="replace").split("\n"))
+            lines = text.removesuffix("\n").split("\n")
             write("\n".join(prefix + line for line in lines), getattr(sys, stream.name))
         if stream.is_truncated:
             command = f"hub.job('{self._job_id}').log({stream.task}, '{stream.name}')"

@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 from ..display import _display
 from ..display._progress import Watch
+from ..display._screen import plain
 from ..errors import ConflictError, JobError, JobFailedError, NotFoundError, hints, warn
 from ..files import _blobs
 from ..transport._transport import Transport
@@ -27,8 +28,6 @@ T = TypeVar("T")
 STDERR_BYTES_MAX = 2000
 CAUSES_MAX = 5
 CANCELLED_TASKS_MAX = 4096
-#: What a terminal would interpret: sequences such as colours, and control characters other than tab and line feed.
-_CONTROL = re.compile(r"\x1b\[[0-?]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 #: Text that loses nothing as a number: no leading zeros, and no more digits than a float holds.
 _NUMBER = re.compile(r"-?(0|[1-9]\d{0,14})(\.\d+)?([eE][-+]?\d{1,2})?")
 
@@ -186,8 +185,8 @@ class TaskJob(Job[T]):
         return Recheck(self._transport, self._transport.json("POST", f"{self._path}/recheck", body=body))
 
     def _task(self, row: Mapping[str, Any]) -> Task:
-        plain = {name: row.get(name) for name in ("task", "params", "fields", "phase", "live", "attempt", *_COLUMNS)}
-        values: dict[str, Any] = plain | {
+        copied = {name: row.get(name) for name in ("task", "params", "fields", "phase", "live", "attempt", *_COLUMNS)}
+        values: dict[str, Any] = copied | {
             "_listed": row["outputs"] if len(row["outputs"]) == row["output_count"] else None
         }
         return Task(**values, _job=self)
@@ -211,7 +210,7 @@ class TaskJob(Job[T]):
             if tail := _read_log(self._transport, f"{self._path}/tasks/{first}/log", "stderr", start).strip():
                 lines += [f"stderr of task {first}:", *(f"  {line}" for line in tail.splitlines())]
         fixes = dict.fromkeys([*(hint for group in groups[:CAUSES_MAX] for hint in hints(group)), *error.fixes])
-        return JobFailedError(_CONTROL.sub("", "\n".join(lines)), error.code, fixes, self.id)
+        return JobFailedError(plain("\n".join(lines)), error.code, fixes, self.id)
 
 
 class Recheck(TaskJob[list[dict[str, Any]]]):
