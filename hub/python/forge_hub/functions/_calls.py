@@ -26,7 +26,7 @@ from ..state._code import is_global
 from ..state._tracker import CallPickler, Tracker
 from ..transport import _program
 from ..transport._transport import Transport
-from . import _settings
+from . import _logging, _settings
 from ._pickling import Packed, Pickler, Ref
 from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, Item, Shipper
 from ._values import SINGLE_CALL_LABEL, PythonJob
@@ -51,7 +51,7 @@ _CONTAINERS = frozenset({list, tuple, dict})
 _STATIC_ITERABLES = frozenset({list, tuple, range, itertools.repeat})
 _REMOTE = {
     f".forge/forge{name}": files("forge_hub.functions").joinpath(name).read_bytes()
-    for name in ("_remote.py", "_replica.py")
+    for name in ("_remote.py", "_replica.py", "_logging.py")
 }
 
 
@@ -304,6 +304,7 @@ class Sender:
                 items,
                 is_head_a_name=self._is_head_a_name,
                 is_pool=self.pool is not None,
+                logging=_logging.describe(),
             )
             spec |= {"python": _environment.python_version(), "name": name}
             return send(spec | environment | self.fields)

@@ -23,8 +23,9 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 if TYPE_CHECKING or __package__:
-    from . import _replica
+    from . import _logging, _replica
 else:
+    import forge_logging as _logging
     import forge_replica as _replica
 
 __tracebackhide__ = True
@@ -219,16 +220,11 @@ def _adopt_settings(settings: dict[str, Any]) -> None:
     """Apply what `_settings` describes. A module that is missing here is one that no call uses."""
     import builtins
     import decimal
-    import logging
     import warnings
     from importlib import import_module
 
     sys.setrecursionlimit(settings["recursion"])
     decimal.getcontext().prec, decimal.getcontext().rounding = settings["decimal"]
-    if settings["logging"] is not None:
-        # A handler on the root logger would turn an initializer's `basicConfig` into a no-op.
-        logging.getLogger().setLevel(settings["logging"])
-        logging.lastResort = logging.StreamHandler()
     with contextlib.suppress(ImportError):
         if settings["numpy"]:
             import_module("numpy").seterr(**settings["numpy"])
@@ -244,6 +240,8 @@ class Function:
         _current, self.job, self.settings = self, job, settings
         #: The function, if its pickle is just a name, so that loading it again would make no copy.
         self._named: Any = None
+        #: How many modules had been imported when the client's logging settings were last applied.
+        self._module_count = 0
         if not _context:
             _adopt_context(job.work)
         if settings["sources"]:
@@ -265,6 +263,7 @@ class Function:
             if self.settings["is_pool"] and not hasattr(error, "forge_is_fatal"):
                 raise _broken("the worker could not unpickle the call", error, is_fatal=False) from error
             raise
+        self._adopt_logging()
         if joblib := sys.modules.get("joblib.parallel"):
             # A call has no API key, so a nested loop runs on its own cores.
             joblib.BACKENDS["forge"] = joblib.ThreadingBackend
@@ -274,6 +273,12 @@ class Function:
             while files:
                 self._stage(cleanup, *files.pop())
             return function(*args, **kwargs)
+
+    def _adopt_logging(self) -> None:
+        """Apply the client's settings after the imports, which is the order that they had there."""
+        if self._module_count != len(sys.modules):
+            self._module_count = len(sys.modules)
+            _logging.adopt(self.settings["logging"])
 
     def _load(self, item: Any) -> Any:
         """Install the variables of a call, and return its function, arguments and keywords."""
@@ -305,8 +310,10 @@ class Function:
         envelope, snapshot = self.settings["initializer"]
         self._install(snapshot)
         initializer = Loader().load_from(envelope)
+        self._adopt_logging()
         try:
-            initializer()
+            with _logging.allowing_basic_config():
+                initializer()
         except BaseException as error:
             raise _broken("the initializer failed", error, is_fatal=True) from error
         _is_initialized = True

@@ -6,7 +6,6 @@ The workers of a process pool get that by forking, or by running the script's to
 from __future__ import annotations
 
 import decimal
-import logging
 import sys
 import warnings
 from typing import Any
@@ -14,12 +13,12 @@ from typing import Any
 
 def describe() -> dict[str, Any]:
     """Return the settings for `_remote`, as JSON."""
-    context, numpy, root = decimal.getcontext(), sys.modules.get("numpy"), logging.getLogger()
+    context = decimal.getcontext()
+    numpy = sys.modules.get("numpy")
     return {
         "recursion": sys.getrecursionlimit(),
         "decimal": [context.prec, context.rounding],
         "numpy": {name: "raise" for name, mode in (numpy.geterr() if numpy else {}).items() if mode == "raise"},
-        "logging": root.level if root.handlers else None,
         "warnings": [
             [action, getattr(text, "pattern", text) or "", kind.__name__, getattr(module, "pattern", module) or ""]
             for action, text, kind, module, _ in reversed(warnings.filters)

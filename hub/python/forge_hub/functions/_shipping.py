@@ -41,7 +41,7 @@ class Shipper:
         """Assume that the hub has nothing."""
         self._places.clear()
 
-    def calls(self, named: Mapping[str, Packed | None], items: Sequence[Item], **settings: bool) -> dict[str, Any]:
+    def calls(self, named: Mapping[str, Packed | None], items: Sequence[Item], **settings: Any) -> dict[str, Any]:
         """Return `function`, `items`, `objects` and `argument_jobs`. `named` has the pickles common to all items."""
         own = [item for item in items if isinstance(item, Packed)]
         common = list(filter(None, named.values()))
