@@ -236,7 +236,9 @@ def test_new_request_gives_up(client: Client, proxy: Proxy) -> None:
 def test_timeout_keeps_running_and_loses_nothing(
     client: Client, proxy: Proxy, capsys: pytest.CaptureFixture[str], part: str, fault: str
 ) -> None:
-    job = client.options(outputs="*.bin").map_async(writer(), range(2)).wait()
+    job = client.options(outputs="*.bin").map_async(writer(), range(2))
+    # Waiting through the same handle would show the output already.
+    wait_until(job.done)
     proxy.rule = lambda _, path: fault if part in path else None
     with pytest.raises(TimeoutError):
         job.result(timeout=0.2)
