@@ -67,7 +67,10 @@ fn task_fields() -> impl Iterator<Item = Field> {
     let inputs = "The digest of a manifest of input files, in place of the original's. Only for a command.";
     let failed = "Run only the tasks that did not succeed. The new job also has the rows and files of those that did.";
     let from_start = "Start every task from the beginning instead of its last checkpoint.";
+    let spec = "A merge patch of a Python job's spec, with corrected calls. With `failed_only`, its `items` must be as \
+                many as the original has tasks, including added ones.";
     let own = [
+        optional("spec", Type::Variants, spec),
         optional("inputs", Type::Blob, inputs),
         optional("failed_only", Type::Boolean, failed),
         optional("from_start", Type::Boolean, from_start),
@@ -140,6 +143,14 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
     let RetryRequest(mut patch) = Request::read(body)?;
     let mut spec: Map<String, Value> = task_fields().filter_map(|field| patch.remove_entry(field.name)).collect();
     let mut faults = Faults::default();
+    match spec.remove("spec").unwrap_or_default() {
+        Value::Null => {}
+        Value::Object(corrected) if job.kind == forge_adapters::python::KIND => spec.extend(corrected),
+        _ => {
+            let detail = "must be an object, and applies only to Python jobs";
+            faults.add("/spec", FailureCode::NotApplicable, detail, "omit it, or submit a new job");
+        }
+    }
     for (name, _) in spec.iter().filter(|(_, value)| !has_tasks && !matches!(value, Value::Null | Value::Bool(false))) {
         let detail = format!("applies only to jobs with tasks, and {id} is of kind `{}`", job.kind);
         faults.add(format!("/{name}"), FailureCode::OutOfRange, detail, "omit it to retry the whole job");
@@ -318,6 +329,19 @@ mod tests {
         let faults = retry(&body, JobId(7), &job, None).expect_err("the job has no tasks");
         let pointers: Vec<&str> = faults.iter().map(|fault| fault.pointer.as_str()).collect();
         assert_eq!(pointers, ["/time_limit", "/retries", "/inputs", "/failed_only"]);
+    }
+
+    #[test]
+    fn only_a_python_job_is_retried_with_a_corrected_spec() {
+        let spec = br#"{"function":{"base64":"AA=="},"seed":7}"#.to_vec();
+        let python = JobSubmitted { kind: "python".into(), spec, ..job() };
+        let body = json!({"retries": 2, "spec": {"function": "corrected"}});
+        let Retry { request, .. } = retry(&body, JobId(7), &python, Some(1)).expect("valid");
+        assert_eq!(request["spec"], json!({"function": "corrected", "seed": 7, "retries": 2}));
+
+        let command = JobSubmitted { kind: "command".into(), ..job() };
+        let faults = retry(&body, JobId(7), &command, Some(1)).expect_err("not a Python job");
+        assert_eq!(faults[0].pointer, "/spec");
     }
 
     #[test]

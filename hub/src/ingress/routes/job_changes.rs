@@ -129,7 +129,7 @@ async fn apply(
 /// tasks that did not succeed, and has the rows and files of the others even after the original is deleted.
 /// A task that did not succeed resumes from its last checkpoint, unless `from_start` is set.
 ///
-/// The new job belongs to the caller. A Python job can be retried only by its owner.
+/// The new job belongs to the caller. A Python job can be retried only by its owner, whose `spec` can correct its calls.
 #[utoipa::path(post, path = "/v1/jobs/{id}/retry", operation_id = "retryJob", tag = "jobs", params(("id" = String, Path)),
     request_body = RetryRequest, responses((status = 201, body = Job)), security(("key" = ["submit-jobs"])))]
 pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
@@ -146,7 +146,8 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
                 format!("{job} is {}; only failed, cancelled or recalled jobs can be retried", known.state.name());
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
-        if known.additions().is_some() {
+        // The original spec lacks the added tasks, so they can be retried only with items that cover them.
+        if known.additions().is_some() && body["spec"]["items"].is_null() {
             let reason =
                 format!("tasks were added to {job} while it was open; submit those that did not succeed as a new job");
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
@@ -155,7 +156,7 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
         let Retry { request: mut again, reused, resumes } =
             change::retry(&body, job, &submitted, known.has_tasks().then_some(known.task_counts().succeeded))
                 .map_err(Problem::fields)?;
-        if let Some(env) = &env {
+        if let Some(env) = env.as_ref().filter(|_| body["spec"].get("env").is_none()) {
             again["spec"]["env"] = env.clone();
         }
         let mut submission = submit::read(&again, known.project(), adapters).map_err(Problem::fields)?;

@@ -194,9 +194,16 @@ fn of_call(payload: &[u8], task: ShardIndex, blobs: &dyn Blobs) -> Result<Recipe
     for digest in pickles {
         files.push(TreeEntry::of_blob(format!(".forge/blobs/{}", digest.hex()), digest, blobs.bytes(&digest)?).into());
     }
+    // With `position` and `modules`, a client can repeat the other calls of the same spec without asking for each.
+    let call = json!({
+        "sources": sources,
+        "item": [item.start, item.end],
+        "position": payload.task,
+        "modules": python.modules,
+    });
     let inline_inputs = BTreeMap::from([
         (CALL_SCRIPT.into(), include_str!("call.py").into()),
-        (".forge/call.json".into(), json!({"sources": sources, "item": [item.start, item.end]}).to_string()),
+        (".forge/call.json".into(), call.to_string()),
     ]);
 
     let argv = vec![format!("python{}", python.python), CALL_SCRIPT.into()];
