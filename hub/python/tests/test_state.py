@@ -206,6 +206,30 @@ def test_each_job_compares_all_of_a_large_value(session: Session) -> None:
     """)
 
 
+def test_threads_can_submit_while_each_changes_its_variable(session: Session) -> None:
+    session.run("""
+        from concurrent.futures import ThreadPoolExecutor
+        counts = [0, 0, 0]
+        def sweep(thread):
+            futures = [pool.submit(lambda: counts[thread]) for counts[thread] in range(20)]
+            return [each.result() for each in futures]
+        with ThreadPoolExecutor(3) as threads:
+            assert list(threads.map(sweep, range(3))) == [list(range(20))] * 3
+    """)
+
+
+def test_module_keeps_what_it_computed_from_a_changed_variable(session: Session) -> None:
+    session.run("""
+        write("base.py", "RATE = 1\\ndef get(): return RATE")
+        write("derived.py", "from base import RATE, get\\nTWICE = 2 * get()\\ndef read(_): return RATE, TWICE, get()")
+        import base
+        base.RATE = 5
+        import derived
+        base.RATE = 1
+        check(derived.read)
+    """)
+
+
 def test_replaced_value_is_freed_on_both_sides(session: Session) -> None:
     session.run("""
         import gc

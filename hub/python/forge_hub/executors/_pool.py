@@ -175,11 +175,10 @@ class Pool:
         future: Future[Any] = Future()
         try:
             with self._packing:
-                initializer = self.sender.pack_initializer(self._initializer) if self._initializer else None
                 packed = self.sender.pack(function, args, kwargs, "the call", seen)
                 assert isinstance(packed, Packed)
-                if initializer:
-                    packed.jobs |= initializer.jobs
+                if self._initializer:
+                    packed.jobs |= self.sender.pack_initializer(self._initializer, packed).jobs
                 call = _Call(future, name, packed)
         except ForgeError as error:
             future.set_exception(error)

@@ -163,9 +163,9 @@ class Sender:
         #: The fields that select a worker, and the modules that they provide for.
         self._environment: tuple[dict[str, Any], set[str]] | None = None
 
-    def pack_initializer(self, initializer: Callable[[], object]) -> Packed:
-        """Copy what each worker calls first, unless that has been done since the last reload of a module."""
-        epoch = _imports.epoch
+    def pack_initializer(self, initializer: Callable[[], object], call: Packed | None = None) -> Packed:
+        """Copy what each worker calls first, unless that has been done for the epoch of this call."""
+        epoch = call.epoch if call and call.epoch else _imports.epoch
         if epoch not in self._initializers:
             packed = CallPickler(Spool(), self.tracker).pack_call(initializer, "the initializer")
             self._initializers[epoch] = dataclasses.replace(packed, epoch=None)

@@ -98,7 +98,7 @@ class Names:
 
     globals: set[str] = field(default_factory=set)
     assigned: set[str] = field(default_factory=set)
-    #: The globals that one function reads and then assigns, as in ``if not ready: ready = True``.
+    #: The globals that one function tests and then assigns, as in ``if not ready: ready = True``.
     guards: set[str] = field(default_factory=set)
     attributes: set[str] = field(default_factory=set)
     #: The names whose values are passed on whole, as in ``getattr(config, name)``.
@@ -128,16 +128,19 @@ def _scan(code: types.CodeType, names: Names) -> None:
     steps = [step for step in dis.get_instructions(code) if step.opname not in _FILLERS]
     strings = {constant for constant in code.co_consts if isinstance(constant, str)}
     loaded = set()
+    tested = set()
     for at, step in enumerate(steps[:-1]):
         name = step.argval
         if step.opname in _GLOBAL_LOADS:
             loaded.add(name)
+            if any("JUMP" in each.opname for each in steps[at + 1 : at + 4]):
+                tested.add(name)
             if name in ("globals", "eval", "exec"):
                 names.globals.update(filter(str.isidentifier, strings))
                 names.has_computed_globals |= name != "globals" or not _has_constant_key(steps[at + 2 : at + 5])
         elif step.opname in ("STORE_GLOBAL", "DELETE_GLOBAL"):
             names.assigned.add(name)
-            names.guards |= loaded & {name}
+            names.guards |= tested & {name}
         elif step.opname in (*_ATTRIBUTE_LOADS, "STORE_ATTR", "DELETE_ATTR", "IMPORT_FROM"):
             names.attributes.add(name)
         elif step.opname == "IMPORT_NAME":

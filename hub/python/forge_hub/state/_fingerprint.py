@@ -9,6 +9,7 @@ import functools
 import itertools
 import logging
 import marshal
+import operator
 import pathlib
 import pickle
 import sys
@@ -69,12 +70,24 @@ class Fingerprint:
             self._walk()
         self._is_constant = not self.objects
         self._plain_parts = _plain_parts(value)
+        self._contents: _Contents | None = None
+        if (
+            self.objects
+            and not (earlier or self.is_sampled)
+            and _CONTAINERS.issuperset(map(type, self.objects.values()))
+        ):
+            contents = _Contents(list(self.objects.values()))
+            # Another thread may have changed the value since the walk.
+            if Fingerprint(value, self).digest == self.digest:
+                self._contents = contents
 
     def matches(self, value: Any, kept: Collection[Any] = ()) -> bool:
         """Return whether this is still the same value, which still holds the objects in `kept`."""
         if value is not self.value:
             return type(value) in SCALARS and type(value) is type(self.value) and _is_same_scalar(value, self.value)
         if self._is_constant or (self._plain_parts and self._plain_parts == _plain_parts(value)):
+            return True
+        if self._contents and self._contents.is_same():
             return True
         now = Fingerprint(value, self)
         return now.digest == self.digest and all(id(each) in now.objects for each in kept)
@@ -90,8 +103,9 @@ class Fingerprint:
         pending = collections.deque([(self.value, True)])
         while pending and self._budget > 0:
             obj, is_exposed = pending.popleft()
-            kind = type(obj)
-            if type(kind).__hash__ is None or kind.__hash__ is None and issubclass(kind, type):
+            kind: Any = type(obj)
+            if type(kind).__hash__ is None or (kind.__hash__ is None and issubclass(kind, type)):
+                # A metaclass has made the class unhashable, which rules out pickling too.
                 self._tokens.append(id(obj))
             elif kind in SCALARS:
                 self._tokens.append(hash(obj) if kind is str else _scalar_token(obj))
@@ -218,7 +232,14 @@ class Fingerprint:
 
     def _reduced_parts(self, obj: Any) -> list[Any]:
         """Return what pickle would save, which leaves out the caches that libraries keep in their objects."""
-        kind = type(obj)
+        kind: Any = type(obj)
+        if kind is getattr(sys.modules.get("pandas"), "DataFrame", None):
+            # This private shortcut is several times faster. An index is immutable, except for its names.
+            with contextlib.suppress(AttributeError):
+                blocks = [block.values for block in obj._mgr.blocks]
+                self._named += obj.axes
+                self._tokens += [(id(axis), *axis.names) for axis in obj.axes]
+                return [*blocks, obj.attrs or None]
         if kind.__module__ == "torch.storage":
             # A tensor makes a new wrapper for its storage each time, which would serialize all of it.
             self.is_sampled = True
@@ -242,6 +263,20 @@ class Fingerprint:
             self._opaque[id(obj)] = obj
         self.is_sampled = True
         return []
+
+
+class _Contents:
+    """The items of some built-in containers, which can be compared without a loop in Python."""
+
+    def __init__(self, containers: list[Any]) -> None:
+        self._views = containers + [each.values() for each in containers if hasattr(each, "values")]
+        self._lengths = list(map(len, self._views))
+        self._items = list(itertools.chain.from_iterable(self._views))
+
+    def is_same(self) -> bool:
+        if list(map(len, self._views)) != self._lengths:
+            return False
+        return all(map(operator.is_, self._items, itertools.chain.from_iterable(self._views)))
 
 
 def _wrapped(obj: Any) -> list[Any]:

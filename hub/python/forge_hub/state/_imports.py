@@ -28,7 +28,7 @@ from ._source import Source
 class Import:
     """One import of a module. Variables are named by paths such as `RATE` and `Model.rate`."""
 
-    def __init__(self, name: str, module: types.ModuleType, text: bytes, was_observed: bool) -> None:
+    def __init__(self, name: str, module: types.ModuleType, text: bytes, history: _History | None = None) -> None:
         self.module = module
         self.name = name
         self.text = text
@@ -39,7 +39,8 @@ class Import:
         self._irreproducible: set[str] = set()
         #: The variables that may have been changed before their baselines were taken.
         self.doubtful: set[str] = set()
-        self._needs_review = not was_observed
+        #: If the import was not observed, what had run before the baselines were taken. None once it is reviewed.
+        self._history = history
         self._record("", module)
 
     def _record(self, path: str, owner: Any) -> None:
@@ -60,9 +61,9 @@ class Import:
         self._irreproducible.update(paths)
 
     def is_reproducible(self, path: str) -> bool:
-        if self._needs_review:
-            self._needs_review = False
-            self._review()
+        if history := self._history:
+            self._review(history)
+            self._history = None
         return self._irreproducible.isdisjoint((path, path.partition(".")[0]))
 
     def is_pristine(self, path: str) -> bool:
@@ -82,13 +83,15 @@ class Import:
         changed = {path.rpartition(".")[2] for path in paths if not self.is_pristine(path)}
         return self.source.readers(changed) if changed else changed
 
-    def _review(self) -> None:
+    def _review(self, history: _History) -> None:
         """Find what had changed before the baselines were taken, from the source and from the code that had run."""
         literals = self.source.literals()
+        # Other loaders, such as pytest's, rewrite code, and their imports can never be observed.
+        is_ordinary = type(self.module.__loader__) is SourceFileLoader
         compiled = set(_code.nested(self.source.code))
-        called = [_code.names_in(code) for code in compiled if code.co_name in _history.read]
-        assigned = _history.assigned.union(*(names.assigned for names in called))
-        read = _history.read.union(*(names.globals for names in called))
+        called = [_code.names_in(code) for code in compiled if code.co_name in history.read]
+        assigned = history.assigned.union(*(names.assigned for names in called))
+        read = history.read.union(*(names.globals for names in called))
         self.distrust(path for path in literals if "." not in path and path not in self.baselines)
         for path, baseline in self.baselines.items():
             value = baseline.value
@@ -96,11 +99,11 @@ class Import:
             if path in literals:
                 is_changed = Fingerprint(literals[path]).digest != baseline.digest
             elif type(value) is types.FunctionType and value.__code__.co_filename == self.module.__file__:
-                # The file may have been edited. Other loaders, such as pytest's, rewrite code.
-                is_changed = type(self.module.__loader__) is SourceFileLoader and value.__code__ not in compiled
+                # The file may have been edited.
+                is_changed = is_ordinary and value.__code__ not in compiled
             else:
                 is_changed = name in assigned or (path == name and not self.source.may_bind(name))
-                if name in read and baseline.shareable and not callable(value):
+                if is_ordinary and name in read and baseline.shareable and not callable(value):
                     self.doubtful.add(path)
             if is_changed:
                 self.distrust([path])
@@ -137,14 +140,24 @@ class Epoch:
         }
 
 
-@dataclass
 class _History:
-    """The names that the user's code had used before this package was imported."""
+    """The names that the user's code on the stack, and a notebook's earlier cells, have used so far."""
 
-    read: set[str] = field(default_factory=set)
-    assigned: set[str] = field(default_factory=set)
+    def __init__(self) -> None:
+        self.read: set[str] = set()
+        self.assigned: set[str] = set()
+        #: The modules whose top level is still running.
+        self.running = {_code.SCRIPT}
+        for frame, _ in traceback.walk_stack(sys._getframe()):
+            if _code.is_own(frame.f_globals.get("__name__")):
+                self._add(frame.f_code, frame.f_lasti)
+                if frame.f_code.co_name == "<module>":
+                    self.running.add(frame.f_globals["__name__"])
+        for cell in getattr(sys.modules[_code.SCRIPT], "_ih", []):
+            with contextlib.suppress(SyntaxError, ValueError):
+                self._add(compile(cell.partition("import forge_hub")[0], "<cell>", "exec"))
 
-    def add(self, code: types.CodeType, end: int = sys.maxsize) -> None:
+    def _add(self, code: types.CodeType, end: int = sys.maxsize) -> None:
         for step in dis.get_instructions(code):
             if step.offset < end and step.opname == "STORE_ATTR":
                 self.assigned.add(step.argval)
@@ -153,7 +166,6 @@ class _History:
 
 
 epoch = Epoch()
-_history = _History()
 #: `changes` is set while a thread imports a local module, to what the user had changed in other modules by then.
 _importing = threading.local()
 
@@ -163,7 +175,7 @@ def find(name: str) -> Import:
     module = sys.modules[name]
     record = epoch.imports.get(name)
     if record is None or record.module is not module:
-        record = Import(name, module, _read(module), was_observed=False)
+        record = Import(name, module, _read(module), _History())
         _register(record)
     return record
 
@@ -213,7 +225,7 @@ class _Loader(SourceFileLoader):
         finally:
             if is_outermost:
                 del _importing.changes
-        record = Import(self.name, module, text, was_observed=True)
+        record = Import(self.name, module, text)
         record.distrust(name for name in leftovers if not record.source.may_bind(name))
         changes[record.name] = set()
         if any(changes.values()):
@@ -237,17 +249,8 @@ class _Finder:
 
 def observe() -> None:
     """Take the baselines of the local modules that are imported already, and of each further one."""
-    running = {_code.SCRIPT}
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if _code.is_own(frame.f_globals.get("__name__")):
-            _history.add(frame.f_code, frame.f_lasti)
-            if frame.f_code.co_name == "<module>":
-                running.add(frame.f_globals["__name__"])
-    # IPython keeps the source of the cells that have run.
-    for cell in getattr(sys.modules[_code.SCRIPT], "_ih", [])[:-1]:
-        with contextlib.suppress(SyntaxError, ValueError):
-            _history.add(compile(cell, "<cell>", "exec"))
+    history = _History()
     for name, module in list(sys.modules.items()):
-        if type(module) is types.ModuleType and _code.is_own(name) and module.__name__ not in running:
-            find(name)
+        if type(module) is types.ModuleType and _code.is_own(name) and module.__name__ not in history.running:
+            epoch.add(Import(name, module, _read(module), history))
     sys.meta_path.insert(sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0, _Finder())

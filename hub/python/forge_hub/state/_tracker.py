@@ -183,7 +183,7 @@ class _Search:
     def __init__(self, tracker: Tracker, uses: Uses) -> None:
         self._tracker = tracker
         self._variables = _current()
-        #: The variables, each with the fingerprint that it had.
+        #: The variables, each with the stamp that it had.
         self.found: dict[Variable, object] = {}
         #: The variables that code spells out, unlike those that it might reach by a computed name.
         self.named: set[Variable] = set()
@@ -213,7 +213,7 @@ class _Search:
         for owner, names in self.owners.items():
             if names is not None and vars(owner.obj).keys() != names:
                 return False
-        return all(each.fingerprint is seen and each.is_unchanged() for each, seen in self.found.items())
+        return all(each.stamp is seen and each.is_unchanged() for each, seen in self.found.items())
 
     def _module(self, name: str | None) -> Owner | None:
         if not (name and _code.is_own(name)) or (name != SCRIPT and not self._tracker.tracks_modules):
@@ -282,7 +282,7 @@ class _Search:
         if variable in self.found:
             return
         self._variables.refresh(variable, self._tracker.inputs)
-        self.found[variable] = variable.fingerprint
+        self.found[variable] = variable.stamp
         uses = variable.uses()
         if issubclass(type(variable.read()), types.ModuleType):
             for owner in filter(None, map(self._module, uses.modules)):

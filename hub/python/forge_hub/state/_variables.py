@@ -88,6 +88,8 @@ class Variable:
         self.forget()
 
     def forget(self) -> None:
+        #: Tells this state of the variable from any other, without keeping its objects alive.
+        self.stamp = object()
         self.fingerprint: Fingerprint | None = None
         self.copy: _Copy | None = None
         #: None if workers keep whatever they have.
