@@ -86,6 +86,9 @@ PATHS = {
         import plugins.first
         plugins.registry.KNOWN.append(lambda: rate)
         def read(_): return plugins.registry.read(0)""",
+    "sentinel": """
+        MISSING = object()
+        read = lambda _, default=MISSING: default is MISSING and rate""",
     "computed name": """
         def read(_): return globals()["etar"[::-1]]""",
 }

@@ -184,7 +184,7 @@ class Pickler(RecordingPickler):
             if _code.is_tracked_class(obj):
                 self.uses.classes[obj] = None
                 return self.reduce_own(obj)
-        elif kind is types.FunctionType or kind is _code.CachedFunction:
+        elif kind is types.FunctionType or kind is _code.CachedFunction or _code.is_jitted(obj):
             if _code.is_own(obj.__module__) or (kind is types.FunctionType and _code.home_of(obj)):
                 return self.reduce_own(obj)
             if kind is _code.CachedFunction and not _code.is_global(obj):
@@ -205,6 +205,9 @@ class Pickler(RecordingPickler):
         """Reduce a function to a copy, which has its own copy of its globals."""
         if type(function) is _code.CachedFunction:
             return _replica.make_cached, (function.__wrapped__, function.cache_parameters())
+        if _code.is_jitted(function):
+            # numba would use its own pickler, which copies the globals.
+            return _replica.make_jitted, (type(function), function._reduce_states())
         if _code.is_single_dispatch(function):
             return _replica.make_single_dispatch, (dict(function.registry),)
         self._note(function, None)

@@ -235,7 +235,7 @@ def owner(key: OwnerKey) -> Any:
     return current.owner(key)
 
 
-def function(module: str, path: str) -> Any:
+def look_up(module: str, path: str) -> Any:
     found = functools.reduce(getattr, path.split("."), current.owner((module, "")))
     return getattr(found, "__func__", found)
 
@@ -247,6 +247,10 @@ def make_function(code: types.CodeType, module: str) -> types.FunctionType:
 
 def make_cached(wrapped: Callable[..., Any], parameters: dict[str, Any]) -> Any:
     return functools.lru_cache(**parameters)(wrapped)
+
+
+def make_jitted(kind: Any, state: dict[str, Any]) -> Any:
+    return kind._rebuild(**state)
 
 
 def make_single_dispatch(registry: dict[type, Any]) -> Any:

@@ -56,7 +56,8 @@ def home_of(function: types.FunctionType) -> str | None:
 
 def is_global(obj: Any) -> bool:
     """Return whether this is a function or a class that its module has under its name."""
-    if not issubclass(type(obj), (type, types.FunctionType, types.BuiltinFunctionType, CachedFunction)):
+    kinds = (type, types.FunctionType, types.BuiltinFunctionType, CachedFunction)
+    if not (issubclass(type(obj), kinds) or is_jitted(obj)):
         return False
     found: Any = sys.modules.get(obj.__module__)
     for name in getattr(obj, "__qualname__", "").split("."):
@@ -74,7 +75,8 @@ def is_single_dispatch(function: types.FunctionType) -> bool:
 
 
 def is_jitted(obj: Any) -> bool:
-    return str(type(obj).__module__).startswith("numba.") and hasattr(obj, "recompile")
+    """Return whether this is a function that numba compiles."""
+    return type(obj).__name__ == "CPUDispatcher" and hasattr(obj, "_reduce_states")
 
 
 def variable_names(owner: Any) -> list[str]:

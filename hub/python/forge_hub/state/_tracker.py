@@ -157,6 +157,15 @@ class CallPickler(Pickler):
             packed.jobs |= packed.snapshot.packed.jobs
         return packed
 
+    def reducer_override(self, obj: Any) -> Any:
+        if type(obj) is object and self._tracker.tracks_modules:
+            # A sentinel is nothing but its identity, which a copy would lose.
+            for name, value in list(vars(sys.modules[SCRIPT]).items()):
+                if value is obj:
+                    self.uses.variables[SCRIPT, name] = None
+                    return _replica.look_up, (SCRIPT, name)
+        return super().reducer_override(obj)
+
     def reduce_own(self, obj: Any) -> Any:
         tracker = self._tracker
         if obj.__module__ != SCRIPT and not tracker.tracks_modules:
@@ -165,7 +174,7 @@ class CallPickler(Pickler):
             if tracker.tracks_script or type(obj) is _code.CachedFunction:
                 uses = self.uses if tracker.tracks_script else self._cached
                 uses.variables[obj.__module__, obj.__qualname__.partition(".")[0]] = None
-                return _replica.function, (obj.__module__, obj.__qualname__)
+                return _replica.look_up, (obj.__module__, obj.__qualname__)
         elif tracker.tracks_script and isinstance(obj, type):
             with _lock:
                 return _current().reduce_class(obj)
