@@ -17,6 +17,8 @@ const KNOWN_COUNT_MIN: u64 = 4;
 const MEMORY: u64 = 4;
 /// How long a batch should take. A lease costs the hub and the agent about a millisecond.
 const BATCH_US: u64 = 50_000;
+/// Agents round times up to whole milliseconds, which adds this much on average.
+const ROUNDING_US: u64 = 500;
 
 /// The moving mean of the times that a job's tasks were charged for.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
@@ -72,7 +74,12 @@ impl TaskTimes {
     pub(crate) fn add(&mut self, time: DurationMs, task_count: u32) {
         let mean = |old: u64, new: u64| if self.count == 0 { new } else { (old * (MEMORY - 1) + new) / MEMORY };
         self.mean_ms = mean(self.mean_ms, time.0);
-        self.task_us = mean(self.task_us, time.0 * 1000 / u64::from(task_count));
+        let task_us = (time.0 * 1000).saturating_sub(ROUNDING_US) / u64::from(task_count);
+        self.task_us = mean(self.task_us, task_us);
+        if !self.are_known() {
+            // A worker's first call also loads the function, which says nothing about the calls that follow.
+            self.task_us = self.task_us.min(task_us);
+        }
         self.count += 1;
     }
 
@@ -81,5 +88,26 @@ impl TaskTimes {
         self.mean_ms = self.mean_ms.max(2 * SHORT_MS_MAX);
         self.task_us = self.mean_ms * 1000;
         self.overhead_ms = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn batch_size_after(times_ms: &[u64]) -> u32 {
+        let mut times = TaskTimes::default();
+        times_ms.iter().for_each(|ms| times.add(DurationMs(*ms), 1));
+        times.batch_size()
+    }
+
+    #[test]
+    fn loading_the_function_does_not_shrink_the_first_batches() {
+        assert_eq!(batch_size_after(&[300, 300, 1, 1]), 100);
+    }
+
+    #[test]
+    fn one_quick_call_does_not_batch_those_known_to_be_slow() {
+        assert_eq!(batch_size_after(&[300, 300, 300, 300, 1]), 1);
     }
 }
