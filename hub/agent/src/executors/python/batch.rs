@@ -96,6 +96,8 @@ pub struct Batch<'a> {
     calls: Vec<Call>,
     /// Those before the current one.
     earlier: EarlierCalls,
+    /// Whether the latest call has waited for the agent to answer a read, as the next one then probably will.
+    has_read: bool,
     records: Records<'a>,
     sums: CallSums,
     patterns: Vec<Pattern>,
@@ -130,6 +132,7 @@ impl<'a> Batch<'a> {
             calls: payload.calls(spec, count, capture.host.blobs())?,
             capture,
             earlier: EarlierCalls::default(),
+            has_read: false,
             records: Records::new(folder),
             sums: CallSums::default(),
             patterns: spec.output_patterns(lease.shard),
@@ -289,6 +292,9 @@ impl<'a> Batch<'a> {
 
     /// Serves the worker's reads until it has sent the record of the next call.
     fn receive_call(&mut self, process: &mut Process) -> Result<Outcome, Interruption> {
+        if !std::mem::take(&mut self.has_read) && self.earlier.count > 0 {
+            process.coalesce_replies(self.calls.len() as u32 - u32::from(self.earlier.count));
+        }
         let mut deadline = Instant::now() + self.time_limit;
         let mut note = Vec::new();
         let (status, mut bytes) = loop {
@@ -309,6 +315,7 @@ impl<'a> Batch<'a> {
                 note = self.capture.masks[0].whole(&message);
                 continue;
             }
+            self.has_read = true;
             // A slow download is not the function's fault.
             let start = Instant::now();
             let part = self.read(&message)?;

@@ -12,11 +12,15 @@ use forge_adapters::python::record::HEADER_BYTES;
 use forge_event::{Digest, JobId};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The first line keeps the job's modules, which are in the working directory, from shadowing the script's imports.
 const SCRIPT: &str = concat!("import sys; sys.path[:] = filter(None, sys.path)\n", include_str!("worker.py"));
 const BUFFER_BYTES: usize = 128 << 10;
+/// About the time that a worker takes for a call that does nothing.
+const CALL_TIME_MIN: Duration = Duration::from_micros(5);
+/// A shorter pause is below the resolution of timers, and in a longer one small replies could fill the socket.
+const PAUSE: Range<Duration> = Duration::from_micros(50)..Duration::from_millis(1);
 
 /// The kind of a message from the worker. The first two are also the statuses of records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,7 +80,7 @@ impl Process {
         self.unread.is_empty() && self.worker.wake()
     }
 
-    /// Sends messages in one write.
+    /// Sends messages, in one write if they are small.
     pub fn send(
         &mut self,
         messages: &[Option<&[u8]>],
@@ -86,9 +90,25 @@ impl Process {
         let mut bytes = Vec::new();
         for message in messages {
             bytes.extend_from_slice(&message.map_or(-1, |message| message.len() as i64).to_le_bytes());
-            bytes.extend_from_slice(message.unwrap_or_default());
+            let contents = message.unwrap_or_default();
+            if contents.len() <= BUFFER_BYTES {
+                bytes.extend_from_slice(contents);
+            } else {
+                self.worker.send(&std::mem::take(&mut bytes), deadline, observer)?;
+                self.worker.send(contents, deadline, observer)?;
+            }
         }
         self.worker.send(&bytes, deadline, observer)
+    }
+
+    /// Lets replies accumulate, for no longer than the worker needs for its remaining calls anyway.
+    ///
+    /// Waking this thread for each reply would cost both sides more than a short call does.
+    pub fn coalesce_replies(&self, remaining_calls: u32) {
+        let pause = CALL_TIME_MIN * remaining_calls;
+        if self.unread.is_empty() && pause >= PAUSE.start {
+            std::thread::sleep(pause.min(PAUSE.end));
+        }
     }
 
     /// Returns the kind and the length of the next message.

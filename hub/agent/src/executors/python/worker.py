@@ -90,7 +90,7 @@ class Parts:
 
 
 class Job:
-    """The current job. A pickle gets it through the persistent ID ``job``, so that a function can read its blobs."""
+    """The current job. The function's pickle gets it through the persistent ID ``job``, to read the job's blobs."""
 
     def __init__(self, channel: Channel, work: str, batch: dict[str, Any]) -> None:
         self.channel, self.work, self.scratch = channel, work, batch["scratch"]
@@ -115,11 +115,11 @@ class Job:
         return file.parts
 
     def call(self, item: Any, has_fields: bool) -> tuple[int, str | None, list[Any]]:
-        """Call the function with the pickle in the file `item`. Return the status, a note and the record's contents."""
+        """Call the function with a pickle, as bytes or a file. Return the status, a note and the record's contents."""
         try:
             if self.function is None:
                 self.function = self.load(self.open("function"))
-            value = self.function(self.load(item))
+            value = self.function(pickle.loads(item) if type(item) is bytes else pickle.load(item))
             try:
                 parts = self.dump(value)
             except Exception as error:
@@ -214,7 +214,7 @@ def run(job: Job, batch: dict[str, Any]) -> None:
     for task, (seed, start, end) in enumerate(zip(batch["seeds"], offsets, offsets[1:], strict=False), batch["task"]):
         os.environ["FORGE_TASK"] = str(task)
         os.environ["FORGE_SEED"] = str(seed)
-        item = job.open("items", start, end) if items is None else io.BytesIO(items[start - first : end - first])
+        item = job.open("items", start, end) if items is None else items[start - first : end - first]
         status, note, parts = job.call(item, batch["has_fields"])
         if os.getpid() != pid:
             # The function has forked, and the child has returned from it too.
