@@ -1,6 +1,6 @@
 """Python calls on two workers: forge_hub.local(), Ray, dask.distributed and loky, one after the other.
 
-    FORGE=target/dist/forge python simulations/benches/python_patterns.py [--tiny] [--seconds 280] [SYSTEM ...]
+    FORGE=target/dist/forge python simulations/benches/python_patterns.py [--seconds 280] [--case CASE]... [SYSTEM ...]
 
 Needs `requirements.txt`, and prints NDJSON. Only Forge Hub records the results durably. Each system gets a process of its own
 and an equal share of the time that is left, so a run never takes much longer than --seconds. A case that does not
@@ -9,6 +9,9 @@ finish within that share is printed with an "error". Every result is checked.
 Each system is used as its manual recommends: ray.put and Client.scatter for the shared array, and an initializer for
 loky, all inside the timed part. Ray has no Executor, so its "submit" is f.remote(). "map_trivial" is the plain map, and
 "map_trivial_batched" has 100 items in each task. "cpu_s" covers the client and all of its descendants.
+
+The last lines compare Forge Hub with its targets: no case takes over 1.25 times as long as with Dask, and the batched
+map at most 1.5 times as long as with Ray. "ratio" and "met" are null if either system has no correct result.
 """
 
 import argparse
@@ -192,10 +195,14 @@ CASES = [
     "map_trivial_batched",
     "map_trivial",
 ]
+# A case, a peer, and the highest acceptable ratio of Forge Hub's time to that peer's.
+TARGETS = [*((case, "dask", 1.25) for case in CASES), ("map_trivial_batched", "ray", 1.5)]
 
 
-def measure(name, size):
+def measure(name, size, cases):
     def timed(case, work, is_right, details=dict):
+        if case not in cases:
+            return None
         cpu, start = cpu_seconds(os.getpid()), time.perf_counter()
         value = work()
         seconds, cpu = time.perf_counter() - start, cpu_seconds(os.getpid()) - cpu
@@ -281,16 +288,25 @@ def measure(name, size):
         system.close()
 
 
-def supervise(name, seconds, is_tiny):
-    """Measure one system in a process group of its own, and stop that group when its time is up."""
+def supervise(name, seconds, is_tiny, cases):
+    """Measure one system in a process group of its own, and stop that group when its time is up.
+
+    Returns the time of each case whose result was correct.
+    """
     command = [sys.executable, __file__, "--child", name, *(["--tiny"] if is_tiny else [])]
+    command += [f"--case={case}" for case in cases]
     child = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
-    missing, last = list(CASES), [time.monotonic()]
+    missing = list(cases)
+    last = [time.monotonic()]
+    times = {}
 
     def relay():
         for line in child.stdout:
             if line.startswith('{"peer"'):
-                missing.remove(json.loads(line)["case"])
+                figures = json.loads(line)
+                missing.remove(figures["case"])
+                if figures["right"]:
+                    times[figures["case"]] = figures["seconds"]
                 last[0] = time.monotonic()
                 print(line, end="", flush=True)
 
@@ -309,19 +325,37 @@ def supervise(name, seconds, is_tiny):
     reader.join(2)
     for position, case in enumerate(missing):
         out(peer=name, case=case, error="not reached" if position else error)
+    return times
+
+
+def compare(times, cases):
+    """Print a line for each target whose case and systems were selected."""
+    for case, peer, ratio_max in TARGETS:
+        if case not in cases or not {"forge", peer} <= times.keys():
+            continue
+        if case in times["forge"] and case in times[peer]:
+            ratio = times["forge"][case] / times[peer][case]
+            out(case=case, against=peer, ratio=round(ratio, 2), ratio_max=ratio_max, met=ratio <= ratio_max)
+        else:
+            out(case=case, against=peer, ratio=None, ratio_max=ratio_max, met=None)
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("systems", nargs="*", metavar="SYSTEM", help=", ".join(SYSTEMS))
+    parser.add_argument("--case", action="append", choices=CASES, help="run only these cases, after the startup")
     parser.add_argument("--tiny", action="store_true", help="only check that everything runs")
     parser.add_argument("--seconds", type=float, default=280, help="the time for all systems together")
     parser.add_argument("--child", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     names = arguments.systems or list(SYSTEMS)
+    cases = [case for case in CASES if case == "startup" or case in (arguments.case or CASES)]
     if arguments.child:
-        measure(names[0], TINY if arguments.tiny else FULL)
+        measure(names[0], TINY if arguments.tiny else FULL, cases)
     else:
         deadline = time.monotonic() + arguments.seconds
+        times = {}
         for position, name in enumerate(names):
-            supervise(name, (deadline - time.monotonic()) / (len(names) - position), arguments.tiny)
+            seconds = (deadline - time.monotonic()) / (len(names) - position)
+            times[name] = supervise(name, seconds, arguments.tiny, cases)
+        compare(times, cases)
