@@ -57,6 +57,11 @@ def test_seeds_do_not_depend_on_the_batch_size(hub: forge_hub.Client) -> None:
     assert hub.options(batch_size=3).map(os.getenv, ["FORGE_TASK"] * 4) == ["0", "1", "2", "3"]
 
 
+def test_runs_of_scalars_keep_their_places_among_other_items(hub: forge_hub.Client) -> None:
+    items = [[0], *range(1100), {"a": 1}, None, "text", (2,), 0.5]
+    assert hub.options(batch_size=500).map(repr, items) == list(map(repr, items))
+
+
 def test_large_items_and_values_arrive_intact(hub: forge_hub.Client) -> None:
     rng = np.random.default_rng(1)
     items = [np.asfortranarray(rng.random((rows, 100))) for rows in (0, 1, 400, 3000, 2, 1500)]

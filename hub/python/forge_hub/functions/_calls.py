@@ -215,7 +215,10 @@ class Sender:
                 pickler.pack_call(function, "the function, or a variable that it uses,"),
             )
         calls = itertools.islice(zip(*iterables, strict=False), ITEMS_MAX + 1)
-        items = [self.pack(function, args, {}, f"item {number}") for number, args in enumerate(calls)]
+        if not self.inputs.selectors and all(map(_has_only_scalars, iterables)):
+            items: list[Item] = list(calls)
+        else:
+            items = [self.pack(function, args, {}, f"item {number}") for number, args in enumerate(calls)]
         if len(items) > ITEMS_MAX:
             fix = "do more work in each call, or use an executor's `map` with `buffersize=`"
             raise InvalidRequestError(f"a map is limited to {ITEMS_MAX:,} items", "too-many-items", [fix])
@@ -342,6 +345,11 @@ def _likely_shared(values: list[Any]) -> list[Any]:
 
 def _is_scalar(value: Any) -> bool:
     return type(value) in _SCALARS or (type(value) is str and len(value) < SPOOLED_BYTES_MIN)
+
+
+def _has_only_scalars(values: Iterable[Any]) -> bool:
+    """Return whether the values are known to need no packing, without consuming an iterator."""
+    return type(values) is range or (type(values) in (list, tuple) and _SCALARS.issuperset(map(type, values)))
 
 
 def name_of(function: Any) -> str:

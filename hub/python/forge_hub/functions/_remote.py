@@ -45,6 +45,8 @@ _SHIPPED_MODULES = {"forge_hub.functions._remote": __name__, "forge_hub.function
 #: A buffer of this size is kept in a file, which each call maps copy-on-write. Each mapping holds a file descriptor.
 MAPPED_BYTES_MIN = 1 << 20
 MAPPED_MAX = 64
+#: The size of a huge page. Linux can map a file with far fewer page faults if it was written in such chunks.
+COPY_BYTES = 2 << 20
 #: What is not in use is kept only while the worker is within this fraction of its memory or scratch space.
 CACHE_DIVISOR = 4
 KEPT_MAX = 32
@@ -129,7 +131,7 @@ def _copy(part: Part, file: Any) -> None:
         file.write(part)
         return
     source = _current.job.open(part[0], part[1], part[1] + part[2])
-    while chunk := source.read(MAPPED_BYTES_MIN):
+    while chunk := source.read(COPY_BYTES):
         file.write(chunk)
 
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import array
 import base64
+import itertools
 import json
 import pickle
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, cast
 
 from ..files import _blobs, _inputs
 from ..files._spool import SHARED_BYTES_MIN, File, Part, Piece, Span
@@ -27,6 +28,8 @@ OWN_BLOB_BYTES_MIN = 1 << 20
 OBJECTS_MAX = 256
 #: How many uploaded pieces a job remembers.
 PLACES_MAX = 65_536
+#: How many small pickles are written together, since a write costs more than pickling a few scalars.
+JOINED_ITEMS_MAX = 1024
 
 
 class Shipper:
@@ -72,14 +75,15 @@ class Shipper:
         # `forge_remote.Function(job, arguments)`, which cannot be pickled from here. Protocol 3 has no frames.
         function = b"cforge_remote\nFunction\n(Pjob\n" + pickle.dumps(arguments, 3)[:-1] + b"tR."
         pickles, index = File(), array.array("Q", [len(items), 0])
-        for item in items:
-            if isinstance(item, Packed):
+        for kind, run in itertools.groupby(items, type):
+            if kind is tuple:
+                _write_scalars(run, pickles, index)
+                continue
+            for item in cast(Iterator[Packed], run):
                 files = [(path, mode, locate(parts, bytes)) for path, mode, parts in item.files]
                 # An item is loaded for just one call, whose arrays can thus use its buffers.
                 pickle.dump([call(item, bytearray), files], pickles, 5)
-            else:
-                pickle.dump(item, pickles, 5)
-            index.append(len(pickles))
+                index.append(len(pickles))
         return {
             "function": self._source([function], "function"),
             "items": self._source([index.tobytes(), pickles], "items"),
@@ -135,6 +139,14 @@ class Shipper:
             _blobs.in_parallel(upload, _blobs.claim(self._transport, new))
             self._places |= {digest: (digest, 0) for digest in new}
         return _blobs.digest_of(manifest)
+
+
+def _write_scalars(items: Iterator[Item], file: File, index: array.array[int]) -> None:
+    """Append the pickle of each item to `file`, and the offset of its end to `index`."""
+    while pickles := [pickle.dumps(item, 5) for item in itertools.islice(items, JOINED_ITEMS_MAX)]:
+        start = len(file)
+        index.extend(start + end for end in itertools.accumulate(map(len, pickles)))
+        file.write(b"".join(pickles))
 
 
 def _pieces(packs: Iterable[Packed]) -> list[Piece]:

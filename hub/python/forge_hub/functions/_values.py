@@ -286,9 +286,12 @@ class _Seen:
         self._gaps: set[int] = set()
 
     def add(self, item: int) -> None:
-        self._gaps.update(range(self._end, item))
-        self._gaps.discard(item)
-        self._end = max(self._end, item + 1)
+        if item < self._end:
+            self._gaps.discard(item)
+            return
+        if item > self._end:
+            self._gaps.update(range(self._end, item))
+        self._end = item + 1
 
     def __contains__(self, item: int) -> bool:
         return item < self._end and item not in self._gaps
