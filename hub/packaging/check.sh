@@ -36,6 +36,8 @@ echo "== tarball"
 tar --extract --file "$files"/*-"$(uname -m)".tar.gz
 cmp forge-hub-*/forge empty/bin/forge
 env forge-hub-*/forge --version
+env forge-hub-*/forge-uv --version
+empty/bin/uv --version
 
 echo "== other platforms"
 skip=$here/../../tests/support/skip

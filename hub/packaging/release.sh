@@ -54,10 +54,14 @@ sed -i -e '/^Tag: /d' -e 's/^Root-Is-Purelib: .*/Root-Is-Purelib: true\nTag: py3
 version=$(run --version | cut -d ' ' -f 2)
 cp "$here/../docs/changelog.md" docs
 
+# The wheel depends on uv, and the other files contain it.
+"$python" "$here/fetch-uv.py" . --arch "$arch"
+mv LICENSE-UV docs
+
 echo "== tarball"
 name=forge-hub-$version-linux-$arch
 cp -r docs "$name"
-cp "$forge" "$name"
+cp "$forge" forge-uv "$name"
 tar --create --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" "$name" |
     gzip -n > "$out/$name.tar.gz"
 
@@ -66,10 +70,11 @@ if command -v dpkg-deb >/dev/null; then
     # put MODE PATH: creates a file of the package from stdin.
     put() { install -D -m "$1" /dev/stdin "package/$2"; }
     put 755 usr/bin/forge < "$forge"
+    put 755 usr/bin/forge-uv < forge-uv
     run completions bash | put 644 usr/share/bash-completion/completions/forge
     run completions fish | put 644 usr/share/fish/vendor_completions.d/forge.fish
     run completions zsh | put 644 usr/share/zsh/vendor-completions/_forge
-    cat docs/LICENSE-MIT docs/LICENSE-APACHE docs/THIRD-PARTY-NOTICES | put 644 usr/share/doc/forge-hub/copyright
+    cat docs/LICENSE-{MIT,APACHE,UV} docs/THIRD-PARTY-NOTICES | put 644 usr/share/doc/forge-hub/copyright
     gzip -9n < docs/changelog.md | put 644 usr/share/doc/forge-hub/changelog.gz
     for service in forge-agent forge-node; do
         put 644 "usr/lib/systemd/system/$service.service" < "$here/systemd/$service.service"

@@ -16,8 +16,9 @@ from typing import Any
 import pytest
 
 from forge_hub import ForgeWarning, InvalidRequestError
-from forge_hub.project import _environment
-from forge_hub.project._environment import Environment, RecordingPickler, capture
+from forge_hub.project import _environment, _tree
+from forge_hub.project._environment import RecordingPickler, capture
+from forge_hub.project._layout import SITE_PACKAGES, Environment, mirrored
 
 
 @pytest.fixture
@@ -61,7 +62,16 @@ def needs(obj: object, pin: bool = True) -> tuple[bytes, Environment]:
 
 
 def own(environment: Environment) -> list[str]:
-    return [path for path in environment.files if not path.startswith("cloudpickle/")]
+    """Return the files that are shipped, relative to their folders on `sys.path`."""
+    paths = [path for path, file in environment.files.items() if file]
+    folders = [f"{folder}/" for folder in environment.import_path]
+    return [path.removeprefix(folder) for path in paths for folder in folders if path.startswith(folder)]
+
+
+def run_on_worker(environment: Environment, folder: Path, code: str, given: bytes = b"") -> bytes:
+    write(folder, {path: file.contents.decode() for path, file in environment.files.items() if file})
+    variables = {"PYTHONPATH": os.pathsep.join(environment.import_path)}
+    return subprocess.check_output([sys.executable, "-S", "-c", code], input=given, cwd=folder, env=variables)
 
 
 def test_shipped_files_suffice_in_an_interpreter_without_packages(project: Path, tmp_path: Path) -> None:
@@ -81,9 +91,8 @@ def test_shipped_files_suffice_in_an_interpreter_without_packages(project: Path,
     )
     assert (own(environment), environment.packages) == (sorted(files), [])
 
-    write(tmp_path / "worker", {path: contents.decode() for path, contents in environment.files.items()})
-    call = [sys.executable, "-E", "-S", "-c", "import pickle, sys; print(pickle.load(sys.stdin.buffer)(6))"]
-    assert subprocess.run(call, input=pickled, cwd=tmp_path / "worker", stdout=subprocess.PIPE).stdout == b"43\n"
+    call = "import pickle, sys; print(pickle.load(sys.stdin.buffer)(6))"
+    assert run_on_worker(environment, tmp_path / "worker", call, pickled) == b"43\n"
 
 
 def test_closure_with_a_relative_import_ships_its_package(project: Path) -> None:
@@ -96,7 +105,7 @@ def test_edit_is_seen_although_size_and_timestamp_are_unchanged(project: Path) -
     for text in ("x = 1", "x = 2"):
         write(project, {"edited.py": text})
         os.utime(project / "edited.py", (1, 1))
-        assert capture(["edited"], pin=False).files["edited.py"] == text.encode()
+        assert capture(["edited"], pin=False).files[mirrored(str(project / "edited.py"))].contents == text.encode()
 
 
 def test_used_distributions_are_pinned_with_their_dependencies(project: Path) -> None:
@@ -121,7 +130,7 @@ def test_distribution_from_a_path_is_shipped_instead_of_pinned(project: Path) ->
     install(project, "built", "3.0", **{"direct_url.json": "{}", "INSTALLER": "conda\n"})
     environment = capture(["private_module"], pin=True)
     assert own(environment) == ["private-0.1.dist-info/METADATA", "private_module.py"]
-    assert environment.packages == ["built==3.0"]
+    assert environment.packages == ["built==3.0", "private; sys_platform == 'never'"]
 
 
 def test_arguments_and_ufuncs_pin_their_packages() -> None:
@@ -132,14 +141,14 @@ def test_arguments_and_ufuncs_pin_their_packages() -> None:
 
 def test_this_package_is_shipped_without_its_optional_dependencies() -> None:
     environment = capture(["forge_hub"], pin=True)
-    assert "forge_hub/__init__.py" in environment.files
+    assert f"{SITE_PACKAGES}/forge_hub/__init__.py" in environment.files
     pinned = {pin.partition("==")[0] for pin in environment.packages}
     assert pinned & {"blake3", "forge-hub", "joblib", "numpy", "tqdm", "urllib3"} == {"blake3", "tqdm", "urllib3"}
 
 
 def test_large_files_are_reported(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(project, {"heavy/__init__.py": "#" * 2000, "heavy/weights.bin": "0" * (2 << 20)})
-    with pytest.warns(ForgeWarning, match=r"weights\.bin is not shipped"):
+    with pytest.warns(ForgeWarning, match=r"weights\.bin` \(over 1 MiB"):
         assert own(capture(["heavy"], pin=False)) == ["heavy/__init__.py"]
     (project / "heavy/weights.bin").unlink()
     monkeypatch.setattr(_environment, "BYTES_MAX", 1000)
@@ -151,8 +160,8 @@ def test_editable_package_finds_its_version_on_a_worker(project: Path, tmp_path:
     origin = json.dumps({"url": project.as_uri(), "dir_info": {"editable": True}})
     install(project, "tides", "1.2", **{"direct_url.json": origin})
     write(project, {"sea/__init__.py": "from importlib.metadata import version\nprint(version('tides'))"})
-    write(tmp_path / "worker", {path: text.decode() for path, text in capture(["sea"], pin=True).files.items()})
-    assert subprocess.check_output([sys.executable, "-S", "-c", "import sea"], cwd=tmp_path / "worker") == b"1.2\n"
+    write(project, {"pyproject.toml": ""})
+    assert run_on_worker(capture(["sea"], pin=True), tmp_path / "worker", "import sea") == b"1.2\n"
 
 
 def test_optional_dependencies_are_pinned_once_they_are_loaded(project: Path) -> None:
@@ -175,3 +184,76 @@ def test_requirements_add_to_the_pins_or_override_them(project: Path) -> None:
     }.items():
         found = capture(["data_frames_module"], pin=True, requirements=[requirement])
         assert found.packages == sorted([requirement, *others])
+
+
+@pytest.mark.parametrize("evidence", ["uv", "pip's cache", "setup.py", None])
+def test_pure_package_that_was_built_here_is_shipped(project: Path, monkeypatch, evidence: str | None) -> None:
+    monkeypatch.setenv("PIP_CACHE_DIR", str(project / "cache"))
+    install(project, "settings", "2", "grammar")
+    install(project, "grammar", "4", WHEEL="Tag: py3-none-any")
+    traces = {
+        "uv": {"site-packages/grammar-4.dist-info/uv_build.json": "{}"},
+        "pip's cache": {"cache/wheels/1a/grammar-4-py3-none-any.whl": ""},
+        "setup.py": {"site-packages/grammar-4.dist-info/METADATA": "Name: grammar\nVersion: 4\nDynamic: summary"},
+    }
+    write(project, traces.get(evidence, {}))
+    found = capture(["settings_module"], pin=True)
+    assert found.packages == ["grammar; sys_platform == 'never'" if evidence else "grammar==4", "settings==2"]
+    assert ("grammar_module.py" in own(found)) == bool(evidence)
+    assert own(capture([], pin=True, requirements=["settings>1"])) == own(found)
+
+
+@pytest.fixture
+def script(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pretend that this process runs a script in `project`, and has submitted nothing."""
+    monkeypatch.setattr(sys.modules["__main__"], "__file__", str(project / "run.py"))
+    monkeypatch.setattr(_tree, "mentions", set())
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"pyproject.toml": "[project]\ndependencies = ['frames[fast]>0', 'plots', 'absent']"},
+        {"pyproject.toml": "[project.optional-dependencies]\nrun = ['frames[fast]', 'plots']\ndev = ['checks']"},
+        {"pyproject.toml": "[tool.poetry.dependencies]\npython = '*'\nframes = '*'\nplots = '*'\nstats = '*'"},
+        {"requirements.txt": "-r more.txt\nplots==1 \\\n --hash=sha256:0\n# checks", "more.txt": "frames[fast] # x"},
+    ],
+)
+def test_declared_dependencies_give_one_environment(project: Path, script: None, files: dict[str, str]) -> None:
+    install(project, "frames", "1", "stats; extra == 'fast'")
+    for name in ("stats", "plots", "checks"):
+        install(project, name, "2")
+    write(project, files)
+    for imported in ([], ["frames_module"], ["plots_module", "json"]):
+        assert capture(imported, pin=True).packages == ["frames==1", "plots==2", "stats==2"]
+
+
+def test_secrets_and_ignored_files_stay_home(project: Path, script: None) -> None:
+    sent = ["conf/a.yaml", "kept.csv", "public.pem", "tokenizer.json"]
+    left = [".env", ".git/config", "conf/prod.env", "conf/secrets.yaml", "id_rsa", "tls.key", "a.csv", "patients/a"]
+    write(project, dict.fromkeys([*sent, *left, "../outside"], "x"))
+    write(project, {".gitignore": "*.csv\n!tls.key", ".forgeignore": "patients/\n!kept.csv\n!public.pem\n!.env"})
+    write(project, {"account.json": "-----BEGIN PRIVATE KEY-----"})
+    for number, target in enumerate(["../outside", "..", ".", ".env", "patients/a", "missing"]):
+        (project / f"link{number}").symlink_to(target)
+    assert own(capture([], pin=False)) == sent
+    with pytest.warns(ForgeWarning, match=r"`a.csv` \(.gitignore\); `link0` \(a link out"):
+        needs(notebook("def f(): return 'a.csv', 'link0'"))
+
+
+def test_home_folder_is_never_a_project(project: Path, script: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(project))
+    write(project, dict.fromkeys([".git/config", "diary.txt", "at_home.py"], ""))
+    assert own(capture(["at_home"], pin=False)) == ["at_home.py"]
+
+
+def test_changed_file_is_sent_once_calls_mention_it(project: Path, script: None) -> None:
+    write(project, {"scores.csv": "old"})
+    first = capture([], pin=False)
+    with pytest.warns(ForgeWarning, match="changes to `out/0.json`, `scores.csv`,") as caught:
+        for number in range(3):
+            write(project, dict.fromkeys(["scores.csv", f"out/{number}.json", "run.log"], str(number)))
+            assert capture([], pin=False) is first
+    assert len(caught) == 1
+    _, found = needs(notebook("def f(): return 'scores.csv'"), pin=False)
+    assert found.files[mirrored(str(project / "scores.csv"))].contents == b"2"

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import forge_hub
+from forge_hub.project._environment import EXCLUDED_MARKER
 
 pytestmark = pytest.mark.skipif(
     not shutil.which("uv", path=os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])),
@@ -34,6 +35,13 @@ def index(tmp_path_factory: pytest.TempPathFactory) -> Path:
             wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: greeting\nVersion: {version}\n")
             wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
             wheel.writestr(f"{info}/RECORD", "")
+    with zipfile.ZipFile(folder / "dependent-1.0-py3-none-any.whl", "w") as wheel:
+        info = "dependent-1.0.dist-info"
+        wheel.writestr(
+            f"{info}/METADATA", "Metadata-Version: 2.1\nName: dependent\nVersion: 1.0\nRequires-Dist: unbuilt\n"
+        )
+        wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr(f"{info}/RECORD", "")
     source = tmp_path_factory.mktemp("source")
     (source / "backend.py").write_text(escape)
     (source / "pyproject.toml").write_text("[build-system]\nrequires=[]\nbuild-backend='backend'\nbackend-path=['.']")
@@ -110,6 +118,10 @@ def test_source_distribution_is_not_built(offline: forge_hub.Client, index: Path
     with pytest.raises(forge_hub.ForgeError, match=r"(?s)cannot install the job's software.*unbuilt.*wheels"):
         offline.options(packages=["unbuilt"]).map(abs, range(10))
     assert not (index / "escaped").exists()
+
+
+def test_dependency_that_the_client_ships_is_not_installed(offline: forge_hub.Client) -> None:
+    assert offline.options(packages=["dependent", "unbuilt" + EXCLUDED_MARKER]).map(abs, [-1]) == [1]
 
 
 def test_missing_module_names_the_package_to_add(offline: forge_hub.Client) -> None:

@@ -109,9 +109,9 @@ def test_shipped_package_leaves_out_private_files(tmp_path, monkeypatch):
     create(f"parcel/{name}" for name in ("__init__.py", "data.csv", ".env", "id_rsa", "token.json"))
     Path(".forgeignore").write_text("*.json")
     importlib.invalidate_caches()
-    with pytest.warns(ForgeWarning, match=r"`parcel/.env`, `parcel/id_rsa` .*`parcel/token.json`"):
+    with pytest.warns(ForgeWarning, match=r"`parcel/.env`, `parcel/id_rsa` \(credentials"):
         files = _environment.capture(["parcel"], pin=False).files
-    assert [path for path in files if path.startswith("parcel")] == ["parcel/__init__.py", "parcel/data.csv"]
+    assert [path.partition("/parcel/")[2] for path in files if "/parcel/" in path] == ["__init__.py", "data.csv"]
 
 
 @pytest.mark.parametrize("way", WAYS)

@@ -127,14 +127,23 @@ def build_pack(files: dict[str, bytes]) -> tuple[bytes, list[dict[str, Any]]]:
 
 
 class Inputs:
-    """The option `inputs` of one job or executor. It warns about the first local file that calls will miss."""
+    """The option `inputs` of one job or executor. It warns about the first local file that calls will miss.
 
-    def __init__(self, given: Any, outputs: Sequence[str], warns: bool) -> None:
+    `in_project` makes an absolute path relative to the project that travels with the calls, or returns None.
+    """
+
+    def __init__(
+        self, given: Any, outputs: Sequence[str], warns: bool, in_project: Callable[[str], str | None] = lambda _: None
+    ) -> None:
+        self._in_project = in_project
         self._shared = _find([each for each in given if not callable(each)])
         self.selectors: list[Callable[..., Paths]] = [each for each in given if callable(each)]
         self._outputs = [re.sub(r"\{\w+\}", "*", pattern) for pattern in outputs]
         self._own: dict[str, Path] = {}
-        self._seen: set[str] = set()
+        #: The strings in the calls that may be paths.
+        self.mentioned: set[str] = set()
+        self._has_warned = False
+        self._folder = Path.cwd()
         for path, source in self._shared.items():
             if self._is_output(f"{path}/") and source.is_file():
                 fix = "inputs are read-only; leave it out of them, or have each call write new files"
@@ -180,11 +189,37 @@ class Inputs:
         """Return where a worker finds an input, since libraries such as xarray make paths absolute."""
         if not path.is_absolute():
             return path
+        if not self.selectors and self._in_project(str(path)) is not None:
+            # The project's copy has links to the shared inputs, next to its own files.
+            return path
         return self._places.get(path) or _places_of(self._own).get(path, path)
 
     @functools.cached_property
     def _places(self) -> dict[Path, Path]:
         return _places_of(self._shared)
+
+    @functools.cached_property
+    def places(self) -> dict[Path, str]:
+        """The paths on a worker of the shared inputs, their folders and the outputs, by their paths here."""
+        places = {here: there.as_posix() for here, there in self._places.items()}
+        for pattern in self._outputs:
+            if literal := re.sub(r"/?[^/]*[*?[].*", "", pattern):
+                places[self._folder / literal] = literal
+        return places
+
+    @functools.cached_property
+    def key(self) -> frozenset[object]:
+        """A value that is equal for jobs with the same shared inputs and outputs."""
+        return frozenset([*self._shared.values(), *self._outputs])
+
+    def has(self, source: str) -> bool:
+        """Return whether an absolute path here is that of a shared input, of a folder with one, or of an output."""
+        relative = source.removeprefix(f"{self._folder}{os.sep}").replace(os.sep, "/")
+        return Path(source) in self.places or self._is_output(f"{relative}/")
+
+    def covers(self, path: str) -> bool:
+        """Return whether a path on a worker is that of a shared input or of an output."""
+        return path in self._shared or self._is_output(f"{path}/")
 
     def _is_output(self, prefix: str) -> bool:
         # In `fnmatch`, `*` also matches a slash.
@@ -196,20 +231,29 @@ class Inputs:
             for output in self._outputs
         )
 
+    def notice_in_project(self, path: str) -> bool:
+        """Return whether a relocated path is in the project, which warns by itself of what it leaves out."""
+        relative = self._in_project(path)
+        if relative is not None and not relative.endswith(".py") and len(self.mentioned) < LOOKUPS_MAX:
+            self.mentioned.update((path, relative))
+        return relative is not None
+
     def notice(self, value: Any, is_argument: bool = False) -> None:
         """Warn if a value names a local file that calls do not get. A mere word counts only if it `is_argument`."""
         if issubclass(type(value), PurePath):
+            if self.notice_in_project(str(self.relocate(Path(value)))):
+                return
             value, is_argument = self.relocate(Path(value)).as_posix(), True
-        if not (self.warns and type(value) is str and len(value) < PATH_CHARACTERS_MAX) or value in self._seen:
+        if not (self.warns and type(value) is str and len(value) < PATH_CHARACTERS_MAX) or value in self.mentioned:
             return
         if not (is_argument or re.search(r"\w[./\\]|[./\\]\w", value)):
             return
-        self._seen.add(value)
-        self.warns = len(self._seen) < LOOKUPS_MAX
+        self.mentioned.add(value)
+        self.warns = len(self.mentioned) < LOOKUPS_MAX
         path = re.sub("^(sqlite:/|file:)//", "", value)
-        if not path.isprintable() or _NOT_DATA.match(path) or not self._is_missing(path):
+        if self._has_warned or not path.isprintable() or _NOT_DATA.match(path) or not self._is_missing(path):
             return
-        self.warns = False
+        self._has_warned = True
         fix = "if they need it, add it to `inputs=`, and name it by a `Path` or a relative path with forward slashes"
         warn(f"`{value}` exists on this machine, but calls will not find it; {fix}")
 

@@ -23,6 +23,7 @@ CREDENTIALS = (
 #: The files by which the data directory of a node, and that of an agent, is recognised.
 DATA_DIRECTORIES = (("node.key", "node.toml"), ("agent.key", "agent.toml"))
 IGNORE_FILE = ".forgeignore"
+GIT_IGNORE_FILE = ".gitignore"
 #: How many paths a warning names for each reason.
 NAMED_MAX = 5
 
@@ -50,16 +51,25 @@ def well_known(path: Path) -> str | None:
 
 
 class InputFilter:
-    """Decides what folders and wildcards leave out, and remembers that for one warning. Paths are absolute."""
+    """Decides what folders and wildcards leave out, and remembers that for one warning. Paths are absolute.
 
-    def __init__(self) -> None:
-        #: The rules that apply in each folder, strongest first, each with the depth of the folder that defines it.
-        self._rules: dict[Path, list[tuple[int, _Rule]]] = {}
+    The files of a `project` travel without having been named, so its `.gitignore` files apply too.
+    """
+
+    def __init__(self, project: Path | None = None) -> None:
+        #: The outermost folder whose `.gitignore` applies. A repository in the home folder usually ignores everything.
+        self._repository = project
+        for folder in (project, *project.parents) if project else ():
+            if os.path.exists(folder / ".git") and str(folder) != os.path.expanduser("~"):
+                self._repository = folder
+                break
+        #: The rules by folder and ignore file, strongest first, each with the depth of the folder that defines it.
+        self._rules: dict[tuple[Path, str], list[tuple[int, _Rule]]] = {}
         self._left_out: dict[Path, str] = {}
 
     def admits(self, path: Path, root: Path) -> bool:
         """Return whether an entry travels with the folder `root`, which the user has named."""
-        if reason := self._check_name(path) or self._check_target(path, root):
+        if reason := self.check_name(path) or self._check_target(path, root):
             self._left_out[path] = reason
         return not reason
 
@@ -87,22 +97,34 @@ class InputFilter:
             return None
         root = root.resolve()
         steps = (step for step in (target, *target.parents) if not root.is_relative_to(step))
-        reasons = (self._check_name(step) if step.is_relative_to(root) else well_known(step) for step in steps)
+        reasons = (self.check_name(step) if step.is_relative_to(root) else well_known(step) for step in steps)
         return next(filter(None, reasons), None)
 
-    def _check_name(self, path: Path) -> str | None:
+    def check_name(self, path: Path, default: str | None = None) -> str | None:
+        """Return why a path is left out, if it is. Only a `.forgeignore` can override the `default` reason."""
         if reason := well_known(path):
             return reason
-        for depth, rule in self._rules_in(path.parent):
+        if rule := self._rule_for(path, IGNORE_FILE):
+            return None if rule.is_negated else IGNORE_FILE
+        if self._repository and (rule := self._rule_for(path, GIT_IGNORE_FILE)) and not rule.is_negated:
+            return default or GIT_IGNORE_FILE
+        return default
+
+    def _rule_for(self, path: Path, file: str) -> _Rule | None:
+        for depth, rule in self._rules_in(path.parent, file):
+            # The name alone rules out nearly all of the 100 or more patterns in a typical `.gitignore`.
+            if rule.parts and not fnmatch.fnmatchcase(path.name, rule.parts[-1]):
+                continue
             if matches(rule.parts, path.parts[depth:]) and (not rule.is_for_folders or path.is_dir()):
-                return None if rule.is_negated else IGNORE_FILE
+                return rule
         return None
 
-    def _rules_in(self, folder: Path) -> list[tuple[int, _Rule]]:
-        if folder not in self._rules:
-            own = [(len(folder.parts), rule) for rule in reversed(_read_rules(folder / IGNORE_FILE))]
-            self._rules[folder] = own + (self._rules_in(folder.parent) if folder.name else [])
-        return self._rules[folder]
+    def _rules_in(self, folder: Path, file: str) -> list[tuple[int, _Rule]]:
+        if (folder, file) not in self._rules:
+            own = [(len(folder.parts), rule) for rule in reversed(_read_rules(folder / file))]
+            is_outermost = not folder.name or (file == GIT_IGNORE_FILE and folder == self._repository)
+            self._rules[folder, file] = own + ([] if is_outermost else self._rules_in(folder.parent, file))
+        return self._rules[folder, file]
 
 
 class _Rule(NamedTuple):

@@ -19,8 +19,9 @@ from ..errors import ConflictError, ForgeError, InvalidRequestError
 from ..files._inputs import Inputs, listed, prepare_in_place
 from ..files._spool import SPOOLED_BYTES_MIN, Spool
 from ..jobs import _options
-from ..project import _environment
+from ..project import _environment, _roots, _tree
 from ..project._host import Host
+from ..project._layout import Environment
 from ..state import _imports
 from ..state._code import is_global
 from ..state._tracker import CallPickler, Tracker
@@ -144,7 +145,8 @@ class Sender:
             prepare_in_place(caller._inputs, outputs)
             self._folder, self.inputs = None, Inputs((), (), warns=False)
         else:
-            self._folder, self.inputs = Path.cwd() if outputs else None, Inputs(caller._inputs, outputs, warns=True)
+            self._folder = Path.cwd() if outputs else None
+            self.inputs = Inputs(caller._inputs, outputs, warns=True, in_project=_roots.in_main_project)
             self.fields |= caller._outputs
         #: What workers inherit, as of the first call, and the entries of the uploaded inputs.
         self._context: dict[str, Any] = {}
@@ -160,8 +162,10 @@ class Sender:
         self._is_head_a_name = False
         #: The long strings among the last call's arguments, by position.
         self._strings: dict[int, tuple[Any, Ref[Any] | None]] = {}
-        #: The fields that select a worker, and the modules that they provide for.
-        self._environment: tuple[dict[str, Any], set[str]] | None = None
+        #: The fields that select a worker, with the modules and the files that they provide.
+        self._environment: tuple[dict[str, Any], set[str], Environment] | None = None
+        #: The possible paths in the calls that the project has been told about.
+        self._mentioned: set[str] = set()
 
     def pack_initializer(self, initializer: Callable[[], object], call: Packed | None = None) -> Packed:
         """Copy what each worker calls first, unless that has been done for the epoch of this call."""
@@ -225,27 +229,42 @@ class Sender:
         return items
 
     def environment(self) -> dict[str, Any]:
-        """Upload the modules and inputs, unless no further module has been needed, and return their part of a spec."""
-        caller, imported = self._caller, set(self.imported)
-        if self._environment is None or self._environment[1] != imported:
-            context, in_place = dict(self._context), caller._host is not None and not caller._pin
+        """Upload the project and the inputs, unless they are unchanged, and return their part of a spec."""
+        caller = self._caller
+        imported = set(self.imported)
+        in_place = caller._host is not None and not caller._pin
+        found = _environment.minimal() if in_place else self._capture(imported)
+        if self._environment is None or self._environment[1:] != (imported, found):
+            context = self._context | {"import_path": found.import_path, "reloads": self._epoch.number}
             if caller._host:
-                context |= caller._host.modules(imported, context["path"]) if in_place else {"path": []}
-            context["reloads"] = self._epoch.number
+                context |= caller._host.modules(imported, self._context["path"]) if in_place else {"path": []}
+            else:
+                has_volumes = bool(caller._options.get("volumes"))
+                context |= {"roots": found.roots, "separator": os.sep, "has_volumes": has_volumes}
             if self._uploaded is None:
                 self._uploaded = self.inputs.upload(self._transport)
-            found = _environment.capture(
-                () if in_place else imported, pin=caller._pin, requirements=caller._packages or ()
-            )
-            modules = found.files | _REMOTE | {CONTEXT_PATH: json.dumps(context).encode()}
-            fields: dict[str, Any] = {"modules": self._shipper.manifest(modules, self._uploaded)}
+            modules = _REMOTE | {CONTEXT_PATH: json.dumps(context).encode()}
+            entries = found.entries(self.inputs) + [each for each in self._uploaded if each["path"] not in found.files]
+            fields: dict[str, Any] = {"modules": self._shipper.manifest(modules, entries, found.blobs(entries))}
             if caller._packages is not None or found.packages:
                 fields["packages"] = found.packages
             # Workers on this machine read the files later, when any of them may have been edited.
             sources = self._epoch.sources(imported, only_edited=not in_place)
             self._sources = Pickler(Spool(), set()).pack(sources, "the source") if sources else None
-            self._environment = (fields, imported)
+            self._environment = (fields, imported, found)
         return self._environment[0]
+
+    def _capture(self, imported: set[str]) -> Environment:
+        new = self.inputs.mentioned - self._mentioned
+        self._mentioned |= new
+        _tree.mention(new)
+        return _environment.capture(
+            imported,
+            pin=self._caller._pin,
+            requirements=self._caller._packages or (),
+            inputs=self.inputs,
+            loaded=self._epoch.sources_by_path,
+        )
 
     def start(self, name: str, items: Sequence[Item], batch_size: int, **overrides: Any) -> PythonJob[Any]:
         """Submit a job. `batch_size` is a default, and `overrides` are `TaskOptions`."""

@@ -26,6 +26,7 @@ from ..files._inputs import Inputs
 from ..files._spool import SHARED_BYTES_MIN, Part, Span, Spool, Writer
 from ..jobs._job import Job
 from ..project._environment import RecordingPickler
+from ..project._roots import in_main_project
 from ..state import _code, _imports
 from . import _remote, _replica
 
@@ -95,6 +96,17 @@ class Ref(Generic[T]):
         raise TypeError("a Ref can be passed only to calls that run on the hub")
 
 
+@dataclass
+class _ProjectPath:
+    """An absolute path in the project, which a worker loads as a string that leads into its own copy."""
+
+    path: str
+
+    @staticmethod
+    def of(path: str) -> _ProjectPath | None:
+        return None if in_main_project(path) is None else _ProjectPath(path)
+
+
 class Pickler(RecordingPickler):
     """Writes pickles to a spool. `inputs` checks the paths in them, and `reduce` can override how an object is sent."""
 
@@ -160,7 +172,8 @@ class Pickler(RecordingPickler):
         if self._reduce and (reduced := self._reduce(obj)):
             return reduced
         if kind in (pathlib.PosixPath, pathlib.WindowsPath):
-            return pathlib.Path, ((self._inputs.relocate(obj) if self._inputs else obj).as_posix(),)
+            path = self._inputs.relocate(obj) if self._inputs else obj
+            return pathlib.Path, (_ProjectPath.of(str(path)) or path.as_posix(),)
         if kind is getattr(sys.modules.get("numpy"), "ndarray", None) and not obj.flags.writeable:
             rebuild, arguments, *_ = reduced = obj.__reduce_ex__(5)
             return (
@@ -178,7 +191,13 @@ class Pickler(RecordingPickler):
         if kind is types.CodeType:
             # cloudpickle replaces the file name, without which a remote traceback says little.
             rebuild, fields = self.dispatch_table[types.CodeType](obj)
-            return rebuild, tuple(obj.co_filename if field == "<dynamic-code>" else field for field in fields)
+            # Libraries such as Hydra also look for files next to it.
+            name = _ProjectPath.of(obj.co_filename) or obj.co_filename
+            return rebuild, tuple(name if field in ("<dynamic-code>", obj.co_filename) else field for field in fields)
+        if kind is _ProjectPath:
+            if self._inputs:
+                self._inputs.notice_in_project(obj.path)
+            return _remote.located, (obj.path,)
         if issubclass(kind, type):
             _sent_classes.add(obj)
             if _code.is_tracked_class(obj):
@@ -211,7 +230,12 @@ class Pickler(RecordingPickler):
         if _code.is_single_dispatch(function):
             return _replica.make_single_dispatch, (dict(function.registry),)
         self._note(function, None)
-        return self._dynamic_function_reduce(function)
+        make, (code, module, *others), (attributes, slots), *rest = self._dynamic_function_reduce(function)
+        for variables in (module, slots["__globals__"]):
+            for name, value in variables.items():
+                if type(value) is str:
+                    variables[name] = _ProjectPath.of(value) or value
+        return make, (code, module, *others), (attributes, slots), *rest
 
     def reduce_bound(self, function: types.FunctionType, module: str) -> Any:
         """Reduce a function to a copy whose globals are the worker's variables of `module`."""

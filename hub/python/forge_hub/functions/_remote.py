@@ -86,6 +86,17 @@ def result_of(job: str, is_single: bool) -> Any:
     return values[0] if is_single else values
 
 
+def located(path: str) -> str:
+    """Return where this worker finds a path in the client's project."""
+    separator = _context.get("separator", "/")
+    for root, copy in _context.get("roots", {}).items():
+        if (path + separator).startswith(root + separator):
+            # A volume may provide the original, which is complete and may be writable.
+            is_mounted = _context["has_volumes"] and os.path.exists(os.path.dirname(path))
+            return path if is_mounted else f"{_context['cwd']}/{copy}{path[len(root) :].replace(separator, '/')}"
+    return path
+
+
 def writable_array(rebuild: Callable[..., Any], buffer: bytes | memoryview, *layout: Any) -> Any:
     """Return the copy of a read-only array, which belongs to its call like any other."""
     return rebuild(buffer.obj if isinstance(buffer, memoryview) else bytearray(buffer), *layout)
@@ -178,8 +189,8 @@ class Loader(pickle.Unpickler):
         found = super().find_class(_SHIPPED_MODULES.get(module, module), name)
         return _replica.fill_copied_class if name == FILL_CLASS else found
 
-    def persistent_load(self, loan: Any) -> Any:
-        return _replica.current.borrow(*loan)
+    def persistent_load(self, name: Any) -> Any:
+        return located(name) if isinstance(name, str) else _replica.current.borrow(*name)
 
 
 class PoolPickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -213,6 +224,10 @@ def _adopt_context(work: str) -> None:
                 os.environ.pop(name, None)
             else:
                 os.environ[name] = value
+    if folders := [f"{work}/{folder}" for folder in _context["import_path"]]:
+        sys.path[:0] = folders
+        # A call may start another interpreter.
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*folders, os.environ.get("PYTHONPATH")]))
     os.chdir(_context["cwd"])
     if "settings" in _context:
         _adopt_settings(_context["settings"])

@@ -120,14 +120,16 @@ class Shipper:
             self._places[digest] = (_blobs.upload(self._transport, parts, name, digest), 0)
         return digest
 
-    def manifest(self, modules: Mapping[str, bytes], inputs: Sequence[Mapping[str, Any]]) -> str:
-        """Upload or claim modules, and return the digest of a manifest that adds `inputs`."""
+    def manifest(
+        self, modules: Mapping[str, bytes], inputs: Sequence[Mapping[str, Any]], packs: Mapping[str, bytes]
+    ) -> str:
+        """Upload or claim modules and `packs`, and return the digest of a manifest that adds the entries `inputs`."""
         # The context differs between executors, which should not make them upload all modules again.
         code, code_entries = _inputs.build_pack({path: text for path, text in modules.items() if path != CONTEXT_PATH})
         context, context_entries = _inputs.build_pack({CONTEXT_PATH: modules[CONTEXT_PATH]})
         entries = [*code_entries, *context_entries, *(entry for entry in inputs if entry["path"] not in modules)]
         manifest = json.dumps(entries).encode()
-        blobs = {_blobs.digest_of(contents): contents for contents in (code, context, manifest)}
+        blobs = {_blobs.digest_of(contents): contents for contents in (code, context, manifest)} | dict(packs)
 
         def upload(digest: str) -> None:
             name = "modules.json" if blobs[digest] is manifest else "modules"

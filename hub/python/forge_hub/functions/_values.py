@@ -48,8 +48,8 @@ _LATEST_FAILURES = {"state": "failed", "sort": "finished", "order": "desc"}
 _REMEDIES = json.loads(files("forge_hub.functions").joinpath("_remedies.json").read_bytes())
 #: For code that works in the caller's process but not on a worker, by a pattern of the exception.
 _EXCEPTION_FIXES = {
-    "^FileNotFoundError": "on a cluster, a call finds only the files that are listed in the option `inputs`",
-    "^OSError: .*Read-only file system": "`inputs` are read-only; write elsewhere, and list it in the option `outputs`",
+    "^FileNotFoundError": "on a cluster, a relative path finds only the files that are listed in the option `inputs`",
+    "^OSError: .*Read-only file system": "the project and `inputs` are read-only; list new files in `outputs`",
     "^ValueError: .*read-only": "shared and memory-mapped arrays are read-only; use `.copy()` in the function",
 }
 

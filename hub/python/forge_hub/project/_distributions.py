@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import csv
 import functools
 import json
 import os
@@ -13,12 +14,16 @@ from pathlib import Path
 from urllib.parse import urlsplit
 from urllib.request import url2pathname
 
+from packaging.requirements import InvalidRequirement, Requirement
+
+#: A pure distribution is shipped up to this size if it only looks as if it had no wheel.
+SUSPECTED_BYTES_MAX = 2 << 20
+
 _NAME = re.compile(r"[A-Za-z0-9._-]+")
-# Which of these requirements apply is for the agent's uv to decide.
-_CONDITIONAL = re.compile(r";.*(extra|platform|os_name)")
+_AGENT_PLATFORM = {"os_name": "posix", "platform_system": "Linux", "sys_platform": "linux"}
 _EXTRA = re.compile(r""";.*extra *== *['"]([^'"]+)""")
 #: Extras that include tools for a package's own developers.
-_DEVELOPMENT = re.compile(r"all$|bench|build|complete$|dev|doc|example|full$|lint|maint|test|typ")
+DEVELOPMENT_EXTRA = re.compile(r"all$|bench|build|complete$|dev|doc|example|full$|lint|maint|test|typ")
 
 
 def is_installed(path: str) -> bool:
@@ -36,6 +41,17 @@ def name_of(requirement: str) -> str:
     return _normalize(name.group()) if name else ""
 
 
+@functools.lru_cache(maxsize=8192)
+def applicable(text: str, extra: str = "") -> Requirement | None:
+    """Parse a requirement. Return None if it does not apply to an agent, or names no package, as a bare URL."""
+    try:
+        requirement = Requirement(text)
+    except InvalidRequirement:
+        return None
+    applies = requirement.marker is None or requirement.marker.evaluate(_AGENT_PLATFORM | {"extra": extra})
+    return requirement if applies else None
+
+
 class Distribution:
     """An installed distribution. Its metadata is read on demand, and once."""
 
@@ -50,18 +66,31 @@ class Distribution:
         record = (self._found.read_text("RECORD") or "").splitlines()
         names = {line.partition("/")[0].partition(".")[0] for line in record}
         names.update((self._found.read_text("top_level.txt") or "").split())
-        return {name for name in names if name.isidentifier() and name != "__pycache__"}
+        return {name for name in names if name.isidentifier() and not name.startswith(("__pycache__", "__editable__"))}
 
     @functools.cached_property
-    def dependencies(self) -> list[str]:
-        """The names of the distributions that it needs on every platform."""
-        return [name_of(text) for text in self._found.requires or () if not _CONDITIONAL.search(text)]
+    def requirements(self) -> list[str]:
+        """Its dependencies, with their markers."""
+        return self._found.requires or []
+
+    @functools.cached_property
+    def version(self) -> str:
+        """Its version without a local label, as in `2.5.1+cpu`, which indexes do not have."""
+        return (self._found.version or "").partition("+")[0]
+
+    @functools.cached_property
+    def files(self) -> dict[str, str]:
+        """The absolute paths of what it has put into `site-packages`, by relative path. Empty if that is unknown."""
+        rows = csv.reader((self._found.read_text("RECORD") or "").splitlines())
+        paths = (row[0] for row in rows if row and not row[0].startswith(("..", "/", self._folder)))
+        located = {path: str(self._found.locate_file(path)) for path in paths if not path.endswith(".pyc")}
+        return {path: source for path, source in located.items() if os.path.isfile(source)}
 
     @functools.cached_property
     def optional_dependencies(self) -> list[str]:
         """The names of the distributions that its extras add for its users."""
         extras = ((text, _EXTRA.search(text)) for text in self._found.requires or ())
-        return [name_of(text) for text, extra in extras if extra and not _DEVELOPMENT.match(extra[1])]
+        return [name_of(text) for text, extra in extras if extra and not DEVELOPMENT_EXTRA.match(extra[1])]
 
     @functools.cached_property
     def project(self) -> Path | None:
@@ -80,14 +109,40 @@ class Distribution:
 
     @functools.cached_property
     def pin(self) -> str | None:
-        """The requirement for this version, or None if it was not installed from an index."""
+        """The requirement for this version, or None if an agent cannot count on a wheel of it from an index."""
         # On the index, the name of a private project may belong to a stranger. Conda records where it built a package.
         is_conda = (self._found.read_text("INSTALLER") or "").strip() == "conda"
         if self._found.read_text("direct_url.json") is not None and not is_conda:
             return None
-        # Indexes do not have local versions such as `2.5.1+cpu`.
-        version = (self._found.version or "").partition("+")[0]
-        return f"{self.name}=={version}" if version else None
+        return f"{self.name}=={self.version}" if self.version and not self._may_lack_wheel(is_conda) else None
+
+    def _may_lack_wheel(self, is_conda: bool) -> bool:
+        """Return whether it is pure Python and may have been built from source. A wrong yes only costs an upload."""
+        if (legacy := self._found.read_text("installed-files.txt")) is not None:
+            return not re.search(r"(?m)\.(so|pyd)$", legacy)
+        if "-none-any" not in (self._found.read_text("WHEEL") or ""):
+            return False
+        if self._found.read_text("uv_build.json") is not None or (self.name, self.version) in _built_by_pip():
+            return True
+        # No record is left, but nearly every project without a wheel has its metadata in a `setup.py`.
+        headers = self._found.metadata
+        has_setup_script = "summary" in headers.get_all("Dynamic", []) or (is_conda and "Home-page" in headers)
+        # Programs and `.pth` files work only if they are installed.
+        if not has_setup_script or self._found.entry_points.select(group="console_scripts"):
+            return False
+        is_plain = not any(path.endswith((".pth", ".so")) for path in self.files)
+        return is_plain and sum(map(os.path.getsize, self.files.values())) <= SUSPECTED_BYTES_MAX
+
+
+@functools.cache
+def _built_by_pip() -> set[tuple[str, str]]:
+    """Return the name and the version of each pure wheel that pip has built and cached."""
+    defaults = {"darwin": "~/Library/Caches/pip", "win32": "~/AppData/Local/pip/Cache"}
+    default = defaults.get(sys.platform, os.environ.get("XDG_CACHE_HOME", "~/.cache") + "/pip")
+    cache = os.path.expanduser(os.environ.get("PIP_CACHE_DIR", default))
+    names = (name for _, _, names in os.walk(os.path.join(cache, "wheels")) for name in names)
+    wheels = (name.split("-") for name in names if name.endswith("-none-any.whl"))
+    return {(_normalize(name), version) for name, version, *_ in wheels}
 
 
 class Installed:
@@ -114,4 +169,5 @@ def installed() -> Installed:
 
 @functools.lru_cache(maxsize=1)
 def _installed(versions: tuple[tuple[str, int], ...]) -> Installed:
+    _built_by_pip.cache_clear()
     return Installed([folder for folder, _ in versions])

@@ -1,13 +1,12 @@
-"""Finds what a pickle needs on a worker: local modules to ship, and installed distributions to pin.
+"""Finds what calls need on a worker: the projects to ship, and the installed distributions to pin.
 
-The search starts from the modules that the pickle refers to. `pip freeze` and `sys.modules` would add Jupyter, and
-packages that no index has.
+The search starts from the project's declared dependencies and the modules that the pickles refer to. `pip freeze` and
+`sys.modules` would add Jupyter, and packages that no index has.
 """
 
 from __future__ import annotations
 
 import contextlib
-import dis
 import functools
 import importlib.util
 import itertools
@@ -15,32 +14,42 @@ import os
 import pickle
 import re
 import sys
-import time
+import threading
 import types
-import warnings
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import cloudpickle
 
-from ..errors import ForgeWarning, InvalidRequestError
+from ..errors import InvalidRequestError
+from ..files._inputs import Inputs
 from ..files._private import InputFilter
-from ._distributions import Distribution, installed, is_installed, name_of
+from . import _disk, _roots, _tree
+from ._disk import File, Watch
+from ._distributions import Distribution, applicable, installed, is_installed, name_of
+from ._imports import references
+from ._layout import SITE_PACKAGES, Environment, mirrored
+from ._roots import is_local
 
-#: Limits for all local modules of a call together.
+#: Limits for all modules that are shipped for a call.
 FILES_MAX = 10_000
 BYTES_MAX = 64 << 20
-#: A package's files other than code are shipped up to this size.
-DATA_FILE_BYTES_MAX = 1 << 20
+#: Compiling a larger package would take seconds, so only its loaded modules are searched for imports.
+SCANNED_FILES_MAX = 300
+SEARCHES_KEPT_MAX = 8
+TREES_KEPT_MAX = 64
+#: Tells an agent not to install a package, even as a dependency of another.
+EXCLUDED_MARKER = "; sys_platform == 'never'"
 
-# A file this recent can change again without a new timestamp, on file systems with coarse ones.
-_SETTLE_NS = 2 * 10**9
 _CODE = re.compile(r"\.(py|dylib|so(\.\d+)*)$")
-_STANDARD_LIBRARY = (os.path.dirname(dis.__file__) + os.sep, os.path.join(sys.base_exec_prefix, "DLLs", ""))
 # This package is on no index, and most of its imports are optional. These are not.
-_OWN_IMPORTS = ("blake3", "tqdm", "urllib3", *(["tomli"] if sys.version_info < (3, 11) else []))
+_OWN_IMPORTS = ("blake3", "packaging", "tqdm", "urllib3", *(["tomli"] if sys.version_info < (3, 11) else []))
+
+_lock = threading.RLock()
+_tree_of = functools.lru_cache(maxsize=TREES_KEPT_MAX)(_tree.Tree)
+#: Recent results, oldest first, each with what it depends on.
+_searches: dict[object, tuple[Environment, Watch]] = {}
 
 
 class RecordingPickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -51,9 +60,11 @@ class RecordingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.imported = imported
 
     def record_imports(self, function: types.FunctionType) -> None:
-        """Add the modules that a function imports when it runs."""
+        """Add the modules that a function imports when it runs, and record the files that it may open."""
         package = function.__globals__.get("__package__") or ""
-        self.imported.update(name or package for name in _imports(function.__code__))
+        found = references(function.__code__)
+        self.imported.update(package if name.startswith(".") else name for name in found.modules)
+        _mention_literals(found.strings)
 
     def reducer_override(self, obj: Any) -> Any:
         reduced = super().reducer_override(obj)
@@ -73,29 +84,18 @@ class RecordingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         return reduced
 
 
-@functools.lru_cache(maxsize=1024)
-def _imports(code: types.CodeType) -> frozenset[str]:
-    """Return the modules that some code imports, also in nested functions. A relative import gives an empty name."""
-    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
-    # An import's level is loaded two steps before it.
-    names = {
-        "" if steps[at - 2].argval else step.argval for at, step in enumerate(steps) if step.opname == "IMPORT_NAME"
-    }
-    return frozenset(names.union(*(_imports(inner) for inner in code.co_consts if isinstance(inner, types.CodeType))))
+_mention_literals = functools.lru_cache(maxsize=4096)(_tree.mention)
 
 
-@dataclass(frozen=True)
-class Environment:
-    """What a worker needs besides its interpreter."""
-
-    files: dict[str, bytes]
-    """The contents of the files to put on `sys.path`, by relative path. Always includes `cloudpickle/`."""
-    packages: list[str]
-    """Sorted requirements such as `numpy==2.1.0`. If there are none, omit `packages` from the spec."""
-
-
-def capture(imported: Iterable[str], *, pin: bool, requirements: Sequence[str] = ()) -> Environment:
-    """Return what the modules in `imported` need, with local files as they are on disk now.
+def capture(
+    imported: Iterable[str],
+    *,
+    pin: bool,
+    requirements: Sequence[str] = (),
+    inputs: Inputs | None = None,
+    loaded: Callable[[], dict[str, bytes]] = dict,
+) -> Environment:
+    """Return what the project and the modules in `imported` need. If nothing has changed, that is the same object.
 
     Parameters
     ----------
@@ -105,25 +105,51 @@ def capture(imported: Iterable[str], *, pin: bool, requirements: Sequence[str] =
         Whether to include installed packages. Otherwise they are left to the agent.
     requirements : sequence of str
         Further packages. Each replaces the pin of its name, and leaves its dependencies to the agent's resolver.
+    inputs : Inputs, optional
+        The job's inputs and outputs, which travel by themselves.
+    loaded : callable
+        Returns the source that this process has imported, by real path, which is sent instead of later edits.
 
     Raises
     ------
     InvalidRequestError
         If the local modules exceed `FILES_MAX` or `BYTES_MAX`, or cannot be read.
     """
-    search = _Search(pin, set(map(name_of, requirements)))
-    try:
-        search.run(imported)
-    except OSError as error:
-        raise InvalidRequestError(f"cannot ship a local module: {error}", "modules-unreadable") from error
-    search.private.report()
-    pins = sorted([*requirements, *(found.pin for found in search.distributions if found.pin)])
-    return Environment(dict(sorted({**search.files, **_cloudpickle_files()}.items())), pins)
+    names = frozenset(str(name).partition(".")[0] for name in imported)
+    inputs = inputs or Inputs((), (), warns=False)
+    key = (
+        names,
+        pin,
+        inputs.key,
+        tuple(requirements),
+        tuple(sys.path),
+        os.getcwd(),
+        _roots.script(),
+        installed(),
+        loaded,
+    )
+    with _lock:
+        known, watch = _searches.pop(key, (None, Watch()))
+        if known is None or watch.has_changed() or not watch.names.isdisjoint(_tree.mentions):
+            search = _Search(pin, requirements, loaded())
+            try:
+                found = search.environment(names, inputs)
+            except OSError as error:
+                raise InvalidRequestError(f"cannot ship a local module: {error}", "modules-unreadable") from error
+            if known is None or known != found:
+                known = found
+            watch = search.watch
+        _searches[key] = (known, watch)
+        if len(_searches) > SEARCHES_KEPT_MAX:
+            del _searches[next(iter(_searches))]
+        return known
 
 
-def is_local(path: str) -> bool:
-    """Return whether a module's file is the user's own."""
-    return not (is_installed(path) or path.startswith(_STANDARD_LIBRARY))
+@functools.cache
+def minimal() -> Environment:
+    """Return what every worker needs: this cloudpickle, because only the same version is sure to load its pickles."""
+    files = _module_files("cloudpickle", os.path.dirname(cloudpickle.__file__), Watch())
+    return Environment({path: _disk.read(source) for path, source in sorted(files)}, [], [], {})
 
 
 def local_sources(imported: Iterable[str]) -> tuple[dict[str, bytes], set[str]]:
@@ -131,7 +157,7 @@ def local_sources(imported: Iterable[str]) -> tuple[dict[str, bytes], set[str]]:
     search = _SourceSearch()
     with contextlib.suppress(OSError):  # If the worker needs that file, it reports the error.
         search.run(imported)
-    return search.files, search.roots
+    return search.sources, search.import_roots
 
 
 def fix_for_missing(module: str) -> str:
@@ -151,103 +177,223 @@ def python_version() -> str:
 class _Search:
     """Follows the imports of local modules, and the dependencies of distributions."""
 
-    def __init__(self, pin: bool, chosen: set[str]) -> None:
-        self.files: dict[str, bytes] = {}
-        self.distributions: set[Distribution] = set()
-        self.private = InputFilter()
+    def __init__(self, pin: bool, requirements: Sequence[str], loaded: dict[str, bytes]) -> None:
+        self._loaded = loaded
+        self.watch = Watch()
         self._pin = pin
+        self._requirements = requirements
         #: The distributions whose versions the caller has chosen.
-        self._chosen = chosen
-        self._pending: list[str] = []
+        self._chosen = set(map(name_of, requirements))
+        self._installed = installed()
+        self._private = InputFilter()
+        #: The files to ship, by their paths on a worker, and the local code among them, by its paths here.
+        self._files: dict[str, File | None] = {}
+        self._code: dict[str, File] = {}
         self._bytes = 0
+        self._roots: set[str] = set()
+        #: The file or the folder of each local top-level module, with its path on a worker.
+        self._modules: dict[str, str] = {}
+        self._packages = set(requirements)
+        #: The arguments with which `_require` has been called.
+        self._required: set[tuple[Distribution, str, bool]] = set()
+        self._has_declarations = False
+        self._pending: list[str] = []
+
+    def environment(self, imported: Iterable[str], inputs: Inputs) -> Environment:
+        # A module that is missing now may appear in one of these.
+        search_path = [os.path.realpath(folder) for folder in map(str, sys.path) if is_local(folder + os.sep)]
+        for folder in search_path:
+            self.watch.add(folder)
+        if root := _roots.main_root():
+            self._add_project(root, is_main=True)
+        for text in self._requirements:
+            self._ship_for_chosen(text)
+        self.run(imported)
+        self._private.report()
+        self._ship_trees(inputs)
+        self.watch.names -= self.watch.names & _tree.mentions
+        parents = sorted({place.rpartition("/")[0] for place in self._modules.values()})
+        listed = [place for place in map(mirrored, search_path) if place in self._files or place in parents]
+        import_path = list(dict.fromkeys([*listed, *parents, SITE_PACKAGES]))
+        roots = {alias: mirrored(root) for root in sorted(self._roots) for alias in _roots.spellings(root)}
+        # With nothing to install, an agent needs no environment.
+        has_packages = not all(text.endswith(EXCLUDED_MARKER) for text in self._packages)
+        files = dict(sorted((self._files | minimal().files).items()))
+        return Environment(files, sorted(self._packages) if has_packages else [], import_path, roots)
 
     def run(self, imported: Iterable[str]) -> None:
         seen = {"", "__main__", "__mp_main__", "cloudpickle"}
+        libraries: list[tuple[str, str]] = []
         self._pending.extend(imported)
-        while self._pending:
+        while self._pending or libraries:
+            # Libraries come last, when it is known whether the project declares its dependencies.
+            if not self._pending:
+                self._visit_installed(*libraries.pop())
+                continue
             name = str(self._pending.pop()).partition(".")[0]
-            if name not in seen:
-                seen.add(name)
-                for location in _locations(name):
-                    self._visit(name, location)
+            for location in _locations(name) if name not in seen else ():
+                if name == "forge_hub" and (self._pin or is_local(location)):
+                    self._visit_client(location)
+                elif is_local(location):
+                    self._visit_local(name, location)
+                elif self._pin and is_installed(location):
+                    libraries.append((name, location))
+            seen.add(name)
 
-    def _visit(self, name: str, location: str) -> None:
-        if not is_installed(location):
-            if location.startswith(_STANDARD_LIBRARY) or "/lib-dynload/" in location:
-                return
-        elif not self._pin:
+    def _visit_client(self, location: str) -> None:
+        self._ship_installed("forge_hub", _module_files("forge_hub", location, self.watch))
+        self._pending.extend(_OWN_IMPORTS)
+
+    def _visit_local(self, name: str, location: str) -> None:
+        folder = os.path.realpath(os.path.dirname(location))
+        location = os.path.join(folder, os.path.basename(location))
+        # An editable install can give a folder another name.
+        is_renamed = os.path.basename(location).partition(".")[0] != name
+        parent = SITE_PACKAGES if is_renamed else mirrored(folder)
+        self._modules[location] = f"{parent}/{name}"
+        files = _module_files(name, location, self.watch, self._private)
+        code = {source: self._ship(name, f"{parent}/{path}", source) for path, source in files}
+        self._code |= code
+        _tree.mention([name])
+        self._follow(code)
+        if root := _roots.root_of(folder):
+            self._add_project(root, is_main=not _roots.script() and Path.cwd().is_relative_to(root))
+
+    def _follow(self, code: dict[str, File]) -> None:
+        sources = {source for source in code if source.endswith(".py")}
+        if len(sources) > 1:
+            package = os.path.join(os.path.commonpath(list(sources)), "")
+            sources = {source for source in sources if "tests" not in source.removeprefix(package).split(os.sep)}
+        if len(sources) > SCANNED_FILES_MAX:
+            modules = [module for module in sys.modules.copy().values() if type(module) is types.ModuleType]
+            loaded = (str(vars(module).get("__file__")) for module in modules)
+            sources &= set(map(os.path.realpath, filter(is_local, loaded)))
+        for source in sources:
+            self._pending.extend(code[source].references.modules)
+            if source != _roots.script():
+                _mention_literals(code[source].references.strings)
+
+    def _add_project(self, root: str, is_main: bool) -> None:
+        if root in self._roots:
             return
-        if name == "forge_hub":
-            self._ship(name, location)
-            self._pending.extend(_OWN_IMPORTS)
-        elif is_installed(location) and (providers := installed().by_module.get(name)):
-            providers = [provider for provider in providers if provider.name not in self._chosen]
-            for provider in providers:
-                self._require(provider)
-                if name not in _OWN_IMPORTS:
-                    self._require_loaded_extras(provider)
-            if not all(provider.pin for provider in providers):
-                self._ship(name, location)
-        else:
-            for path, file in self._ship(name, location):
-                if path.endswith(".py") and "/tests/" not in path:
-                    self._pending.extend(file.imports)
-            for found in installed().by_name.values():
-                if found.project and Path(location).resolve().is_relative_to(found.project):
-                    self.files |= found.metadata_files
+        self._roots.add(root)
+        for found in self._installed.by_name.values():
+            if found.project == Path(root):
+                self._ship_metadata(found)
+        if is_main and self._pin:
+            for text in _roots.declared_dependencies(root, self.watch):
+                self._has_declarations = True
+                self._require_text(text)
+
+    def _ship_trees(self, inputs: Inputs) -> None:
+        """Ship each project, and the data of the packages that are not part of one."""
+        folders = {root: mirrored(root) for root in sorted(self._roots)} | self._modules
+        for folder, place in folders.items():
+            is_whole = folder in self._roots or os.path.isfile(os.path.join(folder, "__init__.py"))
+            if is_whole and place not in self._files:
+                for path, file in _tree_of(folder).update(self.watch, self._code, inputs.has).items():
+                    self._files.setdefault(place + path.removeprefix(folder).replace(os.sep, "/"), file)
+
+    def _visit_installed(self, name: str, location: str) -> None:
+        providers = self._installed.by_module.get(name, [])
+        if not providers:
+            self._follow(self._ship_installed(name, _module_files(name, location, self.watch)))
+        for provider in providers:
+            self._require(provider)
+            if not (self._has_declarations or name in _OWN_IMPORTS or provider.name in self._chosen):
+                self._require_loaded_extras(provider)
 
     def _require_loaded_extras(self, distribution: Distribution) -> None:
         """Add the optional dependencies that this process has imported. All installed ones could take gigabytes."""
-        for found in filter(None, map(installed().by_name.get, distribution.optional_dependencies)):
-            if found.pin and any(module in sys.modules for module in found.modules):
+        for found in filter(None, map(self._installed.by_name.get, distribution.optional_dependencies)):
+            if any(module in sys.modules for module in found.modules):
                 self._require(found)
+            else:
+                self.watch.modules |= found.modules
 
-    def _require(self, distribution: Distribution) -> None:
-        if distribution in self.distributions or distribution.name in ("forge-hub", *self._chosen):
+    def _ship_for_chosen(self, text: str) -> None:
+        """If the version here satisfies a requirement of the caller, ship what it needs and an agent cannot install."""
+        requirement = applicable(text)
+        found = self._installed.by_name.get(name_of(text))
+        if requirement and found and found.version and requirement.specifier.contains(found.version, prereleases=True):
+            self._chosen.discard(found.name)
+            self._require_text(text, pins=False)
+            self._chosen.add(found.name)
+            if not found.pin:
+                self._packages.discard(text)
+
+    def _require_text(self, text: str, extra: str = "", pins: bool = True) -> None:
+        if not (requirement := applicable(text, extra)):
             return
-        self.distributions.add(distribution)
-        if not distribution.pin:
-            self._pending.extend(distribution.modules)
-            self.files |= distribution.metadata_files
-        for dependency in filter(None, map(installed().by_name.get, distribution.dependencies)):
-            self._require(dependency)
+        if name_of(text) == "forge-hub":
+            self._pending.append("forge_hub")
+        elif found := self._installed.by_name.get(name_of(text)):
+            for each in ("", *requirement.extras):
+                self._require(found, each, pins)
 
-    def _ship(self, name: str, location: str) -> list[tuple[str, _File]]:
-        shipped = []
-        # A project's `.forgeignore` is not meant for the packages in its virtual environment.
-        is_users = name != "forge_hub" and not is_installed(location)
-        for path, source in _module_files(name, location, self.private if is_users else None):
-            status = os.stat(source)
-            if status.st_size > DATA_FILE_BYTES_MAX and not _CODE.search(path):
-                message = f"{source} is not shipped with `{name}`, because it exceeds {DATA_FILE_BYTES_MAX >> 20} MiB"
-                warnings.warn(f"{message}; add it to `inputs=`", ForgeWarning, stacklevel=1)
-            elif path not in self.files:
-                self._bytes += status.st_size
-                if self._bytes > BYTES_MAX or len(self.files) >= FILES_MAX:
-                    raise InvalidRequestError(
-                        f"with `{name}` ({location}), local modules exceed {BYTES_MAX >> 20} MiB or {FILES_MAX} files",
-                        "modules-too-large",
-                        ["move data out of the package, or install it from an index and list it in `packages=`"],
-                    )
-                file = _read(source, status)
-                self.files[path] = file.contents
-                shipped.append((path, file))
-        return shipped
+    def _require(self, found: Distribution, extra: str = "", pins: bool = True) -> None:
+        """Pin or ship a distribution and its dependencies. Without `pins`, an agent chooses the versions."""
+        if (found, extra, pins) in self._required or found.name in ("forge-hub", *self._chosen):
+            return
+        self._required.add((found, extra, pins))
+        if not found.pin:
+            self._ship_distribution(found)
+        elif pins:
+            self._packages.add(found.pin)
+        for text in found.requirements:
+            # An agent knows nothing of the dependencies of what is shipped.
+            self._require_text(text, extra, pins or not found.pin)
+
+    def _ship_distribution(self, found: Distribution) -> None:
+        self._packages.add(found.name + EXCLUDED_MARKER)
+        self._ship_metadata(found)
+        if found.project:
+            self._pending.extend(found.modules)
+        elif found.files:
+            self._ship_installed(found.name, found.files.items())
+        else:
+            for name in found.modules:
+                for location in _locations(name):
+                    self._ship_installed(name, _module_files(name, location, self.watch))
+
+    def _ship_metadata(self, found: Distribution) -> None:
+        self._files |= {f"{SITE_PACKAGES}/{path}": File(text) for path, text in found.metadata_files.items()}
+
+    def _ship_installed(self, name: str, files: Iterable[tuple[str, str]]) -> dict[str, File]:
+        return {source: self._ship(name, f"{SITE_PACKAGES}/{path}", source) for path, source in files}
+
+    def _ship(self, name: str, path: str, source: str) -> File:
+        if known := self._files.get(path):
+            return known
+        self._bytes += os.path.getsize(source)
+        if self._bytes > BYTES_MAX or len(self._files) >= FILES_MAX:
+            raise InvalidRequestError(
+                f"with `{name}` ({source}), shipped modules exceed {BYTES_MAX >> 20} MiB or {FILES_MAX} files",
+                "modules-too-large",
+                ["publish a wheel of it to the agents' index, and install that"],
+            )
+        file = self.watch.read(source)
+        if self._loaded.get(source, file.contents) != file.contents:
+            file = File(self._loaded[source], file.is_executable)
+        self._files[path] = file
+        return file
 
 
 class _SourceSearch(_Search):
     def __init__(self) -> None:
-        super().__init__(pin=False, chosen=set())
-        self.roots: set[str] = set()
+        super().__init__(pin=False, requirements=(), loaded={})
+        self.sources: dict[str, bytes] = {}
+        self.import_roots: set[str] = set()
 
-    def _ship(self, name: str, location: str) -> list[tuple[str, _File]]:
-        self.roots.add(os.path.dirname(location))
-        files = itertools.islice(_module_files(name, location), FILES_MAX)
-        found = [(source, _read(source, os.stat(source))) for _, source in files if source.endswith(".py")]
-        self.files |= {source: file.contents for source, file in found}
-        for _, file in found:
-            self._pending.extend(file.mentions)
-        return []
+    def _visit_client(self, location: str) -> None:
+        self.import_roots.add(os.path.dirname(location))
+
+    def _visit_local(self, name: str, location: str) -> None:
+        self.import_roots.add(os.path.dirname(location))
+        files = itertools.islice(_module_files(name, location, self.watch), FILES_MAX)
+        code = {source: _disk.read(source) for _, source in files if source.endswith(".py")}
+        self.sources |= {source: file.contents for source, file in code.items()}
+        self._follow(code)
 
 
 def _locations(name: str) -> list[str]:
@@ -263,75 +409,30 @@ def _locations(name: str) -> list[str]:
     return [os.path.abspath(location) for location in found if os.path.exists(location)]
 
 
-def _module_files(name: str, location: str, private: InputFilter | None = None) -> Iterator[tuple[str, str]]:
-    """Yield the path on the worker and the path here of each file of a top-level module."""
+def _module_files(
+    name: str, location: str, watch: Watch, private: InputFilter | None = None
+) -> Iterator[tuple[str, str]]:
+    """Yield the relative and the absolute path of a top-level module's files: with `private`, only of its code."""
     if not os.path.isdir(location):
         yield f"{name}.{os.path.basename(location).partition('.')[2] or 'py'}", location
         return
     # Any folder can be imported as a namespace package, so there only code counts as part of it.
     pending = [(name, location, False)]
     while pending:
-        prefix, folder, is_package = pending.pop()
+        prefix, folder, has_data = pending.pop()
+        watch.add(folder)
         with os.scandir(folder) as listing:
             entries = {entry.name: entry for entry in listing if entry.name != "__pycache__"}
         if "pyvenv.cfg" in entries or "conda-meta" in entries:
             continue
-        is_package = is_package or "__init__.py" in entries
+        has_data = not private and (has_data or "__init__.py" in entries)
         for entry in entries.values():
             path = f"{prefix}/{entry.name}"
-            if not (is_package or (entry.name.isidentifier() if entry.is_dir() else _CODE.search(path))):
+            if not (has_data or (entry.name.isidentifier() if entry.is_dir() else _CODE.search(path))):
                 continue
             if (private and not private.admits(Path(entry.path), Path(location))) or entry.name.startswith("."):
                 continue
             if entry.is_file():
                 yield path, entry.path
             elif entry.is_dir():
-                pending.append((path, entry.path, is_package))
-
-
-@dataclass
-class _File:
-    version: tuple[int, ...]
-    contents: bytes
-
-    @functools.cached_property
-    def mentions(self) -> set[str]:
-        """A quick approximation of `imports`, since compiling a large project would take many seconds."""
-        lines = re.findall(rb"(?m)^[ \t]*(?:from (\w+)|import ([\w., ]+))", self.contents)
-        return {name.decode() for line in lines for name in re.findall(rb"[\w.]+", b"".join(line))}
-
-    @functools.cached_property
-    def imports(self) -> frozenset[str]:
-        try:
-            with warnings.catch_warnings():
-                warnings.simplefilter("ignore")
-                return _imports(compile(self.contents, "<module>", "exec", dont_inherit=True))
-        except (SyntaxError, ValueError):
-            # If the worker imports this file, it reports the error.
-            return frozenset()
-
-
-_files: dict[str, _File] = {}
-
-
-def _read(path: str, status: os.stat_result) -> _File:
-    version = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
-    if (known := _files.get(path)) and known.version == version:
-        return known
-    is_settled = time.time_ns() - status.st_ctime_ns > _SETTLE_NS
-    with open(path, "rb") as stream:
-        file = _File(version if is_settled else (), stream.read())
-    if known and known.contents == file.contents:
-        known.version = file.version
-        return known
-    if len(_files) >= FILES_MAX:
-        _files.clear()
-    _files[path] = file
-    return file
-
-
-@functools.cache
-def _cloudpickle_files() -> dict[str, bytes]:
-    """Return the files of this cloudpickle, because only the same version is sure to load its pickles."""
-    files = _module_files("cloudpickle", os.path.dirname(cloudpickle.__file__))
-    return {path: _read(source, os.stat(source)).contents for path, source in files}
+                pending.append((path, entry.path, has_data))

@@ -13,7 +13,8 @@ from typing import Any
 
 import cloudpickle
 
-from ..project._environment import is_local
+from ..project._imports import imported_by
+from ..project._roots import is_local
 
 SCRIPT = "__main__"
 CachedFunction = type(functools.cache(abs))
@@ -145,15 +146,11 @@ def _scan(code: types.CodeType, names: Names) -> None:
             names.guards |= tested & {name}
         elif step.opname in (*_ATTRIBUTE_LOADS, "STORE_ATTR", "DELETE_ATTR", "IMPORT_FROM"):
             names.attributes.add(name)
-        elif step.opname == "IMPORT_NAME":
-            # An import's level and its list of names are loaded just before it.
-            module = "." * steps[at - 2].argval + name
-            names.imports.add(module)
-            names.imports.update(f"{module}.{each}" if name else module + each for each in steps[at - 1].argval or ())
         if step.opname in (*_GLOBAL_LOADS, *_ATTRIBUTE_LOADS):
             following = steps[at + 1]
             if following.opname not in (*_ATTRIBUTE_LOADS, "STORE_ATTR") or following.argval == "__dict__":
                 names.escaping.add(name)
+    names.imports |= imported_by(code)
     names.globals |= loaded | names.assigned
     if {"import_module", "__import__", "modules"}.intersection(code.co_names):
         names.imports |= strings

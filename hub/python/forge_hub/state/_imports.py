@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dis
 import functools
+import os
 import sys
 import threading
 import traceback
@@ -123,6 +124,11 @@ class Epoch:
         for path, baseline in record.baselines.items():
             if baseline.objects and type(baseline.value) not in (*SCALARS, tuple, frozenset):
                 self.origins.setdefault(id(baseline.value), (record, path))
+
+    def sources_by_path(self) -> dict[str, bytes]:
+        """Return the source of all modules as it was imported, by the real paths of their files."""
+        records = [record for record in list(self.imports.values()) if record.text]
+        return {os.path.realpath(str(record.module.__file__)): record.text for record in records}
 
     def sources(self, modules: Iterable[str], only_edited: bool) -> dict[str, bytes]:
         """Return the source, as it was imported, of these modules and of the local modules that they import."""

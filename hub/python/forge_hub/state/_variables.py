@@ -6,6 +6,7 @@ the same object, a pickle *borrows* it instead of copying it, so that the two ar
 
 from __future__ import annotations
 
+import itertools
 import sys
 import types
 import weakref
@@ -22,8 +23,9 @@ from ..files._spool import Spool
 from ..functions import _replica
 from ..functions._pickling import Packed, Pickler
 from ..functions._replica import ABSENT, CLASSES_MAX, Key, OwnerKey
+from ..project._roots import in_main_project, main_prefixes
 from . import _code, _imports
-from ._fingerprint import Fingerprint
+from ._fingerprint import ITEMS_MAX, Fingerprint
 
 
 @dataclass(eq=False)
@@ -197,7 +199,7 @@ class Variables:
         lasting = Fingerprint(fingerprint.value, fingerprint).objects
         objects = [fingerprint.value, *(each for each in fingerprint.shareable if id(each) in lasting)]
         loans = self._loans(lasting, inputs)
-        pickler = self._pickler(loans, inputs)
+        pickler = self._pickler(loans, fingerprint, inputs)
         packed = pickler.pack(objects, f"the variable `{variable.label}`")
         variable.change_count += 1
         version = _version(variable.key, variable.change_count, packed.digest)
@@ -228,17 +230,30 @@ class Variables:
         if copy.fingerprint.is_sampled or copy.fingerprint.has_paths:
             lenders = {place for place, _ in copy.loans.values() if isinstance(place, _Copy)}
             try:
-                packed = self._pickler(copy.loans, inputs).pack(copy.objects, "a variable")
+                packed = self._pickler(copy.loans, copy.fingerprint, inputs).pack(copy.objects, "a variable")
             except UnpicklableError:
                 return False
             if packed.digest != copy.value.packed.digest or not all(self._verify(each, inputs) for each in lenders):
                 return False
-        inputs.notice(copy.objects[0])
+        value = copy.objects[0]
+        if not (type(value) is str and inputs.notice_in_project(value)):
+            inputs.notice(value)
         copy.verified.add(inputs)
         return True
 
-    def _pickler(self, loans: dict[int, tuple[_Copy, int] | Key], inputs: Inputs) -> Pickler:
-        return _BorrowingPickler(self, inputs, loans) if loans else _ValuePickler(self, inputs)
+    def _pickler(self, loans: dict[int, tuple[_Copy, int] | Key], fingerprint: Fingerprint, inputs: Inputs) -> Pickler:
+        if loans or _has_project_path(fingerprint):
+            return _BorrowingPickler(self, inputs, loans)
+        return _ValuePickler(self, inputs)
+
+
+def _has_project_path(fingerprint: Fingerprint) -> bool:
+    """Return whether a value holds a string such as ``os.path.dirname(__file__)``."""
+    prefixes = tuple(prefix[:-1] for prefix in main_prefixes())
+    containers = (each for each in fingerprint.objects.values() if type(each) in (dict, list, set, tuple))
+    samples = (itertools.islice(each.values() if type(each) is dict else each, ITEMS_MAX) for each in containers)
+    values = itertools.chain([fingerprint.value], *samples)
+    return bool(prefixes) and any(type(value) is str and value.startswith(prefixes) for value in values)
 
 
 def _version(*parts: object) -> str:
@@ -276,6 +291,10 @@ class _BorrowingPickler(_ValuePickler):
         self._loans = loans
 
     def persistent_id(self, obj: Any) -> Any:
+        if type(obj) is str and in_main_project(obj) is not None:
+            if self._inputs:
+                self._inputs.notice_in_project(obj)
+            return obj
         if id(obj) not in self._loans:
             return None
         place, position = self._loans[id(obj)]
