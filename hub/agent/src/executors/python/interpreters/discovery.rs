@@ -17,6 +17,8 @@ const MINOR_VERSIONS: RangeInclusive<u32> = 10..=30;
 const PROBE_TIME_MAX: Duration = Duration::from_secs(30);
 /// How long a program on the `PATH` that is no interpreter is left alone. pyenv has many, and they are slow.
 const SHIM_RETRY_INTERVAL: Duration = Duration::from_secs(600);
+/// The names of uv next to this program: as the release files have it, and as pip installs it along with the wheel.
+const BUNDLED_UV_NAMES: [&str; 2] = ["forge-uv", "uv"];
 /// Prints a [`Probe`].
 const PROBE: &str = "import json, sys
 print(json.dumps(dict(implementation=sys.implementation.name, version=sys.version_info[:2], executable=sys.executable,
@@ -183,10 +185,12 @@ impl Pythons {
         self.probe().into_iter().flatten().collect()
     }
 
-    /// Finds uv on the `PATH`, or next to an interpreter, where `pip install uv` puts it.
+    /// Finds uv on the `PATH`, next to an interpreter, where `pip install uv` puts it, or next to this program.
     pub(super) fn uv(&self, pythons: &[Python]) -> Option<PathBuf> {
         let neighbours = pythons.iter().map(|python| Path::new(&python.executable).with_file_name("uv"));
-        let candidates = on_path("uv", &self.search_path).chain(neighbours).filter(|uv| uv.exists());
+        let program = std::env::current_exe().ok();
+        let bundled = program.iter().flat_map(|program| BUNDLED_UV_NAMES.map(|name| program.with_file_name(name)));
+        let candidates = on_path("uv", &self.search_path).chain(neighbours).chain(bundled).filter(|uv| uv.exists());
         let candidates = Vec::from_iter(candidates.flat_map(std::path::absolute));
         let works = |uv: &&PathBuf| tool::run(tool::command(uv).arg("--version"), PROBE_TIME_MAX).is_ok();
         self.uv.get(
@@ -224,8 +228,8 @@ impl Pythons {
                 findings.push(Finding::ok(format!("uv at {}", uv.display())));
             }
             None => findings.push(Finding::note(
-                "no working uv is on the PATH or next to Python",
-                "to run Python functions that need packages, run `pip install uv` or `pipx install uv`",
+                "no working uv is on the PATH, next to Python or next to this program",
+                "to run Python functions that need packages, put the release's `forge-uv` next to `forge`, or install uv",
             )),
         }
         findings

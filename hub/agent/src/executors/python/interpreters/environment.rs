@@ -16,6 +16,11 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const PREFIX: &str = "venv";
+/// Ends the requirement for a package that must not be installed even as a dependency, because the client sends it.
+/// An override with this marker is uv's idiom for removing a dependency.
+const EXCLUDED_MARKER: &str = "; sys_platform == 'never'";
+/// The file in a build's home directory that lists such requirements.
+const OVERRIDES: &str = "overrides.txt";
 
 /// Keeps other builds from the folder with uv's caches.
 fn lock_downloads() -> MutexGuard<'static, ()> {
@@ -98,9 +103,16 @@ fn install(
     }
     // To compile bytecode, uv would start the environment's interpreter, which runs the wheels' `.pth` files.
     // Symbolic links would lead to uv's cache, which tasks cannot read. uv copies if it cannot link.
-    let install =
-        ["pip", "install", "--no-build", "--no-compile-bytecode", "--link-mode=hardlink", "--python", PREFIX, "--"];
+    let mut install = vec!["pip", "install", "--no-build", "--no-compile-bytecode", "--link-mode=hardlink"];
     let packages = Vec::from_iter(packages.iter().map(String::as_str));
+    let excluded = Vec::from_iter(packages.iter().copied().filter(|package| package.ends_with(EXCLUDED_MARKER)));
+    let [_, home, _] = build.workspace.directories();
+    let overrides = format!("{home}/{OVERRIDES}");
+    if !excluded.is_empty() {
+        build.workspace.add_setting(OVERRIDES, &excluded.join("\n")).map_err(unwritable)?;
+        install.extend(["--override", overrides.as_str()]);
+    }
+    install.extend(["--python", PREFIX, "--"]);
     build.step("uv pip install", build.program(&[&uv[..], &install, &packages].concat()), host)?;
     // Workers cannot write to an environment, so each would compile its modules again. Test suites are about half of
     // the scientific packages. A module without bytecode still works, so this step may fail.
