@@ -193,7 +193,11 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
             vec![row!("ask for less in the task's row, or connect a larger agent"), Remedy::AllowWait.into()]
         }
         Failure::TasksNotStarted { .. } => vec![
-            row!("to try the other tasks regardless, set a failure limit", "--max-failures N", "max_failures=N"),
+            row!(
+                "to try the other tasks regardless, set a failure limit",
+                "--max-failures N",
+                "hub.options(max_failures=N)"
+            ),
             retry("fix what kept the tasks from starting, then retry"),
         ],
         Failure::Effect(_, EffectFailure::TooManyInputs { dependency: job, .. }) => {
@@ -231,13 +235,17 @@ pub fn hub_memory(fix: &str) -> Vec<Suggestion> {
 pub fn of_cause(cause: Cause) -> Vec<Suggestion> {
     vec![match cause {
         Cause::Exit | Cause::Exception => {
-            row!("check stderr; if the failure is temporary, allow retries", "--retries N", "retries=N")
+            row!("check stderr; if the failure is temporary, allow retries", "--retries N", "hub.options(retries=N)")
         }
         Cause::Signal => row!("check stderr to see why the program crashed or was killed"),
-        Cause::Timeout => row!("raise the time limit", "--time-limit DURATION", "time_limit="),
+        Cause::Timeout => row!("raise the time limit", "--time-limit DURATION", "hub.options(time_limit=...)"),
         Cause::OutOfMemory => {
-            let grow = row!("let tasks that need it retry with more memory", "--max-memory SIZE", "max_memory=");
-            return vec![row!("reserve more memory", "--memory SIZE", "memory="), grow];
+            let grow = row!(
+                "let tasks that need it retry with more memory",
+                "--max-memory SIZE",
+                "hub.options(max_memory=...)"
+            );
+            return vec![row!("reserve more memory", "--memory SIZE", "hub.options(memory=...)"), grow];
         }
         Cause::MissingOutput => {
             row!(
@@ -275,7 +283,7 @@ pub fn of_code(code: FailureCode) -> Vec<Suggestion> {
     let grant =
         || row!("if it is installed, the agent's owner can grant access to it", "forge agent run --sandbox-read PATH");
     vec![match code {
-        FailureCode::InputsTooLarge => row!("reserve more scratch space", "--disk SIZE", "disk="),
+        FailureCode::InputsTooLarge => row!("reserve more scratch space", "--disk SIZE", "hub.options(disk=...)"),
         FailureCode::BadCheckpoint => {
             row!("retry without the checkpoints", "forge job retry JOB --failed --from-start", "from_start=True")
         }
@@ -327,7 +335,11 @@ impl From<Remedy> for Suggestion {
             FindJob => row!("look up the job's ID", "forge job list", "hub.jobs()"),
             UploadBlob => row!("upload the file first", "forge blob put FILE"),
             AllowWait => {
-                row!("let the job wait for a matching agent (`allow_wait`)", "--allow-wait", "allow_wait=True")
+                row!(
+                    "let the job wait for a matching agent (`allow_wait`)",
+                    "--allow-wait",
+                    "hub.options(allow_wait=True)"
+                )
             }
             RaisePriority(id, to) => row!("raise the priority to {to}", "forge job set {id} --priority {to}"),
             RaiseMaxCredits(id, to) => {
