@@ -106,7 +106,7 @@ impl Adapter for Ffmpeg {
     }
 
     fn version(&self) -> u16 {
-        4
+        5
     }
 
     fn reducer(&self) -> Option<&dyn Reducer> {

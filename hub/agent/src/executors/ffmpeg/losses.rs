@@ -99,6 +99,11 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
             video.codec.name()
         ));
     }
+    let is_for_playback = video.codec != VideoCodec::Ffv1 && !video.args.lossless;
+    if is_for_playback && chroma(to) > 1 && !is_requested && video.args.pix_fmt.is_none() {
+        let fix = "for those, use `video.args.pix_fmt=yuv420p`";
+        findings.warn(format!("the output's pixel format is {to}, but many players and browsers need 4:2:0; {fix}"));
+    }
     if has_alpha(from) && !has_alpha(to) {
         let fix = "to keep it, use `ffv1`, or `libvpx-vp9` in `webm` or `mkv`, without `pix_fmt`";
         findings.warn(format!("the source's alpha channel (transparency) was dropped; {fix}"));

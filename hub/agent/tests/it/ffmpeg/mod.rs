@@ -173,6 +173,7 @@ fn transparency_is_kept_or_its_loss_is_reported() {
 fn a_conversion_from_rgb_is_labelled_and_reported() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i testsrc=s=96x64:d=0.2 -c:v png -pix_fmt rgb48be source.mov");
-    assert!(warned(&transcode(&dir, "source.mov", json!({}), &[None]), "reduced from rgb48be"));
+    let document = transcode(&dir, "source.mov", json!({}), &[None]);
+    assert!(warned(&document, "reduced from rgb48be") && warned(&document, "need 4:2:0"), "{document}");
     assert_eq!(dir.probe("out", "stream=color_space"), ["color_space=smpte170m"]);
 }
