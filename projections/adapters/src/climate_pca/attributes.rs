@@ -106,7 +106,11 @@ impl Decoding {
         let unsigned = unsigned.filter(|_| matches!(variable.text("_Unsigned"), Some("true" | "True")));
         let stored = Stored { variable, number, unsigned: unsigned.is_some() };
         let mut warnings = Vec::new();
-        let valid = stored.valid_range(&mut warnings);
+        let mut valid = stored.valid_range(&mut warnings);
+        // Some versions of NEMO write such a range, which would mask every value.
+        if valid.take_if(|(low, high)| *low > *high).is_some() {
+            warnings.push(format!("ignored the valid range of `{name}`, whose minimum exceeds its maximum"));
+        }
         let packing = packing(variable, number)?;
         Ok((Decoding { number: unsigned.unwrap_or(number), packing, missing: stored.missing(), valid }, warnings))
     }

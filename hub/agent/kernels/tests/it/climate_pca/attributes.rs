@@ -50,3 +50,12 @@ fn values_agree_with_netcdf4_python() {
         assert_eq!(Value::from(found.iter().map(bits).collect::<Vec<_>>()), row["values"], "{row}");
     }
 }
+
+#[test]
+fn an_empty_valid_range_is_ignored_with_a_warning() {
+    let attributes = vec![("valid_range".into(), AttributeValue::Numbers(Number::BigF64, vec![1e20, -1e20]))];
+    let variable = Variable { name: "t".into(), dimensions: vec![0], kind: Some(Number::BigF64), begin: 0, attributes };
+    let (decoding, warnings) = Decoding::of(&variable).expect("valid attributes");
+    assert_eq!(decoding.valid, None);
+    assert_eq!(warnings, ["ignored the valid range of `t`, whose minimum exceeds its maximum"]);
+}
