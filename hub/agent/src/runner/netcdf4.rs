@@ -3,6 +3,7 @@
 //! This runs in the sandbox: a crafted file can make `netcdf-reader` overflow its stack or allocate without end.
 
 use crate::machine::disk;
+use forge_adapters::climate_pca::annotations::Annotations;
 use forge_adapters::climate_pca::cf;
 use forge_adapters::climate_pca::convert::{SLAB_BYTES, hdf5_slab_bytes_max};
 use forge_adapters::climate_pca::members::job_fault;
@@ -15,8 +16,8 @@ use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
 use hdf5_reader::{FilterRegistry, Hdf5File};
 use netcdf_reader::{
-    BlockCacheStorage, Error, NcAttrValue, NcFile, NcMetadataMode, NcOpenOptions, NcSliceInfo, NcSliceInfoElem, NcType,
-    RangeRequestStorage,
+    BlockCacheStorage, Error, NcAttrValue, NcAttribute, NcFile, NcMetadataMode, NcOpenOptions, NcSliceInfo,
+    NcSliceInfoElem, NcType, RangeRequestStorage,
 };
 use ruzstd::decoding::StreamingDecoder;
 use std::collections::BTreeMap;
@@ -63,7 +64,10 @@ pub(super) fn main(variable: Option<&str>, first: u64) -> i32 {
 fn extract(variable: Option<&str>, first: u64) -> Result<(), Fault> {
     let with_fix = |fault: FileFault| job_fault(fault.at(""));
     let file = Netcdf4::open(INPUT).map_err(|error| with_fix(unreadable(error)))?;
-    let source = cf::describe(&file, variable).map_err(job_fault)?;
+    let mut source = cf::describe(&file, variable).map_err(job_fault)?;
+    if first == 0 {
+        source.annotations = Annotations::read(&file, &source).map_err(with_fix)?;
+    }
     let end = source.member.samples.min(first + slab_samples(&file.header, &source));
     let slab = source.read(&file, first..end).map_err(with_fix)?;
     let written = fs::write(SOURCE, encode(&source)).and_then(|()| fs::write(SLAB, slab));
@@ -95,11 +99,18 @@ impl Netcdf4 {
     fn open(input: &str) -> Result<Netcdf4, Error> {
         let file = open(input)?;
         let file_bytes = fs::metadata(input)?.len();
-        let mut header = Header { dimensions: Vec::new(), variables: Vec::new(), record_bytes: 0, file_bytes };
+        let mut header = Header {
+            dimensions: Vec::new(),
+            variables: Vec::new(),
+            attributes: Vec::new(),
+            record_bytes: 0,
+            file_bytes,
+        };
         let mut indices = BTreeMap::new();
         let mut groups = vec![(String::new(), file.root_group()?)];
         while let Some((prefix, group)) = groups.pop() {
             groups.extend(group.groups.iter().map(|group| (format!("{prefix}{}/", group.name), group)));
+            header.attributes.extend(attributes(&group.attributes, &prefix.replace('/', "_")));
             for variable in &group.variables {
                 let dimensions = variable.dimensions().iter().map(|found| {
                     *indices.entry((found.name.clone(), found.size)).or_insert_with(|| {
@@ -110,13 +121,10 @@ impl Netcdf4 {
                         header.dimensions.len() - 1
                     })
                 });
-                let attributes = variable.attributes().iter();
-                let attributes =
-                    attributes.filter_map(|found| Some((found.name.clone(), attribute_value(&found.value)?)));
                 let name = format!("{prefix}{}", variable.name);
                 let kind = kind(variable.dtype());
                 let dimensions = dimensions.collect();
-                let attributes = attributes.collect();
+                let attributes = attributes(variable.attributes(), "");
                 header.variables.push(Variable { name, dimensions, kind, begin: 0, attributes });
             }
         }
@@ -165,6 +173,10 @@ impl Dataset for Netcdf4 {
             Some(Number::BigF32) => read!(f32),
             _ => read!(f64),
         }
+    }
+
+    fn read_text(&self, variable: &Variable, _width: usize) -> Result<String, FileFault> {
+        Ok(self.file.read_variable_as_strings(&variable.name).map_err(unreadable)?.join("\0"))
     }
 }
 
@@ -222,6 +234,11 @@ fn kind(dtype: &NcType) -> Option<Number> {
         NcType::UInt64 => Number::BigU64,
         _ => return None,
     })
+}
+
+/// Converts attributes, and puts `prefix` before their names.
+fn attributes(all: &[NcAttribute], prefix: &str) -> Vec<(String, AttributeValue)> {
+    all.iter().filter_map(|found| Some((format!("{prefix}{}", found.name), attribute_value(&found.value)?))).collect()
 }
 
 /// Converts an attribute, or returns `None` if classic files do not support its type.

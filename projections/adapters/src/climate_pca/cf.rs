@@ -2,6 +2,7 @@
 //!
 //! Source: CF Conventions 1.11, chapters 4 and 5. Many files lack CF attributes, so customary names count too.
 
+use super::annotations::Annotations;
 use super::attributes::Decoding;
 use super::calendar::Times;
 use super::grid::{AXES_MAX, Coordinate, Grid, POINTS_MAX, ROUNDING_DEGREES, wrap};
@@ -91,12 +92,17 @@ fn is_among(name: &str, known: &[&str]) -> bool {
 }
 
 /// Splits a variable's path into its group, with a trailing slash, and its name.
-fn split_path(variable: &Variable) -> (&str, &str) {
+pub(super) fn split_path(variable: &Variable) -> (&str, &str) {
     variable.name.split_at(variable.name.rfind('/').map_or(0, |slash| slash + 1))
 }
 
-fn text<'a>(variable: &'a Variable, attribute: &str) -> &'a str {
+pub(super) fn text<'a>(variable: &'a Variable, attribute: &str) -> &'a str {
     variable.text(attribute).unwrap_or_default()
+}
+
+/// Whether a variable has a customary name for the bounds of a coordinate.
+pub(super) fn is_bounds(name: &str) -> bool {
+    ["_bnds", "_bounds"].iter().any(|suffix| name.ends_with(suffix))
 }
 
 fn has_dates(variable: &Variable) -> bool {
@@ -151,13 +157,31 @@ fn open_npy(array: npy::Header) -> Result<(Header, Source), SpecFault> {
         attributes: Vec::new(),
     };
     let dimensions = axes.into_iter().map(|(name, length)| Dimension { name, length, record: false }).collect();
-    let header = Header { dimensions, variables: vec![variable], record_bytes: 0, file_bytes: array.file_bytes() };
+    let header = Header {
+        dimensions,
+        variables: vec![variable],
+        attributes: Vec::new(),
+        record_bytes: 0,
+        file_bytes: array.file_bytes(),
+    };
     let (axis, runs) = if array.fortran { (rank - 1, grid.points()) } else { (0, 1) };
     let member = Member { samples: array.shape[0], ..Member::default() };
     let decoding = Decoding::plain(array.number);
     let axis = Some(axis);
     let is_fortran = array.fortran;
-    Ok((header, Source { grid, member, decoding, variable: 0, axis, runs, is_fortran, version_stride: None }))
+    let source = Source {
+        grid,
+        member,
+        decoding,
+        variable: 0,
+        axis,
+        runs,
+        is_fortran,
+        version_stride: None,
+        time_variable: None,
+        annotations: Annotations::default(),
+    };
+    Ok((header, source))
 }
 
 fn check_size(samples: u64, grid: &Grid) -> Result<(), SpecFault> {
@@ -235,13 +259,26 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     let is_level =
         |found: &&&Variable| VERTICAL.matches(found) && header.shape(found).iter().all(|length| *length == 1);
     let level = field.candidates.iter().find(is_level).map(|found| read(found)).transpose()?;
-    let times = field.times(sample, &mut warnings).map_err(|fault| fault.at(""))?;
+    let time = field.time(sample);
+    let times = field.times(time, &mut warnings).map_err(|fault| fault.at(""))?;
+    let time_variable = time.and_then(|time| header.variables.iter().position(|other| other.name == time.name));
     let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == sample);
     let units = excerpt(text(variable, "units"));
     let level = level.map(|found| found.values[0]);
     let member = Member { samples, variable: name, units, times, level, resolution: 0.0, warnings };
     let runs = shape[..axis.unwrap_or(0)].iter().product();
-    Ok(Source { grid, member, decoding, variable: index, axis, runs, is_fortran: false, version_stride })
+    Ok(Source {
+        grid,
+        member,
+        decoding,
+        variable: index,
+        axis,
+        runs,
+        is_fortran: false,
+        version_stride,
+        time_variable,
+        annotations: Annotations::default(),
+    })
 }
 
 /// Whether a dimension separates final ERA5 data from preliminary ERA5T data. Each time step has only one of them.
@@ -293,9 +330,8 @@ fn main_field(header: &Header) -> Result<(usize, Vec<&Variable>), SpecFault> {
     let auxiliary: BTreeSet<&str> = references.flat_map(str::split_whitespace).collect();
     let rank = |variable: &Variable| {
         let name = split_path(variable).1;
-        let is_bounds = ["_bnds", "_bounds"].iter().any(|suffix| name.ends_with(suffix));
         let is_auxiliary = auxiliary.contains(name) || LATITUDE.matches(variable) || LONGITUDE.matches(variable);
-        if variable.kind.is_none() || is_bounds || is_auxiliary { 0 } else { variable.dimensions.len() }
+        if variable.kind.is_none() || is_bounds(name) || is_auxiliary { 0 } else { variable.dimensions.len() }
     };
     let highest = header.variables.iter().map(rank).max().unwrap_or(0).max(2);
     let fields: Vec<usize> = (0..header.variables.len()).filter(|at| rank(&header.variables[*at]) == highest).collect();
@@ -418,13 +454,17 @@ impl<'a> Field<'a> {
         Ok(Coordinate { name, units, axes: axes.collect(), values: self.values(variable, sample)? })
     }
 
-    /// Decodes the time coordinate of the samples, which may be a scalar if there is only one.
-    fn times(&self, sample: Option<usize>, warnings: &mut Vec<String>) -> Result<Option<Times>, FileFault> {
+    /// Finds the time coordinate of the samples, which may be a scalar if there is only one.
+    fn time(&self, sample: Option<usize>) -> Option<&'a Variable> {
         let long = |dimension: &usize| self.length(*dimension) > 1;
         let fits = |other: &&Variable| other.dimensions.iter().copied().filter(long).eq(sample.filter(long));
         let dated = self.candidates.iter().copied().filter(fits).filter(|other| has_dates(other));
         // In files converted from GRIB, `time` is the start of the forecast, and `valid_time` is declared as the time.
-        let found = dated.min_by_key(|other| (!TIME.is_declared_by(other), !TIME.matches(other)));
+        dated.min_by_key(|other| (!TIME.is_declared_by(other), !TIME.matches(other)))
+    }
+
+    /// Decodes the time coordinate.
+    fn times(&self, found: Option<&Variable>, warnings: &mut Vec<String>) -> Result<Option<Times>, FileFault> {
         let Some(found) = found else { return Ok(None) };
         let units = text(found, "units");
         let calendar = text(found, "calendar");

@@ -2,6 +2,7 @@
 //!
 //! A shard converts a *run* of consecutive files. The runs depend only on the files, so that errors do too.
 
+use super::annotations::Annotations;
 use super::area::{self, AreaFile};
 use super::catalog::Catalog;
 use super::grid::Grid;
@@ -59,6 +60,8 @@ pub struct Listing {
     pub pieces: Vec<Piece>,
     /// The area of each point in canonical order, if this shard read them.
     pub areas: Option<Vec<f64>>,
+    /// The joined annotations of the files.
+    pub annotations: Annotations,
 }
 
 impl Listing {
@@ -82,6 +85,9 @@ impl Listing {
                 && listing.pieces.iter().all(|piece| (1..=SAMPLES_MAX).contains(&piece.samples))
                 && listing.members.iter().map(|member| member.samples).sum::<u64>()
                     == listing.pieces.iter().map(|piece| piece.samples).sum::<u64>()
+                && listing
+                    .annotations
+                    .is_consistent(&listing.grid, listing.pieces.iter().map(|piece| piece.samples).sum())
         };
         Ok(decode(&blobs.whole(blob, LISTING_BYTES_MAX)?).filter(is_valid))
     }
@@ -223,25 +229,39 @@ pub fn stage(spec: &Spec, index: usize, blobs: &dyn Blobs) -> Result<Conversion,
     Ok(Conversion { selection: spec.selection(), manifest: spec.manifest, runs, stages: stages.len() as u32, area })
 }
 
+/// What the conversion found in all files.
+pub struct Combined {
+    pub catalog: Catalog,
+    pub pieces: Vec<Piece>,
+    pub annotations: Annotations,
+}
+
 /// Combines the results of all runs, in order.
 ///
 /// # Errors
 /// If the members do not match each other or the spec, or exceed a limit.
-pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Result<(Catalog, Vec<Piece>), Fault> {
+pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Result<Combined, Fault> {
     let members = Members::of(spec, blobs).map_err(job_fault)?;
     let mut first: Option<Grid> = None;
     let mut files: Vec<Member> = Vec::new();
     let mut pieces: Vec<Piece> = Vec::new();
     let mut held = memory::members_bytes(&members);
     let mut areas = None;
+    let mut annotations = Annotations::default();
     for ShardResult(result) in results {
-        let listing = Listing::read(blobs, &result[0], held)?.expect("stored results passed their checks");
+        let listing = Listing::read(blobs, &result[0], held + memory::annotations_bytes(annotations.bytes()))?
+            .expect("stored results passed their checks");
         match &first {
-            Some(first) => first.check_matches(&listing.grid).map_err(|f| job_fault(members.blame(files.len(), f)))?,
+            Some(first) => {
+                let blame = |fault| job_fault(members.blame(files.len(), fault));
+                first.check_matches(&listing.grid).map_err(blame)?;
+                annotations.append(first, &listing.annotations, &listing.grid).map_err(blame)?;
+            }
             None => {
                 held += memory::POINT_BYTES * listing.grid.points();
                 first = Some(listing.grid);
                 areas = listing.areas;
+                annotations = listing.annotations;
             }
         }
         held += listing.members.iter().map(Member::memory_bytes).sum::<u64>();
@@ -254,7 +274,7 @@ pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Resul
     }
     let catalog =
         Catalog::new(spec, &members, first.expect("a stage has shards"), &files, areas, blobs).map_err(job_fault)?;
-    Ok((catalog, pieces))
+    Ok(Combined { catalog, pieces, annotations })
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 //! The reduction: judges the solution, and writes the output files and the result document.
 
+use super::annotations::Annotations;
 use super::anomalies::{Anomalies, bytes_of};
 use super::plan::{check_mask, results};
 use super::result::ClimatePcaResult;
 use super::solution::Solution;
 use super::spec::{Output, Spec};
 use super::stage::{Stage, Step};
-use super::{export, memory, modes};
+use super::{convert, export, memory, modes};
 use crate::canonical::parse_checked;
 use crate::npy::{Dtype, Header};
 use crate::results::{Document, File, Float};
@@ -26,12 +27,15 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
     });
     let (matrix, solution) = solved.expect("every job has a solve stage");
     let size = matrix.size;
-    memory::reserve(blobs, memory::catalog_bytes(size.samples, size.points) + 24 * size.samples * size.modes)?;
+    let annotations = annotations(&spec, past, blobs)?;
+    let held = memory::annotations_bytes(annotations.bytes());
+    memory::reserve(blobs, held + memory::catalog_bytes(size.samples, size.points) + 24 * size.samples * size.modes)?;
     let anomalies = Anomalies::open(&matrix, blobs)?;
     let catalog = &anomalies.catalog;
     let mut warnings = catalog.warnings.clone();
     warnings.extend(check_mask(&spec, &anomalies, blobs)?);
     warnings.extend(modes::check(&spec, catalog, solution, blobs)?);
+    warnings.extend(annotations.warnings());
     let solution = Solution::open(blobs, solution, size)?;
     let mask = anomalies.means(blobs, 0, 0..size.points)?;
 
@@ -78,7 +82,7 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
         result.pcs = Some(header.store(core::iter::once(Ok(bytes_of(&pcs))), blobs)?.into());
     }
     if spec.wants(Output::Netcdf) {
-        result.netcdf = Some(export::store(catalog, &result, pcs, eofs(), blobs)?.into());
+        result.netcdf = Some(export::store(catalog, &annotations, &result, pcs, eofs(), blobs)?.into());
     }
     if let Some(done) = past.stages.last().filter(|_| spec.wants(Output::Reconstruction)) {
         let files =
@@ -86,4 +90,14 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
         result.reconstruction = Some(files.collect::<Result<_, Fault>>()?);
     }
     Ok(result.encode())
+}
+
+/// Returns the annotations for the NetCDF output. They are not in the catalog, because every shard loads that.
+fn annotations(spec: &Spec, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Annotations, Fault> {
+    if !spec.wants(Output::Netcdf) {
+        return Ok(Annotations::default());
+    }
+    let conversions = past.stages.iter().filter(|done| matches!(Stage::decode(done.plan), Stage::Convert(_)));
+    let converted: Vec<_> = conversions.flat_map(results).collect();
+    Ok(convert::combine(spec, &converted, blobs)?.annotations)
 }

@@ -3,6 +3,7 @@
 //! Doubles that are read from a blob are held twice, as bytes and as numbers. A list that grows by doubling takes up to
 //! three times its final size.
 
+use super::annotations;
 use super::convert::{PIECE_BYTES_MAX, SLAB_BYTES, hdf5_slab_bytes_max};
 use super::grid::POINTS_MAX;
 use super::members::Members;
@@ -44,6 +45,11 @@ pub fn members_bytes(members: &Members) -> u64 {
 /// Returns the memory for decoding a listing and comparing its grid. A time of one byte becomes eight.
 pub fn listing_bytes(encoded_bytes: u64) -> u64 {
     25 * encoded_bytes.min(4 << 20) + 8 * encoded_bytes
+}
+
+/// Returns the memory for annotations of this size, those that are joined with them, and an encoded copy of each.
+pub fn annotations_bytes(bytes: u64) -> u64 {
+    4 * bytes
 }
 
 /// Returns the memory for a catalog and a few rows and columns of Y, which covers all of the hub's work but the PCs.
@@ -109,5 +115,6 @@ fn conversion_resources(conversion: &Conversion) -> Resources {
         }
     });
     let [memory, scratch_bytes] = needs.fold([0, 0], |most, one| [most[0].max(one[0]), most[1].max(one[1])]);
-    Resources { scratch_bytes, ..shard_resources(memory + area_bytes + LISTS_BYTES + PIECE_BYTES_MAX) }
+    let lists_bytes = LISTS_BYTES + annotations_bytes(annotations::BYTES_MAX);
+    Resources { scratch_bytes, ..shard_resources(memory + area_bytes + lists_bytes + PIECE_BYTES_MAX) }
 }

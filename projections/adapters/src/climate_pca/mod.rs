@@ -11,6 +11,7 @@
 //! | solve | all modes and their residuals | writes the EOFs and PCs |
 //! | reconstruct | one member's field from the modes, if requested | |
 
+pub mod annotations;
 pub mod anomalies;
 pub mod area;
 pub mod attributes;
@@ -114,7 +115,7 @@ impl Adapter for ClimatePca {
     }
 
     fn version(&self) -> u16 {
-        4
+        5
     }
 
     fn reducer(&self) -> Option<&dyn Reducer> {

@@ -10,6 +10,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, MemoryCause};
 use forge_event::{Digest, FailureCode};
+use serde::{Deserialize, Serialize};
 
 pub const HEADER_BYTES_MAX: u64 = 4 << 20;
 /// Upper bound on the memory of a parsed header. Each empty attribute grows from 12 bytes to 56, in a list that grows by
@@ -49,7 +50,7 @@ pub struct Dimension {
 pub type Kind = Option<Number>;
 
 /// Types in `nc_type` order, starting at 1. The last five exist only in CDF-5.
-const KINDS: [Kind; 11] = [
+pub(super) const KINDS: [Kind; 11] = [
     Some(Number::BigI8),
     None,
     Some(Number::BigI16),
@@ -63,7 +64,7 @@ const KINDS: [Kind; 11] = [
     Some(Number::BigU64),
 ];
 
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum AttributeValue {
     Text(String),
     Numbers(Number, Vec<f64>),
@@ -98,6 +99,8 @@ impl Variable {
 pub struct Header {
     pub dimensions: Vec<Dimension>,
     pub variables: Vec<Variable>,
+    /// The global attributes.
+    pub attributes: Vec<(String, AttributeValue)>,
     /// Stride between records.
     pub record_bytes: u64,
     pub file_bytes: u64,
@@ -121,11 +124,11 @@ impl Header {
         if dimensions.iter().filter(|d| d.record).count() > 1 {
             return Err(malformed("more than one record dimension"));
         }
-        cursor.list(TAG_ATTRIBUTE, HeaderReader::attribute)?;
+        let attributes = cursor.list(TAG_ATTRIBUTE, HeaderReader::attribute)?;
         let count = dimensions.len();
         let variables = cursor.list(TAG_VARIABLE, |c| c.variable(count))?;
         let file_bytes = cursor.file_bytes;
-        let mut header = Header { dimensions, variables, record_bytes: 0, file_bytes };
+        let mut header = Header { dimensions, variables, attributes, record_bytes: 0, file_bytes };
         header.layout_records(records)?;
         header.check_ends()?;
         Ok(header)

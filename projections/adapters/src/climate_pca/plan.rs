@@ -82,7 +82,7 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
 /// Stores the catalog of the converted files.
 fn matrix(spec: &Spec, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Matrix, Fault> {
     let converted: Vec<ShardResult> = past.stages.iter().flat_map(results).collect();
-    let (catalog, pieces) = convert::combine(spec, &converted, blobs)?;
+    let convert::Combined { catalog, pieces, .. } = convert::combine(spec, &converted, blobs)?;
     let size = catalog.size;
     // The hub does not parse NetCDF-4 files, so the number of their values was unknown when the conversion was priced.
     let runs = past.stages.iter().flat_map(|done| match Stage::decode(done.plan) {

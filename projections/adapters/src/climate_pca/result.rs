@@ -74,7 +74,7 @@ impl Document for ClimatePcaResult {
                 "netcdf",
                 File::describe(),
                 "A NetCDF file with `eof`, `pc`, `eigenvalue`, `variance_fraction`, `north_error` and `weight`, on the \
-                 coordinates of the input.",
+                 coordinates of the input and with its attributes.",
             ),
             optional(
                 "reconstruction",

@@ -1,5 +1,6 @@
 //! What the conversion needs to know about an input file, and access to the formats that need no sandbox.
 
+use super::annotations::Annotations;
 use super::attributes::Decoding;
 use super::calendar::{TIME_MAX, Times};
 use super::grid::{Grid, TEXT_BYTES_MAX};
@@ -77,6 +78,10 @@ pub struct Source {
     pub is_fortran: bool,
     /// If a sample is stored in two versions, as ERA5 and ERA5T are, the distance between those of a value.
     pub version_stride: Option<u64>,
+    /// The index of the time coordinate in the header.
+    pub time_variable: Option<usize>,
+    /// Empty until an agent fills it in with [`Annotations::read`].
+    pub annotations: Annotations,
 }
 
 impl Source {
@@ -117,6 +122,12 @@ pub trait Dataset {
     /// # Errors
     /// If the file cannot be read.
     fn read(&self, variable: &Variable, slab: Option<(usize, Range<u64>)>) -> Result<Vec<u8>, FileFault>;
+
+    /// Returns the strings of a text variable, with NUL between them. A character array has `width` bytes for each.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    fn read_text(&self, variable: &Variable, width: usize) -> Result<String, FileFault>;
 }
 
 /// A classic NetCDF or `.npy` file, whose values are stored uncompressed at known offsets.
@@ -166,6 +177,21 @@ impl Dataset for PlainFile<'_> {
             }
         }
         Ok(bytes)
+    }
+
+    fn read_text(&self, variable: &Variable, width: usize) -> Result<String, FileFault> {
+        let mut text = String::new();
+        for padded in self.read(variable, None)?.chunks(width) {
+            let bytes = padded.split(|byte| *byte == 0).next().unwrap_or_default();
+            match core::str::from_utf8(bytes) {
+                Ok(string) => text.push_str(string),
+                // Text that is not UTF-8 is read as Latin-1, which keeps every byte.
+                Err(_) => text.extend(bytes.iter().copied().map(char::from)),
+            }
+            text.push('\0');
+        }
+        text.pop();
+        Ok(text)
     }
 }
 

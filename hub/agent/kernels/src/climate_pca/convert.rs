@@ -5,6 +5,7 @@ use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_adapters::climate_pca::annotations::Annotations;
 use forge_adapters::climate_pca::anomalies::bits_of;
 use forge_adapters::climate_pca::area::{self, AreaFile};
 use forge_adapters::climate_pca::cf;
@@ -38,7 +39,14 @@ pub fn run(
     hdf5: Hdf5Reader<'_>,
 ) -> Result<ShardResult, Stop> {
     let (first, inputs) = &conversion.runs[shard];
-    let mut output = Output { grid: None, pieces: Vec::new(), rows: Vec::new(), samples: 0, dtype: Dtype::F32 };
+    let mut output = Output {
+        grid: None,
+        annotations: Annotations::default(),
+        pieces: Vec::new(),
+        rows: Vec::new(),
+        samples: 0,
+        dtype: Dtype::F32,
+    };
     let mut members = Vec::new();
     for (index, input) in inputs.iter().enumerate() {
         let part = (index as u64, inputs.len() as u64);
@@ -59,7 +67,7 @@ pub fn run(
         Stop::Failed { code, detail } => Stop::failed(code, format!("cell areas: {}", area::reworded(&detail))),
         other => other,
     })?;
-    let listing = Listing { grid, members, pieces: output.pieces, areas };
+    let listing = Listing { grid, members, pieces: output.pieces, areas, annotations: output.annotations };
     let pieces = listing.pieces.iter().map(|piece| piece.blob);
     Ok(ShardResult(core::iter::once(host.put(&encode(&listing))?).chain(pieces).collect()))
 }
@@ -89,7 +97,9 @@ fn open<'a>(
         return Ok((source, Box::new(slabs)));
     }
     let (header, source) = cf::open(host.blobs(), &input.blob, input.format, selection).map_err(job_fault)?;
-    let described = source.clone();
+    let annotations =
+        Annotations::read(&PlainFile { blobs: host.blobs(), blob: &input.blob, header: &header }, &source)?;
+    let described = Source { annotations, ..source.clone() };
     let slabs = move |first: u64, host: &mut dyn Host| {
         let end = source.member.samples.min(first + (SLAB_BYTES / source.sample_bytes()).max(1));
         Ok(source.read(&PlainFile { blobs: host.blobs(), blob: &input.blob, header: &header }, first..end)?)
@@ -100,6 +110,7 @@ fn open<'a>(
 /// The pieces of a run.
 struct Output {
     grid: Option<Grid>,
+    annotations: Annotations,
     pieces: Vec<Piece>,
     /// The next piece, and its number of samples.
     rows: Vec<u8>,
@@ -118,8 +129,15 @@ impl Output {
         host: &mut dyn Host,
         hdf5: Hdf5Reader<'_>,
     ) -> Result<Member, Stop> {
-        let (source, mut slabs) = open(input, selection, host, hdf5)?;
-        self.grid.get_or_insert_with(|| source.grid.clone()).check_matches(&source.grid).map_err(job_fault)?;
+        let (mut source, mut slabs) = open(input, selection, host, hdf5)?;
+        let annotations = core::mem::take(&mut source.annotations);
+        if let Some(grid) = &self.grid {
+            grid.check_matches(&source.grid).map_err(job_fault)?;
+            self.annotations.append(grid, &annotations, &source.grid).map_err(job_fault)?;
+        } else {
+            self.grid = Some(source.grid.clone());
+            self.annotations = annotations;
+        }
         if self.dtype == Dtype::F32 && !source.decoding.is_single() {
             self.flush(host)?;
             self.dtype = Dtype::F64;

@@ -1,0 +1,265 @@
+//! What NetCDF files say about a field beyond what the analysis needs: attributes, labels, bounds and flags.
+//!
+//! There is one rule: each of them is copied to the NetCDF output, or named in a warning. Files are joined as by
+//! xarray's `concat` with `combine_attrs="drop_conflicts"`.
+
+mod read;
+
+use super::grid::{Grid, TEXT_BYTES_MAX};
+use super::members::file_fault;
+use super::netcdf::AttributeValue;
+use crate::encoding::{at_most, encode};
+use crate::faults::excerpt;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_contract::adapter::SpecFault;
+use forge_event::FailureCode;
+use serde::{Deserialize, Serialize};
+
+/// Maximum total size of the annotations, counting 8 bytes per number.
+pub const BYTES_MAX: u64 = 8 << 20;
+const COMPANIONS_MAX: usize = 64;
+const RANK_MAX: usize = 4;
+/// Limits on the attributes of one variable or file.
+const ATTRIBUTES_MAX: usize = 256;
+const ATTRIBUTES_BYTES_MAX: u64 = 256 << 10;
+/// Maximum number of omissions that are named.
+const OMISSIONS_MAX: usize = 32;
+
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Annotations {
+    pub(super) global: Attributes,
+    /// The field's name, as `name`, and its attributes.
+    pub(super) field: Attributes,
+    #[serde(deserialize_with = "at_most::<_, _, COMPANIONS_MAX>")]
+    pub(super) companions: Vec<Companion>,
+    omissions: Omissions,
+}
+
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Attributes(
+    #[serde(deserialize_with = "at_most::<_, _, ATTRIBUTES_MAX>")] pub Vec<(String, AttributeValue)>,
+);
+
+/// A variable that describes the field.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(super) struct Companion {
+    pub name: String,
+    pub role: Role,
+    #[serde(deserialize_with = "at_most::<_, _, RANK_MAX>")]
+    pub axes: Vec<Axis>,
+    pub attributes: Attributes,
+    /// The stored values, with NUL between strings. `None` for the times and the coordinates of the [`Grid`].
+    pub values: Option<AttributeValue>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) enum Role {
+    Time,
+    /// The bounds of the times, whose values are decoded to seconds as the times are.
+    TimeBounds,
+    Coordinate,
+    /// Bounds, flags, cell measures and grid mappings.
+    Ancillary,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) enum Axis {
+    Sample,
+    Grid(usize),
+    /// The name and length of a dimension that the field lacks, such as the vertices of a cell.
+    Other(String, u64),
+}
+
+/// Why the output lacks something.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+enum Reason {
+    PerValue,
+    Conflict,
+    TooLarge,
+    Unsupported,
+}
+
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+struct Omissions(#[serde(deserialize_with = "at_most::<_, _, OMISSIONS_MAX>")] Vec<(Reason, String)>);
+
+impl Omissions {
+    fn add(&mut self, reason: Reason, name: &str) {
+        let name = excerpt(name);
+        if self.0.len() < OMISSIONS_MAX && self.0.iter().all(|(_, known)| *known != name) {
+            self.0.push((reason, name));
+        }
+    }
+}
+
+/// Returns the number of values, and the size of the largest one.
+pub(super) fn extent(values: &AttributeValue) -> (u64, u64) {
+    match values {
+        AttributeValue::Numbers(_, numbers) => (numbers.len() as u64, 8),
+        AttributeValue::Text(text) => {
+            text.split('\0').fold((0, 1), |(count, width), string| (count + 1, width.max(string.len() as u64)))
+        }
+    }
+}
+
+fn bytes_of(values: &AttributeValue) -> u64 {
+    let (count, width) = extent(values);
+    count.saturating_mul(width)
+}
+
+/// Compares by encoding, so that NaN equals NaN.
+fn is_same<T: Serialize>(ours: &T, theirs: &T) -> bool {
+    encode(ours) == encode(theirs)
+}
+
+impl Attributes {
+    pub fn get(&self, name: &str) -> Option<&AttributeValue> {
+        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value)
+    }
+
+    fn bytes(&self) -> u64 {
+        self.0.iter().map(|(name, value)| name.len() as u64 + bytes_of(value)).sum()
+    }
+
+    /// Keeps the attributes on which both agree. The others are named as by `ncdump`: `owner:name`.
+    fn intersect(&mut self, other: &Attributes, owner: &str, omissions: &mut Omissions) {
+        let names = self.0.iter().chain(&other.0).map(|(name, _)| name);
+        let conflicts: Vec<String> =
+            names.filter(|name| !is_same(&self.get(name), &other.get(name))).cloned().collect();
+        self.0.retain(|(name, _)| !conflicts.contains(name));
+        for name in conflicts {
+            omissions.add(Reason::Conflict, &format!("{owner}:{name}"));
+        }
+    }
+}
+
+impl Companion {
+    fn bytes(&self) -> u64 {
+        self.attributes.bytes() + self.values.as_ref().map_or(0, bytes_of)
+    }
+
+    pub fn is_on_grid(&self) -> bool {
+        self.axes.iter().any(|axis| matches!(axis, Axis::Grid(_)))
+    }
+
+    /// Whether these are labels, such as station names, on an axis whose points no number identifies.
+    fn identifies_points(&self, grid: &Grid) -> bool {
+        let [Axis::Grid(axis)] = self.axes[..] else { return false };
+        self.role == Role::Coordinate
+            && matches!(self.values, Some(AttributeValue::Text(_)))
+            && grid.coordinates().all(|coordinate| !coordinate.axes.contains(&axis))
+    }
+
+    /// Adds the values of later samples. Returns `false` if the two variables cannot be joined.
+    fn append(&mut self, later: &Companion, is_same_grid: bool) -> bool {
+        // The outputs are on the first file's grid, so its description of the grid stays valid.
+        if self.is_on_grid() && !is_same_grid {
+            return true;
+        }
+        let agree = |name: &&str| is_same(&self.attributes.get(name), &later.attributes.get(name));
+        if self.role != later.role || self.axes != later.axes || !read::ENCODING.iter().all(agree) {
+            return false;
+        }
+        if self.axes.first() != Some(&Axis::Sample) {
+            return is_same(&self.values, &later.values);
+        }
+        match (&mut self.values, &later.values) {
+            (Some(AttributeValue::Text(ours)), Some(AttributeValue::Text(theirs))) => {
+                ours.push('\0');
+                ours.push_str(theirs);
+            }
+            (Some(AttributeValue::Numbers(kind, ours)), Some(AttributeValue::Numbers(other, theirs)))
+                if *kind == *other =>
+            {
+                ours.extend(theirs);
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    fn is_consistent(&self, grid: &Grid, samples: u64) -> bool {
+        let mut lengths = self.axes.iter().enumerate().map(|(at, axis)| match axis {
+            Axis::Sample => (at == 0 && !self.is_on_grid()).then_some(samples),
+            Axis::Grid(axis) => grid.axes.get(*axis).map(|(_, length)| *length),
+            Axis::Other(name, length) => (name.len() <= TEXT_BYTES_MAX && *length > 0).then_some(*length),
+        });
+        let count = lengths.try_fold(1, |count: u64, length| count.checked_mul(length?));
+        self.name.len() <= TEXT_BYTES_MAX && self.values.iter().all(|values| Some(extent(values).0) == count)
+    }
+}
+
+impl Annotations {
+    /// Returns the size of all values and attributes.
+    pub fn bytes(&self) -> u64 {
+        self.global.bytes() + self.field.bytes() + self.companions.iter().map(Companion::bytes).sum::<u64>()
+    }
+
+    /// Whether annotations from an untrusted source are within the limits and have values of the right length.
+    pub fn is_consistent(&self, grid: &Grid, samples: u64) -> bool {
+        self.bytes() <= BYTES_MAX
+            && self.companions.iter().all(|companion| companion.is_consistent(grid, samples))
+            && self.omissions.0.iter().all(|(_, name)| name.len() <= TEXT_BYTES_MAX)
+    }
+
+    /// Adds the annotations of later files. `grid` is that of the first file, and `later_grid` must match it.
+    ///
+    /// # Errors
+    /// `coordinate-differs` if the files label their points differently.
+    pub fn append(&mut self, grid: &Grid, later: &Annotations, later_grid: &Grid) -> Result<(), SpecFault> {
+        for (reason, name) in &later.omissions.0 {
+            self.omissions.add(*reason, name);
+        }
+        let is_same_grid = grid == later_grid;
+        let mut unmatched = Vec::from_iter(&later.companions);
+        for mut ours in core::mem::take(&mut self.companions) {
+            let theirs = unmatched.iter().position(|theirs| theirs.name == ours.name).map(|at| unmatched.remove(at));
+            if ours.identifies_points(grid) && theirs.is_some_and(|theirs| theirs.values != ours.values) {
+                let detail = format!("its labels (`{}`) do not match those of earlier files", ours.name);
+                let fix = "give all files the same labels, in the same order";
+                return Err(file_fault(FailureCode::CoordinateDiffers, detail, fix));
+            }
+            match theirs {
+                Some(theirs) if ours.append(theirs, is_same_grid) => {
+                    ours.attributes.intersect(&theirs.attributes, &ours.name, &mut self.omissions);
+                    self.keep(ours);
+                }
+                None if ours.values.is_none() => self.keep(ours),
+                _ => self.omissions.add(Reason::Conflict, &ours.name),
+            }
+        }
+        for theirs in unmatched.into_iter().filter(|theirs| theirs.values.is_some()) {
+            self.omissions.add(Reason::Conflict, &theirs.name);
+        }
+        self.field.intersect(&later.field, "input", &mut self.omissions);
+        self.global.intersect(&later.global, "", &mut self.omissions);
+        Ok(())
+    }
+
+    /// Adds a companion if it is within the limits.
+    fn keep(&mut self, companion: Companion) {
+        if self.companions.len() < COMPANIONS_MAX && self.bytes() + companion.bytes() <= BYTES_MAX {
+            self.companions.push(companion);
+        } else {
+            self.omissions.add(Reason::TooLarge, &companion.name);
+        }
+    }
+
+    /// Returns warnings that name what the NetCDF output lacks.
+    pub fn warnings(&self) -> Vec<String> {
+        let reasons = [
+            (Reason::PerValue, "variables over both time and space, which were not applied as a mask either"),
+            (Reason::Conflict, "metadata that differs between the members"),
+            (Reason::TooLarge, "metadata that exceeds the size limits"),
+            (Reason::Unsupported, "metadata of an unsupported type or shape"),
+        ];
+        let more = if self.omissions.0.len() == OMISSIONS_MAX { ", and possibly more" } else { "" };
+        let warning = |(reason, what): (Reason, &str)| {
+            let omitted = self.omissions.0.iter().filter(|(own, _)| *own == reason);
+            let names = Vec::from_iter(omitted.map(|(_, name)| format!("`{name}`"))).join(", ");
+            (!names.is_empty()).then(|| format!("the NetCDF output omits {what}: {names}{more}"))
+        };
+        reasons.into_iter().filter_map(warning).collect()
+    }
+}

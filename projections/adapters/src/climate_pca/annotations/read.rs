@@ -1,0 +1,242 @@
+//! Collects the annotations of one file. Only agents do this.
+//!
+//! Source: CF Conventions 1.11, sections 3.4, 3.5, 5, 6.1 and 7.
+
+use super::{
+    ATTRIBUTES_BYTES_MAX, ATTRIBUTES_MAX, Annotations, Attributes, Axis, BYTES_MAX, COMPANIONS_MAX, Companion,
+    RANK_MAX, Reason, Role, bytes_of,
+};
+use crate::climate_pca::anomalies::bits_of;
+use crate::climate_pca::calendar::Times;
+use crate::climate_pca::cf::{is_bounds, split_path, text};
+use crate::climate_pca::netcdf::{AttributeValue, Variable};
+use crate::climate_pca::source::{Dataset, Source};
+use crate::faults::{FileFault, excerpt};
+use crate::number::Number;
+use alloc::collections::BTreeSet;
+use alloc::string::String;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use forge_event::FailureCode;
+
+/// The attributes that say what stored values mean. They no longer apply once the values are decoded.
+pub(super) const ENCODING: [&str; 10] = [
+    "units",
+    "calendar",
+    "scale_factor",
+    "add_offset",
+    "_FillValue",
+    "_Unsigned",
+    "missing_value",
+    "valid_min",
+    "valid_max",
+    "valid_range",
+];
+/// The attributes that describe the layout of a file, so that the output has its own.
+const LAYOUT: [&str; 5] = ["Conventions", "coordinates", "_Encoding", "_NCProperties", "_ChunkSizes"];
+/// From this magnitude on, a double does not hold every integer.
+const INEXACT_MIN: f64 = (1u64 << 53) as f64;
+
+impl Annotations {
+    /// Reads the annotations of the field that `source` describes. A `.npy` file has none.
+    ///
+    /// # Errors
+    /// If the blob cannot be read.
+    pub fn read(file: &dyn Dataset, source: &Source) -> Result<Annotations, FileFault> {
+        let header = file.header();
+        let field = &header.variables[source.variable];
+        let mut found = Annotations::default();
+        if field.name.is_empty() {
+            return Ok(found);
+        }
+        let mut described = vec![("name".into(), AttributeValue::Text(split_path(field).1.into()))];
+        described.extend(field.attributes.iter().cloned());
+        found.field = found.attributes("input", &described, true);
+        found.global = found.attributes("", &header.attributes, false);
+        let time = source.time_variable.map(|at| &header.variables[at]);
+        let reader = Reader { file, source, field, time };
+        for (at, (variable, role)) in reader.related().into_iter().enumerate() {
+            let name = excerpt(split_path(variable).1);
+            let is_analysed = role == Role::Time || reader.is_in_grid(variable);
+            let contents = match (at < COMPANIONS_MAX, is_analysed) {
+                (false, _) => Err(Reason::TooLarge),
+                (true, true) => Ok((Vec::new(), None)),
+                (true, false) => reader.contents(variable, role)?.map(|(axes, values)| (axes, Some(values))),
+            };
+            let companion = contents.map(|(axes, values)| {
+                let attributes = found.attributes(&name, &variable.attributes, is_analysed || role == Role::TimeBounds);
+                Companion { name: name.clone(), role, axes, attributes, values }
+            });
+            match companion {
+                Ok(companion) if companion.is_consistent(&source.grid, source.member.samples) => found.keep(companion),
+                Ok(_) => found.omissions.add(Reason::Unsupported, &name),
+                Err(reason) => found.omissions.add(reason, &name),
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the attributes to copy. `is_decoded` says whether the output has the variable's values in another form.
+    fn attributes(&mut self, owner: &str, all: &[(String, AttributeValue)], is_decoded: bool) -> Attributes {
+        let mut kept = Attributes::default();
+        let mut bytes = 0;
+        for (name, value) in all {
+            let is_stale = is_decoded && (ENCODING.contains(&name.as_str()) || name == "actual_range");
+            if is_stale || LAYOUT.contains(&name.as_str()) {
+                continue;
+            }
+            let size = name.len() as u64 + bytes_of(value);
+            if kept.0.len() == ATTRIBUTES_MAX || bytes + size > ATTRIBUTES_BYTES_MAX {
+                self.omissions.add(Reason::TooLarge, &format!("{owner}:{name}"));
+            } else if let Some(value) = portable(value.clone()) {
+                bytes += size;
+                kept.0.push((name.clone(), value));
+            } else {
+                self.omissions.add(Reason::Unsupported, &format!("{owner}:{name}"));
+            }
+        }
+        kept
+    }
+}
+
+/// Returns values whose NaNs have the same bits on every CPU, or `None` if an integer may have been rounded.
+fn portable(mut values: AttributeValue) -> Option<AttributeValue> {
+    if let AttributeValue::Numbers(kind, numbers) = &mut values {
+        if matches!(kind, Number::BigI64 | Number::BigU64) && numbers.iter().any(|number| number.abs() >= INEXACT_MIN) {
+            return None;
+        }
+        numbers.iter_mut().for_each(|number| *number = f64::from_bits(bits_of(*number)));
+    }
+    Some(values)
+}
+
+/// Returns the names that some attributes of a variable list.
+fn references<'a>(variable: &'a Variable, attributes: &[&str]) -> BTreeSet<&'a str> {
+    let words = attributes.iter().flat_map(|attribute| text(variable, attribute).split_whitespace());
+    words.map(|word| word.trim_end_matches(':')).collect()
+}
+
+/// The axes and the values of a variable, or why they cannot be copied.
+type Contents = Result<(Vec<Axis>, AttributeValue), Reason>;
+
+struct Reader<'a> {
+    file: &'a dyn Dataset,
+    source: &'a Source,
+    field: &'a Variable,
+    time: Option<&'a Variable>,
+}
+
+impl<'a> Reader<'a> {
+    fn is_in_grid(&self, variable: &Variable) -> bool {
+        let name = excerpt(split_path(variable).1);
+        self.source.grid.coordinates().any(|coordinate| coordinate.name == name)
+    }
+
+    /// Returns the variables that describe the field, starting with its coordinates.
+    fn related(&self) -> Vec<(&'a Variable, Role)> {
+        let header = self.file.header();
+        let field = self.field;
+        let is_visible = |other: &&Variable| other.name != field.name && field.name.starts_with(split_path(other).0);
+        let shares_axis = |other: &Variable| other.dimensions.iter().any(|at| field.dimensions.contains(at));
+        let is_time = |other: &Variable| self.time.is_some_and(|time| time.name == other.name);
+        let mut declared = references(field, &["coordinates"]);
+        declared.extend(field.dimensions.iter().map(|at| header.dimensions[*at].name.as_str()));
+        let (coordinates, others): (Vec<&Variable>, Vec<&Variable>) =
+            header.variables.iter().filter(is_visible).partition(|other| {
+                let is_label = other.kind.is_none() && shares_axis(other);
+                is_label || is_time(other) || self.is_in_grid(other) || declared.contains(split_path(other).1)
+            });
+
+        let mut ancillary = references(field, &["ancillary_variables", "cell_measures", "grid_mapping"]);
+        let mut related = Vec::new();
+        for coordinate in coordinates {
+            ancillary.extend(references(coordinate, &["bounds", "climatology", "formula_terms"]));
+            related.push((coordinate, if is_time(coordinate) { Role::Time } else { Role::Coordinate }));
+        }
+        let time_bounds = self.time.map(|time| references(time, &["bounds", "climatology"])).unwrap_or_default();
+        for other in others {
+            let name = split_path(other).1;
+            let is_flag = ["flag_values", "flag_masks"].iter().any(|attribute| other.attribute(attribute).is_some());
+            let is_named_after_time = self.time.is_some_and(|time| other.name.starts_with(&time.name));
+            if time_bounds.contains(name) || (is_bounds(name) && is_named_after_time) {
+                related.push((other, Role::TimeBounds));
+            } else if ancillary.contains(name) || (shares_axis(other) && (is_flag || is_bounds(name))) {
+                related.push((other, Role::Ancillary));
+            }
+        }
+        related
+    }
+
+    /// Returns what a dimension becomes in the output, or `None` if it is one of the field's with length 1.
+    fn axis(&self, dimension: usize) -> Option<Axis> {
+        let name = excerpt(&self.file.header().dimensions[dimension].name);
+        let length = self.file.header().dimensions[dimension].length;
+        let Some(position) = self.field.dimensions.iter().position(|own| *own == dimension) else {
+            return Some(Axis::Other(name, length));
+        };
+        if Some(position) == self.source.axis {
+            return Some(Axis::Sample);
+        }
+        let in_grid = self.source.grid.axes.iter().position(|(own, _)| *own == name);
+        in_grid.map(Axis::Grid).or((length > 1).then_some(Axis::Other(name, length)))
+    }
+
+    fn contents(&self, variable: &Variable, role: Role) -> Result<Contents, FileFault> {
+        let mut axes = Vec::from_iter(variable.dimensions.iter().filter_map(|dimension| self.axis(*dimension)));
+        if axes.contains(&Axis::Sample) && axes.iter().any(|axis| matches!(axis, Axis::Grid(_))) {
+            return Ok(Err(Reason::PerValue));
+        }
+        if role == Role::TimeBounds && self.source.axis.is_none() {
+            axes.insert(0, Axis::Sample);
+        }
+        let count = self.file.header().shape(variable).into_iter().fold(1, u64::saturating_mul);
+        if count > BYTES_MAX / 8 {
+            return Ok(Err(Reason::TooLarge));
+        }
+        if count == 0 || variable.dimensions.len() > RANK_MAX || axes.len() > RANK_MAX {
+            return Ok(Err(Reason::Unsupported));
+        }
+        let values = match variable.kind {
+            Some(kind) => self.numbers(variable, kind, role),
+            None => {
+                // The last dimension of a character array is the length of its strings.
+                let width = match axes.pop_if(|axis| matches!(axis, Axis::Other(..))) {
+                    Some(Axis::Other(_, length)) => length as usize,
+                    _ => 1,
+                };
+                self.file.read_text(variable, width).map(|text| Some(AttributeValue::Text(text)))
+            }
+        };
+        match values {
+            Ok(values) => Ok(values.map(|values| (axes, values)).ok_or(Reason::Unsupported)),
+            // The analysis does not need the variable, so a type that the library cannot read must not fail the job.
+            Err(fault) if fault.code == FailureCode::NetcdfUnreadable => Ok(Err(Reason::Unsupported)),
+            Err(fault) => Err(fault),
+        }
+    }
+
+    fn numbers(&self, variable: &Variable, kind: Number, role: Role) -> Result<Option<AttributeValue>, FileFault> {
+        let bytes = self.file.read(variable, None)?;
+        let mut numbers = vec![0.0; bytes.len() / kind.bytes() as usize];
+        kind.decode(&bytes, &mut numbers);
+        if let Some(time) = self.time.filter(|_| role == Role::TimeBounds) {
+            let units = variable.text("units").unwrap_or(text(time, "units"));
+            let times = Times::decode(units, text(time, "calendar"), &numbers);
+            let seconds = times.map(|times| times.seconds.iter().map(|second| *second as f64).collect());
+            return Ok(seconds.map(|seconds| AttributeValue::Numbers(Number::BigF64, seconds)));
+        }
+        // Bounds without units have those of their coordinate, which the output has in degrees.
+        let is_parent_in_radians = |parent: &Variable| {
+            text(parent, "bounds") == split_path(variable).1
+                && text(parent, "units").starts_with("rad")
+                && [&self.source.grid.latitude, &self.source.grid.longitude]
+                    .into_iter()
+                    .flatten()
+                    .any(|coordinate| coordinate.name == split_path(parent).1)
+        };
+        if variable.text("units").is_none() && self.file.header().variables.iter().any(is_parent_in_radians) {
+            numbers.iter_mut().for_each(|angle| *angle = angle.to_degrees());
+        }
+        Ok(portable(AttributeValue::Numbers(kind, numbers)))
+    }
+}

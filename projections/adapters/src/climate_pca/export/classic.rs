@@ -1,0 +1,139 @@
+//! Encodes a NetCDF file in the 64-bit offset format, which every reader supports.
+//!
+//! Source: NetCDF Users Guide, "NetCDF Classic Format Specification".
+
+use crate::climate_pca::annotations::extent;
+use crate::climate_pca::anomalies::bits_of;
+use crate::climate_pca::netcdf::{AttributeValue, KINDS, Kind, TAG_ATTRIBUTE, TAG_DIMENSION, TAG_VARIABLE};
+use crate::number::Number;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+pub struct Variable {
+    pub name: String,
+    pub dimensions: Vec<usize>,
+    pub attributes: Vec<(String, AttributeValue)>,
+    /// Numbers, or strings with NUL between them. Strings have a last dimension that fits the longest.
+    pub values: AttributeValue,
+}
+
+impl Variable {
+    pub fn new(name: &str, dimensions: &[usize], kind: Number, values: Vec<f64>) -> Variable {
+        let values = AttributeValue::Numbers(kind, values);
+        Variable { name: name.into(), dimensions: dimensions.into(), attributes: Vec::new(), values }
+    }
+
+    /// Adds a text attribute unless it is empty.
+    pub fn with(mut self, name: &str, text: &str) -> Variable {
+        self.attributes.extend((!text.is_empty()).then(|| (name.into(), AttributeValue::Text(text.into()))));
+        self
+    }
+
+    /// Returns the type to store, which must also hold the fill value.
+    fn kind(&self) -> Kind {
+        let AttributeValue::Numbers(kind, values) = &self.values else { return None };
+        let fill = match self.attributes.iter().find(|(name, _)| name == "_FillValue") {
+            Some((_, AttributeValue::Numbers(_, fill))) => fill.as_slice(),
+            _ => &[],
+        };
+        Some(supported(*kind, values.iter().chain(fill)))
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        match &self.values {
+            AttributeValue::Numbers(kind, values) => numbers(self.kind().unwrap_or(*kind), values),
+            AttributeValue::Text(text) => {
+                let (_, width) = extent(&self.values);
+                let strings = text.split('\0').map(|string| string.bytes().chain(core::iter::repeat(0)));
+                padded(strings.flat_map(|bytes| bytes.take(width as usize)).collect())
+            }
+        }
+    }
+}
+
+/// Returns a type of the classic format that holds the values. The format has no unsigned or 64-bit integers.
+fn supported<'a>(kind: Number, mut values: impl Iterator<Item = &'a f64>) -> Number {
+    if matches!(kind, Number::BigI8 | Number::BigI16 | Number::BigI32 | Number::BigF32 | Number::BigF64) {
+        return kind;
+    }
+    if values.all(|value| f64::from(*value as i32) == *value) { Number::BigI32 } else { Number::BigF64 }
+}
+
+fn nc_type(kind: Kind) -> u32 {
+    1 + KINDS.iter().position(|known| *known == kind).expect("the type is supported") as u32
+}
+
+fn padded(mut bytes: Vec<u8>) -> Vec<u8> {
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    bytes
+}
+
+/// Encodes numbers. A NaN has the same bits on every CPU.
+pub fn numbers(kind: Number, values: &[f64]) -> Vec<u8> {
+    let single = |value: f64| if value.is_nan() { 0x7fc0_0000 } else { (value as f32).to_bits() };
+    match kind {
+        Number::BigF64 => values.iter().map(|value| bits_of(*value).to_be_bytes()).collect::<Vec<_>>().into_flattened(),
+        Number::BigF32 => values.iter().flat_map(|value| single(*value).to_be_bytes()).collect(),
+        _ => padded(values.iter().flat_map(|value| kind.encode(*value)).collect()),
+    }
+}
+
+/// Returns the header of a file whose values start at the offset `begin`.
+pub fn header(
+    dimensions: &[(String, u64)],
+    global: &[(String, AttributeValue)],
+    variables: &[Variable],
+    mut begin: u64,
+) -> Vec<u8> {
+    let mut out = Vec::from(*b"CDF\x02");
+    words(&mut out, &[0, TAG_DIMENSION, dimensions.len() as u32]);
+    for (name, length) in dimensions {
+        text(&mut out, name);
+        words(&mut out, &[*length as u32]);
+    }
+    attributes(&mut out, global, None);
+    words(&mut out, &[TAG_VARIABLE, variables.len() as u32]);
+    for variable in variables {
+        text(&mut out, &variable.name);
+        words(&mut out, &[variable.dimensions.len() as u32]);
+        variable.dimensions.iter().for_each(|dimension| words(&mut out, &[*dimension as u32]));
+        let kind = variable.kind();
+        attributes(&mut out, &variable.attributes, kind);
+        let count: u64 = variable.dimensions.iter().map(|dimension| dimensions[*dimension].1).product();
+        // The limit on the solver's memory keeps every variable below 4 GiB.
+        let bytes = (count * kind.map_or(1, Number::bytes)).next_multiple_of(4);
+        words(&mut out, &[nc_type(kind), bytes as u32]);
+        out.extend(begin.to_be_bytes());
+        begin += bytes;
+    }
+    out
+}
+
+fn words(out: &mut Vec<u8>, words: &[u32]) {
+    out.extend(words.iter().flat_map(|word| word.to_be_bytes()));
+}
+
+fn text(out: &mut Vec<u8>, text: &str) {
+    words(out, &[text.len() as u32]);
+    out.extend(text.as_bytes());
+    out.resize(out.len().next_multiple_of(4), 0);
+}
+
+/// Writes a list of attributes. `owner` is the type of their variable, which its fill value must have too.
+fn attributes(out: &mut Vec<u8>, all: &[(String, AttributeValue)], owner: Kind) {
+    words(out, &[if all.is_empty() { 0 } else { TAG_ATTRIBUTE }, all.len() as u32]);
+    for (name, value) in all {
+        text(out, name);
+        match value {
+            AttributeValue::Text(value) => {
+                words(out, &[nc_type(None)]);
+                text(out, value);
+            }
+            AttributeValue::Numbers(kind, values) => {
+                let kind = owner.filter(|_| name == "_FillValue").unwrap_or_else(|| supported(*kind, values.iter()));
+                words(out, &[nc_type(Some(kind)), values.len() as u32]);
+                out.extend(numbers(kind, values));
+            }
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Writes the result as a NetCDF file, with the coordinates and the annotations of the input.
+
+mod classic;
+
+use super::annotations::{Annotations, Axis, Companion, Role, extent};
+use super::catalog::Catalog;
+use super::netcdf::AttributeValue;
+use super::result::ClimatePcaResult;
+use crate::number::Number;
+use crate::results::Float;
+use alloc::string::String;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use classic::Variable;
+use forge_contract::adapter::{Blobs, Fault};
+use forge_event::Digest;
+
+/// The indices of the dimensions. Those of the grid follow.
+const MODE: usize = 0;
+const SAMPLE: usize = 1;
+const GRID: usize = 2;
+const OWN_NAMES: [&str; 8] =
+    ["mode", "sample", "eigenvalue", "variance_fraction", "north_error", "weight", "pc", "eof"];
+
+/// Stores the file. `pcs` is samples × modes, and `eofs` yields each mode in output order.
+///
+/// # Errors
+/// If an EOF cannot be read or the file cannot be stored.
+pub fn store(
+    catalog: &Catalog,
+    annotations: &Annotations,
+    result: &ClimatePcaResult,
+    pcs: Vec<f64>,
+    eofs: impl Iterator<Item = Result<Vec<f64>, Fault>>,
+    blobs: &dyn Blobs,
+) -> Result<(Digest, u64), Fault> {
+    let mut file = Builder::new(catalog, annotations, result.eigenvalues.len() as u64);
+    file.add_samples();
+    file.add_grid();
+    for companion in &annotations.companions {
+        file.add_companion(companion);
+    }
+    file.remove_dangling_bounds();
+    file.add_results(result, pcs);
+
+    let global = global_attributes(annotations);
+    let header = |begin| classic::header(&file.dimensions, &global, &file.variables, begin);
+    let head = header(header(0).len() as u64);
+    let values = file.variables.iter().map(|variable| Ok(variable.encode()));
+    let eofs = eofs.map(|eof| Ok(classic::numbers(Number::BigF64, &eof?)));
+    blobs.put(&mut core::iter::once(Ok(head)).chain(values).chain(eofs))
+}
+
+/// Returns the input's global attributes, and with a prefix those of its field, which describe no output variable.
+fn global_attributes(annotations: &Annotations) -> Vec<(String, AttributeValue)> {
+    let mut all = vec![("Conventions".into(), AttributeValue::Text("CF-1.8".into()))];
+    all.extend(annotations.global.0.iter().cloned());
+    let mut taken: Vec<String> = all.iter().map(|(name, _)| String::clone(name)).collect();
+    for (name, value) in &annotations.field.0 {
+        all.push((unique(&format!("input_{name}"), &mut taken), value.clone()));
+    }
+    all
+}
+
+struct Builder<'a> {
+    catalog: &'a Catalog,
+    annotations: &'a Annotations,
+    dimensions: Vec<(String, u64)>,
+    variables: Vec<Variable>,
+    /// The names of all dimensions and variables.
+    taken: Vec<String>,
+    /// The auxiliary coordinates of the PCs.
+    of_samples: Vec<String>,
+    /// The auxiliary coordinates of the EOFs.
+    of_points: Vec<String>,
+    /// The time from which the output counts seconds, if it has times.
+    epoch: Option<i64>,
+}
+
+impl<'a> Builder<'a> {
+    fn new(catalog: &'a Catalog, annotations: &'a Annotations, modes: u64) -> Builder<'a> {
+        let numbers = Variable::new("mode", &[MODE], Number::BigI32, (1..=modes).map(|mode| mode as f64).collect());
+        Builder {
+            catalog,
+            annotations,
+            dimensions: vec![("mode".into(), modes)],
+            variables: vec![numbers.with("long_name", "mode number")],
+            taken: OWN_NAMES.map(String::from).into(),
+            of_samples: Vec::new(),
+            of_points: Vec::new(),
+            epoch: None,
+        }
+    }
+
+    fn add_samples(&mut self) {
+        let catalog = self.catalog;
+        // A coordinate variable must be strictly monotonic, which the times of an ensemble are not.
+        let is_series = catalog.times.as_ref().is_some_and(|times| times.seconds.is_sorted_by(|a, b| a < b));
+        self.dimensions.push((if is_series { "time" } else { "sample" }.into(), catalog.size.samples));
+        if let Some(times) = &catalog.times {
+            let year = times.calendar.date(times.seconds[0]).0.max(1);
+            let epoch = times.calendar.start_of(year, 1, 1);
+            self.epoch = Some(epoch);
+            self.taken.push("time".into());
+            self.of_samples.extend((!is_series).then(|| "time".into()));
+            let seconds = times.seconds.iter().map(|time| (time - epoch) as f64).collect();
+            let time = Variable::new("time", &[SAMPLE], Number::BigF64, seconds)
+                .with("units", &format!("seconds since {year:04}-01-01 00:00:00"))
+                .with("calendar", times.calendar.name());
+            self.add_described(time, |companion| companion.role == Role::Time);
+        }
+        if !is_series {
+            let members = (0..catalog.size.samples).map(|sample| catalog.member_of(sample) as f64).collect();
+            let name = self.coordinate_name("member", &[SAMPLE]);
+            self.variables
+                .push(Variable::new(&name, &[SAMPLE], Number::BigI32, members).with("long_name", "input file"));
+        }
+    }
+
+    fn add_grid(&mut self) {
+        let grid = &self.catalog.grid;
+        for (name, length) in &grid.axes {
+            self.dimensions.push((unique(name, &mut self.taken), *length));
+        }
+        for coordinate in grid.coordinates() {
+            let axes: Vec<usize> = coordinate.axes.iter().map(|axis| GRID + axis).collect();
+            let name = self.coordinate_name(&coordinate.name, &axes);
+            let variable = Variable::new(&name, &axes, Number::BigF64, coordinate.values.clone());
+            self.add_described(variable.with("units", &coordinate.units), |companion| {
+                companion.name == coordinate.name
+            });
+        }
+    }
+
+    /// Adds a coordinate of the analysis, with the attributes that it has in the input.
+    fn add_described(&mut self, mut variable: Variable, is_source: impl Fn(&Companion) -> bool) {
+        let mut companions = self.annotations.companions.iter();
+        if let Some(source) = companions.find(|companion| companion.values.is_none() && is_source(companion)) {
+            variable.attributes.extend(source.attributes.0.iter().cloned());
+        }
+        self.variables.push(variable);
+    }
+
+    /// Returns the name of a coordinate in the output, and declares it as auxiliary unless it is a dimension's own.
+    fn coordinate_name(&mut self, name: &str, dimensions: &[usize]) -> String {
+        if let [dimension] = *dimensions {
+            let own = &self.dimensions[dimension].0;
+            let axis = dimension.checked_sub(GRID).and_then(|axis| self.catalog.grid.axes.get(axis));
+            if axis.map_or(own, |(original, _)| original) == name && !self.has_variable(own) {
+                return own.clone();
+            }
+        }
+        let name = unique(name, &mut self.taken);
+        if dimensions.iter().all(|dimension| *dimension == SAMPLE) {
+            self.of_samples.push(name.clone());
+        }
+        if dimensions.iter().all(|dimension| (GRID..GRID + self.catalog.grid.axes.len()).contains(dimension)) {
+            self.of_points.push(name.clone());
+        }
+        name
+    }
+
+    fn has_variable(&self, name: &str) -> bool {
+        self.variables.iter().any(|variable| variable.name == name)
+    }
+
+    /// Returns the index of a dimension, which is added if it is new.
+    fn dimension(&mut self, axis: &Axis) -> usize {
+        match axis {
+            Axis::Sample => SAMPLE,
+            Axis::Grid(axis) => GRID + axis,
+            Axis::Other(name, length) => {
+                let known = self.dimensions.iter().position(|known| known.0 == *name && known.1 == *length);
+                known.unwrap_or_else(|| {
+                    self.dimensions.push((unique(name, &mut self.taken), *length));
+                    self.dimensions.len() - 1
+                })
+            }
+        }
+    }
+
+    fn add_companion(&mut self, companion: &Companion) {
+        let Some(mut values) = companion.values.clone() else { return };
+        if let (Role::TimeBounds, AttributeValue::Numbers(_, seconds)) = (companion.role, &mut values) {
+            // If the members' times cannot be joined, the catalog has a warning.
+            let Some(epoch) = self.epoch else { return };
+            seconds.iter_mut().for_each(|second| *second -= epoch as f64);
+        }
+        let mut dimensions: Vec<usize> = companion.axes.iter().map(|axis| self.dimension(axis)).collect();
+        let name = match companion.role {
+            Role::Coordinate => self.coordinate_name(&companion.name, &dimensions),
+            _ => unique(&companion.name, &mut self.taken),
+        };
+        let mut attributes = companion.attributes.0.clone();
+        if matches!(values, AttributeValue::Text(_)) {
+            let (_, width) = extent(&values);
+            dimensions.push(self.dimension(&Axis::Other(format!("string{width}"), width)));
+            attributes.push(("_Encoding".into(), AttributeValue::Text("utf-8".into())));
+        }
+        self.variables.push(Variable { name, dimensions, attributes, values });
+    }
+
+    fn remove_dangling_bounds(&mut self) {
+        for variable in &mut self.variables {
+            variable.attributes.retain(|(name, value)| match (name.as_str(), value) {
+                ("bounds" | "climatology", AttributeValue::Text(target)) => self.taken.contains(target),
+                _ => true,
+            });
+        }
+    }
+
+    fn add_results(&mut self, result: &ClimatePcaResult, pcs: Vec<f64>) {
+        let catalog = self.catalog;
+        let doubles = |name: &str, dimensions: &[usize], long_name: &str, values: Vec<f64>| {
+            Variable::new(name, dimensions, Number::BigF64, values).with("long_name", long_name)
+        };
+        let per_mode = |name, long_name, values: &[Float]| {
+            doubles(name, &[MODE], long_name, values.iter().map(|value| value.0).collect())
+        };
+        let mapping = match self.annotations.field.get("grid_mapping") {
+            Some(AttributeValue::Text(name)) if self.has_variable(name) => name.as_str(),
+            _ => "",
+        };
+        let of_points = self.of_points.join(" ");
+        let on_grid = |variable: Variable| variable.with("coordinates", &of_points).with("grid_mapping", mapping);
+        let squared = if catalog.units.is_empty() { String::new() } else { format!("({})^2", catalog.units) };
+        let space: Vec<usize> = (GRID..GRID + catalog.grid.axes.len()).collect();
+        let weights = catalog.in_output_order(catalog.weights.iter().copied());
+        let pc = doubles("pc", &[SAMPLE, MODE], "principal component", pcs).with("units", &catalog.units);
+        self.variables.extend([
+            per_mode("eigenvalue", "variance of the mode", &result.eigenvalues).with("units", &squared),
+            per_mode("variance_fraction", "fraction of the total variance", &result.variance_fraction),
+            per_mode("north_error", "sampling error of the eigenvalue", &result.north_error).with("units", &squared),
+            on_grid(doubles("weight", &space, "weight of the anomalies", weights)),
+            pc.with("coordinates", &self.of_samples.join(" ")),
+            // The EOFs come last, because their values are streamed.
+            on_grid(doubles("eof", &[&[MODE], &space[..]].concat(), "empirical orthogonal function", Vec::new())),
+        ]);
+    }
+}
+
+/// Returns a valid name like `name` that is not in `taken`, and adds it there.
+fn unique(name: &str, taken: &mut Vec<String>) -> String {
+    let mut name: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
+    while name.is_empty() || taken.contains(&name) {
+        name.push('_');
+    }
+    taken.push(name.clone());
+    name
+}
