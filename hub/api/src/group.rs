@@ -187,6 +187,8 @@ pub struct GroupRow {
     pub summary: Option<String>,
     /// Whether the result contains unchecked results from an agent that was later proven wrong.
     pub recalled: bool,
+    /// The warnings of the result.
+    pub warnings: Vec<String>,
     pub error: Option<JobError>,
     #[schema(example = "0.200000")]
     pub credits_spent: String,
@@ -214,6 +216,7 @@ impl GroupRow {
             results: numbers.into_iter().collect(),
             recalled: job.result.as_ref().is_some_and(|result| result.recalled_index.is_some()),
             summary: job.result.and_then(|result| result.summary),
+            warnings: Vec::new(),
             error: job.error,
             credits_spent: job.credits.spent,
             elapsed_ms: ended_at.zip(created_at).map(|(end, start)| end.since(start).0),

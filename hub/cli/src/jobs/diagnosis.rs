@@ -1,8 +1,9 @@
 //! Why a job has failed, and what would help.
 
 use super::job_output::{self, Diagnosis};
-use super::{explain, tasks};
+use super::{explain, results, tasks};
 use crate::session::Session;
+use crate::terminal::output::{self, Format};
 use forge_api::job::Job;
 use forge_client::Body;
 
@@ -20,4 +21,8 @@ pub async fn of(session: &Session, job: &Job) -> Diagnosis {
 pub async fn print(session: &Session, job: &Body<Job>) {
     let diagnosis = if session.global.output.is_table() { of(session, job).await } else { Diagnosis::default() };
     job_output::print_with(session, job, diagnosis);
+    // A CSV row has the value of the result, but no column for its warnings.
+    if session.global.output == Format::Csv && results::print_warnings(&session.client, job).await.is_err() {
+        output::warn(&format!("failed to read the result of {}, which may have warnings", job.id));
+    }
 }

@@ -4,7 +4,7 @@ use crate::terminal::fail::Failure;
 use crate::terminal::output::{text, warn};
 use forge_adapters::results::report::{Content, Report, Table};
 use forge_api::file::{InputFile, output_name};
-use forge_api::job::Job;
+use forge_api::job::{Job, JobState};
 use forge_api::readable::bytes;
 use forge_client::{Client, Request};
 use serde_json::Value;
@@ -27,6 +27,18 @@ pub async fn report(client: &Client, id: &str, document: &[u8]) -> Result<(Repor
     })?;
     warn_if_recalled(&job);
     Ok((report, job.inputs))
+}
+
+/// Prints the warnings of a built-in kind's result to stderr, for output that has no place for them.
+pub async fn print_warnings(client: &Client, job: &Job) -> Result<(), Failure> {
+    if job.state != JobState::Succeeded || job.tasks.is_some() {
+        return Ok(());
+    }
+    let document = client.send(Request::get(format!("/v1/jobs/{}/result", job.id))).await?;
+    for warning in forge_api::report::of(job, &document.bytes).unwrap_or_default().warnings {
+        warn(&format!("{}: {warning}", job.id));
+    }
+    Ok(())
 }
 
 /// Warns that a result is in doubt, which its document does not show.

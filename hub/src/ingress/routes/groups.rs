@@ -18,6 +18,7 @@ use forge_event::{JobId, ProjectId};
 use forge_projections::World;
 use forge_projections::adapter::Blobs;
 use forge_projections::jobs::{Job, JobState};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -77,6 +78,7 @@ fn table(
         return Ok(Err(problem.with_fix("list its jobs with the filter `group` instead, or delete some")));
     }
     let mut jobs = Vec::new();
+    let mut warnings = BTreeMap::new();
     for job in members.iter().map(|member| member.id) {
         // One record at a time, since each may have a large spec and result.
         let mut shown = world.clone();
@@ -85,21 +87,33 @@ fn table(
             shown.reinstate(record);
         }
         let known = &shown.jobs[job];
-        match numbers(job, known, blobs) {
-            Ok(numbers) => jobs.push((view.job(job, known, &shown), numbers)),
+        let described = view.job(job, known, &shown);
+        let document = match document(job, known, blobs) {
+            Ok(document) => document,
             Err(problem) => return Ok(Err(problem)),
+        };
+        let mut numbers = Vec::new();
+        if let Some((document, format)) = document.zip(forge_adapters::result_format(&described.kind)) {
+            numbers = (format.numbers)(&document).unwrap_or_default();
+            let report = forge_api::report::of(&described, &document).unwrap_or_default();
+            warnings.insert(described.id.clone(), report.warnings);
         }
+        jobs.push((described, numbers));
     }
-    Ok(Ok(Group::of(jobs, world.head.events)))
+    let mut group = Group::of(jobs, world.head.events);
+    for row in &mut group.rows {
+        row.warnings = warnings.remove(&row.job).unwrap_or_default();
+    }
+    Ok(Ok(group))
 }
 
-fn numbers(id: JobId, job: &Job, blobs: &dyn Blobs) -> Result<Vec<(String, f64)>, Problem> {
-    let result = job.result.as_ref().filter(|_| job.state == JobState::Succeeded && !job.has_tasks());
-    let Some((result, format)) = result.zip(forge_adapters::result_format(&job.submitted.kind)) else {
-        return Ok(Vec::new());
+/// Returns the result document of a job of a built-in kind that has succeeded.
+fn document(id: JobId, job: &Job, blobs: &dyn Blobs) -> Result<Option<Vec<u8>>, Problem> {
+    let Some(result) = job.result.as_ref().filter(|_| job.state == JobState::Succeeded && !job.has_tasks()) else {
+        return Ok(None);
     };
     let document = blobs.ensure_wanted().and_then(|()| job_files::document(result, blobs)).map_err(|fault| {
         Problem::new(Code::BlobStoreUnavailable, format!("failed to read the result of {id}: {}", fault.detail))
     })?;
-    Ok((format.numbers)(&document).unwrap_or_default())
+    Ok(Some(document))
 }

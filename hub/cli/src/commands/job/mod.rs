@@ -421,6 +421,7 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only:
         return Err(Failure::usage(format!("`--failed` needs a job with tasks, but {id} is a `{}` job", job.kind)));
     }
     if let Some(folder) = save {
+        results::print_warnings(&session.client, &job).await?;
         for file in save::results::job(session, &id, &folder).await? {
             output::out(&format!("{}\n", file.display()));
         }
@@ -429,6 +430,10 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only:
     // A table is made from the result's report, which comes with this warning.
     if !session.global.output.is_table() {
         results::warn_if_recalled(&job);
+    }
+    // These formats print the document, which has all other warnings.
+    if matches!(session.global.output, Format::Json | Format::Ndjson | Format::Wide) {
+        forge_api::report::unsent_warning(&job).iter().for_each(|warning| output::warn(warning));
     }
     match session.global.output {
         Format::Json | Format::Ndjson => {

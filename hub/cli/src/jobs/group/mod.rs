@@ -45,6 +45,7 @@ pub async fn show(session: &Session, id: &str, save_to: Option<&Path>) -> Comman
         table::print(session.global.output, &group, &group);
         return Ok(0);
     };
+    table::print_warnings(&group);
     for file in save::results::group(session, &group, directory).await? {
         output::out(&format!("{}\n", file.display()));
     }

@@ -6,7 +6,7 @@ use forge_api::group::Group;
 use forge_api::readable::credits;
 use forge_api::table::{Role, Table};
 use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Prints a group. `-o json` prints `document`, the response that contains it.
 pub fn print(format: Format, document: &impl Serialize, group: &Group) {
@@ -17,8 +17,25 @@ pub fn print(format: Format, document: &impl Serialize, group: &Group) {
         Format::Csv => output::out(&group.to_csv()),
         Format::Table | Format::Wide => print_text(format, group),
     }
+    if !format.is_json() {
+        print_warnings(group);
+    }
     if let Some(shortfall) = super::shortfall(group).filter(|_| !format.is_json()) {
         output::warn(&format!("group {} is incomplete: {shortfall}", group.id));
+    }
+}
+
+/// Prints the warnings of the results, each once, because the jobs of a sweep tend to share them.
+pub fn print_warnings(group: &Group) {
+    let mut jobs_by_warning: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for row in &group.rows {
+        for warning in &row.warnings {
+            jobs_by_warning.entry(warning).or_default().push(&row.job);
+        }
+    }
+    for (warning, jobs) in jobs_by_warning {
+        let more = if jobs.len() > 1 { format!(" and {} more", jobs.len() - 1) } else { String::new() };
+        output::warn(&format!("{}{more}: {warning}", jobs[0]));
     }
 }
 
