@@ -1,7 +1,8 @@
 """Measures the CPU time of 2,000 submits to an executor, whose function uses a global of 100 MB.
 
 Prints one JSON line for each type of global: the median CPU seconds of the client and of the worker, which is where
-variables are tracked. The upload is included. FORGE is the program that runs the hub.
+variables are tracked. The upload is included, and imports are not.
+FORGE is the program that runs the hub.
 """
 
 import argparse
@@ -44,10 +45,12 @@ def measure(kind):
 
     table = make_table(kind)
     with forge_hub.local(slots=1) as hub, hub.executor(1) as pool:
+        pool.submit(exec, f"import {type(table).__module__}").result()
+        worker_start = pool.submit(time.process_time).result()
         start = time.process_time()
         futures = [pool.submit(look_up, number) for number in range(SUBMITS)]
         assert [future.result() for future in futures] == list(map(look_up, range(SUBMITS)))
-        return {"client": time.process_time() - start, "worker": pool.submit(time.process_time).result()}
+        return {"client": time.process_time() - start, "worker": pool.submit(time.process_time).result() - worker_start}
 
 
 def compare(kind, packages, run_count):

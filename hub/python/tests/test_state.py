@@ -233,6 +233,17 @@ def test_module_keeps_what_it_computed_from_a_changed_variable(session: Session)
     """)
 
 
+def test_executor_notices_a_change_to_a_column_of_a_large_frame(session: Session) -> None:
+    session.run("""
+        import numpy, pandas
+        frame = pandas.DataFrame(numpy.zeros((50_000, 2)))
+        def read(): return frame.sum().to_dict()
+        for change in ("", "frame.loc[:, 1] = 1.0", "frame[0] = 2", "frame.columns = ['a', 'b']", "frame['c'] = 1"):
+            exec(change)
+            assert pool.submit(read).result() == read(), change
+    """)
+
+
 def test_replaced_value_is_freed_on_both_sides(session: Session) -> None:
     session.run("""
         import gc

@@ -69,7 +69,7 @@ class Fingerprint:
             self._is_coarse = True
             self._walk()
         self._is_constant = not self.objects
-        self._plain_parts = _plain_parts(value)
+        self._summary = None if earlier else _summary(value)
         self._contents: _Contents | None = None
         if (
             self.objects
@@ -85,7 +85,7 @@ class Fingerprint:
         """Return whether this is still the same value, which still holds the objects in `kept`."""
         if value is not self.value:
             return type(value) in SCALARS and type(value) is type(self.value) and _is_same_scalar(value, self.value)
-        if self._is_constant or (self._plain_parts and self._plain_parts == _plain_parts(value)):
+        if self._is_constant or (self._summary and self._summary == _summary(value)):
             return True
         if self._contents and self._contents.is_same():
             return True
@@ -216,8 +216,7 @@ class Fingerprint:
         self._tokens.append((array.shape, array.dtype))
         if array.nbytes > BUFFER_BYTES_MAX or (self._is_coarse and array.size > COARSE_ITEMS_MAX):
             self.is_sampled = True
-            # An odd step reaches different columns.
-            samples = [array.flat[:: array.size // SAMPLE_ITEMS | 1], array.flat[-1:]]
+            samples = _array_samples(array)
         else:
             self._budget -= array.nbytes // BYTES_PER_COST
             samples = [array]
@@ -233,13 +232,10 @@ class Fingerprint:
     def _reduced_parts(self, obj: Any) -> list[Any]:
         """Return what pickle would save, which leaves out the caches that libraries keep in their objects."""
         kind: Any = type(obj)
-        if kind is getattr(sys.modules.get("pandas"), "DataFrame", None):
-            # This private shortcut is several times faster. An index is immutable, except for its names.
-            with contextlib.suppress(AttributeError):
-                blocks = [block.values for block in obj._mgr.blocks]
-                self._named += obj.axes
-                self._tokens += [(id(axis), *axis.names) for axis in obj.axes]
-                return [*blocks, obj.attrs or None]
+        if frame := _frame_parts(obj):
+            self._named += obj.axes
+            self._tokens.append(frame[0])
+            return frame[1]
         if kind.__module__ == "torch.storage":
             # A tensor makes a new wrapper for its storage each time, which would serialize all of it.
             self.is_sampled = True
@@ -293,9 +289,42 @@ def _wrapped(obj: Any) -> list[Any]:
     return [obj.py_func] if _code.is_jitted(obj) else []
 
 
-def _plain_parts(value: Any) -> tuple[int, int] | None:
-    """Identify the contents of a function that holds nothing mutable. Most variables are such functions."""
-    if type(value) is not types.FunctionType or value.__closure__ or value.__kwdefaults__ or vars(value):
+def _array_samples(array: Any) -> list[Any]:
+    # An odd step reaches different columns.
+    return [array.flat[:: array.size // SAMPLE_ITEMS | 1], array.flat[-1:]]
+
+
+def _frame_parts(obj: Any) -> tuple[Any, list[Any]] | None:
+    """Identify the indexes of a DataFrame, and return its arrays. This private shortcut is faster than pickle's way."""
+    if type(obj) is not getattr(sys.modules.get("pandas"), "DataFrame", None) or obj.attrs:
+        return None
+    try:
+        # An index is immutable, except for its names.
+        indexes = tuple([(id(axis), *(axis.names if axis.nlevels > 1 else [axis.name])) for axis in obj._mgr.axes])
+        return indexes, [block.values for block in obj._mgr.blocks]
+    except AttributeError:
+        return None
+
+
+def _summary(value: Any) -> object:
+    """Identify the contents of the most common variables without a walk, or return None.
+
+    Those are large arrays and DataFrames of numbers, and functions that hold nothing mutable.
+    """
+    if type(value) is types.FunctionType:
+        return _function_summary(value)
+    if type(value) is getattr(sys.modules.get("numpy"), "ndarray", None):
+        if value.nbytes <= BUFFER_BYTES_MAX or value.dtype.hasobject:
+            return None
+        return value.shape, value.dtype, [each.tobytes() for each in _array_samples(value)]
+    if frame := _frame_parts(value):
+        blocks = list(map(_summary, frame[1]))
+        return (frame[0], blocks) if all(blocks) else None
+    return None
+
+
+def _function_summary(value: types.FunctionType) -> object:
+    if value.__closure__ or value.__kwdefaults__ or vars(value):
         return None
     defaults = value.__defaults__ or ()
     is_bound = getattr(sys.modules.get(value.__module__), "__dict__", None) is value.__globals__
