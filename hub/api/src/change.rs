@@ -226,6 +226,13 @@ impl AddTasksRequest {
     }
 }
 
+/// The outcome of retiring a group of Python workers.
+#[derive(Clone, Copy, PartialEq, Debug, serde::Serialize, Deserialize, utoipa::ToSchema)]
+pub struct RetiredWorkers {
+    /// Whether every connected agent that may have had such workers has confirmed in time that they are gone.
+    pub confirmed: bool,
+}
+
 /// The numbers that added tasks have been given.
 #[derive(Clone, Copy, PartialEq, Debug, serde::Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AddedTasks {

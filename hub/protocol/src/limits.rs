@@ -8,6 +8,11 @@ pub const fn attempt_streams_max(slots: u32) -> u32 {
     2 * forge_event::limits::leases_max(slots)
 }
 
+/// How long a retired worker may take to exit before it is killed.
+pub const WORKER_EXIT_MS_MAX: u64 = 5_000;
+/// How long the hub waits for an agent to confirm that workers have exited.
+pub const RETIRE_TIMEOUT_MS: u64 = WORKER_EXIT_MS_MAX + 2_000;
+
 /// Maximum concurrent streams from an agent: the control stream and its replacement.
 pub const CONTROL_STREAMS_MAX: u32 = 2;
 /// Maximum number of leases and results listed in a [`crate::Hello`].

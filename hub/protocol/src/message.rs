@@ -45,7 +45,7 @@ pub enum AgentToHub {
         /// Ed25519 signature of [`signing::key_message`] by the current key, in two halves.
         signature: [[u8; 32]; 2],
     },
-    /// Log stream: the response to [`HubToAgent::ReadLog`].
+    /// Request stream: the response to [`HubToAgent::ReadLog`].
     Log(LogPart),
     /// Control stream: asks which of these blobs have been deleted.
     Cached(CachedBlobs),
@@ -55,6 +55,8 @@ pub enum AgentToHub {
     Bandwidth { bytes_per_s: u32 },
     /// Control stream: a cancelled task may save a checkpoint, and [`AgentToHub::Salvaged`] will follow in any case.
     Saving { lease: LeaseId },
+    /// Request stream: the workers that [`HubToAgent::RetireWorkers`] named have exited.
+    WorkersRetired,
 }
 
 /// A message from the hub to the agent.
@@ -84,12 +86,24 @@ pub enum HubToAgent {
     FailureRecorded,
     /// Attempt stream, last message: stop and discard the attempt.
     Cancel { reason: CancelReason },
-    /// Log stream, only message: asks what a running task has printed.
+    /// Request stream, only message: asks what a running task has printed.
     ReadLog(LogRequest),
     /// Control stream: those of the blobs in [`AgentToHub::Cached`] that the agent must delete. Not sent if there are none.
     Evict(Vec<Digest>),
     /// Control stream: new values of [`TaskTerms::time_left`] for reported leases. A lower value has no effect.
     TimeRaised(Vec<(LeaseId, DurationMs)>),
+    /// Request stream, only message: asks the idle workers of a group to exit.
+    RetireWorkers(WorkerGroup),
+}
+
+/// The Python workers of one client process or executor.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct WorkerGroup {
+    pub project: ProjectId,
+    /// See [`TaskTerms::submitter`].
+    pub submitter: KeyId,
+    /// The `worker_group` in the spec of their calls.
+    pub name: String,
 }
 
 /// A secret that is redacted in debug output.

@@ -1,12 +1,11 @@
 //! Routes committed events to this node's agent sessions.
 
-use super::logs::{self, LogReader};
+use super::requests::{self, Requester};
 use crate::handle::Hub;
 use forge_event::*;
 use forge_log::CommittedBatch;
 use forge_network::Connection;
-use forge_protocol::CancelReason;
-use forge_protocol::log::{LogPart, LogRequest};
+use forge_protocol::{AgentToHub, CancelReason, HubToAgent};
 use futures::StreamExt;
 use futures::channel::mpsc;
 use futures::future::BoxFuture;
@@ -61,7 +60,7 @@ struct Entry {
     shared: Arc<Shared>,
     rtt: Box<dyn Fn() -> Duration + Send>,
     is_tunnelled: bool,
-    read_log: LogReader,
+    ask: Requester,
     /// The values most recently recorded in the log.
     observed: Option<Observation>,
 }
@@ -127,11 +126,11 @@ impl Sessions {
     pub(super) fn register<C: Connection>(&self, agent: AgentId, joined: EventIndex, connection: C) -> Registration {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         let shared = Arc::new(Shared::default());
-        let read_log = logs::reader(connection.clone());
+        let ask = requests::requester(connection.clone());
         let is_tunnelled = connection.is_tunnelled();
         let rtt = Box::new(move || connection.rtt());
         let observed = None;
-        let entry = Entry { joined, events: sender, shared: shared.clone(), rtt, is_tunnelled, read_log, observed };
+        let entry = Entry { joined, events: sender, shared: shared.clone(), rtt, is_tunnelled, ask, observed };
         let mut table = self.lock();
         if table.entries.get(&agent).is_none_or(|known| known.joined < joined) {
             table.entries.insert(agent, entry);
@@ -148,9 +147,9 @@ impl Sessions {
         }
     }
 
-    /// Asks an agent for part of a task's log. Yields `None` unless it is connected to this node and answers in time.
-    pub fn read_log(&self, agent: AgentId, request: LogRequest) -> BoxFuture<'static, Option<LogPart>> {
-        let asked = self.lock().entries.get(&agent).map(|entry| (entry.read_log)(request));
+    /// Sends a request to an agent. Yields `None` unless it is connected to this node and answers in time.
+    pub fn ask(&self, agent: AgentId, request: HubToAgent) -> BoxFuture<'static, Option<AgentToHub>> {
+        let asked = self.lock().entries.get(&agent).map(|entry| (entry.ask)(request));
         Box::pin(async move { asked?.await })
     }
 
@@ -314,14 +313,14 @@ mod tests {
         let shared = Arc::new(Shared::default());
         let rtt = Box::new(Duration::default);
         let observed = None;
-        let read_log: LogReader = Box::new(|_| Box::pin(async { None }));
+        let ask: Requester = Box::new(|_| Box::pin(async { None }));
         let mut entry = Entry {
             joined: EventIndex(1),
             events: sender,
             shared: shared.clone(),
             rtt,
             is_tunnelled: false,
-            read_log,
+            ask,
             observed,
         };
         let mut missed_after = |count: usize| {

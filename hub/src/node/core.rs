@@ -94,7 +94,7 @@ pub fn start(parts: CoreParts) -> Core {
     let dispatcher = Dispatcher::new(hub.clone(), blobs.clone(), budget.clone(), metrics.clone(), resources.rest);
     let peers = Peers::new(hub.clone(), transport, resources.log_dir);
     let sessions = dispatcher.sessions().clone();
-    let peers = peers.with_agent_logs(move |agent, request| sessions.read_log(agent, request));
+    let peers = peers.with_agents(move |agent, request| sessions.ask(agent, request));
     tasks.spawn(run_until(stop.clone(), Planner::new(hub.clone(), blobs.clone(), budget.clone()).run()));
     tasks.spawn(run_until(stop.clone(), upkeep::run(peers.clone(), metrics, resources.snapshot_entries)));
     tasks.spawn(run_until(stop.clone(), crate::retention::run(hub.clone())));

@@ -113,6 +113,14 @@ impl Workers {
             && (is_up_to_the_class || self.workers.keys().any(|id| self.meets(*id, demand)))
     }
 
+    /// Returns whether a project allows an agent to run its tasks, and the agent has had `first_job` or a newer job.
+    pub fn may_have_run_tasks(&self, id: AgentId, project: ProjectId, first_job: JobId) -> bool {
+        let worker = &self[id];
+        worker.offers_commands
+            && self.allowed_providers.contains(&(project, worker.provider))
+            && worker.jobs.is_some_and(|(_, newest)| newest >= first_job)
+    }
+
     pub(crate) fn any_ready(&self) -> bool {
         !self.ready.is_empty()
     }

@@ -19,10 +19,12 @@ use forge_event::{AgentId, AttemptStatus, Capabilities, Digest, LeaseId, Resourc
 use forge_network::{Connection, Identity};
 use forge_protocol::limits::attempt_streams_max;
 use forge_protocol::log::{LogPart, LogRequest};
+use forge_protocol::message::WorkerGroup;
 use forge_protocol::{
     ALPN_AGENT, AgentSession, Assign, AttemptOutcome, CachedBlobs, ChainFault, CloseCode, HubAddress, TaskSample,
     Welcome,
 };
+use futures::future::BoxFuture;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -232,6 +234,10 @@ impl Host for LocalHost {
         self.work.read_log(request)
     }
 
+    fn retire_workers(&self, group: WorkerGroup) -> BoxFuture<'static, ()> {
+        self.work.retire_workers(Some(group))
+    }
+
     fn readiness(&self) -> watch::Receiver<bool> {
         self.storage.is_usable.subscribe()
     }
@@ -385,7 +391,9 @@ async fn run(
     agent.host.save_chain(agent.machine.chain());
     let ShardCounts { completed, failed, .. } = *agent.host.work.counts.lock().unwrap_or_else(PoisonError::into_inner);
     tracing::info!(agent = %agent.host.stored.agent, completed, failed, "stopped: {reason}");
+    let workers_exited = agent.host.work.retire_workers(None);
     drop(agent.host.work);
+    workers_exited.await;
     agent.host.phase.send_replace(Phase::Ended(reason));
 }
 

@@ -3,6 +3,7 @@
 use super::{BUILT_IN, Kernel};
 use crate::attempt::Placement;
 use forge_kernels::host::{Host, Stop};
+use forge_protocol::message::WorkerGroup;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
@@ -61,6 +62,9 @@ pub trait Executor: Send + Sync + 'static {
     /// that into the placement's room, and clear the shard's GPUs. May block.
     fn make_room(&self, _placement: Placement) {}
 
+    /// Ends the idle workers of one group, or of all, and blocks until they have exited.
+    fn retire_workers(&self, _group: Option<&WorkerGroup>) {}
+
     /// Runs one shard. May block, but must call [`Host::progress`] every few milliseconds.
     ///
     /// # Errors
@@ -97,6 +101,11 @@ impl Registry {
     /// Has all other executors [make room](Executor::make_room) for a shard of `executor`.
     pub(crate) fn make_room_for(&self, executor: &Arc<dyn Executor>, placement: Placement) {
         self.0.iter().filter(|other| !Arc::ptr_eq(other, executor)).for_each(|other| other.make_room(placement));
+    }
+
+    /// See [`Executor::retire_workers`].
+    pub(crate) fn retire_workers(&self, group: Option<&WorkerGroup>) {
+        self.0.iter().for_each(|executor| executor.retire_workers(group));
     }
 
     pub fn find(&self, kind: &str, version: u16) -> Option<&Arc<dyn Executor>> {

@@ -166,13 +166,24 @@ impl Worker {
     fn terminate(&mut self, time_max: Duration, observer: &mut dyn Observer) -> Result<End, Stop> {
         self.runner.terminate(time_max);
         // A program that survives the signal exits when it next reads a request.
-        let _ = self.channel.as_ref().map(|channel| channel.shutdown(std::net::Shutdown::Write));
+        self.close_input();
         loop {
             match &self.end {
                 Some(end) => return Ok(end.clone()),
                 None => self.receive_status(observer)?,
             }
         }
+    }
+
+    /// Tells the program that there will be no more requests.
+    pub fn close_input(&self) {
+        let _ = self.channel.as_ref().map(|channel| channel.shutdown(std::net::Shutdown::Write));
+    }
+
+    /// Waits until the program has ended or `deadline` has passed, and discards what it prints.
+    pub fn await_end(&mut self, deadline: Instant) {
+        let mut tick = || if Instant::now() < deadline { Ok(()) } else { Err(Stop::Cancelled) };
+        while self.end.is_none() && tick().is_ok() && self.receive_status(&mut tick).is_ok() {}
     }
 
     /// Has the supervisor sample the program's usage, and end the program if it exceeds a limit.

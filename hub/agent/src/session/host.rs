@@ -2,7 +2,9 @@
 
 use forge_event::{AttemptStatus, Digest, DurationMs, LeaseId, Resources};
 use forge_protocol::log::{LogPart, LogRequest};
+use forge_protocol::message::WorkerGroup;
 use forge_protocol::{Assign, AttemptOutcome, CachedBlobs, HubAddress, TaskSample, Welcome};
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 /// An event from a running shard.
@@ -67,6 +69,11 @@ pub trait Host: Send {
     /// Returns what a task has printed, which is nothing if it has not started or has already delivered its result.
     fn read_log(&self, request: LogRequest) -> LogPart {
         LogPart::empty(request.offset)
+    }
+
+    /// Ends the idle workers of a group. The future resolves once they have exited.
+    fn retire_workers(&self, _: WorkerGroup) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
     }
 
     /// Returns the next cached blobs to ask the hub about, if any are due.

@@ -391,6 +391,10 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 let part = frame::encode(&AgentToHub::Log(self.agent.host.read_log(request)));
                 self.write(request.lease, send, part, true);
             }
+            StreamResult::RetireWorkers { send, group } => {
+                let exited = self.agent.host.retire_workers(group);
+                self.tasks.push(streams::confirm_retirement(send, exited).boxed());
+            }
             StreamResult::Written { lease, send } => {
                 // The shard may have finished while `AlreadyRunning` was being sent.
                 if self.agent.machine.outcome(lease).is_some() {

@@ -4,8 +4,8 @@ use super::end::End;
 use forge_event::LeaseId;
 use forge_network::{Connection, StreamReceiver, StreamSender};
 use forge_protocol::log::LogRequest;
-use forge_protocol::message::Assign;
-use forge_protocol::{Assembler, FrameError, HubToAgent};
+use forge_protocol::message::{Assign, WorkerGroup};
+use forge_protocol::{AgentToHub, Assembler, FrameError, HubToAgent, frame};
 
 /// The outcome of an operation on a stream.
 pub(crate) enum StreamResult<C: Connection> {
@@ -17,6 +17,10 @@ pub(crate) enum StreamResult<C: Connection> {
     ReadLog {
         send: C::Sender,
         request: LogRequest,
+    },
+    RetireWorkers {
+        send: C::Sender,
+        group: WorkerGroup,
     },
     Reply {
         lease: LeaseId,
@@ -40,7 +44,8 @@ pub(crate) async fn read_first<C: Connection>(send: C::Sender, recv: C::Receiver
     match reader.next().await {
         Ok(Some(HubToAgent::Assign(assign))) => StreamResult::Assign { send, reader, assign },
         Ok(Some(HubToAgent::ReadLog(request))) => StreamResult::ReadLog { send, request },
-        Ok(Some(other)) => StreamResult::Protocol(format!("expected Assign or ReadLog, got {other:?}")),
+        Ok(Some(HubToAgent::RetireWorkers(group))) => StreamResult::RetireWorkers { send, group },
+        Ok(Some(other)) => StreamResult::Protocol(format!("expected Assign or a request, got {other:?}")),
         Ok(None) => StreamResult::Ended { lease: None },
         Err(error) => StreamResult::Protocol(error.to_string()),
     }
@@ -73,6 +78,18 @@ pub(crate) async fn write<C: Connection>(
         Ok(()) => send.finish(),
         // If the hub stopped the stream, the reading half reports it.
         Err(_) => {}
+    }
+    StreamResult::Ended { lease: None }
+}
+
+/// Tells the hub once the workers that it has retired have `exited`.
+pub(crate) async fn confirm_retirement<C: Connection>(
+    mut send: C::Sender,
+    exited: impl Future<Output = ()>,
+) -> StreamResult<C> {
+    exited.await;
+    if send.write_all(&frame::encode(&AgentToHub::WorkersRetired)).await.is_ok() {
+        send.finish();
     }
     StreamResult::Ended { lease: None }
 }

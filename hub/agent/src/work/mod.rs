@@ -18,7 +18,9 @@ use forge_event::{AttemptStatus, DurationMs, EventIndex, FailureCode, LeaseId, P
 use forge_kernels::host::Stop;
 use forge_protocol::limits::{DETAIL_BYTES_MAX, PRESENTED_MAX};
 use forge_protocol::log::{LogPart, LogRequest};
+use forge_protocol::message::WorkerGroup;
 use forge_protocol::{Assign, AttemptOutcome, RunQueue, TaskSample};
+use futures::future::BoxFuture;
 use host::{Checkpoints, ShardHost};
 use packs::Packs;
 use pool::{Pool, ReadyShard};
@@ -204,6 +206,8 @@ impl Work {
     pub(crate) fn drain(&mut self) {
         self.running_file.disable();
         self.shutdown.begin(std::time::Instant::now(), None, false);
+        // A drain that runs into its deadline leaves no time for this at its end.
+        drop(self.retire_workers(None));
         for lease in
             Vec::from_iter(self.queue.waiting().filter(|assign| assign.task.is_some()).map(|assign| assign.lease))
         {
@@ -339,6 +343,13 @@ impl Work {
             .and_then(|host| host.attempt()?.logs());
         // A log that cannot be read fails its attempt when that ends.
         logs.and_then(|logs| logs.of(stream).read(offset).ok()).unwrap_or_else(|| LogPart::empty(offset))
+    }
+
+    /// Starts to end the idle workers of one group, or of all. The future resolves once they have exited.
+    pub(crate) fn retire_workers(&self, group: Option<WorkerGroup>) -> BoxFuture<'static, ()> {
+        let registry = self.registry.clone();
+        let exited = tokio::task::spawn_blocking(move || registry.retire_workers(group.as_ref()));
+        Box::pin(async move { drop(exited.await) })
     }
 
     /// The share of cores in use.

@@ -72,6 +72,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
             },
         ),
         ("saving", AgentToHub::Saving { lease: lease() }),
+        ("workers_retired", AgentToHub::WorkersRetired),
         ("salvaged", AgentToHub::Salvaged { lease: lease(), bytes: vec![1, 2, 3] }),
         ("draining", AgentToHub::Draining),
         ("bandwidth", AgentToHub::Bandwidth { bytes_per_s: 1_250_000 }),
@@ -156,6 +157,10 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         ("cancel", HubToAgent::Cancel { reason: CancelReason::Revoked(RevokeReason::Raced) }),
         ("read_log", HubToAgent::ReadLog(LogRequest { lease: lease(), stream: Stream::Stderr, offset: 200 })),
         ("time_raised", HubToAgent::TimeRaised(vec![(lease(), DurationMs(7_200_000))])),
+        (
+            "retire_workers",
+            HubToAgent::RetireWorkers(WorkerGroup { project: ProjectId(7), submitter: KeyId(9), name: "9f2c".into() }),
+        ),
         ("evict", HubToAgent::Evict(vec![Digest([7; 32])])),
     ]
 }

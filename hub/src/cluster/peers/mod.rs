@@ -1,9 +1,9 @@
-//! Node-to-node RPC: announcements, command forwarding, status polling, leadership transfer and live logs.
+//! Node-to-node RPC: announcements, command forwarding, status polling, leadership transfer and requests to agents.
 
+mod agents;
 mod announce;
 mod forward;
 mod leadership;
-mod logs;
 mod request;
 mod serve;
 mod statuses;
@@ -39,7 +39,7 @@ pub struct Peers {
     pub(super) hub: Hub,
     transport: Arc<dyn Transport>,
     statuses: Arc<PeerStatuses>,
-    logs: Arc<logs::LiveLogs>,
+    agents: Arc<agents::AgentRequests>,
     run: RunId,
     /// `None` for simulated nodes and exported logs.
     log_dir: Option<PathBuf>,
@@ -48,7 +48,14 @@ pub struct Peers {
 impl Peers {
     pub fn new(hub: Hub, transport: Arc<dyn Transport>, log_dir: Option<PathBuf>) -> Peers {
         let run = RunId(hub.clock().random());
-        Peers { hub, transport, statuses: Arc::default(), logs: logs::LiveLogs::without_agents(), run, log_dir }
+        Peers {
+            hub,
+            transport,
+            statuses: Arc::default(),
+            agents: agents::AgentRequests::without_agents(),
+            run,
+            log_dir,
+        }
     }
 
     pub fn transport(&self) -> &Arc<dyn Transport> {

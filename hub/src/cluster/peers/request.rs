@@ -10,6 +10,7 @@ use forge_log::{Health, MembershipError};
 use forge_network::{Link, LinkKind, Transport};
 use forge_protocol::TaskSample;
 use forge_protocol::log::{LogPart, LogRequest};
+use forge_protocol::message::WorkerGroup;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
@@ -39,6 +40,8 @@ pub enum PeerRequest {
     Log(AgentId, LogRequest),
     /// Asks for a page of the samples that the node's own agents have reported.
     Samples { after: Option<LeaseId> },
+    /// Asks agents that are connected to the node to end a group's idle workers.
+    RetireWorkers(Vec<AgentId>, WorkerGroup),
 }
 
 /// The response to the [`PeerRequest`] variant of the same name.
@@ -54,6 +57,8 @@ pub enum PeerResponse {
     /// `None` if the agent is not connected or did not answer.
     Log(Option<LogPart>),
     Samples(Vec<TaskSample>),
+    /// Whether all of the agents have confirmed.
+    RetireWorkers(bool),
 }
 
 /// The leader's view of a member. Only the leader exchanges heartbeats with every member.
@@ -148,7 +153,8 @@ pub async fn request(
     let since = Instant::now();
     let timeout = match request {
         PeerRequest::Announce(_) => ANNOUNCE_TIMEOUT,
-        PeerRequest::Log(..) => super::logs::REMOTE_TIMEOUT,
+        PeerRequest::Log(..) => super::agents::REMOTE_LOG_TIMEOUT,
+        PeerRequest::RetireWorkers(..) => super::agents::REMOTE_RETIRE_TIMEOUT,
         _ => RESPONSE_TIMEOUT,
     };
     match tokio::time::timeout(timeout, exchange(link, request)).await {
@@ -204,7 +210,10 @@ pub(super) async fn serve(peers: &Peers, from: NodeId, mut link: Link) {
             peers.statuses.mark_stopped(from, run);
             PeerResponse::Shutdown
         }
-        Ok(PeerRequest::Log(agent, wanted)) => PeerResponse::Log((peers.logs.read_local)(agent, wanted).await),
+        Ok(PeerRequest::Log(agent, wanted)) => PeerResponse::Log(peers.agents.read_log(agent, wanted).await),
+        Ok(PeerRequest::RetireWorkers(agents, group)) => {
+            PeerResponse::RetireWorkers(peers.agents.retire_workers(agents, group).await)
+        }
         Err(_) => return,
     };
     if let Ok(frame) = postcard::to_stdvec(&reply) {

@@ -53,6 +53,7 @@ mod users;
 mod values;
 mod variables;
 mod verification;
+mod worker_groups;
 
 use crate::ingress::state::RestState;
 use forge_api::problem::ProblemBody;
@@ -111,6 +112,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(tasks::files::input))
         .routes(routes!(tasks::values))
         .routes(routes!(task_log::show))
+        .routes(routes!(worker_groups::retire))
         .routes(routes!(shards::list))
         .routes(routes!(shards::show))
         .routes(routes!(explain::job))

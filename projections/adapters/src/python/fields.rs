@@ -17,6 +17,8 @@ pub const PACKAGES_MAX: usize = 1024;
 pub const OBJECTS_MAX: usize = 512;
 const REQUIREMENT_BYTES_MAX: usize = 255;
 const NAME_BYTES_MAX: usize = 255;
+/// Describes the names that [`is_worker_group`] accepts.
+pub const WORKER_GROUP_SYNTAX: &str = "1 to 64 letters, digits and hyphens";
 /// Installers take a name that ends in one of these for a local file.
 const ARCHIVE_EXTENSIONS: [&str; 13] =
     [".whl", ".zip", ".tar", ".gz", ".bz2", ".xz", ".zst", ".lz", ".lzma", ".tgz", ".tbz", ".txz", ".tlz"];
@@ -39,6 +41,15 @@ pub fn is_requirement(text: &str) -> bool {
         && text.chars().all(|c| is_name(c) || " [](),<>=!~*+;'\"".contains(c))
         && !text.contains(" -")
         && !ARCHIVE_EXTENSIONS.iter().any(|extension| name.ends_with(extension))
+}
+
+/// Returns whether `text` is a valid name for a worker group.
+pub fn is_worker_group(text: &str) -> bool {
+    (1..=64).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+}
+
+fn worker_group() -> Type {
+    formatted(WORKER_GROUP_SYNTAX, "9f2c41d07be35a68", json!({"pattern": "^[A-Za-z0-9-]{1,64}$"}), is_worker_group)
 }
 
 fn version() -> Type {
@@ -120,6 +131,11 @@ pub fn describe() -> Kind {
             "Like `outputs`, but a call need not produce them.",
         ),
         optional("calls_per_worker", Type::Integer(1..=ITEMS_MAX), "Replace a worker after this many calls."),
+        optional(
+            "worker_group",
+            worker_group(),
+            "Only calls with the same group and API key share workers. The `forge_hub` package uses one group for each process, and one for each executor.",
+        ),
         optional("name", name(), "The function's name, for display."),
         with_default("env", command::environment(), json!({}), "Environment variables."),
         command::environment_values(),

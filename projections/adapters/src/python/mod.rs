@@ -13,7 +13,9 @@ pub mod result;
 mod source;
 mod spec;
 
-pub use fields::{BATCH_SIZE_MAX, ITEMS_MAX, OBJECTS_MAX, PACKAGES_MAX, is_requirement};
+pub use fields::{
+    BATCH_SIZE_MAX, ITEMS_MAX, OBJECTS_MAX, PACKAGES_MAX, WORKER_GROUP_SYNTAX, is_requirement, is_worker_group,
+};
 pub use payload::{Call, Payload};
 pub use source::{INLINE_BYTES_MAX, Source};
 pub use spec::Spec;
@@ -104,7 +106,7 @@ impl Adapter for Python {
     }
 
     fn version(&self) -> u16 {
-        9
+        10
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {

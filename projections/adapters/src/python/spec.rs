@@ -29,6 +29,8 @@ pub struct Spec {
     pub outputs: Vec<String>,
     pub optional_outputs: Vec<String>,
     pub calls_per_worker: Option<u32>,
+    /// Only calls with the same group and API key share workers.
+    pub worker_group: Option<String>,
     /// The function's name, for display.
     pub name: Option<String>,
     pub env: BTreeMap<String, String>,

@@ -1,6 +1,9 @@
 //! Runs the calls of one lease, and collects a record for each.
 //!
 //! A batch ends with the first call that fails or is slow. The hub queues the others again.
+//!
+//! What earlier calls have left in a worker must not fail a later one. So a call that fails on a used worker, in a way that
+//! leftovers can explain, is repeated once on a new worker, within the same attempt.
 
 use super::files;
 use super::process::{Process, Tag};
@@ -36,6 +39,8 @@ const QUOTED_BYTES_MAX: u64 = 600;
 const ADDED_BYTES_MAX: u64 = 16 << 10;
 /// Maximum number of discarded files that are named.
 const DISCARDED_MAX: usize = 3;
+const REPEAT_NOTICE: &[u8] =
+    b"forge: repeating the call on a new worker, without the memory and files of earlier calls\n";
 
 /// The calls that a worker is asked to make.
 #[derive(Serialize)]
@@ -106,6 +111,10 @@ pub struct Batch<'a> {
     /// The limit on the records that workers send.
     value_bytes_max: u64,
     outcome: Outcome,
+    /// Whether the current call has failed in a way that leftovers can explain.
+    suspects_leftovers: bool,
+    /// The number of calls that have started. A repeated call counts once.
+    started_count: usize,
     fields: Option<String>,
     duration: Duration,
     usage: Usage,
@@ -140,39 +149,36 @@ impl<'a> Batch<'a> {
             scratch_bytes,
             value_bytes_max: scratch_bytes.clamp(MEMORY_BYTES_MAX as u64, VALUE_BYTES_MAX - ADDED_BYTES_MAX),
             outcome: Outcome::default(),
+            suspects_leftovers: false,
+            started_count: 0,
             fields: None,
             duration: Duration::ZERO,
             usage: Usage::default(),
         })
     }
 
-    /// Runs the calls in `process`, and returns that unless a call has ended it.
+    /// Runs the calls in a `warm` process or one from `start`, and returns the process unless a call has ended it.
     ///
     /// # Errors
     /// Fails if the shard is cancelled, if the interpreter does not start, or if a blob or the agent's disk fails.
-    pub fn run(&mut self, mut process: Process) -> Result<Option<Process>, Stop> {
-        let started = if process.job.is_none() { self.await_start(&mut process) } else { Ok(()) };
-        let start = Instant::now();
-        let served = started.and_then(|()| {
-            process.worker.take_usage();
-            self.serve(&mut process)
-        });
-        let duration = start.elapsed();
-        if let Err(Interruption::Halt(Halt::Stopped(stop))) = served {
-            return Err(stop);
+    pub fn run(
+        &mut self,
+        warm: Option<Process>,
+        start: impl Fn(&mut Capture<'a>) -> Result<Process, Stop>,
+    ) -> Result<Option<Process>, Stop> {
+        let mut process = warm.map_or_else(|| start(&mut self.capture), Ok)?;
+        let was_used = process.calls > 0;
+        self.run_in(&mut process)?;
+        let is_stopping = process.worker.is_interrupted || self.capture.stop_within().is_some();
+        if self.suspects_leftovers && (was_used || self.earlier.count > 0) && !is_stopping {
+            drop(process);
+            self.records.truncate(self.earlier.value_bytes);
+            self.calls.truncate(usize::from(self.earlier.count) + 1);
+            self.capture.output(Stream::Stderr as usize, REPEAT_NOTICE)?;
+            process = start(&mut self.capture)?;
+            self.run_in(&mut process)?;
         }
-        if duration >= MEASURED_TIME_MIN {
-            process.worker.measure(&mut self.capture)?;
-        }
-        process.worker.flush(&mut self.capture)?;
         self.capture.finish()?;
-        self.usage = process.worker.take_usage();
-        self.duration = duration;
-        let is_reusable = served.is_ok();
-        if let Err(interruption) = served {
-            let (outcome, detail) = self.explain(interruption, &process, self.usage)?;
-            self.fail(outcome, &detail)?;
-        }
         if attempt_of(self.capture.host)?.end(&self.outcome) || process.worker.is_interrupted {
             self.records.truncate(self.earlier.value_bytes);
             self.outcome = Outcome::Interrupted;
@@ -180,7 +186,38 @@ impl<'a> Batch<'a> {
         }
         let is_clean = self.patterns.is_empty() || self.collect(&mut process)?;
         self.report_discarded(&mut process)?;
-        Ok((is_reusable && is_clean).then_some(process))
+        Ok((process.is_idle && is_clean).then_some(process))
+    }
+
+    /// Runs the calls from the current one on, until the batch ends.
+    fn run_in(&mut self, process: &mut Process) -> Result<(), Stop> {
+        let started = if process.job.is_none() { self.await_start(process) } else { Ok(()) };
+        let start = Instant::now();
+        let served = started.and_then(|()| {
+            process.worker.take_usage();
+            self.serve(process)
+        });
+        let duration = start.elapsed();
+        process.is_idle = served.is_ok();
+        if let Err(Interruption::Halt(Halt::Stopped(stop))) = served {
+            return Err(stop);
+        }
+        if duration >= MEASURED_TIME_MIN {
+            process.worker.measure(&mut self.capture)?;
+        }
+        process.worker.flush(&mut self.capture)?;
+        // The peak of a worker that had to be replaced says nothing about the call.
+        let usage = process.worker.take_usage();
+        self.usage = Usage { cpu_time: self.usage.cpu_time + usage.cpu_time, ..usage };
+        self.duration += duration;
+        if let Err(interruption) = served {
+            self.suspects_leftovers =
+                matches!(interruption, Interruption::Halt(Halt::Ended(End::MemoryExceeded | End::ScratchExceeded)));
+            self.capture.finish()?;
+            let (outcome, detail) = self.explain(interruption, process, usage)?;
+            self.fail(outcome, &detail)?;
+        }
+        Ok(())
     }
 
     /// Replaces the record of the current call.
@@ -246,7 +283,8 @@ impl<'a> Batch<'a> {
         self.calls.truncate((self.spec.calls_per_worker.unwrap_or(u32::MAX) - process.calls) as usize);
         let [.., scratch] = process.worker.workspace.directories();
         let job = Some((self.lease.job, self.payload.spec));
-        let calls = &self.calls;
+        let calls = &self.calls[usize::from(self.earlier.count)..];
+        let task = self.lease.shard + u32::from(self.earlier.count);
         let request = Request {
             is_new_job: std::mem::replace(&mut process.job, job) != job,
             memory_bytes: self.capture.host.resources().memory_bytes,
@@ -255,10 +293,10 @@ impl<'a> Batch<'a> {
             collected: std::mem::take(&mut process.collected),
             folders: self.patterns.iter().map(|pattern| pattern.folder().into()).collect(),
             variables: self.identity.clone(),
-            task: self.lease.shard,
+            task,
             has_fields: self.spec.batch_size == 1,
             offsets: [calls[0].pickle.start].into_iter().chain(calls.iter().map(|call| call.pickle.end)).collect(),
-            seeds: (self.lease.shard..).take(calls.len()).map(|task| self.spec.item_seed(task)).collect(),
+            seeds: (task..).take(calls.len()).map(|task| self.spec.item_seed(task)).collect(),
         };
         let first = calls[0].pickle.start;
         let end = calls[calls.len() - 1].pickle.end;
@@ -271,7 +309,10 @@ impl<'a> Batch<'a> {
         process.send(&[Some(&request), items.as_deref()], Instant::now() + START_TIME_MAX, &mut self.capture)?;
         let start = Instant::now();
         loop {
-            attempt_of(self.capture.host)?.start();
+            if self.started_count == usize::from(self.earlier.count) {
+                attempt_of(self.capture.host)?.start();
+                self.started_count += 1;
+            }
             process.calls += 1;
             self.outcome = self.receive_call(process)?;
             let count = self.earlier.count + 1;
@@ -304,6 +345,10 @@ impl<'a> Batch<'a> {
                 Tag::Raised => break (Status::Raised, bytes),
                 Tag::Last if bytes == 0 => {
                     self.calls.truncate(usize::from(self.earlier.count) + 1);
+                    continue;
+                }
+                Tag::Leftovers if bytes == 0 => {
+                    self.suspects_leftovers = true;
                     continue;
                 }
                 Tag::Note | Tag::Read if bytes <= MESSAGE_BYTES_MAX => {}

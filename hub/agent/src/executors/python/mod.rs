@@ -21,6 +21,7 @@ use forge_adapters::python::{self, Payload, Spec};
 use forge_contract::adapter::{Adapter, Blobs, Fault};
 use forge_event::{Digest, LeaseId};
 use forge_kernels::host::{Host, Stop};
+use forge_protocol::message::WorkerGroup;
 use interpreters::{Interpreter, Interpreters};
 use process::Process;
 use std::collections::VecDeque;
@@ -145,6 +146,10 @@ impl Executor for Calls {
         self.warm.make_room(placement);
     }
 
+    fn retire_workers(&self, group: Option<&WorkerGroup>) {
+        self.warm.retire(group);
+    }
+
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let spec = self.spec(&payload, host.blobs())?;
@@ -173,11 +178,8 @@ impl Executor for Calls {
         };
         let mut batch = Batch::new(&spec, &payload, lease, capture, &self.sandboxes.scratch, scratch_bytes)?;
 
-        let process = match self.warm.take(&purpose, (lease.job, payload.spec)) {
-            Some(process) => process,
-            None => self.start(&purpose, lease, secrets, &mut batch.capture)?,
-        };
-        if let Some(process) = batch.run(process)? {
+        let warm = self.warm.take(&purpose, (lease.job, payload.spec));
+        if let Some(process) = batch.run(warm, |capture| self.start(&purpose, lease, secrets.clone(), capture))? {
             self.warm.put(purpose, process);
         }
         let (mut result, records, sums) = batch.finish()?;

@@ -10,6 +10,7 @@ use super::interpreters::Interpreter;
 use crate::runner::{Halt, Observer, Worker};
 use forge_adapters::python::record::HEADER_BYTES;
 use forge_event::{Digest, JobId};
+use forge_protocol::limits::WORKER_EXIT_MS_MAX;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -36,9 +37,12 @@ pub enum Tag {
     Ready,
     /// Precedes the record of a call after which the worker leaves the rest of the batch.
     Last,
+    /// Precedes the record of an exception that may be due to what earlier calls have left behind.
+    Leftovers,
     Unknown,
 }
 
+/// A worker. Dropping it blocks until it has exited: normally if it is idle, and by force if it is in a call.
 #[derive(Debug)]
 pub struct Process {
     /// Comes first, so that it is gone before its environment is released.
@@ -52,6 +56,10 @@ pub struct Process {
     pub collected: Vec<String>,
     /// Its files when the job began, until the job has been told that it is writing others in vain.
     pub files: Option<super::files::Listing>,
+    /// Whether it has finished a batch, and is waiting for the next.
+    pub is_idle: bool,
+    /// Set once it has been asked to exit.
+    kill_at: Option<Instant>,
     buffer: Vec<u8>,
     unread: Range<usize>,
 }
@@ -70,6 +78,8 @@ impl Process {
             calls: 0,
             collected: Vec::new(),
             files: None,
+            is_idle: false,
+            kill_at: None,
             buffer: vec![0; BUFFER_BYTES],
             unread: 0..0,
         }
@@ -78,6 +88,12 @@ impl Process {
     /// Returns whether an idle process can take another batch.
     pub fn wake(&mut self) -> bool {
         self.unread.is_empty() && self.worker.wake()
+    }
+
+    /// Asks an idle process to exit, without waiting for that. Returns the time at which it is due to be killed.
+    pub fn retire(&mut self) -> Instant {
+        self.worker.close_input();
+        *self.kill_at.get_or_insert_with(|| Instant::now() + Duration::from_millis(WORKER_EXIT_MS_MAX))
     }
 
     /// Sends messages, in one write if they are small.
@@ -123,6 +139,7 @@ impl Process {
             4 => Tag::Read,
             5 => Tag::Ready,
             6 => Tag::Last,
+            7 => Tag::Leftovers,
             _ => Tag::Unknown,
         };
         Ok((tag, u64::from_le_bytes(length)))
@@ -146,5 +163,14 @@ impl Process {
         let start = self.unread.start;
         self.unread.start += bytes_max.min(self.unread.len() as u64) as usize;
         Ok(&self.buffer[start..self.unread.start])
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if self.is_idle {
+            let kill_at = self.retire();
+            self.worker.await_end(kill_at);
+        }
     }
 }

@@ -11,6 +11,7 @@ use crate::executors::volumes::Volume;
 use forge_adapters::python::Spec;
 use forge_event::{Digest, JobId, Resources};
 use forge_kernels::host::Stop;
+use forge_protocol::message::WorkerGroup;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -36,6 +37,12 @@ pub struct Purpose {
 }
 
 impl Purpose {
+    fn belongs_to(&self, group: &WorkerGroup) -> bool {
+        self.placement.project == group.project
+            && self.submitter == Some(group.submitter)
+            && self.spec.worker_group.as_ref() == Some(&group.name)
+    }
+
     /// Whether a process that was started for one of these can serve the other.
     fn matches(&self, other: &Purpose) -> bool {
         let owner = |purpose: &Purpose| {
@@ -44,6 +51,7 @@ impl Purpose {
         let a = &self.spec;
         let b = &other.spec;
         owner(self) == owner(other)
+            && a.worker_group == b.worker_group
             && (self.placement.gpus, &self.gpus) == (other.placement.gpus, &other.gpus)
             && (a.options.software(), &self.volumes) == (b.options.software(), &other.volumes)
             && (&a.outputs, &a.optional_outputs, a.calls_per_worker)
@@ -59,7 +67,10 @@ pub struct Warm(Arc<Idle<(Purpose, Process)>>);
 
 impl Warm {
     pub fn new(count_max: usize) -> Warm {
-        Warm(Idle::new(count_max, |(_, process), idle| may_stay(process, idle)))
+        Warm(Idle::new(count_max, |(_, process), idle| {
+            let stays = may_stay(process, idle);
+            retire_unless(stays, process)
+        }))
     }
 
     /// Removes and returns a live process for this purpose, if possible one that has loaded the function of `job`.
@@ -82,15 +93,31 @@ impl Warm {
 
     /// Keeps the newest processes that together fit beside a shard, and that are not on its GPUs. They need no cores.
     pub fn make_room(&self, Placement { mut room, gpus, .. }: Placement) {
-        self.0.retain(|(purpose, _), _| {
+        self.0.retain(|(purpose, process), _| {
             let held = Resources { cores: 0, ..purpose.reserved };
             let fits = room.covers(held) && !purpose.placement.gpus.overlaps(gpus);
             if fits {
                 room = room.minus(held);
             }
-            fits
+            retire_unless(fits, process)
         });
     }
+
+    /// Ends the processes of one group, or of all, and waits until they have exited.
+    pub fn retire(&self, group: Option<&WorkerGroup>) {
+        self.0.retain(|(purpose, process), _| {
+            let stays = group.is_some_and(|group| !purpose.belongs_to(group));
+            retire_unless(stays, process)
+        });
+    }
+}
+
+/// Returns `stays`. Evicted processes are dropped one by one, so they are told here in order to exit in parallel.
+fn retire_unless(stays: bool, process: &mut Process) -> bool {
+    if !stays {
+        process.retire();
+    }
+    stays
 }
 
 /// Whether a process is alive, is really idle and has not been idle for too long.

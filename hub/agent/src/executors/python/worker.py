@@ -3,8 +3,11 @@
 The agent runs this with `python -u -c`, on a socket as its standard input. `process.rs` describes the messages.
 """
 
+import atexit
 import contextlib
+import errno
 import faulthandler
+import gc
 import io
 import json
 import os
@@ -18,7 +21,7 @@ from typing import Any
 
 __tracebackhide__ = True
 
-RETURNED, RAISED, NOTE, READ, READY, LAST = 0, 1, 3, 4, 5, 6
+RETURNED, RAISED, NOTE, READ, READY, LAST, LEFTOVERS = 0, 1, 3, 4, 5, 6, 7
 HEADER = struct.Struct("<BQ")
 LENGTH = struct.Struct("<q")
 READ_BYTES_MAX = 1 << 20
@@ -29,6 +32,9 @@ PROTOCOL = 5
 # A batch ends early once it has taken this long or returned this much, so that other cores can take the rest.
 BATCH_SECONDS_MAX = 0.2
 BATCH_BYTES_MAX = 1 << 19
+# Besides Python's own, these are the exceptions of PyTorch, CuPy and TensorFlow for a full GPU.
+MEMORY_ERRORS = {"MemoryError", "OutOfMemoryError", "ResourceExhaustedError"}
+EXHAUSTION_ERRNOS = (errno.ENOMEM, errno.ENOSPC, errno.EDQUOT, errno.EMFILE)
 
 
 class Channel:
@@ -96,6 +102,8 @@ class Job:
         self.channel, self.work, self.scratch = channel, work, batch["scratch"]
         self.memory_bytes, self.scratch_bytes = batch["memory_bytes"], batch["scratch_bytes"]
         self.function: Any = None
+        # Whether earlier calls may have caused the latest exception.
+        self.suspects_leftovers = False
         # The client ships cloudpickle among the job's modules. A function may choose another pickler for its values.
         self.pickler = sys.modules.get("cloudpickle", pickle).Pickler
 
@@ -126,6 +134,7 @@ class Job:
                 raise pickle.PicklingError(f"cannot pickle the return value: {error}") from error
             return RETURNED, fields(value) if has_fields else None, parts
         except BaseException as error:
+            self.suspects_leftovers = may_be_due_to_leftovers(error, [self.work, self.scratch])
             return RAISED, *describe(error, self)
 
 
@@ -182,6 +191,38 @@ def describe(error: BaseException, job: Job) -> tuple[str, list[Any]]:
     return summary[:end], [pickle.dumps((name, message, text, pickled), PROTOCOL)]
 
 
+def may_be_due_to_leftovers(error: BaseException, own_folders: list[str]) -> bool:
+    """Return whether an exception says that a resource has run out, or that a name in the worker's folders is taken."""
+    with contextlib.suppress(BaseException):
+        if not isinstance(error, OSError):
+            return any(kind.__name__ in MEMORY_ERRORS for kind in type(error).__mro__)
+        if not isinstance(error, FileExistsError) and error.errno != errno.ENOTEMPTY:
+            return error.errno in EXHAUSTION_ERRNOS
+        path = os.path.abspath(os.fsdecode(error.filename2 or error.filename or "."))
+        return any(os.path.commonpath([path, folder]) == folder for folder in own_folders)
+    return False
+
+
+def finalize_script() -> None:
+    """Release the objects in the globals of the client's script, newest first, and flush the files that remain open.
+
+    Those globals are part of a reference cycle, in which the garbage collector may close a file before its buffer.
+    """
+    functions = (each for each in gc.get_objects() if type(each) is types.FunctionType)
+    namespaces = {id(function.__globals__): function.__globals__ for function in functions}
+    needed_by_finalizers = (*SCALARS, type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType)
+    for namespace in namespaces.values():
+        if namespace.get("__name__") != "__main__":
+            continue
+        for name in reversed(list(namespace)):
+            if not name.startswith("__") and not issubclass(type(namespace.get(name)), needed_by_finalizers):
+                namespace[name] = None
+    for each in gc.get_objects():
+        if issubclass(type(each), (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)):
+            with contextlib.suppress(Exception):
+                each.flush()
+
+
 def find_in_callers(name: str) -> Any:
     """Look up a global of the client's main module, under which `multiprocessing` pickles a notebook's functions."""
     for top in () if name.startswith("__") else sys._current_frames().values():
@@ -219,6 +260,8 @@ def run(job: Job, batch: dict[str, Any]) -> None:
         if os.getpid() != pid:
             # The function has forked, and the child has returned from it too.
             os._exit(0)
+        if status == RAISED and job.suspects_leftovers:
+            channel.send(LEFTOVERS, [])
         if note is not None:
             channel.send(NOTE, [note.encode(errors="backslashreplace")])
         size += sum(map(len, parts))
@@ -233,6 +276,8 @@ def run(job: Job, batch: dict[str, Any]) -> None:
 def main() -> None:
     channel, work = Channel(), os.getcwd()
     faulthandler.enable()
+    # The first handler runs last, after those of the client's code.
+    atexit.register(finalize_script)
     # This script's globals must not pass for the client's.
     globals()["__name__"] = "forge_worker"
     sys.modules["forge_worker"] = sys.modules["__main__"]
@@ -242,7 +287,8 @@ def main() -> None:
     with contextlib.suppress(ImportError):
         __import__("cloudpickle")
     channel.send(READY, [])
-    while True:
+    # The agent retires a worker by closing its input.
+    while channel.reader.peek(1):
         batch = json.loads(channel.reader.read(channel.length()))
         if batch["is_new_job"]:
             job = Job(channel, work, batch)
