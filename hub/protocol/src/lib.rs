@@ -5,6 +5,7 @@
 
 extern crate alloc;
 
+pub mod affinity;
 pub mod agent;
 pub mod blocks;
 pub mod close;

@@ -7,8 +7,8 @@ use crate::message::Assign;
 
 /// An agent's waiting and running shards.
 ///
-/// Shards start strictly in order of arrival, so small ones cannot starve a large one. That idles little, because the hub
-/// sends a shard only if nothing but short ones can be in its way.
+/// Shards start in order of arrival, so small ones cannot starve a large one. That idles little, because the hub sends a
+/// shard only if nothing but short ones can be in its way. Only [`Affinity`](crate::affinity::Affinity) changes the order.
 ///
 /// Invariant: the running shards together never need more than the capacity, or more than the whole of any GPU.
 #[derive(Clone, Debug)]
@@ -80,6 +80,18 @@ impl RunQueue {
         let (resources, gpus) = self.running.remove(&lease).unwrap_or_default();
         self.set_used(self.used.minus(resources));
         self.gpu_load.remove(gpus, resources);
+    }
+
+    /// Moves the waiting shard at this position to the front.
+    pub(crate) fn promote(&mut self, position: usize) {
+        if let Some(assign) = self.waiting.remove(position) {
+            self.waiting.push_front(assign);
+        }
+    }
+
+    /// Returns how many shards of a job are running.
+    pub(crate) fn running_count(&self, job: JobId) -> usize {
+        self.running.keys().filter(|lease| lease.job == job).count()
     }
 
     /// Drops a shard if it has not started.

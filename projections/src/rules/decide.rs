@@ -44,6 +44,11 @@ impl Decider<'_> {
         self.decisions.push(event);
     }
 
+    /// Returns the batch's decisions so far.
+    pub fn decisions(&self) -> &[Event] {
+        &self.decisions
+    }
+
     /// Names the job that the following code is about, so that a panic can be blamed on it. Call it at the top of every
     /// loop over jobs. Emitting one of a job's events names that job too.
     pub fn working_on(&mut self, job: JobId) {

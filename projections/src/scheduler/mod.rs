@@ -42,6 +42,7 @@ pub use terms::GRACE_MIN;
 pub(crate) use terms::Terms;
 pub use timing::{TimingProfile, TimingProfileKey};
 pub use untouched::Untouched;
+pub(crate) use worker::LEASES_PER_SLOT;
 pub use worker::Worker;
 pub use workers::Workers;
 

@@ -6,6 +6,8 @@
 //!
 //! The queue is indexed by [shape](Demand::shape) and by size, so a search does not visit work that cannot fit.
 
+mod rivals;
+
 use crate::collections::{Bound, CowMap, Interner};
 use crate::demand::Demand;
 use crate::digest::impl_root;

@@ -7,7 +7,7 @@ use forge_event::*;
 use serde::{Deserialize, Serialize};
 
 /// The smallest window per slot, so that the next shard is always at hand.
-const LEASES_PER_SLOT: u32 = 2;
+pub(crate) const LEASES_PER_SLOT: u32 = 2;
 /// A full window doubles while the mean turnaround is below the first value, because the agent is then limited by the
 /// network. It shrinks above the second, because a long queue at one agent only delays its shards.
 const TURNAROUND_TARGET_MS: (u32, u32) = (20, 200);

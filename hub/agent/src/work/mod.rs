@@ -16,6 +16,7 @@ use activity::{FailureLog, ShardCounts};
 use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::{AttemptStatus, DurationMs, EventIndex, FailureCode, LeaseId, Phase, Resources};
 use forge_kernels::host::Stop;
+use forge_protocol::affinity::Affinity;
 use forge_protocol::limits::{DETAIL_BYTES_MAX, PRESENTED_MAX};
 use forge_protocol::log::{LogPart, LogRequest};
 use forge_protocol::message::WorkerGroup;
@@ -43,6 +44,9 @@ pub(crate) struct Work {
     /// The kinds that the agent's owner accepts; empty means all.
     kinds: Vec<String>,
     queue: RunQueue,
+    affinity: Affinity,
+    /// The instant from which `affinity` measures time.
+    created: Instant,
     /// The waiting tasks: when each arrived, and when it is handed back.
     waiting_tasks: BTreeMap<LeaseId, (Instant, Option<Instant>)>,
     /// Downloads of inputs for queued shards. Dropped when the shard ends or is withdrawn.
@@ -83,6 +87,8 @@ impl Work {
             pool,
             kinds,
             queue: RunQueue::new(capacity),
+            affinity: Affinity::default(),
+            created: Instant::now(),
             waiting_tasks: BTreeMap::new(),
             prefetches: BTreeMap::new(),
             running: BTreeMap::new(),
@@ -245,6 +251,10 @@ impl Work {
                 return event;
             }
             let now = Instant::now();
+            if self.affinity.next_due().is_some_and(|due| self.created + due <= now) {
+                self.start_waiting();
+            }
+            let hold_end = self.affinity.next_due().map(|due| self.created + due);
             let hand_back = self.waiting_tasks.iter().filter_map(|(lease, (_, at))| Some(((*at)?, *lease))).min();
             if let Some((_, lease)) = hand_back.filter(|(at, _)| *at <= now) {
                 return ShardEvent::Ended(lease, self.hand_back(lease));
@@ -252,7 +262,7 @@ impl Work {
             while let Some((job, members)) = self.packs.take_ready(now, |job| self.queue.has_shard_of(job)) {
                 self.pool.upload(job, members, self.report_sender.clone());
             }
-            let due = hand_back.map(|(at, _)| at).into_iter().chain(self.packs.next_due()).min();
+            let due = hand_back.map(|(at, _)| at).into_iter().chain(self.packs.next_due()).chain(hold_end).min();
             let report = match due {
                 Some(due) => tokio::time::timeout_at(due, self.reports.recv()).await.ok().flatten(),
                 None => self.reports.recv().await,
@@ -298,7 +308,7 @@ impl Work {
 
     /// Frees the resources of a shard, unless that has been done already.
     fn release(&mut self, lease: LeaseId) {
-        self.queue.finish(lease);
+        self.affinity.finish(&mut self.queue, lease, self.created.elapsed());
         self.prefetches.remove(&lease);
         self.start_waiting();
         self.running_file.remove(lease);
@@ -364,7 +374,8 @@ impl Work {
 
     /// Starts queued shards for as long as the next one fits.
     fn start_waiting(&mut self) {
-        while let Some(assign) = self.queue.start_next() {
+        let leaves_worker = |assign: &Assign| assign.kind == forge_adapters::python::KIND;
+        while let Some(assign) = self.affinity.start_next(&mut self.queue, self.created.elapsed(), leaves_worker) {
             let arrived = self.waiting_tasks.remove(&assign.lease).map_or_else(Instant::now, |(at, _)| at).into_std();
             self.running_file.add(assign.lease);
             let executor = self.registry.find(&assign.kind, assign.adapter_version).expect("checked in `start`");

@@ -108,6 +108,7 @@ impl TaskOptions {
                 max_failures,
                 max_memory_bytes: max_memory,
                 batch_size_max,
+                has_warm_workers: false,
             }),
         }
     }

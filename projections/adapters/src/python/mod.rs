@@ -184,12 +184,14 @@ impl Adapter for Python {
 
     fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
         let spec: Spec = parse_checked(spec);
+        let mut policy = spec.options.policy(spec.batch_size);
+        policy.tasks.iter_mut().for_each(|tasks| tasks.has_warm_workers = true);
         if spec.options.software().is_some() {
-            return spec.options.policy(spec.batch_size);
+            return policy;
         }
         let mut software = vec![format!("python-{}", spec.python)];
         software.extend(spec.packages.as_ref().map(|_| UV.into()));
-        ExecutionPolicy { software, ..spec.options.policy(spec.batch_size) }
+        ExecutionPolicy { software, ..policy }
     }
 
     fn is_permanent(&self, code: FailureCode) -> bool {

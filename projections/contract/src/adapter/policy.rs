@@ -83,4 +83,6 @@ pub struct TaskPolicy {
     pub max_memory_bytes: Option<u64>,
     /// How many short tasks may share a lease. At least 1.
     pub batch_size_max: u32,
+    /// Whether a task leaves a process behind that makes the next one on its agent faster.
+    pub has_warm_workers: bool,
 }

@@ -1,5 +1,6 @@
 //! Leases from assignment to their end, and shards that have to be retried.
 
+mod affinity;
 pub(super) mod apply;
 pub(super) mod assign;
 pub(super) mod crashes;

@@ -6,6 +6,7 @@
 //! The search has no limit. Instead, each miss narrows it to the sizes that the remaining agents could still take, and the
 //! queue's index skips everything else.
 
+use super::affinity::FreedSlots;
 use super::assign::{
     agents_to_withhold, assign_batches, even_share, has_software, place, place_with_builder, startable_count,
 };
@@ -80,6 +81,7 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
     // Each shape is listed under a place that is no later than that of its next entry.
     let mut line: BinaryHeap<_> = servable.map(|shape| Reverse((Place::default(), shape))).collect();
     let mut lanes: BTreeMap<Shape, Lane> = BTreeMap::new();
+    let mut freed = FreedSlots::new(d.world, d.decisions());
     while let Some(Reverse((_, shape))) = line.pop().filter(|_| d.world.scheduler.workers().any_ready()) {
         let lane = lanes.entry(shape).or_insert(Lane { room: Room::UNLIMITED, ..Lane::default() });
         if lane.room.is_empty() {
@@ -98,7 +100,13 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
 
         let Place { job, part, .. } = next;
         d.working_on(job);
-        match offer(d, lane, job, part) {
+        let offer = offer(d, lane, job, part);
+        let kept = match offer {
+            Offer::Leases { agent, .. } if assigns_untouched => offer_freed_slots(d, &mut freed, agent, job),
+            _ => None,
+        };
+        let (job, offer) = kept.unwrap_or((job, offer));
+        match offer {
             Offer::Leases { .. } if part == Part::Untouched && !assigns_untouched => return false,
             Offer::Leases { agent, shards, batch_size, attempt } => {
                 let last_shape = d.world.scheduler.queue().shapes_of(job).last();
@@ -133,13 +141,33 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
 fn offer(d: &Decider<'_>, lane: &Lane, job: JobId, part: Part) -> Offer {
     match (startable_count(d.world, job).min(d.assignable), part) {
         (0, _) => Offer::Nothing,
-        (count_max, Part::Untouched) => offer_untouched(d, lane, job, count_max),
+        (count_max, Part::Untouched) => offer_untouched(d, lane, job, count_max, |_| true),
         (count_max, Part::Retries { .. }) => offer_retries(d, lane, job, part, count_max),
     }
 }
 
+/// Returns a job that keeps its slots on an agent although another is `first` in line, and its leases there.
+fn offer_freed_slots(d: &Decider<'_>, freed: &mut FreedSlots, agent: AgentId, first: JobId) -> Option<(JobId, Offer)> {
+    while let Some((job, count)) = freed.claim(d.world, agent, first) {
+        let lane = Lane { room: Room::UNLIMITED, ..Lane::default() };
+        let count_max = count.min(startable_count(d.world, job)).min(d.assignable);
+        if count_max > 0
+            && let offer @ Offer::Leases { .. } = offer_untouched(d, &lane, job, count_max, |id| id == agent)
+        {
+            return Some((job, offer));
+        }
+    }
+    None
+}
+
 /// Finds an agent for up to `count_max` leases of a job's next untouched shards.
-fn offer_untouched(d: &Decider<'_>, lane: &Lane, id: JobId, count_max: u64) -> Offer {
+fn offer_untouched(
+    d: &Decider<'_>,
+    lane: &Lane,
+    id: JobId,
+    count_max: u64,
+    is_wanted: impl Fn(AgentId) -> bool,
+) -> Offer {
     let world = &*d.world;
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("a queued job is open");
@@ -153,7 +181,7 @@ fn offer_untouched(d: &Decider<'_>, lane: &Lane, id: JobId, count_max: u64) -> O
     let first = run.first;
     let stage = job.stage_of(first).expect("queued shards are planned");
     let demand = &*stage.demand_of(first);
-    let Some((agent, room)) = place(d, (id, first), demand, |_| true) else {
+    let Some((agent, room)) = place(d, (id, first), demand, is_wanted) else {
         let has_software = has_software(d, id, demand);
         let avoided = avoided_agent(world, id, first);
         let is_eligible = |agent| Some(agent) != avoided && has_software(agent);

@@ -116,6 +116,7 @@ impl Adapter for Fake {
         if self.version == TASKS.version {
             let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();
             let tasks = TaskPolicy {
+                has_warm_workers: false,
                 consent: Consent {
                     network: spec["network"] == 1,
                     secrets: Vec::from_iter((spec["secret"] == 1).then(|| "TOKEN".into())),

@@ -1,0 +1,100 @@
+//! The agent's half of slot affinity: a core goes to the job whose worker has just become idle on it.
+//!
+//! The hub decides how many leases each job has, but prefetched ones wait in one queue. In order of arrival, they would
+//! keep evicting each other's workers. A shard is only ever held back while its own job is running, so none starves.
+
+use crate::{Assign, RunQueue};
+use alloc::collections::{BTreeMap, VecDeque};
+use core::time::Duration;
+use forge_event::{JobId, LeaseId, Resources};
+
+/// How long a core waits for the hub to answer a result with the job's next task.
+const HOLD_TIME: Duration = Duration::from_millis(750);
+
+/// Starts and finishes the shards of a [`RunQueue`]. Times are measured from any fixed instant.
+#[derive(Debug, Default)]
+pub struct Affinity {
+    /// The resources of the running shards that will leave a worker behind.
+    running: BTreeMap<LeaseId, Resources>,
+    /// Oldest first. Together they fit into the queue's free resources.
+    holds: VecDeque<Hold>,
+}
+
+/// A worker that has just become idle.
+#[derive(Debug)]
+struct Hold {
+    job: JobId,
+    resources: Resources,
+    until: Duration,
+}
+
+impl Affinity {
+    /// Like [`RunQueue::start_next`]. `leaves_worker` says whether a shard's process stays warm after it.
+    pub fn start_next(
+        &mut self,
+        queue: &mut RunQueue,
+        now: Duration,
+        leaves_worker: impl Fn(&Assign) -> bool,
+    ) -> Option<Assign> {
+        self.holds.retain(|hold| now < hold.until);
+        let position = self.choose(queue)?;
+        queue.promote(position);
+        let assign = queue.start_next()?;
+        if let Some(own) = self.holds.iter().position(|hold| hold.job == assign.lease.job) {
+            self.holds.remove(own);
+        }
+        while !queue.free().covers(self.held()) {
+            self.holds.pop_front();
+        }
+        if leaves_worker(&assign) {
+            self.running.insert(assign.lease, assign.resources);
+        }
+        Some(assign)
+    }
+
+    /// Like [`RunQueue::finish`].
+    pub fn finish(&mut self, queue: &mut RunQueue, lease: LeaseId, now: Duration) {
+        queue.finish(lease);
+        if let Some(resources) = self.running.remove(&lease) {
+            self.holds.push_back(Hold { job: lease.job, resources, until: now + HOLD_TIME });
+        }
+    }
+
+    /// Returns when to call [`Affinity::start_next`] again if nothing else happens.
+    pub fn next_due(&self) -> Option<Duration> {
+        self.holds.front().map(|hold| hold.until)
+    }
+
+    fn held(&self) -> Resources {
+        self.holds.iter().fold(Resources::NONE, |sum, hold| sum.plus(hold.resources))
+    }
+
+    /// Returns the position of the waiting shard that goes next, or `None` if the free cores are being held.
+    fn choose(&self, queue: &RunQueue) -> Option<usize> {
+        let has_worker = |assign: &Assign| self.holds.iter().any(|hold| hold.job == assign.lease.job);
+        let first = queue.waiting().next()?;
+        let evicts_nothing = queue.free().covers(first.resources.plus(Resources { cores: 0, ..self.held() }));
+        if evicts_nothing || has_worker(first) || !is_prefetched(first) {
+            return Some(0);
+        }
+        if self.holds.iter().any(|hold| is_owed_a_core(queue, first.lease.job, hold.job)) {
+            return Some(0);
+        }
+        queue.waiting().position(|assign| has_worker(assign) && queue.free().covers(assign.resources))
+    }
+}
+
+fn is_prefetched(assign: &Assign) -> bool {
+    assign.hand_back_after.is_some()
+}
+
+/// Returns whether a job has no core, or would have as many leases per core as `holder` even after taking one from it.
+fn is_owed_a_core(queue: &RunQueue, job: JobId, holder: JobId) -> bool {
+    let backlog = |job| queue.waiting().filter(|assign| assign.lease.job == job && is_prefetched(assign)).count();
+    let cores = queue.running_count(job);
+    let leases = cores + backlog(job);
+    let holder_cores = queue.running_count(holder);
+    // The hub is about to replace the lease that has just ended.
+    let holder_leases = holder_cores + backlog(holder) + 1;
+    cores == 0 || (backlog(holder) > 0 && leases * holder_cores >= holder_leases * (cores + 1))
+}

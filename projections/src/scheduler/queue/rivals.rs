@@ -1,0 +1,36 @@
+//! What it would mean for others if a job were served out of turn.
+
+use super::{Part, Passed, Progress, Queue, Room, STRIDE, Search, Shape};
+use forge_event::JobId;
+
+impl Queue {
+    /// Returns whether a job's next shards are untouched, and may start.
+    pub fn has_untouched_next(&self, job: JobId) -> bool {
+        let member = self.jobs.get(&job).filter(|member| !self.is_throttled(member.project));
+        member.and_then(|member| member.entries.first()).is_some_and(|entry| entry.part == Part::Untouched)
+    }
+
+    /// Returns the jobs of one shape that are first in line within a job's project, and among its owner's jobs.
+    pub fn first_siblings(&self, job: JobId, shape: Shape, room: &Room) -> [Option<JobId>; 2] {
+        let member = self.jobs.get(&job).expect("the job is admitted");
+        let search = Search { shape, room, passed: &Passed::default(), progress: &Progress::ALL };
+        let of_project = self.first_of_project(&search, member.project);
+        let of_owner = self.first_of_owner(&search, member.project, member.owner);
+        [of_project, of_owner].map(|place| place.map(|place| place.job))
+    }
+
+    /// Returns by how much work, in micro-credits, a job is ahead of a rival at the level at which they compete.
+    pub fn lead(&self, job: JobId, rival: JobId, project_weight: u16) -> u128 {
+        let [own, other] = [job, rival].map(|id| self.jobs.get(&id).expect("the job is admitted"));
+        let lead = if own.project != other.project {
+            let time = |project| self.projects.time((), project);
+            time(own.project).saturating_sub(time(other.project)) * u128::from(project_weight)
+        } else if own.owner != other.owner {
+            let time = |owner| self.owners.time(own.project, owner);
+            time(own.owner).saturating_sub(time(other.owner))
+        } else {
+            own.time.saturating_sub(other.time) << own.priority
+        };
+        lead.div_ceil(STRIDE)
+    }
+}
