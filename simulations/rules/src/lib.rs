@@ -10,6 +10,7 @@ pub mod rng;
 pub mod scale;
 pub mod scheduling;
 mod state_only;
+pub mod warm_workers;
 
 pub use state_only::origin;
 

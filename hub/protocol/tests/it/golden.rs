@@ -2,7 +2,7 @@
 
 use forge_event::{AttemptStatus, DurationMs, Phase, *};
 use forge_protocol::log::{LogPart, LogRequest, Stream};
-use forge_protocol::message::Secret;
+use forge_protocol::message::{Secret, WorkerGroup};
 use forge_protocol::*;
 
 fn lease() -> LeaseId {

@@ -19,8 +19,7 @@ use std::collections::BTreeMap;
 /// and is killed if that takes more than 5 s. Running calls continue, and later calls start new workers.
 #[utoipa::path(post, path = "/v1/worker-groups/{name}/retire", operation_id = "retireWorkers", tag = "jobs",
     params(("name" = String, Path, description = "The `worker_group` in the spec of the calls"),
-        ("first_job" = Option<String>, Query, description = "The group's oldest job. Agents that have only run older jobs are not asked"),
-        ("project" = Option<String>, Query, description = "Required when using a cluster key")),
+        ("first_job" = Option<String>, Query, description = "The group's oldest job. Agents that have only run older jobs are not asked")),
     responses((status = 200, body = RetiredWorkers)), security(("key" = ["submit-jobs"])))]
 pub async fn retire(request: ApiRequest, Path(name): Path<String>) -> ApiResult {
     if !is_worker_group(&name) {

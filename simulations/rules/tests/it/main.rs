@@ -5,3 +5,4 @@ mod long_shards;
 mod pools;
 mod scale;
 mod scheduling;
+mod warm_workers;

@@ -15,6 +15,7 @@ use forge_conformance::MemoryBlobs;
 use forge_event::{Digest, DurationMs, EventIndex, FailureCode, ProjectId, Resources};
 use forge_projections::adapter::{Adapter, Blobs};
 use forge_protocol::TaskTerms;
+use forge_protocol::message::WorkerGroup;
 use serde_json::json;
 use std::any::Any;
 use std::sync::LazyLock;
@@ -75,6 +76,7 @@ impl Agent {
         let blobs = MemoryBlobs::default();
         let spec = json!({
             "python": self.version,
+            "worker_group": "own",
             "function": blobs.keep(b"cbuiltins\nexec\n.").to_string(),
             "items": blobs.keep(&Vec::from_iter(index.chain(pickles.concat().into_bytes()))).to_string(),
             "batch_size": statements.len(),
@@ -180,6 +182,38 @@ fn worker_serves_only_its_own_project_and_api_key() {
     assert_eq!(counts, ["1", "2", "1", "1", "3"]);
     agent.submitter = Some(forge_event::KeyId(9));
     assert_eq!(agent.count(), "1");
+}
+
+#[test]
+fn only_its_owner_retires_a_worker() {
+    let Some(mut agent) = Agent::new(&SANDBOXES[0]) else { return };
+    let own = WorkerGroup { project: agent.placement.project, submitter: forge_event::KeyId(1), name: "own".into() };
+    agent.submitter = Some(own.submitter);
+    assert_eq!(agent.count(), "1");
+    let groups = [
+        WorkerGroup { project: ProjectId(9), ..own.clone() },
+        WorkerGroup { submitter: forge_event::KeyId(9), ..own.clone() },
+        WorkerGroup { name: "other".into(), ..own.clone() },
+        own,
+    ];
+    let counts = groups.map(|group| {
+        agent.calls.retire_workers(Some(&group));
+        agent.count()
+    });
+    assert_eq!(counts, ["2", "3", "4", "1"]);
+}
+
+#[test]
+fn only_the_call_that_meets_leftovers_is_repeated_at_every_level() {
+    for agent in SANDBOXES.iter().filter_map(Agent::new) {
+        let create = format!("{COUNT}; import os; os.mkdir('out')");
+        let task = agent.run(&[&create, &create, COUNT], &[]).expect("the task runs");
+        assert_eq!(task.records, ["returned", "returned"]);
+        assert_eq!(task.stdout, "121");
+        let task = agent.run(&[&format!("{COUNT}; raise MemoryError")], &[]).expect("the task runs");
+        assert_eq!(task.records, ["raised"]);
+        assert_eq!(task.stdout, "21", "a call is repeated only once");
+    }
 }
 
 #[test]
