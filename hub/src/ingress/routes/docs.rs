@@ -83,6 +83,7 @@ fn common_parameters(method: &str, path: &str) -> Vec<Value> {
     // These writes bypass the idempotency table: they are idempotent anyway or record nothing.
     let ignores_key = path.starts_with("/v1/blobs")
         || path.starts_with("/v1/groups")
+        || path.starts_with("/v1/worker-groups")
         || matches!(path, "/v1/plans" | "/v1/cluster/leader/transfer");
     let mut parameters = Vec::new();
     let has_no_past = ["/v1/backup", "/v1/jobs/{id}/tasks"].iter().any(|prefix| path.starts_with(prefix));
