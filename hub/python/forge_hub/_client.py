@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from ._runner import Runner
 from .display import _display
-from .errors import NotFoundError
+from .errors import CallError, JobError, NotFoundError
 from .executors import _pool
 from .functions._calls import Caller
 from .functions._pickling import Ref
@@ -151,14 +151,14 @@ class Client(Runner):
         """
         return Ref(value)
 
-    def job(self, job: str, *, trust: str | Iterable[str] = ()) -> Job[Any]:
+    def job(self, job: str | BaseException, *, trust: str | Iterable[str] = ()) -> Job[Any]:
         """Attach to a job, also to one that another process submitted.
 
         Parameters
         ----------
-        job : str
+        job : str or exception
             An ID such as ``j1842``, a name, which selects your newest job of that name, or ``"last"`` for your newest
-            job. A colleague's job needs its ID.
+            job. A colleague's job needs its ID. An exception from a call or a job stands for that job.
         trust : str or iterable of str
             The names or IDs of other users whose Python values may be unpickled, which lets them run any code as you.
 
@@ -166,6 +166,16 @@ class Client(Runner):
         ------
         NotFoundError
         """
+        if isinstance(job, BaseException):
+            error = job.__cause__ if isinstance(job.__cause__, CallError) else job
+            if not isinstance(error, JobError):
+                raise NotFoundError(f"this {type(job).__name__} does not come from a job", "not-found")
+            if isinstance(error, CallError) and error._job:
+                # The handle of an executor stops working when that is aborted.
+                handle = self.job(error.job_id)
+                error._job._hand_over(handle)
+                return handle
+            job = error.job_id
         if not re.fullmatch(r"j\d+", job):
             query = {} if job == "last" else {"name": job}
             found = next(self._transport.items("/v1/jobs", {**query, "owner": "self", "limit": 1}), None)

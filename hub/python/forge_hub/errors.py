@@ -106,6 +106,11 @@ class CallError(JobFailedError):
     type_name: str | None = None
     message: str | None = None
     traceback: str | None = None
+    #: The handle that has raised this, for `Client.job`. It belongs to this process.
+    _job: Any = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), self.args, vars(self) | {"_job": None}
 
 
 class WorkerError(CallError, BrokenProcessPool):

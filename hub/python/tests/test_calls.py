@@ -138,7 +138,8 @@ def test_retry_completes_the_values(hub: Client) -> None:
     with pytest.raises(ZeroDivisionError):
         first.result()
     # The first call would return 6 if it ran again.
-    assert first.retry(cpus=2).result() == [12, 12]
+    with pytest.warns(match="as it was submitted"):
+        assert first.retry(cpus=2).result() == [12, 12]
 
 
 def test_as_completed_yields_before_the_end_and_a_cancel_keeps_values(hub: Client) -> None:

@@ -139,6 +139,8 @@ class Inputs:
         self._shared = _find([each for each in given if not callable(each)])
         self.selectors: list[Callable[..., Paths]] = [each for each in given if callable(each)]
         self._outputs = [re.sub(r"\{\w+\}", "*", pattern) for pattern in outputs]
+        #: The manifest entries of files that the hub has from an earlier job.
+        self._kept: list[dict[str, Any]] = []
         self._own: dict[str, Path] = {}
         #: The strings in the calls that may be paths.
         self.mentioned: set[str] = set()
@@ -150,8 +152,15 @@ class Inputs:
                 raise InvalidRequestError(f"`{path}` is both an input and an output", "path-collision", [fix])
         self.warns = warns
 
+    def keep(self, entries: list[dict[str, Any]]) -> None:
+        """Give all calls the files of an earlier job, in place of local ones."""
+        self._kept = entries
+        self._shared = {entry["path"]: Path.cwd() / entry["path"] for entry in entries}
+
     def upload(self, transport: Transport) -> list[dict[str, Any]]:
         """Upload the files that all calls get, and return their entries in a manifest."""
+        if self._kept:
+            return self._kept
         entries: list[dict[str, Any]] = []
         small, size = {}, 0
         for path, source in self._shared.items():

@@ -78,9 +78,9 @@ class Caller:
             name: [PurePath(path).as_posix() for path in listed(self._options.pop(name, None))]
             for name in ("outputs", "optional_outputs")
         }
-        packages = self._options.pop("packages", None)
-        self._pin = pins_packages if packages is None else packages is not False
-        self._packages = None if packages in (None, True, False) else _options._list(packages)
+        self._pin = pins_packages
+        self._packages: list[str] | None = None
+        self._use_packages(self._options.pop("packages", None))
         for name, given in software.items():
             self._options[name] = _program.resolve(transport, name, given, _environment.python_version())
         if host:
@@ -89,6 +89,11 @@ class Caller:
                 raise InvalidRequestError(
                     "`network=False` needs a sandbox", "invalid-request", ["use `local(isolate=True)`"]
                 )
+
+    def _use_packages(self, packages: Any) -> None:
+        if packages is not None:
+            self._pin = packages is not False
+            self._packages = None if packages in (True, False) else _options._list(packages)
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> PythonJob[T]:
         """Start ``function(*args, **kwargs)``, like `Client.submit`."""
@@ -104,8 +109,8 @@ class Caller:
         batch_size = min(-(-len(items) // BATCHES_WANTED_MAX), BATCH_SIZE_MAX)
         return sender.start(name, items, batch_size) if items else None
 
-    def _add(self, job: PythonJob[Any], function: Any, iterables: Sequence[Iterable[Any]]) -> range:
-        first = (job._status.get("request") or job.status()["request"])["spec"]
+    def _continuing(self, first: Mapping[str, Any]) -> Caller:
+        """Return a caller for further calls of the job whose spec is `first`."""
         # Other jobs share this caller, and must not inherit from this one.
         caller = copy.copy(self)
         if first.get("image") or first.get("conda"):
@@ -113,6 +118,11 @@ class Caller:
             caller._pin = False
         caller._outputs = {name: first[name] for name in self._outputs}
         caller._options = self._options | {"env": first["env"]}
+        return caller
+
+    def _add(self, job: PythonJob[Any], function: Any, iterables: Sequence[Iterable[Any]]) -> range:
+        first = (job._status.get("request") or job.status()["request"])["spec"]
+        caller = self._continuing(first)
         name = name_of(function)
         sender = Sender(caller, self._transport.patient())
         sender.fields["packages"] = first.get("packages")
@@ -184,10 +194,22 @@ class Sender:
             self._context |= host.process([*options.get("env", ()), *listed(options.get("secrets"))]) if host else {}
         return CallPickler(self._spool, self.tracker, self.reduce)
 
-    def pack(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], what: str, seen: Any = None) -> Item:
-        """Return a copy of a call. `seen` has the arguments and keywords as the user gave them, if they differ."""
+    def pack(
+        self,
+        function: Any,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        what: str,
+        seen: Any = None,
+        kept_files: list[Any] | None = None,
+    ) -> Item:
+        """Return a copy of a call.
+
+        `seen` has the arguments and keywords as the user gave them, if they differ. `kept_files` has the call's own
+        input files from an earlier job.
+        """
         seen_args, seen_kwargs = seen or (args, kwargs)
-        own_files = self.inputs.select(seen_args, seen_kwargs, self._spool)
+        own_files = kept_files or self.inputs.select(seen_args, seen_kwargs, self._spool)
         if self._head and not own_files and all(map(_is_scalar, args)):
             return args
         if not seen:
@@ -208,16 +230,18 @@ class Sender:
         self._strings[position] = (value, ref := (ref or Ref(value)) if value is last else None)
         return ref or value
 
+    def pack_head(self, function: Any) -> None:
+        """Copy the function that all calls have."""
+        pickler = self._pickler()
+        self._head = (pickler, pickler.pack_call(function, "the function, or a variable that it uses,"))
+        self._is_head_a_name = is_global(function)
+
     def pack_map(self, function: Any, iterables: Sequence[Iterable[Any]]) -> list[Item]:
         """Pack a call for each item, while holding only one of them in memory."""
         self._spool = Spool(is_static=_STATIC_ITERABLES.issuperset(map(type, iterables)))
-        self._is_head_a_name = is_global(function)
         # The function is pickled once, unless a generator could change what it holds between two calls.
-        if self._is_head_a_name or types.GeneratorType not in map(type, iterables):
-            self._head = (
-                pickler := self._pickler(),
-                pickler.pack_call(function, "the function, or a variable that it uses,"),
-            )
+        if is_global(function) or types.GeneratorType not in map(type, iterables):
+            self.pack_head(function)
         calls = itertools.islice(zip(*iterables, strict=False), ITEMS_MAX + 1)
         if not self.inputs.selectors and all(map(_has_only_scalars, iterables)):
             items: list[Item] = list(calls)

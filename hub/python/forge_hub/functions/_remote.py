@@ -270,6 +270,8 @@ class Function:
             _used.clear()
 
     def __call__(self, item: Any) -> Any:
+        if item is None:
+            raise RuntimeError("this retry has only the calls that had failed; to repeat all, retry the original job")
         _used.append(set())
         try:
             if len(_used) == 1:

@@ -87,7 +87,9 @@ class Replica:
         self._import(snapshot["modules"])
         self.classes = {self.owner(key) for key in snapshot["classes"]}
         for key, version in snapshot["versions"].items():
-            if version and (key not in self._installed or self._installed[key][0] != version):
+            if not version:
+                self._original(key)
+            elif key not in self._installed or self._installed[key][0] != version:
                 self._install(key, version)
         for key in list(self._installed):
             # If the snapshot lists all variables of an owner, any other was added by a later snapshot.
@@ -211,8 +213,8 @@ class Replica:
 
     def undo(self) -> None:
         """Give all variables their original values, after a call was repeated in the client's own process."""
-        for key in list(self._installed):
-            self._uninstall(key)
+        for key, original in self._originals.items():
+            self._assign(key, original)
 
 
 def _clear_cache(function: Any) -> None:

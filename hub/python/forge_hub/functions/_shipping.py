@@ -16,8 +16,8 @@ from ..transport._transport import Transport
 from . import _remote
 from ._pickling import Packed
 
-#: A call: its arguments if they are all scalars, or else its pickle.
-Item = tuple[Any, ...] | Packed
+#: A call: its arguments if they are all scalars, or else its pickle. A retry has None for a call that has succeeded.
+Item = tuple[Any, ...] | Packed | None
 
 #: The file that says what a worker inherits, and which pool it belongs to.
 CONTEXT_PATH = ".forge/context.json"
@@ -76,7 +76,7 @@ class Shipper:
         function = b"cforge_remote\nFunction\n(Pjob\n" + pickle.dumps(arguments, 3)[:-1] + b"tR."
         pickles, index = File(), array.array("Q", [len(items), 0])
         for kind, run in itertools.groupby(items, type):
-            if kind is tuple:
+            if kind is not Packed:
                 _write_scalars(run, pickles, index)
                 continue
             for item in cast(Iterator[Packed], run):

@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-import linecache
 import pickle
-import re
 import struct
 import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from importlib.resources import files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from ..display._progress import Watch
-from ..errors import AuthenticationError, CallError, ForgeError, JobCancelledError, JobError, WorkerError, hints, warn
+from ..errors import AuthenticationError, CallError, ForgeError, JobCancelledError, JobError, warn
 from ..files import _blobs, _saving
 from ..jobs._output import Output
 from ..jobs._tasks import TaskJob
-from ..project import _environment
 from ..transport import _waiting
 from ..transport._transport import Transport
-from . import _keywords, _pickling
+from . import _failures, _keywords, _pickling
 from ._remote import DISCARDED, RAISED, RECORD, RETURNED
 
 if TYPE_CHECKING:
@@ -39,19 +34,7 @@ REFRESH_SECONDS = 0.5
 
 _FRAME = struct.Struct("<IIBBQ")
 _WITHOUT_VALUE, _CANCELLED = 2, 3
-_WORKER_CAUSES = ("exit", "signal", "out_of_memory", "unpickling")
-_FRAME_WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
-#: Libraries often wrap this error in one of their own, so it may be anywhere in a traceback.
-_MISSING_MODULE = re.compile(r"^ModuleNotFoundError: No module named '(\w+)'", re.MULTILINE)
 _LATEST_FAILURES = {"state": "failed", "sort": "finished", "order": "desc"}
-#: Rows of the hub's table of remedies, by cause. The record of a call has none, unlike the row of a task.
-_REMEDIES = json.loads(files("forge_hub.functions").joinpath("_remedies.json").read_bytes())
-#: For code that works in the caller's process but not on a worker, by a pattern of the exception.
-_EXCEPTION_FIXES = {
-    "^FileNotFoundError": "on a cluster, a relative path finds only the files that are listed in the option `inputs`",
-    "^OSError: .*Read-only file system": "the project and `inputs` are read-only; list new files in `outputs`",
-    "^ValueError: .*read-only": "shared and memory-mapped arrays are read-only; use `.copy()` in the function",
-}
 
 
 class Outcome(NamedTuple):
@@ -76,6 +59,7 @@ class PythonJob(TaskJob[T]):
         self._next_task: int = status["progress"]["planned"]
         #: Whether this process has submitted the job, or has been told to trust its owner.
         self._is_trusted = False
+        self._is_attached = True
         #: The ID and the name of the user whose code the job runs. A retry keeps those of the original job.
         self._author = (status.get("owner_id"), status.get("owner"))
         self._is_pool = self._is_read = self._is_in_place = False
@@ -99,6 +83,7 @@ class PythonJob(TaskJob[T]):
     def _own(self, count: int | None, logs: bool, folder: Path | None, is_pool: bool) -> None:
         """Record how this process has submitted the job."""
         self._is_trusted = True
+        self._is_attached = False
         self._known_count = count
         self._folder = folder
         self._is_pool = is_pool
@@ -184,6 +169,39 @@ class PythonJob(TaskJob[T]):
         function = _keywords.bind(function, kwargs)
         return cast(range, self._caller._add(self, function, (items, *more_items)))
 
+    def retry(self, function: Callable[..., Any] | None = None, /, **options: Any) -> Self:
+        """Wait for the job, and start one that repeats the calls that did not succeed. Its result has all values.
+
+        The calls keep their arguments, and get your code and variables as they are now.
+
+        Parameters
+        ----------
+        function : callable, optional
+            The corrected function. By default, it is the one that now has the name of the job's function.
+        **options
+            What to change: `inputs`, `packages`, and the options of `Job.retry`.
+        """
+        from ..repeating import _retry
+
+        return cast("Self", _retry.retry(self, function, options))
+
+    def debug(self, task: int | None = None, *, step: bool | None = None) -> Any:
+        """Repeat a call in this process, and return its value. If it raises, open `pdb` there and return None.
+
+        The call has the arguments, variables and input files that it was submitted with. Your variables are restored
+        afterwards. A colleague's call needs `trust`; see `Client.job`.
+
+        Parameters
+        ----------
+        task : int, optional
+            The call's position. By default, it is the first that has failed.
+        step : bool, optional
+            Whether to stop at its first line. That is the default for a call that crashed or exceeded a limit.
+        """
+        from ..repeating import _debug
+
+        return _debug.debug(self, task, step)
+
     def status(self) -> dict[str, Any]:
         """Return the job as the REST API describes it now, with its progress, cost and request."""
         super().status()
@@ -249,14 +267,25 @@ class PythonJob(TaskJob[T]):
 
     def _retried(self, status: Mapping[str, Any]) -> Self:
         job = super()._retried(status)
+        self._hand_over(job)
+        return job
+
+    def _hand_over(self, job: PythonJob[Any]) -> None:
+        """Give another handle what only this process knows about the job."""
         job._is_trusted = self._is_trusted
         job._caller = self._caller
         job._returns_exceptions = self._returns_exceptions
+        job._is_attached = self._is_attached
+        job._is_in_place = self._is_in_place
+        job._output = self._output and job._output
         job._author = self._author
         job._folder = self._folder
         job._declared = self._declared
         job._imported = self._imported
-        return job
+
+    def _claim(self, error: CallError) -> None:
+        """Make an error lead to this handle, to which a reader may have only a weak reference."""
+        error._job = self
 
     def _count(self) -> int:
         """Return the number of calls, which is known once no more values can follow."""
@@ -404,7 +433,9 @@ class Reader:
             if (item := row["task"]) in without_value:
                 without_value.remove(item)
                 outcomes.append(
-                    Outcome(item, self._call_error(item, row["cause"], f"failed: {row['detail']}", row), True)
+                    Outcome(
+                        item, _failures.call_error(self._job, item, row["cause"], f"failed: {row['detail']}", row), True
+                    )
                 )
             if not without_value:
                 break
@@ -425,12 +456,14 @@ class Reader:
                 elif status == RAISED:
                     type_name, message, traceback, pickled = pickle.loads(contents)
                     tracebacks.append(traceback)
-                    value = self._raised(item, type_name, message, traceback, pickled)
+                    value = _failures.raised(self._job, item, type_name, message, traceback, pickled)
                 else:
                     failure = json.loads(bytes(contents))
-                    value = self._call_error(item, failure["cause"], f"failed: {failure['detail']}")
+                    value = _failures.call_error(self._job, item, failure["cause"], f"failed: {failure['detail']}")
             except (Exception, SystemExit) as cause:
-                value = self._call_error(item, "unpickling", f"returned a value that cannot be unpickled: {cause!r}")
+                value = _failures.call_error(
+                    self._job, item, "unpickling", f"returned a value that cannot be unpickled: {cause!r}"
+                )
                 status, value.__cause__ = RAISED, cause
             outcomes.append(Outcome(item, value, status != RETURNED))
         if offset < len(records) and records[offset] == DISCARDED:
@@ -438,36 +471,3 @@ class Reader:
             message = f"job {self._job.id} wrote files that are discarded, such as {paths}"
             self._job._warn_once("discarded", f"{message}; list them in the option `outputs`")
         return outcomes
-
-    def _raised(self, item: int, type_name: str, message: str, traceback: str, pickled: bytes | None) -> BaseException:
-        traceback = _FRAME_WITHOUT_SOURCE.sub(_add_source, traceback)
-        error = self._call_error(item, "exception", f"raised {type_name}: {message}\n\n{traceback.rstrip()}")
-        error.type_name, error.message, error.traceback = type_name, message, traceback
-        error.fixes[:0] = [fix for text, fix in _EXCEPTION_FIXES.items() if re.search(text, f"{type_name}: {message}")]
-        error.fixes[:0] = map(_environment.fix_for_missing, _MISSING_MODULE.findall(traceback)[-1:])
-        with contextlib.suppress(Exception):
-            # Only where a process pool would can a remote `SystemExit` or `KeyboardInterrupt` end this process.
-            passed_on = BaseException if self._job._is_pool else Exception
-            if pickled is not None and isinstance(original := _pickling.load(pickled), passed_on):
-                # A frozen dataclass refuses plain assignment.
-                BaseException.__setattr__(original, "__cause__", error)
-                return original
-        return error
-
-    def _call_error(self, item: int, cause: str, what: str, row: Mapping[str, Any] | None = None) -> CallError:
-        job, fixes = self._job, hints(row or _REMEDIES.get(cause, {}))
-        if not (job._is_single or job._is_pool) and job._known_count != 1:
-            fixes.append(f'`hub.job("{job.id}").result(return_exceptions=True)` has the values of the other calls')
-        subject, kind = (
-            "the call" if job._is_single else f"call {item}",
-            WorkerError if cause in _WORKER_CAUSES else CallError,
-        )
-        error = kind(f"{subject} of job {job.id} {what}", cause, fixes, job.id)
-        error.item = item
-        return error
-
-
-def _add_source(frame: re.Match[str]) -> str:
-    """Add the line of a script or a notebook's cell to a frame of a traceback. The worker has only its bytecode."""
-    line = linecache.getline(frame[1], int(frame[2])).strip()
-    return f"{frame[0]}    {line}\n" if line else frame[0]

@@ -1,0 +1,79 @@
+"""Builds the exception of a call that has no value, with the hints that lead to a fix."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import linecache
+import re
+from collections.abc import Mapping
+from importlib.resources import files
+from typing import TYPE_CHECKING, Any
+
+from ..errors import CallError, WorkerError, hints
+from ..project import _environment
+from . import _pickling
+
+if TYPE_CHECKING:
+    from ._values import PythonJob
+
+_WORKER_CAUSES = ("exit", "signal", "out_of_memory", "unpickling")
+_FRAME_WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
+#: Libraries often wrap this error in one of their own, so it may be anywhere in a traceback.
+_MISSING_MODULE = re.compile(r"^ModuleNotFoundError: No module named '(\w+)'", re.MULTILINE)
+#: Rows of the hub's table of remedies, by cause. The record of a call has none, unlike the row of a task.
+_REMEDIES = json.loads(files("forge_hub.functions").joinpath("_remedies.json").read_bytes())
+#: For code that works in the caller's process but not on a worker, by a pattern of the exception.
+_EXCEPTION_FIXES = {
+    "^FileNotFoundError": "on a cluster, a relative path finds only the files that are listed in the option `inputs`",
+    "^OSError: .*Read-only file system": "the project and `inputs` are read-only; list new files in `outputs`",
+    "^ValueError: .*read-only": "shared and memory-mapped arrays are read-only; use `.copy()` in the function",
+}
+
+
+def raised(
+    job: PythonJob[Any], item: int, type_name: str, message: str, traceback: str, pickled: bytes | None
+) -> BaseException:
+    traceback = _FRAME_WITHOUT_SOURCE.sub(_add_source, traceback)
+    error = call_error(job, item, "exception", f"raised {type_name}: {message}\n\n{traceback.rstrip()}")
+    error.type_name, error.message, error.traceback = type_name, message, traceback
+    error.fixes[:0] = [fix for text, fix in _EXCEPTION_FIXES.items() if re.search(text, f"{type_name}: {message}")]
+    error.fixes[:0] = map(_environment.fix_for_missing, _MISSING_MODULE.findall(traceback)[-1:])
+    with contextlib.suppress(Exception):
+        # Only where a process pool would can a remote `SystemExit` or `KeyboardInterrupt` end this process.
+        passed_on = BaseException if job._is_pool else Exception
+        if pickled is not None and isinstance(original := _pickling.load(pickled), passed_on):
+            # A frozen dataclass refuses plain assignment.
+            BaseException.__setattr__(original, "__cause__", error)
+            notes = [*vars(original).get("__notes__", ()), _next_steps(job.id, item)]
+            BaseException.__setattr__(original, "__notes__", notes)
+            return original
+    return error
+
+
+def call_error(
+    job: PythonJob[Any], item: int, cause: str, what: str, row: Mapping[str, Any] | None = None
+) -> CallError:
+    fixes = hints(row or _REMEDIES.get(cause, {}))
+    if not (job._is_single or job._is_pool) and job._known_count != 1:
+        fixes.append(f'`hub.job("{job.id}").result(return_exceptions=True)` has the values of the other calls')
+    subject, kind = (
+        "the call" if job._is_single else f"call {item}",
+        WorkerError if cause in _WORKER_CAUSES else CallError,
+    )
+    error = kind(f"{subject} of job {job.id} {what}", cause, fixes, job.id)
+    error.item = item
+    error.fixes.append(_next_steps(job.id, item))
+    job._claim(error)
+    return error
+
+
+def _add_source(frame: re.Match[str]) -> str:
+    """Add the line of a script or a notebook's cell to a frame of a traceback. The worker has only its bytecode."""
+    line = linecache.getline(frame[1], int(frame[2])).strip()
+    return f"{frame[0]}    {line}\n" if line else frame[0]
+
+
+def _next_steps(job_id: str, item: int) -> str:
+    job = f'hub.job("{job_id}")'
+    return f"`{job}.debug({item})` repeats the call here, and `{job}.retry(function)` reruns all that failed"

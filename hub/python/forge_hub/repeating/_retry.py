@@ -1,0 +1,199 @@
+"""Submits the calls that did not succeed again, with the code and the variables that this process has now.
+
+The calls are loaded here and packed like new ones. They keep their numbers, and the hub keeps the others' results.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import types
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from ..errors import ConflictError, InvalidRequestError, UnpicklableError, warn
+from ..files import _blobs
+from ..files._inputs import listed
+from ..functions._calls import Caller, Sender, name_of
+from ..functions._shipping import Item
+from ..functions._values import PythonJob
+from ..jobs import _options
+from ..state import _code, _imports
+from ._current import UNDEFINED, CurrentCode, find, is_joblib_batch, replace_function
+from ._stored import Call, StoredJob, StoredSpec
+
+#: joblib raises an exception before its job has been stopped, so an open job gets this long to end.
+CLOSING_SECONDS = 1.0
+
+_OPTIONS = _options.RETRY_OPTIONS | {"inputs", "packages"}
+_NOT_SUCCEEDED = {"state": "failed,cancelled,queued,running"}
+
+
+def retry(job: PythonJob[Any], function: Callable[..., Any] | None, options: Mapping[str, Any]) -> Any:
+    """See `PythonJob.retry`."""
+    _options.convert(dict.fromkeys(options), _OPTIONS)
+    if job.status().get("open"):
+        job._transport.request("GET", job._path, wait=CLOSING_SECONDS)
+    if job.status().get("open") and not job.done():
+        fix = "shut down its executor, or call `close()` on the job; then retry it"
+        raise ConflictError(f"job {job.id} is still open for more calls", "invalid-transition", [fix])
+    if job.wait().state == "succeeded":
+        raise ConflictError(f"all calls of job {job.id} have succeeded", "invalid-transition")
+    with tempfile.TemporaryDirectory(prefix="forge-retry-") as folder:
+        attempt = _Retry(job, StoredJob(job, Path(folder)), function, dict(options))
+        try:
+            return attempt.submit()
+        except UnpicklableError as error:
+            is_unchanged = function is None and options.keys() <= _options.RETRY_OPTIONS
+            if error.code != UNDEFINED or attempt.has_additions or not is_unchanged:
+                raise
+            warn(f"{error.detail}, so the retry runs the code and the variables that job {job.id} was submitted with")
+    return job._resubmit(job._retry_request(), options)
+
+
+class _Retry:
+    def __init__(self, job: PythonJob[Any], stored: StoredJob, function: Any, options: dict[str, Any]) -> None:
+        status = job.status()
+        self._job = job
+        self._request = status["request"]
+        self._corrected = function
+        self._options = options
+        self._first = CurrentCode(StoredSpec(stored, self._request["spec"], 0))
+        self._count = status["progress"]["planned"] or len(self._first.spec.tasks)
+        self.has_additions = self._count > len(self._first.spec.tasks)
+        #: The tasks that run again, in ascending order.
+        self._tasks = self._find_tasks(stored, is_planned=status["progress"]["planned"] > 0)
+        #: Whether they call several functions, so that the corrected one replaces only its namesake.
+        self._is_mixed = False
+        self._caller = self._new_caller()
+        # An initializer needs workers of its own.
+        pool = os.urandom(16).hex() if self._first.spec.settings["initializer"] else None
+        self._sender = Sender(self._caller, job._transport, pool)
+        self._sender.inherits_settings = self._first.spec.settings["is_pool"]
+        self._warnings: dict[str, str] = {}
+
+    def _find_tasks(self, stored: StoredJob, is_planned: bool) -> dict[int, CurrentCode]:
+        code = self._first
+        if not is_planned:
+            return {task: code for task in code.spec.tasks if code.spec.item(task) is not None}
+        tasks = {}
+        for row in self._job._transport.items(f"{self._job._path}/tasks", _NOT_SUCCEEDED):
+            if row["task"] not in code.spec.tasks:
+                code = CurrentCode(stored.spec_of(stored.invocation(row["task"])))
+            if code.spec.item(row["task"]) is not None:
+                tasks[row["task"]] = code
+        return tasks
+
+    def _new_caller(self) -> Caller:
+        caller: Caller = self._job._caller._continuing(self._request["spec"])
+        caller._options |= {name: self._request["spec"].get(name) for name in ("secrets", "volumes")}
+        if self._job._is_attached:
+            caller._use_packages(self._request["spec"].get("packages"))
+        caller._use_packages(self._options.pop("packages", None))
+        if "inputs" in self._options:
+            caller._inputs = listed(self._options.pop("inputs"))
+        return caller
+
+    def submit(self) -> PythonJob[Any]:
+        if not self._caller._inputs:
+            self._keep_shared_inputs()
+        if initializer := self._first.spec.settings["initializer"]:
+            self._sender.pack_initializer(self._first.load(initializer[0]))
+        items = self._pack_all()
+        for module in _imports.epoch.sources(self._sender.imported, only_edited=True):
+            warn(f"the retry lacks your edits to `{module}`, which was imported before; use `importlib.reload` first")
+        for message in self._warnings.values():
+            warn(message)
+        name = self._request["spec"]["name"] if self._corrected is None else name_of(self._corrected)
+        job = self._job._retried(self._sender._post(self._send, name, items))
+        job._caller = self._caller
+        job._imported = self._job._imported | self._sender.imported
+        if job._output:
+            job._output.rerun = set(self._tasks)
+        return job
+
+    def _send(self, spec: dict[str, Any]) -> Any:
+        body = _options.place({"failed_only": True, "limits": {"idle_timeout": None}}, self._options)
+        body |= body.pop("spec", {})
+        body["spec"] = {"packages": None} | spec
+        after = [*body.get("after", self._request.get("after", ())), *({"job": job} for job in spec["argument_jobs"])]
+        body["after"] = list({each["job"]: each for each in after}.values())
+        return self._job._transport.json("POST", f"{self._job._path}/retry", body=body)
+
+    def _pack_all(self) -> list[Item]:
+        head = self._pack_head()
+        if head is None and self._corrected is not None:
+            self._check_names()
+        items: list[Item] = [None] * self._count
+        for task, code in self._tasks.items():
+            item = code.spec.item(task)
+            if head is None:
+                call = replace_function(code.load_call(item), self._replace)
+            else:
+                call = Call(head, item if type(item) is tuple else code.load_call(item).args, {})
+            items[task] = self._pack(task, call, code.spec, item)
+        return items
+
+    def _pack_head(self) -> Any:
+        """If all calls belong to one map, copy its function only once, and return it."""
+        codes = set(self._tasks.values())
+        if len(codes) != 1 or not (code := codes.pop()).spec.settings["head"]:
+            return None
+        function = replace_function(code.load_call(()), self._replace).function
+        self._sender.pack_head(function)
+        return function
+
+    def _pack(self, task: int, call: Call, spec: StoredSpec, item: Any) -> Item:
+        files = []
+        stored = list(spec.own_files(item))
+        # An input from outside the current folder has lost its original path, so it cannot be read again.
+        is_read_again = self._sender.inputs.selectors and all(os.path.isfile(path) for path, *_ in stored)
+        for path, mode, parts in () if is_read_again else stored:
+            contents = list(parts)
+            self._check_unchanged(path, _blobs.digest_of(*contents))
+            files.append((path, mode, [self._sender._spool.add(part) for part in contents]))
+            # The calls name these files, which are not missing.
+            self._sender.inputs.warns = False
+        seen = call.function.items[0][1:] if is_joblib_batch(call.function) else None
+        return self._sender.pack(*call, f"call {task}", seen, files)
+
+    def _check_names(self) -> None:
+        names: set[str] = set()
+
+        def note(function: Any) -> Any:
+            names.add(name_of(function))
+            return function
+
+        for task, code in self._tasks.items():
+            replace_function(code.load_call(code.spec.item(task)), note)
+        self._is_mixed = len(names) > 1
+        if self._is_mixed and name_of(self._corrected) not in names:
+            detail = f"the calls that failed have several functions: {', '.join(sorted(names)):.200}"
+            fix = "give the corrected function the name of the one that it replaces"
+            raise InvalidRequestError(detail, "invalid-request", [fix])
+
+    def _replace(self, function: Any) -> Any:
+        if self._corrected is not None and (not self._is_mixed or name_of(function) == name_of(self._corrected)):
+            return self._corrected
+        # A wrapper such as numba's has the name of its function, but is pickled as a copy.
+        is_function = type(function) is types.FunctionType or "__qualname__" in getattr(function, "__dict__", ())
+        if not is_function or _code.is_global(function):
+            return function
+        current = find(function.__module__, function.__qualname__)
+        if current is not None:
+            return current
+        problem = f"`{function.__qualname__}` cannot be looked up by name, so the retry runs it as it was submitted"
+        self._warnings["function"] = f"{problem}; pass the current function to `retry`"
+        return function
+
+    def _keep_shared_inputs(self) -> None:
+        entries = [entry for entry in self._first.spec.manifest() if entry["path"].split("/")[0] != ".forge"]
+        self._sender.inputs.keep(entries)
+        for entry in entries:
+            self._check_unchanged(entry["path"], entry.get("digest"))
+
+    def _check_unchanged(self, path: str, digest: str | None) -> None:
+        if "inputs" not in self._warnings and os.path.isfile(path) and _blobs.digest_of_file(Path(path)) != digest:
+            problem = f"`{path}` differs from the job's input of that name, which the retry keeps"
+            self._warnings["inputs"] = f"{problem}; to send the current files, pass `inputs` to `retry`"

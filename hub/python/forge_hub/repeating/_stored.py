@@ -1,0 +1,148 @@
+"""Reads calls back from the hub, in the format that `functions._shipping` has written."""
+
+from __future__ import annotations
+
+import base64
+import io
+import json
+import pickle
+import struct
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from ..files import _blobs
+from ..functions import _remote
+from ..functions._values import PythonJob
+
+#: A blob's digest, or an object with its bytes in ``base64``.
+Source = str | dict[str, str]
+#: What to call in place of some of the functions that pickles name.
+Substitutes = Mapping[Callable[..., Any], Callable[..., Any]]
+
+_WORD = struct.Struct("<Q")
+_RANGE = struct.Struct("<QQ")
+_CHUNK_BYTES = 1 << 20
+
+
+class Call(NamedTuple):
+    function: Any
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+
+
+class StoredJob:
+    """A job whose blobs are downloaded to `folder` as they are needed. Raises unless its pickles are trusted."""
+
+    def __init__(self, job: PythonJob[Any], folder: Path) -> None:
+        job._check_trust()
+        self._job = job
+        self._folder = folder
+
+    def chunks(self, source: Source, offset: int, size: int) -> Iterator[bytes]:
+        for start in range(0, size, _CHUNK_BYTES):
+            yield self.read(source, offset + start, min(_CHUNK_BYTES, size - start))
+
+    def read(self, source: Source, offset: int = 0, size: int | None = None) -> bytes:
+        if isinstance(source, dict):
+            return base64.b64decode(source["base64"])[offset:][:size]
+        path = self._folder / bytes.fromhex(source.removeprefix("blake3:")).hex()
+        if not path.exists():
+            _blobs.save(self._job._transport, f"/v1/blobs/{source}", source, path)
+        with path.open("rb") as file:
+            file.seek(offset)
+            return file.read(size)
+
+    def invocation(self, task: int) -> Any:
+        return self._job._transport.json("GET", f"{self._job._path}/tasks/{task}/invocation")
+
+    def spec_of(self, invocation: Mapping[str, Any]) -> StoredSpec:
+        call = json.loads(invocation["inline_inputs"][".forge/call.json"])
+        return StoredSpec(self, call["sources"] | {"modules": call["modules"]}, invocation["task"] - call["position"])
+
+    def argument_job(self, job_id: str) -> PythonJob[Any]:
+        """Return a job that a call has as an argument. Whoever submitted the call has trusted it."""
+        transport = self._job._transport
+        job = PythonJob[Any](transport, transport.json("GET", f"/v1/jobs/{job_id}"))
+        job._is_trusted = True
+        job._output = None
+        return job
+
+
+class StoredSpec:
+    """The calls that were submitted, or added to an open job, together.
+
+    Attributes
+    ----------
+    tasks : range
+    settings : dict
+        The argument of `_remote.Function`.
+    """
+
+    def __init__(self, job: StoredJob, spec: Mapping[str, Any], first_task: int) -> None:
+        self.job = job
+        self._spec = spec
+        (count,) = _WORD.unpack(job.read(spec["items"], 0, _WORD.size))
+        self.tasks = range(first_task, first_task + count)
+        self.settings = _SettingsUnpickler(io.BytesIO(job.read(spec["function"]))).load()
+
+    def manifest(self) -> list[dict[str, Any]]:
+        """Return the entries of the working directory."""
+        return list(json.loads(self.job.read(self._spec["modules"])))
+
+    def item(self, task: int) -> Any:
+        """Return what `_remote.Function` is called with."""
+        items = self._spec["items"]
+        start, end = _RANGE.unpack(self.job.read(items, _WORD.size * (1 + self.tasks.index(task)), _RANGE.size))
+        index_bytes = _WORD.size * (len(self.tasks) + 2)
+        return pickle.loads(self.job.read(items, index_bytes + start, end - start))
+
+    def load(self, envelope: _remote.Envelope, substitutes: Substitutes) -> Any:
+        return self._load_last([envelope], substitutes)
+
+    def load_call(self, item: Any, substitutes: Substitutes) -> Call:
+        head = [self.settings["head"][0]] if self.settings["head"] else []
+        if type(item) is tuple:
+            return Call(self._load_last(head, substitutes), item, {})
+        (envelope, _), _ = item
+        return Call(*self._load_last([*head, envelope], substitutes)[1:])
+
+    def snapshot_of(self, item: Any) -> Any:
+        _, snapshot = self.settings["head"] if type(item) is tuple else item[0]
+        return snapshot
+
+    def own_files(self, item: Any) -> Iterator[tuple[str, int, Iterator[bytearray]]]:
+        """Yield the path, the mode and the contents of each input file that only this call has."""
+        for path, mode, parts in () if type(item) is tuple else item[1]:
+            yield path, mode, map(self._read_part, parts)
+
+    def _load_last(self, envelopes: Sequence[_remote.Envelope], substitutes: Substitutes) -> Any:
+        loader = _Loader(substitutes)
+        for stream, buffers in envelopes:
+            value = loader.load_from(([*map(self._read_part, stream)], buffers), self._read_part)
+        return value
+
+    def _read_part(self, part: _remote.Part) -> bytearray:
+        return bytearray(self.job.read(*part) if isinstance(part, tuple) else part)
+
+
+class _SettingsUnpickler(pickle.Unpickler):
+    """Loads ``forge_remote.Function(job, settings)`` as its settings."""
+
+    def persistent_load(self, _: Any) -> None:
+        return None
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("forge_remote", "Function"):
+            return lambda _job, settings: settings
+        return super().find_class(module, name)
+
+
+class _Loader(_remote.Loader):
+    def __init__(self, substitutes: Substitutes) -> None:
+        super().__init__()
+        self._substitutes = {id(original): substitute for original, substitute in substitutes.items()}
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        return self._substitutes.get(id(found), found)
