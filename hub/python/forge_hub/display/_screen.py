@@ -37,8 +37,8 @@ class Screen:
         Whether the program has ever moved the cursor back.
     """
 
-    def __init__(self) -> None:
-        self.is_redrawn = False
+    def __init__(self, is_redrawn: bool = False) -> None:
+        self.is_redrawn = is_redrawn
         self._decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
         #: The start of a control sequence whose end has not arrived yet.
         self._incomplete = ""
@@ -56,7 +56,9 @@ class Screen:
                 self._interpret(token)
             else:
                 self._write(token)
-        complete = "".join("".join(line) + "\n" for line in self._lines[: self._row])
+        # A bar erases itself with spaces.
+        padding = " " if self.is_redrawn else ""
+        complete = "".join("".join(line).rstrip(padding) + "\n" for line in self._lines[: self._row])
         del self._lines[: self._row]
         self._row = 0
         return complete

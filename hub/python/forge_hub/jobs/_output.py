@@ -74,7 +74,7 @@ class _Stream:
     def complete_lines(self) -> None:
         """Take the live lines as final."""
         self._append("".join(f"{line}\n" for line in self.screen.live_lines()))
-        self.screen = Screen()
+        self.screen = Screen(self.screen.is_redrawn)
 
     def _append(self, text: str) -> None:
         room = STREAM_CHARACTERS_MAX - self.character_count
@@ -145,7 +145,7 @@ class Output:
                 stream.complete_lines()
                 stream.is_truncated |= stream.has_more
                 for traceback in tracebacks.get(stream.task, ()):
-                    printed = Screen().feed(traceback.encode(errors="backslashreplace"))
+                    printed = stream.screen.feed(traceback.encode(errors="backslashreplace"))
                     stream.pending = stream.pending.replace(printed, "", 1)
                 self._show(stream)
                 self._streams.pop(stream.task, None)
