@@ -9,6 +9,9 @@ use crate::number::Number;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+/// SciPy cannot read a file with one of these attributes, because they replace the fields of its own objects.
+const RESERVED_ATTRIBUTES: [&str; 7] = ["data", "dimensions", "fp", "mode", "use_mmap", "variables", "version_byte"];
+
 pub struct Variable {
     pub name: String,
     pub dimensions: Vec<usize>,
@@ -123,7 +126,8 @@ fn text(out: &mut Vec<u8>, text: &str) {
 fn attributes(out: &mut Vec<u8>, all: &[(String, AttributeValue)], owner: Kind) {
     words(out, &[if all.is_empty() { 0 } else { TAG_ATTRIBUTE }, all.len() as u32]);
     for (name, value) in all {
-        text(out, name);
+        let suffix = if RESERVED_ATTRIBUTES.contains(&name.as_str()) { "_" } else { "" };
+        text(out, &[name.as_str(), suffix].concat());
         match value {
             AttributeValue::Text(value) => {
                 words(out, &[nc_type(None)]);
