@@ -129,7 +129,8 @@ def test_eofs_of_a_dataarray_match_an_svd_on_its_coordinates(hub: forge_hub.Clie
     rebuilt = (result["pc"] * result["eof"]).sum("mode", skipna=False)
     xr.testing.assert_allclose(rebuilt, weighted.copy(data=anomalies), atol=1e-9)
     assert (result["latitude"].attrs["comment"], result["pc"].attrs["units"]) == ("kept", "K")
-    np.testing.assert_array_equal(hub.job(job.id).result()["time"], sst["date"])
+    with pytest.warns(forge_hub.ForgeWarning, match="dimension `date`"):
+        np.testing.assert_array_equal(hub.job(job.id).result()["time"], sst["date"])
 
 
 def test_eofs_of_parts_and_of_masked_arrays(hub: forge_hub.Client, sst: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -141,7 +142,7 @@ def test_eofs_of_parts_and_of_masked_arrays(hub: forge_hub.Client, sst: Any, mon
     )
     masked = hub.kinds.climate_pca(np.ma.array(np.nan_to_num(values, nan=7e3), mask=np.isnan(values)), modes=2).result()
     np.testing.assert_allclose(parts.result()["eigenvalue"], eigenvalues)
-    np.testing.assert_array_equal(parts.result()["time"], sst["date"])
+    np.testing.assert_array_equal(parts.result()["date"], sst["date"])
     np.testing.assert_allclose(masked["eigenvalue"], eigenvalues)
     assert masked["eof"].shape == (2, 4, 1, 3) and np.isnan(masked["eof"][:, 0, 0, 0]).all()
     with pytest.raises(forge_hub.InvalidRequestError, match="no dimension `time`"):
@@ -170,7 +171,10 @@ def test_transcoded_video_has_all_frames(hub: forge_hub.Client, tmp_path: Path) 
     source = tmp_path / "clip é.mkv"
     subprocess.run(["ffmpeg", "-v", "error", "-f", "lavfi", "-i", "testsrc=s=64x48:d=0.4", source], check=True)
     job = hub.kinds.ffmpeg(source, video={"height": 24})
-    video = job.result()
+    with pytest.warns(forge_hub.ForgeWarning, match="need 4:2:0"):
+        video = job.result()
+    with pytest.raises(forge_hub.InvalidRequestError, match=r"save it as `out\.mp4`"):
+        video.save(tmp_path / "out.webm")
     probe = ["ffprobe", "-v", "error", "-show_entries", "stream=width,height,nb_frames", "-of", "csv=p=0"]
     assert subprocess.check_output([*probe, video.save(tmp_path / "out.mp4")], text=True).strip() == "32,24,10"
     assert (video.width, video.height, video.frames) == (32, 24, 10)

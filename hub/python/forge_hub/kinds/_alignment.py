@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import Any
 
-from . import _arrays, _labels
+from . import _arrays, _fields, _labels
 from ._arrays import is_a
 from ._labels import misaligned
 
@@ -49,14 +49,29 @@ def monte_carlo(spec: Spec) -> Label | None:
     return (lambda estimate: dataclasses.replace(estimate, assets=tuple(labels["a"]))) if "a" in labels else None
 
 
-def blas(spec: Spec) -> Label | None:
-    """Align the operands. The result is a DataArray if any of them is, and otherwise a pandas object if any is."""
-    if spec.get("op", "gemm") not in _SUBSCRIPTS:
-        return None
-    subscripts = {name: axes for name, axes in zip("ABC", _SUBSCRIPTS[spec.get("op", "gemm")], strict=True) if axes}
+def _subscripts(spec: Spec) -> dict[str, str]:
+    """Return the axes of each operand as it is passed. The hub rejects an unknown operation, which has none."""
+    known = _SUBSCRIPTS.get(spec.get("op", "gemm"), ())
+    subscripts = {name: axes for name, axes in zip("ABC", known, strict=False) if axes}
     for name, axes in subscripts.items():
         if spec.get(f"trans{name}"):
             subscripts[name] = axes[:-2] + axes[-2:][::-1]
+    return subscripts
+
+
+def result_axes(kind: str, spec: Spec, argument: str) -> list[int] | None:
+    """Return the axes of an argument that the result has too, or None for all."""
+    if kind == "blas":
+        subscripts = _subscripts(spec)
+        return [at for at, axis in enumerate(subscripts.get(argument, "")) if axis in subscripts["C"]]
+    return None if kind == "climate_pca" and argument == "members" else []
+
+
+def blas(spec: Spec) -> Label | None:
+    """Align the operands. The result is a DataArray if any of them is, and otherwise a pandas object if any is."""
+    subscripts = _subscripts(spec)
+    if not subscripts:
+        return None
     arrays = {name: spec[name] for name in subscripts if is_a(spec.get(name), "xarray", "DataArray")}
     dims = _result_dims(arrays, subscripts)
     found = _labels.align(spec, subscripts)
@@ -64,16 +79,18 @@ def blas(spec: Spec) -> Label | None:
     if not arrays:
         is_pandas = any(is_a(spec.get(name), "pandas", "Series", "DataFrame") for name in subscripts)
         return (lambda result: _labels.frame(result, labels)) if is_pandas else None
-    coordinates = {
-        key: coordinate.variable
-        for name in reversed(arrays)
-        for key, coordinate in spec[name].coords.items()
-        if set(coordinate.dims) <= set(dims)
-    }
+    xarray = sys.modules["xarray"]
+    parts = [
+        spec[name].coords.to_dataset().drop_dims(set(spec[name].dims) - set(dims), errors="ignore") for name in arrays
+    ]
+    # As in xarray's arithmetic, a coordinate on which the operands disagree is left out.
+    merged = xarray.merge(parts, compat="minimal", join="override", combine_attrs="drop_conflicts").copy(deep=True)
     for dim, own in zip(dims, labels, strict=True):
-        if own is not None and dim not in coordinates:
-            coordinates[dim] = (dim, sys.modules["pandas"].Index(own).to_flat_index().rename(dim))
-    return lambda result: sys.modules["xarray"].DataArray(result, coordinates, dims)
+        if own is not None and dim not in merged.coords:
+            levels = _arrays.level_coordinates(own, dim)
+            taken = {*merged.coords, *dims} - {dim}
+            merged = merged.assign_coords({name: level for name, level in levels.items() if name not in taken})
+    return lambda result: xarray.DataArray(result, merged.coords, dims)
 
 
 def _result_dims(arrays: Mapping[str, Any], subscripts: Mapping[str, str]) -> list[Hashable]:
@@ -95,9 +112,7 @@ def members_of(data: Any) -> list[Any]:
     is_one = isinstance(data, (str, os.PathLike, Mapping)) or hasattr(data, "shape") or not isinstance(data, Iterable)
     members = [data] if is_one else list(data)
     for member in members:
-        if is_a(member, "xarray", "Dataset"):
-            raise TypeError(f"select one variable of the Dataset, as in data[{next(iter(member.data_vars), 'sst')!r}]")
-        if isinstance(member, Mapping):
+        if isinstance(member, Mapping) and not is_a(member, "xarray", "Dataset"):
             raise TypeError("the members must be a list, not a dict; pass list(data.values())")
     return members
 
@@ -114,15 +129,15 @@ def climate_pca(spec: Spec, dim: Hashable) -> Label | None:
     if any(is_a(member, "pandas", "DataFrame") for member in members):
         points = _labels.align(arguments, {name: (name, "p") if name in named else "p" for name in arguments})
         arguments |= {name: _labels.vector(arguments[name]) for name in arguments.keys() - named.keys()}
-        label = _arrays.eof_frames(points["p"], [points.get(name) for name in named])
+        label = _fields.eof_frames(points["p"], [points.get(name) for name in named])
         for name in named if spec.get("detrend") else ():
             _require_even_steps(name, points.get(name))
     elif is_a(first, "xarray", "DataArray"):
-        _arrays.require_dim(first, dim)
+        _fields.require_dim(first, dim)
         if "area" not in spec and spec.get("area_var") in members[0].coords:
             arguments["area"] = members[0][spec.pop("area_var")]
         arguments = {name: _on_grid(value, name, first, dim) for name, value in arguments.items()}
-        label = _arrays.eof_labels(members, dim)
+        label = _fields.eof_labels(members, dim)
     elif first is None or isinstance(first, (str, os.PathLike)):
         for name, value in arguments.items():
             # The hub matches numeric coordinates itself, except those of `lat`, which is a plain array.
@@ -157,8 +172,6 @@ def _on_grid(value: Any, name: str, field: Any, dim: Hashable) -> Any:
     import xarray
 
     grid = {key: size for key, size in field.sizes.items() if key != dim and size > 1}
-    if is_a(value, "xarray", "Dataset"):
-        raise TypeError(f"select one variable of the Dataset for `{name}`")
     if not _labels.of(value):
         return value
     if not isinstance(value, xarray.DataArray):

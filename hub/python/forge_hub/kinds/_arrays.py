@@ -1,4 +1,4 @@
-"""Converts NumPy, pandas and xarray objects to the files of the built-in kinds, and puts labels back on results.
+"""Converts NumPy, pandas and xarray objects to the files of the built-in kinds.
 
 These libraries are optional, so they are imported only once a caller has passed, or asked for, one of their objects.
 """
@@ -6,16 +6,17 @@ These libraries are optional, so they are imported only once a caller has passed
 from __future__ import annotations
 
 import io
+import math
 import re
 import sys
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Container, Hashable, Mapping
 from typing import Any
 
 from ..errors import InvalidRequestError
 from ..files._blobs import Buffer
 
-#: The attributes by which the hub recognizes a coordinate. Others, such as a packed valid range, may be stale.
-_CF_ATTRIBUTES = ("units", "standard_name", "axis")
+#: The attributes of a DataArray that was opened with ``mask_and_scale=False``.
+_PACKING = ("_FillValue", "missing_value", "scale_factor", "add_offset", "_Unsigned")
 
 
 def is_a(value: object, module: str, *classes: str) -> bool:
@@ -24,14 +25,60 @@ def is_a(value: object, module: str, *classes: str) -> bool:
     return library is not None and isinstance(value, tuple(getattr(library, name) for name in classes))
 
 
+def is_labelled(value: object) -> bool:
+    """Return whether a value is a Series, a DataFrame or a DataArray."""
+    return is_a(value, "pandas", "Series", "DataFrame") or is_a(value, "xarray", "DataArray")
+
+
+def unused_name(name: Any, taken: Container[Any]) -> Any:
+    """Return a name with as many underscores appended as it takes to be new, as the hub does."""
+    while name in taken:
+        name = f"{name}_"
+    return name
+
+
+def decoded(value: Any, field: str) -> Any:
+    """Return an argument with its packing applied and with NaN for masked values, also inside lists and dicts."""
+    if is_a(value, "xarray", "Dataset"):
+        example = f"data[{next(iter(value.data_vars), 'sst')!r}]"
+        is_table = field in ("tracks", "exposure")
+        fix = "convert it with to_dataframe()" if is_table else f"select one variable, as in {example}"
+        raise TypeError(f"`{field}` cannot be a Dataset; {fix}")
+    if is_a(value, "xarray", "DataArray") and value.attrs.keys() & _PACKING:
+        xarray = sys.modules["xarray"]
+        packed = xarray.Dataset({"values": value.variable})
+        unpacked = xarray.decode_cf(packed, decode_times=False, decode_timedelta=False)["values"]
+        return xarray.DataArray(unpacked.values, value.coords, value.dims, value.name, unpacked.attrs)
+    if is_a(value, "numpy.ma", "MaskedArray") and value.dtype.kind in "fiub":
+        numpy = sys.modules["numpy"]
+        return numpy.where(value.mask, numpy.nan, value.data) if value.mask.any() else value.data
+    if isinstance(value, dict):
+        return {key: decoded(item, str(key)) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [item if isinstance(item, (int, float)) else decoded(item, field) for item in value]
+    return value
+
+
+def require_complete(value: Any, field: str) -> None:
+    """Raise `InvalidRequestError` if a part of the spec has a missing value, which only a file can hold."""
+    if hasattr(value, "tolist"):
+        value = value.tolist()
+    if isinstance(value, dict):
+        for key, item in value.items():
+            require_complete(item, str(key))
+    elif isinstance(value, (list, tuple)):
+        for item in value:
+            require_complete(item, field)
+    elif (isinstance(value, float) and math.isnan(value)) or type(value).__name__ == "NAType":
+        raise InvalidRequestError(f"`{field}` has a missing or masked value", "invalid-request", ["fill or remove it"])
+
+
 def npy(value: Any, field: str) -> list[Buffer]:
-    """Return the parts of a `.npy` file. A contiguous array is not copied, and masked values become NaN."""
+    """Return the parts of a `.npy` file. A contiguous array is not copied."""
     import numpy
 
     if isinstance(value, Mapping):
         value = list(value.values())
-    if isinstance(value, numpy.ma.MaskedArray):
-        value = numpy.where(numpy.ma.getmaskarray(value), numpy.nan, value.data)
     array = numpy.asarray(value, order="C")
     if array.dtype == object and is_a(value, "pandas", "DataFrame") and all(t.kind in "fiub" for t in value.dtypes):
         # The columns are nullable, or some are Boolean, as those of `get_dummies` are.
@@ -56,89 +103,18 @@ def flat(frame: Any) -> Any:
 
 
 def csv(frame: Any) -> list[Buffer]:
-    """Return a DataFrame as a CSV file, with the levels of its index that have a name."""
-    return [flat(frame).to_csv(index=False).encode()]
+    """Return a DataFrame as a CSV file, with the levels of its index that have a name, and with times in UTC."""
+    frame = flat(frame).copy(deep=False)
+    for at, dtype in enumerate(frame.dtypes):
+        if getattr(dtype, "tz", None):
+            frame.isetitem(at, frame.iloc[:, at].dt.tz_convert(None))
+    return [frame.to_csv(index=False).encode()]
 
 
-def require_dim(field: Any, dim: Hashable) -> None:
-    """Raise `InvalidRequestError` unless a DataArray has the dimension of the samples."""
-    if dim not in field.dims:
-        detail = f"the data has no dimension `{dim}`; its dimensions are {', '.join(map(str, field.dims))}"
-        raise InvalidRequestError(detail, "invalid-request", ["name the dimension of the samples with `dim=`"])
-
-
-def netcdf(field: Any, dim: Hashable) -> list[Buffer]:
-    """Return a DataArray as a NetCDF file with the variable `field`, whose first dimension, `time`, is `dim`.
-
-    The file is built from the values, because the encoding that they were read with could round them again.
-    """
-    import xarray
-
-    require_dim(field, dim)
-    if field.dtype.kind not in "fiub":
-        raise InvalidRequestError(f"the data must be real numbers, but has dtype {field.dtype}", "invalid-request")
-    field = field.transpose(dim, ...)
-
-    def plain(array: Any, dims: Sequence[Hashable], fill: float | None) -> Any:
-        attributes = {name: str(array.attrs[name]) for name in _CF_ATTRIBUTES if name in array.attrs}
-        values = array.values.astype("f4" if array.dtype == "f4" else "f8", copy=False)
-        return xarray.Variable(dims, values, attributes, {"_FillValue": fill})
-
-    coordinates = {
-        name: plain(coordinate, coordinate.dims, None)
-        for name, coordinate in field.coords.items()
-        if coordinate.dims and dim not in coordinate.dims and coordinate.dtype.kind in "fiu"
-    }
-    times = field[dim].values
-    if times.dtype.kind == "M" or any(hasattr(time, "calendar") for time in times[:1]):
-        encoding = {"units": "seconds since 1970-01-01", "dtype": "f8", "_FillValue": None}
-        coordinates["time"] = xarray.Variable("time", times, encoding=encoding)
-    dataset = xarray.Dataset({"field": plain(field, ("time", *field.dims[1:]), float("nan"))}, coordinates)
-    # Only a variable along the unlimited dimension may exceed 2 GiB.
-    return [dataset.to_netcdf(engine="scipy", format="NETCDF3_64BIT", unlimited_dims=["time"])]
-
-
-def eof_labels(members: Sequence[Any], dim: Hashable) -> Callable[[Any], Any]:
-    """Return a function that gives the hub's Dataset the grid of the first DataArray, and the labels of `dim`."""
-    field, samples = members[0], len(members) == 1
-    indexes: list[Any] = [getattr(member, "indexes", {}).get(dim) for member in members]
-    grid = {name: size for name, size in field.sizes.items() if name != dim}
-    coordinates = {
-        name: coordinate.variable.copy()
-        for name, coordinate in field.coords.items()
-        if dim not in coordinate.dims or (samples and coordinate.dims == (dim,))
-    }
-
-    def label(result: Any) -> Any:
-        import xarray
-
-        if not isinstance(result, xarray.Dataset):
-            return result
-        eof, weight, pc = result["eof"], result["weight"], result["pc"]
-        labelled = result[["eigenvalue", "variance_fraction", "north_error"]].assign(
-            eof=(("mode", *grid), eof.values.reshape(-1, *grid.values()), eof.attrs),
-            pc=((dim, "mode"), pc.values, pc.attrs) if samples else pc,
-            weight=(tuple(grid), weight.values.reshape(*grid.values()), weight.attrs),
-        )
-        if not samples and "time" not in pc.coords and all(each is not None for each in indexes):
-            labelled = labelled.assign_coords({dim: (pc.dims[0], indexes[0].append(indexes[1:]).to_numpy())})
-        return labelled.assign_coords(coordinates)
-
-    return label
-
-
-def eof_frames(points: Any, samples: Sequence[Any]) -> Callable[[Any], Any]:
-    """Return a function that labels the EOFs with the columns of DataFrames, and the PCs with their indexes."""
+def level_coordinates(index: Any, dim: Hashable) -> dict[Hashable, Any]:
+    """Return a pandas index as xarray coordinates along `dim`: its labels, and each level that has a name."""
     import pandas
 
-    index = None if any(each is None for each in samples) else samples[0].append(list(samples[1:]))
-
-    def label(result: Any) -> Any:
-        if not isinstance(result, dict):
-            named = {result["eof"].dims[1]: points, result["pc"].dims[0]: index}
-            return result.assign_coords({dim: each.to_numpy() for dim, each in named.items() if each is not None})
-        modes = pandas.RangeIndex(1, len(result["eigenvalue"]) + 1, name="mode")
-        axes = {"eof": (modes, points), "pc": (index, modes)}
-        return result | {name: pandas.DataFrame(result[name], *axes[name]) for name in axes.keys() & result.keys()}
-
-    return label
+    index = index if isinstance(index, pandas.Index) else pandas.Index(index)
+    levels = {name: (dim, index.get_level_values(at)) for at, name in enumerate(index.names) if name is not None}
+    return levels | {dim: (dim, index.to_flat_index().rename(dim))}

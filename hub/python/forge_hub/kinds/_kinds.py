@@ -5,17 +5,18 @@ from __future__ import annotations
 import difflib
 import os
 import re
-import warnings
 from collections.abc import Callable, Hashable, Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from ..errors import ForgeWarning, InvalidRequestError
+from ..errors import InvalidRequestError, warn
 from ..files import _blobs
 from ..jobs import _options
 from ..jobs._job import Job
 from ..transport._transport import Transport
-from . import _alignment, _arrays, _labels, _results
+from . import _alignment, _arrays, _fields, _labels, _results
 from ._alignment import Label
+from ._metadata import UNSENT_LABEL, Item, Metadata, inventory
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -48,11 +49,22 @@ class BuiltinJob(Job[T]):
         self._label = label
 
     def _read(self) -> T:
+        result = _results.DECODERS[self.kind](self._transport, self._document(is_labelled=self._label is not None))
+        return cast(T, self._label(result) if self._label else result)
+
+    def _save(self, folder: Path) -> None:
+        super()._save(folder)
+        self._document(is_labelled=False)
+
+    def _document(self, *, is_labelled: bool) -> Any:
+        """Return the result document, and issue the warnings that every way of getting the result shares."""
         document = _results.exact(super()._read())
         for warning in document.get("warnings") or ():
-            warnings.warn(f"job {self.id}: {warning}", ForgeWarning, stacklevel=4)
-        result = _results.DECODERS[self.kind](self._transport, document)
-        return cast(T, self._label(result) if self._label else result)
+            warn(f"job {self.id}: {warning}")
+        unsent = self._status["labels"].get(UNSENT_LABEL)
+        if unsent and not is_labelled:
+            warn(f"job {self.id}: the stored result lacks metadata that only the submitting process has: {unsent}")
+        return document
 
     def _retried(self, status: Mapping[str, Any]) -> Self:
         job = super()._retried(status)
@@ -65,6 +77,8 @@ def submit(
 ) -> tuple[dict[str, Any], Label | None]:
     """Submit the fields of a spec and `JobOptions`. Return the new job, and a function that labels its result."""
     spec = {name: value for name, value in fields.items() if name not in _options.JOB_OPTIONS and value is not None}
+    spec = _arrays.decoded(spec, "spec")
+    metadata = _metadata_of(kind, spec)
     body = _options.submission(kind, spec, {name: fields[name] for name in fields.keys() & _options.JOB_OPTIONS})
     spec = body["spec"]
     if "shard_cells" in spec:
@@ -82,10 +96,55 @@ def submit(
         if name in spec and not (name in _INLINE_FIELDS and isinstance(spec[name], (list, tuple))):
             spec[name] = _upload(transport, kind, name, spec[name], dim)
     if kind == "climate_pca" and "members" in spec:
-        spec["members"] = [_upload(transport, kind, "members", member, dim) for member in spec["members"]]
+        spec["members"] = [_upload_member(transport, member, spec, dim, metadata) for member in spec["members"]]
         if len(spec["members"]) > MEMBERS_MAX:
             spec["manifest"] = _blobs.upload(transport, ["\n".join(spec.pop("members")).encode()], "manifest.txt")
-    return dict(transport.json("POST", "/v1/jobs", body=body)), label
+    _arrays.require_complete(body["spec"], "spec")
+    if unsent := metadata.unsent():
+        body["labels"] = {**body.get("labels", {}), UNSENT_LABEL: unsent}
+
+    def finish(result: Any) -> Any:
+        labelled = label(result) if label else result
+        metadata.apply(labelled)
+        return labelled
+
+    return dict(transport.json("POST", "/v1/jobs", body=body)), finish
+
+
+def _metadata_of(kind: str, spec: dict[str, Any]) -> Metadata:
+    """Record what the arguments carry, before alignment turns some of them into lists."""
+    arguments = dict(spec)
+    for name in ("params", "vulnerability", "hist"):
+        if isinstance(arguments.get(name), dict):
+            arguments |= arguments.pop(name)
+    metadata = Metadata()
+    for name, value in arguments.items():
+        metadata.record(name, value, _alignment.result_axes(kind, spec, name))
+        if name in ("covariance", "weights", "mean") and any(own is not None for own in _labels.of(value)):
+            metadata.record_labels(name)
+
+    # A product is valid in any units, only the ratios of areas count, and a bootstrap keeps the units of its column.
+    exempt = {"A", "B", "C", "area", "column"}
+    if kind == "climate_pca" and not any(_arrays.is_a(each, "pandas", "DataFrame") for each in spec.get("members", ())):
+        exempt.add("members")  # The hub converts their units.
+    if str(getattr(spec.get("lat"), "attrs", {}).get("units")).startswith("degree"):
+        exempt.add("lat")
+    metadata.warn_of_units(exempt)
+    return metadata
+
+
+def _upload_member(
+    transport: Transport, member: Any, spec: Mapping[str, Any], dim: Hashable, metadata: Metadata
+) -> str:
+    if not _arrays.is_a(member, "xarray", "DataArray"):
+        return _upload(transport, "climate_pca", "members", member, dim)
+    field = _fields.portable(member, dim)
+    if "netcdf" in spec.get("outputs", ["netcdf"]):
+        is_renamed = field.name != member.name
+        metadata.record_sent(
+            "members", [item for item in inventory(field) if not (is_renamed and item == Item("name"))]
+        )
+    return _blobs.upload(transport, _fields.netcdf(field), f"{field.name or 'field'}.nc")
 
 
 def _upload(transport: Transport, kind: str, name: str, value: Any, dim: Hashable) -> str:
@@ -93,11 +152,11 @@ def _upload(transport: Transport, kind: str, name: str, value: Any, dim: Hashabl
         return value
     if isinstance(value, (str, os.PathLike)):
         return _blobs.upload_file(transport, value)
-    if name == "members" and _arrays.is_a(value, "xarray", "DataArray"):
-        return _blobs.upload(transport, _arrays.netcdf(value, dim), f"{value.name or 'field'}.nc")
     if name == "area" and _arrays.is_a(value, "xarray", "DataArray"):
         sample = value if dim in value.dims else value.drop_vars([dim], errors="ignore").expand_dims(dim)
-        return _blobs.upload(transport, _arrays.netcdf(sample, dim), "area.nc")
+        # Scalar coordinates say which slice the areas were taken from, and need not match those of the field.
+        sample = sample.drop_vars([key for key, coordinate in sample.coords.items() if not coordinate.dims])
+        return _blobs.upload(transport, _fields.netcdf(_fields.portable(sample, dim).rename("field")), "area.nc")
     if name in ("tracks", "exposure") and _arrays.is_a(value, "pandas", "DataFrame"):
         return _blobs.upload(transport, _arrays.csv(value), f"{name}.csv")
     if kind == "ffmpeg" or name in ("tracks", "exposure", "manifest"):

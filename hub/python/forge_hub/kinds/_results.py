@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ..display import _display
+from ..errors import InvalidRequestError
 from ..files import _blobs
 from ..transport._transport import Transport
 
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
     import pandas
 
 Document = dict[str, Any]
+
+#: The extensions that suit a container besides its own name. WebM is a subset of Matroska.
+_OTHER_EXTENSIONS = {"mp4": "m4v", "webm": "mkv"}
 
 
 def exact(value: Any) -> Any:
@@ -57,6 +61,8 @@ class Estimate:
         The complete result document.
     assets : tuple or None
         The labels of a portfolio's assets, in the order in which they were submitted.
+    attrs : dict
+        The names and attributes of the arguments, under keys such as ``weights_name``.
     """
 
     mean: float
@@ -68,6 +74,7 @@ class Estimate:
     histogram: Histogram | None
     document: Document
     assets: tuple[Any, ...] | None = None
+    attrs: dict[str, Any] = field(default_factory=dict, compare=False)
 
     def __float__(self) -> float:
         return self.mean
@@ -102,6 +109,8 @@ class Losses:
         The event loss table, with each event's ``storm_id``.
     document : dict
         The complete result document, including the ``ground_up`` losses.
+    attrs : dict
+        The names and attributes of the arguments, under keys such as ``exposure_currency``.
     """
 
     aal: float
@@ -109,6 +118,7 @@ class Losses:
     curves: pandas.DataFrame
     elt: pandas.DataFrame
     document: Document
+    attrs: dict[str, Any] = field(default_factory=dict, compare=False)
 
     def __repr__(self) -> str:
         return f"AAL {_display.estimate(self.aal, self.aal_stderr)} from {len(self.elt):,} events\n{self.curves}"
@@ -139,8 +149,15 @@ class Video:
     _transport: Transport = field(repr=False, compare=False)
 
     def save(self, path: str | PathLike[str]) -> Path:
-        """Download the video to a file, replacing any that exists, and return its path."""
+        """Download the video to a file, replacing any that exists, and return its path.
+
+        The video is not converted, so an extension that does not suit its `container` is an `InvalidRequestError`.
+        """
         path = Path(path).expanduser()
+        if path.suffix[1:].lower() not in ("", self.container, _OTHER_EXTENSIONS.get(self.container)):
+            detail = f"cannot save a video whose container is {self.container} with the extension `{path.suffix}`"
+            fix = f"save it as `{path.stem}.{self.container}`, or submit the job with another `container`"
+            raise InvalidRequestError(detail, "invalid-request", [fix])
         digest = self.document["output"]["digest"]
         _blobs.save(self._transport, f"/v1/blobs/{digest}", digest, path)
         return path
