@@ -29,6 +29,7 @@ from .executors import _joblib_hook
 from .executors._executor import Executor
 from .functions._pickling import Ref
 from .functions._values import PythonJob
+from .functions.state import _imports
 from .jobs._filters import JobFilters
 from .jobs._group import Group
 from .jobs._job import Job
@@ -37,7 +38,6 @@ from .jobs._run import CommandJob
 from .jobs._tasks import Recheck, Task, TaskJob, TaskTable
 from .kinds._methods import Kinds
 from .kinds._results import Estimate, Histogram, Losses, Video
-from .state import _imports
 
 __all__ = [
     "AuthenticationError",

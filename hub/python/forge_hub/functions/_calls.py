@@ -22,15 +22,15 @@ from ..jobs import _options
 from ..project import _environment, _roots, _tree
 from ..project._host import Host
 from ..project._layout import Environment
-from ..state import _imports
-from ..state._code import is_global
-from ..state._tracker import CallPickler, Tracker
 from ..transport import _program
 from ..transport._transport import Transport
 from . import _logging, _settings
 from ._pickling import Packed, Pickler, Ref
 from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, Item, Shipper
 from ._values import SINGLE_CALL_LABEL, PythonJob
+from .state import _imports
+from .state._code import is_global
+from .state._tracker import CallPickler, Tracker
 
 P = ParamSpec("P")
 T = TypeVar("T")

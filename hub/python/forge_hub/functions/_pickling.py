@@ -27,8 +27,8 @@ from ..files._spool import SHARED_BYTES_MIN, Part, Span, Spool, Writer
 from ..jobs._job import Job
 from ..project._environment import RecordingPickler
 from ..project._roots import in_main_project
-from ..state import _code, _imports
 from . import _remote, _replica
+from .state import _code, _imports
 
 T = TypeVar("T")
 

@@ -181,7 +181,7 @@ class PythonJob(TaskJob[T]):
         **options
             What to change: `inputs`, `packages`, and the options of `Job.retry`.
         """
-        from ..repeating import _retry
+        from .repeating import _retry
 
         return cast("Self", _retry.retry(self, function, options))
 
@@ -198,7 +198,7 @@ class PythonJob(TaskJob[T]):
         step : bool, optional
             Whether to stop at its first line. That is the default for a call that crashed or exceeded a limit.
         """
-        from ..repeating import _debug
+        from .repeating import _debug
 
         return _debug.debug(self, task, step)
 

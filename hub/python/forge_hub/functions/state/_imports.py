@@ -20,7 +20,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from typing import Any
 
-from ..functions._replica import ABSENT
+from .._replica import ABSENT
 from . import _code
 from ._fingerprint import SCALARS, Fingerprint
 from ._source import Source

@@ -16,11 +16,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from ..errors import NotFoundError
-from ..files import _inputs, _saving
-from ..functions import _pickling, _remote, _replica
-from ..functions._shipping import CONTEXT_PATH
-from ..functions._values import PythonJob
+from ...errors import NotFoundError
+from ...files import _inputs, _saving
+from .. import _pickling, _remote, _replica
+from .._shipping import CONTEXT_PATH
+from .._values import PythonJob
 from ._stored import Call, StoredJob, StoredSpec, Substitutes
 
 #: The value of a colleague's environment variable.

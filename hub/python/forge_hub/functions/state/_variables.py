@@ -16,14 +16,14 @@ from typing import Any
 
 from cloudpickle.cloudpickle import _dynamic_class_reduce
 
-from ..errors import UnpicklableError
-from ..files._blobs import digest_of
-from ..files._inputs import Inputs
-from ..files._spool import Spool
-from ..functions import _replica
-from ..functions._pickling import Packed, Pickler
-from ..functions._replica import ABSENT, CLASSES_MAX, Key, OwnerKey
-from ..project._roots import in_main_project, main_prefixes
+from ...errors import UnpicklableError
+from ...files._blobs import digest_of
+from ...files._inputs import Inputs
+from ...files._spool import Spool
+from ...project._roots import in_main_project, main_prefixes
+from .. import _replica
+from .._pickling import Packed, Pickler
+from .._replica import ABSENT, CLASSES_MAX, Key, OwnerKey
 from . import _code, _imports
 from ._fingerprint import ITEMS_MAX, Fingerprint
 

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ..files import _blobs
-from ..functions import _remote
-from ..functions._values import PythonJob
+from ...files import _blobs
+from .. import _remote
+from .._values import PythonJob
 
 #: A blob's digest, or an object with its bytes in ``base64``.
 Source = str | dict[str, str]

@@ -12,13 +12,13 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from ..errors import ConflictError, InvalidRequestError, UnpicklableError, warn
-from ..files import _blobs
-from ..files._inputs import listed
-from ..functions._calls import Caller, Sender, name_of
-from ..functions._shipping import Item
-from ..functions._values import PythonJob
-from ..jobs import _options
+from ...errors import ConflictError, InvalidRequestError, UnpicklableError, warn
+from ...files import _blobs
+from ...files._inputs import listed
+from ...jobs import _options
+from .._calls import Caller, Sender, name_of
+from .._shipping import Item
+from .._values import PythonJob
 from ..state import _code, _imports
 from ._current import UNDEFINED, CurrentCode, find, is_joblib_batch, replace_function
 from ._stored import Call, StoredJob, StoredSpec

@@ -13,8 +13,8 @@ from typing import Any
 
 import cloudpickle
 
-from ..project._imports import imported_by
-from ..project._roots import is_local
+from ...project._imports import imported_by
+from ...project._roots import is_local
 
 SCRIPT = "__main__"
 CachedFunction = type(functools.cache(abs))

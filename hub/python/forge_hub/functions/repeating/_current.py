@@ -10,9 +10,9 @@ from typing import Any, NoReturn
 
 import cloudpickle.cloudpickle as cloudpickle
 
-from ..errors import UnpicklableError
-from ..functions import _remote, _replica
-from ..functions._pickling import Ref
+from ...errors import UnpicklableError
+from .. import _remote, _replica
+from .._pickling import Ref
 from ._stored import Call, StoredSpec, Substitutes
 
 UNDEFINED = "undefined-name"

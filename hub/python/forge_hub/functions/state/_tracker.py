@@ -15,11 +15,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from ..errors import UnpicklableError, warn
-from ..files._inputs import Inputs
-from ..files._spool import Spool
-from ..functions import _replica
-from ..functions._pickling import Packed, Pickler, Snapshot
+from ...errors import UnpicklableError, warn
+from ...files._inputs import Inputs
+from ...files._spool import Spool
+from .. import _replica
+from .._pickling import Packed, Pickler, Snapshot
 from . import _code, _imports
 from ._code import SCRIPT, Uses
 from ._source import absolute
