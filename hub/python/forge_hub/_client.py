@@ -13,6 +13,7 @@ from ._runner import Runner
 from .display import _display
 from .errors import CallError, JobError, NotFoundError
 from .executors import _pool
+from .functions import _workers
 from .functions._calls import Caller
 from .functions._pickling import Ref
 from .functions._values import PythonJob
@@ -116,8 +117,9 @@ class Client(Runner):
         return self._transport.link.url
 
     def close(self) -> None:
-        """Shut down this client's executors, which waits for their calls, and disconnect. Other jobs keep running."""
+        """Wait for this client's executors, end its idle workers, and disconnect. Other jobs keep running."""
         _pool.close_all(self._transport, abort=False)
+        _workers.of_client(self._transport).retire()
         self._transport.close()
 
     def __enter__(self) -> Self:

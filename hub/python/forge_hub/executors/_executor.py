@@ -81,7 +81,10 @@ class Executor(concurrent.futures.Executor):
         return values if chunksize == 1 else (value for chunk in values for value in chunk)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Accept no more calls. With `cancel_futures`, also cancel those that have not started."""
+        """Accept no more calls. With `cancel_futures`, also cancel those that have not started.
+
+        The workers exit after the last call. With `wait`, this returns once they have.
+        """
         self._pool.close(cancel_futures)
         if wait:
             self._pool.join()

@@ -29,6 +29,7 @@ from ..errors import ConflictError, ForgeError, NotFoundError
 from ..functions._calls import Caller, Sender
 from ..functions._pickling import Packed
 from ..functions._values import REFRESH_SECONDS, Outcome, PythonJob, Reader
+from ..functions._workers import WorkerGroup
 from ..jobs import _options
 from ..jobs._job import Job
 from ..project import _environment
@@ -40,6 +41,8 @@ BATCH_SIZE = 100
 HORIZON_SECONDS = 0.2
 HORIZON_ROUND_TRIPS = 16
 RELEASED_AHEAD_MAX = 16_384
+#: As in a process pool, one call waits for the next free worker. Otherwise another job would take its slot.
+EXTRA_CALLS = 1
 NAMES_MAX = 64
 #: How long the hub gets to close or cancel the job.
 FINISH_SECONDS = 3
@@ -142,6 +145,8 @@ class Pool:
         packed = self.sender.pack_initializer(self._initializer) if self._initializer else None
         if is_for_joblib:
             self.sender.pool = _identity(packed) if packed else "joblib"
+        if not is_for_joblib:
+            self.sender.workers = WorkerGroup(caller._transport)
         self._packing = threading.RLock()
         # Futures run callbacks, which may submit calls, so none is completed while this is held.
         self._lock = threading.Condition()
@@ -264,7 +269,8 @@ class Pool:
         oldest = time.monotonic() - self.horizon()
         while self._finish_times and self._finish_times[0] < oldest:
             self._finish_times.popleft()
-        window = max(self.size, RELEASED_AHEAD_MAX if self._is_for_joblib else len(self._finish_times))
+        ahead = RELEASED_AHEAD_MAX if self._is_for_joblib else len(self._finish_times)
+        window = max(self.size + EXTRA_CALLS, ahead)
         while self._waiting and len(self._running) < window:
             future, call = next(iter(self._waiting.items()))
             if not (len(self._running) < self.size or call.name in self._finished_names or self._is_for_joblib):
@@ -306,6 +312,8 @@ class Pool:
             for feed in reversed(self._feeds):
                 with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(deadline):
                     self.caller._transport.request("POST", f"{feed.job._path}/{action}", body={})
+            if not self._is_for_joblib:
+                self.sender.workers.retire()
             _active.discard(self)
 
     def _keep_alive(self) -> None:

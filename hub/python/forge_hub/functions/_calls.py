@@ -24,7 +24,7 @@ from ..project._host import Host
 from ..project._layout import Environment
 from ..transport import _program
 from ..transport._transport import Transport
-from . import _logging, _settings
+from . import _logging, _settings, _workers
 from ._pickling import Packed, Pickler, Ref
 from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, Item, Shipper
 from ._values import SINGLE_CALL_LABEL, PythonJob
@@ -140,6 +140,8 @@ class Sender:
         Set for an executor. Only calls with the same value share workers.
     fields : dict
         Further fields of each spec.
+    workers : WorkerGroup
+        The workers that run the calls. By default, those of the client.
     reduce : callable or None
         See `Pickler`.
     """
@@ -147,6 +149,7 @@ class Sender:
     def __init__(self, caller: Caller, transport: Transport, pool: str | None = None) -> None:
         self._caller, self._transport, self.pool = caller, transport, pool
         self.fields: dict[str, Any] = {}
+        self.workers = _workers.of_client(caller._transport)
         self.reduce: Callable[[Any], Any] | None = None
         self.inherits_settings = False
         self.imported: set[str] = set()
@@ -188,9 +191,7 @@ class Sender:
     def _pickler(self) -> CallPickler:
         if not self._context:
             host, options = self._caller._host, self._caller._options
-            self._context = {"pool": self.pool, "process": os.getpid()} | (
-                {"settings": _settings.describe()} if self.inherits_settings else {}
-            )
+            self._context = {"pool": self.pool} | ({"settings": _settings.describe()} if self.inherits_settings else {})
             self._context |= host.process([*options.get("env", ()), *listed(options.get("secrets"))]) if host else {}
         return CallPickler(self._spool, self.tracker, self.reduce)
 
@@ -332,6 +333,7 @@ class Sender:
 
         added = self._post(append, name, items)
         tasks = range(added["first"], added["first"] + added["count"])
+        self.workers.note_job(job.id)
         job._next_task = tasks.stop
         return tasks
 
@@ -352,8 +354,11 @@ class Sender:
                 is_pool=self.pool is not None,
                 logging=_logging.describe(),
             )
-            spec |= {"python": _environment.python_version(), "name": name}
-            return send(spec | environment | self.fields)
+            spec |= {"python": _environment.python_version(), "name": name, "worker_group": self.workers.name}
+            response = send(spec | environment | self.fields)
+            if new_job := response.get("id"):
+                self.workers.note_job(new_job)
+            return response
 
         try:
             return attempt()

@@ -266,13 +266,14 @@ class Function:
         if settings["is_pool"]:
             job.pickler = PoolPickler
         else:
-            os.chdir(_context["cwd"])
             _used.clear()
 
     def __call__(self, item: Any) -> Any:
         if item is None:
             raise RuntimeError("this retry has only the calls that had failed; to repeat all, retry the original job")
         _used.append(set())
+        # An earlier call may have changed the working directory.
+        os.chdir(_context["cwd"])
         try:
             if len(_used) == 1:
                 # What earlier jobs have left must not take the memory that this one has reserved.
@@ -336,6 +337,7 @@ class Function:
         except BaseException as error:
             raise _broken("the initializer failed", error, is_fatal=True) from error
         _is_initialized = True
+        _context["cwd"] = os.getcwd()
 
     def _stage(self, cleanup: contextlib.ExitStack, path: str, mode: int, parts: list[Part]) -> None:
         """Create an input file that only this call has."""

@@ -125,8 +125,15 @@ class Transport:
             self.check_open()
             check()
 
+        other = self.copy()
+        other._check = check_both
+        other.is_patient = True
+        return other
+
+    def copy(self) -> Transport:
+        """Return another transport on the same connections."""
         other = object.__new__(Transport)
-        vars(other).update(vars(self), _check=check_both, is_patient=True)
+        vars(other).update(vars(self))
         return other
 
     def close(self) -> None:
