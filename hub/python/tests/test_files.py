@@ -89,6 +89,17 @@ def test_call_gets_only_the_files_that_it_selects(hub: Client) -> None:
     assert values == [([path.name], path.read_text()) for path in paths]
 
 
+def test_selector_gets_the_keywords_that_it_accepts(hub: Client) -> None:
+    def read(name: str, folder: str, times: int) -> str:
+        return Path(folder, name).read_text() * times
+
+    runner = hub.options(inputs=lambda name, folder: Path(folder, name))
+    assert runner.map(read, ["b.txt"], folder="data", times=2) == ["bbbb"]
+    assert runner.submit(read, "b.txt", folder="data", times=2).result() == "bbbb"
+    with runner.executor(1) as pool:
+        assert pool.submit(read, "b.txt", folder="data", times=2).result() == "bbbb"
+
+
 def test_future_is_done_once_its_files_are_here(hub: Client) -> None:
     def write(name: str) -> None:
         os.mkdir("out")

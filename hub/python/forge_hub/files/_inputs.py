@@ -5,6 +5,7 @@ from __future__ import annotations
 import fnmatch
 import functools
 import glob
+import inspect
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -84,6 +85,20 @@ def _walk(path: Path, parents: tuple[Path, ...], private: InputFilter) -> Iterat
             yield from _walk(entry, inside, private)
     elif path != Path.cwd():
         yield path
+
+
+def _selected(selector: Callable[..., Paths], args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[PathLike]:
+    """Return the paths that a selector chooses for a call, given only those keywords that it accepts."""
+    accepted = {name: value for name, value in kwargs.items() if _accepts(selector, args, name)}
+    return listed(selector(*args, **accepted))
+
+
+def _accepts(function: Callable[..., Any], args: tuple[Any, ...], keyword: str) -> bool:
+    try:
+        inspect.signature(function).bind_partial(*args, **{keyword: None})
+    except (TypeError, ValueError):  # A compiled function such as `str` has no signature.
+        return False
+    return True
 
 
 def _places_of(files: dict[str, Path]) -> dict[Path, Path]:
@@ -184,7 +199,7 @@ class Inputs:
         """Return the files that only the call with these arguments gets."""
         files = []
         if self.selectors:
-            self._own = _find([path for select in self.selectors for path in listed(select(*args, **kwargs))])
+            self._own = _find([path for selector in self.selectors for path in _selected(selector, args, kwargs)])
         for path, source in self._own.items():
             if path not in self._shared and source.is_file():
                 with source.open("rb") as file:

@@ -210,7 +210,9 @@ class Sender:
         input files from an earlier job.
         """
         seen_args, seen_kwargs = seen or (args, kwargs)
-        own_files = kept_files or self.inputs.select(seen_args, seen_kwargs, self._spool)
+        # The keywords of a map are bound to its function.
+        bound = function.keywords if self.inputs.selectors and isinstance(function, functools.partial) else {}
+        own_files = kept_files or self.inputs.select(seen_args, bound | seen_kwargs, self._spool)
         if self._head and not own_files and all(map(_is_scalar, args)):
             return args
         if not seen:

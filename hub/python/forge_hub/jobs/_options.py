@@ -149,7 +149,7 @@ class CallOptions(TaskOptions, total=False):
     ----------
     inputs : path, callable, or an iterable of them
         Files, folders or globs that every call finds in its working directory, read-only. A callable gets the
-        arguments of each call, except the keywords of a map, and returns the paths that only that call needs.
+        arguments of each call, with those keywords that it accepts, and returns the paths that only that call needs.
     outputs : path or iterable of paths
         Files, folders or globs that each call writes. They are saved in the current folder along with its value.
     optional_outputs : path or iterable of paths
