@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy
 import pytest
 
-from forge_hub import CallError, Client, ConflictError, ForgeError, ForgeWarning, InvalidRequestError
+from forge_hub import CallError, Client, ConflictError, ForgeError, ForgeWarning, InvalidRequestError, PythonJob
 from forge_hub.files import _saving
 
 pytestmark = pytest.mark.filterwarnings("error::forge_hub.ForgeWarning")
@@ -98,6 +98,15 @@ def test_selector_gets_the_keywords_that_it_accepts(hub: Client) -> None:
     assert runner.submit(read, "b.txt", folder="data", times=2).result() == "bbbb"
     with runner.executor(1) as pool:
         assert pool.submit(read, "b.txt", folder="data", times=2).result() == "bbbb"
+
+
+def test_calls_added_to_an_attached_job_get_its_inputs(hub: Client) -> None:
+    job = hub.options(open=True, inputs="data").map_async(os.path.getsize, ["data/a.txt"])
+    Path("data/b.txt").unlink()
+    attached = hub.job(job.id)
+    assert isinstance(attached, PythonJob)
+    attached.add(os.path.getsize, ["data/b.txt", "data/c.txt"])
+    assert job.close().result() == [0, 2, 1_500_000]
 
 
 def test_future_is_done_once_its_files_are_here(hub: Client) -> None:

@@ -6,6 +6,7 @@ import fnmatch
 import functools
 import glob
 import inspect
+import json
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -167,10 +168,12 @@ class Inputs:
                 raise InvalidRequestError(f"`{path}` is both an input and an output", "path-collision", [fix])
         self.warns = warns
 
-    def keep(self, entries: list[dict[str, Any]]) -> None:
-        """Give all calls the files of an earlier job, in place of local ones."""
-        self._kept = entries
-        self._shared = {entry["path"]: Path.cwd() / entry["path"] for entry in entries}
+    def keep(self, transport: Transport, manifest_digest: str) -> list[dict[str, Any]]:
+        """Give all calls the shared inputs of earlier ones, in place of local files, and return their entries."""
+        manifest = json.load(_blobs.read_blob(transport, manifest_digest))
+        self._kept = [entry for entry in manifest if entry["path"].split("/")[0] != ".forge"]
+        self._shared = {entry["path"]: Path.cwd() / entry["path"] for entry in self._kept}
+        return self._kept
 
     def upload(self, transport: Transport) -> list[dict[str, Any]]:
         """Upload the files that all calls get, and return their entries in a manifest."""

@@ -126,6 +126,8 @@ class Caller:
         name = name_of(function)
         sender = Sender(caller, self._transport.patient())
         sender.fields["packages"] = first.get("packages")
+        if job._is_attached and first.get("modules"):
+            sender.inputs.keep(job._transport, first["modules"])
         items = sender.pack_map(function, iterables)
         job._imported |= sender.imported
         return sender.add(job, name, items) if items else range(0)

@@ -156,8 +156,8 @@ class PythonJob(TaskJob[T]):
     ) -> range:
         """Add calls to an open job, and return their positions in its result. The arguments are those of `Runner.map`.
 
-        The calls have the job's options, environment variables and packages. They get its `inputs` only through the
-        handle that `map_async` returned, because those are paths on the machine that submitted it.
+        The calls have the job's options, environment variables, packages and `inputs`. As with `retry`, those files
+        are read again, unless you have attached to the job: then the calls get the ones that its first calls shared.
 
         Examples
         --------

@@ -188,9 +188,7 @@ class _Retry:
         return function
 
     def _keep_shared_inputs(self) -> None:
-        entries = [entry for entry in self._first.spec.manifest() if entry["path"].split("/")[0] != ".forge"]
-        self._sender.inputs.keep(entries)
-        for entry in entries:
+        for entry in self._sender.inputs.keep(self._job._transport, self._request["spec"]["modules"]):
             self._check_unchanged(entry["path"], entry.get("digest"))
 
     def _check_unchanged(self, path: str, digest: str | None) -> None:
