@@ -228,7 +228,7 @@ def test_cached_function_travels_by_value(hub: Client) -> None:
 def test_errors_that_occur_only_remotely_have_a_fix(hub: Client) -> None:
     with pytest.raises(FileNotFoundError) as missing:
         hub.submit(open, "table.csv").result()
-    assert "the option `inputs`" in str(missing.value.__cause__)
+    assert "hub.options(inputs=...)" in str(missing.value.__cause__)
     with pytest.raises(JobFailedError, match="max_credits") as poor:
         hub.options(batch_size=2, max_credits="0.01").map(abs, [-1, -2, -3])
     assert hub.job(poor.value.job_id).retry(max_credits=5).result() == [1, 2, 3]

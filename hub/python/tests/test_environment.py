@@ -171,7 +171,7 @@ def test_optional_dependencies_are_pinned_once_they_are_loaded(project: Path) ->
     for name in ("stats_module", "checks_module"):
         importlib.import_module(name)
     assert capture(["frames_module"], pin=True).packages == ["frames==1", "stats==2"]
-    assert _environment.fix_for_missing("plots_module") == "add `packages=['plots==2']`"
+    assert _environment.fix_for_missing("plots_module") == "use `hub.options(packages=['plots==2'])`"
 
 
 def test_requirements_add_to_the_pins_or_override_them(project: Path) -> None:

@@ -145,7 +145,7 @@ def test_files_that_do_not_travel_are_reported(hub: Client) -> None:
         hub.options(outputs="same").map(Path("same").write_text, "xyz")
     assert Path("same").read_text() == "z"
     for argument in ("data", ".", "data/*.txt", Path("data").absolute(), {"storage": "sqlite:///data/a.txt"}):
-        with pytest.warns(ForgeWarning, match="add it to `inputs=`") as caught:
+        with pytest.warns(ForgeWarning, match=r"add it to `hub.options\(inputs=") as caught:
             hub.submit(repr, argument)
         assert caught[0].filename == __file__
     with pytest.warns(ForgeWarning, match="data/a.txt"):

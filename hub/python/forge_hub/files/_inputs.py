@@ -281,7 +281,7 @@ class Inputs:
         if self._has_warned or not path.isprintable() or _NOT_DATA.match(path) or not self._is_missing(path):
             return
         self._has_warned = True
-        fix = "if they need it, add it to `inputs=`, and name it by a `Path` or a relative path with forward slashes"
+        fix = "if they need it, add it to `hub.options(inputs=...)`, and name it by a `Path` or a relative POSIX path"
         warn(f"`{value}` exists on this machine, but calls will not find it; {fix}")
 
     def _is_missing(self, path: str) -> bool:

@@ -163,10 +163,10 @@ def local_sources(imported: Iterable[str]) -> tuple[dict[str, bytes], set[str]]:
 def fix_for_missing(module: str) -> str:
     """Return how to get a top-level module to a worker that could not import it."""
     if pins := [found.pin for found in installed().by_module.get(module, ()) if found.pin]:
-        return f"add `packages={pins}`"
+        return f"use `hub.options(packages={pins})`"
     if _locations(module):
         return f"add `import {module}` to the function, so that the module is sent with it"
-    return f"add the package that provides `{module}` to `packages=`"
+    return f"add the package that provides `{module}` to `hub.options(packages=...)`"
 
 
 def python_version() -> str:

@@ -115,7 +115,7 @@ def declared_dependencies(root: str, watch: Watch) -> list[str]:
     try:
         found = _from_pyproject(tomllib.loads(_text(path, watch)))
     except (tomllib.TOMLDecodeError, AttributeError, TypeError) as error:
-        fix = "correct it, or pass `packages=False`"
+        fix = "correct it, or use `hub.options(packages=False)`"
         raise InvalidRequestError(
             f"cannot read the dependencies in {path}: {error}", "invalid-request", [fix]
         ) from error

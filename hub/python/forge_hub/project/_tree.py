@@ -240,7 +240,7 @@ class Tree:
         keys = {path: (re.sub(r"\d+", "0", path), "outdated") for path in paths}
         if new := [path for path in paths if keys[path] not in self._reported]:
             self._reported.update(keys.values())
-            fix = f"add what calls read to `inputs=`, and list the rest in `{IGNORE_FILE}`"
+            fix = f"add what calls read to `hub.options(inputs=...)`, and list the rest in `{IGNORE_FILE}`"
             warn(f"calls will not see the changes to {self._quote(new)}, which their code does not mention; {fix}")
 
     def _report_left_out(self, paths: list[str]) -> None:
@@ -258,7 +258,8 @@ class Tree:
                 groups.setdefault(reason, []).append(path)
         if groups:
             listed = "; ".join(f"{self._quote(group)} ({reason})" for reason, group in groups.items())
-            warn(f"the project {self._root} travels without {listed}; if calls need one, add it to `inputs=`")
+            fix = "add what calls read to `hub.options(inputs=...)`"
+            warn(f"the project {self._root} travels without {listed}; {fix}")
 
     def _quote(self, paths: list[str]) -> str:
         names = ", ".join(f"`{os.path.relpath(path, self._root)}`" for path in paths[:NAMED_MAX])
