@@ -31,7 +31,6 @@ class Source:
     """The parsed source of a module. Variables are named by paths such as `RATE` and `Model.rate`."""
 
     def __init__(self, text: bytes, package: str | None) -> None:
-        self._package = package
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             try:
