@@ -41,7 +41,12 @@ fn values_agree_with_netcdf4_python() {
         let attributes = row["attributes"].as_object().expect("attributes").iter();
         let attributes = attributes.map(|(name, value)| (name.clone(), text([&value[0], &value[1]]))).collect();
         let variable = Variable { name: "t".into(), dimensions: vec![0], kind: Some(kind), begin: 0, attributes };
-        let (decoding, _) = Decoding::of(&variable).expect("valid attributes");
+        let (decoding, warnings) = Decoding::of(&variable).expect("valid attributes");
+        // netCDF4-python applies an empty valid range, which masks every value.
+        if warnings.iter().any(|warning| warning.starts_with("ignored the valid range")) {
+            assert!(row["values"].as_array().expect("values").iter().all(Value::is_null), "{row}");
+            continue;
+        }
         let mut found = vec![0.0; wanted.len()];
         decoding.decode(&wanted.iter().flat_map(|x| kind.encode(*x)).collect::<Vec<u8>>(), f64::NAN, &mut found);
         let is_single = |x: &f64| x.is_nan() || f64::from(*x as f32) == *x;
