@@ -159,6 +159,10 @@ def test_retry_says_when_a_module_has_to_be_reloaded(run, tmp_path):
             job.retry()
         importlib.reload(model)
         assert job.retry().result() == [1, "corrected"]
+        # IPython's autoreload replaces the code of an edited function in place.
+        pathlib.Path("model.py").write_text("def f(x): return 'patched'")
+        model.f.__code__ = (lambda x: "patched").__code__
+        assert job.retry().result() == [1, "patched"]
     """)
 
 

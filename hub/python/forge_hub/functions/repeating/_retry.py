@@ -102,7 +102,8 @@ class _Retry:
             self._sender.pack_initializer(self._first.load(initializer[0]))
         items = self._pack_all()
         for module in _imports.epoch.sources(self._sender.imported, only_edited=True):
-            warn(f"the retry lacks your edits to `{module}`, which was imported before; use `importlib.reload` first")
+            if not _imports.epoch.imports[module].is_patched():
+                warn(f"the retry lacks your edits to `{module}` since its import; use `importlib.reload` first")
         for message in self._warnings.values():
             warn(message)
         name = self._request["spec"]["name"] if self._corrected is None else name_of(self._corrected)

@@ -78,6 +78,12 @@ class Import:
         is_submodule = value is sys.modules.get(f"{self.name}.{path}", ABSENT)
         return value is ABSENT or is_submodule or (name.endswith("__") and type(value) not in _code.METHOD_TYPES)
 
+    def is_patched(self) -> bool:
+        """Return whether the edits to the file have been applied without an import, as ``%autoreload`` does."""
+        current = Source(_read(self.module), self.module.__package__)
+        edited = current.edited_since(self.source) & self.baselines.keys()
+        return bool(edited) and not any(map(self.is_pristine, edited))
+
     def changed_names(self) -> set[str]:
         """Return the names through which another module would now get something else than on a worker."""
         paths = {*self.baselines, *_code.variable_names(self.module)}

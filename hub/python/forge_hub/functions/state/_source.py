@@ -59,6 +59,15 @@ class Source:
                             found[prefix + name] = ast.literal_eval(value)
         return found
 
+    def edited_since(self, earlier: Source) -> set[str]:
+        """Return the variables that new or changed statements bind. A class stands for its members."""
+        known = {(prefix, ast.dump(statement)) for prefix, statement in _statements(earlier._tree.body)}
+        edited: set[str] = set()
+        for prefix, statement in _statements(self._tree.body):
+            if not isinstance(statement, ast.ClassDef) and (prefix, ast.dump(statement)) not in known:
+                edited.update(_written(prefix, statement))
+        return edited
+
     def derived(self, changed_in: Callable[[str], Collection[str]]) -> set[str]:
         """Return the variables that may be computed from certain variables of other modules."""
         foreign = {name for module in self.imports for name in changed_in(module)}
