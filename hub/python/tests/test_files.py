@@ -109,6 +109,15 @@ def test_calls_added_to_an_attached_job_get_its_inputs(hub: Client) -> None:
     assert job.close().result() == [0, 2, 1_500_000]
 
 
+def test_input_in_a_sibling_folder_is_found(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("notebooks").mkdir()
+    monkeypatch.chdir("notebooks")
+    runner = hub.options(inputs="../data")
+    assert runner.submit(lambda folder: (folder / "b.txt").read_text(), Path("../data")).result() == "bb"
+    with pytest.warns(ForgeWarning, match="they have it as `data/b.txt`"):
+        runner.submit(repr, "../data/b.txt")
+
+
 def test_future_is_done_once_its_files_are_here(hub: Client) -> None:
     def write(name: str) -> None:
         os.mkdir("out")

@@ -213,13 +213,18 @@ class Inputs:
         return files
 
     def relocate(self, path: Path) -> Path:
-        """Return where a worker finds an input, since libraries such as xarray make paths absolute."""
-        if not path.is_absolute():
+        """Return where a worker finds an input that is named by an absolute path, or by one through ``..``."""
+        if not path.is_absolute() and ".." not in path.parts:
             return path
-        if not self.selectors and self._in_project(str(path)) is not None:
+        if path.is_absolute() and not self.selectors and self._in_project(str(path)) is not None:
             # The project's copy has links to the shared inputs, next to its own files.
             return path
-        return self._places.get(path) or _places_of(self._own).get(path, path)
+        return self._place_of(path) or path
+
+    def _place_of(self, path: PathLike) -> Path | None:
+        """Return the path on a worker of a local file or folder, if it is an input."""
+        source = Path(os.path.abspath(path))
+        return self._places.get(source) or _places_of(self._own).get(source)
 
     @functools.cached_property
     def _places(self) -> dict[Path, Path]:
@@ -281,7 +286,10 @@ class Inputs:
         if self._has_warned or not path.isprintable() or _NOT_DATA.match(path) or not self._is_missing(path):
             return
         self._has_warned = True
-        fix = "if they need it, add it to `hub.options(inputs=...)`, and name it by a `Path` or a relative POSIX path"
+        if place := self._place_of(os.path.expanduser(path)):
+            fix = f"they have it as `{place.as_posix()}`, so use that name, or pass it to them as a `Path`"
+        else:
+            fix = "if they need it, add it to `hub.options(inputs=...)`"
         warn(f"`{value}` exists on this machine, but calls will not find it; {fix}")
 
     def _is_missing(self, path: str) -> bool:
