@@ -189,6 +189,23 @@ def test_variable_that_cannot_be_sent_is_named(session: Session) -> None:
     """)
 
 
+def test_data_that_an_import_does_not_reproduce_is_named(session: Session) -> None:
+    session.run("""
+        write("unstable.py", '''
+            import os, threading, types
+            NESTED = {"runs": [types.SimpleNamespace(model=f"team/{open('model').read()}")]}
+            STABLE = [dict.fromkeys(set("abcdef")), threading.Lock(), f"/tmp/{os.getpid()}"]
+        ''')
+        write("model", "small")
+        import unstable
+        write("model", "large")
+        job = hub.submit(lambda: len(unstable.NESTED) + len(unstable.STABLE))
+        job.result()
+        log = str(job.log(0, "stderr"))
+        assert "`unstable.NESTED`" in log and "STABLE" not in log, log
+    """)
+
+
 def test_returned_instance_leaves_its_class_alone(session: Session) -> None:
     session.run("""
         class Result:

@@ -10,13 +10,15 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib.util
+import itertools
 import linecache
 import marshal
+import re
 import sys
 import types
 import weakref
 import zlib
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from typing import Any
 
@@ -31,24 +33,62 @@ Key = tuple[OwnerKey, str]
 #: Unpickles a snapshot or a version, and returns it with the size of its pickle.
 Load = Callable[[str], tuple[Any, int]]
 
-#: The versions that have no pickle. `IMPORTED` may be followed by a checksum.
+#: The versions that have no pickle. `IMPORTED` is followed by a checksum.
 DELETED = "deleted"
 IMPORTED = "imported"
 CLASSES_MAX = 1024
 EVICTED_BYTES_MIN = 1 << 20
+#: About how many items of an imported value its checksum covers.
+CHECKED_ITEMS_MAX = 1000
+#: Absolute paths are expected to differ between machines.
+_ABSOLUTE_PATH = re.compile(r"(^|[\s=:])/(?!/\w)")
 
 
 class ABSENT:
     """Stands for the value of a variable that does not exist."""
 
 
-def imported_version(value: Any) -> str:
+def imported_version(value: Any, module: str) -> str:
     """Return the version of a variable that is left to the import. The checksum is too short to reveal a secret."""
-    # Paths are expected to differ between machines.
-    is_word = type(value) is str and "/" not in value and "\\" not in value
-    if is_word or type(value) in (type(None), bool, int, float):
-        return f"{IMPORTED} {zlib.crc32(marshal.dumps(value, 2)) & 0xFFF}"
-    return IMPORTED
+    checksum = 0
+    found = [value]
+    for each in found:
+        if type(each) in (type(None), bool, int, float):
+            checksum = zlib.crc32(marshal.dumps(each, 2), checksum)
+        elif type(each) is str:
+            text = each.replace("\\", "/")
+            if not _ABSOLUTE_PATH.search(text):
+                checksum = zlib.crc32(marshal.dumps(text, 2), checksum)
+        elif len(found) < CHECKED_ITEMS_MAX:
+            found += itertools.islice(_plain_parts(each, module), CHECKED_ITEMS_MAX)
+    return f"{IMPORTED} {checksum & 0xFFF}"
+
+
+def _plain_parts(obj: Any, module: str) -> Iterable[Any]:
+    """Return what a container or a record holds. Other objects, such as locks, may differ between processes."""
+    kind = type(obj)
+    if issubclass(kind, dict):
+        # The order of the keys may come from a set, or from the listing of a folder.
+        keys = _sorted_keys(dict.keys(obj))
+        return [dict.__len__(obj), *keys, *(dict.get(obj, key) for key in keys)]
+    if kind in (set, frozenset):
+        return [len(obj), *_sorted_keys(obj)]
+    if kind in (list, tuple):
+        return itertools.chain([len(obj)], obj)
+    if kind is getattr(sys.modules.get("numpy"), "ndarray", None):
+        return [*obj.shape, *obj.flat[:CHECKED_ITEMS_MAX].tolist()]
+    is_record = kind.__module__ == module or kind.__name__ in ("Namespace", "SimpleNamespace")
+    if is_record or "__dataclass_fields__" in vars(kind):
+        with contextlib.suppress(AttributeError):
+            attributes = object.__getattribute__(obj, "__dict__")
+            return [attributes.get(name) for name in _sorted_keys(attributes) if not str(name).startswith("_")]
+    return ()
+
+
+def _sorted_keys(keys: Collection[Any]) -> list[Any]:
+    if len(keys) > CHECKED_ITEMS_MAX:
+        return []
+    return sorted((key for key in list(keys) if type(key) in (str, int)), key=repr)
 
 
 class _Value:
@@ -109,10 +149,11 @@ class Replica:
         if version.startswith(IMPORTED):
             if not is_first:
                 self._assign(key, original)
-            elif version not in (IMPORTED, imported_version(original)):
+            elif version != imported_version(original, key[0][0]):
                 name = ".".join(filter(None, (*key[0], key[1])))
                 problem = f"importing its module gave `{name}` another value on this worker than on the client"
-                print(f"warning: {problem}; if they should agree, pass it as an argument", file=sys.stderr)
+                fix = "if they should agree, import `forge_hub` before your modules, or pass it as an argument"
+                print(f"warning: {problem}; {fix}", file=sys.stderr)
         elif version == DELETED:
             # An initializer may have created a variable of the script in a way that the client cannot see.
             if not (is_first and key[0] == ("__main__", "")):

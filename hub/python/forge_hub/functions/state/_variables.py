@@ -179,7 +179,7 @@ class Variables:
         record = variable.owner.record
         fingerprint = Fingerprint(obj)
         if record and record.is_pristine(variable.path):
-            variable.version = _replica.imported_version(obj)
+            variable.version = _replica.imported_version(obj, record.name)
             if variable.path in record.doubtful:
                 variable.problem = "may have been changed before `forge_hub` was imported, which should come first"
         elif record and obj is True and variable.path in record.source.names.guards:
