@@ -89,6 +89,9 @@ PATHS = {
     "sentinel": """
         MISSING = object()
         read = lambda _, default=MISSING: default is MISSING and rate""",
+    "query": """
+        import pandas
+        def read(_): return len(pandas.DataFrame({"size": [1, 2, 3]}).query("size > @rate"))""",
     "computed name": """
         def read(_): return globals()["etar"[::-1]]""",
 }
@@ -203,6 +206,24 @@ def test_data_that_an_import_does_not_reproduce_is_named(session: Session) -> No
         job.result()
         log = str(job.log(0, "stderr"))
         assert "`unstable.NESTED`" in log and "STABLE" not in log, log
+    """)
+
+
+def test_variable_is_found_through_late_imports_and_results(session: Session) -> None:
+    session.run("""
+        write("knobs.py", "A = B = C = 1\\nclass Model:\\n def read(self): return C")
+        write("heavy/train.py", "import knobs\\ndef read(): return knobs.A")
+        import knobs
+        fitted = hub.submit(knobs.Model)
+        def read(model):
+            from heavy import train
+            return train.read(), model.read()
+        def describe():
+            import knobs as settings
+            return "{0.B}".format(settings)
+        knobs.A = knobs.B = knobs.C = 2
+        assert hub.submit(read, fitted).result() == (2, 2)
+        assert hub.submit(describe).result() == "2"
     """)
 
 

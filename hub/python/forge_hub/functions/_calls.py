@@ -130,6 +130,7 @@ class Caller:
             sender.inputs.keep(job._transport, first["modules"])
         items = sender.pack_map(function, iterables)
         job._imported |= sender.imported
+        job._classes |= sender.tracker.classes
         return sender.add(job, name, items) if items else range(0)
 
 
@@ -316,7 +317,9 @@ class Sender:
         job._returns_exceptions = caller._returns_exceptions
         job._declared = [path for paths in caller._outputs.values() for path in paths]
         job._is_in_place = caller._host is not None
-        job._imported, job._caller = self.imported, caller
+        job._imported = self.imported
+        job._classes = self.tracker.classes
+        job._caller = caller
         return job
 
     def add(self, job: PythonJob[Any], name: str, items: Sequence[Item]) -> range:

@@ -167,6 +167,7 @@ class Pickler(RecordingPickler):
                 )
             obj._check_trust()
             self.imported |= obj._imported
+            self.uses.classes |= dict.fromkeys(sorted(obj._classes, key=lambda each: each.__qualname__))
             self._packed.jobs[obj.id] = obj
             return _remote.result_of, (obj.id, obj._is_single)
         if self._reduce and (reduced := self._reduce(obj)):

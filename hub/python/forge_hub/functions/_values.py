@@ -73,6 +73,8 @@ class PythonJob(TaskJob[T]):
         #: The `Caller` for further calls, without options if the job was attached, and the modules that values need.
         self._caller: Any = None
         self._imported: set[str] = set()
+        #: The user's classes whose instances its values may hold.
+        self._classes: weakref.WeakSet[type] = weakref.WeakSet()
         self._returns_exceptions = False
         #: Guards the reader, which the thread of a cancelled ``await`` may still be using.
         self._reader_lock = threading.RLock()
@@ -282,6 +284,7 @@ class PythonJob(TaskJob[T]):
         job._folder = self._folder
         job._declared = self._declared
         job._imported = self._imported
+        job._classes = self._classes
 
     def _claim(self, error: CallError) -> None:
         """Make an error lead to this handle, to which a reader may have only a weak reference."""

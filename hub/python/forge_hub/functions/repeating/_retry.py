@@ -110,6 +110,7 @@ class _Retry:
         job = self._job._retried(self._sender._post(self._send, name, items))
         job._caller = self._caller
         job._imported = self._job._imported | self._sender.imported
+        job._classes = self._job._classes | self._sender.tracker.classes
         if job._output:
             job._output.rerun = set(self._tasks)
         return job

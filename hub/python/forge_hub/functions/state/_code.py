@@ -5,6 +5,7 @@ from __future__ import annotations
 import dis
 import enum
 import functools
+import re
 import sys
 import types
 from collections.abc import Iterator
@@ -108,7 +109,10 @@ class Names:
     escaping: set[str] = field(default_factory=set)
     #: The modules that may be imported. A relative name starts with dots.
     imports: set[str] = field(default_factory=set)
+    #: The variables that import statements bind, each with the name that it was imported by.
+    aliases: dict[str, str] = field(default_factory=dict)
     has_computed_globals: bool = False
+    has_computed_imports: bool = False
 
 
 def nested(code: types.CodeType) -> Iterator[types.CodeType]:
@@ -146,15 +150,36 @@ def _scan(code: types.CodeType, names: Names) -> None:
             names.guards |= tested & {name}
         elif step.opname in (*_ATTRIBUTE_LOADS, "STORE_ATTR", "DELETE_ATTR", "IMPORT_FROM"):
             names.attributes.add(name)
-        if step.opname in (*_GLOBAL_LOADS, *_ATTRIBUTE_LOADS):
-            following = steps[at + 1]
-            if following.opname not in (*_ATTRIBUTE_LOADS, "STORE_ATTR") or following.argval == "__dict__":
-                names.escaping.add(name)
+        following = steps[at + 1]
+        if step.opname in ("IMPORT_NAME", "IMPORT_FROM") and following.opname.startswith("STORE"):
+            names.aliases[_operands(following)[0]] = name.partition(".")[0]
+        pushed = _pushed(step, names.aliases)
+        if following.opname in (*_ATTRIBUTE_LOADS, "STORE_ATTR") and following.argval != "__dict__":
+            pushed = pushed[:-1]
+        names.escaping.update(filter(None, pushed))
+    if {"query", "eval"}.intersection(code.co_names):
+        # pandas looks up `@name` among its caller's variables.
+        mentioned = {name for text in strings for name in re.findall(r"@(\w+)", text)}
+        names.globals |= mentioned.difference(code.co_varnames)
     names.imports |= imported_by(code)
     names.globals |= loaded | names.assigned
     if {"import_module", "__import__", "modules"}.intersection(code.co_names):
         names.imports |= strings
+        names.has_computed_imports = True
         names.has_computed_globals |= "__name__" in loaded
+
+
+def _operands(step: dis.Instruction) -> tuple[str, ...]:
+    """Return the variables of an instruction. From Python 3.13 on, it can have two."""
+    return step.argval if isinstance(step.argval, tuple) else (step.argval,)
+
+
+def _pushed(step: dis.Instruction, aliases: dict[str, str]) -> list[str | None]:
+    """Return the names of what an instruction loads, with None for a local variable that no import binds."""
+    if step.opname in (*_GLOBAL_LOADS, *_ATTRIBUTE_LOADS):
+        return [step.argval]
+    count = step.opname.count("LOAD_FAST") + step.opname.count("LOAD_DEREF")
+    return [aliases.get(name) for name in _operands(step)[-count:]] if count else []
 
 
 def _has_constant_key(steps: list[dis.Instruction]) -> bool:

@@ -20,6 +20,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from typing import Any
 
+from ...project import _disk
 from .._replica import ABSENT
 from . import _code
 from ._fingerprint import SCALARS, Fingerprint
@@ -190,6 +191,30 @@ def find(name: str) -> Import:
         record = Import(name, module, _read(module), _History())
         _register(record)
     return record
+
+
+def unimported_source(name: str) -> Source | None:
+    """Return the source of a local module that this process has not imported, without running any of it."""
+    package = name.partition(".")[0]
+    if name in sys.modules or (package in sys.modules and not _code.is_own(package)):
+        return None
+    if package in sys.stdlib_module_names or not all(map(str.isidentifier, name.split("."))):
+        return None
+    for folder in sys.path:
+        stem = os.path.abspath(os.path.join(folder, *name.split(".")))
+        for path, parent in ((os.path.join(stem, "__init__.py"), name), (f"{stem}.py", name.rpartition(".")[0])):
+            if os.path.isfile(path):
+                return _parse(path, parent, _disk.stamp(path)) if _code.is_own_file(name, path) else None
+    return None
+
+
+@functools.lru_cache(maxsize=1024)
+def _parse(path: str, package: str, _stamp: object) -> Source | None:
+    try:
+        return Source(Path(path).read_bytes(), package)
+    except (OSError, SyntaxError):
+        # If the worker imports this file, it reports the error.
+        return None
 
 
 def _read(module: types.ModuleType) -> bytes:

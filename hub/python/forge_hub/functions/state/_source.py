@@ -38,6 +38,7 @@ class Source:
             except (SyntaxError, ValueError):
                 self._tree = ast.parse("")
             self.code = compile(self._tree, "<module>", "exec", dont_inherit=True)
+        self.package = package
         self.names = _code.names_in(self.code)
         self.imports = absolute(self.names.imports, package)
 

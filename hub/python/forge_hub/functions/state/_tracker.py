@@ -11,6 +11,7 @@ import os
 import sys
 import threading
 import types
+import weakref
 from collections import deque
 from collections.abc import Callable
 from typing import Any
@@ -66,6 +67,8 @@ class Tracker:
         self.tracks_script = True
         self.imported = imported
         self.inputs = inputs
+        #: The user's classes that the calls can reach, and whose instances they thus may return.
+        self.classes: weakref.WeakSet[type] = weakref.WeakSet()
         self._searches: dict[tuple[Any, ...], tuple[_Search, Snapshot]] = {}
         #: The variables that the initializer or a call assigns, and which workers thus can do without.
         self._assigned: set[_replica.Key] = set()
@@ -106,6 +109,7 @@ class Tracker:
     def _pack(self, search: _Search) -> Snapshot:
         modules = sorted({owner.key[0] for owner in search.owners if owner.record})
         self.imported.update(modules, *(value.imported for value in search.values))
+        self.classes.update(owner.obj for owner in search.owners if owner.key[1])
         # Unpickling an instance can run the user's code, which needs the variables that were found after it.
         ordered = sorted(reversed(search.found), key=_has_instances)
         contents = {
@@ -249,13 +253,7 @@ class _Search:
                 self._add(owner.variable(name))
 
     def _add_function(self, home: Owner | None, names: _code.Names) -> None:
-        self._attributes |= names.attributes
-        self._escaping |= names.escaping
-        is_reflective = bool({"getattr", "hasattr", "vars", "__dict__"} & (names.globals | names.attributes))
-        for module in sorted(absolute(names.imports, home.obj.__package__ if home else None)):
-            if owner := self._module(module):
-                self._held.setdefault(owner, set())
-                self._add_members(owner, is_whole=is_reflective)
+        self._add_imports(names, home.obj.__package__ if home else None)
         if home is None:
             return
         self.assigned.update((home.key, name) for name in names.assigned)
@@ -265,6 +263,20 @@ class _Search:
             self._add(home.variable("__package__"))
         if names.has_computed_globals:
             self._add_members(home, is_whole=True)
+
+    def _add_imports(self, names: _code.Names, package: str | None) -> None:
+        """Follow the modules that code imports, also through those that only the worker will import."""
+        self._attributes |= names.attributes
+        self._escaping |= names.escaping
+        modules = absolute(names.imports, package)
+        for module in sorted(modules):
+            if owner := self._module(module):
+                self._held.setdefault(owner, set()).add(module.rpartition(".")[2])
+                self._add_members(owner, is_whole=names.has_computed_imports or f"{module}.*" in modules)
+            elif module not in self._seen and self._tracker.tracks_modules:
+                self._seen.add(module)
+                if source := _imports.unimported_source(module):
+                    self._add_imports(source.names, source.package)
 
     def _add_class(self, owner: Owner) -> None:
         if owner.definition:
