@@ -227,6 +227,19 @@ def test_variable_is_found_through_late_imports_and_results(session: Session) ->
     """)
 
 
+def test_clearing_a_cache_clears_it_on_workers(session: Session) -> None:
+    session.run("""
+        write("loading.py", "import functools, os\\n@functools.cache\\ndef load(): return os.urandom(8)")
+        import loading
+        @functools.cache
+        def load(): return os.urandom(8)
+        for each in (load, loading.load) * 2:
+            before = pool.submit(each).result()
+            each.cache_clear()
+            assert before != pool.submit(each).result() == pool.submit(each).result()
+    """)
+
+
 def test_returned_instance_leaves_its_class_alone(session: Session) -> None:
     session.run("""
         class Result:

@@ -81,6 +81,21 @@ def is_jitted(obj: Any) -> bool:
     return type(obj).__name__ == "CPUDispatcher" and hasattr(obj, "_reduce_states")
 
 
+class ClearCounter:
+    """Replaces the `cache_clear` of a cached function, which otherwise leaves no trace if only workers call it."""
+
+    def __init__(self, function: Any) -> None:
+        self._function = function
+        self.count = 0
+
+    def __call__(self) -> None:
+        self.count += 1
+        type(self._function).cache_clear(self._function)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (self._function, "cache_clear")
+
+
 def variable_names(owner: Any) -> list[str]:
     """Return the variables of a module or a class, without the bookkeeping of Python and of class builders."""
     is_enum = isinstance(owner, enum.EnumMeta)

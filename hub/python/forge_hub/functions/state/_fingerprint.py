@@ -156,6 +156,9 @@ class Fingerprint:
                 return self._items(obj)
             if kind is types.FunctionType:
                 return self._function_parts(obj)
+            if kind is _code.CachedFunction:
+                counter = vars(obj).setdefault("cache_clear", _code.ClearCounter(obj))
+                return [obj.__wrapped__, getattr(counter, "count", 0)]
             if "numpy" in sys.modules and kind.__module__ == "numpy" and kind.__name__ in ("ndarray", "memmap"):
                 return self._array_parts(obj)
             if kind in (bytearray, memoryview, pickle.PickleBuffer) or kind.__module__ == "array":
