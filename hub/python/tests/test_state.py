@@ -92,6 +92,14 @@ PATHS = {
     "query": """
         import pandas
         def read(_): return len(pandas.DataFrame({"size": [1, 2, 3]}).query("size > @rate"))""",
+    "module's sentinel": """
+        write("marks.py", "MISSING = object()")
+        import marks
+        read = lambda _, default=marks.MISSING: default is marks.MISSING and rate""",
+    "argument parser": """
+        import argparse
+        parser = argparse.ArgumentParser()
+        def read(_): return parser.parse_args([]), rate""",
     "computed name": """
         def read(_): return globals()["etar"[::-1]]""",
 }

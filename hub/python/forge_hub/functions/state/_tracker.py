@@ -164,6 +164,10 @@ class CallPickler(Pickler):
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) is object and self._tracker.tracks_modules:
             # A sentinel is nothing but its identity, which a copy would lose.
+            record, path = _imports.epoch.origins.get(id(obj), (None, ""))
+            if record and record.is_pristine(path):
+                self.uses.variables[record.name, path.partition(".")[0]] = None
+                return _replica.look_up, (record.name, path)
             for name, value in list(vars(sys.modules[SCRIPT]).items()):
                 if value is obj:
                     self.uses.variables[SCRIPT, name] = None

@@ -221,6 +221,9 @@ class Variables:
             if sys.modules.get(record.name) is record.module and record.is_pristine(path):
                 owner, _, name = path.rpartition(".")
                 loans[identity] = ((record.name, owner), name)
+        if any(type(each).__module__ == "argparse" for each in objects.values()):
+            # A parser compares this string by identity.
+            loans[id(sys.modules["argparse"].SUPPRESS)] = (("argparse", ""), "SUPPRESS")
         return loans
 
     def _verify(self, copy: _Copy, inputs: Inputs) -> bool:
