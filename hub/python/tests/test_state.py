@@ -111,6 +111,15 @@ def test_call_sees_the_current_value(session: Session, path: str) -> None:
     session.run("for rate in (1, 2, 1): check(read)")
 
 
+def test_variables_that_travel_because_of_eval_are_named(host: LocalClient, tmp_path: Path) -> None:
+    with contextlib.closing(Session(host, tmp_path)) as session:
+        session.run("""
+            password = "secret"
+            assert hub.submit(lambda: eval("[1]")).result() == [1]
+            assert "including password;" in str(warned[0].message)
+        """)
+
+
 def test_initializers_model_survives_a_sweep(session: Session) -> None:
     session.run("""
         write("serving.py", "model = None\\nscale = 0")

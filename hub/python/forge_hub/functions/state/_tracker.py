@@ -94,6 +94,7 @@ class Tracker:
 
     def _report(self, search: _Search) -> None:
         self._assigned |= search.assigned
+        self._report_unnamed(search)
         for variable in search.found:
             problem = variable.problem
             if isinstance(problem, UnpicklableError):
@@ -105,6 +106,17 @@ class Tracker:
             if problem and variable.label not in self._warned:
                 self._warned.add(variable.label)
                 warn(f"`{variable.label}` {problem}; workers keep their own value, if they have one")
+
+    def _report_unnamed(self, search: _Search) -> None:
+        """Warn about the script's data that travels only because code computes names. It may be secret, or large."""
+        unnamed = [each for each in search.found if each.owner.key == (SCRIPT, "") and each not in search.named]
+        sent = [each for each in unnamed if each.copy and each.owner in search.listed]
+        names = [each.name for each in sent if not (callable(each.read()) or type(each.read()) is types.ModuleType)]
+        if names and SCRIPT not in self._warned:
+            self._warned.add(SCRIPT)
+            cause = "the code can compute names, as with `eval` or `globals()`"
+            fix = "to avoid that, use `ast.literal_eval` or a dictionary"
+            warn(f"{cause}, so all variables of the script are sent, including {', '.join(names):.300}; {fix}")
 
     def _pack(self, search: _Search) -> Snapshot:
         modules = sorted({owner.key[0] for owner in search.owners if owner.record})
