@@ -231,6 +231,7 @@ def test_declared_dependencies_give_one_environment(project: Path, script: None,
 def test_secrets_and_ignored_files_stay_home(project: Path, script: None) -> None:
     sent = ["conf/a.yaml", "kept.csv", "public.pem", "tokenizer.json"]
     left = [".env", ".git/config", "conf/prod.env", "conf/secrets.yaml", "id_rsa", "tls.key", "a.csv", "patients/a"]
+    left += ["secrets.prod.yaml", "credentials-dev.json", "terraform.tfstate.backup", "prod.env.bak", "service_key.txt"]
     write(project, dict.fromkeys([*sent, *left, "../outside"], "x"))
     write(project, {".gitignore": "*.csv\n!tls.key", ".forgeignore": "patients/\n!kept.csv\n!public.pem\n!.env"})
     write(project, {"account.json": "-----BEGIN PRIVATE KEY-----"})

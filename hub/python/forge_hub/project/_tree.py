@@ -37,8 +37,9 @@ _CACHE_MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
 _LOG = re.compile(r".*\.(ipynb|log(\.\d+)?)|(nohup|slurm-.*)\.out")
 # Nobody has asked for these files to be sent, so the rule is stricter than that for inputs.
 _SECRET_NAME = re.compile(
-    r"\.(env|jks|kdbx|key|keytab|p12|pem|pfx|ppk|tfstate|tfvars)$|^(kaggle\.json|kubeconfig)$"
-    r"|(^|[-_.])(api[-_]?keys?|credentials?|passwords?|secrets?|token)(\.\w+)?$|^client_secret",
+    r"\.(env|jks|kdbx|key|keytab|p12|pem|pfx|ppk|tfstate|tfvars)(\.|$)|^(kaggle\.json|kubeconfig)$"
+    r"|(^|[-_.])((access|api|root)[-_]?keys?|credentials?|passwords?|secrets?)([-_.]|$)"
+    r"|(^|[-_.])token(\.\w+)?$|(^|[-_.])key(\.txt)?$",
     re.IGNORECASE,
 )
 _PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY")
