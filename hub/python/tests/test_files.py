@@ -118,6 +118,16 @@ def test_input_in_a_sibling_folder_is_found(hub: Client, monkeypatch: pytest.Mon
         runner.submit(repr, "../data/b.txt")
 
 
+def test_output_that_is_left_open_is_reported(hub: Client) -> None:
+    def write() -> None:
+        Path("out/closed.txt").touch()
+        os.open("out/open.txt", os.O_CREAT | os.O_WRONLY)
+
+    log = hub.options(outputs="out/*").submit(write).wait().log(0, stream="stderr")
+    assert "`out/open.txt` is still open" in log
+    assert "closed.txt" not in log
+
+
 def test_future_is_done_once_its_files_are_here(hub: Client) -> None:
     def write(name: str) -> None:
         os.mkdir("out")

@@ -154,7 +154,7 @@ class Inputs:
         self._in_project = in_project
         self._shared = _find([each for each in given if not callable(each)])
         self.selectors: list[Callable[..., Paths]] = [each for each in given if callable(each)]
-        self._outputs = [re.sub(r"\{\w+\}", "*", pattern) for pattern in outputs]
+        self.outputs = [re.sub(r"\{\w+\}", "*", pattern) for pattern in outputs]
         #: The manifest entries of files that the hub has from an earlier job.
         self._kept: list[dict[str, Any]] = []
         self._own: dict[str, Path] = {}
@@ -234,7 +234,7 @@ class Inputs:
     def places(self) -> dict[Path, str]:
         """The paths on a worker of the shared inputs, their folders and the outputs, by their paths here."""
         places = {here: there.as_posix() for here, there in self._places.items()}
-        for pattern in self._outputs:
+        for pattern in self.outputs:
             if literal := re.sub(r"/?[^/]*[*?[].*", "", pattern):
                 places[self._folder / literal] = literal
         return places
@@ -242,7 +242,7 @@ class Inputs:
     @functools.cached_property
     def key(self) -> frozenset[object]:
         """A value that is equal for jobs with the same shared inputs and outputs."""
-        return frozenset([*self._shared.values(), *self._outputs])
+        return frozenset([*self._shared.values(), *self.outputs])
 
     def has(self, source: str) -> bool:
         """Return whether an absolute path here is that of a shared input, of a folder with one, or of an output."""
@@ -260,7 +260,7 @@ class Inputs:
             fnmatch.fnmatch(prefix, f"{output}/*")
             if "**" in output
             else fnmatch.fnmatch("/".join(names[: output.count("/") + 1]), output)
-            for output in self._outputs
+            for output in self.outputs
         )
 
     def notice_in_project(self, path: str) -> bool:
@@ -298,5 +298,5 @@ class Inputs:
         if not os.path.exists(os.path.expanduser(path)) or os.path.exists(f"{path}/__init__.py"):
             return False
         prefix = f"{PurePath(path).as_posix()}/".removeprefix("./")
-        is_sent = any(f"{known}/".startswith(prefix) for known in (*self._own, *self._shared, *self._outputs))
+        is_sent = any(f"{known}/".startswith(prefix) for known in (*self._own, *self._shared, *self.outputs))
         return "\\" in path or not (is_sent or self._is_output(prefix))

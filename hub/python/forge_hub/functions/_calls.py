@@ -266,6 +266,7 @@ class Sender:
         found = _environment.minimal() if in_place else self._capture(imported)
         if self._environment is None or self._environment[1:] != (imported, found):
             context = self._context | {"import_path": found.import_path, "reloads": self._epoch.number}
+            context["outputs"] = self.inputs.outputs
             if caller._host:
                 context |= caller._host.modules(imported, self._context["path"]) if in_place else {"path": []}
             else:

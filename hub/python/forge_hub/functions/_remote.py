@@ -7,12 +7,15 @@ variable, which `_replica` installs. It may import only the standard library and
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import gc
+import glob
 import io
 import json
 import mmap
 import os
 import pickle
+import stat
 import struct
 import sys
 import tempfile
@@ -287,12 +290,15 @@ class Function:
         if joblib := sys.modules.get("joblib.parallel"):
             # A call has no API key, so a nested loop runs on its own cores.
             joblib.BACKENDS["forge"] = joblib.ThreadingBackend
-        if type(item) is tuple or not (files := item.pop()):
+        files = [] if type(item) is tuple else item.pop()
+        if not files and not _context["outputs"]:
             return function(*args, **kwargs)
         with contextlib.ExitStack() as cleanup:
             while files:
                 self._stage(cleanup, *files.pop())
-            return function(*args, **kwargs)
+            value = function(*args, **kwargs)
+        _report_open_outputs(self.job.work)
+        return value
 
     def _adopt_logging(self) -> None:
         """Apply the client's settings after the imports, which is the order that they had there."""
@@ -352,6 +358,18 @@ class Function:
             cleanup.callback(_try, os.unlink, target)
             for part in parts:
                 _copy(part, file)
+
+
+def _report_open_outputs(work: str) -> None:
+    """Warn of the outputs that are open for writing, because the agent is about to collect and remove them."""
+    for link in glob.glob("/proc/self/fd/*"):
+        with contextlib.suppress(OSError):
+            path = os.path.relpath(os.readlink(link), os.path.realpath(work))
+            is_output = any(fnmatch.fnmatch(f"{path}/", f"{pattern}/*") for pattern in _context["outputs"])
+            is_in_work = not path.startswith(("../", ".forge")) and os.path.isfile(f"{work}/{path}")
+            if is_output and is_in_work and os.lstat(link).st_mode & stat.S_IWUSR:
+                problem = f"the output `{path}` is still open, so what is buffered or written later will be lost"
+                print(f"warning: {problem}; open and close it within each call", file=sys.stderr)
 
 
 def _try(remove: Callable[[str], None], path: str) -> None:
