@@ -257,6 +257,22 @@ def test_clearing_a_cache_clears_it_on_workers(session: Session) -> None:
     """)
 
 
+def test_changed_thread_local_and_context_variable_are_named(session: Session) -> None:
+    session.run("""
+        write("scoped.py", '''
+            import contextvars, threading
+            local = threading.local()
+            mode = contextvars.ContextVar("mode")
+        ''')
+        import scoped
+        scoped.local.rate = 2
+        scoped.mode.set("fast")
+        warned.clear()
+        hub.submit(lambda: (vars(scoped.local), scoped.mode.get(None))).result()
+        assert sorted(str(each.message).split()[0] for each in warned) == ["`scoped.local`", "`scoped.mode`"]
+    """)
+
+
 def test_returned_instance_leaves_its_class_alone(session: Session) -> None:
     session.run("""
         class Result:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import contextvars
 import copyreg
 import functools
 import itertools
@@ -13,6 +14,7 @@ import operator
 import pathlib
 import pickle
 import sys
+import threading
 import types
 import weakref
 from collections.abc import Collection
@@ -279,7 +281,7 @@ class _Contents:
 
 
 def _wrapped(obj: Any) -> list[Any]:
-    """Return the functions inside a descriptor or a decorator that pickle does not look into."""
+    """Return the contents of a descriptor, a decorator or a thread's storage, which pickle does not look into."""
     kind = type(obj)
     if kind in (classmethod, staticmethod):
         return [obj.__func__]
@@ -289,6 +291,10 @@ def _wrapped(obj: Any) -> list[Any]:
         return [obj.fget, obj.fset, obj.fdel]
     if kind is functools.cached_property:
         return [obj.func]
+    if kind is threading.local:
+        return [vars(obj)]
+    if kind is contextvars.ContextVar:
+        return [obj.get(None)]
     return [obj.py_func] if _code.is_jitted(obj) else []
 
 
