@@ -223,7 +223,7 @@ impl Scheduler {
         self.list_parts(id, job, false);
     }
 
-    /// Gives a job new work, or pauses or resumes it. The job gains no advantage from having been idle.
+    /// Gives a job new work. The job gains no advantage from having been idle.
     fn arrive(&mut self, id: JobId, job: &Job, change: impl FnOnce(&mut JobWork)) {
         change(self.work.get_mut(&id).expect("the job is open and admitted"));
         self.list_parts(id, job, true);
@@ -301,7 +301,15 @@ impl Scheduler {
         if work.is_paused == is_paused {
             return;
         }
-        self.arrive(id, job, |work| work.is_paused = is_paused);
+        let now = cluster.timeline().now().elapsed;
+        let was_queued = self.queue.shapes_of(id).next().is_some();
+        let work = self.work.get_mut(&id).expect("the job is open and admitted");
+        // An escrow is routinely topped up in the batch in which it runs low. Such a job has not been idle, so it keeps
+        // the share that it is owed.
+        let is_arrival = work.starved_at != Some(now);
+        work.starved_at = (was_queued && job.is_starved()).then_some(now);
+        work.is_paused = is_paused;
+        self.list_parts(id, job, is_arrival);
         if is_paused {
             self.speculation.unwatch_job(id);
         } else {

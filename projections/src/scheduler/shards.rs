@@ -122,6 +122,8 @@ enum Awaited {
 pub struct JobWork {
     /// Whether the job gets no new leases, because it is paused, starved of credits or at its limit of concurrency.
     pub is_paused: bool,
+    /// When the job left the queue, if that was for lack of credits and it has not returned.
+    pub(super) starved_at: Option<Elapsed>,
     /// The highest attempt number of any shard.
     pub last_attempt: AttemptNumber,
     /// The highest shard that has been added.
