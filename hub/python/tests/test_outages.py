@@ -249,7 +249,8 @@ def test_timeout_keeps_running_and_loses_nothing(
 
 
 @pytest.mark.parametrize(
-    "line", ["map(print, [1, 2], packages=False)", "executor(packages=False).submit(print, 1).result()"]
+    "line",
+    ["options(packages=False).map(print, [1, 2])", "options(packages=False).executor().submit(print, 1).result()"],
 )
 def test_ctrl_c_ends_a_script_whose_hub_is_silent(hub: LocalClient, proxy: Proxy, line: str) -> None:
     is_silent = threading.Event()
