@@ -17,6 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tqdm import tqdm
 
+from forge_hub.display import _progress
 from forge_hub.display._screen import NESTING_MAX, Screen
 from forge_hub.jobs import _output
 
@@ -109,3 +110,19 @@ def test_calls_log_what_a_direct_call_does(host, capsys, monkeypatch, caplog, wa
             expected = capsys.readouterr().out
             ways[way]()
             assert capsys.readouterr().out.replace("[0] ", "") == expected
+
+
+def test_traceback_is_held_back_for_a_time_however_many_rounds_pass():
+    traceback = "Traceback (most recent call last):\nValueError\n"
+    stream = _output._Stream(0, "stderr")
+    for now in (0, 1, 2, _output.TRACEBACK_HOLD_SECONDS):
+        stream.pending = f"earlier\n{traceback}"
+        assert stream.hold_traceback(now) == (traceback if now <= 2 else "")
+
+
+def test_long_build_is_reported_once_without_a_bar(monkeypatch, caplog):
+    monkeypatch.setattr(_progress, "QUIET_BUILD_SECONDS", 0)
+    watch = _progress.Watch("1", None, False)
+    for _ in range(2):
+        watch.note({"waiting_reason": {"code": "building-software", "text": "Building"}, "progress": {"running": 0}})
+    assert caplog.messages == ["Job 1 is waiting: Building"]

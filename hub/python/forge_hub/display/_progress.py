@@ -18,6 +18,8 @@ DELAY_SECONDS = 0.5
 REFRESH_SECONDS = 0.2
 #: The length of a long poll when there is no bar to refresh.
 POLL_SECONDS = 10.0
+#: Without a bar, a wait that has lasted this long says that the job's software is being built.
+QUIET_BUILD_SECONDS = 5.0
 #: Reasons for waiting that do not go away unless somebody acts.
 _STUCK = (
     "waiting-for-credits",
@@ -118,6 +120,7 @@ class Watch:
         self.deadline = None if timeout is None else time.monotonic() + timeout
         self._timeout = timeout
         self._polled = False
+        self._started = time.monotonic()
         self._reported: set[str] = set()
 
     def __enter__(self) -> Watch:
@@ -147,7 +150,9 @@ class Watch:
     def note(self, status: Mapping[str, Any]) -> str:
         """Return what to say next to the bar about a job. Without a bar, log once why the job is stuck."""
         reason, tasks = status.get("waiting_reason"), status.get("tasks")
-        if reason and reason["code"] in _STUCK and not self.bar.enabled:
+        is_long = time.monotonic() - self._started >= QUIET_BUILD_SECONDS
+        notable = (*_STUCK, "building-software") if is_long else _STUCK
+        if reason and reason["code"] in notable and not self.bar.enabled:
             # A pool's error arrives later, under the same code.
             news = reason["text"] if reason["code"] == "waiting-for-machines" else reason["code"]
             if news not in self._reported:

@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import sys
 import threading
+import time
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -24,6 +25,8 @@ STREAM_CHARACTERS_MAX = 100_000
 FOLLOWED_MAX = 32
 #: How many chunks of a stream are read at a time, so that an endless stream cannot hold up the wait.
 CHUNKS_MAX = 8
+#: How long a running task's traceback is held back, since the caller will probably get the exception instead.
+TRACEBACK_HOLD_SECONDS = 10.0
 
 _STREAMS = ("stdout", "stderr")
 
@@ -58,7 +61,7 @@ class _Stream:
     pending: str = ""
     character_count: int = 0
     has_more: bool = False
-    is_held: bool = False
+    held_since: float | None = None
     is_truncated: bool = False
 
     def feed(self, chunk: Mapping[str, Any]) -> None:
@@ -75,6 +78,19 @@ class _Stream:
         """Take the live lines as final."""
         self._append("".join(f"{line}\n" for line in self.screen.live_lines()))
         self.screen = Screen(self.screen.is_redrawn)
+
+    def hold_traceback(self, now: float) -> str:
+        """Remove the lines from a recent traceback on from `pending`, and return them."""
+        found = self.pending.find("Traceback (most")
+        if self.held_since is None:
+            self.held_since = now
+        if found < 0 or self.is_truncated or now - self.held_since >= TRACEBACK_HOLD_SECONDS:
+            self.held_since = None
+            return ""
+        start = self.pending.rfind("\n", 0, found) + 1
+        held = self.pending[start:]
+        self.pending = self.pending[:start]
+        return held
 
     def _append(self, text: str) -> None:
         room = STREAM_CHARACTERS_MAX - self.character_count
@@ -116,10 +132,9 @@ class Output:
                 del self._streams[task]
             # A task that is seen for the first time is likely to be a quick one.
             for stream in self._read(sorted(before & self._running)):
-                # A traceback waits for one round, in which the caller will probably get the exception instead.
-                stream.is_held = not (stream.is_held or stream.is_truncated) and "Traceback (most" in stream.pending
-                if not stream.is_held:
-                    self._show(stream)
+                held = stream.hold_traceback(time.monotonic())
+                self._show(stream)
+                stream.pending = held
 
     def live_lines(self) -> list[str]:
         """Return the lines that running tasks may still change. For a pipe, those are only progress bars."""
