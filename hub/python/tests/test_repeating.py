@@ -204,3 +204,17 @@ def test_debugger_sees_the_call_as_it_was_and_leaves_no_trace(run, hub, tmp_path
         assert "config" not in sys.modules and "f" not in globals()
     """
     run(script, key=hub.request("POST", "/v1/keys", request)["key"])
+
+
+def test_retry_keeps_results_despite_new_files_and_names_old_lambdas(run):
+    run("""
+        def f(get):
+            return 1 // get(), os.environ["FORGE_JOB"]
+        DIVISOR = 0
+        job = hub.map_async(f, [lambda: 1, lambda: DIVISOR]).wait()
+        DIVISOR = 1
+        pathlib.Path("results.csv").write_text("1")
+        with warns(forge_hub.ForgeWarning, "a copy of `<lambda>`"):
+            again = job.retry()
+        assert again.result() == [(1, job.id), (1, again.id)]
+    """)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib
+import types
+import weakref
 from collections.abc import Callable
 from typing import Any, NoReturn
 
@@ -16,6 +18,16 @@ from .._pickling import Ref
 from ._stored import Call, StoredSpec, Substitutes
 
 UNDEFINED = "undefined-name"
+
+
+#: The functions that were rebuilt from stored calls, and thus have the code that was submitted.
+stored_functions: weakref.WeakSet[types.FunctionType] = weakref.WeakSet()
+
+
+def _make_stored(make: Callable[..., types.FunctionType], *arguments: Any) -> types.FunctionType:
+    function = make(*arguments)
+    stored_functions.add(function)
+    return function
 
 
 def undefined(name: str) -> UnpicklableError:
@@ -54,6 +66,8 @@ class CurrentCode:
         makers = (cloudpickle._make_skeleton_class, cloudpickle._make_skeleton_enum)
         self._substitutes: Substitutes = {
             **{make: functools.partial(self._copied_class, make) for make in makers},
+            cloudpickle._make_function: functools.partial(_make_stored, cloudpickle._make_function),
+            _replica.make_function: functools.partial(_make_stored, _replica.make_function),
             _replica.fill_copied_class: self._fill_copied_class,
             _replica.make_class: self._end_definition,
             _replica.owner: self._class,

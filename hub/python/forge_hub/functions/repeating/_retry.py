@@ -20,7 +20,7 @@ from .._calls import Caller, Sender, name_of
 from .._shipping import Item
 from .._values import PythonJob
 from ..state import _code, _imports
-from ._current import UNDEFINED, CurrentCode, find, is_joblib_batch, replace_function
+from ._current import UNDEFINED, CurrentCode, find, is_joblib_batch, replace_function, stored_functions
 from ._stored import Call, StoredJob, StoredSpec
 
 #: joblib raises an exception before its job has been stopped, so an open job gets this long to end.
@@ -72,6 +72,13 @@ class _Retry:
         self._sender = Sender(self._caller, job._transport, pool)
         self._sender.inherits_settings = self._first.spec.settings["is_pool"]
         self._warnings: dict[str, str] = {}
+        self._sender.reduce = self._note_stored
+
+    def _note_stored(self, obj: Any) -> None:
+        """Prepare a warning if an object in a call is one of the user's functions as it was submitted."""
+        if type(obj) is types.FunctionType and obj in stored_functions and _code.is_own(obj.__module__):
+            problem = f"the calls hold a copy of `{obj.__qualname__}`, so the retry runs it as it was submitted"
+            self._warnings.setdefault(obj.__qualname__, f"{problem}; to change it, submit the calls again")
 
     def _find_tasks(self, stored: StoredJob, is_planned: bool) -> dict[int, CurrentCode]:
         code = self._first
@@ -186,7 +193,7 @@ class _Retry:
         if current is not None:
             return current
         problem = f"`{function.__qualname__}` cannot be looked up by name, so the retry runs it as it was submitted"
-        self._warnings["function"] = f"{problem}; pass the current function to `retry`"
+        self._warnings[function.__qualname__] = f"{problem}; pass the current function to `retry`"
         return function
 
     def _keep_shared_inputs(self) -> None:
