@@ -7,6 +7,7 @@ import sys
 import warnings
 from collections.abc import Iterable, Mapping
 from concurrent.futures.process import BrokenProcessPool
+from contextvars import ContextVar
 from typing import Any
 
 from .display._screen import plain
@@ -125,8 +126,23 @@ class ForgeWarning(UserWarning):
     """A problem with the input that was worked around, or a caveat about a result."""
 
 
+#: In a background thread, the file and the line of the user's code that started it.
+warning_origin: ContextVar[tuple[str, int] | None] = ContextVar("warning_origin", default=None)
+
+
+def calling_line() -> tuple[str, int]:
+    """Return the file and the line from which the user has called this package, directly or through joblib."""
+    frame = sys._getframe()
+    while frame.f_back and str(frame.f_globals.get("__package__")).partition(".")[0] in (__package__, "joblib"):
+        frame = frame.f_back
+    return frame.f_code.co_filename, frame.f_lineno
+
+
 def warn(message: str) -> None:
     """Issue a `ForgeWarning` that points at the user's own code."""
+    if origin := warning_origin.get():
+        warnings.warn_explicit(plain(message), ForgeWarning, *origin)
+        return
     level, frame = 1, sys._getframe()
     while frame.f_back and str(frame.f_globals.get("__package__")).partition(".")[0] in (__package__, "cloudpickle"):
         level, frame = level + 1, frame.f_back

@@ -25,7 +25,7 @@ from concurrent.futures.process import BrokenProcessPool
 from typing import Any, NamedTuple
 
 from ..display._progress import Watch
-from ..errors import ConflictError, ForgeError, NotFoundError
+from ..errors import ConflictError, ForgeError, NotFoundError, calling_line, warning_origin
 from ..functions._calls import Caller, Sender
 from ..functions._pickling import Packed
 from ..functions._values import REFRESH_SECONDS, Outcome, PythonJob, Reader
@@ -163,6 +163,7 @@ class Pool:
         self._feeds: list[_Feed] = []
         self._is_sending = self._is_closed = False
         self._has_sent_all = threading.Event()
+        self._origin = calling_line()
         self._threads = [
             threading.Thread(target=self._run, args=(work,), name="forge-executor", daemon=True)
             for work in (self._send_all, self._read_all)
@@ -292,6 +293,7 @@ class Pool:
             _settle(*outcomes.pop())
 
     def _run(self, work: Callable[[], None]) -> None:
+        warning_origin.set(self._origin)
         try:
             work()
         except BaseException as error:
