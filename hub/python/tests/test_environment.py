@@ -258,3 +258,8 @@ def test_changed_file_is_sent_once_calls_mention_it(project: Path, script: None)
     assert len(caught) == 1
     _, found = needs(notebook("def f(): return 'scores.csv'"), pin=False)
     assert found.files[mirrored(str(project / "scores.csv"))].contents == b"2"
+
+
+def test_files_that_the_repository_excludes_stay_home(project: Path, script: None) -> None:
+    write(project, {".git/info/exclude": "*.txt", ".gitignore": "!kept.txt", "kept.txt": "", "notes.txt": ""})
+    assert own(capture([], pin=False)) == ["kept.txt"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fnmatch
 import os
 import re
@@ -63,6 +64,8 @@ class InputFilter:
             if os.path.exists(folder / ".git") and str(folder) != os.path.expanduser("~"):
                 self._repository = folder
                 break
+        #: The repository's unversioned ignore file, which is weaker than any `.gitignore`.
+        self.exclude_file = _exclude_file(self._repository) if self._repository else None
         #: The rules by folder and ignore file, strongest first, each with the depth of the folder that defines it.
         self._rules: dict[tuple[Path, str], list[tuple[int, _Rule]]] = {}
         self._left_out: dict[Path, str] = {}
@@ -122,6 +125,8 @@ class InputFilter:
     def _rules_in(self, folder: Path, file: str) -> list[tuple[int, _Rule]]:
         if (folder, file) not in self._rules:
             own = [(len(folder.parts), rule) for rule in reversed(_read_rules(folder / file))]
+            if file == GIT_IGNORE_FILE and folder == self._repository and self.exclude_file:
+                own += [(len(folder.parts), rule) for rule in reversed(_read_rules(self.exclude_file))]
             is_outermost = not folder.name or (file == GIT_IGNORE_FILE and folder == self._repository)
             self._rules[folder, file] = own + ([] if is_outermost else self._rules_in(folder.parent, file))
         return self._rules[folder, file]
@@ -142,6 +147,15 @@ def _parse(line: str) -> _Rule:
     unescaped = re.sub(r"\\([*?\[])", r"[\1]", text.lstrip("/").replace("[^", "[!")).replace("\\", "")
     parts = [part for part in f"{anywhere}{unescaped}{contents}".split("/") if part != "."]
     return _Rule(parts, line.startswith("!"), line.endswith("/"))
+
+
+def _exclude_file(repository: Path) -> Path:
+    """Return the path of `info/exclude`, also for a submodule or a worktree. Source: gitrepository-layout(5)."""
+    folder = repository / ".git"
+    with contextlib.suppress(OSError):
+        folder = repository / os.fsdecode(folder.read_bytes()).removeprefix("gitdir:").strip()
+        folder /= os.fsdecode((folder / "commondir").read_bytes()).strip()
+    return folder / "info/exclude"
 
 
 def _read_rules(file: Path) -> list[_Rule]:
