@@ -58,3 +58,18 @@ def test_paths_from_file_lead_to_current_files(hub: forge_hub.LocalClient, tmp_p
     variables = os.environ | {"PYTHONPATH": str(Path(forge_hub.__file__).parents[1])}
     subprocess.run([sys.executable, "scripts/run.py", hub.url, hub.key], cwd=tmp_path, env=variables, check=True)
     assert (tmp_path / "results/sizes").read_text() == "[1, 2000000]"
+
+
+def test_ignored_folder_is_reported_once_a_call_can_reach_it(hub: forge_hub.LocalClient, tmp_path: Path) -> None:
+    script = """if True:
+        import forge_hub, sys, tools, warnings
+        hub = forge_hub.Client(*sys.argv[1:]).options(packages=False)
+        with warnings.catch_warnings(record=True) as warned, hub.executor(1) as pool:
+            pool.submit(tools.idle).result()
+            assert not warned, warned[0]
+            pool.submit(tools.read).result()
+        assert "without `data`" in str(warned[0].message) and warned[0].filename == __file__, warned[0]"""
+    tools = "import pathlib\nDATA = pathlib.Path(__file__).parent / 'data'\ndef idle(): pass\ndef read(): DATA.exists()"
+    write(tmp_path, {"run.py": script, "tools.py": tools, ".gitignore": "data", "data/a": ""})
+    variables = os.environ | {"PYTHONPATH": str(Path(forge_hub.__file__).parents[1])}
+    subprocess.run([sys.executable, "run.py", hub.url, hub.key], cwd=tmp_path, env=variables, check=True)

@@ -100,6 +100,22 @@ PATHS = {
         import argparse
         parser = argparse.ArgumentParser()
         def read(_): return parser.parse_args([]), rate""",
+    "enum with attributes": """
+        class Planet(enum.Enum):
+            EARTH = (6, 7)
+            def __init__(self, mass, radius): self.mass = mass
+        def read(_): return Planet.EARTH.mass * rate""",
+    "quoted annotations": """
+        class Leaf: pass
+        class Bud: pass
+        class Twig:
+            leaves: list["Leaf"]
+        def read(_: "Bud"): return str(typing.get_type_hints(Twig)), str(typing.get_type_hints(read)), rate""",
+    "subclasses": """
+        class Animal: pass
+        class Cat(Animal):
+            def legs(self): return rate
+        def read(_): return [kind().legs() for kind in Animal.__subclasses__()]""",
     "computed name": """
         def read(_): return globals()["etar"[::-1]]""",
 }
@@ -353,3 +369,31 @@ def test_changes_before_the_package_is_imported_are_sent_or_named(hub: LocalClie
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
     ran = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert ran.stdout == "([1, 2], 2, True)\n" and "`early.C` may have been changed" in ran.stderr, ran
+
+
+def test_code_that_is_loaded_by_name_sees_changes(host: LocalClient, tmp_path: Path) -> None:
+    with contextlib.closing(Session(host, tmp_path)) as session:
+        session.run("""
+            write("config.py", "SCALE = 1")
+            write("model.py", '''
+                import config, functools
+                from config import SCALE
+                @functools.cache
+                def cached(): return config.SCALE
+                class Model:
+                    def run(self): return config.SCALE, SCALE, cached()''')
+            import config, importlib, model
+            from pickle import dumps, loads
+            for config.SCALE in (10, 1, 5):
+                model.cached.cache_clear()
+                check(lambda name: importlib.import_module(name).Model().run(), "model")
+                check(lambda data: loads(data).run(), dumps(model.Model()))
+        """)
+
+
+def test_version_of_a_module_is_a_variable(session: Session) -> None:
+    session.run("""
+        write("release.py", "__version__ = '1'")
+        import release
+        for release.__version__ in "121": check(lambda _: release.__version__)
+    """)

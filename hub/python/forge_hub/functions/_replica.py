@@ -136,9 +136,14 @@ class Replica:
             if key not in snapshot["versions"] and key[0] in snapshot["listed"]:
                 self._uninstall(key)
         for key, version in snapshot["caches"].items():
-            if self._cache_versions.get(key, version) != version:
+            if self._cache_versions.get(key, version) != version and (not key[0][0] or key[0][0] in sys.modules):
                 _clear_cache(getattr(self.owner(key[0]), key[1], None))
             self._cache_versions[key] = version
+        for key, expected in snapshot["subclasses"].items():
+            kind = self.owner(key)
+            if (found := subclass_names(kind)) != expected:
+                problem = f"`{kind.__name__}.__subclasses__()` is {found} on this worker, but {expected} on the client"
+                print(f"warning: {problem}; keep the classes in a list instead", file=sys.stderr)
         self._limit_classes()
         self.digest = digest
 
@@ -258,6 +263,11 @@ class Replica:
             self._assign(key, original)
 
 
+def subclass_names(kind: type) -> list[str]:
+    subclasses: list[type] = type.__subclasses__(kind)
+    return [each.__name__ for each in subclasses]
+
+
 def _clear_cache(function: Any) -> None:
     if hasattr(function, "cache_clear"):
         function.cache_clear()
@@ -317,7 +327,10 @@ def make_class(make: Callable[..., type], *arguments: Any) -> type:
 def fill_class(kind: type, state: Any) -> None:
     if kind in _empty:
         _empty.remove(kind)
-        cloudpickle._class_setstate(kind, state)
+        attributes, slots, members = state
+        cloudpickle._class_setstate(kind, (attributes, slots))
+        for name, member in getattr(kind, "__members__", {}).items() if members else ():
+            vars(member).update(members[name])
 
 
 def fill_copied_class(kind: type, state: Any) -> None:

@@ -271,7 +271,8 @@ class _Search:
         for source in sources:
             self._pending.extend(code[source].references.modules)
             if source != _roots.script():
-                _mention_literals(code[source].references.strings)
+                # In a module that this process has imported, the tracker finds what calls can reach.
+                _mention_literals(code[source].references.strings, source not in self._loaded)
 
     def _add_project(self, root: str, is_main: bool) -> None:
         if root in self._roots:

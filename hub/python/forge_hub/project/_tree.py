@@ -6,9 +6,11 @@ their code and arguments mention: a configuration file is always current, while 
 
 from __future__ import annotations
 
+import functools
 import itertools
 import os
 import re
+import types
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -17,6 +19,7 @@ from ..errors import warn
 from ..files._private import GIT_IGNORE_FILE, IGNORE_FILE, NAMED_MAX, InputFilter
 from . import _disk, _roots
 from ._disk import File, Watch
+from ._imports import references
 
 #: Limits for a project, apart from the code that calls import.
 FILES_MAX = 5000
@@ -47,13 +50,29 @@ _BEYOND_LIMIT = f"the project exceeds {BYTES_MAX >> 20} MiB or {FILES_MAX:,} fil
 
 #: The file names, stems and suffixes that the calls of this process have mentioned.
 mentions: set[str] = set()
+#: A name is also listed with this prefix if calls can reach the code or the variable that has it.
+_REACHED = "reached/"
 
 
-def mention(strings: Iterable[str]) -> None:
+def reach(strings: Iterable[str]) -> None:
+    """Record strings that calls can reach, unlike those elsewhere in the modules that they import."""
+    for text in strings:
+        if len(text) <= MENTION_CHARACTERS_MAX and "\n" not in text and len(mentions) < MENTIONS_MAX:
+            mentions.update(_REACHED + name for name in re.split(r"[/\\=]", text))
+
+
+@functools.lru_cache(maxsize=8192)
+def reach_code(code: types.CodeType) -> None:
+    reach(references(code).strings)
+
+
+def mention(strings: Iterable[str], is_reached: bool = True) -> None:
     """Record strings that calls may use as paths, patterns or module names."""
     for text in strings:
         if len(text) > MENTION_CHARACTERS_MAX or "\n" in text or len(mentions) >= MENTIONS_MAX:
             continue
+        if is_reached:
+            reach([text])
         names = re.split(r"[/\\=]", text.rstrip("/"))
         for name in names[-1:] if os.path.isabs(text) else names:
             # Of a pattern such as `*.csv`, that leaves the suffix.
@@ -78,6 +97,7 @@ class Tree:
     def _forget_rules(self) -> None:
         self._filter = InputFilter(project=Path(self._root))
         self._rules = Watch()
+        self._rules.add(str(self._filter.exclude_file))
         #: Why each path and file type is left out, which takes long to work out.
         self._reasons: dict[tuple[str, bool], str | None] = {}
         for folder in (Path(self._root), *Path(self._root).parents):
@@ -93,6 +113,7 @@ class Tree:
             self._forget_rules()
         for folder, name in itertools.product(Path(self._root).parents, _IGNORE_FILES):
             watch.add(os.path.join(folder, name))
+        watch.add(str(self._filter.exclude_file))
         self._left_out = {}
         found = self._read(watch, code)
         self._mention_configured(found)
@@ -113,6 +134,7 @@ class Tree:
         self._is_new = False
         watch.names.update(name for path in (*outdated, *self._left_out) for name in self._names(path))
         watch.names.update(name for path in found if path.endswith(_CONFIGURATION) for name in self._names(path))
+        watch.names.update(_REACHED + os.path.basename(path) for path in self._left_out)
         self._report_outdated([path for path in outdated if not is_input(path)])
         self._report_left_out([path for path in self._left_out if not is_input(path) and path not in code])
         return self._sent
@@ -251,7 +273,8 @@ class Tree:
             if (path, reason) in self._reported:
                 continue
             if reason in (*_IGNORE_FILES, "hidden", "a log or a notebook", "version control"):
-                is_news = os.path.basename(path) in mentions
+                name = os.path.basename(path)
+                is_news = name in mentions and _REACHED + name in mentions
             else:
                 is_news = reason == _BEYOND_LIMIT or path == self._root or self._is_mentioned(path)
             if is_news:

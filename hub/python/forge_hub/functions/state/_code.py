@@ -25,6 +25,9 @@ _ATTRIBUTE_LOADS = ("LOAD_ATTR", "LOAD_METHOD")
 _GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 _FILLERS = ("EXTENDED_ARG", "PRECALL", "PUSH_NULL")
 _SLOT_TYPES = ("member_descriptor", "getset_descriptor", "_tuplegetter", "_abc_data")
+_MODULE_BOOKKEEPING = re.compile(
+    r"__(name|doc|package|loader|spec|file|cached|path|builtins?|warningregistry|(conditional_)?annotat\w+)__"
+)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -104,7 +107,8 @@ def variable_names(owner: Any) -> list[str]:
         if is_enum and (name in owner.__members__ or (name[0] == name[-1] == "_" and name[:2] != "__")):
             continue
         if name.startswith("__") and name.endswith("__"):
-            if type(value) in METHOD_TYPES and not name.startswith("__annotate"):
+            is_data = isinstance(owner, types.ModuleType) and not _MODULE_BOOKKEEPING.fullmatch(name)
+            if is_data or (type(value) in METHOD_TYPES and not name.startswith("__annotate")):
                 names.append(name)
         elif type(value).__name__ not in _SLOT_TYPES:
             names.append(name)
@@ -218,12 +222,16 @@ class Uses:
     modules: dict[str, None] = field(default_factory=dict)
     #: The module and the name of each variable that is referred to by name.
     variables: dict[tuple[str, str], None] = field(default_factory=dict)
+    #: Whether it refers to a function that loads code by name, such as `pickle.load`.
+    has_loader: bool = False
 
     def update(self, other: Uses) -> None:
         self.functions |= other.functions
         self.classes |= other.classes
         self.modules |= other.modules
         self.variables |= other.variables
+        self.has_loader |= other.has_loader
 
     def key(self) -> tuple[Any, ...]:
-        return (*self.functions, *self.classes, *self.modules, *self.variables)
+        key = (*self.functions, *self.classes, *self.modules, *self.variables)
+        return (*key, True) if self.has_loader else key

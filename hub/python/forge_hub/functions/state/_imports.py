@@ -77,7 +77,8 @@ class Import:
         if path in self.baselines:
             return self.baselines[path].matches(value)
         is_submodule = value is sys.modules.get(f"{self.name}.{path}", ABSENT)
-        return value is ABSENT or is_submodule or (name.endswith("__") and type(value) not in _code.METHOD_TYPES)
+        is_bookkeeping = name.endswith("__") and name not in _code.variable_names(self.owners[owner])
+        return value is ABSENT or is_submodule or is_bookkeeping
 
     def is_patched(self) -> bool:
         """Return whether the edits to the file have been applied without an import, as ``%autoreload`` does."""
@@ -85,10 +86,16 @@ class Import:
         edited = current.edited_since(self.source) & self.baselines.keys()
         return bool(edited) and not any(map(self.is_pristine, edited))
 
+    def changed_paths(self) -> set[str]:
+        """Return the variables that have been changed, added or deleted since the import."""
+        paths = set(self.baselines)
+        for path, owner in self.owners.items():
+            paths.update(f"{path}.{name}" if path else name for name in _code.variable_names(owner))
+        return {path for path in paths if not self.is_pristine(path)}
+
     def changed_names(self) -> set[str]:
         """Return the names through which another module would now get something else than on a worker."""
-        paths = {*self.baselines, *_code.variable_names(self.module)}
-        changed = {path.rpartition(".")[2] for path in paths if not self.is_pristine(path)}
+        changed = {path.rpartition(".")[2] for path in self.changed_paths()}
         return self.source.readers(changed) if changed else changed
 
     def _review(self, history: _History) -> None:

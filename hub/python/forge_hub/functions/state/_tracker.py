@@ -19,9 +19,10 @@ from typing import Any
 from ...errors import UnpicklableError, warn
 from ...files._inputs import Inputs
 from ...files._spool import Spool
+from ...project import _tree
 from .. import _replica
 from .._pickling import Packed, Pickler, Snapshot
-from . import _code, _imports
+from . import _code, _imports, _reflection
 from ._code import SCRIPT, Uses
 from ._source import absolute
 from ._variables import Owner, Value, Variable, Variables
@@ -124,12 +125,16 @@ class Tracker:
         self.classes.update(owner.obj for owner in search.owners if owner.key[1])
         # Unpickling an instance can run the user's code, which needs the variables that were found after it.
         ordered = sorted(reversed(search.found), key=_has_instances)
+        listed = [owner.key for owner in search.owners if owner in search.listed]
+        listed += [(record.name, path) for record in search.changes for path in record.owners]
+        caches = [*filter(_is_cache, ordered), *search.loadable_caches]
         contents = {
             "modules": modules,
             "classes": [owner.key for owner in search.owners if owner.definition],
-            "listed": [owner.key for owner in search.owners if owner in search.listed],
+            "listed": listed,
             "versions": {variable.key: variable.version for variable in ordered},
-            "caches": {variable.key: self._cache_version(variable) for variable in ordered if _is_cache(variable)},
+            "caches": {variable.key: self._cache_version(variable) for variable in caches},
+            "subclasses": {owner.key: _replica.subclass_names(owner.obj) for owner in search.subclasses},
         }
         packed = Pickler(Spool(), set()).pack(contents, "the snapshot")
         for value in search.values:
@@ -174,6 +179,8 @@ class CallPickler(Pickler):
         return packed
 
     def reducer_override(self, obj: Any) -> Any:
+        if self._tracker.tracks_modules and _reflection.is_loader(obj):
+            self.uses.has_loader = True
         if type(obj) is object and self._tracker.tracks_modules:
             # A sentinel is nothing but its identity, which a copy would lose.
             record, path = _imports.epoch.origins.get(id(obj), (None, ""))
@@ -222,6 +229,12 @@ class _Search:
         self.owners: dict[Owner, set[str] | None] = {}
         #: The owners all of whose variables were found.
         self.listed: set[Owner] = set()
+        #: If the code loads other code by name: the changed variables of all modules, and their cached functions.
+        self.changes: dict[_imports.Import, set[str]] = {}
+        self.loadable_caches: list[Variable] = []
+        #: If the code calls `__subclasses__`, those of each class.
+        self.subclasses: dict[Owner, list[type]] = {}
+        self._has_loader = False
         self._attributes = {"__getattr__"}
         self._escaping: set[str] = set()
         #: The modules that code holds, each with the names that it knows them by.
@@ -233,6 +246,7 @@ class _Search:
                 self._follow(self._pending.popleft())
             for owner, aliases in list(self._held.items()):
                 self._add_members(owner, is_whole=not aliases.isdisjoint(self._escaping))
+            self._add_reflected()
         self._import_count = len(self._variables.epoch.imports)
 
     def is_current(self) -> bool:
@@ -241,6 +255,12 @@ class _Search:
             return False
         for owner, names in self.owners.items():
             if names is not None and vars(owner.obj).keys() != names:
+                return False
+        for record, paths in self.changes.items():
+            if record.changed_paths() != paths:
+                return False
+        for owner, kinds in self.subclasses.items():
+            if _reflection.subclasses(owner.obj) != kinds:
                 return False
         return all(each.stamp is seen and each.is_unchanged() for each, seen in self.found.items())
 
@@ -251,10 +271,52 @@ class _Search:
         self.owners.setdefault(owner)
         return owner
 
+    def _add_reflected(self) -> None:
+        """Add what the code that has been found so far can reach without naming it."""
+        if self._has_loader and self._tracker.tracks_modules and not self.changes:
+            self._add_changes()
+        if "__subclasses__" in self._attributes:
+            for owner in self.owners:
+                if owner.key[1] and owner not in self.subclasses:
+                    self.subclasses[owner] = _reflection.subclasses(owner.obj)
+                    self._pending.append(Uses(classes=dict.fromkeys(self.subclasses[owner])))
+        if "get_type_hints" in self._attributes or "get_type_hints" in self._escaping:
+            for variable in list(self.found):
+                if type(variable.read()) is types.FunctionType:
+                    self._add_annotations(variable.read())
+
+    def _add_changes(self) -> None:
+        """Add the changed variables of all modules, since a loader can reach any of them."""
+        for name, record in list(self._variables.epoch.imports.items()):
+            if sys.modules.get(name) is record.module and _code.is_own(name):
+                self.changes[record] = record.changed_paths()
+        changed = {record.name: record.changed_names() for record, paths in self.changes.items() if paths}
+        for record, paths in self.changes.items():
+            module = self._variables.module(record.name)
+            for name in sorted({path.partition(".")[0] for path in paths | record.doubtful}):
+                if name.isidentifier() and not _is_plumbing(module, name):
+                    self.owners.setdefault(module)
+                    self._add(module.variable(name), is_named=False)
+            if changed and record.source.derived(lambda name: changed.get(name, ())):
+                # A worker has to run `from config import RATE` before it installs the change, as the client did.
+                self.owners.setdefault(module)
+            for variable in filter(_is_cache, map(module.variable, module.names())):
+                self._variables.refresh(variable, self._tracker.inputs)
+                self.loadable_caches.append(variable)
+
+    def _add_annotations(self, obj: Any) -> None:
+        """Add the types that the script's quoted annotations name. A module gets its own from its import."""
+        if obj.__module__ == SCRIPT and (script := self._module(SCRIPT)):
+            for name in _reflection.annotated_types(obj, vars(script.obj)):
+                if not _is_plumbing(script, name):
+                    self._add(script.variable(name), is_named=False)
+
     def _follow(self, uses: Uses) -> None:
+        self._has_loader |= uses.has_loader
         for home, code in uses.functions:
             if (home, code) not in self._seen:
                 self._seen.add((home, code))
+                _tree.reach_code(code)
                 self._add_function(self._module(home), _code.names_in(code))
         for kind in uses.classes:
             for each in (*kind.__mro__, type(kind)):
@@ -270,6 +332,7 @@ class _Search:
 
     def _add_function(self, home: Owner | None, names: _code.Names) -> None:
         self._add_imports(names, home.obj.__package__ if home else None)
+        self._has_loader |= _reflection.calls_loader(names, vars(home.obj) if home else {})
         if home is None:
             return
         self.assigned.update((home.key, name) for name in names.assigned)
@@ -292,11 +355,13 @@ class _Search:
             elif module not in self._seen and self._tracker.tracks_modules:
                 self._seen.add(module)
                 if source := _imports.unimported_source(module):
+                    self._has_loader |= _reflection.calls_loader(source.names, {})
                     self._add_imports(source.names, source.package)
 
     def _add_class(self, owner: Owner) -> None:
         if owner.definition:
             self._add_value(owner.definition)
+            self._add_annotations(owner.obj)
         elif not self._tracker.tracks_modules:
             self._tracker.imported.add(owner.key[0])
             return

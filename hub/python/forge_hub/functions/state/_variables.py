@@ -6,12 +6,14 @@ the same object, a pickle *borrows* it instead of copying it, so that the two ar
 
 from __future__ import annotations
 
+import enum
 import itertools
 import sys
 import types
 import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from pathlib import PurePath
 from typing import Any
 
 from cloudpickle.cloudpickle import _dynamic_class_reduce
@@ -20,6 +22,7 @@ from ...errors import UnpicklableError
 from ...files._blobs import digest_of
 from ...files._inputs import Inputs
 from ...files._spool import Spool
+from ...project import _tree
 from ...project._roots import in_main_project, main_prefixes
 from .. import _replica
 from .._pickling import Packed, Pickler
@@ -180,6 +183,8 @@ class Variables:
         fingerprint = Fingerprint(obj)
         if record and record.is_pristine(variable.path):
             variable.version = _replica.imported_version(obj, record.name)
+            texts = [str(obj)] if issubclass(type(obj), PurePath) else _strings_in(fingerprint)
+            _tree.reach(in_main_project(text) or text for text in texts)
             if variable.path in record.doubtful:
                 variable.problem = "may have been changed before `forge_hub` was imported, which should come first"
         elif record and obj is True and variable.path in record.source.names.guards:
@@ -253,10 +258,23 @@ class Variables:
 def _has_project_path(fingerprint: Fingerprint) -> bool:
     """Return whether a value holds a string such as ``os.path.dirname(__file__)``."""
     prefixes = tuple(prefix[:-1] for prefix in main_prefixes())
+    return bool(prefixes) and any(text.startswith(prefixes) for text in _strings_in(fingerprint))
+
+
+def _strings_in(fingerprint: Fingerprint) -> Iterator[str]:
+    """Yield the strings that a value holds."""
     containers = (each for each in fingerprint.objects.values() if type(each) in (dict, list, set, tuple))
     samples = (itertools.islice(each.values() if type(each) is dict else each, ITEMS_MAX) for each in containers)
-    values = itertools.chain([fingerprint.value], *samples)
-    return bool(prefixes) and any(type(value) is str and value.startswith(prefixes) for value in values)
+    return (value for value in itertools.chain([fingerprint.value], *samples) if type(value) is str)
+
+
+def _member_attributes(kind: type) -> dict[str, dict[str, Any]]:
+    """Return what an enum's `__init__` has set on each member, which cloudpickle leaves out."""
+    members: Any = kind.__members__ if isinstance(kind, enum.EnumMeta) else {}
+    return {
+        name: {key: value for key, value in vars(member).items() if not key[0] == key[-1] == "_"}
+        for name, member in members.items()
+    }
 
 
 def _version(*parts: object) -> str:
@@ -283,7 +301,8 @@ class _ValuePickler(Pickler):
         for name in _code.variable_names(kind):
             if type(attributes.get(name)) not in _code.METHOD_TYPES:
                 attributes.pop(name, None)
-        return _replica.make_class, (make, *arguments), (attributes, slots), None, None, _replica.fill_class
+        state = (attributes, slots, _member_attributes(kind))
+        return _replica.make_class, (make, *arguments), state, None, None, _replica.fill_class
 
 
 class _BorrowingPickler(_ValuePickler):
