@@ -335,7 +335,7 @@ mod tests {
 
         let faults = retry(&body, JobId(7), &job, None).expect_err("the job has no tasks");
         let pointers: Vec<&str> = faults.iter().map(|fault| fault.pointer.as_str()).collect();
-        assert_eq!(pointers, ["/time_limit", "/retries", "/inputs", "/failed_only"]);
+        assert_eq!(pointers, ["/time_limit", "/retries", "/failed_only", "/inputs"]);
     }
 
     #[test]
