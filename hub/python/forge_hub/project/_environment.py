@@ -292,7 +292,7 @@ class _Search:
         for folder, place in folders.items():
             is_whole = folder in self._roots or os.path.isfile(os.path.join(folder, "__init__.py"))
             if is_whole and place not in self._files:
-                for path, file in _tree_of(folder).update(self.watch, self._code, inputs.has).items():
+                for path, file in _tree_of(folder).update(self.watch, self._code, self._loaded, inputs.has).items():
                     self._files.setdefault(place + path.removeprefix(folder).replace(os.sep, "/"), file)
 
     def _visit_installed(self, name: str, location: str) -> None:

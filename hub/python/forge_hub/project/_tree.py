@@ -107,8 +107,13 @@ class Tree:
         for name in _IGNORE_FILES:
             self._rules.add(os.path.join(folder, name))
 
-    def update(self, watch: Watch, code: dict[str, File], is_input: Callable[[str], bool]) -> dict[str, File | None]:
-        """Return the files and folders that travel. The imported `code` and the inputs do so in any case."""
+    def update(
+        self, watch: Watch, code: dict[str, File], loaded: dict[str, bytes], is_input: Callable[[str], bool]
+    ) -> dict[str, File | None]:
+        """Return the files and folders that travel. The imported `code` and the inputs do so in any case.
+
+        `loaded` has the source of every module that this process has imported, which travels instead of later edits.
+        """
         if self._rules.has_changed() or len(self._reasons) > 4 * FILES_MAX:
             self._forget_rules()
         for folder, name in itertools.product(Path(self._root).parents, _IGNORE_FILES):
@@ -117,12 +122,16 @@ class Tree:
         self._left_out = {}
         found = self._read(watch, code)
         self._mention_configured(found)
+        for path in found.keys() & loaded.keys():
+            self._sent[path] = File(loaded[path], os.access(path, os.X_OK))
         outdated = []
         for path in sorted(found.keys() | self._sent.keys()):
             if found.get(path, False) == self._sent.get(path, False):
                 continue
             if path not in found:
                 del self._sent[path]
+            elif path in loaded:
+                continue
             elif self._is_new or path in code or (self._is_mentioned(path) and not is_input(path)):
                 self._sent[path] = found[path]
                 self._count_version(path)
