@@ -40,7 +40,8 @@ impl Affinity {
         let position = self.choose(queue)?;
         queue.promote(position);
         let assign = queue.start_next()?;
-        if let Some(own) = self.holds.iter().position(|hold| hold.job == assign.lease.job) {
+        // The shard takes its job's newest hold, so that a core which the job no longer needs is released.
+        if let Some(own) = self.holds.iter().rposition(|hold| hold.job == assign.lease.job) {
             self.holds.remove(own);
         }
         while !queue.free().covers(self.held()) {
