@@ -28,7 +28,7 @@ type Fill = dyn Fn(&mut [u8]) + Send + Sync;
 pub struct Clock {
     now: Arc<Now>,
     fill: Arc<Fill>,
-    /// See [`Clock::follow_majority`].
+    /// The offset that is added to this machine's clock. See [`Clock::follow_majority`].
     correction_ms: Arc<AtomicI64>,
 }
 
@@ -48,19 +48,20 @@ impl Clock {
         Clock { now, fill, correction_ms: Arc::default() }
     }
 
-    /// Returns the cluster's date, which is this machine's unless most voters disagree.
+    /// Returns the cluster's wall-clock time, which is this machine's unless most voters disagree.
     pub fn now(&self) -> Timestamp {
         Timestamp(self.uncorrected().0.saturating_add_signed(self.correction_ms.load(Ordering::Relaxed)))
     }
 
-    /// Returns this machine's own date.
+    /// Returns this machine's own wall-clock time.
     pub fn uncorrected(&self) -> Timestamp {
         (self.now)()
     }
 
-    /// Adopts the median of the voters' clocks, given how far the others are ahead, so that one wrong clock changes no date.
+    /// Adopts the median of the voters' clocks, given how far the others are ahead, so that one wrong clock is
+    /// outvoted.
     ///
-    /// In a tie the earlier date wins, because it deletes nothing.
+    /// In a tie the earlier time wins, because it cannot make data expire too soon.
     pub(crate) fn follow_majority(&self, mut ahead_ms: Vec<i64>) {
         ahead_ms.push(0);
         ahead_ms.sort_unstable();

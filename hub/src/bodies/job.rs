@@ -80,7 +80,7 @@ pub fn with_details(mut body: Job, id: JobId, job: &JobRecord, world: &World, ad
     body
 }
 
-/// Returns what would submit a job again, with the time limit that it has now. Its own spec stays as it was planned.
+/// Returns the submission for running a job again, with its current time limit. The job's stored spec is unchanged.
 pub fn current_submission(job: &JobRecord) -> Cow<'_, JobSubmitted> {
     let mut submission = Cow::Borrowed(&*job.submitted);
     if let Some(limit) = job.tasks().and_then(|tasks| tasks.raised_time_limit)
@@ -116,13 +116,13 @@ pub fn task_progress(job: &JobRecord) -> Option<TaskProgress> {
     Some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused: job.reused_task_count() })
 }
 
-/// Returns what to reserve next time, or `None` if the job's measurements do not speak for all of its work.
+/// Suggests resource reservations for the next run, or returns `None` if the measurements are not representative.
 fn reservation_advice(job: &JobRecord) -> Option<Vec<Suggestion>> {
     let tasks = job.tasks().filter(|_| job.ended.is_some())?;
     let usage = tasks.usage;
     let cores_permille = usage.cores_permille_max?;
     let is_partial = usage.count < job.shard_count;
-    // Commands that are added bring their own needs.
+    // Commands that are added to an open job each have their own resource requirements.
     let is_mixed = tasks.additions.is_some() && job.submitted.kind == forge_adapters::command::KIND;
     if is_partial || is_mixed || tasks.counts.failed >= tasks.counts.succeeded {
         return None;
@@ -130,7 +130,7 @@ fn reservation_advice(job: &JobRecord) -> Option<Vec<Suggestion>> {
     let stage = job.stages.first()?;
     let reserved = stage.demand.resources();
     let time_limit = tasks.policy.metering.time_limit;
-    // Nobody knows how much a task needed that was stopped at a limit. Its failure has a remedy instead.
+    // The real need of a task that was stopped at a limit is unknown. Its failure suggests a remedy instead.
     let is_stopped = usage.memory_bytes_max >= reserved.memory_bytes || usage.duration_max >= time_limit;
     if is_stopped && tasks.counts.failed > 0 {
         return None;
@@ -145,7 +145,7 @@ fn reservation_advice(job: &JobRecord) -> Option<Vec<Suggestion>> {
     (usage.memory_bytes_max > 0).then(|| all.into_iter().flatten().collect())
 }
 
-/// Returns what to do about a job, which is nothing unless it has failed.
+/// Returns the suggested fixes for a failed job, or an empty list if the job has not failed.
 pub fn remedies(id: JobId, job: &JobRecord, adapters: &dyn Adapters) -> Vec<Suggestion> {
     let Some(failure) = &job.error else { return Vec::new() };
     let failed = FailedJob {
@@ -190,7 +190,7 @@ fn remaining_ms(job: &JobRecord, running: &RunningShards) -> Option<u64> {
         return from_results;
     }
     let left = job.shard_count.saturating_sub(job.accepted_count);
-    // That estimate is Little's law, which gives the time per shard.
+    // `from_results` follows Little's law, so inverting it gives the turnaround time per shard.
     let turnaround_ms = from_results.and_then(|ms| ms.saturating_mul(job.running_count()).checked_div(left));
     running::remaining_ms(running, job.running_count(), left, turnaround_ms)
 }

@@ -8,7 +8,7 @@ use forge_projections::jobs::Job;
 use forge_protocol::TaskSample;
 use std::time::Duration;
 
-/// Describes an attempt whose program has started, given its latest sample and the age of that.
+/// Describes an attempt whose program has started, given its latest usage sample and that sample's age.
 ///
 /// The times are known from the log even without a sample, except for the length of the hub's own outages.
 pub fn live_usage(
@@ -27,7 +27,7 @@ pub fn live_usage(
     let sample = sample.map(|(sample, _)| sample);
     let saved = work.history(lease.shard).saved_usage;
     let elapsed_ms = saved.duration.0.saturating_add(ran_ms);
-    // This job does not know how far a task had got in an earlier one.
+    // A task that resumes from another job's checkpoint gets no estimate, because its earlier progress is unknown.
     let estimate_ms =
         job.tasks()?.usage.remaining_ms(elapsed_ms).filter(|_| job.reused.checkpoint(lease.shard).is_none());
     Some(LiveUsage {

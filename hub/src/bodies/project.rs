@@ -11,7 +11,7 @@ use forge_projections::World;
 use forge_projections::ledger::Account;
 use forge_projections::tenants::{Key as KeyRecord, Project as ProjectRecord};
 
-/// `used_bytes` comes from [`World::accumulator_bytes_by_project`].
+/// Describes a project. `used_bytes` comes from [`World::accumulator_bytes_by_project`].
 pub fn project(id: ProjectId, project: &ProjectRecord, world: &World, used_bytes: u64) -> Project {
     let providers = || world.scheduler.workers().allowed_providers(id);
     Project {
@@ -103,7 +103,7 @@ pub fn key(id: KeyId, key: &KeyRecord, world: &World, at: Timestamp) -> Key {
     }
 }
 
-/// Returns `None` if the project's clients cannot see such a blob.
+/// Describes a blob, or returns `None` if the project's clients cannot see it.
 pub fn blob(project: ProjectId, digest: &Digest, world: &World) -> Option<Blob> {
     let blobs = world.tenants.blobs();
     let blob = blobs.visible(project, digest)?;
@@ -121,7 +121,7 @@ pub fn blob(project: ProjectId, digest: &Digest, world: &World) -> Option<Blob> 
     })
 }
 
-/// Returns `None` if there is no such project.
+/// Describes a project's retention periods, or returns `None` if there is no such project.
 pub fn project_retention(id: ProjectId, world: &World) -> Option<ProjectRetention> {
     Some(ProjectRetention {
         project: id.to_string(),

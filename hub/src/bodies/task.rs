@@ -52,7 +52,7 @@ pub fn task_result(row: &TaskRow) -> Option<TaskResult> {
     })
 }
 
-/// Returns `None` unless the task has failed.
+/// Returns why a task failed, or `None` if it has not failed.
 pub fn task_failure(row: &TaskRow) -> Option<TaskFailure> {
     match &row.outcome {
         _ if row.has_succeeded => None,

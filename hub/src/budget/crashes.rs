@@ -1,8 +1,8 @@
 //! Finds the jobs whose work keeps crashing this node: planning, reduction or a check of a result.
 //!
 //! The log cannot tell a crash from an election, so running work has a file in the data directory instead, which an
-//! orderly shutdown removes. The files that a node finds at startup are the work that was running when it died. Those
-//! are suspects, and run one at a time. Work that was running at three crashes is guilty.
+//! orderly shutdown removes. The files that a node finds at startup name the work that was running when it died. Such
+//! *suspects* run one at a time. Work that was running at three crashes is *guilty*, and is not run again.
 
 use forge_event::{Digest, JobId};
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ pub const RUNNING_DIR: &str = "running";
 /// Work that was running at this many crashes is not run again.
 const CRASHES_MAX: u8 = 3;
 
-/// A job, and a digest that names the work: that of the result to check, or of the effect.
+/// Identifies a piece of work by its job and by the digest of the result to check or of the effect to run.
 pub type WorkId = (JobId, Digest);
 
 /// The work that was running when this node crashed. The default, for nodes without a disk, records nothing.
@@ -28,7 +28,7 @@ pub struct Crashes {
     suspect_turn: Semaphore,
 }
 
-/// The file of running work. Dropping it removes the file.
+/// A marker file that exists while a piece of work is running. Dropping this removes the file.
 #[derive(Debug)]
 pub struct Marker(Option<PathBuf>);
 
@@ -87,7 +87,7 @@ impl Crashes {
         self.crashes(work) >= CRASHES_MAX
     }
 
-    /// Waits until no other suspect is running, if this work is one.
+    /// If this work is suspected of a crash, waits until no other suspect is running.
     pub(super) async fn take_turn(&self, work: WorkId) -> Option<SemaphorePermit<'_>> {
         if self.crashes(work) == 0 { None } else { self.suspect_turn.acquire().await.ok() }
     }

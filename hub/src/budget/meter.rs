@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio_util::sync::CancellationToken;
 
-/// The budget's side of one run of some work.
+/// Tracks one run of a piece of work: its memory use against its grant, and whether it must stop.
 #[derive(Debug)]
 pub struct Meter {
     granted_bytes: u64,
@@ -16,7 +16,7 @@ pub struct Meter {
     /// The first total that exceeded the grant.
     shortfall: Cell<Option<(u64, MemoryCause)>>,
     stop: CancellationToken,
-    /// The first trouble of the hub's own that the work ran into.
+    /// The first failure of the hub's own storage or log that the work ran into.
     interruption: OnceCell<String>,
     /// Whether the work is waiting for a transfer, which does not count as running time.
     pub(super) is_waiting: Arc<AtomicBool>,
@@ -43,7 +43,8 @@ impl Meter {
         &self.stop
     }
 
-    /// Discards the work's outcome, whatever an adapter makes of the error, because the hub's storage or log has failed it.
+    /// Records a failure of the hub's storage or log. The work's outcome is then discarded, whatever the adapter
+    /// returns.
     pub fn interrupt(&self, cause: String) {
         self.interruption.get_or_init(|| cause);
     }

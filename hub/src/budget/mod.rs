@@ -62,12 +62,12 @@ impl TryFrom<u64> for WorkMemory {
 }
 
 impl WorkMemory {
-    /// Returns the part that caches past states.
+    /// Returns the part of the budget that caches past states.
     pub fn past_bytes(self) -> u64 {
         self.0 / 4
     }
 
-    /// Returns the part that any work may use, which is also the most that one piece of work can have.
+    /// Returns the part of the budget that all work shares, which is also the limit for one piece of work.
     fn shared_bytes(self) -> u64 {
         self.0 - self.past_bytes() - EXPRESS_BYTES
     }
@@ -84,7 +84,7 @@ pub enum WorkError {
     TimedOut,
     #[error("failed with an internal error in the hub, possibly triggered by the job's input")]
     Panicked,
-    /// See [`Meter::interrupt`].
+    /// The hub's storage or log failed during the work. See [`Meter::interrupt`].
     #[error("{0}")]
     Interrupted(String),
     #[error("was running each time that this node died")]
@@ -130,7 +130,7 @@ impl Budget {
         self.memory
     }
 
-    /// Waits for a lane's turn, for work that brings its own thread.
+    /// Waits for a permit in `lane`, for work that the caller runs on its own thread.
     ///
     /// # Errors
     /// [`WorkError::QueueFull`].
@@ -138,7 +138,7 @@ impl Budget {
         self.queue.admit(lane, UNRESERVED_BYTES_MAX).await.ok_or(WorkError::QueueFull)
     }
 
-    /// Like [`Budget::run`], for work on which an accepted job depends. It is repeated until the hub's trouble is over.
+    /// Like [`Budget::run`], for work on which an accepted job depends. Retries while the hub's storage or log fails.
     ///
     /// # Errors
     /// Only those that the job has caused, so neither [`WorkError::QueueFull`] nor [`WorkError::Interrupted`].

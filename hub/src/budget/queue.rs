@@ -37,11 +37,11 @@ impl Class {
     pub(super) fn running_max(self) -> usize {
         match self {
             Class::Request | Class::Check => 4,
-            // As many as the planner starts.
+            // This matches the number of effects that the planner starts at once.
             Class::Effect => 6,
-            // The others usually need the first one's checkpoints.
+            // Replays run one at a time, because later ones usually need the first one's checkpoints.
             Class::Replay => 1,
-            // A node runs two, so another project's can always start.
+            // A node runs two scans at once, so another project's scan can always start.
             Class::Scan => 1,
         }
     }
@@ -59,10 +59,10 @@ impl Class {
     }
 }
 
-/// Whose work it is, and of which class.
+/// Identifies the queue for one project's work of one class.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Lane {
-    /// All cluster keys share `None`.
+    /// The project that the work is for. All cluster-wide API keys share `None`.
     pub project: Option<ProjectId>,
     pub class: Class,
 }
@@ -71,9 +71,9 @@ pub struct Lane {
 struct LaneLimits {
     waiting: Arc<Semaphore>,
     running: Arc<Semaphore>,
-    /// Held by the one that is queueing for the shared memory.
+    /// Held by the lane's first waiter while it queues for the shared memory.
     first: Arc<Semaphore>,
-    /// Held by the one that is using the express memory.
+    /// Held by the lane's one piece of work that is using the express memory.
     express: Arc<Semaphore>,
 }
 
@@ -81,7 +81,7 @@ struct LaneLimits {
 pub(super) struct Queue {
     lanes: Mutex<BTreeMap<Lane, Arc<LaneLimits>>>,
     threads: Arc<Semaphore>,
-    /// In units, like `express`.
+    /// The free shared memory. As in `express`, each permit stands for `UNIT_BYTES`.
     shared: Arc<Semaphore>,
     shared_units: u64,
     express: Arc<Semaphore>,

@@ -17,7 +17,7 @@ struct Silence {
     lasted: DurationMs,
 }
 
-/// Runs until it is dropped.
+/// Closes idle open jobs while this node is the leader. Runs until the future is dropped.
 pub(super) async fn run(peers: &Peers) {
     let hub = &peers.hub;
     let mut silences = BTreeMap::new();

@@ -41,7 +41,7 @@ fn fault_of_quorum(peers: &Peers, status: &Status) -> Option<StorageFault> {
     faults.pop().flatten()
 }
 
-/// Runs until it is dropped.
+/// Records the cluster's storage faults while this node is the leader. Runs until the future is dropped.
 pub(super) async fn run(peers: &Peers) {
     let hub = &peers.hub;
     let mut healthy_at = Instant::now();

@@ -29,7 +29,7 @@ const SNAPSHOT_ENTRIES: u64 = 50_000;
 /// Retry interval for transferring leadership away from a node that cannot accept writes.
 const TRANSFER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs until it is dropped. `snapshot_entries` replaces the default interval between snapshots.
+/// Maintains the cluster until the future is dropped. `snapshot_entries` overrides the interval between snapshots.
 pub async fn run(peers: Peers, metrics: Arc<Metrics>, snapshot_entries: Option<NonZeroU64>) {
     let snapshot_entries = snapshot_entries.map_or(SNAPSHOT_ENTRIES, NonZeroU64::get);
     tokio::join!(
@@ -172,7 +172,7 @@ fn log_silent_nodes(peers: &Peers, status: &Status, silent: &mut BTreeMap<NodeId
         let address = &member.address;
         let is_silent = is_lost(member, status);
         if peers.statuses().is_stopped(node) {
-            // Once it is started again, it gets as much time as a new node.
+            // Once a stopped node is started again, it gets as much time to respond as a new node.
             silent.insert(node, (Instant::now(), false));
         } else if is_silent {
             let has_just_fallen_silent = member.heard_ms.is_some() && !silent.contains_key(&node);

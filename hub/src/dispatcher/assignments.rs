@@ -19,8 +19,8 @@ use std::time::Duration;
 const JOBS_MAX: usize = 8;
 /// Maximum size of a task's result that is checked on the session task. Matching its paths takes up to 1,024 steps per byte.
 const SESSION_CHECK_BYTES_MAX: usize = 2048;
-/// A session's first task of a job lists the job's blobs up to this size, if the job has no more than this many. The
-/// agent then gets them in one round trip, instead of two for each blob that names the next.
+/// The first task of a job in a session lists the job's blobs up to this size, if there are at most `LISTED_BLOBS_MAX`.
+/// The agent then gets them in one round trip, instead of two for each blob that names the next.
 const LISTED_BYTES_MAX: u64 = 64 << 10;
 const LISTED_BLOBS_MAX: usize = 8;
 const CHECK_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -74,7 +74,7 @@ impl JobCache {
             })
         };
         let task = if job.has_tasks { hub.read(terms) } else { None };
-        // A later attempt may have been given more, or have to run alone.
+        // A retry may have been given more resources, or may have to run alone.
         let demand = |world: &World| {
             Some(world.scheduler.work(lease.job)?.demand(world.jobs.get(lease.job)?, lease.shard).into_owned())
         };
@@ -107,8 +107,8 @@ impl JobCache {
         job.uses_blobs().then(|| BlobChecks { job: job.clone(), id: lease.job, plan: (&*plan).into(), shard })
     }
 
-    /// Runs the same checks on a task's result at once. Returns `None` if the result is large, or if they have to read a
-    /// blob or wait for the log.
+    /// Runs the blob checks on a task's result synchronously. Returns `None` if the result is large, or if the checks
+    /// have to read a blob or wait for the log.
     pub fn check_task_blobs(&mut self, hub: &Hub, lease: LeaseId, result: &[u8]) -> Option<Checks> {
         let (job, plan, shard) =
             self.job(hub, lease).filter(|(job, ..)| job.has_tasks && result.len() <= SESSION_CHECK_BYTES_MAX)?;
@@ -236,7 +236,7 @@ impl BlobChecks {
     /// Like [`BlobChecks::run`]. The result of a task waits out a failure of storage for as long as it has its lease.
     ///
     /// # Errors
-    /// As for that.
+    /// As for `BlobChecks::run`.
     pub async fn run_for(
         self,
         dispatcher: Arc<Dispatcher>,
@@ -270,7 +270,7 @@ impl BlobChecks {
         let spec = job.spec.clone();
         let project = job.submitted.project;
         let kept = || job.holds_blobs_of(hub, id, &plan, &result);
-        // The agent may have uploaded them through another node, so catch up first.
+        // The agent may have uploaded the blobs through another node, so catch up first.
         if !kept()? && hub.barrier().await.is_err() {
             return Err(Fault::new(FailureCode::BlobUnreadable, "this node could not catch up with the log"));
         }

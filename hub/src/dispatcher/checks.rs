@@ -59,7 +59,7 @@ pub async fn run(
     Err(Fault::new(code, detail))
 }
 
-/// Fails a job whose work is guilty, and returns whether it has certainly ended.
+/// Fails a job whose work keeps crashing this node, and returns whether the job has certainly ended.
 async fn fail_job(hub: &Hub, job: JobId) -> bool {
     if hub.barrier().await.is_err() {
         return false;

@@ -164,7 +164,7 @@ pub(super) async fn agent_of_key(hub: &Hub, key: &[u8; 32]) -> Result<AgentId, C
     lookup().ok_or(CloseCode::Unknown)
 }
 
-/// Returns `None` if a newer session of the same agent has superseded this one.
+/// Builds the `Welcome` message. Returns `None` if a newer session of the same agent has superseded this one.
 fn welcome(hub: &Hub, agent: AgentId, index: EventIndex, hello: &Hello) -> Option<Welcome> {
     hub.read(|world| {
         let known = world.agents.get(agent)?;

@@ -6,9 +6,9 @@ use forge_event::{AgentLink, AgentsObserved, Observation};
 use forge_projections::Command;
 use std::time::Duration;
 
-/// How often links are looked at. A distant agent's cores are partly idle until the scheduler knows of its delay.
+/// How often agents' links are sampled. A distant agent's cores are partly idle until the scheduler knows its latency.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Everything else is looked at once in this many intervals.
+/// Load and bandwidth are sampled once in this many intervals.
 const ROUNDS: u32 = 5;
 /// Maximum number of agents per event.
 const AGENTS_MAX: usize = 512;

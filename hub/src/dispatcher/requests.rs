@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 const LOG_READS_MAX: usize = 4;
 /// Requests to retire workers have a limit of their own, because they can take seconds.
 const RETIREMENTS_MAX: usize = 16;
-/// A part of a log, and ample room for the rest of its frame.
+/// Maximum size of a response: one part of a log, plus room for the rest of its frame.
 const RESPONSE_BYTES_MAX: usize = LOG_PART_BYTES_MAX as usize + 64;
 
 /// Sends requests to one agent. Yields `None` unless the agent answers in time.

@@ -62,7 +62,7 @@ struct Session<'a, C: Connection> {
     joined: EventIndex,
     machine: HubSession,
     jobs: JobCache,
-    /// `None` once the connection is lost.
+    /// The session's entry in the registry, or `None` once the connection is lost.
     registered: Option<Registration>,
     control: ControlReader<C::Receiver>,
     control_send: C::Sender,

@@ -14,10 +14,10 @@ pub struct BlobHealth {
     pub voters: Option<Vec<NodeId>>,
     /// The number of blobs that the node should have. It is 0 with an object store.
     pub total_count: u64,
-    /// Those that it has yet to copy, and their size.
+    /// The number of blobs that the node has yet to copy. `missing_bytes` is their total size.
     pub missing_count: u64,
     pub missing_bytes: u64,
-    /// Those of the missing ones that it has failed to copy.
+    /// The number of missing blobs that the node has failed to copy.
     pub blocked_count: u64,
     /// The blobs that no node has. They do not count as missing.
     pub lost_count: u64,
@@ -49,7 +49,7 @@ impl BlobHealth {
         self.voters.is_some() && self.missing_count == 0 && self.error.is_none()
     }
 
-    /// Returns whether that check was made under the current voters.
+    /// Returns whether the node had every blob when it last checked, and the voters have not changed since.
     pub fn is_complete(&self, status: &Status) -> bool {
         self.is_synced() && self.voters == settled_voters(status)
     }

@@ -120,7 +120,7 @@ impl CommittedWorld {
             while let Some(read) = batches.next().await {
                 let read = match read {
                     Ok(read) => read,
-                    // A snapshot from the leader has just brought them.
+                    // A snapshot from the leader has just brought the missing retired jobs.
                     Err(_) if !is_behind() => return Ok(()),
                     Err(error) => {
                         let text = format!("{} is missing or outdated, and cannot be rebuilt: {error}", retired::FILE);

@@ -35,7 +35,7 @@ use tokio::time::{Instant, timeout_at};
 pub const COMMAND_TIMEOUT: Duration = forge_network::round_trips(10);
 /// Timeout for the leader to confirm a linearizable read.
 pub const BARRIER_TIMEOUT: Duration = forge_network::round_trips(5);
-/// Replaces both timeouts while the leader is known to be unreachable.
+/// Replaces `COMMAND_TIMEOUT` and `BARRIER_TIMEOUT` while the leader is known to be unreachable.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to reach a leader.
 pub(crate) const LEADER_RETRY_DELAY: Duration = Duration::from_millis(25);

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 pub const SAMPLE_PAGE_MAX: usize = 8_192;
 /// Maximum number of samples. Further tasks are shown without one.
 const SAMPLES_MAX: usize = 1 << 18;
-/// An older sample says nothing about the present.
+/// Samples expire after this long.
 const AGE_MAX: Duration = Duration::from_secs(15);
 
 /// Who has sent a sample to this node.
@@ -33,7 +33,7 @@ struct Entry {
 pub struct Samples(BTreeMap<LeaseId, Entry>);
 
 impl Samples {
-    /// Keeps those that are later than the known ones, and returns whether there were any.
+    /// Stores the samples that are newer than the known ones, and returns whether there were any.
     pub fn merge(&mut self, samples: Vec<TaskSample>, source: SampleSource, now: Instant) -> bool {
         let mut has_changed = false;
         for sample in samples {

@@ -17,7 +17,7 @@ const PROJECT_DIVISOR: usize = 4;
 
 pub struct ConcurrencyLimits {
     node: Limits,
-    /// All cluster keys share the `None` entry.
+    /// The limits of each project. All cluster-wide API keys share the `None` entry.
     projects: Mutex<HashMap<Option<ProjectId>, Limits>>,
 }
 

@@ -450,7 +450,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn candidate_for_eviction_is_spared_once_it_is_used() {
-        // One address may have 256 connections, so a search finds four.
+        // One address may have 256 connections, so a search finds four candidates for eviction.
         let connections = Connections::new(RestLimits::of(&LimitsConfig::default(), 1024));
         let open = || connections.register(Ipv4Addr::LOCALHOST.into()).expect("there is room");
         let idle = Vec::from_iter((0..256).map(|_| open()));

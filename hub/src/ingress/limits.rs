@@ -29,11 +29,11 @@ pub struct LimitsConfig {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RestLimits {
     pub connections: usize,
-    /// Per IPv4 address or IPv6 /64.
+    /// Concurrent connections per IPv4 address or IPv6 /64.
     pub connections_per_address: usize,
-    /// Per second.
+    /// Requests per second for each API key.
     pub requests_per_key: NonZeroU32,
-    /// Per second, across all of the project's keys.
+    /// Requests per second, across all of a project's keys.
     pub requests_per_project: NonZeroU32,
 }
 

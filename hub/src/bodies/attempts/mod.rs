@@ -32,7 +32,7 @@ pub struct AttemptHistory {
 
 #[derive(Clone)]
 struct Lease {
-    /// The number that users see.
+    /// The attempt number that users see, which skips the leases that were taken back unstarted.
     number: AttemptNumber,
     role: Role,
     agent: AgentId,
@@ -139,7 +139,7 @@ impl AttemptHistory {
                 failure: None,
                 has_logs: false,
             });
-            // An agent that returns can get a lease back that had ended, though only for the first task of a batch.
+            // An agent that reconnects can regain a lease that had ended, though only for the first task of a batch.
             lease.ended_at = None;
             lease.reason = None;
             lease.batch_size = e.batch_size;
@@ -226,7 +226,7 @@ impl Lease {
         }
     }
 
-    /// Returns the lease as users see it, or `None` if it was no attempt.
+    /// Returns the lease as users see it, or `None` if it does not count as an attempt.
     fn attempt(&self, shard: ShardId) -> Option<Attempt> {
         let outcome = self.reason.map_or(Some(AttemptOutcome::Accepted), outcome_of)?;
         let seconds = |from: Timestamp, to: Timestamp| to.since(from).0 as f64 / 1000.0;
@@ -252,7 +252,7 @@ impl Lease {
         })
     }
 
-    /// Says why the lease ended: in the words of its agent or its result if possible, and otherwise in the manual's.
+    /// Explains why the lease ended, with the message from its agent or its result, or else a standard description.
     fn detail(&self, ending: Ending) -> String {
         match (&self.log, &self.failure) {
             (Some(log), _) if !log.trim().is_empty() => one_line(log),
@@ -265,7 +265,7 @@ impl Lease {
     }
 }
 
-/// Returns the public name of an ending, or `None` if the lease was no attempt.
+/// Maps a requeue reason to the API's outcome, or to `None` if such a lease does not count as an attempt.
 ///
 /// The match has no wildcard, so that a new reason reaches the API only when someone gives it an outcome.
 fn outcome_of(reason: RequeueReason) -> Option<AttemptOutcome> {

@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 
 /// Maximum number of concurrent requests to other nodes. Each takes one of the links that their receiver can serve.
 const REMOTE_REQUESTS_MAX: usize = 8;
-/// How long a request waits for one of those turns.
+/// How long a request waits for a slot when `REMOTE_REQUESTS_MAX` requests are in flight.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeouts for the responses of a node, which has to ask its agents first.
 pub(super) const REMOTE_LOG_TIMEOUT: Duration = Duration::from_millis(LOG_TIMEOUT_MS + 1_000);

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-/// Time between announcements once a leader has accepted one, and until then.
+/// Time between announcements once a leader has accepted one. Until then, `RETRY_DELAY` applies.
 const INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for reaching the process that the cluster knows as the announced node.
@@ -68,7 +68,7 @@ impl Refusal {
         }
     }
 
-    /// Returns what the operator can do about it.
+    /// Returns what the operator can do about the refusal.
     pub fn fixes(&self) -> Vec<String> {
         match self {
             Refusal::Cloned { node, .. } => vec![
@@ -125,7 +125,8 @@ impl Peers {
     pub(super) async fn judge(&self, node: NodeId, Announcement { run, addresses, head }: Announcement) -> Verdict {
         let hub = &self.hub;
         self.statuses.mark_running(node, run);
-        // The announcing process runs before and after the probe, so a different one cannot be its predecessor.
+        // The announcing process is alive throughout the probe, so if another process answers, both run as the same
+        // node.
         let probed = timeout(PROBE_TIMEOUT, request_node_info(&self.transport, hub.clock(), node)).await;
         if matches!(probed, Ok(Ok(reached)) if reached.info.run != run) {
             let address = hub.read(|w| w.cluster.node(node).map(|n| n.addresses.rest.clone())).unwrap_or_default();

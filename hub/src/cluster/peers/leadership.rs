@@ -13,7 +13,7 @@ use tracing::{debug, warn};
 const TRANSFER_TIMEOUT: Duration = forge_network::round_trips(4);
 /// How long a leader that is shutting down tries to hand over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long it waits for a successor to stand for election before it asks again.
+/// How long the leader waits for a successor to stand for election before it asks again.
 const HANDOVER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Peers {
@@ -91,7 +91,7 @@ impl Peers {
     pub(super) async fn transfer_as_leader(&self, to: NodeId) -> Result<(), TransferError> {
         let log = self.hub.log();
         let members = self.member_statuses_as_leader().unwrap_or_default();
-        // Writes would pause until the transfer has timed out.
+        // A transfer to a lost or stalled node would pause writes until it timed out.
         if members.iter().any(|m| m.node == to && matches!(m.health, Health::Lost | Health::Stalled)) {
             return Err(TransferError::NotReplicating);
         }

@@ -41,7 +41,7 @@ pub struct Peers {
     statuses: Arc<PeerStatuses>,
     agents: Arc<agents::AgentRequests>,
     run: RunId,
-    /// `None` for simulated nodes and exported logs.
+    /// The log's directory, or `None` for simulated nodes and exported logs.
     log_dir: Option<PathBuf>,
 }
 
@@ -76,7 +76,7 @@ impl Peers {
         }
     }
 
-    /// Returns the members that may vote: those that do, and those that have copied all files.
+    /// Returns the members that may vote: the current voters, and the nodes that have copied all files.
     pub(super) fn eligible(&self, status: &Status) -> BTreeSet<NodeId> {
         let mut members: BTreeSet<NodeId> = self.hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
         let votes = |node| status.members.iter().any(|member| member.node == node && member.voter);

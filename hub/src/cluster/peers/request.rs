@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 /// Timeout for a round trip.
 pub const RESPONSE_TIMEOUT: Duration = forge_network::round_trips(2);
-/// Replaces that for an announcement, whose receiver contacts the sender and may read or write the log.
+/// Timeout for an announcement. It is longer because the receiver contacts the sender and may read or write the log.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -86,17 +86,17 @@ pub struct NodeInfo {
     /// Whether the node is the leader, and rejects all writes because of a bug in the rules.
     pub is_halted: bool,
     pub blobs: BlobHealth,
-    /// What is wrong with its `jobs.redb`.
+    /// A description of the damage to the node's `jobs.redb`, if there is any.
     pub damaged_records: Option<String>,
     /// Version of the binary.
     pub version: String,
     /// Free space on the log's disk, or `None` if the node has no disk.
     pub disk_free_bytes: Option<u64>,
-    /// Its wall-clock time when it responded.
+    /// The node's wall-clock time when it responded.
     pub wall: Timestamp,
     /// The open jobs whose clients have just sent the node a keepalive.
     pub kept_alive: Vec<forge_event::JobId>,
-    /// Its round-trip time to each of the other nodes.
+    /// The node's round-trip time to each of the other nodes.
     pub round_trips: std::collections::BTreeMap<NodeId, Duration>,
 }
 

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const STATUS_AGE_MAX: Duration = Duration::from_secs(5);
 /// How often to check that there is a leader with a quorum.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout for that check. Long enough for an election to complete.
+/// Timeout for checking that the leader has a quorum. Long enough for an election to complete.
 const LEADER_PROBE_TIMEOUT: Duration = forge_network::round_trips(4);
 
 /// The last known status of the other nodes.

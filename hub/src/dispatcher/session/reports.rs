@@ -23,7 +23,8 @@ const INTERVAL_MIN: Duration = Duration::from_millis(PROGRESS_INTERVAL_MS / 2);
 #[derive(Clone, Copy)]
 pub(super) struct LastReport {
     arrived: Instant,
-    /// The elapsed time then. It is extrapolated while the log is idle, because this node's clock may differ from the leader's.
+    /// The log's elapsed time when the report arrived. It is extrapolated while the log is idle, because this node's
+    /// clock may differ from the leader's.
     log_time: Elapsed,
 }
 
@@ -102,7 +103,7 @@ impl<C: Connection> Session<'_, C> {
         }
     }
 
-    /// Records where the logs of an interrupted attempt are, if that passes the checks of a result.
+    /// Records where the logs of an interrupted attempt are, if the agent's message passes the same checks as a result.
     pub(super) fn handle_salvaged(&mut self, lease @ LeaseId { job, shard, attempt }: LeaseId, bytes: Vec<u8>) {
         let agent = self.agent;
         let dispatcher = self.dispatcher.clone();

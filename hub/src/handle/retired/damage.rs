@@ -10,13 +10,13 @@ use std::sync::{Arc, Mutex};
 pub enum Condition {
     #[default]
     Intact,
-    /// With the first error. Changes stay queued meanwhile, so that they can be applied to the replacement.
+    /// The database is damaged, and this is the first error. Changes stay queued, to be applied to the replacement.
     Damaged(String),
-    /// Neither the log nor a peer could replace it. Dumps now leave out what is damaged.
+    /// Neither the log nor a peer could replace the damaged database. Dumps now leave out the damaged records.
     Unrepaired(String),
 }
 
-/// The condition, shared with the readers.
+/// The database's condition, shared with the readers so that they can report damage.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Alarm(Arc<Mutex<Condition>>);
 
@@ -65,7 +65,7 @@ impl RetiredJobs {
     /// Returns an empty projection beside this one, for [`RetiredJobs::replace`].
     pub(crate) fn create_replacement(&self) -> io::Result<RetiredJobs> {
         let path = self.0.path.as_ref().ok_or(ErrorKind::Unsupported)?.with_extension("new");
-        // It may be left from an earlier attempt.
+        // The file may be left over from an earlier attempt.
         let _ = std::fs::remove_file(&path);
         RetiredJobs::open_file(path)
     }
@@ -73,7 +73,7 @@ impl RetiredJobs {
     /// Takes over the file of a replacement.
     ///
     /// # Errors
-    /// If that lacks changes which are no longer queued, or on I/O errors.
+    /// If the replacement lacks changes that are no longer queued, or on I/O errors.
     pub(crate) fn replace(&self, new: &RetiredJobs) -> io::Result<()> {
         let (from, to) = new.0.path.as_ref().zip(self.0.path.as_ref()).ok_or(ErrorKind::Unsupported)?;
         new.write(true)?;
@@ -82,7 +82,7 @@ impl RetiredJobs {
         if position.head.events < lock(&self.0.queue).dropped_upto {
             return Err(io::Error::other("the replacement is out of date"));
         }
-        // A scan that has just written these to the old database goes on to read the new one.
+        // A scan may have just written the queued changes to the old database, and will expect them in the new one.
         let queue = lock(&self.0.queue).clone();
         if queue.position.head.events > position.head.events {
             tables::write(&*new.database()?, queue.position, &queue.changes, false)?;

@@ -38,11 +38,11 @@ const PAGE_CACHE_BYTES: usize = 8 << 20;
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// Once this many changes are queued, the fold writes them itself. That slows the log down to the speed of the disk.
 const QUEUED_MAX: usize = 32_768;
-/// The same for the size of the queued rows.
+/// Once the queued rows reach this size, the fold writes them itself instead of leaving that to the writer thread.
 const QUEUED_ROW_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of deleted rows that one transaction purges. Writes and scans wait for it.
 const PURGED_ROWS_MAX: usize = 4096;
-/// Maximum number of such transactions between two writes, and the pause after each, in which scans get their turn.
+/// Maximum number of purge transactions between two writes. Scans can run during the `PURGE_PAUSE` after each.
 const PURGES_MAX: usize = 8;
 const PURGE_PAUSE: Duration = Duration::from_millis(20);
 
@@ -58,7 +58,7 @@ struct Position {
 struct Queue {
     /// The position after these changes.
     position: Position,
-    /// Oldest first, each with the last event of its batch.
+    /// The queued changes, oldest first, each with the index of the last event of its batch.
     changes: VecDeque<(u64, RetiredChange)>,
     /// The sum of [`row_bytes`] over `changes`.
     row_bytes: usize,

@@ -23,7 +23,7 @@ pub type Ids<'a> = Box<dyn Iterator<Item = io::Result<JobId>> + 'a>;
 /// A sequence of rows, which are read as it is consumed.
 pub type Rows = Box<dyn Iterator<Item = io::Result<TaskRow>>>;
 
-/// A sequence with one row for all tasks that share it.
+/// A sequence of rows as they are stored, where one row may cover a range of tasks.
 type StoredRows = Box<dyn DoubleEndedIterator<Item = io::Result<TaskRow>>>;
 
 /// A project's jobs of one kind that ended in the same state. Each class is indexed and counted separately.
@@ -86,7 +86,8 @@ impl Reader {
         Ok(std::iter::from_fn(move || next().transpose()))
     }
 
-    /// Returns whether a job has a table. The rows of a deleted job stay while others refer to them.
+    /// Returns whether a job has task rows to read. The rows of a deleted job stay stored while other jobs refer to
+    /// them.
     fn has_rows(&self, job: JobId) -> io::Result<bool> {
         let sources = self.transaction.open_table(SOURCES).map_err(failure)?;
         Ok(sources.get((job.0, job.0)).map_err(failure)?.is_some())
@@ -114,7 +115,8 @@ impl Reader {
         Ok(each_task(self.stored_rows(job, sequences.clone())?, sequences, |row| row.sequence, descending))
     }
 
-    /// Like [`Reader::rows_by_completion`], with one row for all tasks that share it. The first may precede the range.
+    /// Like [`Reader::rows_by_completion`], but a row may cover several tasks. The first row may start before the
+    /// range.
     pub fn stored_rows(&self, job: JobId, sequences: Range<u64>) -> io::Result<StoredRows> {
         if sequences.is_empty() || !self.has_rows(job)? {
             return Ok(Box::new(std::iter::empty()));

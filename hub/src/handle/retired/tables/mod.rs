@@ -28,7 +28,7 @@ const VERSION: u8 = 15;
 /// The number of job ids, which are event indexes, that one entry of [`BUCKETS`] covers.
 pub const BUCKET_IDS: u64 = 1 << 16;
 
-/// A project, a kind, a state and a number.
+/// The key of a class index: project, kind, state, and a job id, a bucket number or 0, depending on the table.
 pub type ClassKey = (u64, &'static str, u8, u64);
 /// A number of jobs, and the micro-credits that they were charged.
 pub type Sums = (u64, u128);
@@ -62,7 +62,7 @@ pub const BLOBS: TableDefinition<BlobKey, &[u8]> = TableDefinition::new("blobs")
 const BLOBS_BY_JOB: TableDefinition<(u64, [u8; 32], u64), ()> = TableDefinition::new("blobs_by_job");
 /// Each job with a *source*, which is a job whose rows and blobs it has: the job itself, or one that it reuses.
 pub const SOURCES: TableDefinition<(u64, u64), ()> = TableDefinition::new("sources");
-/// The same pairs with the source first.
+/// The reverse index of `SOURCES`: each source job, paired with a job that uses its rows.
 const USERS: TableDefinition<(u64, u64), ()> = TableDefinition::new("users");
 /// The jobs whose rows have yet to be purged, because they are no longer a source.
 const GARBAGE: TableDefinition<u64, ()> = TableDefinition::new("garbage");
@@ -315,7 +315,7 @@ impl<'t> Tables<'t> {
         self.adjust_sums(class_key(record), |(count, charged)| (count + 1, charged + record.job.charged))
     }
 
-    /// A corrupt record stays as it is until it is repaired, so that it does not block other writes.
+    /// Changes a retired job's labels. A corrupt record is left for the repair, so that it does not block other writes.
     fn relabel(&mut self, change: &Relabelling) -> io::Result<()> {
         let stored = self.jobs.get(change.job.0).map_err(failure)?.map(|bytes| decode::<RetiredJob>(bytes.value()));
         let Some(Ok(record)) = stored else { return Ok(()) };
@@ -356,7 +356,7 @@ impl<'t> Tables<'t> {
         self.by_sequence.insert((row.job.0, row.sequence), task).map(drop).map_err(failure)
     }
 
-    /// Several additions to a job may bring the same blob, which then keeps its first record.
+    /// Records a job's blob. If several additions to the job bring the same blob, the first record is kept.
     fn add_blob(&mut self, blob: &TaskBlob, encoded: &[u8]) -> io::Result<()> {
         let key @ (digest, job, upload) = blob_key(blob);
         if self.blobs.get(key).map_err(failure)?.is_none() {
@@ -366,7 +366,7 @@ impl<'t> Tables<'t> {
         Ok(())
     }
 
-    /// Returns `false` if the job has no blobs left.
+    /// Removes one of a job's blobs. Returns `false` if there are none left.
     fn remove_one_blob(&mut self, job: u64) -> io::Result<bool> {
         let first = self.blobs_by_job.range((job, [0; 32], 0)..(job + 1, [0; 32], 0)).map_err(failure)?.next();
         let first = first.transpose().map_err(failure)?.map(|(key, _)| key.value());
@@ -383,7 +383,7 @@ impl<'t> Tables<'t> {
         self.attempts.insert(attempt_key(attempt), encoded).map(drop).map_err(failure)
     }
 
-    /// Returns `false` if the job has no attempts left.
+    /// Removes one of a job's attempts. Returns `false` if there are none left.
     fn remove_one_attempt(&mut self, job: u64) -> io::Result<bool> {
         let first = self.attempts.range((job, 0, 0)..(job + 1, 0, 0)).map_err(failure)?.next();
         let Some(key) = first.transpose().map_err(failure)?.map(|(key, _)| key.value()) else { return Ok(false) };
@@ -394,7 +394,7 @@ impl<'t> Tables<'t> {
         self.additions.insert(addition_key(addition), encoded).map(drop).map_err(failure)
     }
 
-    /// Returns `false` if the job has no additions left.
+    /// Removes one of a job's additions. Returns `false` if there are none left.
     fn remove_one_addition(&mut self, job: u64) -> io::Result<bool> {
         let first = self.additions.range(keys_of(job)).map_err(failure)?.next();
         let Some(key) = first.transpose().map_err(failure)?.map(|(key, _)| key.value()) else { return Ok(false) };
@@ -421,7 +421,7 @@ impl<'t> Tables<'t> {
         Ok(())
     }
 
-    /// Takes all rows away from a job. Those that no other job has become garbage.
+    /// Drops a job's references to rows. Rows that no other job refers to are marked as garbage.
     fn remove_sources(&mut self, job: u64) -> io::Result<()> {
         for source in sources_of(&self.sources, job)? {
             self.sources.remove((job, source)).map_err(failure)?;
