@@ -43,7 +43,7 @@ pub trait Host {
     /// Returns the blob store. A stored blob is durable once [`Blobs::put`] returns.
     fn blobs(&self) -> &dyn Blobs;
 
-    /// Returns what is reserved for the shard.
+    /// Returns the resources that are reserved for the shard.
     fn resources(&self) -> Resources {
         Resources::one_core(0)
     }

@@ -1,10 +1,11 @@
-//! A task's wait for its job's software.
+//! Tracks a task that is waiting for its job's software environment to be built.
 
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Decides between a build's end and its first report, so that a task never starts once the hub has freed its slot.
+/// Settles the race between a build finishing and the task being reported as building, so that a task never starts
+/// after the hub has freed its slot.
 #[derive(Debug, Default)]
 pub(crate) struct BuildWait(Mutex<State>);
 

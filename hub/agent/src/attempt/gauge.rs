@@ -11,9 +11,9 @@ const PERIOD_MIN: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Gauge {
     whole: Period,
-    /// The last period that was long enough.
+    /// The latest complete period, which lasted at least `PERIOD_MIN`.
     recent: Option<Period>,
-    /// What has been measured since.
+    /// The period in progress: the usage measured since `recent` ended.
     open: Period,
 }
 

@@ -33,7 +33,7 @@ impl Logs {
 #[derive(Debug)]
 pub struct Log {
     head_bytes: u64,
-    /// At least 1.
+    /// The capacity of the ring buffer for the latest bytes. At least 1.
     tail_bytes: u64,
     folder: PathBuf,
     state: Mutex<State>,
@@ -43,7 +43,7 @@ pub struct Log {
 struct State {
     written: u64,
     hasher: blake3::Hasher,
-    /// Empty once there is a `file`.
+    /// The kept bytes while the log is small. Empty once they have moved to `file`.
     memory: Vec<u8>,
     file: Option<File>,
 }

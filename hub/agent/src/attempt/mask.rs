@@ -4,9 +4,9 @@ const ASTERISK_COUNT: usize = 3;
 
 #[derive(Clone, Default)]
 pub struct Mask {
-    /// Not empty, and longest first.
+    /// The byte strings to mask, longest first. None of them is empty.
     secrets: Vec<Vec<u8>>,
-    /// The end of the stream so far, if a secret starts like it.
+    /// The last bytes of the stream, held back because they could be the start of a secret.
     held: Vec<u8>,
     keeps_length: bool,
 }

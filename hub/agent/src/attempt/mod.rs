@@ -31,9 +31,10 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A younger attempt is not reported, because each of its phases would cost an event.
+/// The age from which an attempt's status is reported. Each reported phase costs an event, so short attempts have none.
 pub(crate) const REPORTED_AGE_MIN: Duration = Duration::from_secs(1);
-/// A result is held back for this fraction of its program's time, up to a maximum, in case the agent is signalled next.
+/// A result is delayed by the program's run time divided by this, in case a signal that ended the program is about to
+/// reach the agent too.
 const HOLD_DIVISOR: u32 = 50;
 const HOLD: std::ops::Range<Duration> = Duration::from_millis(2)..Duration::from_secs(1);
 /// Limits the grace period of a task that has lost its lease, because nobody pays for it or counts its cores.
@@ -62,16 +63,16 @@ pub struct Attempt {
 /// How far an attempt at a task has got.
 #[derive(Clone, Copy, Debug, Default)]
 struct Course {
-    /// Of its program.
+    /// When the task's program started.
     started: Option<Instant>,
     ended: Option<Instant>,
-    /// The number of calls of its batch that have started.
+    /// The number of calls in the task's batch that have started.
     call_count: u32,
-    /// By how much its time limit has been raised since its terms were set.
+    /// By how much the task's time limit has been raised since it was assigned.
     extra_time: Duration,
     gauge: Gauge,
     is_revoked: bool,
-    /// Whether a checkpoint is wanted even so.
+    /// Whether the task is being suspended, in which case its checkpoint is wanted even after its lease is revoked.
     is_suspended: bool,
     /// Whether the program may yet save a checkpoint, or has saved one.
     may_checkpoint: bool,
@@ -80,10 +81,10 @@ struct Course {
 /// What an executor needs to know if it keeps processes between shards.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Placement {
-    /// A project's ID is unique only within one incarnation of its cluster.
+    /// The cluster's incarnation. A project's ID is unique only within one incarnation.
     pub incarnation: EventIndex,
     pub project: ProjectId,
-    /// What such processes may hold while this shard runs.
+    /// The resources that idle processes may hold while this shard runs.
     pub room: Resources,
     /// The GPUs that the hub has chosen for this shard.
     pub gpus: forge_event::GpuSet,
@@ -94,11 +95,11 @@ pub struct Placement {
 /// An entry of a task's output tree.
 #[derive(Debug)]
 pub struct OutputFile {
-    /// The digest of a file and the place where it is stored are set when it is uploaded.
+    /// The entry's path and metadata. A file's digest and storage location are set when it is uploaded.
     pub entry: TreeEntry,
     /// Empty unless the entry is a file.
     pub contents: Contents,
-    /// Whether the job has asked for it. Any other file is given up if it does not fit into the project's quota.
+    /// Whether the job declared this output. An undeclared file is dropped if it would exceed the project's quota.
     pub is_declared: bool,
 }
 
@@ -117,7 +118,7 @@ pub enum Contents {
         file: File,
         bytes: u64,
     },
-    /// The same for a file that is opened only when it is read, because its task has too many to keep them all open.
+    /// A file that is opened only when it is read, because its task has too many outputs to keep them all open.
     Closed {
         folder: Arc<dyn KeptFolder>,
         path: String,
@@ -157,7 +158,7 @@ impl Attempt {
         Attempt { terms, shutdown, ..self }
     }
 
-    /// Returns `None` unless the shard is a task.
+    /// Returns the terms that the hub has set for a task, such as its time limit, or `None` if the shard is not a task.
     pub fn terms(&self) -> Option<&TaskTerms> {
         self.terms.as_ref()
     }
@@ -196,7 +197,7 @@ impl Attempt {
         self.shutdown.coincides_with(ended)
     }
 
-    /// Has the program of a task that has lost its lease stop in an orderly way. Returns `false` if none is running.
+    /// Asks the program to stop gracefully because its task has lost its lease. Returns `false` if none is running.
     pub(crate) fn revoke(&self) -> bool {
         let mut course = self.course();
         course.is_revoked |= course.is_suspended || (course.started.is_some() && course.ended.is_none());
@@ -211,7 +212,7 @@ impl Attempt {
         course.extra_time = course.extra_time.max(Duration::from_millis(extra_ms));
     }
 
-    /// Returns how much longer than its terms say the program may run. What comes before the program gets no more time.
+    /// Returns by how much the time limit has been raised. It is zero until the program starts, so setup gets no more.
     pub(crate) fn extra_time(&self) -> Duration {
         let course = self.course();
         course.started.map_or(Duration::ZERO, |_| course.extra_time)
@@ -252,7 +253,7 @@ impl Attempt {
         course.is_suspended || !course.is_revoked
     }
 
-    /// Returns whether only the logs are still wanted.
+    /// Returns whether the task has lost its lease, so that its logs are still wanted but its result is not.
     pub(crate) fn is_revoked(&self) -> bool {
         self.course().is_revoked
     }
@@ -264,7 +265,7 @@ impl Attempt {
             .or(self.is_revoked().then_some(grace_period.min(REVOKED_GRACE_MAX)))
     }
 
-    /// Returns what to report about a task. One that is reported as building may thereby be set aside.
+    /// Returns the task's status for the hub. Reporting that it is building its software may make it give up its slot.
     pub(crate) fn status(&self, transferred_bytes: u64) -> Option<AttemptStatus> {
         let terms = self.terms().filter(|_| self.placement.waited + self.created.elapsed() >= REPORTED_AGE_MIN)?;
         let course = *self.course();

@@ -54,7 +54,7 @@ impl Shutdown {
 
     /// Once a task is due for SIGTERM, returns how long the agent can wait for it.
     ///
-    /// One that can checkpoint is due at once. Any other gets at least half of the drain to finish in.
+    /// A task that can checkpoint is due at once. Any other gets at least half of the drain period to finish.
     pub(super) fn stop_within(&self, now: Instant, grace_period: Duration, can_checkpoint: bool) -> Option<Duration> {
         let drain = (*self.drain())?;
         let left = drain.stop_at.map_or(Duration::MAX, |at| at.saturating_duration_since(now + DELIVERY_TIME));

@@ -17,7 +17,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Maximum number of blobs that one shard fetches at a time.
 const BLOBS_MAX: usize = 32;
-/// The same for a prefetch. Many run at once, and together they must stay far below the usual limit of 1,024 open files.
+/// Maximum number of blobs that one prefetch downloads at a time. Many prefetches run at once, and together they must
+/// stay far below the usual limit of 1,024 open files.
 const PREFETCH_BLOBS_MAX: usize = 4;
 /// A running shard fetches no more than this fraction of the cache ahead, and so do all prefetches together. More would
 /// evict what has not been read yet.
@@ -53,7 +54,7 @@ impl ShardBlobs {
     /// Downloads what is missing of the first slice, and of as many more as the cache has room for.
     ///
     /// # Errors
-    /// Those of reading the slices.
+    /// Fails if a slice cannot be downloaded or written to the cache.
     pub(crate) fn fetch(&self, slices: impl IntoIterator<Item = Slice>) -> Result<(), Fault> {
         self.fetch_with(slices, |_, _| None)
     }
@@ -130,7 +131,7 @@ impl ShardBlobs {
     /// Downloads the blobs that the assignment lists, except those that are too large to be downloaded whole.
     ///
     /// # Errors
-    /// Those of reading them.
+    /// Fails if a blob cannot be downloaded or written to the cache.
     pub(crate) fn fetch_listed(&self) -> Result<(), Fault> {
         let access = self.access();
         let whole = access.read.iter().filter(|grant| grant.bytes <= WHOLE_BYTES_MAX);

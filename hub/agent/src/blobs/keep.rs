@@ -31,7 +31,7 @@ impl ShardBlobs {
         cache.evict(0);
     }
 
-    /// Does nothing if some of the blob is cached already, or is being downloaded.
+    /// Copies an upload into the cache, unless some of the blob is cached already or is being downloaded.
     fn copy_to_cache(&self, user: &Arc<User>, digest: Digest, upload: &Upload) -> io::Result<()> {
         let (entry, file) = self.blobs.cache.entry_for(user, digest, upload.bytes())?;
         let download_lock = entry.download.try_lock();

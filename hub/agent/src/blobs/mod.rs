@@ -170,7 +170,7 @@ impl ShardBlobs {
         }
     }
 
-    /// Says which job the shard belongs to.
+    /// Sets the project and the job that the shard belongs to.
     pub(crate) fn of_job(self, project: ProjectId, job: JobId) -> ShardBlobs {
         let user = User { project, job, write_query: self.access().write_query.clone(), is_producer: false };
         ShardBlobs { user: Arc::new(user), ..self }

@@ -18,11 +18,12 @@ use tokio::sync::OnceCell;
 
 /// How long the nodes are tried before a transfer fails that has made no progress.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// A refused connection fails at once, but those to a node that a whole fleet is connecting to time out one by one.
+/// Minimum number of attempts before a transfer fails. A deadline alone would allow too few when a whole fleet connects
+/// to one node, because each attempt then takes until its timeout.
 const ATTEMPTS_MIN: usize = 12;
 /// How often the progress of an upload is counted.
 const COUNT_INTERVAL: Duration = Duration::from_secs(10);
-/// The code of a transfer that the hub has put off because of trouble of its own.
+/// The failure code of a transfer that the hub is temporarily unable to serve.
 pub const POSTPONED: FailureCode = FailureCode::Overloaded;
 /// How often transfers go back to the preferred URL. It may be the site's cache, which one failure must not rule out.
 const RETURN_INTERVAL: Duration = Duration::from_secs(60);
@@ -40,9 +41,9 @@ pub struct Transfers {
 #[derive(Default)]
 struct Clients {
     preferred_url: Option<String>,
-    /// When transfers last went back to that URL.
+    /// When transfers last went back to `preferred_url`.
     returned_at: Option<Instant>,
-    /// With their URLs and their CA, newest first.
+    /// The cached clients, each with its nodes' URLs and its CA certificate, newest first.
     cached: VecDeque<(Vec<String>, Option<String>, Arc<Client>)>,
 }
 

@@ -404,7 +404,7 @@ async fn serve_sessions(
 ) -> Stopped {
     let mut pause = PAUSE_MIN;
     let mut outages = OutageLog::default();
-    // The node of the last session, unless the agent is to return to it.
+    // The node to try last when reconnecting: the previous session's, unless the agent should return to it.
     let mut avoided = None;
     let mut duplicate_since = None;
     let mut unreached_since = Instant::now();
@@ -439,7 +439,7 @@ async fn serve_sessions(
         agent.host.hub = avoided.as_ref().unwrap_or(&known[0]).to_string();
         let end = match dialled {
             Ok((connection, hub)) => {
-                // Where only this URL leads to the cluster, files have to take it too.
+                // If the session needs a tunnel through this URL, blob transfers have to use the same URL.
                 let tunnel = connection.is_tunnelled().then(|| hub.url.clone());
                 tunnel.iter().for_each(|url| agent.host.hub.clone_from(url));
                 agent.host.work.blobs.prefer(tunnel.or_else(|| preferred.as_ref()?.url()));

@@ -45,7 +45,7 @@ pub struct AgentConfig {
     pub gpus: Arc<Inventory>,
     /// Installed software that jobs can require, e.g. `ffmpeg-5.1`.
     pub software: Vec<String>,
-    /// What tasks can ask for. Their names replace those in `commands`.
+    /// The secrets that tasks can request. The agent offers their names instead of any listed in `commands`.
     pub secrets: crate::executors::Secrets,
     pub volumes: crate::executors::Volumes,
     pub registry: Registry,

@@ -21,7 +21,7 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{self, Message, handshake};
 
 const UDP_DEADLINE: Duration = round_trips(5);
-/// Allows for the handshakes of TCP, a proxy, TLS, WebSocket and QUIC.
+/// Timeout for connecting through a tunnel. It allows for the handshakes of TCP, a proxy, TLS, WebSocket and QUIC.
 const TUNNEL_DEADLINE: Duration = round_trips(8);
 /// How long UDP is tried alone. QUIC repeats its first packet after a second.
 const UDP_HEAD_START: Duration = Duration::from_millis(1500);

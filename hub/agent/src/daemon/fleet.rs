@@ -50,7 +50,7 @@ pub struct Fleet(Arc<Shared>);
 struct Shared {
     pool: Pool,
     dialer: Dialer,
-    /// Each running agent holds a clone.
+    /// Counts the running agents: each holds a clone.
     members: Arc<()>,
 }
 
@@ -74,7 +74,7 @@ impl Fleet {
         Ok(agent::spawn(self.clone(), key, stored, config))
     }
 
-    /// Counts an agent as running for as long as it keeps the result, which returns the number of such agents.
+    /// Returns a function that counts the running agents. The caller counts as one until it drops that function.
     pub(crate) fn join(&self) -> impl Fn() -> u32 + use<> {
         let members = self.0.members.clone();
         move || Arc::strong_count(&members) as u32 - 1

@@ -31,7 +31,7 @@ pub struct RunOptions {
     pub replaces_removed: bool,
     /// Exit after this long without a shard, or without having reached a hub.
     pub idle_timeout: Option<Duration>,
-    /// Be gone this long after the call.
+    /// The time after its start by which the agent must have exited.
     pub time_limit: Option<Duration>,
     /// How long running shards get to finish. By default that is a tenth of `time_limit` before the limit, and otherwise
     /// as long as they need.

@@ -1,4 +1,4 @@
-//! When an agent that is meant to give its machine back stops trying to reach the hub.
+//! The deadline after which a temporary agent stops trying to reach the hub, so that its machine is released.
 
 use std::time::Duration;
 use tokio::time::Instant;

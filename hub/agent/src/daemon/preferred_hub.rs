@@ -9,10 +9,10 @@ use std::str::FromStr;
 /// A hub address supplied by the agent's owner, written `HOST:PORT` or `https://HOST[:PORT]`, and optionally `/KEY`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PreferredHub {
-    /// Either this or `url` is empty.
+    /// The hub's `HOST:PORT`. Empty if the hub was given as a `url`.
     address: String,
     url: String,
-    /// Needed only if the agent does not know the node.
+    /// The node's public key, which is needed only if the agent does not know the node yet.
     public_key: Option<[u8; 32]>,
 }
 

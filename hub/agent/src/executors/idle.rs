@@ -1,4 +1,4 @@
-//! Keeps a few things for a short while, in case the next task can use them.
+//! A pool that briefly keeps idle workspaces or processes, in case the next task can reuse them.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
@@ -11,13 +11,13 @@ pub struct Idle<T> {
     count_max: usize,
     may_stay: fn(&mut T, Duration) -> bool,
     state: Mutex<State<T>>,
-    /// Held while evicted values are dropped. That can take long, so `state` is not.
+    /// Held while evicted values are dropped. Dropping can be slow, so `state` is unlocked in the meantime.
     eviction: Mutex<()>,
 }
 
 #[derive(Debug)]
 struct State<T> {
-    /// Newest first.
+    /// The values, each with the time at which it became idle, newest first.
     entries: Vec<(Instant, T)>,
     /// Whether a thread is running [`Idle::sweep`].
     has_sweeper: bool,

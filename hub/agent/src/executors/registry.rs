@@ -48,7 +48,7 @@ pub trait Executor: Send + Sync + 'static {
     /// Downloads what a shard will read, while it waits for a core. `shard` is its number in the job.
     ///
     /// # Errors
-    /// They are ignored, because running the shard meets them again.
+    /// The caller ignores errors, because they occur again when the shard runs.
     fn prefetch(&self, _payload: &[u8], _shard: u32, _blobs: &crate::blobs::ShardBlobs) -> Result<(), Stop> {
         Ok(())
     }

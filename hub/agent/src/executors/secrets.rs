@@ -9,9 +9,9 @@ use forge_kernels::host::Stop;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Linux allows twice as much in one environment variable.
+/// Maximum size of a secret: half of what Linux allows in one environment variable.
 const VALUE_BYTES_MAX: usize = 64 << 10;
-/// A shorter value would turn up in ordinary output, which masking would then garble.
+/// Minimum size of a secret. A shorter value would turn up in ordinary output, which masking would then garble.
 const VALUE_BYTES_MIN: usize = 8;
 
 /// The secrets of one agent.

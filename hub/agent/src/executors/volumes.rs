@@ -188,7 +188,8 @@ impl Volume {
         access(self.mount.source.as_str(), Access::WRITE_OK).is_ok()
     }
 
-    /// Root passes every check, but its tasks do not. An access control list may grant more than the mode says.
+    /// Returns whether the folder's mode denies access to `nobody`, as whom a root agent runs tasks. An access control
+    /// list may still grant it.
     fn seems_closed_to_nobody(&self, is_writable: bool) -> bool {
         let needed = if is_writable { 0o3 } else { 0o1 };
         let is_closed = |folder: std::fs::Metadata| {

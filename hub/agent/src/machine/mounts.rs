@@ -18,7 +18,7 @@ const RESPONSE_DEADLINE: Duration = Duration::from_secs(5);
 /// Nothing can interrupt a call into a hung NFS mount, so another thread makes it. A path has at most one such thread,
 /// and while that is overdue, this returns at once.
 pub fn responds(path: &Path) -> bool {
-    // NFS answers `stat` from its cache, but not this.
+    // NFS answers `stat` from its cache, whereas `statvfs` reaches the server.
     answers_within(path, RESPONSE_DEADLINE, |path| _ = rustix::fs::statvfs(path))
 }
 
@@ -71,7 +71,7 @@ impl Unavailable {
 #[derive(Clone, Debug, Default)]
 pub struct FileSystem {
     pub point: PathBuf,
-    /// Such as `ext4`.
+    /// The file system type, such as `ext4`.
     pub kind: String,
     options: String,
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a program that has failed is left alone unless it changes. What it lacked may have been another file.
+/// How long to wait before retrying a failed program that has not changed. A missing dependency may have appeared.
 pub const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The size, mode and modification time of a file. Unlike its device and inode, they survive a reboot everywhere.
@@ -15,7 +15,7 @@ pub const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Stamp {
     mode: u32,
     bytes: u64,
-    /// Seconds and nanoseconds.
+    /// The modification time, as seconds and nanoseconds.
     modified: (i64, i64),
 }
 

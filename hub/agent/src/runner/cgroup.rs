@@ -21,7 +21,7 @@ const PREFIX: &str = "forge-task-";
 const PAGE_CACHE_BYTES: u64 = 32 << 20;
 /// The kernel's default period for CPU quotas.
 const CPU_PERIOD_US: u64 = 100_000;
-/// Threads count as processes.
+/// Maximum number of processes and threads for each reserved core.
 const PROCESSES_PER_CORE_MAX: u64 = 1024;
 /// An empty cgroup of this age has lost its supervisor.
 const STALE_AFTER: Duration = Duration::from_secs(60);
@@ -69,7 +69,7 @@ impl Controller {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Cgroup {
-    /// In version 2, all controllers have the same folder.
+    /// The cgroup's folder for each controller. With cgroup v2, they are all the same.
     folders: BTreeMap<Controller, PathBuf>,
     is_v2: bool,
 }

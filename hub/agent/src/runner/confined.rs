@@ -16,7 +16,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// A file that the agent has just written is busy while a child that another of its threads is starting has it open.
+/// How often starting a program is retried after `ETXTBSY`. A file that the agent has just written is busy for as long
+/// as a child that another thread is starting has it open.
 const BUSY_RETRIES_MAX: u32 = 100;
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -65,7 +65,7 @@ impl Sandbox {
     /// Checks that this level works on this machine, by running an empty task in `folder`.
     ///
     /// # Errors
-    /// The reason why it does not.
+    /// A message that says why the level does not work.
     pub fn check(&self, folder: &Path) -> Result<(), String> {
         let limits = Limits::new(Resources::NONE, PROBE_TIME_MAX);
         match Scratch::new(folder).and_then(|scratch| self.run(Action::Probe, &scratch, limits, &mut || Ok(()))) {

@@ -22,9 +22,9 @@ use tar::EntryType;
 pub const ROOT: &str = "image";
 /// Starts the name of an entry that deletes one from the layers below.
 const WHITEOUT: &[u8] = b".wh.";
-/// Follows that in an entry that deletes all of its siblings there.
+/// Follows `WHITEOUT` in the name of an entry that hides all that lower layers have put in its folder.
 const OPAQUE: &[u8] = b".wh..opq";
-/// As in Linux.
+/// Maximum number of symbolic links that are followed for one path, as in Linux.
 const LINKS_MAX: usize = 40;
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -33,7 +33,7 @@ pub fn path(layer: usize) -> String {
     format!("layers/{layer}")
 }
 
-/// Returns an exit code.
+/// Unpacks the layers in order, and returns the exit code of the task.
 pub(super) fn main(layer_count: usize) -> i32 {
     let unpack = |layer| {
         let applied =

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-/// Enough for a profile that names every input of a job.
+/// Maximum size of a message: enough for a profile that names every input of a job.
 const MESSAGE_BYTES_MAX: u32 = 128 << 20;
 
 /// The user and group ID of `nobody`, as whom an agent started as root runs its tasks.
@@ -64,7 +64,7 @@ pub struct CommandProfile {
     pub devices: Vec<String>,
     /// The read-only files and directories in [`WORK`].
     pub inputs: Vec<String>,
-    /// Outermost first.
+    /// The files and directories to mount for tasks, outermost first.
     pub mounts: Vec<Mount>,
     /// The folder of an unpacked image, which provides whatever else is in the root directory.
     pub image: Option<String>,
@@ -121,7 +121,7 @@ pub enum Request<O = Order> {
 pub enum Status {
     /// What the task has used since the last status, and how long to wait before the next [`Request::Measure`].
     Running { usage: Usage, interval: Duration, is_interrupted: bool },
-    /// The usage in the report also counts from the last status.
+    /// The task has ended. The usage in the report counts from the last status.
     Ended(Report),
 }
 
@@ -130,7 +130,7 @@ pub enum Status {
 pub struct Usage {
     /// Counted in steps of 10 ms.
     pub cpu_time: Duration,
-    /// The largest sample, or 0 if there was none.
+    /// The largest memory sample, or 0 if none was taken.
     pub peak_memory_bytes: u64,
 }
 
@@ -171,7 +171,7 @@ pub struct Report {
     pub cpu_time: Duration,
     /// The largest sample, or 0 if the task ended before the first.
     pub peak_memory_bytes: u64,
-    /// Whether it was told to stop, by the agent or by whatever signals all of the agent's processes.
+    /// Whether the task was told to stop, by the agent or by a signal to all of the agent's processes.
     pub is_interrupted: bool,
     /// Whether the runner accepts another task. If not, it exits.
     pub(super) is_reusable: bool,

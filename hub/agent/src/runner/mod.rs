@@ -114,7 +114,7 @@ fn probed(folder: &Path) -> Option<&'static Probed> {
 }
 
 fn probe(program: &Path, folder: &Path) -> Probed {
-    // This has to come before the first child process.
+    // The cgroup has to be claimed before the first child process starts.
     cgroup::parent();
     let mut reasons: Vec<String> = Vec::new();
     let mut sandboxes = Isolation::ALL.into_iter().map(|isolation| Sandbox::new(program, isolation));

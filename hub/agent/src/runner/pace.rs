@@ -1,11 +1,11 @@
-//! How often a task is looked at. The longer nothing has happened, the less often that is.
+//! How often a task is polled. The interval grows while the task shows no activity.
 
 use std::time::{Duration, Instant};
 
-/// A sample would add noticeably to the cost of a shorter task.
+/// The shortest polling interval. Sampling a task that ends sooner would add noticeably to its cost.
 pub const INTERVAL_MIN: Duration = Duration::from_millis(20);
 const INTERVAL_MAX: Duration = Duration::from_millis(250);
-/// A change is noticed within this fraction of the quiet time before it.
+/// The polling interval is the time since the task's last activity divided by this.
 const QUIET_TIME_DIVISOR: u32 = 10;
 /// Memory or disk space has to change by this much to count as activity.
 pub const ACTIVITY_BYTES_MIN: u64 = 1 << 20;

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 /// How long a supervisor may take to kill its descendants.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
-/// The usage of a shorter task is known only from its report, which costs nothing extra.
+/// When a task's usage is first requested. A shorter task's usage comes only from its final report, at no extra cost.
 const FIRST_MEASUREMENT: Duration = Duration::from_secs(1);
 const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(PROGRESS_INTERVAL_MS);
 const READ_BYTES: usize = 64 << 10;

@@ -16,11 +16,11 @@ const SYSTEM: &str = "/bin /etc/alternatives /etc/ld.so.cache /gnu/store /lib /l
 const COMMANDS: &str = "/etc/crypto-policies /etc/pki/ca-trust /etc/pki/tls/cert.pem /etc/pki/tls/certs \
     /etc/pki/tls/openssl.cnf /etc/ssl/ca-bundle.pem /etc/ssl/cert.pem /etc/ssl/certs /etc/ssl/openssl.cnf \
     /usr/include /var/cache/fontconfig /var/lib/ca-certificates /var/lib/ghostscript /var/lib/texmf";
-/// How the names of the entries of `/etc` begin that configure languages and libraries. The rest may hold secrets.
+/// Name prefixes of the entries of `/etc` that configure languages and libraries. Other entries may hold secrets.
 const SETTINGS: &str = "ImageMagick OpenCL R ca-certificates debian_version fonts ghostscript java ld.so locale \
     localtime magic matplotlibrc mime.types nsswitch.conf octave openmpi os-release papersize perl protocols python \
     services terminfo texmf timezone";
-/// What name resolution needs.
+/// The files that host name resolution needs.
 pub const NETWORK: [&str; 4] = ["/etc/gai.conf", "/etc/host.conf", "/etc/hosts", "/etc/resolv.conf"];
 /// What a task needs to look up its user outside a mount namespace.
 pub const USERS: [&str; 2] = ["/etc/group", "/etc/passwd"];
@@ -29,7 +29,7 @@ const INSTALLATION: [&str; 6] = ["include", "lib", "lib64", "libexec", "pyvenv.c
 /// The variables that list where languages and compilers look for libraries.
 const SEARCH_PATHS: &str = "CLASSPATH CPATH CPLUS_INCLUDE_PATH C_INCLUDE_PATH LD_LIBRARY_PATH LIBRARY_PATH NODE_PATH \
     OCTAVE_PATH PERL5LIB PKG_CONFIG_PATH PYTHONPATH RUBYLIB R_LIBS R_LIBS_SITE R_LIBS_USER";
-/// A sandbox has its own versions of these.
+/// Paths that are never granted, because a sandbox has its own versions of them.
 const REPLACED: [&str; 3] = ["/dev", "/proc", super::message::MOUNTED_BASE];
 const LINKS_MAX: usize = 16;
 

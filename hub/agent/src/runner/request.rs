@@ -20,7 +20,7 @@ pub enum Isolation {
     /// deletes what appears in those folders, so it has to have a container to itself.
     Container,
     Seccomp,
-    /// None of them.
+    /// A separate process without namespaces, Landlock or seccomp.
     Process,
     /// Like an ordinary child process, with the agent's environment and user. Only at this level can that be root.
     Host,

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-/// Every workspace has its own copy of a smaller input.
+/// Minimum size of an input that workspaces share. Each workspace has its own copy of a smaller one.
 pub(super) const SHARED_BYTES_MIN: u64 = 16 << 20;
 
 fn mtime(entry: &TreeEntry) -> Option<SystemTime> {

@@ -16,7 +16,7 @@ const PROCESS_BYTES: u64 = 1 << 20;
 /// The fields of `/proc/PID/status` for private and for shared memory. Pages of files do not count, since the kernel
 /// can drop them.
 const RESIDENT_FIELDS: [&[&str]; 2] = [&["RssAnon:", "VmSwap:", "VmPTE:"], &["RssShmem:"]];
-/// The same in `/proc/PID/smaps_rollup`, which divides each page among the processes that share it.
+/// The fields for private and shared memory in `/proc/PID/smaps_rollup`, which divides each page among its processes.
 const PROPORTIONAL_FIELDS: [&[&str]; 2] = [&["Pss_Anon:", "SwapPss:"], &["Pss_Shmem:"]];
 /// The unit of the times in `/proc/PID/stat`.
 const TICK: Duration = Duration::from_millis(10);

@@ -34,15 +34,15 @@ impl From<Stop> for Halt {
 /// A running program. Dropping it kills all of its processes and removes its files.
 #[derive(Debug)]
 pub struct Worker {
-    /// Comes first, so that its processes are gone before the directory is removed.
+    /// Declared first, so that the runner's processes are gone before the workspace is removed.
     runner: Runner,
     pub workspace: Workspace,
-    /// Does not block. `None` once the program has closed it.
+    /// The non-blocking socket to the program. `None` once the program has closed it.
     channel: Option<UnixStream>,
     end: Option<End>,
     /// See `Report::is_interrupted`.
     pub is_interrupted: bool,
-    /// Since the last call of [`Worker::take_usage`].
+    /// The resource usage since the last call of [`Worker::take_usage`].
     usage: Usage,
     /// When the next sample is due at the fastest pace.
     measure_at: Instant,

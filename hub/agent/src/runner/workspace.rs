@@ -38,9 +38,9 @@ pub struct Access {
     pub readable: Vec<PathBuf>,
     pub devices: Vec<String>,
     pub has_network: bool,
-    /// Whether they install software. Where `chmod` would be denied, it is then ignored.
+    /// Whether the tasks install software. If so, `chmod` is ignored where it would otherwise be denied.
     pub is_installer: bool,
-    /// Whether they read this process's stdin and, with namespaces, may trace each other as a debugger does.
+    /// Whether the tasks read this process's stdin and, with namespaces, may trace processes as a debugger does.
     pub is_interactive: bool,
     pub mounts: Vec<Mount>,
     /// The names and targets of symbolic links in the working directory.
@@ -53,7 +53,7 @@ pub struct Access {
 #[derive(Clone, Copy, Debug)]
 pub struct SharedInputs<'a> {
     pub files: &'a [InputFile],
-    /// The folders among them to which a task can add files. It includes the parents of each.
+    /// The input folders to which a task can add files, including the parents of each.
     pub writable_folders: &'a BTreeSet<String>,
     /// Whether other tasks need the same files. Only then do workspaces share the large ones.
     pub has_other_tasks: bool,
@@ -61,11 +61,11 @@ pub struct SharedInputs<'a> {
 
 #[derive(Debug)]
 pub struct Workspace {
-    /// Comes first, so that its processes are gone before the directory is removed.
+    /// Declared first, so that the runner's processes are gone before the directory is removed.
     runner: Option<Runner>,
     sandbox: Sandbox,
     profile: Profile,
-    /// Of each directory that tasks can write to.
+    /// The initial state of each directory that tasks can write to, which is restored between tasks.
     snapshots: Vec<(&'static str, Snapshot)>,
     /// By path: the outermost read-only inputs, and the files that only the current task has.
     sealed_inputs: BTreeMap<String, Identity>,
@@ -78,12 +78,12 @@ pub struct Workspace {
     has_other_tasks: bool,
     work: OwnedFd,
     base: OwnedFd,
-    /// Absolute.
+    /// The absolute path of the scratch directory.
     path: PathBuf,
     _scratch: Scratch,
     _shared_folders: Option<SharedFolders>,
     space: InputSpace,
-    /// Of the shared inputs and of the current task's.
+    /// The disk space reserved for copies of the shared inputs. `own_claims` covers the current task's inputs.
     shared_claims: Vec<Claim>,
     own_claims: Vec<Claim>,
 }

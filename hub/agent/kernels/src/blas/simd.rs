@@ -140,7 +140,7 @@ impl Product<'_> {
     }
 }
 
-/// `stride` is the distance between the rows of `acc`.
+/// Adds the product of two packed panels to a full register block of `acc`, whose rows are `stride` entries apart.
 #[inline(always)]
 fn microkernel<S: Simd, const VECTORS: usize>(simd: S, a: &[f64], b: &[f64], acc: &mut [f64], stride: usize) {
     let width = VECTORS * S::F64_LANES;

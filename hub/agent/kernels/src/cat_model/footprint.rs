@@ -34,11 +34,11 @@ pub struct Footprint<'a> {
     hazard: &'a Hazard,
     /// The weakest wind that counts, in m/s.
     least: f64,
-    /// For each leaf. Peaks below `least` may be too low.
+    /// The peak wind at the points of each leaf, in m/s. Peaks below `least` may be underestimated.
     peaks: Vec<Lanes>,
     is_touched: Vec<bool>,
     touched: Vec<usize>,
-    /// For each level of the descent in turn, the wind fields that reach its area: their bound there and their index.
+    /// A stack of the wind fields that reach each subtree on the current path, as (upper bound on the wind, index).
     candidates: Vec<(f64, usize)>,
     work: usize,
 }
@@ -56,7 +56,7 @@ impl<'a> Footprint<'a> {
     /// steps between them.
     ///
     /// # Errors
-    /// Those of `progress`.
+    /// Any error that `progress` returns.
     pub fn add_track(&mut self, nodes: &[Node], progress: Progress<'_>) -> Result<(), Stop> {
         let mut storms = Vec::new();
         for pair in nodes.windows(2) {

@@ -42,7 +42,7 @@ struct Leg {
     to: Node,
     bearing: f64,
     arc: f64,
-    /// The correlation of its perturbations of direction and speed with those of the previous step.
+    /// The correlations of this step's direction and speed perturbations with those of the previous step.
     correlations: [f64; 2],
 }
 

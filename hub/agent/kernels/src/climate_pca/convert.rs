@@ -115,7 +115,7 @@ struct Output {
     /// The next piece, and its number of samples.
     rows: Vec<u8>,
     samples: u64,
-    /// Single precision until a file needs more.
+    /// The element type of the output: single precision until an input file needs double.
     dtype: Dtype,
 }
 

@@ -15,7 +15,7 @@ use alloc::vec::Vec;
 
 /// Number of Philox blocks generated at a time.
 const BLOCKS_MAX: usize = 64;
-/// Sixteen times as many as the longest column needs.
+/// Philox counter positions reserved for each sample: sixteen times as many as the longest column needs.
 const POSITIONS_PER_SAMPLE: u64 = 1 << 24;
 
 /// Resamples a column.

@@ -9,7 +9,7 @@ use crate::math::{Simd, vectorized};
 use crate::random::{Generator, normals, uniform};
 use forge_adapters::monte_carlo::spec::SAMPLES_MAX;
 
-/// A batch may start and end inside a block.
+/// Maximum number of Philox blocks per variable and batch. One is extra, as a batch may start and end inside a block.
 const BLOCKS_MAX: usize = LANES / 2 + 1;
 
 /// The random variables of a batch.

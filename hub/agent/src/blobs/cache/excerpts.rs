@@ -13,11 +13,11 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use tokio::sync::OnceCell;
 
-/// Whole blocks are downloaded if they add no more than this fraction.
+/// Whole blocks are downloaded instead of an excerpt if the extra bytes are at most the range's size divided by this.
 const WASTE_DIVISOR: u64 = 4;
 /// A range wastes less than a block at each end, so no excerpt is larger than this.
 const EXCERPT_BYTES_MAX: u64 = 2 * BLOCK_BYTES * WASTE_DIVISOR;
-/// A file below the first size is not worth a request of its own, so its excerpt is extended to the second.
+/// A file below this size is not worth a request of its own, so its excerpt is extended to `EXTENDED_BYTES`.
 const TINY_BYTES: u64 = 4 << 10;
 const EXTENDED_BYTES: u64 = 32 << 10;
 
@@ -32,7 +32,7 @@ pub struct Excerpt {
 #[derive(Debug, Default)]
 pub(super) struct Excerpts {
     by_range: BTreeMap<(u64, u64), Arc<Excerpt>>,
-    /// The total size of those that have been written.
+    /// The total size of the excerpts that have been written to the blob's file.
     pub bytes: u64,
 }
 

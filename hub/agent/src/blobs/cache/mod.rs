@@ -24,11 +24,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::SystemTime;
 use tokio::sync::OnceCell;
 
-/// A read that misses downloads all of a blob up to this size. It is also the most that one download risks losing.
+/// On a cache miss, a blob up to this size is downloaded whole. It is also the most that a failed download can lose.
 pub const WHOLE_BYTES_MAX: u64 = 64 << 20;
 /// The cache shrinks to keep at least this much disk space free.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// Of a larger blob, it downloads the surrounding chunks of this size.
+/// On a cache miss in a blob larger than `WHOLE_BYTES_MAX`, the surrounding chunks of this size are downloaded.
 pub const CHUNK_BYTES: u64 = 16 * BLOCK_BYTES;
 /// An upload is kept only if it fits this many times into both the cache and the free disk space.
 const KEPT_DIVISOR: u64 = 4;
@@ -41,7 +41,7 @@ pub struct Cache {
     index: Mutex<Index>,
 }
 
-/// The cached blobs. Every shard uses it, so nothing that a shard does visits all of them.
+/// The index of cached blobs. All shards share it, so no operation of a shard may scan all of its entries.
 #[derive(Debug, Default)]
 struct Index {
     /// Each blob, and when it was last opened. An entry is in use while it has other owners.
@@ -95,7 +95,7 @@ pub struct Entry {
 
 #[derive(Debug)]
 struct Partial {
-    /// Open while a shard uses it.
+    /// The blob's sparse file, which stays open while a shard uses it.
     file: Weak<File>,
     is_present: Vec<bool>,
 }
@@ -105,7 +105,7 @@ impl Cache {
         let mut index = Index::default();
         for file in fs::read_dir(&folder).into_iter().flatten().flatten() {
             let digest = file.file_name().to_str().and_then(unhex).map(Digest);
-            // Without a user, nobody would ever say that the blob has been deleted.
+            // Without a record of the job that used a blob, the agent could never ask the hub whether it was deleted.
             match digest.zip(file.metadata().ok()).filter(|_| User::load(&file.path()).is_some()) {
                 Some((digest, found)) => {
                     let entry = Entry::new(digest, found.len(), file.path(), None);
@@ -133,7 +133,7 @@ impl Cache {
         bytes <= self.bytes_max.min(free) / KEPT_DIVISOR
     }
 
-    /// Returns the size of a blob, if this process has used it. A file from before may have been truncated.
+    /// Returns the size of a blob that this process has verified. A file from an earlier process may be truncated.
     pub fn bytes(&self, digest: &Digest) -> Option<u64> {
         self.index().entries.get(digest).filter(|(_, entry)| entry.uses.is_verified()).map(|(_, entry)| entry.bytes)
     }
@@ -248,7 +248,7 @@ impl Entry {
         fs::hard_link(if partial.is_some() { self.path.with_extension(PARTIAL) } else { self.path.clone() }, link)
     }
 
-    /// Widens a read that has missed. It stays out of bounds if it is.
+    /// Widens the range of a cache miss in order to read ahead. A range that is out of bounds stays out of bounds.
     pub fn with_read_ahead(&self, range: Range<u64>) -> Range<u64> {
         let step = if self.bytes <= WHOLE_BYTES_MAX { WHOLE_BYTES_MAX } else { CHUNK_BYTES };
         range.start - range.start % step

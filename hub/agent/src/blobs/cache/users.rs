@@ -48,7 +48,7 @@ impl User {
 #[derive(Debug)]
 pub(super) struct Uses {
     last: Mutex<Option<Arc<User>>>,
-    /// Locked during a verification, so that the job's other shards wait for it.
+    /// The jobs for which the blob has been verified. Locked during a verification, so that other shards wait for it.
     verified_for: Mutex<VecDeque<JobId>>,
 }
 

@@ -85,14 +85,14 @@ struct Outcome {
 struct Probe {
     subject: Subject,
     examine: Arc<Examine>,
-    /// The run that has exceeded its deadline. No other starts until it has ended.
+    /// A run of this probe that has exceeded its deadline. No other run starts until it has ended.
     overdue: Option<oneshot::Receiver<Outcome>>,
     outcome: Outcome,
     logged: Logged,
 }
 
 impl Probe {
-    /// Replaces the outcome.
+    /// Runs the probe and stores its outcome.
     async fn run(&mut self, config: &Arc<AgentConfig>) {
         let mut running = self.overdue.take().unwrap_or_else(|| self.start(config.clone()));
         match tokio::time::timeout(PROBE_DEADLINE, &mut running).await {
@@ -113,7 +113,8 @@ impl Probe {
     fn start(&self, config: Arc<AgentConfig>) -> oneshot::Receiver<Outcome> {
         let examine = self.examine.clone();
         let (sender, receiver) = oneshot::channel();
-        // The runtime would wait for one of its own threads at exit. A failure to spawn closes the channel.
+        // A Tokio blocking thread that hangs would keep the process from exiting. A failure to spawn closes the
+        // channel.
         let _ = std::thread::Builder::new().name("forge-survey".into()).spawn(move || {
             let mut software = Vec::new();
             let findings = examine(&config, &mut software);

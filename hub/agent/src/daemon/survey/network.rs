@@ -1,4 +1,4 @@
-//! The probes of the way to the hub, and of this machine's clock.
+//! Probes of the network path to the hub, and of this machine's clock.
 
 use super::journal::Logged;
 use super::{Check, Subject};

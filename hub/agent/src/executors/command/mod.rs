@@ -42,10 +42,10 @@ pub struct Commands {
     idle: Arc<Idle<Kept>>,
 }
 
-/// A workspace, and what has to outlive it.
+/// An idle workspace with its key, and the program, software and volumes that have to outlive it.
 type Kept = (Key, Workspace, Arc<Program>, Provided);
 
-/// What a workspace is fixed to. Tasks with the same key can use it in turn.
+/// The settings that are fixed when a workspace is created. Tasks with the same key can reuse the workspace.
 #[derive(PartialEq, Debug)]
 struct Key {
     job: JobId,
@@ -78,7 +78,7 @@ impl Commands {
             return Ok(program);
         }
         let loaded = Program::load(slice, blobs)?;
-        // Other tasks may have loaded it meanwhile.
+        // Another task may have loaded the program in the meantime.
         Ok(known().unwrap_or_else(|| {
             let program = Arc::new(loaded);
             let mut programs = programs();
@@ -168,7 +168,7 @@ impl Executor for Commands {
     fn prefetch(&self, payload: &[u8], shard: u32, blobs: &ShardBlobs) -> Result<(), Stop> {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let program = self.program(&payload.program, blobs)?;
-        // Whoever else holds the program takes care of the shared inputs.
+        // If another task or an idle workspace holds the program, the shared inputs need no prefetch.
         let shared = if Arc::strong_count(&program) == 1 { program.shared_inputs() } else { &[] };
         let own = program.invocation(payload.task, shard, blobs)?.inputs;
         self.sandboxes.input_space.check(shared.iter().chain(&own))?;
@@ -282,7 +282,7 @@ pub(super) fn attempt_of(host: &dyn Host) -> Result<&Attempt, Stop> {
 /// Passes a running task's output to its logs, and stops it when its shard is cancelled.
 pub(super) struct Capture<'a> {
     pub logs: &'a Logs,
-    /// For stdout and stderr.
+    /// The filters that mask secrets in stdout and stderr.
     pub masks: [Mask; 2],
     pub host: &'a mut dyn Host,
     pub grace_period: Duration,

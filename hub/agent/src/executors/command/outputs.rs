@@ -137,7 +137,7 @@ struct Search<'a> {
     patterns: &'a [Pattern],
     /// The matching files and links, and the matching folders that have none.
     matches: BTreeMap<String, FileType>,
-    /// The folders that lead to them.
+    /// The folders that lead to the entries in `matches`.
     folders: BTreeSet<String>,
     unsafe_path: Option<String>,
 }
@@ -192,7 +192,7 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// Fails with `PermissionDenied` if the entry cannot be kept.
+    /// Describes the entry at `path` as an output. Fails with `PermissionDenied` if it cannot be kept.
     fn describe(&self, path: &str, kind: FileType) -> io::Result<Found> {
         let bare = |kind| {
             Ok(Found { entry: TreeEntry { path: path.into(), kind, mtime_ns: None }, source: None, is_declared: true })

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What a job's tasks get from this agent.
+/// The installed software and the volumes that this agent provides to a job's tasks.
 #[derive(Debug)]
 pub struct Provided {
     pub software: Option<Arc<Installed>>,
@@ -46,12 +46,12 @@ pub struct Sandboxes {
     allows_network: bool,
     is_interactive: bool,
     cores: u32,
-    /// All that the agent offers, which limits a task that has reserved no scratch space. 0 if unknown.
+    /// The agent's total scratch space, which is the limit for a task that has reserved none. 0 if unknown.
     scratch_bytes: u64,
 }
 
 impl Sandboxes {
-    /// Also [hides](runner::hide) the agent's data directory.
+    /// Prepares an agent's sandboxes, and [hides](runner::hide) its data directory from them.
     pub fn new(config: &TaskConfig, sandbox: Sandbox) -> Sandboxes {
         runner::hide(&config.data);
         let scratch_bytes = config.scratch_bytes;

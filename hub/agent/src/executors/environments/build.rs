@@ -23,9 +23,9 @@ use std::time::Duration;
 
 /// Timeout for each step of a build.
 const STEP_TIME_MAX: Duration = Duration::from_secs(30 * 60);
-/// What a build may use even for a task that has reserved less.
+/// The lowest memory limit of a build, even for a task that has reserved less.
 const MEMORY_BYTES_MIN: u64 = 256 << 20;
-/// A build holds no reservation, so it may not use all that a large task has asked for.
+/// The highest memory limit of a build. It holds no reservation, so it may not use all that a large task asked for.
 const MEMORY_BYTES_MAX: u64 = 2 << 30;
 /// How much of the end of a step's output is kept.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
@@ -242,7 +242,7 @@ impl Observer for Output<'_> {
     }
 }
 
-/// Returns `u64::MAX` if some of it cannot be measured.
+/// Returns the disk usage of a directory tree, or `u64::MAX` if part of it cannot be measured.
 pub fn tree_bytes(root: &Path) -> u64 {
     crate::runner::disk_bytes(&[root], &BTreeSet::new())
 }

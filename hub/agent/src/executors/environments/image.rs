@@ -7,7 +7,7 @@ use forge_adapters::command::software::{CONFIG_BYTES_MAX, Software};
 use forge_kernels::host::{Host, Stop};
 use serde::Deserialize;
 
-/// Docker's default.
+/// Docker's default `PATH`, for an image that sets none.
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The sandbox has these folders too, so each of their entries takes a mount of its own.
 const MERGED_FOLDERS: [&str; 4] = ["/", "/dev", "/etc", "/task"];

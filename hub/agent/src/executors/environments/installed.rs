@@ -23,7 +23,7 @@ const PREFIX: &str = "env";
 const RECORD: &str = "record";
 /// An environment is built again after this long, so that neither an unpinned version nor a project's files stay for ever.
 const AGE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-/// A comparison of stamps holds for this many times as long as it took, which limits its cost to 1% of a core.
+/// A check of the files' metadata is trusted for this many times as long as it took, so checks cost 1% of a core.
 const REUSE_FACTOR: u32 = 100;
 
 /// An environment. It is deleted on drop, unless it has been saved and not discarded since.
@@ -32,10 +32,10 @@ pub struct Installed {
     prefix: Shared,
     /// Contains the prefix, and keeps the machine's other users out.
     folder: PathBuf,
-    /// systemd's cleaner skips a folder that is locked.
+    /// A lock on the folder, which keeps systemd-tmpfiles from cleaning it.
     _lock: Option<File>,
     pub bytes: u64,
-    /// Whether it is the root directory of its tasks.
+    /// Whether the environment is a container image, which its tasks see as their root directory.
     pub is_image: bool,
     /// An image's `ENV`, or what activating a conda environment sets.
     pub variables: BTreeMap<String, String>,
@@ -68,7 +68,7 @@ struct Origin {
     agent_version: String,
     /// The isolation level decides the owners and modes of the files, and whether a task could have changed them.
     isolation: Isolation,
-    /// Packages record their absolute path.
+    /// The environment's location, which matters because packages record their absolute path.
     folder: OsString,
 }
 
@@ -124,7 +124,7 @@ impl Installed {
         Origin { agent_version: env!("CARGO_PKG_VERSION").into(), isolation, folder: self.folder.clone().into() }
     }
 
-    /// Returns its absolute path.
+    /// Returns the absolute path at which the software is installed.
     pub fn prefix(&self) -> &Path {
         self.prefix.path()
     }
@@ -137,7 +137,7 @@ impl Installed {
         self.built_at.elapsed().is_ok_and(|age| age > AGE_MAX)
     }
 
-    /// Returns whether its files are as they were built. Logs the damage when it is first found.
+    /// Returns whether the environment's files are as they were built. Logs damage when it is first found.
     pub fn is_intact(&self) -> bool {
         let mut condition = self.condition.lock().unwrap_or_else(PoisonError::into_inner);
         let began = Instant::now();

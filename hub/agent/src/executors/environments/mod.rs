@@ -52,15 +52,15 @@ pub(super) enum Recipe {
     },
 }
 
-/// Projects share nothing that a package of theirs could have tampered with.
+/// Identifies an environment. Projects never share one, because a project's packages could have tampered with it.
 type Key = (ProjectId, Recipe);
 
 /// The outcomes of builds.
 #[derive(Debug, Default)]
 struct Cache {
-    /// The least recently used comes first.
+    /// The built environments, least recently used first.
     environments: Vec<(Key, Arc<Installed>)>,
-    /// Each with the memory that its build had, because one with more may succeed.
+    /// Recent failed builds, each with its time and its memory limit, because a build with more memory may succeed.
     failures: Vec<(Key, Instant, u64, Stop)>,
     /// The builds that are under way.
     building: Vec<Key>,
@@ -184,7 +184,7 @@ impl Environments {
     }
 
     fn discard_damaged(&self, project: ProjectId, damaged: &Arc<Installed>) {
-        // Its files may be hard links into uv's cache, which is not used without a manifest.
+        // The damaged files may be hard links into uv's cache. Removing that cache's manifest invalidates it.
         let _ = std::fs::remove_file(manifest::path(&self.builder.downloads(project)));
         self.cache().environments.retain(|(_, held)| !Arc::ptr_eq(held, damaged));
         damaged.discard();

@@ -131,12 +131,12 @@ pub struct Encoder<'a> {
 struct Attempt {
     /// The encoded frames, in output time.
     written: Written,
-    /// The source frames that it lacks.
+    /// The source frames that are missing from the output.
     missing: Vec<usize>,
     /// Number of packets that are part of another packet's frame.
     paired: usize,
     is_damaged: bool,
-    /// Where it started to decode.
+    /// The source time at which decoding started, or `None` for the start of the file.
     seek_us: Option<i64>,
 }
 
@@ -167,9 +167,9 @@ impl<'a> Encoder<'a> {
         let mut rate = rate.aiming_at(bitrate.into());
         let wanted = bytes_at(bitrate, self.outline.segment_us[work.segment.position]);
         let mut attempt = match codec {
-            // ffmpeg has only one pass for it.
+            // ffmpeg supports only single-pass encoding with SVT-AV1.
             VideoCodec::SvtAv1 => self.encode(work, rate, host)?,
-            // Its first pass writes no frames, so another run has to find out where to start decoding.
+            // VP9's first pass writes no frames, so another run has to find out where to start decoding.
             VideoCodec::Vp9 => self.encode(work, Rate::for_analysis(codec, 100), host)?,
             _ => self.encode(work, rate.in_pass(1), host)?,
         };

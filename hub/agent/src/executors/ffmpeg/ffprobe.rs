@@ -153,7 +153,7 @@ impl Media {
 
     /// Start time of the earliest stream, or 0 if it is unknown.
     pub fn start_us(&self) -> i64 {
-        // It has six decimals.
+        // ffprobe prints seconds with six decimals, so removing the point gives microseconds.
         self.format.start_time.replace('.', "").parse().unwrap_or(0).clamp(-TICKS_MAX, TICKS_MAX)
     }
 
@@ -168,7 +168,7 @@ pub struct Written {
     /// The timestamp of each frame in ticks, ascending.
     pub times: Vec<i64>,
     pub headers_hash: u32,
-    /// The total size of its packets.
+    /// The total size of the stream's packets.
     pub bytes: u64,
 }
 

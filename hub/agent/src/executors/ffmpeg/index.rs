@@ -53,9 +53,9 @@ struct Entry {
 pub struct Index {
     pub time_base: TimeBase,
     pub access: Access,
-    /// If not, each frame gets the DTS of the packet that pushes it out of the decoder.
+    /// Whether the stream has PTS. If not, each frame gets the DTS of the packet that pushes it out of the decoder.
     pub has_pts: bool,
-    /// In file order.
+    /// The video packets, in file order.
     entries: Vec<Entry>,
 }
 

@@ -14,7 +14,7 @@ pub const JUMP_US: i64 = 10_000_000;
 /// A backward jump that counts as a discontinuity, and a pause that counts as a gap in an audio track.
 const GAP_US: i64 = 100_000;
 
-/// Timestamps are in the stream's time base.
+/// A packet as ffprobe lists it. Timestamps are in the stream's time base.
 #[derive(Clone, Copy, Debug)]
 pub struct Packet {
     pub pts: Option<i64>,
@@ -32,7 +32,7 @@ pub struct Packet {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Occurrences {
     pub count: u64,
-    /// Time from the start of the stream to the first.
+    /// Time from the start of the stream to the first occurrence.
     pub first_us: i64,
 }
 
@@ -85,7 +85,7 @@ impl StreamPackets {
 /// The packets of a file.
 #[derive(Debug)]
 pub struct Listing {
-    /// By stream index. Every stream has an entry.
+    /// The packets of each stream, by stream index. Every stream has an entry.
     pub streams: BTreeMap<u16, StreamPackets>,
     pub is_truncated: bool,
     pub has_corrupt_packets: bool,

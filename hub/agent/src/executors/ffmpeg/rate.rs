@@ -13,7 +13,7 @@ pub struct Rate<'a> {
     /// Bits per second.
     pub bitrate: Option<u32>,
     buffer: Option<Buffer>,
-    /// 1 writes the encoder's statistics, and 2 reads them.
+    /// The pass of a two-pass encode: 1 writes the encoder's statistics, and 2 reads them.
     pub pass: Option<u8>,
 }
 

@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
-/// A last resort. The hub normally ends an attempt much earlier, based on its estimate for the shard.
+/// Timeout for ffmpeg, as a last resort. The hub normally ends an attempt much earlier, based on its estimate.
 const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 const VERSION_TIME_MAX: Duration = Duration::from_secs(60);
 const ENVIRONMENT: [(&str, &str); 4] =
@@ -161,7 +161,7 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// For a run that is short compared with its shard.
+    /// A meter that reports no progress, for a run that is short compared with its shard.
     pub const NONE: Meter = Meter { total: 0, span: 0..0 };
 
     pub fn frames(total: u64, span: Range<u64>) -> Meter {

@@ -13,9 +13,9 @@ use forge_kernels::host::Stop;
 /// A stream that the output should have.
 pub struct Wanted<'a> {
     stream: &'a Stream,
-    /// The ways to include it, best first.
+    /// The ways to include the stream in the output, best first.
     roles: Vec<Role>,
-    /// Whether the spec names it, so that the job fails rather than do without it.
+    /// Whether the spec names the stream, in which case the job fails if it cannot be included.
     is_required: bool,
 }
 

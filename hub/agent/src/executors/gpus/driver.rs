@@ -53,7 +53,7 @@ impl Machine {
             root: "/".into(),
             search_path: std::env::var("PATH").unwrap_or_default(),
             library_path: std::env::var("LD_LIBRARY_PATH").unwrap_or_default(),
-            // Slurm does not set the variable for a job without GPUs. The node's then belong to other jobs.
+            // Slurm does not set the variable for a job without GPUs. The node's GPUs then belong to other jobs.
             visible: std::env::var(super::VARIABLE).ok().or(crate::machine::Allocation::this().map(|_| String::new())),
             has_token_argument: std::env::args_os().any(|word| is_token(word.as_encoded_bytes())),
         }

@@ -13,7 +13,8 @@ use forge_kernels::host::{Bare, Stop};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// Prints a line before each step, so that the last one says how far it got. Python spares the agent `unsafe` code.
+/// The CUDA self-test. It prints a line before each step, so the last line says which step failed. It is written in
+/// Python because loading CUDA from Rust would need `unsafe`.
 const SCRIPT: &str = r#"import ctypes
 print("forge: cannot load libcuda.so.1")
 cuda = ctypes.CDLL("libcuda.so.1")

@@ -51,7 +51,7 @@ struct Request {
     scratch_bytes: u64,
     /// A folder for temporary files.
     scratch: String,
-    /// The outputs of the last call, which it deletes, and the folders that it creates for those of this one.
+    /// The outputs of the previous call, which the worker deletes before it creates `folders` for the next outputs.
     collected: Vec<String>,
     folders: Vec<String>,
     variables: [(&'static str, String); 2],
@@ -99,7 +99,7 @@ pub struct Batch<'a> {
     time_limit: Duration,
     pub capture: Capture<'a>,
     calls: Vec<Call>,
-    /// Those before the current one.
+    /// Totals of the batch's calls before the current one.
     earlier: EarlierCalls,
     /// Whether the latest call has waited for the agent to answer a read, as the next one then probably will.
     has_read: bool,
@@ -111,7 +111,7 @@ pub struct Batch<'a> {
     /// The limit on the records that workers send.
     value_bytes_max: u64,
     outcome: Outcome,
-    /// Whether the current call has failed in a way that leftovers can explain.
+    /// Whether the current call's failure could be due to state that earlier calls left in the worker.
     suspects_leftovers: bool,
     /// The number of calls that have started. A repeated call counts once.
     started_count: usize,

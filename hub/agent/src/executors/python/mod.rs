@@ -38,7 +38,7 @@ pub struct Calls {
     warm: Warm,
     sandboxes: Arc<Sandboxes>,
     interpreters: Interpreters,
-    /// Oldest first.
+    /// The cached job specs with their digests, oldest first.
     specs: Mutex<VecDeque<(Digest, Arc<Spec>)>>,
 }
 
@@ -101,7 +101,7 @@ impl Calls {
 
         let folder = interpreter.program.rsplit_once('/').map_or("", |(folder, _)| folder);
         let search_path = ("PATH".to_owned(), format!("{folder}:{}", sandboxes.environment.search_path()));
-        // The agent's own would take precedence over the packages that the job has pinned. Python ignores an empty value.
+        // The agent's values of these variables would override the job's pinned packages. Python ignores empty values.
         let cleared = ["PYTHONHOME", "PYTHONPATH"].into_iter().filter(|_| isolation != Isolation::Host);
         let own = cleared
             .map(|name| (name.to_owned(), String::new()))

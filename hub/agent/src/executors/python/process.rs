@@ -45,20 +45,20 @@ pub enum Tag {
 /// A worker. Dropping it blocks until it has exited: normally if it is idle, and by force if it is in a call.
 #[derive(Debug)]
 pub struct Process {
-    /// Comes first, so that it is gone before its environment is released.
+    /// The running program. Declared first, so that it is dropped before the interpreter's environment is released.
     pub worker: Worker,
     pub interpreter: Arc<Interpreter>,
-    /// The job whose function it has loaded, with the digest of its spec. `None` until it has been sent a batch.
+    /// The job whose function the worker has loaded, with the digest of its spec. `None` before the first batch.
     pub job: Option<(JobId, Digest)>,
-    /// The number of calls that it has made.
+    /// The number of calls that the worker has made.
     pub calls: u32,
-    /// The outputs of its last call, which it deletes before the next.
+    /// The outputs of the worker's last call, which it deletes before the next call.
     pub collected: Vec<String>,
-    /// Its files when the job began, until the job has been told that it is writing others in vain.
+    /// The worker's files when the job began. `None` once the job has been warned that undeclared files are discarded.
     pub files: Option<super::files::Listing>,
-    /// Whether it has finished a batch, and is waiting for the next.
+    /// Whether the worker has finished a batch, and is waiting for the next.
     pub is_idle: bool,
-    /// Set once it has been asked to exit.
+    /// When the worker will be killed. Set once it has been asked to exit.
     kill_at: Option<Instant>,
     buffer: Vec<u8>,
     unread: Range<usize>,

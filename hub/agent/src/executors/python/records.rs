@@ -15,7 +15,7 @@ pub const MEMORY_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub struct Records<'a> {
     folder: &'a Path,
-    /// Has the first `spilled` bytes, and `memory` has the rest.
+    /// The file with the first `spilled` bytes of the records. `memory` has the rest.
     file: Option<File>,
     spilled: u64,
     memory: Vec<u8>,

@@ -15,7 +15,7 @@ use forge_protocol::message::WorkerGroup;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Long enough to edit a cell of a notebook and run it again.
+/// How long an idle process is kept: long enough to edit a cell of a notebook and run it again.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
 /// The CPU time that an idle process may use between two sweeps. It has no core reserved, and nobody pays for it.
 const IDLE_CPU_TIME_MAX: Duration = Duration::from_millis(100);
@@ -112,7 +112,7 @@ impl Warm {
     }
 }
 
-/// Returns `stays`. Evicted processes are dropped one by one, so they are told here in order to exit in parallel.
+/// Asks a process to exit unless it `stays`, and returns `stays`. Asking before the drop lets many exit in parallel.
 fn retire_unless(stays: bool, process: &mut Process) -> bool {
     if !stays {
         process.retire();

@@ -179,7 +179,7 @@ fn make_read_only(mount_point: &Path) -> io::Result<()> {
     Ok(mount_remount(mount_point, flags, "")?)
 }
 
-/// Source: proc_pid_mounts(5) and getmntent(3).
+/// Lists the mount points of this namespace. Source: proc_pid_mounts(5) and getmntent(3).
 fn mount_points() -> io::Result<Vec<PathBuf>> {
     let table = fs::read("/proc/self/mounts")?;
     let unescape = |path: &str| {

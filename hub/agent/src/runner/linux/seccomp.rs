@@ -31,15 +31,15 @@ pub struct Allowed {
 #[derive(Clone, Copy, PartialEq)]
 pub enum Permissions {
     Allowed,
-    /// It reports success, but has no effect.
+    /// `chmod` reports success, but has no effect.
     Ignored,
     Denied,
 }
 
 const DENIED: &[i64] = &[
-    // Its operations bypass seccomp.
+    // io_uring operations bypass seccomp.
     libc::SYS_io_uring_setup,
-    // Other processes.
+    // Calls that inspect or change other processes.
     libc::SYS_ptrace,
     libc::SYS_process_vm_readv,
     libc::SYS_process_vm_writev,
@@ -61,8 +61,8 @@ const DENIED: &[i64] = &[
     libc::SYS_unshare,
 ];
 
-/// Landlock does not control these, and they could alter the blobs in the cache.
-/// Each has the position of its mode.
+/// The `chmod` calls, which Landlock does not control and which could alter the blobs in the cache.
+/// Each is listed with the position of its mode argument.
 const PERMISSIONS: &[(i64, u8)] = &[
     #[cfg(target_arch = "x86_64")]
     (libc::SYS_chmod, 1),
@@ -135,7 +135,7 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
         vec![when(0, MaskedEq(new_user), new_user)?, when(0, MaskedEq(thread | files), thread)?],
     );
     rules.insert(libc::SYS_close_range, vec![when(2, MaskedEq(unshare), unshare)?]);
-    // The limits of other processes.
+    // Deny access to the resource limits of other processes.
     rules.insert(libc::SYS_prlimit64, vec![when(0, Ne, 0)?]);
     if !allowed.truncate {
         rules.extend(always(&[libc::SYS_truncate]));
@@ -168,7 +168,7 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
         for call in CONTROL {
             rules.insert(call, vec![when(0, Eq, runner)?]);
         }
-        // All processes of the user.
+        // Deny `kill(-1)`, which signals all processes of the user.
         rules.entry(libc::SYS_kill).or_default().push(when(0, Eq, u64::from(u32::MAX))?);
         // The first argument says whether the second is a process, a group or a user; only the first is allowed.
         for (call, process) in [(libc::SYS_setpriority, 0), (libc::SYS_ioprio_set, 1)] {

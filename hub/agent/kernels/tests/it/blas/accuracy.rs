@@ -39,7 +39,7 @@ fn long_f64_sums_are_blocked() {
     assert_eq!(sum_of_squares(&row), ((1u64 << 54) + 2 * 4096) as f64);
 }
 
-/// Asserts that a job has exactly one warning for each of `expected`, which contains it.
+/// Asserts that a job has exactly one warning for each text in `expected`, and that the warning contains that text.
 #[track_caller]
 fn assert_warnings(spec: Value, blobs: &MemoryBlobs, expected: &[&str]) {
     let found = run(spec, blobs).warnings;

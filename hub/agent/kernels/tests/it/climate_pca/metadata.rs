@@ -1,4 +1,4 @@
-//! What files say about themselves is obeyed or reported. The files all hold the first field of the oracle.
+//! The metadata of input files is either applied or reported. All files hold the oracle's first field.
 
 use super::files::*;
 use super::oracle::{check, committed};

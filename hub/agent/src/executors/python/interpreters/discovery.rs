@@ -36,15 +36,15 @@ struct Probe {
 /// A Python interpreter that has been run and found to be suitable for workers.
 #[derive(Clone, Debug)]
 pub struct Python {
-    /// Such as `3.11`.
+    /// The major and minor version, such as `3.11`.
     pub(super) version: String,
-    /// Absolute. Links are not resolved, because that would leave a virtual environment.
+    /// The interpreter's absolute path. Links are not resolved, because they lead out of a virtual environment.
     pub(super) executable: String,
     /// The stamp that the executable had when it was probed.
     pub(super) stamp: Option<Stamp>,
-    /// What it needs to run with its own packages.
+    /// The paths that the interpreter has to read in order to run with its own packages.
     pub(super) readable: Vec<PathBuf>,
-    /// What a virtual environment that is made from it needs.
+    /// The paths that a virtual environment based on this interpreter has to read.
     pub(super) base_readable: Vec<PathBuf>,
 }
 
@@ -103,7 +103,7 @@ pub struct Pythons {
 }
 
 impl Default for Pythons {
-    /// Shares its probes with all other agents of this process.
+    /// Returns the interpreters on the `PATH`. All agents of this process share the results of probing them.
     fn default() -> Pythons {
         static ON_PATH: LazyLock<Pythons> = LazyLock::new(|| Pythons::on(&std::env::var("PATH").unwrap_or_default()));
         ON_PATH.clone()
@@ -120,7 +120,7 @@ impl Pythons {
         }
     }
 
-    /// Takes paths, or names on the `PATH`. None at all means the default.
+    /// Returns the interpreters with these paths, or names on the `PATH`. An empty list selects the default ones.
     ///
     /// # Errors
     /// Fails if one is not CPython 3.10 or later, or if two have the same minor version. One that does not exist is no

@@ -44,7 +44,7 @@ pub fn build(
     tracing::info!(version = %python.version, packages = packages.len(), "building a Python environment");
     let downloads = builder.data.join(DOWNLOADS);
     let lock = lock_downloads();
-    // That leaves at least half of the limit for this build.
+    // Clearing a large cache leaves at least half of the disk limit for this build.
     if tree_bytes(&downloads) > builder.bytes_max / 2 {
         tree::remove(CWD, &downloads).map_err(unwritable)?;
     }

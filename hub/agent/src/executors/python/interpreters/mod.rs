@@ -23,16 +23,16 @@ use std::sync::Arc;
 pub struct Interpreter {
     /// The absolute path of the executable. Its folder belongs first on the worker's `PATH`.
     pub program: String,
-    /// What the sandbox has to be able to read for it.
+    /// The paths that a sandbox has to read in order to run the interpreter.
     pub readable: Vec<PathBuf>,
-    /// `None` for an interpreter of the agent's own.
+    /// The environment that contains the interpreter, or `None` for one of the machine's own interpreters.
     environment: Option<Arc<Installed>>,
     /// The interpreter of the agent that this one is, or is made from.
     base: Option<Python>,
 }
 
 impl Interpreter {
-    /// Returns whether nothing that it runs from has been replaced or damaged.
+    /// Returns whether the interpreter and its environment have been neither replaced nor damaged.
     pub fn is_intact(&self) -> bool {
         self.base.as_ref().is_none_or(Python::is_unchanged)
             && self.environment.as_deref().is_none_or(Installed::is_intact)

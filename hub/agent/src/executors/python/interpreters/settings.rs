@@ -4,10 +4,10 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// How the names of the variables begin, in any case.
+/// The prefixes of the environment variables that are passed to uv. They match case-insensitively.
 const PREFIXES: [&str; 7] =
     ["UV_", "SSL_CERT_", "SSL_CLIENT_CERT", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"];
-/// These name files that a build has its own versions of.
+/// Variables that are not passed on, because a build has its own cache and configuration file.
 const REPLACED: [&str; 2] = ["UV_CACHE_DIR", "UV_CONFIG_FILE"];
 
 #[derive(Serialize)]
