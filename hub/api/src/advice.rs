@@ -11,11 +11,11 @@ use forge_event::DurationMs;
 /// A task that has used more than this part of a limit was close to being stopped.
 const TIGHT_PERCENT: u128 = 90;
 const MEMORY_BYTES_MIN: u64 = 128 << 20;
-/// A smaller saving is not worth a message, so the default reservation never gets one.
+/// Minimum saving for which less memory is suggested. The default reservation is too small to reach it.
 const SAVED_BYTES_MIN: u64 = 1 << 30;
-/// A helper thread or the error of measurement does not call for another core.
+/// CPU use that is ignored, in thousandths of a core, so that a helper thread or noise does not suggest another core.
 const CORE_SLACK_PERMILLE: u64 = 200;
-/// A generous time limit costs little, so it has to be this multiple of a sufficient one.
+/// A lower time limit is suggested only at this multiple of the time needed, because a generous limit costs little.
 const TIME_EXCESS_FACTOR: u64 = 4;
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -28,7 +28,7 @@ fn suggestion(change: String, command: String, python: String) -> Suggestion {
     Suggestion { change, command: Some(command), python: Some(python), ..Suggestion::default() }
 }
 
-/// Suggests the peak plus at least a quarter, if the reservation was tight or twice that.
+/// Suggests reserving the peak memory plus at least 25%, if the reservation was nearly used up or twice that amount.
 pub fn memory(peak_bytes: u64, reserved_bytes: u64) -> Option<Suggestion> {
     let needed = peak_bytes.checked_add(peak_bytes / 4)?.max(MEMORY_BYTES_MIN);
     let enough = needed.checked_next_multiple_of(1 << (needed.ilog2() - 1))?;
@@ -40,7 +40,7 @@ pub fn memory(peak_bytes: u64, reserved_bytes: u64) -> Option<Suggestion> {
     })
 }
 
-/// Suggests the cores that were busy on average, if that is at most half of those reserved, or half as many again.
+/// Suggests reserving the mean number of busy cores, if that is at most 50% or at least 150% of the reservation.
 pub fn cores(used_permille: u64, reserved: u32) -> Option<Suggestion> {
     let reserved = u64::from(reserved);
     let enough = used_permille.saturating_sub(CORE_SLACK_PERMILLE).div_ceil(1000).max(1);

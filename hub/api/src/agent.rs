@@ -77,7 +77,7 @@ pub struct Agent {
     /// The host name that the agent reports. It is not verified, and is empty until the agent first connects.
     #[schema(example = "node17")]
     pub host: String,
-    /// ID of the token with which it enrolled.
+    /// ID of the token with which the agent enrolled.
     pub enrolment: String,
     #[schema(value_type = schema::AgentState)]
     pub state: AgentState,
@@ -108,7 +108,7 @@ pub struct Agent {
     pub commands: AllowedCommands,
     /// What the agent declared in its current or last session.
     pub capacity: Resources,
-    /// What its shards have reserved. Short shards that are prefetched have no reservation.
+    /// The resources that the agent's shards have reserved. Short shards that are prefetched have no reservation.
     pub reserved: Resources,
     /// The node that the agent is connected to.
     pub node: Option<String>,
@@ -125,9 +125,9 @@ pub struct Agent {
     /// Whether the agent is connected and at least twice as slow as its class. At the end of a job, its shards get
     /// speculative attempts on other agents.
     pub slow: bool,
-    /// The round-trip time to its node.
+    /// The round-trip time between the agent and the node that it is connected to.
     pub rtt_ms: f64,
-    /// The rate of its recent large downloads; null until it has had one.
+    /// The rate of the agent's recent large downloads; null until it has made one.
     pub download_bytes_per_s: Option<u32>,
     /// Whether its connection runs through a WebSocket, because UDP is blocked.
     pub tunnelled: bool,
@@ -273,7 +273,7 @@ pub struct Enrolment {
     pub anchor: bool,
     #[schema(value_type = schema::EnrolmentState)]
     pub state: EnrolmentState,
-    /// Number of agents that have enrolled with it.
+    /// Number of agents that have enrolled with the token.
     pub uses: u64,
     /// Null if any number of agents may enrol.
     pub max_uses: Option<u32>,
@@ -282,7 +282,7 @@ pub struct Enrolment {
 }
 
 impl Enrolment {
-    /// Formats its uses, such as `3 of 100`.
+    /// Formats how often the token has been used, such as `3 of 100`.
     pub fn usage(&self) -> String {
         self.max_uses.map_or_else(|| self.uses.to_string(), |max| format!("{} of {max}", self.uses))
     }

@@ -13,15 +13,15 @@ use utoipa::ToSchema;
 
 /// Maximum number of digests per request.
 pub const DIGESTS_MAX: usize = 1000;
-/// Set to `1` on an upload that belongs to the jobs that use it.
+/// Request header that is `1` for an implicit upload: a blob that is deleted with the last job that uses it.
 pub const IMPLICIT_HEADER: &str = "forge-implicit";
-/// With `1`, a client accepts a redirect to the object store.
+/// Request header that is `1` if the client accepts a redirect to the object store.
 pub const DIRECT_HEADER: &str = "forge-direct";
 /// Warns a client that submits a job that the hub's disk is filling up.
 pub const WARNING_HEADER: &str = "forge-warning";
 /// Says which part of a blob an upload is, counting from 0.
 pub const PART_HEADER: &str = "forge-part";
-/// Has this many parts joined, in place of a body.
+/// Request header that completes a multipart upload. Its value is the number of parts to join; the request has no body.
 pub const JOIN_HEADER: &str = "forge-join";
 /// Maximum number of parts of one blob.
 pub const PARTS_MAX: u64 = 8;
@@ -118,7 +118,7 @@ pub enum SignedOperation {
     Get { range: Option<(u64, u64)> },
 }
 
-/// What takes the space of a project's files or, for an administrator, of the whole cluster's.
+/// The storage used by a project's files or, for an administrator, by those of the whole cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Usage {
     /// Size of all files.
@@ -139,7 +139,7 @@ pub struct JobUsage {
     /// Null while the job is active.
     pub ended_at: Option<String>,
     pub bytes: u64,
-    /// The part that nothing else holds, which deleting the job frees.
+    /// Size of the files that only this job holds, which is the space that deleting the job frees.
     pub exclusive_bytes: u64,
 }
 

@@ -75,7 +75,7 @@ fn task_fields() -> impl Iterator<Item = Field> {
         optional("failed_only", Type::Boolean, failed),
         optional("from_start", Type::Boolean, from_start),
     ];
-    // The job's requirements follow from its software, so that stays.
+    // A retry cannot change the image or the conda environment, because the job's requirements are derived from them.
     TaskOptions::fields().into_iter().filter(|field| !matches!(field.name, "image" | "conda")).chain(own)
 }
 
@@ -134,7 +134,8 @@ pub struct Retry {
     pub resumes: bool,
 }
 
-/// Reads the request to retry a job. Some of its fields are allowed only if the job has tasks, and so a number that have `succeeded`.
+/// Reads the request to retry a job. `succeeded` is the number of its successful tasks, or `None` if its kind has no
+/// tasks, in which case the fields about tasks are rejected.
 ///
 /// # Errors
 /// One fault per invalid field of `body`.
@@ -158,7 +159,7 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
     fields::finish(faults, Some(()))?;
     let is_failed_only = spec.remove("failed_only") == Some(true.into());
     let is_from_start = spec.remove("from_start") == Some(true.into());
-    // A new value replaces the column that the original took it from.
+    // A value in the patch replaces the per-task values that the original job took from a parameter column.
     let requires = |name: &str| patch.get("requirements").is_some_and(|required| required.get(name).is_some());
     let columns = [
         ("cpus_from", requires("cpus")),
@@ -184,7 +185,8 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
     let retried = job.after.iter().find(|after| after.reuse == Some(Reuse::Succeeded)).map(|after| after.job);
     let reused = if succeeded > Some(0) { Some(id) } else { retried }.filter(|_| is_failed_only);
     if reused.is_some() {
-        // The original has all that it has reused.
+        // The original job already holds the results that it reused, so drop the dependencies that served only for
+        // reuse.
         job.after.retain_mut(|after| after.reuse.take().is_none() || after.folder.is_some());
     }
     let mut request = Value::Object(request_of(&job));

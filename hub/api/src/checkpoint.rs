@@ -9,7 +9,8 @@ use utoipa::ToSchema;
 /// The last state that a task has saved and delivered. It is kept however the task ends.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Checkpoint {
-    /// The job in which it was saved. That is an earlier one until the task of a retry has saved its own.
+    /// ID of the job that saved the checkpoint. In a retry, this is an earlier job until the task saves a new
+    /// checkpoint.
     pub job: String,
     pub saved_at: String,
     /// The checkpoint paths and the outputs at that time. Absent unless the task was requested with `checkpoint=true`.
@@ -26,7 +27,7 @@ pub struct Resumption {
     pub tasks: u32,
     /// The number of tasks whose newest checkpoint did not arrive. They start from an older one, or from the beginning.
     pub undelivered: u32,
-    /// The same for people to read. Null if there are none.
+    /// A human-readable warning about the `undelivered` checkpoints. Null if there are none.
     pub warning: Option<String>,
 }
 

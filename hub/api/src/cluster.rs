@@ -79,14 +79,14 @@ pub struct Member {
 /// A node's copies of the cluster's blobs, as of its last check. The counts are 0 with an object store.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MemberFiles {
-    /// Number of blobs that it should have.
+    /// Number of blobs that the node should have.
     pub total: u64,
-    /// Those that it has yet to copy, and their size.
+    /// Number of blobs that the node has yet to copy. `missing_bytes` is their total size.
     pub missing: u64,
     pub missing_bytes: u64,
-    /// Those of the missing ones that it has failed to copy, usually because only an unreachable node has them.
+    /// Number of missing blobs that the node has failed to copy, usually because only an unreachable node has them.
     pub blocked: u64,
-    /// Why it cannot store or read files.
+    /// Why the node cannot store or read files.
     pub error: Option<String>,
 }
 
@@ -106,7 +106,7 @@ impl MemberFiles {
         if self.missing == 0 { total } else { format!("{present} of {total} ({} to go)", bytes(self.missing_bytes)) }
     }
 
-    /// Says what needs an operator's attention, as a predicate for the node.
+    /// Describes what needs an operator's attention, as a phrase to follow the node's name: `needs 3 files that …`.
     pub fn problem(&self) -> Option<String> {
         let blocked = || format!("needs {} that no reachable node has", counted(self.blocked, "file"));
         self.error
@@ -212,7 +212,7 @@ pub struct Damage {
     pub events: Vec<[u64; 2]>,
     /// Number of blobs of which no node has an intact copy.
     pub blobs: u64,
-    /// Up to 100 of them.
+    /// Up to 100 of the blobs of which no node has an intact copy.
     pub lost: Vec<LostBlob>,
 }
 
@@ -221,10 +221,10 @@ pub struct Damage {
 pub struct LostBlob {
     pub digest: String,
     pub bytes: u64,
-    /// Null for the logs and outputs of tasks.
+    /// The file's name. Null for the logs and outputs of tasks.
     pub name: Option<String>,
     pub projects: Vec<String>,
-    /// Up to 100 of the jobs whose input or output it is.
+    /// IDs of up to 100 jobs that have this blob as an input or output.
     pub jobs: Vec<String>,
 }
 

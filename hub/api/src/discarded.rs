@@ -17,15 +17,15 @@ pub struct DiscardedFiles {
     pub unnamed_count: u32,
 }
 
-/// What the tasks of a job have discarded, by the example of one of them.
+/// A summary of the undeclared files that a job's tasks wrote, with one task as an example.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct DiscardedSummary {
     /// The number of tasks that have discarded any files.
     pub task_count: u64,
-    /// The first of them that has succeeded, or else the first of all.
+    /// The example task: the first successful one that discarded files or, if none succeeded, the first that did so.
     pub task: u32,
     pub files: DiscardedFiles,
-    /// The same for people to read.
+    /// A human-readable description of what was discarded.
     #[schema(example = "task 0 wrote files that are not outputs, and they were discarded: `result.csv`")]
     pub detail: String,
     /// How to keep such files.

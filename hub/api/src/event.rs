@@ -21,7 +21,7 @@ pub struct LogEntry {
     pub subject: Option<String>,
     /// ID of the API key whose request caused the event.
     pub key: Option<String>,
-    /// ID of that key's user.
+    /// ID of the user who holds the API key in `key`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     /// The user's name. Unlike the ID, it can change.

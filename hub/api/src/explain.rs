@@ -69,7 +69,7 @@ pub struct AgentVerdict {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PoolVerdict {
     pub pool: Pool,
-    /// The first condition that its machines do not meet.
+    /// The first of the shard's requirements that the pool's machines do not meet.
     pub excluded_by: Option<String>,
 }
 

@@ -130,7 +130,7 @@ fn active_count(by_state: &BTreeMap<JobState, u64>) -> u64 {
 /// How far one request got with cancelling or deleting a group.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct GroupChange {
-    /// The number of jobs that it cancelled or deleted.
+    /// The number of jobs that the request cancelled or deleted.
     pub jobs: u64,
     /// False if the group is too large for one request, which then has to be repeated.
     pub complete: bool,

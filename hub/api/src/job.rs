@@ -57,7 +57,7 @@ pub struct TaskProgress {
     pub failed: u64,
     /// Tasks that were cancelled, or had not finished when the job ended.
     pub cancelled: u64,
-    /// Those of `succeeded` that ran in the job that this one retries.
+    /// The number of `succeeded` tasks whose results were taken over from an earlier job.
     pub reused: u64,
 }
 
@@ -127,7 +127,7 @@ pub struct JobResult {
 pub struct JobError {
     pub code: String,
     pub detail: String,
-    /// What would help.
+    /// Suggested steps to fix the failure.
     pub suggestions: Vec<Suggestion>,
 }
 
@@ -144,7 +144,7 @@ pub struct Job {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "anna")]
     pub owner: Option<String>,
-    /// That user's ID.
+    /// The ID of the user who submitted the job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner_id: Option<String>,
     pub kind: String,
@@ -158,10 +158,11 @@ pub struct Job {
     /// The jobs that have to succeed before this one starts. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<JobDependency>,
-    /// The IDs of those that the job is still waiting for. Absent if there are none, and in the response to a submission.
+    /// The IDs of the jobs in `after` that this job is still waiting for. Absent if there are none, and in the response
+    /// to a submission.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_for: Vec<String>,
-    /// Present if this job only runs a sample of that one's tasks again. See `GET /v1/jobs/{id}/recheck`.
+    /// If this job is a recheck, the ID of the job whose tasks it samples and reruns. See `GET /v1/jobs/{id}/recheck`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recheck_of: Option<String>,
     /// Absent unless the job is a retry whose tasks start from their checkpoints.

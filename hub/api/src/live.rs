@@ -13,13 +13,14 @@ pub struct LiveUsage {
     /// How long the program has run, including the attempts up to the checkpoint that it resumed from.
     pub elapsed_ms: u64,
     pub time_limit_ms: u64,
-    /// How long until it is stopped at its time limit.
+    /// Time until the task is stopped at its time limit.
     pub time_left_ms: u64,
-    /// Estimated time until it ends. Null until another task of the job has succeeded, and once it has outlasted all others.
+    /// Estimated time until the task ends. Null until another task of the job has succeeded, and once this one has run
+    /// longer than all others.
     pub remaining_ms: Option<u64>,
-    /// The number of cores that it is keeping busy.
+    /// The number of cores that the program is keeping busy.
     pub cpus: Option<f64>,
-    /// Its CPU time during `elapsed_ms`.
+    /// The CPU time that the program has used during `elapsed_ms`.
     pub cpu_ms: Option<u64>,
     pub memory_bytes: Option<u64>,
     pub peak_memory_bytes: Option<u64>,

@@ -104,12 +104,12 @@ named! {
     pub enum Mismatch {
         Offline = "offline",
         Draining = "draining",
-        /// Its owner has not allowed the project's commands.
+        /// The agent's owner has not allowed the project's commands.
         AgentConsent = "agent-consent",
-        /// The project has not allowed its provider.
+        /// The project has not allowed the agent's provider.
         ProjectConsent = "project-consent",
         Network = "network",
-        /// Its owner does not provide a secret that the job needs.
+        /// The agent's owner does not provide a secret that the job needs.
         Secret = "secret",
         Volume = "volume",
         Quarantined = "quarantined",
@@ -145,7 +145,7 @@ pub struct Plan {
     /// Time from submission to result on an otherwise idle cluster; null if no agent matches or the job is metered.
     pub eta: Option<DurationEstimate>,
     pub capacity: Capacity,
-    /// At most 100.
+    /// Up to 100 agents that cannot run the job, each with the reason.
     pub rejected_agents: Vec<RejectedAgent>,
     pub warnings: Vec<String>,
     pub as_of_index: u64,

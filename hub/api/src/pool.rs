@@ -16,7 +16,7 @@ pub use forge_contract::states::PoolState;
 
 /// The largest integer that every JSON parser reads exactly.
 const INTEGER_MAX: u64 = (1 << 53) - 1;
-/// A loop polls this many times within its agents' idle timeout, at intervals within these bounds in ms.
+/// How many times a pool polls the hub within its agents' idle timeout. `POLL_INTERVAL_MS` bounds the interval.
 const POLLS_PER_IDLE_TIMEOUT: u64 = 6;
 const POLL_INTERVAL_MS: (u64, u64) = (500, 5_000);
 
@@ -66,11 +66,11 @@ request! {
 request! {
     /// A machine that an engine has, or has failed to start.
     pub struct ListedMachine {
-        /// The name that the hub gave it. Machines with other names are ignored.
+        /// The name that the hub gave the machine. Machines with other names are ignored.
         name: String = required(Type::String),
-        /// The engine's reason why it is pending, or its error. The first 1,000 bytes are kept.
+        /// The engine's reason why the machine is pending or has failed. The first 1,000 bytes are kept.
         note: Option<String> = optional(Type::String),
-        /// Whether it has failed for good.
+        /// Whether the machine has failed permanently.
         failed: bool = with_default(Type::Boolean, false),
     }
 }
@@ -170,7 +170,7 @@ fn one_line(message: &str) -> Option<String> {
     (!line.is_empty()).then_some(line)
 }
 
-/// What a pool's loop has to do.
+/// The hub's response to a pool's poll: which machines to start and to cancel.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PoolOrders {
     /// The start of the names of the pool's machines. It never changes.
@@ -214,7 +214,7 @@ pub struct Pool {
     pub running: u32,
     /// The engine's reason why a machine is pending.
     pub note: Option<String>,
-    /// The engine's error. That of a failed start stays until a later machine has connected.
+    /// The engine's error. An error from starting a machine is kept until a later machine has connected.
     pub error: Option<String>,
     /// When the pool may start machines again, if it is backing off.
     pub retry_at: Option<String>,

@@ -1,4 +1,4 @@
-//! The names of the files that never travel by accident, for the CLI and the agent.
+//! The names of credential files and version-control folders, which the CLI and the agent must not upload by accident.
 //!
 //! `docs/reference/private-files.md` lists them. Tests compare that page with this module and with the Python client.
 
@@ -7,7 +7,8 @@ use std::path::Path;
 /// The folders of version control systems. In a submodule or a worktree, `.git` is a file.
 const VERSION_CONTROL: [&str; 5] = [".bzr", ".git", ".hg", ".jj", ".svn"];
 
-/// How the paths of credentials end. A final slash marks a folder: one named `.env` is a virtual environment.
+/// Path suffixes of well-known credentials. Only those with a final slash match folders, because a folder named `.env`
+/// is a virtual environment.
 pub const CREDENTIALS: [&str; 27] = [
     ".env",
     ".env.local",

@@ -93,7 +93,7 @@ pub struct Project {
     pub vmem: VMem,
     /// IDs of the providers whose agents may run the project's commands.
     pub allowed_providers: Vec<String>,
-    /// Their names, in the same order.
+    /// The names of the providers in `allowed_providers`, in the same order.
     pub allowed_provider_names: Vec<String>,
 }
 
@@ -132,7 +132,7 @@ pub struct Key {
     pub role: Option<UserRole>,
     /// ID of the user who issued this key, or the one with which its own user created it. Null if a node did.
     pub issued_by: Option<String>,
-    /// ID of the key that created this one. Revoking that revokes its open invitations too.
+    /// ID of the key that created this one. Revoking a key also revokes the open invitations that it created.
     pub created_with: Option<String>,
     pub created_at: String,
 }

@@ -39,9 +39,9 @@ named! {
     pub enum RecheckVerdict {
         Identical = "identical",
         Different = "different",
-        /// Its program has failed this time.
+        /// The task's program failed in the second run.
         Failed = "failed",
-        /// It has not finished, was cancelled, or could not be run.
+        /// The second run has not finished, was cancelled, or could not be started.
         NotCompared = "not_compared",
     }
 }
@@ -82,15 +82,15 @@ pub struct ProductDifference {
 /// One task of a recheck.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RecheckedTask {
-    /// Its number in both jobs.
+    /// The task's number, which is the same in the original job and in the recheck.
     pub task: u32,
     pub verdict: RecheckVerdict,
-    /// Why it has failed or was not compared.
+    /// Why the task failed or was not compared.
     pub detail: Option<String>,
     pub first_agent: String,
     /// The agent of the second run, which is `first_agent` only if no other could run it.
     pub second_agent: Option<String>,
-    /// The first 50 of `difference_count`.
+    /// The first 50 differences between the two runs. `difference_count` is the total.
     pub differences: Vec<ProductDifference>,
     pub difference_count: u64,
 }
@@ -101,7 +101,7 @@ pub struct RecheckReport {
     /// The recheck's own ID.
     pub job: String,
     pub recheck_of: String,
-    /// The number of that job's tasks.
+    /// The number of tasks in the original job.
     pub task_count: u64,
     /// The sample, in ascending order.
     pub tasks: Vec<RecheckedTask>,

@@ -42,7 +42,7 @@ pub enum RaisedLimit {
     TimeLimitMs(u64),
 }
 
-/// A row: `words`, `words, CLI` or `words, CLI, Python`. Each is a format string.
+/// Builds a `Suggestion` from format strings: its text, then optionally its CLI form and its Python form.
 macro_rules! row {
     ($change:literal $(, $command:literal $(, $python:literal)?)?) => {
         Suggestion {

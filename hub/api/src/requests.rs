@@ -167,7 +167,7 @@ pub fn key(body: &Value) -> Validated<WantedKey> {
     Ok(WantedKey { fact, project, user })
 }
 
-/// Returns the named scopes in order, or those of a project.
+/// Returns the named scopes in order or, if `names` is `None`, the default scopes of a project's key.
 pub(crate) fn scopes_or_default(names: Option<Vec<String>>) -> Vec<Scope> {
     let Some(names) = names else { return Scope::OF_PROJECT.into() };
     Scope::ALL.into_iter().filter(|scope| names.iter().any(|name| name == scope.name())).collect()

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 /// How far an attempt had got at its agent's latest report. The furthest attempt is the greatest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct AttemptProgress {
-    /// From 1 to 999.
+    /// The completed fraction of the shard in thousandths, from 1 to 999.
     permille: u16,
     /// Time from the assignment to the report.
     elapsed_ms: u64,

@@ -15,7 +15,7 @@ named! {
         Running = "running",
         /// A spot check is in progress. Visible to operators only.
         Verifying = "verifying",
-        /// It has an accepted result, which need not have been spot-checked.
+        /// The shard has an accepted result, which need not have been spot-checked.
         Completed = "completed",
         /// The job finished, or the stage was discarded, before the shard had a result; or the task did not succeed.
         Closed = "closed",
@@ -35,7 +35,7 @@ pub struct Shard {
     pub percent: Option<u16>,
     /// The agent that is computing the shard or whose result was accepted.
     pub agent: Option<String>,
-    /// Its host name. Until a job of a built-in kind has finished, only operators see it.
+    /// The agent's host name. Until a job of a built-in kind has finished, only operators see it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     /// Every attempt, oldest first.

@@ -13,7 +13,7 @@ use forge_adapters::command::number;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// Number of a group's results that are not [`Column::is_wide`].
+/// Number of a group's result columns that a terminal shows by default. The others are [`Column::is_wide`].
 const RESULTS_MAX: usize = 4;
 /// Significant digits of a readable [`Cell::Result`].
 const DIGITS: i32 = 6;
@@ -35,17 +35,17 @@ pub enum Role {
 pub struct Column {
     /// Identifies the column in URLs and sort orders, such as `params.rate` or `cpu_ms`.
     pub key: String,
-    /// Its heading in CSV.
+    /// The column's heading in CSV.
     pub name: String,
-    /// Its heading on a terminal, or `None` if it is omitted there.
+    /// The column's heading on a terminal, or `None` if it is omitted there.
     pub heading: Option<String>,
-    /// Its heading in the dashboard.
+    /// The column's heading in the dashboard.
     pub label: String,
-    /// The unit in which the dashboard plots it; may be empty.
+    /// The unit in which the dashboard plots the column; may be empty.
     pub unit: &'static str,
     pub role: Role,
     pub is_numeric: bool,
-    /// Whether a terminal shows it only on request.
+    /// Whether a terminal shows the column only on request.
     pub is_wide: bool,
 }
 
@@ -75,7 +75,7 @@ impl Column {
 /// A value in a table.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Cell {
-    /// Shown as it was written, which may have been by a user's program.
+    /// A JSON value that is shown verbatim. It may come from a user's program.
     Json(Value),
     /// A number that a built-in kind has computed.
     Result(f64),
@@ -83,7 +83,7 @@ pub enum Cell {
     DurationMs(u64),
     Bytes(u64),
     Credits(String),
-    /// Text for programs, and its counterpart for people.
+    /// A value in two forms: machine-readable for CSV, then human-readable.
     Worded(String, String),
 }
 
@@ -154,7 +154,7 @@ impl<R> Table<R> {
         self.0.push((column, Box::new(get)));
     }
 
-    /// Calls a parameter or a result by its key if its name is taken.
+    /// Renames a parameter or result column to its key, such as `params.state`, if another column has the same name.
     fn with_distinct_names(mut self) -> Table<R> {
         let is_own = |column: &Column| matches!(column.role, Role::Parameter | Role::Result);
         let built_in = self.columns().filter(|column| !is_own(column));

@@ -19,7 +19,7 @@ use utoipa::ToSchema;
 
 /// Maximum length of a failure's `detail`, which may quote a path.
 const DETAIL_BYTES_MAX: usize = 3 * PATH_BYTES_MAX;
-/// Maximum number of outputs that a list of tasks shows for one of them, which it can do without reading a blob.
+/// Maximum number of outputs per task in a task list. This many are stored inline, so listing them reads no blob.
 pub const LISTED_OUTPUTS_MAX: usize = Outputs::INLINE_MAX;
 /// The signals that have the same number on every Unix.
 const SIGNALS: [(u8, &str); 10] = [
@@ -46,7 +46,7 @@ named! {
         Running = "running",
         Succeeded = "succeeded",
         Failed = "failed",
-        /// It was cancelled, or the job ended before it did.
+        /// The task was cancelled, or its job ended first.
         Cancelled = "cancelled",
     }
 }
@@ -74,7 +74,7 @@ named! {
         TooManyOutputs = "too_many_outputs",
         /// The program ran, but storing what it wrote would have exceeded a quota.
         QuotaExceeded = "quota_exceeded",
-        /// Its agents crashed or stopped responding.
+        /// The agents that ran the task crashed or stopped responding.
         Lost = "lost",
         /// No agent could start the program, or deliver its result.
         NotStarted = "not_started",
@@ -93,7 +93,7 @@ pub struct TaskOutput {
 }
 
 impl TaskOutput {
-    /// Gives each file of a task its place, given the task's [`TaskList::values`].
+    /// Pairs each output file of a task with its `saved_path`. `values` are the task's [`TaskList::values`].
     pub fn list(tasks: &TaskList, task: u32, values: &[String], entries: Vec<TreeEntry>) -> Vec<TaskOutput> {
         let outputs = tasks.saved_paths(task, values, &entries).into_iter().zip(entries);
         outputs.map(|(saved_path, entry)| TaskOutput { entry: entry.into(), saved_path }).collect()
@@ -130,7 +130,7 @@ pub struct Task {
     /// Why the task failed, for people to read.
     #[schema(example = "exited with code 3")]
     pub detail: Option<String>,
-    /// What would help. Absent unless the task has failed.
+    /// Suggested steps to fix the failure. Absent unless the task has failed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub suggestions: Vec<Suggestion>,
     pub exit_code: Option<u8>,
@@ -148,10 +148,10 @@ pub struct Task {
     pub memory_limit_bytes: Option<u64>,
     /// The agent of the current or last attempt.
     pub agent: Option<String>,
-    /// The host name that it reports. Absent once the hub has forgotten the agent.
+    /// The host name that the agent reports. Absent once the hub has forgotten the agent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// The number of that attempt, from 1. `/v1/shards/{job}.{task}` lists all of the task's attempts.
+    /// The number of the current or last attempt, from 1. `/v1/shards/{job}.{task}` lists all of the task's attempts.
     pub attempt: Option<u16>,
     pub finished_at: Option<String>,
     /// Sorted by path. In a list of tasks, this is empty if `output_count` exceeds 24; get the task itself to see them.
@@ -160,10 +160,10 @@ pub struct Task {
     /// The paths of those of the listed `outputs` that were kept only because the task failed. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub undeclared_outputs: Vec<String>,
-    /// What else a command has written. Absent if there was nothing.
+    /// Files that the command wrote, but that match no declared output and were not kept. Absent if there were none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub discarded: Option<DiscardedFiles>,
-    /// Absent unless the task has one.
+    /// The task's latest checkpoint. Absent if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<Checkpoint>,
     /// Whether the task was stopped, and a newer checkpoint is still on its way or has been lost. Absent if not.
@@ -181,7 +181,7 @@ pub struct Task {
 }
 
 impl Task {
-    /// Returns whether the task's history has more to tell than the task itself, and so is worth reading from the log.
+    /// Returns whether the task has attempts that its own fields do not describe, which are worth reading from the log.
     pub fn has_history(&self) -> bool {
         let is_described = self.state == TaskState::Running || self.duration_ms.is_some();
         self.attempt.is_some_and(|attempt| attempt > 1 || !is_described)
@@ -274,7 +274,7 @@ impl TaskFailure {
     }
 }
 
-/// Lists the files of a task that lacks another. `written` has some of their paths, one per line.
+/// Lists the files that a task wrote instead of a missing one. `written` has some of their paths, one per line.
 fn written_instead(written: &str, count: u32) -> String {
     let names = Vec::from_iter(written.lines().map(String::from));
     let files = DiscardedFiles { unnamed_count: count.saturating_sub(names.len() as u32), names };
@@ -295,14 +295,14 @@ pub struct FailureGroup {
     pub count: u64,
     /// The `detail` of the first of these tasks.
     pub detail: String,
-    /// What would help.
+    /// Suggested steps to fix the failure.
     pub suggestions: Vec<Suggestion>,
-    /// The first few of them.
+    /// The numbers of the first few tasks in the group.
     pub tasks: Vec<u32>,
 }
 
 named! {
-    /// The object of a task that has a column's values.
+    /// Which of a task's two maps, `params` or `fields`, holds a column's values.
     #[derive(ToSchema)]
     pub enum ColumnSource {
         Params = "params",
@@ -339,7 +339,7 @@ impl TaskColumn {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct TaskSummary {
     pub counts: TaskProgress,
-    /// The largest group first.
+    /// The failed tasks, grouped by cause, with the largest group first.
     pub failures: Vec<FailureGroup>,
     /// Absent unless a command has written files that were not kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -39,9 +39,10 @@ named! {
         Live = "live",
         /// The task's result.
         Stored = "stored",
-        /// Nowhere: the task is queued, its result is on its way, or it ended without one.
+        /// No log is available: the task is queued, its result is on its way, or it ended without one.
         None = "none",
-        /// Nowhere for now: the task is running, but its agent is disconnected, busy or did not respond.
+        /// The log is temporarily unavailable: the task is running, but its agent is disconnected, busy or did not
+        /// respond.
         Unreachable = "unreachable",
     }
 }

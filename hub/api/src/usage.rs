@@ -17,7 +17,7 @@ pub struct ProjectUsage {
     pub project: String,
     /// The number of connected agents that the API key sees.
     pub agent_count: u64,
-    /// What these agents offer.
+    /// The total resources of the connected agents that the API key sees.
     pub capacity: Resources,
     pub free: Resources,
     /// What is idle on agents that take no new tasks.
@@ -30,7 +30,7 @@ pub struct ProjectUsage {
     pub users: Vec<UserUsage>,
     /// The number of jobs that have something waiting, even if other tasks of theirs are running.
     pub waiting_job_count: u64,
-    /// Up to 20 sets of these jobs: first the caller's own, then the oldest.
+    /// Up to 20 groups of waiting jobs: first the caller's own, then the oldest.
     pub waiting: Vec<WaitingJobs>,
     pub as_of_index: u64,
 }
@@ -76,7 +76,7 @@ pub struct UserUsage {
     pub in_use: Resources,
     /// Jobs that have a running task or shard.
     pub running_jobs: u64,
-    /// Jobs that are waiting and have none.
+    /// Jobs that are waiting and have no running task or shard.
     pub waiting_jobs: u64,
     /// Core time of all the user's jobs, including running and deleted ones. For built-in kinds, it is estimated.
     pub core_seconds: f64,

@@ -16,7 +16,7 @@ const HOLD_TIME: Duration = Duration::from_millis(750);
 pub struct Affinity {
     /// The resources of the running shards that will leave a worker behind.
     running: BTreeMap<LeaseId, Resources>,
-    /// Oldest first. Together they fit into the queue's free resources.
+    /// Cores kept free for the jobs of idle workers, oldest first. Together they fit into the queue's free resources.
     holds: VecDeque<Hold>,
 }
 

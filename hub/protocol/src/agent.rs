@@ -99,8 +99,8 @@ pub struct AgentSession {
     signed_upto: u64,
     /// The newest job with an acknowledged result.
     newest_job: JobId,
-    /// Whether the agent has yet to sign upon running out of that job's leases. It does so only once per job, so a small
-    /// job finishes without delay, and a large one does not cost a signature per result.
+    /// Whether the agent will sign as soon as it runs out of leases of `newest_job`. It does so only once per job, so a
+    /// small job finishes without delay, and a large one does not cost a signature per result.
     signs_promptly: bool,
     /// The acknowledgement time and job of the oldest unsigned result.
     unsigned: Option<(Now, JobId)>,

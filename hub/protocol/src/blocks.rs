@@ -99,7 +99,8 @@ pub fn aligned(range: &Range<u64>, bytes: u64) -> Range<u64> {
     (range.start - range.start % BLOCK_BYTES).min(bytes)..range.end.min(bytes).next_multiple_of(BLOCK_BYTES).min(bytes)
 }
 
-/// Returns the chaining values of both subtrees. The left one is the largest power of two that leaves a right one.
+/// Returns the chaining values of both subtrees. The left one's block count is the largest power of two below the
+/// total.
 fn children(hashes: &[BlockHash]) -> Option<(BlockHash, BlockHash)> {
     let subtree = |hashes: &[BlockHash]| match children(hashes) {
         Some((left, right)) => merge_subtrees_non_root(&left, &right, Mode::Hash),

@@ -55,5 +55,5 @@ pub const IDLE_TIMEOUT_MS: u64 = 6_000;
 
 /// Maximum number of blobs in one [`CachedBlobs`](crate::CachedBlobs).
 pub const CACHED_BLOBS_MAX: usize = 1024;
-/// A hub ignores such a message if it comes sooner than this after the last one.
+/// Minimum interval between an agent's `CachedBlobs` messages. The hub ignores one that arrives sooner.
 pub const CACHED_INTERVAL_MS_MIN: u64 = 1000;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum size of one [`LogPart`].
 pub const LOG_PART_BYTES_MAX: u64 = 256 << 10;
-/// How long the hub waits for one.
+/// How long the hub waits for an agent to answer a request for a task's log.
 pub const LOG_TIMEOUT_MS: u64 = 4_000;
 
 /// One of a task's two output streams.

@@ -232,7 +232,7 @@ impl Assign {
     }
 }
 
-/// What differs between the attempts at a task.
+/// The settings of a task that are specific to one attempt.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct TaskTerms {
     /// The attempt's number as users see it. Unlike the lease's, it skips the leases that were taken back unstarted.
@@ -245,7 +245,7 @@ pub struct TaskTerms {
     pub checkpoint: Option<Digest>,
     /// The API key that submitted the task. Tasks of different keys never share a process.
     pub submitter: Option<forge_event::KeyId>,
-    /// Set if the task needs secrets, which an owner may provide for a project by its name.
+    /// The project's name. Set if the task needs secrets, because an agent's owner may list them under that name.
     pub project_name: String,
     /// The GPUs on which the hub has reserved the task's share.
     pub gpus: GpuSet,
@@ -261,7 +261,7 @@ pub struct TaskSample {
     pub peak_memory_bytes: u64,
     /// The mean number of busy cores in the last second or two, in thousandths.
     pub cores_permille: u32,
-    /// The most memory in the same period.
+    /// The peak memory use in the last second or two.
     pub memory_bytes: u64,
 }
 

@@ -45,7 +45,7 @@ pub struct Token {
     /// The cluster that issued it.
     pub cluster: Digest,
     pub secret: Secret,
-    /// At least one, at most [`HUB_ADDRESSES_MAX`].
+    /// The nodes to connect to: at least one, at most [`HUB_ADDRESSES_MAX`].
     pub hubs: Vec<HubAddress>,
 }
 

@@ -37,7 +37,7 @@ pub struct EnrolmentRevoked {
     pub enrolment: EventIndex,
 }
 
-/// A token that no longer works leaves the state.
+/// An enrolment token that can no longer be used is removed from the replicated state.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct EnrolmentForgotten {
     /// The token's `enrolment.created` event.
@@ -86,7 +86,7 @@ pub struct Capabilities {
     pub is_ephemeral: bool,
 }
 
-/// Whose own programs an agent's owner lets it run, and on what terms. The default is nobody's.
+/// Which projects may run their own programs on an agent, and on what terms, as set by its owner. By default, none may.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub struct CommandConsent {
     /// Project IDs or names. An entry that has the form of an ID is never a name. Sorted and deduplicated.
@@ -97,7 +97,8 @@ pub struct CommandConsent {
     pub unconfined: bool,
     /// The secrets that the owner provides, each as an entry of `projects` and a name. Sorted and deduplicated.
     pub secrets: Vec<(String, String)>,
-    /// The same for volumes. A writable one is listed both as `NAME` and as `NAME:rw`.
+    /// The volumes that the owner offers, each as an entry of `projects` and a name. A writable one is listed both as
+    /// `NAME` and as `NAME:rw`. Sorted and deduplicated.
     pub volumes: Vec<(String, String)>,
 }
 
@@ -152,7 +153,8 @@ pub struct AgentJoined {
     pub capabilities: Capabilities,
     /// The shards that were running when the agent's previous process crashed, in ascending order.
     pub crashed: Vec<LeaseId>,
-    /// The tasks that it has kept working on. It gets back those that it has lost, unless another agent has them.
+    /// The tasks that the agent kept running while disconnected. It regains lost leases, unless another agent has the
+    /// task.
     pub held: Vec<LeaseId>,
 }
 
@@ -175,7 +177,7 @@ pub struct AgentUndrained {
     pub agent: AgentId,
 }
 
-/// An agent that has long been offline leaves the state. Its machine has to enrol again.
+/// An agent that has long been offline is removed from the replicated state. Its machine has to enrol again.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentForgotten {
     pub agent: AgentId,
@@ -209,19 +211,19 @@ pub struct AgentLost {
 /// The network between an agent and the cluster. The default stands for a local network.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct AgentLink {
-    /// The round-trip time to its node.
+    /// The round-trip time between the agent and the node that it is connected to.
     pub latency_us: u32,
-    /// How long that node takes to hear from a quorum, or 0 if the nodes are close together.
+    /// How long the agent's node takes to hear from a quorum, or 0 if the nodes are close together.
     pub quorum_us: u32,
-    /// The rate of its recent large downloads, as it reports it, or 0 while that is unknown.
+    /// The rate that the agent reports for its recent large downloads, or 0 while that is unknown.
     pub download_bytes_per_s: u32,
     pub is_tunnelled: bool,
 }
 
 impl AgentLink {
-    /// A shorter delay may just as well come from a busy machine as from distance.
+    /// The smallest delay that counts as network distance. A shorter one may just as well come from a busy machine.
     pub const DELAY_US_MIN: u32 = 20_000;
-    /// Stands in for a rate that is not known yet.
+    /// The download rate assumed for an agent that has not reported one yet.
     const ASSUMED_BYTES_PER_S: u32 = 50_000_000;
 
     /// Returns how long it takes until the agent has a committed answer, or 0 on a local network.

@@ -181,7 +181,7 @@ impl NextAttempt {
 }
 
 impl RequeueReason {
-    /// Returns whether users see the lease as an attempt. Work that was taken back unstarted is none.
+    /// Returns whether users see the lease as an attempt. A lease that was taken back before it started does not count.
     pub fn is_attempt(self) -> bool {
         self.ending().payer != Payer::Nobody
     }
@@ -192,7 +192,7 @@ impl RequeueReason {
         ending.payer == Payer::Provider && ending.blame != Blame::Hub
     }
 
-    /// Returns whether the attempt produced an accepted result, which is not its task's last.
+    /// Returns whether the attempt produced an accepted result, after which its task nevertheless runs again.
     pub fn follows_result(self) -> bool {
         use RequeueReason::*;
         matches!(self, TaskFailed | OutOfMemory | Unbatched | Preempted | Checkpointed)

@@ -121,7 +121,7 @@ events! {
     JobSucceeded Decision "job.succeeded" (job),
     JobFailed Decision "job.failed" (job),
     JobCancelled Decision "job.cancelled" (job),
-    // Not marked as the job's, because its owner sees no difference.
+    // Not marked with `(job)`, because retiring a job changes nothing that its owner can see.
     JobRetired Decision "job.retired",
     RetentionChanged Fact(OperateCluster) "retention.changed",
 

@@ -15,11 +15,11 @@ pub struct Diagnostic {
 /// Why a job has no result.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum Failure {
-    /// With the client's note. The event for this is `job.cancelled`.
+    /// The job was cancelled, with the client's reason if it gave one. The event for this is `job.cancelled`.
     Cancelled(Option<String>),
     /// The job did not finish within this time of its submission.
     Deadline(DurationMs),
-    /// A job that it runs after did not succeed.
+    /// A job that this one depends on did not succeed.
     Dependency { job: JobId, was_cancelled: bool },
     /// The price table has no entry for this kind.
     NoPrice(String),
@@ -35,14 +35,14 @@ pub enum Failure {
     Attempts { shard: ShardIndex, attempts: u16, reason: RequeueReason, last: Option<Diagnostic> },
     /// This shard crashed an agent, and did so again when it ran alone.
     ShardCrashed(ShardIndex),
-    /// Recalls have used up the attempt numbers.
+    /// Results were recalled and recomputed so often that a shard has run out of attempt numbers.
     TooManyRecalls,
 
     /// Some tasks failed. If any are `unfinished`, `max_failures` stopped the job.
     Tasks { failed: u64, unfinished: u64, total: u64 },
     /// The first `tried` tasks were abandoned before any task had a result.
     TasksNotStarted { tried: u32, unfinished: u64, last: Abandonment },
-    /// No known agent has the resources that this task takes from its row.
+    /// No known agent has the resources that this task's row of parameters requests.
     TaskTooLarge(ShardIndex, crate::Resources),
     /// A result had to be confirmed, but other agents could not reproduce it, and nothing settled who is right.
     Unconfirmed,
@@ -69,7 +69,7 @@ pub enum CreditLimit {
     Balance { available: Credits, reserved: Credits },
     /// The project's limit for a whole day.
     Daily(Credits),
-    /// What is left of that limit today.
+    /// What is left today of the project's daily limit.
     Today(Credits),
     /// The project's quota of reserved credits.
     Quota { max: Credits, reserved: Credits },
@@ -107,11 +107,11 @@ pub enum EffectFailure {
 /// Why a task gets no further attempt, although it has no result.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum Abandonment {
-    /// Its last agent could not run it.
+    /// The task's last agent reported that it could not run it.
     Reported(Diagnostic),
-    /// Its last attempt ended without a report.
+    /// The task's last attempt ended without a report from its agent.
     Lost { attempt: AttemptNumber, reason: RequeueReason },
-    /// It crashed an agent, and did so again when it ran alone.
+    /// The task crashed an agent, and did so again when it ran alone.
     Crashed,
 }
 

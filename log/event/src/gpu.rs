@@ -21,7 +21,7 @@ const SHARES_PERMILLE: [u32; 3] = [500, 250, 125];
 pub struct Amount(pub u32);
 
 impl Amount {
-    /// Accepts a whole number, or one of the shares.
+    /// Parses a whole number of GPUs, or one of the fractions in `SHARES_PERMILLE`.
     fn parse(text: &str) -> Option<Amount> {
         let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
         let permille = match (whole, fraction.trim_end_matches('0')) {

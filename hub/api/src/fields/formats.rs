@@ -97,7 +97,7 @@ pub fn duration_between<const MIN_MS: u64, const MAX_MS: u64>(expected: &'static
     format(expected, example, json!({"pattern": duration_pattern(MIN_MS..=MAX_MS)}), accepts)
 }
 
-/// A regular expression for the durations in `range_ms`, in the units that lie in that range themselves.
+/// Returns a regular expression for the durations in `range_ms`. It allows a unit only if one of that unit is in range.
 fn duration_pattern(range_ms: RangeInclusive<u64>) -> String {
     let units = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
     let units = units.into_iter().filter(|(_, ms)| range_ms.contains(ms));
