@@ -50,10 +50,10 @@ pub struct Drain {
     /// The `agent.drained` event.
     pub index: EventIndex,
     pub at: Timestamp,
-    /// The same moment on the lease clock.
+    /// When the drain began, on the lease clock, which stops during the hub's outages.
     pub since: Deadline,
     pub reason: Option<String>,
-    /// Whether a provider key set it. Otherwise only an operator can replace or lift it.
+    /// Whether a provider key set the drain. Otherwise only an operator can replace or lift it.
     pub is_by_provider: bool,
 }
 
@@ -61,7 +61,7 @@ pub struct Drain {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Lost {
     pub index: EventIndex,
-    /// When it happened, not counting outages of the cluster since.
+    /// When the session ended, on the lease clock, which stops during the hub's outages.
     pub since: Deadline,
 }
 
@@ -71,9 +71,9 @@ pub struct Agent {
     pub provider: ProviderId,
     pub anchor: bool,
     pub public_key: [u8; 32],
-    /// The token with which it enrolled, which may have been forgotten since.
+    /// The token with which the agent enrolled. The token may have been removed from the state since.
     pub enrolment: EventIndex,
-    /// Whether that token is reusable.
+    /// Whether the agent enrolled with a reusable token.
     pub is_fleet: bool,
     pub drain: Option<Drain>,
     /// The number of sessions so far. Messages that carry an earlier epoch are rejected.

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 /// The highest index at which an incarnation may start. It leaves room below 2^53, the limit of exact JSON numbers.
 const INCARNATION_MAX: EventIndex = EventIndex(1 << 52);
 
-/// How long a step with a bug is skipped before it is tried again.
+/// How long a decision step that has panicked is skipped before it is tried again.
 pub const SUSPENSION: DurationMs = DurationMs(60_000);
 
 /// The position and the time of the event being applied.
@@ -70,7 +70,7 @@ pub struct Invite {
 pub struct Leader {
     pub node: NodeId,
     pub term: Term,
-    /// Its `leader.started` event.
+    /// The `leader.started` event with which this node took over.
     pub started: EventIndex,
 }
 
@@ -78,7 +78,7 @@ pub struct Leader {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct Pruned {
     pub last: EventIndex,
-    /// The log time of that event.
+    /// The log time of the last pruned event.
     pub at: Timestamp,
 }
 
@@ -190,7 +190,7 @@ impl Cluster {
         self.last_fault = Some(RecordedFault { index, at, fault: fault.clone() });
     }
 
-    /// Removes a job that is retiring from the last fault. The event still names it.
+    /// Clears the last fault's reference to a job that is retiring. The `rules.faulted` event still names the job.
     pub(crate) fn forget_job(&mut self, id: JobId) {
         if let Some(recorded) = &mut self.last_fault {
             recorded.fault.jobs.retain(|job| *job != id);

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 pub use forge_contract::units::size;
 
-/// Shards that the cost model puts at no more than this are short.
+/// The longest estimated run time at which a shard counts as short, and so may be prefetched.
 const SHORT_SHARD_NS_MAX: u64 = 2_000_000_000;
 
 /// How a shard shares its agent with others.

@@ -8,14 +8,14 @@ use forge_event::*;
 
 /// The name of the project that every new cluster has.
 pub const DEFAULT_PROJECT: &str = "default";
-/// That project's id. Ids are event indexes, and the project is the fourth event of every log.
+/// The default project's id. Ids are event indexes, and the project is the fourth event of every log.
 pub const PROJECT: ProjectId = ProjectId(4);
 /// The first API key, which has all scopes.
 pub const ADMIN_KEY: KeyId = KeyId(5);
-/// The user who holds that key.
+/// The user who holds the first admin key.
 pub const ADMIN: UserId = UserId(ADMIN_KEY.0);
 
-/// What differs between the first batches of clusters.
+/// The cluster-specific inputs to the first batch of a log.
 #[derive(Clone, Debug)]
 pub struct Genesis {
     pub addresses: Addresses,

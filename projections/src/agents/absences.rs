@@ -1,4 +1,4 @@
-//! Offline agents, by what has to happen before they are forgotten.
+//! Offline agents, indexed by the deadline or the job that keeps each of them in the state.
 
 use crate::cluster::Deadline;
 use crate::collections::CowMap;
@@ -34,7 +34,7 @@ impl Absences {
         self.by_job.of(job).map(|(agent, ())| *agent).collect()
     }
 
-    /// Replaces an agent's entry. Without one, it is not forgotten.
+    /// Sets how long an offline agent stays in the state. With `None`, it stays indefinitely.
     pub fn set(&mut self, id: AgentId, kept: Option<Kept>) {
         let old = match kept {
             Some(kept) => self.kept.insert(id, kept),

@@ -19,14 +19,14 @@ pub struct Enrolment {
     pub anchor: bool,
     pub name: Option<String>,
     pub expires_at: Option<Timestamp>,
-    /// `None` if any number of agents may use it.
+    /// Maximum number of agents that may enrol with the token, or `None` for no limit.
     pub uses_max: Option<u32>,
     pub use_count: u64,
-    /// How many of those agents have not been forgotten, if the token is reusable. It stays listed for their sake.
+    /// For a reusable token, the number of its agents that are still in the state. The token is kept while any are.
     agent_count: u32,
     is_revoked: bool,
     token_digest: Digest,
-    /// When it stops or stopped working, unless it may work forever.
+    /// When the token stops or stopped working, or `None` if it may work forever.
     ends_at: Option<Timestamp>,
 }
 
@@ -52,7 +52,7 @@ impl Enrolment {
         }
     }
 
-    /// Returns whether it was created for more than one agent.
+    /// Returns whether the token was created for more than one agent.
     pub fn is_reusable(&self) -> bool {
         self.uses_max != Some(1)
     }
@@ -101,7 +101,7 @@ impl Enrolments {
         Some((id, self.get(id)?))
     }
 
-    /// Returns how many of the tokens are a provider's.
+    /// Returns the number of tokens that belong to a provider.
     pub(crate) fn count_of(&self, provider: ProviderId) -> u32 {
         self.counts.get(&provider).copied().unwrap_or(0)
     }
@@ -123,7 +123,7 @@ impl Enrolments {
         })
     }
 
-    /// Returns the token with which an agent enrols, if it may.
+    /// Checks that an agent may enrol with the token that it presents, and returns the token.
     pub(super) fn admit_use(&self, e: &AgentEnrolled, at: Timestamp) -> Result<&Enrolment, Rejection> {
         let enrolment = self.get(e.enrolment).ok_or(Rejection::TokenUnknown)?;
         match enrolment.state(at) {
@@ -190,7 +190,7 @@ impl Enrolments {
         self.schedule(id);
     }
 
-    /// Lists a token among those to forget, if it ends and has no agents.
+    /// Schedules a token's removal from the state, if it has an end time and none of its agents remain.
     fn schedule(&mut self, id: EventIndex) {
         let Enrolment { ends_at, agent_count, .. } = *self.enrolment_mut(id);
         if let Some(end) = ends_at {

@@ -1,4 +1,4 @@
-//! Tells the loss of most agents at once, which is probably the hub's fault, from agents that fail on their own.
+//! Distinguishes the loss of most agents at once, which is probably the hub's fault, from individual failures.
 //!
 //! Source: the node lifecycle controller of Kubernetes, which stops evicting pods while most nodes are unreachable.
 
@@ -9,7 +9,7 @@ use crate::digest::impl_root;
 use forge_event::{AgentId, DurationMs, Elapsed, EventIndex};
 use serde::{Deserialize, Serialize};
 
-/// Agents count as lost at once if that happens within this time.
+/// Agents that disconnect within this window count as lost at the same time.
 const WINDOW_MS: u64 = 10_000;
 /// How long a pause lasts after an agent has connected, which shows that the hub can be reached.
 const RETURN_TIME: DurationMs = DurationMs(15_000);
@@ -42,7 +42,7 @@ pub struct Losses {
 impl_root!(Losses { recent; missing_count, pause, cooldown_until });
 
 impl Losses {
-    /// Returns how many of the agents had work.
+    /// Returns how many of the recently lost agents had work.
     pub fn missing_count(&self) -> u64 {
         self.missing_count
     }
@@ -57,7 +57,7 @@ impl Losses {
         self.pause.map(|pause| now.since(pause.started.elapsed)).unwrap_or_default()
     }
 
-    /// Returns the latest event that lost one of the agents.
+    /// Returns the event that disconnected the most recently lost agent.
     pub(crate) fn latest(&self) -> Option<EventIndex> {
         self.recent.last().map(|((index, _), _)| *index)
     }

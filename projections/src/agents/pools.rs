@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of one provider's pools.
 const PROVIDER_POOLS_MAX: usize = 64;
-/// Maximum number of different machines that a pool remembers.
+/// Maximum number of distinct machine types that a pool remembers.
 const SAMPLES_MAX: usize = 8;
 /// A poll that changes nothing is recorded if the last record is this old.
 const HEARTBEAT: DurationMs = DurationMs(120_000);
@@ -23,7 +23,7 @@ const HEARTBEAT: DurationMs = DurationMs(120_000);
 const SILENCE_MAX: DurationMs = DurationMs(300_000);
 /// A pool is forgotten this long after its last recorded poll.
 const ABSENCE_MAX: DurationMs = DurationMs(86_400_000);
-/// The wait after a setback doubles from the first value to the second.
+/// A pool's initial and maximum backoff. The backoff doubles with each setback.
 const BACKOFF_MS: (u64, u64) = (5_000, 300_000);
 
 /// What one of a pool's agents has offered. The pool's next machines are expected to offer the same.
@@ -45,7 +45,7 @@ impl Sample {
         self.capabilities.time_left.is_none_or(|lifetime| time <= lifetime)
     }
 
-    /// Returns what tells two kinds of machine apart.
+    /// Returns the properties that distinguish one machine type from another.
     fn key(&self) -> impl PartialEq {
         let Capabilities { cpu_class, gpu, mem_bytes, software, commands, .. } = &self.capabilities;
         (self.slots, mem_bytes >> 30, cpu_class, gpu, software, commands)
@@ -91,7 +91,7 @@ pub struct Pool {
     /// The engine's reason why a machine is still pending.
     pub note: Option<String>,
     error: Option<String>,
-    /// The different machines that the current `spec` has led to, newest first.
+    /// The distinct machine types that the pool has started under its current `spec`, newest first.
     pub(crate) samples: Vec<Sample>,
     setback: Option<Setback>,
     /// Since when the pool would have started more machines, if other pools had none pending.
@@ -139,7 +139,7 @@ impl Pool {
         failure.map(|setback| setback.since).or(self.samples.is_empty().then_some(self.declared))
     }
 
-    /// Returns whether the log already says, and has said recently, what a poll says about the pool itself.
+    /// Returns whether a recently recorded poll had the same spec, note and error as this one.
     pub(crate) fn is_up_to_date(&self, e: &PoolPolled, now: Elapsed) -> bool {
         self.spec == e.spec && self.note == e.note && self.error == e.error && now < self.polled_at.after(HEARTBEAT)
     }
@@ -358,7 +358,7 @@ impl Pools {
         });
     }
 
-    /// Changes a pool, and keeps its timer in step.
+    /// Changes a pool, and updates its entry in the expiry index.
     fn update(&mut self, id: EventIndex, change: impl FnOnce(&mut Pool)) {
         let pool = Arc::make_mut(self.pools.get_mut(&id).expect("events refer only to known pools"));
         self.by_expiry.remove(&(pool.expiry(), id));

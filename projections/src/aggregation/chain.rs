@@ -26,7 +26,7 @@ pub enum Outcome {
     Accepted,
     /// Accepted as a spot check of another agent's result. It is paid for but not folded.
     AcceptedSpotCheck,
-    /// Accepted as the outcome of tasks, which stands at once. Only the payment depends on the signature.
+    /// Accepted as the outcome of tasks, which is final immediately. Only the payment depends on the signature.
     AcceptedTasks,
     Rejected(ResultRejection),
     /// Accepted, but then not signed in time.
@@ -61,12 +61,12 @@ pub struct UnsignedResult {
     pub checks: Checks,
     /// The `result.received` event.
     pub received: EventIndex,
-    /// When it has to be signed.
+    /// When the result is voided unless its agent has signed it.
     pub deadline: Deadline,
     /// The head of the chain after this result.
     pub chain: [u8; 32],
     pub outcome: Outcome,
-    /// The accrual that pays for it.
+    /// The `credit.accrued` transfer that pays for the result.
     pub accrual: Option<TransferId>,
 }
 
@@ -107,7 +107,7 @@ impl ResultChain {
         self.unsigned.range(self.offset(position).unwrap_or(0)..)
     }
 
-    /// Returns those of [`ResultChain::unsigned`] that were accepted.
+    /// Returns the unsigned results that were accepted, with their positions, oldest first.
     pub(crate) fn accepted(&self) -> impl Iterator<Item = (u64, &UnsignedResult)> {
         self.unsigned().filter(|(_, result)| result.outcome.is_accepted())
     }

@@ -20,7 +20,7 @@ const PARTITIONS_MAX: u64 = 1024;
 const MEMORY_DIVISOR: u64 = 4;
 /// The overhead of a partition, besides its accumulator.
 const PARTITION_BYTES: u64 = 512;
-/// The cost of recording which partition a shard is in.
+/// The memory needed to record which partition a shard is in.
 const SHARD_BYTES: u64 = 8;
 
 type StageId = (JobId, u16);
@@ -35,7 +35,7 @@ struct Partition {
 /// One agent's results in one partition.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 struct Contribution {
-    /// Results for whole shards.
+    /// The number of results that cover a whole shard.
     shard_count: u64,
     /// Results, including those for part of a shard, that no spot check has confirmed.
     unchecked_count: u64,
@@ -48,7 +48,7 @@ type Authors = Vec<(AgentId, u64)>;
 struct StageResults {
     /// Holds all results if the stage has no partitions, and is empty otherwise.
     shared: StoredAccumulator,
-    /// 1 if the stage has no partitions.
+    /// The number of partitions, or 1 if the stage uses only the `shared` accumulator.
     partition_count: u16,
     /// The number of agents that have been given a partition in round-robin order.
     agent_count: u32,
@@ -83,7 +83,7 @@ pub struct StageAccumulators {
 }
 
 impl StageAccumulators {
-    /// Returns their approximate total size on this node, in bytes.
+    /// Returns the approximate total size of the accumulators on this node, in bytes.
     pub fn bytes(&self) -> u64 {
         self.partitions.iter().chain([&self.shared]).map(|accumulator| accumulator.bytes() as u64).sum()
     }

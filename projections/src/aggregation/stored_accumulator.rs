@@ -29,7 +29,7 @@ impl StoredAccumulator {
         }
     }
 
-    /// Returns its approximate memory use on this node, in bytes.
+    /// Returns the accumulator's approximate memory use on this node, in bytes.
     pub fn bytes(&self) -> usize {
         match &self.0 {
             Inner::Decoded(accumulator) => accumulator.bytes(),

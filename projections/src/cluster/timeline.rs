@@ -10,12 +10,12 @@
 use forge_event::{Clocks, DurationMs, Elapsed, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// How long a new date has to hold before anything expires for good because of it.
+/// How long after a forward jump of the wall clock the new date is trusted for deleting expired data.
 pub const CONFIRMATION_TIME: DurationMs = DurationMs(3_600_000);
 /// The most that a [reprieve](Timeline::reprieve) sets the lease clock back.
 const REPRIEVE_MS_MAX: u64 = 10_000;
 
-/// A reading of the lease clock, which does not run while the hub is in trouble.
+/// A reading of the lease clock, in milliseconds. The lease clock stops during the hub's outages.
 ///
 /// Extending a million leases by the length of an outage is thus a single addition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
@@ -30,7 +30,7 @@ pub struct Timeline {
     /// How far the lease clock is behind the elapsed time.
     stopped_ms: u64,
     is_paused: bool,
-    /// The lease clock right after the last reprieve.
+    /// The reading of the lease clock right after `reprieve` last set it back.
     reprieved: Deadline,
     /// The [offset](Clocks::offset_ms) of the confirmed date until `confirms_at`. It never exceeds that of the date.
     confirmed_offset_ms: i64,
@@ -81,7 +81,7 @@ impl Timeline {
             if now.elapsed >= self.confirms_at {
                 self.confirmed_offset_ms = self.now.offset_ms();
             }
-            // What is dated while the clock is behind must not expire as soon as that has been corrected.
+            // Objects that were timestamped while the wall clock was behind must not expire as soon as it is corrected.
             self.confirmed_offset_ms = self.confirmed_offset_ms.min(now.offset_ms());
             self.confirms_at = now.elapsed.after(CONFIRMATION_TIME);
         }

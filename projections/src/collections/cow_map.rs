@@ -22,7 +22,7 @@ const CHUNK_ITEMS_MERGE: usize = 24;
 /// Mean number of items in a digest group. See [`CowMap::root`].
 const GROUP_ITEMS_MEAN: u32 = 16;
 
-/// Keys and values are stored apart, so that a search reads only keys.
+/// The items of one chunk. Keys and values are stored separately, so that a search reads only keys.
 ///
 /// Invariant: not empty, keys ascending, as many values as keys.
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ struct Items<K, V> {
 pub(crate) trait Bound<V>: Copy {
     fn of(value: &V) -> Self;
 
-    /// Returns a bound on the values of both bounds.
+    /// Returns a bound that covers every value that `self` or `other` covers.
     fn merge(self, other: Self) -> Self;
 
     /// Returns a bound on all of `values`, or `None` if there is none.
@@ -44,7 +44,7 @@ pub(crate) trait Bound<V>: Copy {
     }
 }
 
-/// Most maps are never searched by value.
+/// The trivial bound, for maps that are never searched by value.
 impl<V> Bound<V> for () {
     fn of(_: &V) {}
 
@@ -57,7 +57,7 @@ impl<V> Bound<V> for () {
 
 #[derive(Clone, Debug)]
 struct Chunk<K, V, S> {
-    /// `None` if a value may have been changed in place.
+    /// A bound on the chunk's values, or `None` if a value may have been changed in place.
     bound: Option<S>,
     items: Arc<Items<K, V>>,
     /// Cached digests of the groups that start in this chunk; `None` after a write.

@@ -10,7 +10,8 @@ use alloc::vec::Vec;
 use forge_event::*;
 
 impl Explainer<'_> {
-    /// Returns `None` if the agent does not exist. `sees_agents` allows naming jobs of other projects.
+    /// Explains why an agent is or is not receiving work. Returns `None` if the agent does not exist. `sees_agents`
+    /// allows naming jobs of other projects.
     pub fn agent(&self, id: AgentId, sees_agents: bool) -> Option<Explanation> {
         let agent = self.agents.get(id)?;
         Some(self.explanation(id, self.agent_state(id).name(), self.why_agent(id, agent, sees_agents)))

@@ -7,7 +7,8 @@ use alloc::format;
 use forge_event::{JobId, Phase};
 
 impl Explainer<'_> {
-    /// Explains a job that waits for a build: all its tasks on agents do, or an agent `has_room` but takes no more.
+    /// Explains a job that is waiting for a software build: either all its assigned tasks are waiting for one, or an
+    /// agent `has_room` but accepts no more of them.
     pub(super) fn why_building(&self, id: JobId, job: &Job, has_room: bool) -> Option<Why> {
         if !has_room && !self.scheduler.is_only_building(id, job) {
             return None;

@@ -15,7 +15,7 @@ pub(super) struct Funnel {
     pub stop: Option<Reason>,
     /// The filter that eliminates the last agent.
     pub by: Option<String>,
-    /// Whether that filter is about consent.
+    /// Whether the last agent is eliminated because its owner or the project has not given consent.
     pub lacks_consent: bool,
     pub agents: Vec<AgentVerdict>,
     /// Number of agents that meet all requirements and accept work.

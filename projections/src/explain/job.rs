@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use forge_event::{Phase, *};
 
 impl Explainer<'_> {
-    /// Returns `None` if the job does not exist. `sees_agents` allows naming agents.
+    /// Explains the state of a job. Returns `None` if the job does not exist. `sees_agents` allows naming agents.
     pub fn job(&self, id: JobId, sees_agents: bool) -> Option<Explanation> {
         let job = self.jobs.get(id)?;
         let explanation = self.explanation(id, job.reported_state().name(), self.why_job(id, job, sees_agents));
@@ -91,7 +91,7 @@ impl Explainer<'_> {
     /// Returns a sentence about the dependencies that a job is waiting for.
     pub fn awaited_jobs(&self, job: &Job) -> String {
         let named = job.awaited.iter().take(NAMED_DEPENDENCIES_MAX).map(|id| {
-            // One that did not succeed may retire before all of its dependents have failed.
+            // A dependency that did not succeed may retire before all of its dependents have failed.
             format!("{id} ({})", self.jobs.get(*id).map_or("finished", |job| job.reported_state().name()))
         });
         let more = job.awaited.len().checked_sub(NAMED_DEPENDENCIES_MAX).filter(|count| *count > 0);
@@ -121,7 +121,7 @@ impl Explainer<'_> {
         why
     }
 
-    /// Returns `None` unless the job is paused.
+    /// Explains a paused job. Returns `None` if the job is not paused.
     pub(super) fn why_paused(&self, id: JobId, job: &Job) -> Option<Why> {
         let since = job.paused.filter(|_| job.reported_state() == JobState::Paused)?;
         let unit = unit_of(job);
@@ -187,7 +187,7 @@ impl Explainer<'_> {
         }
     }
 
-    /// Suggests the `max_credits` that a job with tasks needs for one more.
+    /// Suggests the `max_credits` that a job needs in order to start one more task.
     fn higher_limit(&self, id: JobId, job: &Job) -> Option<Remedy> {
         let needed = Escrow::of(self, id)?.hold_for_one();
         (needed > job.submitted.limits.max_credits()?).then_some(Remedy::RaiseMaxCredits(id, needed))
@@ -199,7 +199,7 @@ impl Explainer<'_> {
         (cost > self.spendable(job.project())).then(|| Credits(cost.0.saturating_add_signed(-balance)))
     }
 
-    /// An admitted job reports the reason of its first pending shard.
+    /// Explains an admitted, unfinished job, usually by the reason why its first pending shard is waiting.
     fn why_open(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
         if let Some(why) = self.why_building(id, job, false) {
             return why;

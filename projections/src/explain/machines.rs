@@ -1,4 +1,4 @@
-//! Shards that wait for a machine that is not there.
+//! Explains shards that are waiting for a pool to start a machine, or for an agent with enough lifetime left.
 
 use super::{Explainer, Reason, Remedy, Why, time_left};
 use crate::agents::{Pool, PoolState};
@@ -61,7 +61,8 @@ impl Explainer<'_> {
             let (code, headline) = self.why_limited(job.project(), super::unit_of(job));
             return Some(Why::new(code, since, headline));
         }
-        // A stranger's pool can serve a built-in kind, but its name and its messages are not for the job's project.
+        // An unrelated provider's pool can run a built-in kind, but the job's project must not see its name or
+        // messages.
         let headline = match self.is_pool_of(pool, job.project()) {
             true => awaited(pool),
             false => "Waiting for a pool to start a machine".into(),
@@ -69,7 +70,7 @@ impl Explainer<'_> {
         Some(Why::new(WaitingForMachines, since, headline))
     }
 
-    /// Returns `None` unless a waiting task needs an agent that stays longer than any does.
+    /// Explains a waiting task that needs more time than any agent has left. Returns `None` for other tasks.
     fn why_outlasting(&self, job: &Job, work: &JobWork, task: ShardIndex) -> Option<Why> {
         let stay_min = work.history(task).stay_min;
         let stays = |id| self.scheduler.workers()[id].stays_for(stay_min, self.elapsed());

@@ -1,10 +1,10 @@
-//! The hub's own trouble as the reason why a job waits.
+//! Explains jobs that are waiting because of a storage or network outage of the hub.
 
 use super::{Explainer, Reason};
 use crate::jobs::Job;
 use forge_event::{EventIndex, JobId};
 
-/// Trouble of the hub that holds up work.
+/// A storage or network outage of the hub that delays work.
 #[derive(Clone, Copy, Debug)]
 pub struct Outage {
     pub reason: Reason,
@@ -19,7 +19,7 @@ impl Explainer<'_> {
         Some(Outage { reason: Reason::WaitingForStorage, since: outage.started, text: outage.fault.describe() })
     }
 
-    /// Returns the loss of most agents, while leases are paused because of it.
+    /// Returns an outage while leases are paused because the hub has lost contact with most agents.
     pub fn network_outage(&self) -> Option<Outage> {
         let text = "The hub has lost touch with most agents; they keep their work while it waits for them to return";
         Some(Outage { reason: Reason::WaitingForAgents, since: self.agents.losses().paused_by()?, text })

@@ -16,7 +16,7 @@ use alloc::string::{String, ToString};
 use forge_event::*;
 
 impl Explainer<'_> {
-    /// Returns `None` if the shard does not exist. `sees_agents` allows naming agents.
+    /// Explains the state of a shard. Returns `None` if the shard does not exist. `sees_agents` allows naming agents.
     pub fn shard(&self, id: ShardId, sees_agents: bool) -> Option<Explanation> {
         let job = self.jobs.get(id.job)?;
         if u64::from(id.shard) >= job.shard_count || job.submitted.skips(id.shard) {
@@ -305,7 +305,7 @@ impl Explainer<'_> {
     }
 }
 
-/// Returns whether a shard can be waiting although an agent has room for it, which takes a reservation.
+/// Returns whether a shard can be kept waiting by a reservation even though an agent has room for it.
 pub(super) fn may_be_held_back(demand: &Demand) -> bool {
     demand.sharing != Sharing::Prefetched || demand.resources() != Resources::one_core(0)
 }

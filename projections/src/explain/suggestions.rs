@@ -12,7 +12,8 @@ use alloc::vec::Vec;
 use forge_event::*;
 
 impl Explainer<'_> {
-    /// Only what the client `required` can be relaxed, not what the job's shards add to that in their `demand`.
+    /// Suggests requirements to relax. Only what the client `required` can be relaxed, not what the job's shards add to
+    /// that in their `demand`.
     pub(super) fn suggestions(&self, required: &Requirements, demand: &Demand, funnel: &Funnel) -> Vec<Remedy> {
         let mut tries: Vec<(String, Demand)> = Vec::new();
         let mut relax = |change: String, edit: &dyn Fn(&mut Requirements)| {

@@ -61,7 +61,7 @@ impl<'w> Explainer<'w> {
 }
 
 impl WaitingReasons<'_> {
-    /// Returns `None` if the job has finished or has no pending shards.
+    /// Returns why a job is waiting, or `None` if it has finished or has no pending shards.
     pub fn of(&mut self, id: JobId, job: &Job) -> Option<Reason> {
         let world = self.world;
         if let Some(outage) = world.outage_of(id, job) {

@@ -48,7 +48,8 @@ pub fn render_retired(
     render_in(place, by, event, None, world, job, checks)
 }
 
-/// `job` and `checks` describe the event's job, which may have retired from `world`.
+/// Converts an event to its exported form. `job` and `checks` describe the event's job, which may have retired from
+/// `world`.
 fn render_in(
     place: EventPlace,
     by: Option<&RequestOrigin>,

@@ -26,7 +26,7 @@ pub struct Addition {
     pub plan_body: Arc<[u8]>,
 }
 
-/// What sets the stage of an addition apart from a planned stage.
+/// The extra state of a stage whose tasks were added to an open job.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct AddedStage {
     /// The job's spec with the addition's patch, in canonical form.

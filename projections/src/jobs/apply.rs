@@ -55,7 +55,7 @@ impl ProjectLoad {
         }
     }
 
-    /// Replaces one job's contribution.
+    /// Updates the project's totals after one job's contribution has changed from `old` to `new`.
     fn replace(&mut self, old: ProjectLoad, new: ProjectLoad) {
         macro_rules! each {
             ($($field:ident),*) => { *self = ProjectLoad { $($field: self.$field - old.$field + new.$field),* } };
@@ -238,7 +238,7 @@ impl Jobs {
         self.capped.remove(&id);
     }
 
-    /// Takes an unfunded job out of its project's queue while its own limit stops it, or gives it its place back.
+    /// Removes a job from its project's funding queue while it needs more than its `max_credits`, or puts it back.
     pub(crate) fn set_capped(&mut self, id: JobId, is_capped: bool) {
         self.set_unfunded(id, !is_capped);
         self.capped.set_member(id, is_capped);
@@ -382,7 +382,7 @@ impl Jobs {
         }
     }
 
-    /// Records that the projection on disk has something, although no task may have finished.
+    /// Notes that an attempt was recorded on disk, so that `has_records_on_disk` holds even if no task has finished.
     pub(crate) fn count_attempt_record(&mut self) {
         self.row_count = self.row_count.max(1);
     }

@@ -14,7 +14,8 @@ pub enum Execution {
     BuiltIn {
         /// Whether all honest agents return identical bytes for a shard.
         is_reproducible: bool,
-        /// Otherwise, the software builds that compute and check all shards, which are those of the job's first agent.
+        /// If results are not reproducible, the software builds that compute and check all shards. The job's first
+        /// agent determines them.
         builds: Arc<[String]>,
     },
     /// The shards run the client's code. They need consent, are charged by time, and each have their own outcome.

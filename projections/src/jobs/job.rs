@@ -35,7 +35,7 @@ pub struct Stage {
     pub checks_percent: u32,
     /// What each shard demands of its agent.
     pub demand: Arc<Demand>,
-    /// Where its tasks differ from that.
+    /// The resource needs of individual tasks, where they differ from `demand`.
     pub needs: Arc<TaskNeeds>,
     /// Set if the stage consists of tasks that were added to an open job.
     pub added: Option<AddedStage>,
@@ -49,7 +49,7 @@ impl Stage {
         self.added.as_ref().map_or(&job.spec, |added| &added.spec)
     }
 
-    /// Returns what the first attempt at one of its shards demands.
+    /// Returns what the first attempt at a shard of this stage demands of its agent.
     pub fn demand_of(&self, shard: ShardIndex) -> Cow<'_, Demand> {
         let mut demand = Cow::Borrowed(&*self.demand);
         if let Some(cores) = &self.needs.cores {
@@ -93,13 +93,13 @@ pub struct JobResult {
     pub version: u32,
     pub digest: Digest,
     pub bytes: u64,
-    /// `None` if the document is a blob.
+    /// The inline document, or `None` if it is stored as a blob.
     pub document: Option<Arc<[u8]>>,
     /// See [`JobReduced::summary`].
     pub summary: Option<Arc<[u8]>>,
     /// The `job.reduced` event.
     pub reduced: EventIndex,
-    /// The agents with results in it that neither an anchor nor another provider confirmed, in ascending order. See
+    /// The contributing agents with results that no anchor or other provider confirmed, in ascending order. See
     /// [`Verification::recalled_at`](crate::verification::Verification::recalled_at).
     pub unchecked_agents: Arc<[AgentId]>,
 }
@@ -128,7 +128,7 @@ pub struct Job {
     pub paused: Option<EventIndex>,
     /// An open job's unmet dependencies, in the order of `submitted.after`. It is not planned while there are any.
     pub awaited: Arc<[JobId]>,
-    /// Whether [`EffectId::List`] has yet to read its manifest.
+    /// Whether [`EffectId::List`] has yet to read the job's manifest.
     pub needs_listing: bool,
     /// The planned stages, followed by the additions that have unfinished tasks.
     pub stages: Vec<Stage>,
@@ -254,7 +254,7 @@ impl Job {
     }
 
     /// # Errors
-    /// Why no tasks can be added now.
+    /// If no tasks can be added to the job now, for example because it has finished.
     pub fn require_room_for_tasks(&self) -> Result<(), Rejection> {
         self.require_open("add tasks")?;
         let reason = match self {
@@ -376,7 +376,7 @@ impl Job {
         )
     }
 
-    /// Returns whether its next agent sets its `builds`, because nothing has been computed with any yet.
+    /// Returns whether the job's next agent will determine its software builds, because nothing has been computed yet.
     pub(crate) fn is_unpinned(&self) -> bool {
         matches!(self.execution, Execution::BuiltIn { is_reproducible: false, .. })
             && self.stages.len() == 1
@@ -392,12 +392,12 @@ impl Job {
         tasks.raised_time_limit.max(Some(submitted))
     }
 
-    /// Returns how many more leases its `max_concurrency` allows, if it has one.
+    /// Returns how many more leases the job's `max_concurrency` allows, or `None` if it has no such limit.
     pub fn concurrency_room(&self) -> Option<u64> {
         Some(self.submitted.limits.get::<u64>(JobLimit::MaxConcurrency)?.saturating_sub(self.running_count()))
     }
 
-    /// Returns how many tasks its next leases should have.
+    /// Returns how many tasks to batch into each of the job's next leases.
     pub(crate) fn batch_size(&self) -> u32 {
         // If a batch is lost, nobody knows which of its tasks have had an attempt.
         let tasks = self.tasks().filter(|_| self.submitted.limits.get::<u16>(JobLimit::MaxAttempts).is_none());
@@ -425,13 +425,13 @@ impl Job {
         self.stages.last().map_or(0, |stage| stage.shard_cost_ns)
     }
 
-    /// Returns when the job fails unless it has finished, by both clocks.
+    /// Returns when the job fails unless it has finished, both as a date and in elapsed time.
     pub(crate) fn deadline(&self) -> Option<Clocks> {
         let created = Clocks { at: self.created_at, elapsed: self.created_elapsed };
         self.submitted.limits.deadline_ms().map(|ms| created.after(DurationMs(ms)))
     }
 
-    /// Returns how long the job stays open for more tasks without a sign of its client.
+    /// Returns how long the job stays open for more tasks while its client is inactive.
     pub fn idle_timeout(&self) -> Option<DurationMs> {
         self.submitted.limits.get(JobLimit::IdleTimeout).map(DurationMs)
     }

@@ -40,7 +40,7 @@ pub struct ProjectLoad {
     pub open_count: u64,
     /// Jobs that have no plan yet, except those that are waiting for their dependencies.
     pub unplanned_count: u64,
-    /// The dependencies of all these jobs, including those that have succeeded.
+    /// The number of dependencies of the project's open jobs, including dependencies that have succeeded.
     pub dependency_count: u64,
     /// Planned shards without an accepted result.
     pub remaining_count: u64,
@@ -70,7 +70,7 @@ pub struct Jobs {
     capped: CowMap<JobId, ()>,
     /// Projects that can fund their first unfunded job now.
     fundable: CowMap<ProjectId, ()>,
-    /// Projects that cannot, and whose daily limit resets at midnight.
+    /// Projects that cannot fund their first unfunded job now, but whose daily limit resets at midnight.
     awaiting_midnight: CowMap<ProjectId, ()>,
     /// The deadlines of open jobs in elapsed time, and as dates.
     deadlines: CowMap<(Elapsed, JobId), ()>,
@@ -78,11 +78,11 @@ pub struct Jobs {
     dependencies: Dependencies,
     /// Finished jobs that no event can change any more, by the time at which they ended.
     settled: CowMap<(Timestamp, JobId), ()>,
-    /// Open jobs that have to fail because of their tasks, with the events that finished the deciding ones.
+    /// Open jobs that have to fail because tasks failed, each with the event that finished the deciding task.
     with_failed_tasks: CowMap<JobId, EventIndex>,
     /// The number of tasks that have ever finished.
     row_count: u64,
-    /// `None` for the default.
+    /// How long after its end a job retires from memory to disk, or `None` for the default.
     retire_after: Option<DurationMs>,
     /// The highest id of any job that has retired.
     retired_max: Option<JobId>,

@@ -100,12 +100,12 @@ pub struct EndedAttempt {
     /// The number under which users see the attempt. Leases that were taken back unstarted do not count.
     pub number: AttemptNumber,
     pub agent: AgentId,
-    /// The event that ended it, or that added its `result`.
+    /// The event that ended the attempt, or that added its `result`.
     pub recorded: EventIndex,
     pub ended_at: Timestamp,
     pub reason: RequeueReason,
     pub reported: Option<Diagnostic>,
-    /// In the adapter's encoding, if its agent could deliver one.
+    /// The attempt's result in the adapter's encoding, if its agent could deliver one.
     pub result: Option<Arc<[u8]>>,
     pub checkpoint: Option<AttemptCheckpoint>,
 }
@@ -122,7 +122,7 @@ impl EndedAttempt {
 pub enum AttemptCheckpoint {
     /// The task's agent has announced a checkpoint, which is still on its way or has been lost.
     Undelivered,
-    /// This blob exists for as long as the job, unless a later attempt delivers another.
+    /// The checkpoint's blob, which is kept as long as the job unless a later attempt delivers another.
     Delivered(Digest),
 }
 

@@ -3,17 +3,17 @@
 use forge_event::{AgentLink, DurationMs};
 use serde::{Deserialize, Serialize};
 
-/// Tasks are short while their mean time is at most this. Those are always prefetched.
+/// Tasks count as short while their mean run time is at most this. Short tasks are always prefetched.
 const SHORT_MS_MAX: u64 = 1_000;
-/// Longer ones are prefetched if they take less than this multiple of the time that their cores wait for the network,
-/// and less than this in all, because other jobs may have to wait behind them.
+/// Tasks that are not short are still prefetched if they take at most this multiple of their network overhead.
+/// `PREFETCHED_MS_MAX` caps that time, because other jobs may have to wait behind prefetched tasks.
 const OVERHEAD_FACTOR: u64 = 10;
 const PREFETCHED_MS_MAX: u64 = 120_000;
 /// The round trips of a task: its assignment, its download, its upload and its result, with some to spare for loss.
 pub(crate) const ROUND_TRIPS: u64 = 8;
-/// The number of results from which the mean says something about the other tasks.
+/// Minimum number of results before the mean run time is used to predict other tasks.
 const KNOWN_COUNT_MIN: u64 = 4;
-/// The reciprocal of a new time's weight in the mean.
+/// Smoothing of the moving mean: each new sample has a weight of `1 / MEMORY`.
 const MEMORY: u64 = 4;
 /// How long a batch should take. A lease costs the hub and the agent about a millisecond.
 const BATCH_US: u64 = 50_000;
@@ -24,16 +24,16 @@ const ROUNDING_US: u64 = 500;
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 pub struct TaskTimes {
     count: u64,
-    /// Of a lease, which may be for a batch.
+    /// Mean run time of a lease, which may cover a batch of tasks.
     mean_ms: u64,
-    /// Of a single task.
+    /// Estimated run time of a single task, in microseconds.
     task_us: u64,
-    /// How much longer than its task a reservation lasts.
+    /// How much longer an agent's resources stay reserved for a task than the task runs.
     overhead_ms: u64,
 }
 
 impl TaskTimes {
-    /// Returns the mean, or a guess before the first result.
+    /// Returns the mean run time of a lease, or a guess before the first result.
     pub(crate) fn typical(self) -> DurationMs {
         DurationMs(if self.count == 0 { SHORT_MS_MAX } else { self.mean_ms })
     }

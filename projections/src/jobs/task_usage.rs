@@ -1,10 +1,10 @@
-//! What a job's finished tasks have used. Estimates and advice follow from it, but no decision does.
+//! The resource usage of a job's finished tasks. It feeds estimates and advice, but no decisions.
 
 use crate::adapter::TaskUsage;
 use forge_event::DurationMs;
 use serde::{Deserialize, Serialize};
 
-/// CPU time is too coarse to say how many cores a shorter task has used.
+/// Minimum duration of a task whose core usage is measured. CPU time is too coarse for shorter tasks.
 const MEASURED_MIN: DurationMs = DurationMs(1_000);
 
 /// The usage of the tasks that have run to their end in one job, each including the attempts that it resumed from.
@@ -20,7 +20,7 @@ pub struct UsageSummary {
 }
 
 impl UsageSummary {
-    /// Adds what `count` tasks have used together.
+    /// Adds the combined resource usage of `count` tasks.
     pub(crate) fn add(&mut self, usage: TaskUsage, count: u32, has_succeeded: bool) {
         let count = u64::from(count);
         self.count += count;
@@ -36,7 +36,7 @@ impl UsageSummary {
         }
     }
 
-    /// Returns the mean duration of the tasks that have succeeded. Those that fail often do so at once.
+    /// Returns the mean duration of successful tasks. Failed tasks are excluded because they often end immediately.
     pub fn mean_ms(&self) -> Option<u64> {
         self.succeeded_ms.checked_div(self.succeeded_count)
     }

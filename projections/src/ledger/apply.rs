@@ -105,7 +105,7 @@ impl Ledger {
         Split::new(self.table(accrual.prices), accrual.rate, count)
     }
 
-    /// Takes `count` results off an accrual's unsigned ones, and returns the accrual as it was before.
+    /// Subtracts `count` signed or voided results from an accrual's unsigned count, and returns its previous state.
     fn resolve(&mut self, id: TransferId, count: u64, are_voided: bool) -> Accrual {
         let accrual = self.accruals.get_mut(&id).expect("an accrual is kept while it has unsigned results");
         let before = accrual.clone();
@@ -150,7 +150,7 @@ impl Ledger {
         now: Now,
     ) {
         let accrual = self.resolve(id, count, false);
-        // The difference of two payouts, so that the parts add up to the whole.
+        // Use the difference of two cumulative payouts, so that the rounded parts add up to the total.
         let signed_count = accrual.count - accrual.unsigned_count;
         let before = self.split(&accrual, signed_count);
         let after = self.split(&accrual, signed_count + count);

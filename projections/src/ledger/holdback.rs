@@ -22,9 +22,9 @@ struct Tranche {
     /// The agent's independent confirmations when the tranche opened, plus its spot checks that were under way.
     confirmations: u64,
     opened: Elapsed,
-    /// The event that signed its last result.
+    /// The event that signed the tranche's last result.
     last: EventIndex,
-    /// By the project that paid.
+    /// The held earnings, by the project that paid them.
     amounts: BTreeMap<ProjectId, Credits>,
 }
 
@@ -40,7 +40,7 @@ impl Tranche {
 
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Holdback {
-    /// Oldest first, and never empty.
+    /// Each agent's tranches of held earnings, oldest first. No list is empty.
     tranches: CowMap<AgentId, Vec<Tranche>>,
     /// Agents by the expiry of their oldest tranche, except frozen ones.
     expiries: CowMap<(Elapsed, AgentId), ()>,
@@ -102,7 +102,7 @@ impl Holdback {
         }
     }
 
-    /// Stops or resumes release by expiry.
+    /// Stops or resumes the release of an agent's held earnings when their holding period expires.
     pub(super) fn set_frozen(&mut self, agent: AgentId, is_frozen: bool) {
         if let Some(oldest) = self.of(agent).first() {
             self.expiries.set_member((oldest.expiry(), agent), !is_frozen);

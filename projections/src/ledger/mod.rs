@@ -46,7 +46,7 @@ struct Accrual {
 /// A provider's lifetime totals, in micro-credits.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 pub struct Earnings {
-    /// Excludes voided payments, and what its agents shared with others.
+    /// Total earnings, excluding voided payments and what the provider's agents shared with other agents.
     pub earned: u128,
     pub forfeited: u128,
     pub paid: u128,
@@ -58,7 +58,7 @@ pub struct Payout {
     pub provider: ProviderId,
     pub amount: Credits,
     pub requested_at: Timestamp,
-    /// When and how an operator settled it; `None` while it is pending.
+    /// When and how an operator settled the payout; `None` while it is pending.
     pub settled: Option<(Timestamp, Settlement)>,
 }
 
@@ -85,7 +85,7 @@ pub struct Ledger {
     balances: CowMap<Account, i128>,
     /// The escrow of each project's jobs, summed.
     escrow: CowMap<ProjectId, u128>,
-    /// The planned stages of open jobs.
+    /// The estimated shard costs of each planned stage of an open job.
     shard_costs: CowMap<(JobId, u16), ShardCosts>,
     /// For each finished stage of an open job, the job's cost when the next stage was funded.
     costs_so_far: CowMap<(JobId, u16), CostSoFar>,
@@ -103,7 +103,7 @@ pub struct Ledger {
     /// Each user's core time. `None` stands for the keys that belong to no user.
     core_usage: CowMap<(ProjectId, Option<UserId>), CoreUsage>,
     holdback: Holdback,
-    /// Settled payouts are kept. Each takes an operator's action, so they are few.
+    /// All payout requests. Settled ones are kept: each takes an operator's action, so there are few.
     payouts: CowMap<TransferId, Payout>,
     /// A provider has at most one pending payout.
     pending_payouts: CowMap<ProviderId, TransferId>,

@@ -70,7 +70,7 @@ pub struct Report {
     pub rechecked: u64,
     /// The number of result documents that were recomputed.
     pub recomputed: u64,
-    /// The number of those that could not be, because they depend on blobs or on the rows of tasks.
+    /// The number of result documents that could not be recomputed, because they depend on blobs or task rows.
     pub not_recomputed: u64,
     /// The number of signatures that were verified.
     pub signatures: u64,

@@ -23,7 +23,7 @@ pub struct Options<'a> {
     pub signature_check: Option<SignatureCheck<'a>>,
 }
 
-/// More than the largest frame.
+/// Minimum number of bytes that a `Source` returns before the end of its file. It exceeds the largest frame.
 pub const SOURCE_BYTES_MIN: usize = 2 * BATCH_BYTES_MAX;
 
 /// An archive file that is read from start to end.
@@ -77,7 +77,8 @@ fn unreadable(error: ArchiveError) -> BatchFault {
 }
 
 impl<'a> Verifier<'a> {
-    /// With `expected_head`, the log is valid only if the hash chain has that digest after one of its batches.
+    /// Creates a verifier. With `expected_head`, the log is valid only if the hash chain has that digest after one of
+    /// its batches.
     pub fn new(adapters: &'a dyn Adapters, options: Options<'a>, expected_head: Option<Digest>) -> Self {
         Verifier { adapters, options, expected_head, report: Report::default() }
     }
@@ -89,8 +90,8 @@ impl<'a> Verifier<'a> {
 
     /// Replays the next file, and returns whether another could follow: there is no fault, and `until` is still ahead.
     ///
-    /// `snapshot` is the state that the file claims to start from. That of the first file is taken on trust until a
-    /// `state.rooted` event confirms it, and that of a later file must equal the replayed state.
+    /// `snapshot` is the state that the file claims to start from. The first file's snapshot is trusted until a
+    /// `state.rooted` event confirms it. A later file's snapshot must equal the replayed state.
     pub fn file(&mut self, snapshot: Option<World>, source: &mut dyn Source) -> bool {
         let mut offset = 0;
         let replayed = snapshot.map_or(Ok(()), |snapshot| self.start_from(snapshot));
@@ -134,7 +135,7 @@ impl<'a> Verifier<'a> {
         Ok(())
     }
 
-    /// Keeps `offset` at the start of the current batch.
+    /// Replays the batches of one archive file, keeping `offset` at the start of the current batch.
     fn archive(&mut self, source: &mut dyn Source, offset: &mut usize) -> Result<(), BatchFault> {
         let (mut cursor, Header { before, cluster, .. }) = Cursor::open(source.bytes_from(0)).map_err(unreadable)?;
         if before != self.report.world.head {
@@ -251,7 +252,8 @@ impl<'a> Verifier<'a> {
                 let whole = || adapter.check_result(spec, plan, local, bytes);
                 let bits = rest.map_or_else(whole, |part| part.check(bytes).bits);
 
-                // The recorded bits then come from checks that read blobs, which an export does not contain.
+                // For jobs with tasks or inputs, a recorded failure may come from a check that reads blobs, which an
+                // export lacks.
                 if bits == 0 && (job.has_tasks() || !submitted.inputs.is_empty()) && e.checks.bits != 0 {
                     continue;
                 }

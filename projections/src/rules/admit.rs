@@ -57,7 +57,8 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         | Event::AgentLost(_) => world.agents.admit(event, at),
         Event::AgentKeyReplaced(e) => {
             not_removed(e.agent)?;
-            // Otherwise a signature by the old key could still be in flight.
+            // The agent must be offline with no unsigned results, or a signature by the old key could still be in
+            // flight.
             let is_idle = world.agents.require(e.agent)?.session.is_none()
                 && world.aggregation.chains()[e.agent].unsigned_count() == 0;
             ensure(is_idle, || {

@@ -14,9 +14,9 @@ use forge_event::*;
 const EPHEMERAL_ABSENCE_MAX: DurationMs = DurationMs(600_000);
 /// How long an agent that enrolled with a reusable token may stay offline.
 const FLEET_ABSENCE_MAX: DurationMs = DurationMs(3 * 86_400_000);
-/// The same for any other agent, and for one that is drained, quarantined or removed.
+/// How long an agent may stay offline if no shorter limit applies, or if it is drained, quarantined or removed.
 const ABSENCE_MAX: DurationMs = DurationMs(30 * 86_400_000);
-/// Maximum number of agents that one batch forgets, and likewise of tokens.
+/// Maximum number of agents, and separately of tokens, that one batch removes from the state.
 const FORGOTTEN_MAX: usize = 1024;
 
 pub(super) fn enrolled(world: &mut World, e: &AgentEnrolled) {
@@ -61,7 +61,7 @@ pub(super) fn disconnect_all(world: &mut World, node: NodeId) {
     }
 }
 
-/// Works out afresh, counting from now, when an agent is to be forgotten.
+/// Restarts the countdown after which an offline agent is removed from the state.
 pub(super) fn restart_absence(world: &mut World, id: AgentId) {
     let agent = &world.agents[id];
     // Losing the last anchor would silently lower the standard of proof, so only an operator ends an anchor.
@@ -108,7 +108,7 @@ pub(super) fn forget_expired(d: &mut Decider<'_>) {
         let world = &*d.world;
         let due = world.agents.absences().next_to_forget().filter(|(at, _)| world.cluster.time_of(*at) <= world.at);
         let Some((_, agent)) = due else { break };
-        // Its work is long overdue, and remains only if earlier steps have a backlog.
+        // An agent that has been offline this long has work only if earlier decision steps have a backlog.
         let has_work = has_work(world, agent);
         let provider = world.agents[agent].provider;
         let held = world.ledger.holdback().releasable(agent, 0, Elapsed(u64::MAX));

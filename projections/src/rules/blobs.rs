@@ -101,7 +101,8 @@ pub(super) fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) ->
     })
 }
 
-/// Blobs that the project no longer has are ignored. The node finds that out afterwards, and tells its client.
+/// Checks a claim on blobs. Blobs that the project no longer has are ignored; the node detects them afterwards and
+/// tells its client.
 pub(super) fn admit_claim(world: &World, by: Option<&RequestOrigin>, e: &BlobsClaimed) -> Admitted {
     world.tenants.require_access(by, e.project)?;
     let is_valid = e.digests.len() <= LISTED_INPUTS_MAX && e.digests.is_sorted_by(|a, b| a < b);
@@ -116,7 +117,7 @@ pub(super) fn admit_listed(world: &World, e: &JobInputsListed) -> Admitted {
     missing.map_or(Ok(()), |digest| Err(Rejection::not_found(format!("blob {digest}"))))
 }
 
-/// Has a job hold further blobs that its project has.
+/// Makes a job hold more of its project's blobs, which protects them from deletion.
 pub(super) fn hold_inputs(world: &mut World, job: JobId, digests: &[Digest]) {
     let project = world.jobs[job].project();
     for digest in digests {

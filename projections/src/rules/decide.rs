@@ -67,7 +67,7 @@ impl Decider<'_> {
         self.defer_if(self.bytes >= DECISION_BYTES_MAX)
     }
 
-    /// Asks for another batch right away if `has_backlog`, and returns that.
+    /// Requests another batch immediately if `has_backlog` is set. Returns `has_backlog`.
     pub fn defer_if(&mut self, has_backlog: bool) -> bool {
         self.world.batch.has_backlog |= has_backlog;
         has_backlog
@@ -186,7 +186,8 @@ fn record_roots(d: &mut Decider<'_>) {
     }
 }
 
-/// A rule that acts at a certain time has to be listed here, because this is what wakes an idle leader.
+/// Returns when the next timed decision is due. A rule that acts at a certain time has to be listed here, because this
+/// is what wakes an idle leader.
 pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
     let World { at, cluster, jobs, scheduler, .. } = world;
     // The work of a suspended step stays due, which would hide all later times.

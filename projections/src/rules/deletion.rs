@@ -125,7 +125,8 @@ pub fn undeletable(id: JobId, job: &Job) -> Rejection {
     Rejection::invalid_transition("delete the job", reason)
 }
 
-/// The project and end of a retired job cannot be checked here. The node that proposes the fact reads them from disk.
+/// Checks a job's deletion. A retired job's project and end time cannot be checked here; the node that proposes the
+/// fact reads them from disk.
 pub(super) fn admit_job(world: &World, by: Option<&RequestOrigin>, e: &JobDeleted, at: Timestamp) -> Admitted {
     check_requested_or_expired(world, by, e.project, world.expiry_of(e.project, e.ended_at), at)?;
     let missing = || Rejection::not_found(format!("job {}", e.job));
@@ -144,7 +145,8 @@ pub(super) fn admit_job(world: &World, by: Option<&RequestOrigin>, e: &JobDelete
     Ok(())
 }
 
-/// A job that is still in the state leaves it by retiring at the end of the batch, after any decisions that need it.
+/// Applies a job's deletion. A job that is still in the state leaves it by retiring at the end of the batch, after any
+/// decisions that need it.
 pub(super) fn job_deleted(world: &mut World, e: &JobDeleted) {
     world.tenants.blobs_mut().delete_job(e.project, e.job);
     if world.jobs.get(e.job).is_some() {

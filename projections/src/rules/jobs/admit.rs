@@ -306,7 +306,8 @@ pub fn open_job<'w>(
     job.require_open(action).map(|()| job)
 }
 
-/// The project and the labels of a retired job cannot be checked here. The node that proposes the fact reads them from disk.
+/// Checks a change to a job. The project and the labels of a retired job cannot be checked here. The node that proposes
+/// the fact reads them from disk.
 pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Timestamp) -> Admitted {
     let missing = || Rejection::not_found(e.job);
     world.tenants.require_access(by, e.project).map_err(|_| missing())?;
