@@ -79,6 +79,44 @@ pub fn remove_pruned(files: &Arc<dyn Files>, base: &SegmentFile) -> io::Result<(
 /// # Errors
 /// `InvalidData` if a segment belongs to a different log, or `Unsupported` if it has a different format version.
 pub fn list(files: &Arc<dyn Files>) -> io::Result<HeldSegments> {
+    let (recorded, partials) = read_sidecars(files)?;
+    let mut held = HeldSegments::default();
+    let mut end = Head::default();
+    let mut raft_index = 0;
+    for segment in recorded {
+        // Fill in any preceding segments whose sidecars are missing.
+        let SealedSegment { cluster, before, .. } = segment.sealed;
+        while end.events < before.events {
+            let found = rebuild_sidecar(files, end, cluster, raft_index);
+            let found = found.ok().filter(|found| found.sealed.head.events <= before.events);
+            let file = found.unwrap_or_else(|| {
+                let lost = SegmentFile::lost(end, before, cluster, raft_index);
+                held.damaged.insert(lost.sealed.first());
+                lost
+            });
+            end = file.sealed.head;
+            held.segments.push(file);
+        }
+        if before != end {
+            let text = format!("{} belongs to a different log: it does not extend the previous segment", segment.name);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+        if !has_expected_size(files, &segment)? {
+            held.damaged.insert(segment.sealed.first());
+        }
+        end = segment.sealed.head;
+        raft_index = segment.sealed.raft_index;
+        held.segments.push(segment);
+    }
+    for partial in partials.into_iter().filter(|partial| partial.sealed.before == end) {
+        // A damaged partial segment is fetched again.
+        held.partial = has_expected_size(files, &partial)?.then_some(partial);
+    }
+    Ok(held)
+}
+
+/// Returns the complete segments that have a valid sidecar, in log order, and the partial segments that have one.
+fn read_sidecars(files: &Arc<dyn Files>) -> io::Result<(Vec<SegmentFile>, Vec<SegmentFile>)> {
     let mut recorded = BTreeMap::new();
     let mut partials = Vec::new();
     let mut base = None;
@@ -110,39 +148,7 @@ pub fn list(files: &Arc<dyn Files>) -> io::Result<HeldSegments> {
         recorded.retain(|first, _| *first > base.sealed.last());
         recorded.insert(base.sealed.first(), base);
     }
-    let mut held = HeldSegments::default();
-    let mut end = Head::default();
-    let mut raft_index = 0;
-    for segment in recorded.into_values() {
-        // Fill in any preceding segments whose sidecars are missing.
-        let SealedSegment { cluster, before, .. } = segment.sealed;
-        while end.events < before.events {
-            let found = rebuild_sidecar(files, end, cluster, raft_index);
-            let found = found.ok().filter(|found| found.sealed.head.events <= before.events);
-            let file = found.unwrap_or_else(|| {
-                let lost = SegmentFile::lost(end, before, cluster, raft_index);
-                held.damaged.insert(lost.sealed.first());
-                lost
-            });
-            end = file.sealed.head;
-            held.segments.push(file);
-        }
-        if before != end {
-            let text = format!("{} belongs to a different log: it does not extend the previous segment", segment.name);
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
-        }
-        if !has_expected_size(files, &segment)? {
-            held.damaged.insert(segment.sealed.first());
-        }
-        end = segment.sealed.head;
-        raft_index = segment.sealed.raft_index;
-        held.segments.push(segment);
-    }
-    for partial in partials.into_iter().filter(|partial| partial.sealed.before == end) {
-        // A damaged partial segment is fetched again.
-        held.partial = has_expected_size(files, &partial)?.then_some(partial);
-    }
-    Ok(held)
+    Ok((recorded.into_values().collect(), partials))
 }
 
 /// Whether the segment exists and has its recorded size. A file of the wrong size is quarantined.

@@ -156,13 +156,8 @@ impl Explainer<'_> {
         // If no agent has room, nothing is logged when a wait ends, so the log's clock may stand still before that.
         let has_room = retry.is_some() && funnel.stop.is_none();
         if let Some(retry) = retry.filter(|wait| has_room && wait.ready_at > self.elapsed()) {
-            let history = work.history(id.shard);
             let left = time_left(self.at, self.clocks().date_of(retry.ready_at));
-            let outcome = if job.has_tasks() { "did not succeed" } else { "produced no result" };
-            let headline = match history.attempt_number(history.last_attempt) {
-                0 => format!("An agent handed the task back unstarted; it can be assigned again in {left}"),
-                attempt => format!("Attempt {attempt} {outcome}; the next attempt can start in {left}{resumed}"),
-            };
+            let headline = backoff_headline(id, job, work, &left, &resumed);
             return Why::new(Reason::BackingOff, since, headline);
         }
         let avoid = if has_room { self.avoided(work, id.shard) } else { &[] };
@@ -218,21 +213,29 @@ impl Explainer<'_> {
         let is_waiting_for_room = funnel.stop == Some(Reason::NoFreeSlot);
         let mut why =
             Why::new(code, since, if is_waiting_for_room { headline + &needs(&demand, unit) } else { headline });
-        if is_waiting_for_room && demand.required.gpu.is_some() {
-            let workers = self.scheduler.workers();
-            if self
-                .agents
-                .connected()
-                .any(|agent| workers[agent].has_fragmented_gpus(&demand) && workers.meets(agent, &demand))
-            {
-                why.headline += super::FRAGMENTED_GPUS;
-            }
+        if is_waiting_for_room && self.are_gpus_fragmented(&demand) {
+            why.headline += super::FRAGMENTED_GPUS;
         }
         why.suggestions = self.suggestions(&job.submitted.requirements, &demand, &funnel);
         why.suggestions.extend(obstacle.into_iter().flat_map(|obstacle| obstacle.remedies));
+        why.suggestions.extend(self.remedy_for_wait(code, id, job));
+        why.funnel = funnel.steps;
+        why.agents = funnel.agents;
+        why
+    }
+
+    /// Returns whether a matching agent has enough free GPU capacity only in total, spread over several GPUs.
+    fn are_gpus_fragmented(&self, demand: &Demand) -> bool {
+        let workers = self.scheduler.workers();
+        let is_fragmented = |agent: AgentId| workers[agent].has_fragmented_gpus(demand) && workers.meets(agent, demand);
+        demand.required.gpu.is_some() && self.agents.connected().any(is_fragmented)
+    }
+
+    /// Returns the action that would shorten a shard's wait, if the reason `code` has one.
+    fn remedy_for_wait(&self, code: Reason, id: ShardId, job: &Job) -> Option<Remedy> {
         let project = job.project();
         let quota = self.tenants[job.project()].quota.shards;
-        why.suggestions.extend(match code {
+        match code {
             Reason::NoAgents => Some(Remedy::InviteAgent),
             // The next higher priority doubles the job's share within its project.
             Reason::BehindOtherJobs if job.submitted.priority < 9 => {
@@ -241,10 +244,7 @@ impl Explainer<'_> {
             Reason::ProjectLimit => quota
                 .map(|max| Remedy::RaiseShardQuota(self.0.tenants[project].name.clone(), max.max(1).saturating_mul(2))),
             _ => None,
-        });
-        why.funnel = funnel.steps;
-        why.agents = funnel.agents;
-        why
+        }
     }
 
     pub(super) fn why_limited(&self, project: ProjectId, unit: &str) -> (Reason, String) {
@@ -333,5 +333,15 @@ fn holder(id: AgentId, agent: &Agent, lease: LeaseId, deadline: Timestamp) -> Ag
         excluded_by: None,
         until: Some(deadline),
         lease: Some(lease),
+    }
+}
+
+/// Describes a shard that is backing off. `left` is the remaining time, and `resumed` a note on its checkpoint.
+fn backoff_headline(id: ShardId, job: &Job, work: &JobWork, left: &str, resumed: &str) -> String {
+    let history = work.history(id.shard);
+    let outcome = if job.has_tasks() { "did not succeed" } else { "produced no result" };
+    match history.attempt_number(history.last_attempt) {
+        0 => format!("An agent handed the task back unstarted; it can be assigned again in {left}"),
+        attempt => format!("Attempt {attempt} {outcome}; the next attempt can start in {left}{resumed}"),
     }
 }

@@ -95,6 +95,7 @@ impl Decider<'_> {
     }
 }
 
+/// Derives the decisions of the current batch in a fixed order, applying each one at once.
 pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     let assignable = ASSIGNED_SHARDS_MAX;
     let withheld = BTreeSet::new();
@@ -109,7 +110,19 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     };
     d.step(Step::StateDigests, record_roots);
 
-    // Respond to the batch's facts.
+    respond_to_facts(d);
+    clean_up(d);
+    move_credits(d);
+    assign_work(d);
+    follow_up(d);
+
+    d.world.batch.wait_ends_at = d.wait_ends_at.get();
+    d.world.batch.assert_settled();
+    core::mem::take(&mut d.decisions)
+}
+
+/// Derives the decisions that the batch's facts call for.
+fn respond_to_facts(d: &mut Decider<'_>) {
     tasks::interruptions::refuse_preemptions(d);
     results::decide::accept_or_reject(d);
     metering::cover_unpaid(d);
@@ -124,8 +137,10 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     jobs::decide::successes(d);
     jobs::decide::cancellations(d);
     jobs::decide::failures(d);
+}
 
-    // Clean up what has timed out or lost its purpose.
+/// Ends the jobs, tasks and leases that have timed out or are no longer needed.
+fn clean_up(d: &mut Decider<'_>) {
     outages::pause_or_resume(d);
     d.step(Step::UserRemoval, super::users::cancel_orphans);
     d.step(Step::JobDeadlines, jobs::decide::missed_deadlines);
@@ -137,8 +152,10 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     d.step(Step::Readmission, tasks::attempts::readmit_due);
     d.step(Step::LeaseCleanup, scheduling::revoke::leases_of_finished_jobs);
     d.step(Step::Recalls, recall::requeue_recalled);
+}
 
-    // Move credits.
+/// Funds jobs, pays providers and releases holdback, then forgets expired agents.
+fn move_credits(d: &mut Decider<'_>) {
     jobs::decide::admissions(d);
     d.step(Step::Funding, jobs::decide::fund_waiting);
     payments::pay(d, None);
@@ -147,8 +164,12 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     payments::forfeit_holdback(d);
     d.step(Step::Holdback, payments::release_holdback);
     d.step(Step::AgentExpiry, agents::forget_expired);
+}
 
-    // Hand out work. Abandoning a spot check can settle a dispute, which recalls results and forfeits holdback.
+/// Assigns shards and spot checks to agents, and requests machines from pools.
+///
+/// Abandoning a spot check can settle a dispute, which recalls results and forfeits holdback.
+fn assign_work(d: &mut Decider<'_>) {
     tasks::interruptions::restore(d);
     d.step(Step::Assignment, |d| {
         scheduling::serve::serve_queue(d, |d| {
@@ -162,8 +183,11 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     d.step(Step::Moves, scheduling::moves::move_unstarted_tasks);
     d.step(Step::Pools, super::pools::decide);
     payments::forfeit_holdback(d);
+}
 
-    // The steps above may have chosen more results for checking. Those checks are assigned in the next batch.
+/// Handles the consequences that any earlier step may have, and retires jobs.
+fn follow_up(d: &mut Decider<'_>) {
+    // Earlier steps may have chosen more results for checking. Those checks are assigned in the next batch.
     d.defer_if(!d.world.batch.chosen.is_empty());
     spot_checks::open_chosen(d);
     // This follows the other steps, because any step may close a job's last spot check.
@@ -172,10 +196,6 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     d.step(Step::Dependencies, jobs::dependencies::fail_unmet);
     jobs::retirement::retire_deleted(d);
     d.step(Step::Retirement, jobs::retirement::retire_due);
-
-    d.world.batch.wait_ends_at = d.wait_ends_at.get();
-    d.world.batch.assert_settled();
-    core::mem::take(&mut d.decisions)
 }
 
 /// Records the state's digests once every [`SEGMENT_EVENTS`] events, so that replicas compare theirs.

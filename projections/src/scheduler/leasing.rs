@@ -55,7 +55,7 @@ impl Scheduler {
         terms: Terms,
         cluster: &Cluster,
         now: Now,
-        mut because: impl FnMut(EventIndex),
+        because: impl FnMut(EventIndex),
     ) -> bool {
         let count = e.shards.count();
         let first = e.shards.0[0].first;
@@ -65,20 +65,7 @@ impl Scheduler {
         work.last_attempt = work.last_attempt.max(e.attempt);
         // An agent that was lost can get the very same attempt back.
         let restored = self.attempts.take_interrupted(LeaseId { job: e.job, shard: first, attempt: e.attempt });
-        if is_first {
-            self.update(e.job, job, |work| {
-                for run in &e.shards.0 {
-                    let shards = Run { last: run.last + e.batch_size - 1, ..*run };
-                    because(work.start(job, shards, e.batch_size > 1));
-                }
-            });
-        } else if e.role == Role::Work {
-            self.update(e.job, job, |work| {
-                e.shards.iter().for_each(|shard| because(work.retry(job, shard, e.agent, e.attempt)));
-            });
-        } else if e.role == Role::Speculative {
-            because(self.start_races(e, job));
-        }
+        self.start_shards(e, job, is_first, because);
 
         let are_tasks = job.has_tasks();
         assert!(reserved.gpu_permille == 0 || count == 1, "shards with GPUs are assigned one at a time");
@@ -92,14 +79,12 @@ impl Scheduler {
             worker.take_leases(e.job, count, reserved, are_tasks);
             worker.gpu_load.add(gpus, reserved);
         });
-        let renew_at =
-            match are_tasks && reserved == Resources::NONE {
-                // An early renewal is how the hub learns that prefetched tasks occupy their cores.
-                true => cluster
-                    .deadline(now.at.after(job.task_times().patience(self.workers[e.agent].link)))
-                    .min(halfway(cluster, now.at, terms.first_term(cluster))),
-                false => halfway(cluster, now.at, terms.first_term(cluster)),
-            };
+        let mut renew_at = halfway(cluster, now.at, terms.first_term(cluster));
+        if are_tasks && reserved == Resources::NONE {
+            // An early renewal is how the hub learns that prefetched tasks occupy their CPUs.
+            let patience = job.task_times().patience(self.workers[e.agent].link);
+            renew_at = renew_at.min(cluster.deadline(now.at.after(patience)));
+        }
         let grant = Grant {
             assigned: now.index,
             assigned_at: restored.map_or(now.clocks(), |attempt| attempt.assigned_at),
@@ -129,6 +114,24 @@ impl Scheduler {
         }
         self.locality.record_assignment(e.job, self.workers.region_of(e.agent), count);
         is_first
+    }
+
+    /// Marks assigned shards as running, and passes the events that made them available to `because`.
+    fn start_shards(&mut self, e: &ShardAssigned, job: &Job, is_first: bool, mut because: impl FnMut(EventIndex)) {
+        if is_first {
+            self.update(e.job, job, |work| {
+                for run in &e.shards.0 {
+                    let shards = Run { last: run.last + e.batch_size - 1, ..*run };
+                    because(work.start(job, shards, e.batch_size > 1));
+                }
+            });
+        } else if e.role == Role::Work {
+            self.update(e.job, job, |work| {
+                e.shards.iter().for_each(|shard| because(work.retry(job, shard, e.agent, e.attempt)));
+            });
+        } else if e.role == Role::Speculative {
+            because(self.start_races(e, job));
+        }
     }
 
     /// Returns how long a task may wait in its agent's queue, or `None` if it has a reservation.

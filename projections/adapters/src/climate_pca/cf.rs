@@ -225,11 +225,7 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
         let guess = format!("analysed `{name}`, not `{other}`, because it has the most dimensions");
         warnings.push(format!("{guess}; choose one, as in `var={name}`"));
     }
-    let versions = variable.dimensions.iter().position(|dimension| is_versions(field.dimension(*dimension)));
-    let version_stride = versions.map(|at| {
-        let inner = variable.dimensions[at + 1..].iter().filter(|dimension| Some(**dimension) != sample);
-        inner.fold(1, |stride: u64, dimension| stride.saturating_mul(field.length(*dimension)))
-    });
+    let version_stride = version_stride(&field, variable, sample);
     let is_spatial = |at: &usize| Some(*at) != sample && field.length(*at) > 1 && !is_versions(field.dimension(*at));
     let space: Vec<usize> = variable.dimensions.iter().copied().filter(is_spatial).collect();
     if !(1..=AXES_MAX).contains(&space.len()) {
@@ -278,6 +274,15 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
         version_stride,
         time_variable,
         annotations: Annotations::default(),
+    })
+}
+
+/// Returns the distance within a sample between a value's ERA5 and ERA5T versions, if the variable has both.
+fn version_stride(field: &Field<'_>, variable: &Variable, sample: Option<usize>) -> Option<u64> {
+    let versions = variable.dimensions.iter().position(|dimension| is_versions(field.dimension(*dimension)));
+    versions.map(|at| {
+        let inner = variable.dimensions[at + 1..].iter().filter(|dimension| Some(**dimension) != sample);
+        inner.fold(1, |stride: u64, dimension| stride.saturating_mul(field.length(*dimension)))
     })
 }
 

@@ -6,7 +6,7 @@ use super::plan::{check_mask, results};
 use super::result::ClimatePcaResult;
 use super::solution::Solution;
 use super::spec::{Output, Spec};
-use super::stage::{Stage, Step};
+use super::stage::{Size, Stage, Step};
 use super::{convert, export, memory, modes};
 use crate::canonical::parse_checked;
 use crate::npy::{Dtype, Header};
@@ -39,28 +39,7 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
     let solution = Solution::open(blobs, solution, size)?;
     let mask = anomalies.means(blobs, 0, 0..size.points)?;
 
-    let pairs = (0..solution.modes).map(|mode| solution.eigenvalue(mode)).collect::<Result<Vec<_>, _>>()?;
-    let values: Vec<f64> = pairs.iter().map(|(value, _)| value / catalog.divisor as f64).collect();
-    let total = solution.total()? / catalog.divisor as f64;
-    let north: Vec<f64> = values.iter().map(|value| value * libm::sqrt(2.0 / size.samples as f64)).collect();
-    // North's rule of thumb: adjacent eigenvalues that differ by less than their sampling error are degenerate.
-    let degenerate = (1..values.len()).filter(|k| values[k - 1] - values[*k] < north[k - 1]).map(|k| [k, k + 1]);
-    let mut result = ClimatePcaResult {
-        n: size.samples,
-        p: size.points,
-        p_valid: mask.iter().filter(|mean| mean.is_finite()).count() as u64,
-        eigenvalues: values.iter().copied().map(Float).collect(),
-        variance_fraction: values.iter().map(|value| Float(value / total)).collect(),
-        north_error: north.iter().copied().map(Float).collect(),
-        residual: pairs.iter().map(|(value, residual)| Float(residual / value)).collect(),
-        total_variance: Float(total),
-        degenerate: degenerate.collect(),
-        eofs: None,
-        pcs: None,
-        netcdf: None,
-        reconstruction: None,
-        warnings,
-    };
+    let mut result = ClimatePcaResult { warnings, ..statistics(&solution, size, catalog.divisor, &mask)? };
 
     let eofs = || {
         (0..solution.modes).map(|mode| {
@@ -90,6 +69,32 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
         result.reconstruction = Some(files.collect::<Result<_, Fault>>()?);
     }
     Ok(result.encode())
+}
+
+/// Returns a result with the statistics of each mode, but no files or warnings. `mask` is finite at the valid points.
+fn statistics(solution: &Solution<'_>, size: Size, divisor: u64, mask: &[f64]) -> Result<ClimatePcaResult, Fault> {
+    let pairs = (0..solution.modes).map(|mode| solution.eigenvalue(mode)).collect::<Result<Vec<_>, _>>()?;
+    let values: Vec<f64> = pairs.iter().map(|(value, _)| value / divisor as f64).collect();
+    let total = solution.total()? / divisor as f64;
+    let north: Vec<f64> = values.iter().map(|value| value * libm::sqrt(2.0 / size.samples as f64)).collect();
+    // North's rule of thumb: adjacent eigenvalues that differ by less than their sampling error are degenerate.
+    let degenerate = (1..values.len()).filter(|k| values[k - 1] - values[*k] < north[k - 1]).map(|k| [k, k + 1]);
+    Ok(ClimatePcaResult {
+        n: size.samples,
+        p: size.points,
+        p_valid: mask.iter().filter(|mean| mean.is_finite()).count() as u64,
+        eigenvalues: values.iter().copied().map(Float).collect(),
+        variance_fraction: values.iter().map(|value| Float(value / total)).collect(),
+        north_error: north.iter().copied().map(Float).collect(),
+        residual: pairs.iter().map(|(value, residual)| Float(residual / value)).collect(),
+        total_variance: Float(total),
+        degenerate: degenerate.collect(),
+        eofs: None,
+        pcs: None,
+        netcdf: None,
+        reconstruction: None,
+        warnings: Vec::new(),
+    })
 }
 
 /// Returns the annotations for the NetCDF output. They are not in the catalog, because every shard loads that.

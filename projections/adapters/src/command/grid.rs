@@ -253,18 +253,7 @@ pub(super) fn check(
     if !faults.is_empty() {
         return Err(faults.into_vec());
     }
-    let arguments = spec.argv.iter().enumerate().map(|(at, text)| (format!("/spec/argv/{at}"), text));
-    for (pointer, text) in arguments.chain(spec.env.iter().map(|(name, text)| (format!("/spec/env/{name}"), text))) {
-        known(Template::parse(text, &grid.names), &pointer, &mut faults);
-    }
-    if spec.argv.first().is_none_or(String::is_empty) {
-        faults.add(
-            "/spec/argv/0",
-            FailureCode::MissingField,
-            "the name of the program is empty",
-            "name the program to run",
-        );
-    }
+    check_command(spec, &grid, &mut faults);
     if let Err(fault) = spec.options.check_outside_volumes(
         files.iter().map(InputFile::path).chain(spec.all_outputs().chain(&spec.checkpoint).map(String::as_str)),
     ) {
@@ -279,19 +268,7 @@ pub(super) fn check(
     let is_distinct = (0..spec.all_outputs().count() + spec.checkpoint.len())
         .map(|at| checker.check_output(at, &mut faults) == Some(true))
         .collect();
-    let first = checker.first_task();
-    let pattern = |text: &String| OutputTemplate::parse(text, &grid.names).ok()?.pattern(&first).ok();
-    if let Some(glob) = spec.stdout.as_ref().and_then(pattern).filter(|pattern| pattern.is_glob()) {
-        faults.add("/spec/stdout", FailureCode::OutOfRange, format!("`{glob}` is a glob"), "name one file");
-    }
-    if let Err(detail) = check_globs(&Vec::from_iter(spec.all_outputs().filter_map(pattern))) {
-        faults.add(
-            "/spec/outputs",
-            FailureCode::GlobsTooLong,
-            detail,
-            "use fewer or shorter globs, or name their folder",
-        );
-    }
+    check_output_globs(spec, &grid, &checker.first_task(), &mut faults);
     let numeric = grid.dimensions.iter().flat_map(Dimension::numeric);
     let parameters = grid.names.iter().cloned().zip(numeric).map(|(name, is_numeric)| Parameter { name, is_numeric });
     let extents = grid.dimensions.iter().map(|dimension| Extent { rows: dimension.rows, ..Extent::default() });
@@ -307,6 +284,38 @@ pub(super) fn check(
         is_distinct,
         folders,
     }))
+}
+
+/// Checks that the command names a program, and that its arguments and environment use only known parameters.
+fn check_command(spec: &Spec, grid: &Grid<'_>, faults: &mut Faults) {
+    let arguments = spec.argv.iter().enumerate().map(|(at, text)| (format!("/spec/argv/{at}"), text));
+    for (pointer, text) in arguments.chain(spec.env.iter().map(|(name, text)| (format!("/spec/env/{name}"), text))) {
+        known(Template::parse(text, &grid.names), &pointer, faults);
+    }
+    if spec.argv.first().is_none_or(String::is_empty) {
+        faults.add(
+            "/spec/argv/0",
+            FailureCode::MissingField,
+            "the name of the program is empty",
+            "name the program to run",
+        );
+    }
+}
+
+/// Checks the globs among the outputs, filled in with the parameters of the `first` task.
+fn check_output_globs(spec: &Spec, grid: &Grid<'_>, first: &Values, faults: &mut Faults) {
+    let pattern = |text: &String| OutputTemplate::parse(text, &grid.names).ok()?.pattern(first).ok();
+    if let Some(glob) = spec.stdout.as_ref().and_then(pattern).filter(|pattern| pattern.is_glob()) {
+        faults.add("/spec/stdout", FailureCode::OutOfRange, format!("`{glob}` is a glob"), "name one file");
+    }
+    if let Err(detail) = check_globs(&Vec::from_iter(spec.all_outputs().filter_map(pattern))) {
+        faults.add(
+            "/spec/outputs",
+            FailureCode::GlobsTooLong,
+            detail,
+            "use fewer or shorter globs, or name their folder",
+        );
+    }
 }
 
 fn known<T>(parsed: Result<T, Unknown>, pointer: &str, faults: &mut Faults) -> Option<T> {
