@@ -32,7 +32,7 @@ const ENTRIES_FILE: &str = "entries";
 pub const BACKUP_FILES: [&str; 3] = [SNAPSHOT_FILE, PROJECTION_FILE, ENTRIES_FILE];
 /// A restore appends this much at a time.
 const APPEND_BYTES: usize = 1 << 20;
-/// How often a backup tries to catch the state between two batches, and the pause after each attempt.
+/// Maximum number of attempts to capture the state between two batches for a backup, and the pause after each.
 const CAPTURES_MAX: u32 = 10_000;
 const CAPTURE_PAUSE: Duration = Duration::from_millis(1);
 

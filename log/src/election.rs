@@ -14,7 +14,7 @@ use tokio::time::Instant;
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
 /// A node votes for nobody else for this long after it has heard from a leader.
 pub const LEADER_LEASE: Duration = ROUND_TRIP_MAX;
-/// The time constant with which a long gap is forgotten.
+/// The time constant with which the estimate of the gap between heartbeats decays after a long gap.
 const MEMORY: Duration = Duration::from_secs(10);
 
 /// The election timer of one node. Pure.
@@ -27,7 +27,7 @@ pub struct ElectionTimer {
     gap: Duration,
     /// The number of elections that this node has started since the last heartbeat.
     campaign_count: u32,
-    /// The start of the random part of the timeout.
+    /// The earliest time at which this node may start an election. A random delay is added to it.
     due: Instant,
     polled_at: Instant,
 }
@@ -52,7 +52,7 @@ impl ElectionTimer {
     ///
     /// `term` is the node's current one. `jitter` is from 0 to 1, and has to be drawn again after each election.
     pub fn poll(&mut self, term: Term, jitter: f64, now: Instant) -> Option<Duration> {
-        // A node that was not running cannot blame the leader for the silence.
+        // If this node was itself stalled, missing heartbeats do not show that the leader has failed.
         if now - std::mem::replace(&mut self.polled_at, now) > 2 * HEARTBEAT_INTERVAL {
             self.postpone(now);
         }
@@ -79,7 +79,8 @@ impl ElectionTimer {
         self.due = self.due.max(now + self.election_time());
     }
 
-    /// Returns the time of a pre-vote and a vote. It grows while elections fail, since the delay may be unknown.
+    /// Returns the time allowed for a pre-vote and a vote. It grows while elections fail, since the network delay may
+    /// be unknown.
     fn election_time(&self) -> Duration {
         (2 * self.gap).saturating_mul(self.campaign_count.max(1)).min(ROUND_TRIP_MAX)
     }

@@ -13,7 +13,7 @@ const UNFINISHED: &str = ".tmp";
 pub(crate) const RESERVE_FILE: &str = "reserve";
 /// Damaged files are moved to this directory.
 const QUARANTINE: &str = "quarantine";
-/// See [`GrowingFile`].
+/// How many bytes a [`GrowingFile`] writes between checks of the free disk space.
 const STEP_BYTES: usize = 512 << 10;
 const BLOB_UNSYNCED_BYTES_MAX: usize = 8 * STEP_BYTES;
 
@@ -313,7 +313,7 @@ pub fn private_folder(folder: &Path) -> io::Result<()> {
 pub struct GrowingFile {
     file: File,
     unsynced: usize,
-    /// A multiple of [`STEP_BYTES`], after each of which the free space is checked.
+    /// How many bytes may be written between syncs. A multiple of [`STEP_BYTES`].
     unsynced_max: usize,
     left_bytes_min: u64,
 }

@@ -96,7 +96,7 @@ pub enum ReadError {
     Io { what: String, source: Arc<io::Error> },
 }
 
-/// The contents of a snapshot file. The limit is its size.
+/// A reader of a snapshot file. Its `limit()` is the file's size.
 pub type SnapshotBytes = io::Take<Box<dyn io::Read + Send>>;
 
 /// A batch read from the log.
@@ -214,8 +214,8 @@ pub trait Log: Send + Sync + 'static {
     /// Writes the files from which [`restore`](crate::restore) creates a copy of this log, apart from its segments.
     /// Blocks.
     ///
-    /// The copy ends at the first head for which `capture` returns `true`. That should be so if the state is still at
-    /// that head, and the caller has kept what it needs from it.
+    /// The copy ends at the first head for which `capture` returns `true`. `capture` should do so if the state is still
+    /// at that head, once it has saved what the caller needs from that state.
     ///
     /// # Errors
     /// On I/O errors, or if this node is still fetching its log.

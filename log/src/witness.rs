@@ -98,7 +98,7 @@ impl Witness {
         record.held = held;
     }
 
-    /// Handles the list in an append from `leader`.
+    /// Handles the list, sent with an append from `leader`, of how many entries each member has held.
     pub fn hear(&self, leader: NodeId, held: Held) {
         if let Some(own) = held.get(&self.node.0) {
             self.check_own_log(leader, *own);

@@ -1,7 +1,7 @@
 //! The limits that a client can put on a job.
 //!
-//! Admission, the export, the REST API, the CLI's flags and the dashboard all iterate over [`JobLimit::ALL`], so only this
-//! file and the rule that enforces a limit have to name it.
+//! Admission, the export, the REST API, the CLI's flags and the dashboard all iterate over [`JobLimit::ALL`], so only
+//! this file and the rule that enforces a limit have to name that limit.
 
 use crate::{Credits, named};
 use alloc::vec::Vec;

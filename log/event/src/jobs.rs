@@ -57,12 +57,12 @@ pub enum Verify {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct Dependency {
     pub job: JobId,
-    /// Where the dependent job finds this one's output files, or `None` if it only waits.
+    /// The folder in which the dependent job finds this dependency's output files, or `None` if it only waits.
     pub folder: Option<String>,
     /// Whether the job may also fail or be cancelled. It then provides the files of the tasks that have succeeded.
     pub accepts_failure: bool,
-    /// Whether the submitting node saw that the job belongs to the project and has ended as required. Admission relies on
-    /// this if the job has retired.
+    /// Whether the submitting node saw that the dependency belongs to the project and has ended as required. Admission
+    /// relies on this flag if the dependency has retired, and so is no longer in the state.
     pub is_met: bool,
     /// Set if tasks take over this job's results instead of running.
     pub reuse: Option<Reuse>,
@@ -71,7 +71,7 @@ pub struct Dependency {
 }
 
 impl Dependency {
-    /// Returns whether the job is a dependency for nothing but its checkpoints.
+    /// Returns whether the dependent job uses only this job's checkpoints, and neither its results nor its files.
     pub fn is_only_resumed(&self) -> bool {
         self.resumes && self.reuse.is_none() && self.folder.is_none()
     }
@@ -84,12 +84,13 @@ named! {
         Unchanged = "unchanged",
         /// The results of all tasks that succeeded. The job is a retry, and has the same tasks.
         Succeeded = "succeeded",
-        /// Like `Unchanged`, with the client's word that what the tasks read from volumes and the network is the same.
+        /// Like `Unchanged`, but the client also asserts that the data which tasks read from volumes and the network is
+        /// unchanged.
         AssumedUnchanged = "assumed_unchanged",
     }
 }
 
-/// The group that a job belongs to. Each user has their own groups, so a colleague's job can never be among them.
+/// The group that a job belongs to. Each user has their own groups, so a group never contains another user's job.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobGroup {
     /// The user who submits the job.
@@ -134,7 +135,7 @@ pub struct Recheck {
 }
 
 impl Recheck {
-    /// Maximum size of a sample.
+    /// Maximum number of tasks that one recheck runs again.
     pub const TASKS_MAX: usize = 200;
 
     /// Returns the agent that has run a task before, or `None` if the task is not in the sample.
@@ -211,7 +212,8 @@ pub struct JobCancelRequested {
     pub reason: Option<String>,
 }
 
-/// Deletes a finished job and releases its outputs. Without an API key, its retention period has passed.
+/// Deletes a finished job and releases its outputs. If no API key caused the event, the job's retention period has
+/// passed.
 ///
 /// The job may have retired, so the event carries what admission needs to know about it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -236,7 +238,8 @@ pub struct EffectFailed {
     pub failure: crate::EffectFailure,
 }
 
-/// Some of the files that a job's manifest lists or its dependencies provide. It holds them like the inputs in its spec.
+/// Lists some of the files that a job's manifest names or its dependencies provide. The job keeps these blobs from
+/// being deleted, as it does the inputs in its spec.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobInputsListed {
     pub job: JobId,

@@ -54,8 +54,8 @@ named! {
         SpotCheck = "spot_check",
         /// A result that replaces one for which the job has already paid. The verification budget pays for it.
         Rerun = "rerun",
-        /// The time for which a task ran before its client cancelled it or ran out of credits. There is nothing to
-        /// sign.
+        /// The time for which a task ran before its client cancelled it or ran out of credits. The agent has no result
+        /// to sign.
         Stopped = "stopped",
     }
 }

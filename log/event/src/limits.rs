@@ -44,7 +44,8 @@ pub const LISTED_ATTEMPTS_MAX: usize = 1024;
 /// Maximum size of the result in `attempt.salvaged`, which only says where the logs and any checkpoint are.
 pub const SALVAGED_BYTES_MAX: usize = 512;
 
-/// Returns the most shards that an agent with this many slots is sent ahead. A distant one needs several for each slot.
+/// Returns the maximum number of leases that an agent of this size may hold. An agent with high latency needs several
+/// per CPU to stay busy.
 pub const fn leases_max(slots: u32) -> u32 {
     match slots {
         ..=16 => 128,

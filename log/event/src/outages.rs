@@ -1,4 +1,4 @@
-//! Events about the hub's own trouble: stalls, lost contact with the agents, and storage that is full or away.
+//! Events about outages of the hub itself: stalls, lost contact with agents, and full or unavailable storage.
 
 use crate::{NodeId, named};
 use serde::{Deserialize, Serialize};
@@ -9,20 +9,21 @@ pub struct LeaderResumed {
     pub node: NodeId,
 }
 
-/// The leader had nothing else to record the clocks with, although the date has jumped or timers are running.
+/// Records the clocks in an otherwise idle log, because the date has jumped or timers are running.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ClockRead {
     pub node: NodeId,
 }
 
-/// The hub has lost most of its agents at once, which is probably its own fault. No lease runs out until they resume.
+/// The hub has lost most of its agents at once, which is probably its own fault. No lease expires until
+/// `LeasesResumed`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct LeasesPaused {
     /// The number of lost agents that have work.
     pub missing: u64,
 }
 
-/// The agents are back, or have had their time to return.
+/// Leases can expire again, because the lost agents have reconnected or the time allowed for that has passed.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct LeasesResumed {
     /// The number of agents with work that are still lost.
@@ -53,7 +54,8 @@ impl StorageFault {
     }
 }
 
-/// A fault of the cluster's storage has begun, changed or ended. No attempt uses up its allowance during one.
+/// A fault of the cluster's storage has begun, changed or ended. The duration of a fault does not count against any
+/// attempt's time allowance.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct StorageChanged {
     pub fault: Option<StorageFault>,

@@ -86,7 +86,8 @@ impl Permission {
         Permission::ALL.into_iter().find(|permission| permission.name() == name)
     }
 
-    /// Returns the scopes of which a user's key needs one. A role or ownership may be needed as well.
+    /// Returns the scopes that can grant this permission. A user's key needs one of them, and may also need a role or
+    /// ownership.
     pub fn scopes(self) -> impl Iterator<Item = Scope> {
         Scope::ALL.into_iter().filter(move |scope| {
             let ways = [Grantee::Key(*scope), Grantee::Owner(*scope), Grantee::Admin(*scope)];

@@ -7,13 +7,14 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// A pool's settings. What they leave open about its machines is learnt from its agents.
+/// A pool's settings. Properties of its machines that are not set here are learned from its agents.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct PoolSpec {
-    /// Who runs the pool's loop, and where.
+    /// The user and host of the process that runs the pool.
     pub runner: String,
     pub engine: String,
-    /// Changes whenever a setting does that the hub does not know, such as the partition.
+    /// A fingerprint of the settings that the hub does not see, such as the Slurm partition. It changes whenever they
+    /// do.
     pub fingerprint: String,
     /// The limit on pending and running machines together. It is 0 once the pool has been stopped.
     pub machines_max: u32,
@@ -29,7 +30,7 @@ pub struct PoolSpec {
     pub idle_timeout: DurationMs,
 }
 
-/// A pool's loop has reported, and something has changed or is about to.
+/// The process that runs a pool has reported its state. Only polls that change something are recorded.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct PoolPolled {
     pub provider: ProviderId,
@@ -58,14 +59,14 @@ impl PoolPolled {
     pub const TEXT_BYTES_MAX: usize = 1000;
 }
 
-/// A pool has begun or ceased to leave work to the pending machines of other pools.
+/// A pool has started or stopped holding back its machines because other pools' pending machines will cover the work.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct PoolDeferred {
     pub pool: EventIndex,
     pub is_deferring: bool,
 }
 
-/// A pool's loop has stopped polling.
+/// The process that runs a pool has stopped polling the hub.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct PoolLost {
     pub pool: EventIndex,

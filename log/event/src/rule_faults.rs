@@ -49,6 +49,7 @@ pub struct RulesFaulted {
 
 impl RulesFaulted {
     pub const MESSAGE_BYTES_MAX: usize = 1024;
-    /// A bug that more jobs trigger at once is not blamed on them.
+    /// Maximum number of jobs that one bug may fail. If more jobs trigger it at once, they are not treated as its
+    /// cause.
     pub const JOBS_MAX: usize = 16;
 }

@@ -81,7 +81,7 @@ impl Runs {
         }
     }
 
-    /// Returns the other shards of `all`, which has to include these.
+    /// Returns the shards of `all` that are not in this set. `all` must contain the whole set.
     pub fn complement(&self, all: Run) -> Runs {
         let starts = [all.first].into_iter().chain(self.0.iter().map(|run| run.last + 1));
         let ends = self.0.iter().map(|run| run.first).chain([all.last + 1]);

@@ -37,7 +37,7 @@ pub struct ShardAssigned {
     pub shards: Runs,
     pub attempt: AttemptNumber,
     pub role: Role,
-    /// The end of the first term. Renewals extend it.
+    /// When the leases expire unless they are renewed.
     pub deadline: Timestamp,
     /// Each lease is for this many consecutive shards, starting with the one that names it. Only tasks are batched.
     pub batch_size: u32,
@@ -52,7 +52,7 @@ pub struct SearchesLimited {
     pub limit: u16,
 }
 
-/// An agent is still working on leases that are past half of their term, so they get a new one.
+/// An agent is still working on leases that are past half of their term, so they get a new term.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct LeasesRenewed {
     pub agent: AgentId,

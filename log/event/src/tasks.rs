@@ -24,11 +24,11 @@ named! {
     }
 }
 
-/// A task that has been returned unstarted this often keeps its slot during a build. In a busy cluster it could otherwise
-/// build on one agent after another, and lose its slot on each.
+/// After this many unstarted returns, a task keeps its CPUs reserved while its software is built. In a busy cluster it
+/// could otherwise build on one agent after another, and lose its place on each.
 const SET_ASIDE_COUNT_MAX: AttemptNumber = 3;
 
-/// Returns whether reporting [`Phase::Building`] sets a lease aside. `number` is the one under which users see it.
+/// Returns whether reporting [`Phase::Building`] sets a lease aside. `number` is the attempt number that users see.
 ///
 /// Such a lease reserves nothing, and never starts its program: the agent hands it back when the build ends.
 pub fn is_set_aside_by_build(lease: LeaseId, number: AttemptNumber) -> bool {
@@ -40,7 +40,7 @@ pub fn is_set_aside_by_build(lease: LeaseId, number: AttemptNumber) -> bool {
 pub struct AttemptStatus {
     pub lease: LeaseId,
     pub phase: Phase,
-    /// How long its program has run.
+    /// How long the attempt's program has run.
     pub ran: DurationMs,
     /// Set once the agent has decided to start only this many tasks of a batch. The others are queued again.
     pub batch_size: Option<u32>,
@@ -63,7 +63,7 @@ pub struct AttemptSalvaged {
     pub agent: AgentId,
     pub shard: ShardIndex,
     pub attempt: AttemptNumber,
-    /// In the encoding of the job's results.
+    /// The salvaged result, encoded like the job's other results.
     pub result: Vec<u8>,
 }
 
@@ -102,7 +102,7 @@ pub struct TasksResumed {
 impl TasksResumed {
     /// Maximum number of `checkpoints` in one part.
     pub const PART_MAX: usize = 512;
-    /// Maximum number in all parts.
+    /// Maximum number of checkpoints across all `TasksResumed` events of a job.
     pub const TASKS_MAX: usize = 16_384;
 }
 
@@ -179,7 +179,8 @@ pub struct RowOrigin {
     pub job: JobId,
     /// The task's number in that job.
     pub task: ShardIndex,
-    /// The latest job whose plan is known to describe what the task ran. A retry can replace inputs, so it is never one.
+    /// The latest job whose plan is known to describe what the task ran. A retry can replace inputs, so this is never a
+    /// retry.
     pub described_by: JobId,
 }
 
@@ -197,7 +198,7 @@ pub struct ChangedTasks {
     /// For [`TaskChange::Input`], the first path that differs. `None` if the tasks have too many different ones.
     pub path: Option<String>,
     pub count: u32,
-    /// The first of these tasks.
+    /// The lowest-numbered tasks with this change. `count` includes those that are not listed.
     pub tasks: Runs,
 }
 

@@ -138,7 +138,8 @@ pub struct InvitationAccepted {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct KeyCreated {
     pub label: String,
-    /// Who gets the key. If this is `None` and it is not a provider key, that is a new user whose name is the label.
+    /// The user who gets the key. If this is `None` and the key is not a provider key, a new user is created, named
+    /// after the key's label.
     pub user: Option<UserId>,
     /// The role of a new user.
     pub role: UserRole,
@@ -168,22 +169,24 @@ pub struct BlobRecorded {
     pub bytes: u64,
     /// The open job that wrote the blob and holds it, or `None` for a client's upload.
     pub job: Option<JobId>,
-    /// The agent that uploaded the blob, and its lease, which is one of `job`.
+    /// The agent that uploaded the blob, and the lease on a shard of `job` under which it did so.
     pub uploader: Option<(AgentId, LeaseId)>,
     /// The file name. The blobs that a job names are its outputs, which it keeps if it succeeds. A job with
     /// tasks keeps all that it writes.
     pub name: Option<String>,
     /// The media type, such as `video/mp4`.
     pub media_type: Option<String>,
-    /// Whether the contents were not stored again, because the project had the blob. It must still have it.
+    /// Whether the upload was skipped because the project already had the blob. The project must still have it when the
+    /// event is admitted.
     pub is_reused: bool,
     /// Whether a client uploaded the blob only in order to submit a job. It then belongs to the jobs that use it.
     pub is_implicit: bool,
-    /// Whether it holds the values of a job's environment variables. Only the agents that run such a job can read it.
+    /// Whether the blob holds the values of a job's environment variables. Only the agents that run such a job can read
+    /// it.
     pub is_private: bool,
 }
 
-/// Deletes an upload that no job holds. Without an API key, its retention period has passed.
+/// Deletes an upload that no job holds. If no API key caused the event, the upload's retention period has passed.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct BlobDeleted {
     pub project: ProjectId,

@@ -84,7 +84,7 @@ impl Clocks {
         Elapsed(at.0.saturating_sub_signed(self.offset_ms()))
     }
 
-    /// Returns the most time that can have passed since `earlier`. Only the date shows a long downtime.
+    /// Returns the time since `earlier` on whichever clock has advanced more. Only the date reflects a long downtime.
     pub fn longest_since(self, earlier: Clocks) -> DurationMs {
         self.elapsed.since(earlier.elapsed).max(self.at.since(earlier.at))
     }

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct SpotCheckChosen {
     pub job: JobId,
-    /// The agent that computed them.
+    /// The agent that computed the results.
     pub agent: AgentId,
-    /// The attempt that produced them.
+    /// The attempt that produced the results.
     pub attempt: AttemptNumber,
     pub shards: Runs,
 }
@@ -96,10 +96,10 @@ named! {
         Verified = "verified",
         /// So many of the provider's agents were proven wrong that this one is idle until an operator releases it.
         Suspended = "suspended",
-        /// It failed repeatedly, including on a shard that other agents completed.
+        /// The agent failed repeatedly, including on a shard that other agents completed.
         Failing = "failing",
-        /// It lost a dispute. That is not proof, since the majority may be competitors or run a different build. An
-        /// agent that was already quarantined is idle until an operator releases it.
+        /// The agent lost a dispute. That is not proof, since the majority may be competitors or run a different build.
+        /// An agent that was already quarantined is idle until an operator releases it.
         Outvoted = "outvoted",
         /// An anchor contradicted a result that must be bit-identical, but no second agent was available to confirm.
         /// Treated like `Outvoted`, and the agent also forfeits its earnings in holdback.

@@ -29,9 +29,9 @@ const NOT_A_MEMBER: &str = "this key does not belong to a cluster member";
 /// Limits an endpoint's concurrent handshakes.
 #[derive(Clone, Copy, Debug)]
 pub struct HandshakeLimit {
-    /// At this many, clients must first validate their address with a QUIC Retry.
+    /// At this many pending handshakes, clients must first validate their address with a QUIC Retry.
     pub retry_above: usize,
-    /// At this many, new connections are refused.
+    /// At this many pending handshakes, new connections are refused.
     pub max: usize,
 }
 

@@ -16,7 +16,7 @@ const TOLERATED_OF: u64 = 16;
 /// How much traffic counts as recent.
 const RECENT_BYTES: u64 = 384 * 1024;
 
-/// A round trip that takes this much longer than the shortest one has met a queue.
+/// A round trip that exceeds the shortest one by this much indicates queueing on the path.
 const QUEUE_DELAY_MIN: Duration = Duration::from_millis(40);
 
 /// Builds a loss-tolerant controller for each connection.

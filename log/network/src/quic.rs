@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 const PROTOCOL: &[u8] = b"forge-peer/11";
 /// Timeout for a handshake, and for opening a link.
 pub(crate) const CONNECT_DEADLINE: Duration = round_trips(2);
-/// A bulk link may have to wait until another ends.
+/// Timeout for opening a bulk link. It is long because the link may have to wait for another transfer to end.
 const BULK_OPEN_DEADLINE: Duration = Duration::from_secs(60);
 const CLOSE_DEADLINE: Duration = Duration::from_millis(250);
 /// How long a peer's address is tried before its alternatives are tried as well.
@@ -217,7 +217,8 @@ impl Dialer {
 impl Transport for QuicTransport {
     fn open(&self, to: NodeId, kind: LinkKind) -> BoxFuture<'static, io::Result<Link>> {
         if kind == LinkKind::Join {
-            // A node that has removed this one closes the shared connection as soon as Raft uses it.
+            // Join links use their own connection, because a peer that has removed this node closes the shared one as
+            // soon as Raft uses it.
             let dialer = self.dialer.clone();
             return Box::pin(async move {
                 let peer = dialer.directory.address(to).zip(dialer.directory.public_key(to));
@@ -240,7 +241,7 @@ fn not_in_directory(node: NodeId) -> io::Error {
 async fn open(connection: &Connection, kind: LinkKind) -> io::Result<Link> {
     let opened = timeout(if kind.is_bulk() { BULK_OPEN_DEADLINE } else { CONNECT_DEADLINE }, async {
         let (mut send, recv) = connection.open_bi().await.map_err(io::Error::from)?;
-        // A follower that is catching up gets megabytes of entries.
+        // Appends get a lower priority, so that a follower's megabytes of catch-up entries do not delay other messages.
         send.set_priority(if kind == LinkKind::Append { -1 } else { 0 })?;
         send.write_all(&[kind as u8]).await.map_err(write_error)?;
         io::Result::Ok(Link::new(Box::new(QuicSender(send)), Box::new(QuicReceiver::new(recv))))

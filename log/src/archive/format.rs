@@ -25,11 +25,11 @@ use std::sync::Arc;
 
 const SEGMENT_VERSION: u8 = 7;
 const BLOCK_VERSION: u8 = 1;
-/// A block ends with the batch that takes its uncompressed size to this.
+/// A block is closed once its uncompressed size reaches this many bytes.
 const BLOCK_BYTES: usize = 64 * 1024;
 /// Maximum size of a block, compressed or not.
 const BLOCK_BYTES_MAX: usize = 2 * (BLOCK_BYTES + BATCH_BYTES_MAX);
-/// Much of a batch is digests and salt, so higher levels gain little.
+/// The DEFLATE level. Much of a batch is incompressible digests and salt, so higher levels gain little.
 const COMPRESSION_LEVEL: u8 = 2;
 /// Bytes per read call.
 const READ_BYTES: usize = 256 * 1024;

@@ -46,13 +46,15 @@ pub struct Archive {
     segment_events: u64,
     held: Mutex<HeldSegments>,
     count: watch::Sender<u64>,
-    /// Has one permit, so that only one base is written at a time.
+    /// A semaphore with one permit, so that only one base (the snapshot that replaces pruned segments) is written at a
+    /// time.
     pruning: Arc<Semaphore>,
 }
 
 #[derive(Default)]
 struct HeldSegments {
-    /// Contiguous from the first event, including damaged and missing files. After pruning, the first is the base.
+    /// The segments, contiguous from the first event, including damaged and missing files. After pruning, the first is
+    /// the base snapshot.
     segments: Vec<SegmentFile>,
     /// The first event of each damaged or missing segment.
     damaged: BTreeSet<EventIndex>,

@@ -95,7 +95,8 @@ impl RaftLog {
         transport: Arc<dyn Transport>,
         inbox: Inbox,
     ) -> BoxFuture<'static, Result<(Arc<RaftLog>, Inbox), OpenError>> {
-        // An `async fn` is compiled into each crate that awaits it, and this one would take all of openraft along.
+        // The future is boxed because an `async fn` is compiled into each crate that awaits it, in this case along with
+        // all of openraft.
         Box::pin(RaftLog::open(options, machine, transport, inbox))
     }
 
@@ -143,7 +144,8 @@ impl RaftLog {
         let (hub, hub_inbox) = mpsc::channel(INBOX_LINKS_MAX);
         tasks.spawn(replicas::save(witness.clone(), files.clone(), executor.clone()));
         if !witness.is_repairing() {
-            // A sole voter need not wait. With others, the pre-vote fails if they have a leader.
+            // Start an election at once, so that a sole voter need not wait. If other voters have a leader, the
+            // pre-vote fails.
             raft.trigger().elect(true).await.map_err(|error| OpenError::Raft { reason: error.to_string() })?;
         }
         tasks.spawn(timers::run(raft.clone(), timer.clone(), witness.clone()));
@@ -214,8 +216,8 @@ fn config() -> Result<Config, OpenError> {
     let lease_ms = LEADER_LEASE.as_millis() as u64;
     let config = Config {
         cluster_name: "forge".into(),
-        // See `timers.rs`. What is left of the next three is the timeout of a heartbeat, that of a vote, and the lease.
-        // They have to be in ascending order.
+        // `timers.rs` triggers heartbeats and elections. The three durations below therefore only set the heartbeat
+        // timeout, the vote timeout and the leader lease. openraft requires them to be ascending.
         enable_heartbeat: false,
         enable_elect: false,
         heartbeat_interval: lease_ms - 2,

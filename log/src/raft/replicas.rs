@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Shorter than an election timeout.
+/// How often replication progress is sampled. Shorter than an election timeout.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the witness record is saved if it has changed.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ const CATCH_UP_TIMEOUT: Duration = round_trips(4);
 /// A member that has been silent for this long is down rather than stalled.
 const SILENCE_MAX: Duration = round_trips(1);
 
-/// On the leader, the end of each member's log and when it last had no reason to be further.
+/// On the leader: the end of each member's log, and the last time at which that member was not stalled.
 #[derive(Default)]
 pub struct Advances(Mutex<BTreeMap<u64, (u64, Instant)>>);
 
@@ -37,7 +37,7 @@ impl Advances {
     }
 }
 
-/// Runs until the log is dropped.
+/// Tracks the members' replication progress and repairs this node after a rollback, until the log is dropped.
 pub async fn follow(core: Weak<Core>) {
     while let Some(core) = core.upgrade() {
         sample(&core);

@@ -11,7 +11,7 @@ use rand::RngExt;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
-/// Runs until Raft stops.
+/// Triggers heartbeats and elections until Raft stops.
 pub async fn run(raft: Raft<Types, Applier>, timer: SharedTimer, witness: Arc<Witness>) {
     let draw = || ForgeRuntime::thread_rng().random::<f64>();
     let metrics = raft.metrics();

@@ -224,7 +224,7 @@ impl Server {
         let verify = move || {
             let mut reader = read.open()?;
             let head = reader.header.clone();
-            // The state, then the projection.
+            // Verify both sections: the state, then the projection.
             reader.section(|_| ())?;
             reader.section(|_| ())?;
             reader.finish().map(|()| head)

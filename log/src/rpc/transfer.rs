@@ -21,7 +21,7 @@ const MESSAGE_DEADLINE: Duration = Duration::from_secs(30);
 const SNAPSHOT_BYTES_MAX: u64 = 1 << 40;
 /// The receiver writes this much at a time.
 const WRITE_BYTES: usize = 4 << 20;
-/// The receiver gets one more deadline to install the snapshot for each this many bytes.
+/// The timeout for installing a snapshot grows by one step's deadline per this many bytes.
 const INSTALL_BYTES_PER_DEADLINE: u64 = 64 << 20;
 
 /// Sends a snapshot and returns the receiver's vote. `deadline` applies to each step, so any size can be sent.

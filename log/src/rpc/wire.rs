@@ -123,7 +123,8 @@ struct AppendHeader {
     vote: EncodedVote,
     prev: Option<LogId>,
     commit: Option<LogId>,
-    /// Empty except in heartbeats and in the first append on a link.
+    /// How many committed entries the leader has seen each member hold. Sent only in heartbeats and in the first append
+    /// on a link.
     held: Held,
     /// The size of each entry in bytes.
     lengths: Vec<u32>,

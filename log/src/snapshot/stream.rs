@@ -49,7 +49,7 @@ pub fn is_snapshot(start: &[u8]) -> bool {
 /// Writes a snapshot, buffering at most 256 KiB.
 pub struct SnapshotWriter<W> {
     out: W,
-    /// Has hashed the header.
+    /// A hasher that has consumed the header. Each section's digest starts from a copy of it.
     hasher: blake3::Hasher,
 }
 
@@ -93,7 +93,7 @@ struct SectionWriter<'a> {
     out: &'a mut dyn Write,
     hasher: blake3::Hasher,
     chunk: Vec<u8>,
-    /// Kept because serializers discard the cause of a failed write.
+    /// The output's error, kept because serializers discard the cause of a failed write.
     failure: Option<io::Error>,
 }
 
@@ -145,7 +145,7 @@ impl Write for SectionWriter<'_> {
 pub struct SnapshotReader<R> {
     input: R,
     pub(crate) header: SnapshotHead,
-    /// Has hashed the header.
+    /// A hasher that has consumed the header. Each section's digest starts from a copy of it.
     hasher: blake3::Hasher,
 }
 
@@ -219,7 +219,7 @@ struct SectionReader<'a> {
     chunk: io::Cursor<Vec<u8>>,
     /// The following chunk, or `None` once the end frame has been verified.
     next: Option<Vec<u8>>,
-    /// Kept because deserializers discard the cause of a failed read.
+    /// The error that ended the read, kept because deserializers discard the cause of a failed read.
     failure: Option<io::Error>,
 }
 

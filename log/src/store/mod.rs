@@ -57,7 +57,7 @@ pub struct LogEnds {
     pub committed: u64,
 }
 
-/// Shared by the handles and the writer.
+/// The state shared by the handles and the writer.
 struct Shared {
     table: Table,
     memory: Mutex<State>,

@@ -74,7 +74,8 @@ impl Space {
         // If the file system does not report free space, it never counts as full.
         let free_bytes = || self.files.free_bytes().unwrap_or(u64::MAX);
         let free = free_bytes();
-        // The first portion is for the entries in flight, and for agents to keep their leases.
+        // The first portion of the reserve is spent without a request, so that entries in flight are stored and agents
+        // keep their leases.
         let may_spend = *left == PORTIONS || is_urgent && *left > 0;
         if free < portion_bytes / 2 && may_spend {
             *left -= 1;

@@ -216,7 +216,7 @@ impl Writer {
         let batches = std::mem::take(&mut self.pending.batches);
         let bytes = std::mem::take(&mut self.pending.bytes);
         if !batches.is_empty() {
-            // Unlike the journal, redb grows, and a failed write is fatal.
+            // Free disk space first: unlike the journal, redb's file grows, and a failed write is fatal.
             self.shared.space.make_room();
             let flushed = self.flusher.start_flush(&self.shared, PendingBatches { batches, bytes, upto, append })?;
             self.flushed(flushed);

@@ -51,7 +51,7 @@ async fn pruned_log_survives_restarts_joins_and_damage() {
     head = first.append(head).await;
     assert_pruned(&first, base, head).await;
 
-    // More than the receiver buffers.
+    // The projection is larger than the receiver's buffer.
     let projection = [1, 2, 3, 4, 5].repeat(1 << 20);
     first.machine.projection().clone_from(&projection);
     let second = cluster.start_new(2).await;

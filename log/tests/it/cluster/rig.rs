@@ -14,9 +14,9 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-/// Generous enough for any step on a busy machine.
+/// A timeout that is generous enough for any step on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(30);
-/// Small, so that a few batches fill several segments.
+/// Events per segment. Small, so that a few batches fill several segments.
 pub const SEGMENT_EVENTS: u64 = 32;
 
 pub async fn within<T>(work: impl Future<Output = T>) -> T {

@@ -14,7 +14,8 @@ use forge_event::Digest;
 
 /// Buffer size for output rows.
 const BUFFER_BYTES: u64 = 8 << 20;
-/// The same for a symmetric output. The number of rows in the buffer is the length of the reads that mirror them.
+/// Buffer size for the rows of a symmetric output. More buffered rows allow longer reads when the lower triangle is
+/// mirrored.
 const SYMMETRIC_BUFFER_BYTES: u64 = 64 << 20;
 /// Memory for each tile's entries in the lists of results and bands.
 const TILE_BYTES: u64 = 256;

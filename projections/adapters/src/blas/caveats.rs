@@ -25,7 +25,7 @@ const SOLVE_ERROR_MAX: f64 = 1e-3;
 /// The unusual entries of an array.
 struct Census {
     non_finite: u64,
-    /// The matrix, row and column of the first of them, in row-major order.
+    /// The matrix, row and column of the first non-finite entry, in row-major order.
     first: [u64; 3],
     /// The largest finite magnitude.
     largest: f64,
@@ -61,7 +61,7 @@ impl Census {
     }
 }
 
-/// Returns the problem of an operand that has NaN or infinite entries.
+/// Returns the fault to report for an operand that has NaN or infinite entries.
 ///
 /// # Errors
 /// If the operand cannot be read.
@@ -70,8 +70,8 @@ pub fn non_finite(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Opt
     Ok(text.map(|text| FileFault::new(FailureCode::NonFinite, text, "replace them, for example with numpy.nan_to_num")))
 }
 
-/// Returns the problem of an operand of which only the lower triangle is read, if the upper one differs from it by more
-/// than rounding in the file's precision explains.
+/// Returns a fault if an operand's upper triangle differs from its lower one by more than rounding in the file's
+/// precision explains. The computation reads only the lower triangle.
 ///
 /// # Errors
 /// If the operand cannot be read.

@@ -137,7 +137,8 @@ fn gamma(inner: u64, cols: u64) -> f64 {
     1.01 * f64::EPSILON * (inner + cols + 8) as f64
 }
 
-/// One row of both sides of the equation, multiplied by the random vector. A *size* is the same with absolute values.
+/// One row of both sides of the equation, multiplied by the random vector. Each `_size` field is the same product
+/// computed with absolute values.
 struct Row {
     cols: u64,
     /// `alpha·A·(B·x) + beta·C·x`.
@@ -153,7 +154,8 @@ struct Row {
 }
 
 impl Row {
-    /// `stored` bounds the effect of rounding the output to its dtype.
+    /// Returns whether both sides agree within rounding error. `stored` bounds the effect of rounding the output to its
+    /// dtype.
     fn agrees(&self, stored: f64) -> bool {
         let tolerance = self.rounding + stored;
         tolerance.is_finite() && (self.expected - self.found).abs() <= tolerance
@@ -184,7 +186,7 @@ fn each_row(
         let place = [&within(&rows, &tile.rows), &within(&cols, &tile.cols)];
         let magnitudes = column_magnitudes(&mut target, at, place, blobs)?;
         let limit = IMBALANCE_MAX * smallest(&magnitudes);
-        // An entry that has rightly overflowed is no longer in proportion to the rest of its column.
+        // An entry that has legitimately overflowed cannot be scaled with the rest of its column.
         let skipped = || magnitudes.iter().map(|magnitude| !magnitude.is_finite()).collect();
         let mut balanced = magnitudes
             .iter()
