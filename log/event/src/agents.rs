@@ -1,7 +1,7 @@
 //! Agent events: providers, enrolment and sessions.
 
 use crate::digest::Digest;
-use crate::id::*;
+use crate::id::{AgentId, Epoch, EventIndex, LeaseId, NodeId, ProjectId, ProviderId};
 use crate::time::Timestamp;
 use crate::{Gpus, Resources, gpu, named};
 use alloc::string::String;

@@ -1,7 +1,7 @@
 //! Cluster events: leadership, membership, archiving and state digests.
 
 use crate::digest::Digest;
-use crate::id::*;
+use crate::id::{EventIndex, NodeId, Term};
 use crate::named;
 use crate::time::Timestamp;
 use alloc::string::String;

@@ -1,7 +1,7 @@
 //! Job events, from submission to completion.
 
 use crate::digest::Digest;
-use crate::id::*;
+use crate::id::{AgentId, EffectId, JobId, NodeId, ProjectId, ShardIndex, UserId};
 use crate::unit::Credits;
 use crate::{DurationMs, Gpus, JobLimit, Limits, Resources, named};
 use alloc::boxed::Box;

@@ -1,6 +1,6 @@
 //! Ledger events: prices, escrow, earnings and payouts.
 
-use crate::id::*;
+use crate::id::{AgentId, AttemptNumber, JobId, ProjectId, ProviderId, TransferId};
 use crate::named;
 use crate::runs::Runs;
 use crate::unit::{Credits, Rate};

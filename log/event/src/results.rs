@@ -1,7 +1,7 @@
 //! Result events: delivery, acceptance and signing.
 
 use crate::digest::Digest;
-use crate::id::*;
+use crate::id::{AgentId, AttemptNumber, Epoch, JobId, LeaseId};
 use crate::named;
 use crate::runs::Runs;
 use alloc::vec::Vec;

@@ -3,7 +3,7 @@
 use crate::FailureCode;
 use crate::digest::Digest;
 use crate::endings::RequeueReason;
-use crate::id::*;
+use crate::id::{AgentId, AttemptNumber, Epoch, EventIndex, JobId, LeaseId, ShardIndex};
 use crate::named;
 use crate::results::Checks;
 use crate::runs::Runs;

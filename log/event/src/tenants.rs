@@ -1,7 +1,7 @@
 //! Tenant events: projects, quotas, users, API keys and blobs.
 
 use crate::digest::Digest;
-use crate::id::*;
+use crate::id::{AgentId, EventIndex, JobId, KeyId, LeaseId, ProjectId, ProviderId, UserId};
 use crate::named;
 use crate::time::{DurationMs, Timestamp};
 use crate::unit::Credits;

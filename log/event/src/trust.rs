@@ -1,6 +1,6 @@
 //! Verification events: spot checks, trust levels and recalls.
 
-use crate::id::*;
+use crate::id::{AgentId, AttemptNumber, EventIndex, JobId, ShardIndex};
 use crate::named;
 use crate::runs::Runs;
 use alloc::string::String;

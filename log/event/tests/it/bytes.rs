@@ -4,7 +4,10 @@ use crate::samples;
 use forge_event::archive::{Header, Reader, Trailer, encode_header, encode_trailer};
 use forge_event::codec::{BATCH_VERSION, DecodeError, decode_batch, decode_with_spans, encode_batch, frame, unframe};
 use forge_event::limits::BATCH_BYTES_MAX;
-use forge_event::*;
+use forge_event::{
+    Credits, Digest, Event, EventBatch, Fact, Head, JobId, LeaseId, RequeueReason, Run, Runs, ShardId, ShardRequeued,
+    Timestamp, archive, codec,
+};
 use proptest::prelude::*;
 
 fn is_valid_archive(bytes: &[u8]) -> bool {

@@ -5,7 +5,10 @@
 use crate::samples;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::digest::hex;
-use forge_event::*;
+use forge_event::{
+    AgentId, Assurance, Category, Class, Digest, Event, EventBatch, JobId, JobLimit, LeaseId, LostReason, MachineEnd,
+    Part, Purpose, RequeueReason, ResultRejection, RevokeReason, Role, Scope, archive, codec, signing,
+};
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,6 +1,31 @@
 //! A sample of every event type, shared by the golden and property tests.
 
-use forge_event::*;
+use forge_event::{
+    AbandonReason, Abandonment, Addresses, AgentDrained, AgentDraining, AgentEnrolled, AgentExcluded, AgentForgotten,
+    AgentId, AgentJoined, AgentKeyReplaced, AgentLink, AgentLost, AgentProvenWrong, AgentQuarantined, AgentReadmitted,
+    AgentReleased, AgentRemoved, AgentUndrained, AgentsObserved, Assurance, AttemptLogged, AttemptSalvaged,
+    AttemptSaving, AttemptStatus, AttemptsObserved, BlobDeleted, BlobRecorded, BlobsClaimed, Capabilities, Category,
+    ChangedTasks, CheckpointReceived, Checks, Class, ClockRead, ClusterRecovered, CommandConsent, CreditAccrued,
+    CreditForfeited, CreditHeld, CreditPosted, CreditRefunded, CreditReleased, CreditShared, CreditVoided, Credits,
+    CreditsIssued, CreditsRevoked, Dependency, Diagnostic, Digest, DurationMs, EffectFailed, EffectFailure, EffectId,
+    EffectStarted, EnrolmentCreated, EnrolmentForgotten, EnrolmentRevoked, Event, EventBatch, EventIndex, Fact,
+    Failure, FailureCode, Head, InvitationAccepted, JobAdmitted, JobCancelRequested, JobCancelled, JobChange,
+    JobChanged, JobDeleted, JobFailed, JobGroup, JobId, JobInputsListed, JobLimit, JobReduced, JobRetired,
+    JobSubmitted, JobSucceeded, KeyCreated, KeyId, KeyRevoked, LeaderResumed, LeaderStarted, LeaseExpired, LeaseId,
+    LeaseRevoked, LeasesPaused, LeasesRenewed, LeasesResumed, Limits, LogPruned, LostReason, MachineEnd, MachineEnded,
+    MachineRequested, NodeAdmitted, NodeId, NodeInvited, NodeLost, NodeMoved, NodeRemoved, Observation, PaidResults,
+    PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, PoolDeferred, PoolForgotten, PoolLost, PoolPolled,
+    PoolSpec, PostReason, PricesChanged, ProjectChanged, ProjectConsentSet, ProjectCreated, ProjectDeleted, ProjectId,
+    ProjectRetentionSet, ProviderCreated, ProviderId, ProviderSuspended, Purpose, Quota, QuotaSet, Rate, Recheck,
+    RequestOrigin, RequeueReason, Requirements, ResultAccepted, ResultReceived, ResultRejected, ResultRejection,
+    ResultRun, ResultsDoubted, ResultsSigned, RetentionChanged, Reuse, ReusedRange, RevokeReason, Role, RowOrigin,
+    RulesFaulted, RulesVersion, Run, Runs, Scope, SearchesLimited, SegmentArchived, ShardAbandoned, ShardAssigned,
+    ShardReportedFailed, ShardRequeued, ShardResumed, ShardSkipped, ShardVerified, SpotCheckAbandoned, SpotCheckChosen,
+    StagePlanned, StagesCompared, StateRooted, Step, StorageChanged, StorageFault, TaskChange, TaskCheckpoint,
+    TasksAdded, TasksCancelRequested, TasksCancelled, TasksResumed, TasksReused, Timestamp, TransferId, TrustLevel,
+    TrustLevelRequested, TrustReason, UserChanged, UserId, UserRemoved, UserRole, VerificationChanged,
+    VerificationSetting, Verify,
+};
 
 fn digest(n: u8) -> Digest {
     Digest([n; 32])
