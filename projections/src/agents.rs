@@ -21,7 +21,10 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use core::ops::Index;
 use forge_event::limits::{NAME_BYTES_MAX, SLOTS_MAX, WORDS_MAX};
-use forge_event::*;
+use forge_event::{
+    AgentDrained, AgentEnrolled, AgentId, AgentJoined, Capabilities, CommandConsent, EnrolmentCreated, Epoch, Event,
+    EventIndex, MachineEnded, MachineRequested, NodeId, ProviderCreated, ProviderId, Requirements, Timestamp, limits,
+};
 use serde::{Deserialize, Serialize};
 
 pub use forge_contract::states::{AgentState, PoolState};

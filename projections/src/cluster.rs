@@ -11,7 +11,10 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    Addresses, Clocks, ClusterRecovered, Digest, DurationMs, Elapsed, Event, EventIndex, JobId, LeaderStarted,
+    NodeAdmitted, NodeId, NodeLost, NodeMoved, RulesFaulted, Step, StorageFault, Term, Timestamp,
+};
 use serde::{Deserialize, Serialize};
 
 /// The highest index at which an incarnation may start. It leaves room below 2^53, the limit of exact JSON numbers.

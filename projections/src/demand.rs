@@ -2,7 +2,7 @@
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, CommandConsent, Gpus, JobSubmitted, ProjectId, Requirements, Resources};
 use serde::{Deserialize, Serialize};
 
 pub use forge_contract::units::size;

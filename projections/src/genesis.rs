@@ -4,7 +4,10 @@ use crate::adapter::Adapters;
 use crate::rejection::Rejection;
 use crate::world::World;
 use alloc::vec;
-use forge_event::*;
+use forge_event::{
+    Addresses, Clocks, Digest, EventBatch, KeyCreated, KeyId, LeaderStarted, NodeAdmitted, NodeId, PricesChanged,
+    ProjectCreated, ProjectId, Rate, Scope, Timestamp, UserId, UserRole,
+};
 
 /// The name of the project that every new cluster has.
 pub const DEFAULT_PROJECT: &str = "default";

@@ -3,7 +3,10 @@
 use crate::rejection::Rejection;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    Addresses, AgentId, Capabilities, Checks, Digest, Epoch, EventIndex, Fact, FailureCode, LeaseId, NodeId,
+    RecordedResult, Timestamp,
+};
 use serde::{Deserialize, Serialize};
 
 /// A result on its way from the node that received it to the leader.

@@ -7,7 +7,10 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::*;
+use forge_event::{
+    Abandonment, ChangedTasks, CreditLimit, Credits, Diagnostic, DurationMs, EffectFailure, EffectId, Expense, Failure,
+    FailureCode, JobId, RequeueReason, Resources, TaskChange, gpu,
+};
 
 /// Maximum number of tasks that a line names.
 const NAMED_MAX: usize = 4;

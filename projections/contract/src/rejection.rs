@@ -4,7 +4,7 @@ use crate::adapter::SpecFault;
 use crate::remedy::Remedy;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, Credential, EffectId, Epoch, EventIndex, KeyId, Permission, limits};
 use serde::{Deserialize, Serialize};
 
 /// A problem with one field of a request.

@@ -2,7 +2,7 @@
 
 use alloc::boxed::Box;
 use alloc::string::String;
-use forge_event::*;
+use forge_event::{AgentId, Credits, JobId, Requirements};
 use serde::{Deserialize, Serialize};
 
 /// A step that a client, an operator or the owner of an agent can take.

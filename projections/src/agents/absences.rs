@@ -4,7 +4,7 @@ use crate::cluster::Deadline;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, JobId};
 use serde::{Deserialize, Serialize};
 
 /// For how long an offline agent stays in the state.

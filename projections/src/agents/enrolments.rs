@@ -4,7 +4,7 @@ use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
 use alloc::string::String;
-use forge_event::*;
+use forge_event::{AgentEnrolled, Digest, DurationMs, EnrolmentCreated, EventIndex, ProviderId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 pub use forge_contract::states::EnrolmentState;

@@ -10,7 +10,10 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Index;
 use forge_contract::states::PoolState;
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentJoined, Capabilities, DurationMs, Elapsed, EventIndex, MachineEnd, MachineEnded, PoolPolled,
+    PoolSpec, ProviderId, Resources,
+};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of one provider's pools.

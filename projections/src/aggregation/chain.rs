@@ -10,7 +10,10 @@ use alloc::collections::VecDeque;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Index;
-use forge_event::*;
+use forge_event::{
+    AgentId, Checks, Digest, DurationMs, EventIndex, JobId, LeaseId, PaidResults, ResultOutcome, ResultReceived,
+    ResultRejection, ResultsSigned, TransferId, signing,
+};
 use serde::{Deserialize, Serialize};
 
 /// How long an accepted result may remain unsigned before it is voided, unless its lease had a longer grace period.

@@ -7,7 +7,7 @@
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use alloc::sync::Arc;
-use forge_event::*;
+use forge_event::{AgentId, AttemptNumber, CheckpointReceived, EventIndex, JobId, Runs, ShardIndex, ShardResumed};
 use serde::{Deserialize, Serialize};
 
 /// The latest checkpoint of a running attempt.

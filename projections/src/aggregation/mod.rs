@@ -15,7 +15,7 @@ pub use partitions::{Accumulators, StageAccumulators};
 
 use crate::digest::impl_root;
 use crate::jobs::BoundStage;
-use forge_event::*;
+use forge_event::{AgentId, JobId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
 /// Unsigned results, checkpoints and accumulators.

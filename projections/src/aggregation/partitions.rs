@@ -12,7 +12,7 @@ use crate::jobs::BoundStage;
 use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, JobId, ProjectId, Run, ShardIndex};
 use serde::{Deserialize, Serialize};
 
 const PARTITIONS_MAX: u64 = 1024;

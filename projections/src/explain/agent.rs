@@ -7,7 +7,7 @@ use crate::scheduler::{JobWork, Worker};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, JobId, Resources, TrustLevel, TrustReason};
 
 impl Explainer<'_> {
     /// Explains why an agent is or is not receiving work. Returns `None` if the agent does not exist. `sees_agents`

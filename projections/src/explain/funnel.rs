@@ -7,7 +7,7 @@ use crate::demand::Demand;
 use crate::scheduler::{Condition, Refusal, Test};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::AgentId;
 
 pub(super) struct Funnel {
     pub steps: Vec<Step>,

@@ -7,7 +7,7 @@ use crate::rules::{Escrow, reservation, stage_cost, stage_price};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::{Phase, *};
+use forge_event::{Credits, EventIndex, Failure, JobId, Phase, ShardId};
 
 impl Explainer<'_> {
     /// Explains the state of a job. Returns `None` if the job does not exist. `sees_agents` allows naming agents.

@@ -7,7 +7,7 @@ use crate::scheduler::JobWork;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::*;
+use forge_event::{EventIndex, JobId, ShardIndex};
 
 /// Maximum number of pools listed in an explanation.
 const POOLS_MAX: usize = 20;

@@ -25,7 +25,7 @@ use crate::world::World;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt::Display;
-use forge_event::*;
+use forge_event::{AgentId, Credits, EventIndex, LeaseId, ProviderId, Timestamp};
 use message::describe;
 
 /// Appended to a headline where the totals suggest that a shard should fit.

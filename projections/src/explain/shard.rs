@@ -2,7 +2,6 @@
 
 use super::{AgentVerdict, Cost, Explanation, Reason, Remedy, Verdict, Why, describe, time_left, unit_of};
 use crate::agents::Agent;
-use forge_event::Phase;
 
 use super::Explainer;
 use crate::demand::{Demand, Sharing};
@@ -13,7 +12,9 @@ use crate::verification::SpotCheck;
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
-use forge_event::*;
+use forge_event::{
+    AgentId, Credits, JobId, LeaseId, Phase, ProjectId, Resources, Runs, ShardId, ShardIndex, Timestamp,
+};
 
 impl Explainer<'_> {
     /// Explains the state of a shard. Returns `None` if the shard does not exist. `sees_agents` allows naming agents.

@@ -9,7 +9,7 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::Requirements;
 
 impl Explainer<'_> {
     /// Suggests requirements to relax. Only what the client `required` can be relaxed, not what the job's shards add to

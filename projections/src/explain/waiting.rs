@@ -8,7 +8,7 @@ use crate::rules::reservation;
 use crate::scheduler::JobWork;
 use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
-use forge_event::*;
+use forge_event::{AgentId, JobId};
 
 /// Computes the same reasons as [`Explainer::job`], without the headlines.
 ///

@@ -5,7 +5,7 @@ use crate::adapter::Adapters;
 use crate::rules::{Incompatible, RecordedBatch};
 use crate::world::World;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{Digest, EventIndex};
 use serde::Serialize;
 
 /// The final line of an export, without which it is truncated.

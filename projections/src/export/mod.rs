@@ -14,7 +14,7 @@ use crate::world::{EventMetadata, RetiredJob, World, job_of};
 use alloc::string::{String, ToString};
 use forge_contract::export::{Context, LedgerPosting};
 use forge_event::unit::signed;
-use forge_event::*;
+use forge_event::{AgentId, Category, Event, EventIndex, KeyId, ProjectId, ProviderId, RequestOrigin};
 
 /// Converts an event to its exported form.
 ///

@@ -9,7 +9,10 @@ use crate::cluster::Now;
 use crate::demand::Demand;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, Credits, Digest, DurationMs, EffectStarted, EventIndex, Failure, JobChanged, JobId, JobReduced,
+    JobSubmitted, ProjectId, RequestOrigin, TasksResumed, TasksReused, TransferId,
+};
 
 /// What happened to some shards or leases of a job.
 #[derive(Clone, Copy, Debug)]
@@ -133,7 +136,7 @@ impl Jobs {
         self.effects.set_member((job.project(), id), job.needs_listing || job.awaited.is_empty());
     }
 
-    /// Ends [`EffectId::List`].
+    /// Ends [`forge_event::EffectId::List`].
     pub(crate) fn finish_listing(&mut self, id: JobId) {
         self.end_effect(id);
         self.job_mut(id).needs_listing = false;

@@ -3,7 +3,7 @@
 use super::JobState;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
-use forge_event::*;
+use forge_event::{Dependency, EventIndex, JobId};
 use serde::{Deserialize, Serialize};
 
 /// A dependency that ended without succeeding.

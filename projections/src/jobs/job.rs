@@ -10,7 +10,11 @@ use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::{Clocks, Elapsed, JobLimit, *};
+use forge_event::{
+    AgentId, Assurance, Clocks, Credits, Digest, DurationMs, EffectId, Elapsed, EventIndex, Failure, JobChange, JobId,
+    JobLimit, JobSubmitted, KeyId, NodeId, ProjectId, RequestOrigin, Reuse, Run, ShardIndex, Timestamp, TransferId,
+    Verify,
+};
 use serde::{Deserialize, Serialize};
 
 pub use forge_contract::states::JobState;
@@ -95,7 +99,7 @@ pub struct JobResult {
     pub bytes: u64,
     /// The inline document, or `None` if it is stored as a blob.
     pub document: Option<Arc<[u8]>>,
-    /// See [`JobReduced::summary`].
+    /// See [`forge_event::JobReduced::summary`].
     pub summary: Option<Arc<[u8]>>,
     /// The `job.reduced` event.
     pub reduced: EventIndex,

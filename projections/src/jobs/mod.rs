@@ -26,7 +26,7 @@ use crate::cluster::{Cluster, Timeline};
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use core::ops::Index;
-use forge_event::*;
+use forge_event::{DurationMs, EffectId, Elapsed, EventIndex, JobId, ProjectId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// How long after its end a job retires, unless an operator has changed that.

@@ -2,7 +2,10 @@
 
 use crate::adapter::TaskUsage;
 use alloc::sync::Arc;
-use forge_event::*;
+use forge_event::{
+    Abandonment, AgentId, AttemptNumber, Diagnostic, Digest, EventIndex, JobId, LeaseId, RequeueReason, ReusedRange,
+    RowOrigin, Run, ShardIndex, Timestamp,
+};
 use serde::{Deserialize, Serialize};
 
 /// The final outcome of a task. A task has at most one row, which never changes.
@@ -131,7 +134,7 @@ pub enum AttemptCheckpoint {
 pub enum RowOutcome {
     /// The program ran, and this is the result in the adapter's encoding.
     Result(Arc<[u8]>),
-    /// No attempt produced a result. See [`ShardAbandoned`].
+    /// No attempt produced a result. See [`forge_event::ShardAbandoned`].
     Abandoned(Abandonment),
     Cancelled,
 }

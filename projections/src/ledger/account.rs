@@ -1,7 +1,7 @@
 //! The entries of transfers between accounts.
 
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{Credits, PricesChanged, ProviderId, Rate};
 
 pub use forge_contract::ledger::Account;
 

@@ -6,7 +6,9 @@ use crate::adapter::ShardCosts;
 use crate::cluster::Now;
 use crate::jobs::{Job, Jobs};
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, CreditAccrued, CreditVoided, Credits, Elapsed, Event, EventIndex, JobId, ProjectId, Timestamp, TransferId,
+};
 
 impl Ledger {
     /// Applies an event about prices, credits or payouts, and returns the entries that it posted.

@@ -8,7 +8,7 @@ use crate::collections::CowMap;
 use crate::digest::impl_root;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, Credits, DurationMs, Elapsed, EventIndex, ProjectId};
 use serde::{Deserialize, Serialize};
 
 /// Independent confirmations of later results that release a tranche.

@@ -25,7 +25,10 @@ use account::{Split, transfer};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    CreditAccrued, CreditForfeited, CreditShared, Credits, Event, JobId, PricesChanged, ProjectId, ProviderId, Rate,
+    Runs, ShardIndex, Timestamp, TransferId, UserId,
+};
 use holdback::Holdback;
 use serde::{Deserialize, Serialize};
 

@@ -4,10 +4,10 @@ use crate::world::World;
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use forge_event::unit::signed;
-use forge_event::*;
+use forge_event::{Digest, EventIndex, Head, JobId, Timestamp};
 use serde::Serialize;
 
-named! {
+forge_event::named! {
     /// The ways in which a log can be invalid.
     pub enum FaultCode {
         /// A frame's checksum does not match.

@@ -8,7 +8,10 @@ use alloc::string::{String, ToString};
 use forge_event::archive::{ArchiveError, ArchivedBatch, Cursor, Header};
 use forge_event::codec::DecodeError;
 use forge_event::limits::BATCH_BYTES_MAX;
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentKeyReplaced, CheckpointReceived, Digest, Event, EventBatch, EventIndex, Head, JobReduced, LeaseId,
+    ResultReceived, ResultsSigned, signing,
+};
 
 /// Verifies an Ed25519 signature, given the public key, the message and the signature.
 pub type SignatureCheck<'a> = &'a dyn Fn(&[u8; 32], &[u8], &[[u8; 32]; 2]) -> bool;

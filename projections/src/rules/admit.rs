@@ -4,7 +4,7 @@ use super::{deletion, jobs, results, tasks, verification};
 use crate::adapter::Adapters;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
-use forge_event::*;
+use forge_event::{CreditsIssued, CreditsRevoked, Event, Fact, Timestamp};
 
 pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Adapters) -> Admitted {
     super::permissions::authorise(world, fact, at)?;

@@ -8,7 +8,10 @@ use super::decide::Decider;
 use crate::agents::{Kept, Lost};
 use crate::world::World;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentEnrolled, AgentForgotten, AgentId, CreditPosted, DurationMs, Elapsed, EnrolmentForgotten, EventIndex, JobId,
+    NodeId, PostReason, Timestamp,
+};
 
 /// How long an ephemeral agent may stay offline.
 const EPHEMERAL_ABSENCE_MAX: DurationMs = DurationMs(600_000);

@@ -4,7 +4,10 @@ use super::verification::{recall, spot_checks, trust};
 use super::{agents, jobs, metering, payments, pools, results, scheduling, tasks};
 use crate::adapter::Adapters;
 use crate::world::{World, job_of};
-use forge_event::*;
+use forge_event::{
+    AgentDraining, AgentUndrained, Event, LostReason, MachineEnded, MachineRequested, NodeLost, NodeRemoved,
+    PoolDeferred, PoolForgotten, PoolLost, RequestOrigin, RequeueReason,
+};
 
 pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event, adapters: &dyn Adapters) {
     let now = world.now();

@@ -6,7 +6,10 @@ use crate::scheduler::LeaseEnd;
 use crate::world::{RetiredChange, TaskBlob, World};
 use alloc::format;
 use forge_event::limits::LISTED_INPUTS_MAX;
-use forge_event::*;
+use forge_event::{
+    AgentId, BlobRecorded, BlobsClaimed, Digest, DurationMs, EffectId, EventIndex, JobId, JobInputsListed, LeaseId,
+    RequestOrigin,
+};
 
 /// How long an attempt that the hub has interrupted may still upload its logs and its checkpoint.
 pub(super) const SALVAGE_TIME: DurationMs = DurationMs(3_600_000);

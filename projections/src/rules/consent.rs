@@ -3,7 +3,7 @@
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
 use alloc::collections::BTreeSet;
-use forge_event::*;
+use forge_event::{JobId, ProjectConsentSet, RequestOrigin};
 
 /// Maximum number of providers that one project can allow.
 const ALLOWED_PROVIDERS_MAX: usize = 1024;

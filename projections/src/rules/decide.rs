@@ -9,7 +9,7 @@ use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use forge_event::limits::{BATCH_BYTES_MAX, SEGMENT_EVENTS};
-use forge_event::*;
+use forge_event::{AgentId, DurationMs, Event, JobId, StateRooted, Step, Timestamp};
 
 /// Maximum number of shards that one batch assigns.
 const ASSIGNED_SHARDS_MAX: u64 = 8192;

@@ -11,7 +11,9 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_contract::limits::RETENTION_MS;
-use forge_event::*;
+use forge_event::{
+    BlobDeleted, DurationMs, JobDeleted, JobId, ProjectDeleted, ProjectId, RequestOrigin, Scope, Timestamp,
+};
 
 /// Maximum number of jobs that are named as the reason why a blob cannot be deleted.
 const HOLDERS_NAMED_MAX: usize = 10;

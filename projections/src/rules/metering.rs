@@ -13,7 +13,10 @@ use crate::scheduler::LeaseEnd;
 use crate::world::{UnpaidResults, World};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, CreditHeld, CreditLimit, CreditReleased, Credits, DurationMs, Failure, JobId, LeaseId, PaidResults, Phase,
+    Purpose, Rate, Resources, RevokeReason,
+};
 
 /// Returns how long a live attempt can have run at most, and no more than `claimed`.
 fn credible_time(world: &World, agent: AgentId, lease: LeaseId, claimed: DurationMs) -> DurationMs {

@@ -50,7 +50,10 @@ use crate::world::{EventMetadata, World};
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::codec::EventSpans;
-use forge_event::*;
+use forge_event::{
+    Clocks, Digest, Event, EventBatch, EventIndex, Fact, Head, JobId, JobSubmitted, RequestOrigin, RulesVersion,
+    Timestamp, codec,
+};
 
 /// The version of the rules, which every batch records.
 ///

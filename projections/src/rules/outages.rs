@@ -9,7 +9,7 @@
 use super::decide::Decider;
 use crate::scheduler::Grant;
 use crate::world::World;
-use forge_event::*;
+use forge_event::{DurationMs, LeasesPaused, LeasesResumed, StorageChanged, Timestamp};
 
 /// How long agents take after an outage to reconnect, to resume their transfers and to report on their attempts.
 const RECOVERY_TIME: DurationMs = DurationMs(15_000);

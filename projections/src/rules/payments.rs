@@ -13,7 +13,11 @@ use crate::verification::ordered_checks_percent;
 use crate::world::{UnpaidResults, World};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, Class, CreditAccrued, CreditForfeited, CreditPosted, CreditRefunded, CreditReleased, CreditShared,
+    CreditVoided, Credits, Elapsed, Event, JobId, LeaseId, PaidResults, PostReason, Purpose, Rate, ResultAccepted,
+    Runs, TransferId,
+};
 
 /// Maximum number of agents whose expired holdback one batch releases.
 const EXPIRED_AGENTS_MAX: usize = 1024;

@@ -6,7 +6,10 @@ use crate::tenants::Key;
 use crate::world::World;
 use alloc::format;
 use alloc::string::{String, ToString};
-use forge_event::*;
+use forge_event::{
+    Event, Fact, Grantee, InvitationAccepted, JobChange, KeyRevoked, Permission, ProjectId, Reach, Scope, Timestamp,
+    UserChanged, UserId, UserRemoved,
+};
 
 /// Checks that whoever is behind a fact may cause it.
 pub(super) fn authorise(world: &World, fact: &Fact, at: Timestamp) -> Admitted {

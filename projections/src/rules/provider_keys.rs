@@ -2,7 +2,7 @@
 
 use crate::agents::Agents;
 use crate::rejection::{Admitted, Rejection, ensure};
-use forge_event::*;
+use forge_event::{AgentDrained, AgentUndrained, Credential, Event, Permission, ProviderId};
 
 /// A provider key creates no more enrolment tokens while its provider has this many, so that it cannot fill the memory.
 pub(super) const TOKENS_MAX: u32 = 10_000;
@@ -46,6 +46,8 @@ pub(super) fn authorise(provider: ProviderId, event: &Event, agents: &Agents) ->
 
 #[cfg(test)]
 mod tests {
+    use forge_event::{Digest, EnrolmentCreated, EventIndex, Timestamp};
+
     use super::*;
 
     #[test]

@@ -4,7 +4,7 @@ use super::decide::Decider;
 use super::payments::release_escrow;
 use crate::rejection::Admitted;
 use crate::world::World;
-use forge_event::*;
+use forge_event::{Event, Fact, JobCancelled, RequestOrigin, Timestamp};
 
 pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
     if let Event::KeyCreated(e) = &fact.event {

@@ -7,7 +7,9 @@ use crate::jobs::EndedAttempt;
 use crate::random::Random;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, AttemptNumber, Clocks, DurationMs, Epoch, EventIndex, GpuSet, JobId, LeaseId, Phase, ShardIndex,
+};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of interrupted attempts that are remembered. Those of the oldest jobs are forgotten first.

@@ -3,7 +3,7 @@
 use crate::demand::Demand;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{Capabilities, CommandConsent, Gpus, ProviderId};
 use serde::{Deserialize, Serialize};
 
 /// Agents with the same capabilities, with memory rounded down to a power of two.

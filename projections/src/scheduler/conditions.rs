@@ -5,7 +5,7 @@ use crate::demand::{Demand, size};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, Capabilities, ProviderId, Requirements};
 
 /// One thing that a demand asks of an agent.
 pub(crate) struct Condition {

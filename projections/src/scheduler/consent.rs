@@ -8,7 +8,7 @@ use crate::cluster::Deadline;
 use crate::demand::Demand;
 use crate::jobs::Jobs;
 use alloc::collections::BTreeSet;
-use forge_event::*;
+use forge_event::{AgentId, EventIndex, JobId, ProjectConsentSet, ProjectId, ProviderId};
 
 /// Why an agent may not run a project's tasks, in the order in which the reasons are checked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -5,7 +5,9 @@ use crate::collections::CowMap;
 use crate::digest::impl_root;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, AttemptNumber, Clocks, DurationMs, Elapsed, EventIndex, GpuSet, JobId, LeaseId, Resources, Role, Runs,
+};
 use serde::{Deserialize, Serialize};
 
 /// The leases from one `shard.assigned` event that their agent still holds. Invariant: `shards` is not empty.

@@ -9,7 +9,10 @@ use crate::cluster::{Cluster, Now};
 use crate::jobs::{Job, Jobs};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, AttemptNumber, DurationMs, Elapsed, EventIndex, JobId, LeaseId, Resources, ResultAccepted, Role, Run,
+    Runs, ShardAssigned, ShardIndex,
+};
 
 /// An attempt becomes a straggler after this multiple of the job's median turnaround, but no sooner than this many ms.
 const STRAGGLER_AFTER: (u64, u64) = (2, 1_000);

@@ -9,7 +9,7 @@ use crate::demand::Demand;
 use crate::digest::impl_root;
 use crate::jobs::Job;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, Digest, JobId, LeaseId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of agents with cached inputs that are considered for a shard. They only add to the candidates.

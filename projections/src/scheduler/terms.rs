@@ -7,7 +7,10 @@ use crate::cluster::{Cluster, Deadline};
 use crate::jobs::{Job, Jobs};
 use crate::rejection::{Admitted, Rejection, ensure};
 use alloc::collections::BTreeSet;
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentJoined, AttemptStatus, DurationMs, Elapsed, Epoch, EventIndex, JobId, LeaseId, LeasesRenewed, Phase,
+    Resources, Role, Runs, ShardIndex, Timestamp, limits,
+};
 
 /// A term is this multiple of the shard's size, within these bounds in ms.
 const TERM_FACTOR: u64 = 16;

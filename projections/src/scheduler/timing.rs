@@ -6,7 +6,7 @@
 
 use crate::collections::CowMap;
 use alloc::string::String;
-use forge_event::*;
+use forge_event::EventIndex;
 use serde::{Deserialize, Serialize};
 
 /// Shorter shards are not sampled, because they measure the hub rather than the agent.

@@ -3,7 +3,9 @@
 use super::core_time::CoreTime;
 use super::leases::Released;
 use crate::demand::{Demand, Sharing};
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentLink, Clocks, DurationMs, Elapsed, EventIndex, GpuLoad, GpuSet, JobId, ProviderId, Resources, limits,
+};
 use serde::{Deserialize, Serialize};
 
 /// The smallest window per slot, so that the next shard is always at hand.

@@ -11,7 +11,10 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::cell::RefCell;
 use core::ops::Index;
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentJoined, Capabilities, Clocks, Elapsed, EventIndex, JobId, Observation, ProjectId, ProviderId,
+    Resources,
+};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of classes among one provider's agents, because the cost of scheduling grows with their number.

@@ -2,7 +2,7 @@
 
 use super::{IDEMPOTENCY_COUNT_MAX, Project, Tenants};
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
-use forge_event::*;
+use forge_event::{BlobRecorded, Elapsed, Event, Fact, ProjectId, RequestOrigin};
 
 impl Tenants {
     /// Checks that a request's idempotency key is unused.

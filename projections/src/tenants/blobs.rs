@@ -20,7 +20,7 @@ use crate::digest::impl_root;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{BlobRecorded, Digest, DurationMs, EventIndex, JobId, ProjectId, ShardIndex, Timestamp, UserId};
 use serde::{Deserialize, Serialize};
 
 /// How long an implicit upload waits for a job to use it.

@@ -19,7 +19,9 @@ use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use core::ops::Index;
-use forge_event::*;
+use forge_event::{
+    Credits, Digest, DurationMs, Elapsed, Event, EventIndex, KeyId, ProjectId, RequestOrigin, Timestamp, UserId,
+};
 use serde::{Deserialize, Serialize};
 
 /// How long an idempotency key is remembered.
@@ -243,6 +245,8 @@ impl Tenants {
 
 #[cfg(test)]
 mod tests {
+    use forge_event::{KeyCreated, ProjectCreated, Scope};
+
     use super::*;
     use crate::rejection::{Admitted, Rejection};
 

@@ -3,7 +3,7 @@
 use crate::cluster::Now;
 use alloc::string::String;
 use forge_contract::limits::UPLOADS_MAX;
-use forge_event::*;
+use forge_event::{Credits, DurationMs, EventIndex, ProjectCreated, Quota, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// Default quota for the total size of a project's blobs.

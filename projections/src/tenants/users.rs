@@ -9,7 +9,10 @@ use crate::rejection::{Admitted, Rejection, check_name, ensure};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    Credential, Digest, Event, EventIndex, JobId, KeyCreated, KeyId, ProjectId, ProviderId, Scope, Timestamp, UserId,
+    UserRole,
+};
 use serde::{Deserialize, Serialize};
 
 /// Once a user has had this many keys, only an operator can create more.

@@ -19,7 +19,9 @@ use crate::agents::Agent;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::jobs::Job;
-use forge_event::*;
+use forge_event::{
+    AgentId, Assurance, EventIndex, JobId, TrustLevel, VerificationChanged, VerificationSetting, Verify,
+};
 use serde::{Deserialize, Serialize};
 
 /// The spot check rate of a job with high assurance. It is part of the job's price, so it is not a setting.

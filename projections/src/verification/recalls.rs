@@ -11,7 +11,7 @@ use crate::collections::{CowMap, ShardSet};
 use crate::digest::impl_root;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, AttemptNumber, Digest, EventIndex, JobId, Run, Runs, ShardIndex};
 use serde::{Deserialize, Serialize};
 
 /// What has been recalled from a job since its current stage was planned.

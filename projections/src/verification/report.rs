@@ -2,7 +2,7 @@
 
 use crate::jobs::Job;
 use alloc::string::String;
-use forge_event::*;
+use forge_event::{Assurance, Verify};
 use serde::{Deserialize, Serialize};
 
 /// Both counts are halved when they reach this many checks, so that old checks fade out.

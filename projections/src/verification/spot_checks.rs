@@ -7,7 +7,7 @@ use crate::random::Random;
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, AttemptNumber, Digest, DurationMs, Elapsed, EventIndex, JobId, LeaseId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of results per job and witness that are rechecked if the witness is discredited. Older ones are forgotten.

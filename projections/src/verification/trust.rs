@@ -5,7 +5,7 @@ use crate::digest::impl_root;
 use alloc::string::String;
 use alloc::sync::Arc;
 use core::ops::Index;
-use forge_event::*;
+use forge_event::{AgentId, EventIndex, JobId, ProviderId, ShardId, ShardIndex, Timestamp, TrustLevel, TrustReason};
 use serde::{Deserialize, Serialize};
 
 /// An agent's track record.

@@ -9,7 +9,11 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_event::*;
+use forge_event::{
+    AgentId, Diagnostic, Digest, Event, EventIndex, Failure, JobCancelRequested, JobId, LeaseId, PaidResults,
+    PoolPolled, ProjectId, Purpose, Rate, ShardId, ShardIndex, ShardRequeued, Timestamp, TrustLevelRequested,
+    TrustReason, codec,
+};
 
 /// Leases that ended without a result, whose shards have to be requeued.
 #[derive(Clone, Debug)]

@@ -21,7 +21,7 @@ use crate::tenants::Tenants;
 use crate::verification::Verification;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{Clocks, Digest, Elapsed, EventIndex, Head, Part, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// The state after a prefix of the log.

@@ -8,7 +8,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::*;
+use forge_event::{Capabilities, CommandConsent, DurationMs, EventIndex, Gpus, PoolPolled, ProjectId, limits};
 
 impl World {
     /// Returns the machines that a pool can be expected to start for a demand, most likely first.

@@ -9,7 +9,11 @@ use crate::scheduler::TimingProfileKey;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_event::*;
+use forge_event::{
+    AgentId, Checks, CommandConsent, CreditHeld, CreditRefunded, CreditReleased, CreditVoided, Credits, Event,
+    EventIndex, JobId, JobSubmitted, LeaseId, MachineEnded, MachineRequested, PoolLost, ProjectId, ProviderId,
+    ShardIndex,
+};
 
 /// The memory of all projects' accumulators.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -4,7 +4,7 @@ use super::World;
 use crate::jobs::{Addition, EndedAttempt, Job, TaskRow};
 use crate::verification::JobChecks;
 use alloc::sync::Arc;
-use forge_event::*;
+use forge_event::{Digest, EventIndex, JobChange, JobId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// Everything that the state knew about a job when it retired. Only its name and labels can change afterwards.
@@ -49,7 +49,7 @@ pub struct TaskBlob {
     pub job: JobId,
     /// The event that created this record.
     pub recorded: EventIndex,
-    /// Whether only the job's own tasks may read the blob. See [`BlobRecorded::is_private`].
+    /// Whether only the job's own tasks may read the blob. See [`forge_event::BlobRecorded::is_private`].
     pub is_private: bool,
     /// Whether an attempt has uploaded the blob. Each upload has its own record, so that none can remove another.
     pub is_from_agent: bool,

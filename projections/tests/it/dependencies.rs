@@ -1,7 +1,7 @@
 //! Dependencies at a scale that scripts cannot show.
 
 use crate::harness::Hub;
-use forge_event::*;
+use forge_event::{Dependency, JobCancelRequested, JobId, JobSubmitted, ProjectId};
 use forge_projections::Rejection;
 use forge_projections::jobs::JobState;
 

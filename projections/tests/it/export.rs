@@ -3,7 +3,7 @@
 use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS};
 use forge_api::event::LogEntry;
-use forge_event::*;
+use forge_event::{Digest, EventIndex, JobId, NodeId, RequestOrigin, Runs, codec};
 use forge_projections::export::{EventData, EventPlace, Exporter, render};
 use forge_projections::{EventMetadata, RecordedBatch, World};
 use serde_json::{Value, json};

@@ -2,7 +2,11 @@
 
 use crate::harness::Hub;
 use crate::harness::cluster::Cluster;
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentLost, AttemptStatus, AttemptsObserved, BlobRecorded, BlobsClaimed, ClockRead, Digest, DurationMs,
+    Fact, JobCancelRequested, JobChange, JobDeleted, JobId, JobLimit, JobSubmitted, LeaderResumed, LostReason, NodeId,
+    Phase, ProjectRetentionSet, StorageChanged, StorageFault,
+};
 use forge_projections::Rejection;
 use forge_projections::adapter::TaskVerdict;
 use forge_projections::explain::{Explainer, Reason};

@@ -4,7 +4,11 @@
 
 use crate::harness::Hub;
 use crate::harness::fake;
-use forge_event::*;
+use forge_event::{
+    AgentEnrolled, AgentId, AgentLink, AgentsObserved, BlobRecorded, Capabilities, Digest, DurationMs,
+    EnrolmentCreated, EventIndex, Fact, FailureCode, JobCancelRequested, JobId, JobLimit, JobSubmitted, KeyCreated,
+    KeyId, LeaseId, Limits, NodeId, Observation, ProjectId, Requirements, Runs, Scope, ShardReportedFailed,
+};
 use forge_projections::explain::Explainer;
 
 struct Fixture {

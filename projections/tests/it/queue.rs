@@ -2,7 +2,7 @@
 
 use crate::harness::cluster::Cluster;
 use crate::harness::{Hub, fake};
-use forge_event::*;
+use forge_event::{FailureCode, LeaseId};
 use forge_projections::adapter::TaskVerdict;
 use forge_projections::explain::{Explainer, Reason};
 

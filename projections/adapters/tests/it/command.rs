@@ -1,6 +1,8 @@
 //! A command job from its spec to what each task runs, and the checks on what an agent sends back.
 
-use forge_adapters::command::verify::*;
+use forge_adapters::command::verify::{
+    CHECK_DECODE, CHECK_FIELDS, CHECK_PATH, CHECK_SIZE, CHECK_SLICE, CHECK_UNDECLARED,
+};
 use forge_adapters::command::{
     self, Command, EntryKind, InputFile, Invocation, Log, Outcome, Outputs, Payload, Program, Slice, Spec, TaskResult,
     Tasks, TreeEntry, manifest,

@@ -1,6 +1,6 @@
 //! A Python job from its spec to the calls of each task, and the checks on what an agent sends back.
 
-use forge_adapters::command::verify::*;
+use forge_adapters::command::verify::{CHECK_SIZE, CHECK_SLICE, CHECK_UNDECLARED};
 use forge_adapters::command::{
     EarlierCalls, INLINE_VALUE_BYTES_MAX, Outcome, Outputs, Slice, TaskResult, TaskValue, TreeEntry,
 };

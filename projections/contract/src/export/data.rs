@@ -10,7 +10,13 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::iter::repeat_n;
 use forge_event::digest::hex;
-use forge_event::*;
+use forge_event::{
+    AbandonReason, Addresses, AgentId, AgentLink, AttemptNumber, AttemptStatus, Capabilities, Checks, Class, Credits,
+    Digest, EffectId, Epoch, Event, EventIndex, JobId, KeyId, LostReason, MachineEnd, NodeId, PaidResults, Part,
+    PoolSpec, PostReason, ProjectId, ProviderId, Purpose, Rate, RequeueReason, ResultReceived, ResultRejection,
+    ResultRun, ReusedRange, RevokeReason, Role, Run, Runs, Scope, ShardId, ShardIndex, Term, Timestamp, TransferId,
+    TrustLevel, TrustReason, UserId, UserRole, VerificationSetting,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

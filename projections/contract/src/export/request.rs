@@ -3,7 +3,10 @@
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
-use forge_event::*;
+use forge_event::{
+    Assurance, Credits, Dependency, JobChange, JobLimit, JobSubmitted, LimitUnit, Limits, Recheck, Requirements,
+    TaskCheckpoint, Verify,
+};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};

@@ -4,7 +4,7 @@
 //! cost model, and are charged for the time that they take.
 
 use crate::adapter::ShardCosts;
-use forge_event::*;
+use forge_event::{Credits, DurationMs, PricesChanged, Rate};
 
 /// A price in micro-credits per core-second.
 ///

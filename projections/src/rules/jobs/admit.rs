@@ -20,7 +20,10 @@ use forge_contract::limits::QUORUM_COPIES_MAX;
 use forge_event::limits::{
     INLINE_BYTES_MAX, INPUT_PATH_BYTES_MAX, JOB_SHARDS_MAX, LABELS_MAX, NAME_BYTES_MAX, SLOTS_MAX, WORDS_MAX,
 };
-use forge_event::*;
+use forge_event::{
+    Diagnostic, Digest, EffectFailed, EffectFailure, EffectId, EffectStarted, JobChange, JobChanged, JobId, JobLimit,
+    JobReduced, JobSubmitted, ProjectId, RequestOrigin, Run, StagePlanned, Timestamp, UserId, Verify, limits,
+};
 
 /// The number of open jobs that every project may have. It may have more while fewer than this are waiting for a plan.
 pub const OPEN_JOBS_MIN: u64 = 100;

@@ -7,7 +7,10 @@ use crate::rules::tasks::time_limit;
 use crate::verification::{ordered_checks_percent, quoted_checks_percent};
 use crate::world::{PendingFailure, Relabelling, RetiredChange, World};
 use alloc::collections::BTreeSet;
-use forge_event::*;
+use forge_event::{
+    AgentId, EffectFailed, EventIndex, Failure, JobAdmitted, JobCancelled, JobChange, JobChanged, JobFailed, JobId,
+    JobReduced, JobSubmitted, JobSucceeded, ProjectId, ProviderId, RequestOrigin, StagePlanned,
+};
 
 pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) {
     let adapter = adapters.adapter(&e.kind, e.adapter_version).expect("admitted with this adapter");

@@ -5,7 +5,10 @@ use super::obstacle::too_large_task;
 use crate::rules::decide::Decider;
 use crate::rules::payments::release_escrow;
 use crate::rules::verification::doubts;
-use forge_event::*;
+use forge_event::{
+    CreditHeld, Credits, DurationMs, Failure, JobAdmitted, JobCancelRequested, JobCancelled, JobFailed, JobId,
+    JobSucceeded,
+};
 
 /// Finishes the jobs whose result documents arrived in this batch.
 pub fn successes(d: &mut Decider<'_>) {

@@ -12,7 +12,7 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use forge_contract::limits::is_dependency_folder;
 use forge_event::limits::{DEPENDENCIES_MAX, INLINE_BYTES_MAX};
-use forge_event::*;
+use forge_event::{Dependency, Failure, JobSubmitted, ProjectId};
 
 /// Maximum number of dependencies of a project's open jobs together. It also bounds the number of jobs that are
 /// waiting, and so the cost of the event that ends a dependency.

@@ -8,7 +8,7 @@ use crate::jobs::Job;
 use crate::ledger::{Account, Price};
 use crate::scheduler::Meter;
 use crate::world::World;
-use forge_event::{DurationMs, *};
+use forge_event::{CreditLimit, Credits, DurationMs, Expense, Failure, JobId};
 
 /// An agent reports on a task within this time, which its deposit therefore covers.
 pub const UNOBSERVED_TIME_MAX: DurationMs = DurationMs(3_000);

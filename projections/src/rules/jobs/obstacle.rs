@@ -10,7 +10,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::{Failure, *};
+use forge_event::{AgentId, CommandConsent, DurationMs, Failure, ProviderId, Resources};
 
 /// Maximum number of providers that a message lists.
 const PROVIDERS_LISTED_MAX: usize = 5;

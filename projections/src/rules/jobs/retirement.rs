@@ -4,7 +4,7 @@ use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::decide::Decider;
 use crate::world::{RetiredChange, RetiredJob, World};
 use alloc::sync::Arc;
-use forge_event::*;
+use forge_event::{JobId, JobRetired, RetentionChanged};
 
 /// Maximum number of jobs that one batch retires.
 const RETIRED_JOBS_MAX: usize = 1024;

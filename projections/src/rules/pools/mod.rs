@@ -12,7 +12,10 @@ use crate::world::World;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_contract::states::EnrolmentState;
-use forge_event::*;
+use forge_event::{
+    AgentJoined, DurationMs, Elapsed, Event, EventIndex, MachineEnd, MachineEnded, MachineRequested, PoolDeferred,
+    PoolForgotten, PoolLost, PoolPolled,
+};
 
 /// An engine may take this long to list a machine that it has started.
 const LISTING_DELAY_MAX: DurationMs = DurationMs(30_000);

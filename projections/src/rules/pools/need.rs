@@ -16,7 +16,7 @@ use crate::world::World;
 use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, DurationMs, Elapsed, EventIndex, JobId, ProjectId, ShardIndex};
 
 /// Slots and machines are counted in millionths, because short work needs only part of one.
 const WHOLE: u64 = 1_000_000;

@@ -5,7 +5,9 @@ use crate::aggregation::UNSIGNED_COUNT_MAX;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
 use forge_event::limits::{ATTEMPT_LOG_BYTES_MAX, CHECKPOINT_STEPS_MAX, INLINE_BYTES_MAX, JOB_SHARDS_MAX};
-use forge_event::*;
+use forge_event::{
+    AttemptLogged, CheckpointReceived, Digest, LeaseId, ResultReceived, ResultsSigned, ShardReportedFailed, Verify,
+};
 
 /// Maximum total size of one job's checkpoints.
 const CHECKPOINT_BYTES_MAX: u64 = 16 << 20;

@@ -12,7 +12,10 @@ use crate::scheduler::{Acceptance, LeaseEnd};
 use crate::verification::SignedResult;
 use crate::world::{LostRace, World};
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, Class, EventIndex, JobId, LeaseId, RequeueReason, ResultAccepted, ResultReceived, ResultRejected,
+    ResultRejection, ResultsSigned, ShardIndex, ShardRequeued, ShardResumed, TrustLevel, Verify,
+};
 
 pub fn received(world: &mut World, e: &ResultReceived) {
     // An agent that is cut off between delivering a long shard and signing it has as much time as it had before.

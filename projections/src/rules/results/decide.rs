@@ -6,7 +6,10 @@ use crate::rules::decide::Decider;
 use crate::rules::scheduling::retry::{requeue, requeue_ended_leases};
 use crate::world::World;
 use alloc::collections::BTreeMap;
-use forge_event::*;
+use forge_event::{
+    AgentId, AttemptNumber, Class, CreditVoided, JobId, LeaseId, PaidResults, RequeueReason, ResultAccepted,
+    ResultRejected, ResultRejection, Runs, ShardIndex, ShardRequeued, TransferId,
+};
 
 /// Accepts or rejects every result of this batch, in order of arrival.
 pub fn accept_or_reject(d: &mut Decider<'_>) {

@@ -10,7 +10,11 @@ use crate::rules::{blobs, metering, results, tasks};
 use crate::scheduler::{AVOID_COUNT_MAX, History, LeaseEnd, ShardState};
 use crate::world::{EndedLease, World};
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, AttemptLimit, Blame, Diagnostic, DurationMs, EventIndex, FailureCode, JobId, LeaseExpired, LeaseId,
+    LeaseRevoked, Payer, Phase, RequeueReason, Resources, RevokeReason, ShardAssigned, ShardIndex, ShardReportedFailed,
+    ShardRequeued,
+};
 
 /// How much of an attempt's log a failure keeps.
 const QUOTED_BYTES_MAX: usize = 1024;

@@ -13,7 +13,10 @@ use crate::world::World;
 use alloc::borrow::Cow;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, AttemptLimit, AttemptNumber, Blame, Diagnostic, Failure, FailureCode, JobId, JobLimit, ProviderId,
+    RequeueReason, Runs, ShardIndex, ShardRequeued, ShardResumed, ShardSkipped,
+};
 
 /// The default of `limits.max_attempts`.
 const ATTEMPTS_MAX: u16 = 5;

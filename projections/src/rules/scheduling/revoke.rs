@@ -7,7 +7,9 @@ use crate::scheduler::Grant;
 use crate::world::World;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, AttemptNumber, JobId, LeaseExpired, LeaseId, LeaseRevoked, RevokeReason, Role, Runs, ShardIndex,
+};
 
 /// Maximum number of leases that each of these steps ends in one batch, give or take a grant.
 const ENDED_LEASES_MAX: u64 = 4096;

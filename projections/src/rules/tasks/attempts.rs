@@ -10,7 +10,10 @@ use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::decide::fail;
 use crate::rules::scheduling::retry::candidates;
 use crate::world::{RowOutcome, World};
-use forge_event::*;
+use forge_event::{
+    Abandonment, AgentExcluded, AgentId, AgentReadmitted, Diagnostic, Failure, JobId, LeaseId, Runs, ShardAbandoned,
+    ShardIndex, ShardRequeued,
+};
 
 /// Maximum number of agents that are excluded from one job at a time.
 const EXCLUDED_AGENTS_MAX: usize = 1024;

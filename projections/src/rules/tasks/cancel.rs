@@ -14,7 +14,10 @@ use crate::scheduler::ShardState;
 use crate::world::{RowOutcome, World};
 use alloc::format;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, EventIndex, JobId, LeaseId, RequestOrigin, RevokeReason, Runs, ShardIndex, TasksCancelRequested,
+    TasksCancelled, limits,
+};
 
 /// Maximum number of pending requests of a job, and of the pieces into which cancelled tasks cut its queue.
 const PIECES_MAX: usize = 16_384;

@@ -10,7 +10,10 @@ use crate::scheduler::{Grant, Interrupted, LeaseEnd, SavedState};
 use crate::world::{EndedAttempt, RetiredChange, World};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, AttemptLimit, AttemptSalvaged, Diagnostic, EventIndex, JobId, LeaseId, LeaseRevoked, RequeueReason,
+    Resources, RevokeReason, Role, Runs, limits,
+};
 
 /// Adds an attempt to the projection on disk.
 pub(super) fn keep(world: &mut World, attempt: EndedAttempt) -> Arc<EndedAttempt> {

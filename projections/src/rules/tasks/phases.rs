@@ -4,7 +4,7 @@ use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::metering;
 use crate::scheduler::Observed;
 use crate::world::World;
-use forge_event::*;
+use forge_event::{AgentId, AttemptStatus, AttemptsObserved, DurationMs, LeaseId, Phase, Timestamp, limits};
 
 /// How often the progress of a long transfer is recorded, each time with a new allowance for its phase.
 const PROGRESS_INTERVAL: DurationMs = DurationMs(600_000);

@@ -11,7 +11,7 @@ use crate::scheduler::Interrupted;
 use crate::world::{RetiredChange, World};
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
-use forge_event::*;
+use forge_event::{AttemptSaving, DurationMs, EffectId, JobId, TasksResumed, Timestamp};
 
 /// How long an agent has to say that a task which the hub has stopped is saving a checkpoint.
 const ANNOUNCEMENT_TIME: DurationMs = DurationMs(10_000);

@@ -15,7 +15,10 @@ use crate::tenants::Upload;
 use crate::world::{EndedAttempt, RetiredChange, RowOutcome, TaskRow, World};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, AttemptLimit, DurationMs, Failure, JobCancelled, JobId, LeaseId, RequeueReason, Resources, ResultAccepted,
+    Run, Runs, ShardIndex, ShardRequeued,
+};
 
 /// Maximum number of tasks that one event requeues.
 const RERUNS_PER_BATCH_MAX: usize = 1024;

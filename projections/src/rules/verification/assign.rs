@@ -14,7 +14,9 @@ use crate::world::World;
 use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AbandonReason, AgentId, AttemptNumber, JobId, ProviderId, Resources, Role, Runs, ShardIndex, Verify,
+};
 
 /// One batch considers this many of the oldest waiting checks, and as many others.
 const CHECKS_SEEN_MAX: usize = 256;

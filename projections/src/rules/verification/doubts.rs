@@ -12,7 +12,7 @@ use crate::verification::{Candidate, SignedResult};
 use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, EffectFailure, EffectId, Failure, JobId, ResultsDoubted, Runs, ShardIndex, Verify};
 
 /// Requests spot checks of the results that may have caused a failure, and returns whether the job waits for them.
 pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {

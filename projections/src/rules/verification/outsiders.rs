@@ -12,7 +12,7 @@ use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, DurationMs, JobId, ProviderId, Resources, ShardIndex, Timestamp, Verify};
 
 /// How long a job waits for an agent that has been drained, or that has disconnected since the job was submitted.
 const ABSENCE_MAX: DurationMs = DurationMs(300_000);

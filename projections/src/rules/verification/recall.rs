@@ -13,7 +13,9 @@ use crate::rules::payments::refund_discarded_stages;
 use crate::rules::scheduling::retry::LAST_ATTEMPT;
 use crate::world::World;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AgentId, Digest, Failure, JobId, RequeueReason, Run, Runs, ShardIndex, ShardRequeued, ShardSkipped, StagesCompared,
+};
 
 /// Maximum number of runs of recalled shards that one event requeues.
 const REQUEUED_RUNS_MAX: usize = 1024;

@@ -6,7 +6,7 @@ use crate::random::Random;
 use crate::verification::{Candidate, SignedResult};
 use crate::world::World;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{LeaseId, TrustLevel};
 
 /// A result is implausible if its mean is more than this many standard errors from that of other agents.
 const IMPLAUSIBLE_ERRORS: f64 = 6.0;

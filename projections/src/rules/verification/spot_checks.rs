@@ -6,7 +6,10 @@ use crate::rules::decide::Decider;
 use crate::verification::{Candidate, SignedResult, SpotCheck};
 use crate::world::World;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AbandonReason, AgentId, Elapsed, JobId, LeaseId, Runs, ShardVerified, SpotCheckAbandoned, SpotCheckChosen,
+    TrustLevel, VerificationSetting, Verify,
+};
 
 /// While a job has other work, checks of trusted agents become ready at multiples of this, so that they are batched.
 const INTERVAL_MS: u64 = 50;

@@ -10,7 +10,10 @@ use crate::verification::{Reputation, TrustLevelChange};
 use crate::world::{EndedLease, World};
 use alloc::vec::Vec;
 use forge_event::VerificationSetting::{QuarantinedAfter, ReleasedAfter, TrustedAfter};
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentProvenWrong, AgentQuarantined, AgentReleased, AgentRemoved, Blame, DurationMs, JobId,
+    ProviderSuspended, RequeueReason, ShardId, ShardIndex, ShardRequeued, TrustLevel, TrustLevelRequested, TrustReason,
+};
 
 /// A provider's remaining agents are suspended, and their results recalled, once this many have been proven wrong…
 const STRIKES_MAX: usize = 2;

@@ -13,7 +13,10 @@ use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{
+    AbandonReason, AgentId, AgentProvenWrong, AgentQuarantined, AgentRemoved, Digest, EventIndex, Failure, JobId,
+    LeaseId, ProviderId, Runs, ShardVerified, SpotCheckAbandoned, TrustReason, Verify,
+};
 
 /// The number of providers that have to agree to prove a result wrong in a cluster without anchors.
 const PROVIDERS_FOR_PROOF: usize = 3;

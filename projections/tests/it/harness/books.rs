@@ -1,6 +1,6 @@
 //! The two rules of payment, checked after every event of every test.
 
-use forge_event::*;
+use forge_event::{Event, JobId, ProjectId};
 use forge_projections::ledger::Account;
 use forge_projections::{EventMetadata, World};
 use std::collections::BTreeMap;

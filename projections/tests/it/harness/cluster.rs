@@ -1,7 +1,11 @@
 //! One project with agents that run its tasks.
 
 use super::{Hub, fake};
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentLost, Capabilities, CommandConsent, EventIndex, Fact, FailureCode, JobId, JobSubmitted, LeaseId,
+    LostReason, NodeId, ProjectConsentSet, ProjectId, ProviderId, Requirements, Runs, SearchesLimited,
+    ShardReportedFailed,
+};
 use forge_projections::adapter::TaskVerdict;
 
 pub const GIB: u64 = 1 << 30;

@@ -10,7 +10,14 @@ mod rows;
 use books::Books;
 use fake::ADAPTERS;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
-use forge_event::*;
+use forge_event::{
+    Addresses, AgentEnrolled, AgentId, AgentJoined, AttemptNumber, Capabilities, Category, CheckpointReceived, Checks,
+    ClockRead, Clocks, Credits, CreditsIssued, Digest, DurationMs, EffectId, EffectStarted, Elapsed, EnrolmentCreated,
+    Epoch, Event, EventBatch, EventIndex, Fact, Head, JobChange, JobChanged, JobId, JobInputsListed, JobReduced,
+    JobSubmitted, KeyCreated, KeyId, LeaderStarted, LeaseId, NodeAdmitted, NodeId, PricesChanged, ProjectCreated,
+    ProjectId, ProviderCreated, ProviderId, Rate, RequestOrigin, ResultReceived, ResultRun, ResultsSigned, Run, Runs,
+    Scope, ShardIndex, StagePlanned, TasksReused, Timestamp, UserRole, codec, limits,
+};
 use forge_projections::adapter::{
     Accumulator, Adapter, FinishedStage, JobProgress, NoBlobs, PlanHints, Reducer, TaskAdapter,
 };

@@ -1,6 +1,6 @@
 //! A model of the rows in the projection on disk, checked against the state after every batch of every test.
 
-use forge_event::*;
+use forge_event::{Digest, EventIndex, JobId, ReusedRange, RowOrigin, ShardIndex};
 use forge_projections::jobs::JobState;
 use forge_projections::{RetiredChange, TaskRow, World};
 use std::collections::{BTreeMap, BTreeSet};

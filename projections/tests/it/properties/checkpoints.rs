@@ -2,7 +2,9 @@
 
 use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS};
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentLost, Event, EventIndex, FailureCode, JobId, LostReason, NodeId, Runs, ShardReportedFailed,
+};
 use forge_projections::replay::{Options, verify};
 
 /// Creates a job with a single 16-cell shard, leased to the first of two agents.

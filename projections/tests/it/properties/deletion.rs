@@ -2,7 +2,7 @@
 
 use crate::harness::Hub;
 use crate::harness::fake::ADAPTERS;
-use forge_event::*;
+use forge_event::{Event, EventBatch, Fact, JobDeleted, JobId, codec};
 use forge_projections::{RecordedBatch, RetiredChange, World};
 use std::collections::{BTreeMap, BTreeSet};
 

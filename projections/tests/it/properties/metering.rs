@@ -1,7 +1,10 @@
 //! The escrow of jobs with tasks, and the consent that they need.
 
 use crate::harness::{Hub, fake};
-use forge_event::*;
+use forge_event::{
+    Capabilities, CommandConsent, DurationMs, Fact, JobId, JobSubmitted, NodeId, ProjectConsentSet, ProjectId,
+    ProviderId, Runs, ShardIndex,
+};
 use forge_projections::World;
 use forge_projections::adapter::TaskVerdict;
 use forge_projections::ledger::Account;

@@ -16,7 +16,13 @@ mod tasks;
 use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS};
 use actions::{Action, actions};
-use forge_event::*;
+use forge_event::{
+    AgentDraining, AgentId, AgentLost, Assurance, AttemptNumber, Credits, CreditsIssued, DurationMs, EffectFailed,
+    EffectFailure, EffectId, EffectStarted, Fact, FailureCode, JobCancelRequested, JobChange, JobId, JobLimit,
+    LeaderStarted, LeaseId, LostReason, NodeId, NodeLost, PayoutConfirmed, PayoutRequested, PayoutReturned,
+    PricesChanged, ProjectId, ProviderId, Quota, QuotaSet, Rate, RetentionChanged, Runs, ShardIndex,
+    ShardReportedFailed, Term, TrustLevel, TrustLevelRequested, Verify, codec,
+};
 use forge_projections::adapter::Reducer;
 use forge_projections::explain::Explainer;
 use forge_projections::replay::{Options, verify};

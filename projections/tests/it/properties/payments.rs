@@ -4,7 +4,10 @@
 //! earned no more than the project has paid.
 
 use crate::harness::{Hub, fake};
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentLost, JobId, JobSubmitted, LeaseId, LostReason, NodeId, ProjectId, RetentionChanged, Runs,
+    TrustLevel, TrustLevelRequested, VerificationChanged, VerificationSetting, Verify,
+};
 use forge_projections::explain::Explainer;
 use forge_projections::jobs::JobState;
 use forge_projections::ledger::Account;

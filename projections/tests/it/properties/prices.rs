@@ -2,7 +2,7 @@
 
 use crate::harness::Hub;
 use crate::harness::fake;
-use forge_event::*;
+use forge_event::{Credits, JobId, JobSubmitted, NodeId, PricesChanged, Rate, Runs, ShardIndex};
 
 /// In a three-stage job, the fake adapter makes the last shard of each stage cost half as much as the others.
 #[test]

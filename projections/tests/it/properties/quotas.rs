@@ -2,7 +2,10 @@
 
 use crate::harness::Hub;
 use crate::harness::fake;
-use forge_event::*;
+use forge_event::{
+    AgentId, AttemptNumber, BlobRecorded, Credits, Digest, DurationMs, EventIndex, FailureCode, JobCancelRequested,
+    JobId, JobSubmitted, LeaseId, NodeId, ProjectId, Quota, QuotaSet, Runs, ShardId, ShardIndex, ShardReportedFailed,
+};
 use forge_projections::Rejection;
 use forge_projections::explain::Explainer;
 use forge_projections::explain::Reason;

@@ -3,7 +3,10 @@
 use super::{Action, Driver, actions};
 use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS, CELLS};
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentLost, AttemptNumber, DurationMs, EffectId, Failure, FailureCode, JobId, LeaseId, LostReason, NodeId,
+    Role, Runs, ShardAssigned, ShardIndex, ShardReportedFailed,
+};
 use forge_projections::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, NoBlobs, Plan, PlanHints, Reducer};
 
 use proptest::prelude::*;

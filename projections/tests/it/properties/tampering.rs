@@ -2,7 +2,10 @@
 
 use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS};
-use forge_event::*;
+use forge_event::{
+    BlobRecorded, Credits, CreditsIssued, Digest, Event, EventBatch, EventIndex, Fact, Head, JobId, NodeId, ProjectId,
+    RulesVersion, Runs, archive, codec,
+};
 use forge_projections::adapter::Adapter;
 use forge_projections::replay::{FaultCode, Options, verify};
 use forge_projections::{Adapters, Incompatible, RULES_VERSION, RecordedBatch, World};

@@ -3,7 +3,10 @@
 use super::metering;
 use crate::harness::cluster::Cluster;
 use crate::harness::{Hub, fake};
-use forge_event::*;
+use forge_event::{
+    AgentId, AttemptSalvaged, AttemptSaving, BlobRecorded, Capabilities, Dependency, Digest, DurationMs, Fact,
+    FailureCode, JobCancelRequested, JobId, JobSubmitted, NodeId, Requirements, Reuse, Runs, ShardReportedFailed,
+};
 use forge_projections::adapter::TaskVerdict;
 
 /// Turns a submission into one with tasks, whose options follow from the bits of `options`.

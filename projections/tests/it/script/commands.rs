@@ -2,7 +2,17 @@
 
 use super::{Command, Runner, credits, milliseconds};
 use crate::harness::{Hub, fake};
-use forge_event::*;
+use forge_event::{
+    Addresses, AgentDrained, AgentDraining, AgentEnrolled, AgentId, AgentLink, AgentLost, AgentUndrained,
+    AgentsObserved, Assurance, AttemptNumber, AttemptStatus, AttemptsObserved, Capabilities, ClusterRecovered,
+    CommandConsent, CreditsIssued, CreditsRevoked, Dependency, Diagnostic, Digest, DurationMs, EffectFailed,
+    EffectFailure, EnrolmentCreated, EnrolmentRevoked, Event, EventIndex, Fact, FailureCode, JobCancelRequested,
+    JobChange, JobId, JobLimit, LeaderStarted, LeaseId, LeasesRenewed, Limits, LostReason, NodeAdmitted, NodeId,
+    NodeInvited, NodeLost, Observation, PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, ProjectChanged,
+    ProjectConsentSet, ProjectId, ProviderId, Recheck, RequestOrigin, Requirements, RetentionChanged, Reuse, Run, Runs,
+    ShardReportedFailed, TasksAdded, TasksCancelRequested, TrustLevel, TrustLevelRequested, VerificationChanged,
+    VerificationSetting, Verify,
+};
 use forge_projections::adapter::TaskVerdict;
 
 /// Parses a job name and shard ranges, such as `j/0-3,7`.

@@ -1,7 +1,10 @@
 //! The commands about blobs, deletion and retention. A blob's digest is that of its name.
 
 use super::{Command, Runner, milliseconds};
-use forge_event::*;
+use forge_event::{
+    BlobDeleted, BlobRecorded, Digest, DurationMs, Event, EventIndex, Fact, JobDeleted, JobInputsListed,
+    ProjectDeleted, ProjectId, ProjectRetentionSet,
+};
 
 impl Runner {
     /// Returns the fact for such a command, or `None` for any other command.

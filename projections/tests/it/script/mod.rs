@@ -7,7 +7,7 @@ mod transcript;
 
 use crate::harness::Hub;
 use crate::harness::fake::ADAPTERS;
-use forge_event::*;
+use forge_event::{AgentId, Credits, EventIndex, Fact, JobId, PoolPolled, ProjectId, ProviderId};
 use forge_projections::Rejection;
 use forge_projections::replay::{Options, verify};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! The commands for pools. A pool `s` has the machines `s1`, `s2` and so on, which are also the names of their tokens.
 
 use super::{Command, Runner};
-use forge_event::*;
+use forge_event::{CommandConsent, Digest, DurationMs, PoolPolled, PoolSpec};
 
 impl Runner {
     pub(super) fn run_pool(&mut self, name: &str, command: &Command<'_>) {

@@ -2,7 +2,7 @@
 
 use super::Runner;
 use crate::harness::fake::TASKS;
-use forge_event::*;
+use forge_event::{Credits, Digest, ShardId, unit};
 use forge_projections::RowOutcome;
 use forge_projections::adapter::TaskAdapter;
 use forge_projections::explain::Explainer;

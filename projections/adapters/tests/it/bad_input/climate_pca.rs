@@ -1,6 +1,8 @@
 //! Invalid and unusual `climate_pca` specs and input files.
 
-use super::files::*;
+use super::files::{
+    CHAR, DOUBLE, FLOAT, GRID, SHORT, Variable, field, latitudes, masked, netcdf, north, npy, variable,
+};
 use super::{Cases, with};
 use forge_event::Digest;
 use serde_json::{Value, json};
