@@ -3,7 +3,9 @@
 use forge_adapters::Registry;
 use forge_adapters::npy::{Dtype, Header};
 use forge_conformance::{Kernel, MemoryBlobs};
-use forge_contract::adapter::*;
+use forge_contract::adapter::{
+    Accumulator, Adapters, Blobs, Fault, FinishedStage, JobProgress, MemoryCause, Plan, PlanHints, UNRESERVED_BYTES_MAX,
+};
 use forge_event::{Digest, ShardIndex};
 use forge_kernels::host::{Host, Stop};
 use serde_json::{Value, json};

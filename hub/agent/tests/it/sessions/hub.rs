@@ -4,7 +4,7 @@ use super::counted::Counted;
 use super::support::TestHub;
 use super::support::memory::Injected;
 use forge_agent::{AgentConfig, Registry, Stopped};
-use forge_event::*;
+use forge_event::{Event, LostReason};
 use serde_json::json;
 
 fn config(folder: &tempfile::TempDir) -> AgentConfig {

@@ -4,11 +4,14 @@ use super::support::WAIT;
 use super::support::frames::read;
 use forge_agent::host::{Host, Stop};
 use forge_agent::{AgentConfig, AgentHandle, Executor, Fleet, Registry, Stopped};
-use forge_event::*;
+use forge_event::{AgentId, Digest, JobId, LeaseId, ProjectId, ProviderId, ResultOutcome, ShardIndex, signing};
 use forge_network::{Identity, verify};
 use forge_protocol::limits::FRAME_BYTES_MAX;
 use forge_protocol::message::Secret;
-use forge_protocol::*;
+use forge_protocol::{
+    ALPN_AGENT, ALPN_ENROL, AgentToHub, Assembler, Assign, CancelReason, CloseCode, EnrolRejection, Enrolled, Hello,
+    HubAddress, HubToAgent, LeaseState, Token, TokenKind, Welcome, frame,
+};
 use quinn::{Connection, Endpoint, RecvStream, SendStream, TransportConfig};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;

@@ -7,7 +7,10 @@ use forge_adapters::monte_carlo::plan::{self, ShardLayout, cells_max, result_byt
 use forge_adapters::monte_carlo::spec::Spec;
 use forge_adapters::monte_carlo::summary::{FloatBits, Summary};
 use forge_adapters::monte_carlo::tail::TailValue;
-use forge_adapters::monte_carlo::verify::*;
+use forge_adapters::monte_carlo::verify::{
+    CHECK_CAUCHY_SCHWARZ, CHECK_COUNT, CHECK_FORM, CHECK_HIST, CHECK_MODEL, CHECK_RANGE, CHECK_SKETCH,
+    CHECK_SUM_BOUNDS, CHECK_SUM_FORM, CHECK_TAIL, check,
+};
 use forge_contract::adapter::{Adapter, JobProgress, NoBlobs, PlanHints};
 use forge_event::ShardIndex;
 use forge_event::limits::INLINE_BYTES_MAX;

@@ -3,10 +3,13 @@
 use super::TestHub;
 use super::frames::read;
 use forge_agent::capabilities::offer;
-use forge_event::*;
+use forge_event::{Digest, LeaseId, signing};
 use forge_network::Identity;
 use forge_protocol::limits::{KEEP_ALIVE_MS, attempt_streams_max};
-use forge_protocol::*;
+use forge_protocol::{
+    ALPN_AGENT, AgentSession, AgentToHub, Assembler, AssignAction, AttemptOutcome, HubToAgent, Now, Signature,
+    SignatureDue, frame,
+};
 use quinn::{Connection, Endpoint, RecvStream, SendStream, TransportConfig};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;

@@ -7,7 +7,10 @@ mod manual_agent;
 pub mod memory;
 
 use forge_agent::Fleet;
-use forge_event::*;
+use forge_event::{
+    Addresses, AgentId, Credits, CreditsIssued, Digest, DurationMs, EnrolmentCreated, Event, Fact, JobId, JobSubmitted,
+    KeyId, NodeId, ProjectId, ProviderCreated, ProviderId, RequestOrigin,
+};
 use forge_hub::cluster::genesis;
 use forge_hub::node::core::{self, CoreParts, NodeResources};
 use forge_hub::{Clock, Hub, Metrics, dispatcher, handle::committed::CommittedWorld};
