@@ -5,7 +5,7 @@
 
 use crate::blocking::spawn_blocking;
 use crate::handle::Hub;
-use forge_event::*;
+use forge_event::{BlobDeleted, Event, JobDeleted, JobId, ProjectId, Timestamp};
 use forge_projections::tenants::UNCLAIMED_TIME_MAX;
 use forge_projections::{Command, World};
 use futures::StreamExt;

@@ -7,7 +7,7 @@ use forge_adapters::faults::Faults;
 use forge_adapters::fields::{Field, Presence, Type, duration, list, optional};
 use forge_contract::FieldFault;
 use forge_event::limits::{CANCELLED_TASKS_MAX, OPEN_JOB_TASKS_MAX};
-use forge_event::*;
+use forge_event::{FailureCode, JobChange, JobId, JobLimit, JobSubmitted, Reuse};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -269,6 +269,8 @@ pub fn merge(target: &mut Value, patch: &Value) {
 
 #[cfg(test)]
 mod tests {
+    use forge_event::{Dependency, Digest, Limits, Requirements};
+
     use super::*;
 
     fn job() -> JobSubmitted {

@@ -8,7 +8,7 @@ use crate::group::{GroupSummary, Membership};
 use crate::remedy::Suggestion;
 use crate::resources::Resources;
 use crate::schema;
-use forge_event::*;
+use forge_event::{Credits, JobId, JobSubmitted, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;

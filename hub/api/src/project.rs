@@ -2,7 +2,7 @@
 
 use crate::requests::QuotaRequest;
 use crate::schema;
-use forge_event::*;
+use forge_event::{Credential, EventIndex, ProjectId, UserRole};
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -97,7 +97,7 @@ pub struct Project {
     pub allowed_provider_names: Vec<String>,
 }
 
-named! {
+forge_event::named! {
     /// Whether an API key can be used.
     #[derive(ToSchema)]
     pub enum KeyState {

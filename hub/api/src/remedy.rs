@@ -10,7 +10,10 @@ use forge_adapters::command::{Spec, TIME_LIMIT_MAX};
 use forge_adapters::fields::duration;
 use forge_contract::adapter::{Adapter, DEFAULT_ADVICE};
 use forge_contract::{Adapters, Remedy};
-use forge_event::*;
+use forge_event::{
+    CreditLimit, Credits, DurationMs, EffectFailure, Failure, FailureCode, JobId, JobSubmitted, Recheck, RequeueReason,
+    Requirements, ShardIndex,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use utoipa::ToSchema;

@@ -10,7 +10,11 @@ use forge_adapters::fields::{Type, list};
 use forge_contract::FieldFault;
 use forge_contract::limits::UPLOADS_MAX;
 use forge_event::limits::WORDS_MAX;
-use forge_event::*;
+use forge_event::{
+    CreditsIssued, Digest, DurationMs, EnrolmentCreated, EventIndex, KeyCreated, NodeId, PayoutRequested,
+    ProjectChanged, ProjectCreated, ProjectId, ProviderCreated, ProviderId, Quota, QuotaSet, Scope, Timestamp,
+    UserRole,
+};
 use serde_json::Value;
 use std::sync::LazyLock;
 

@@ -14,7 +14,10 @@ use forge_contract::export::{VerifyMode, canonical_request};
 use forge_contract::limits::QUORUM_COPIES_MAX;
 use forge_contract::{Adapters, FieldFault};
 use forge_event::limits::{INLINE_BYTES_MAX, WORDS_MAX};
-use forge_event::*;
+use forge_event::{
+    Credits, FailureCode, Gpus, JobGroup, JobLimit, JobSubmitted, LimitUnit, Limits, ProjectId, Requirements, Reuse,
+    UserId, Verify, limits,
+};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 

@@ -2,9 +2,13 @@
 
 use forge_api::job::Job;
 use forge_api::{Code, Problem, agent, key, page, project, submit};
-use forge_contract::adapter::*;
+use forge_contract::adapter::{
+    Accumulator, Adapter, Adapters, Blobs, CheckedSpec, Fault, JobProgress, Plan, PlanHints, Reducer, SpecFault,
+};
 use forge_contract::{FieldFault, Rejection};
-use forge_event::*;
+use forge_event::{
+    Assurance, Credits, FailureCode, JobId, KeyId, Limits, ProjectId, Scope, ShardIndex, Timestamp, Verify,
+};
 use serde_json::{Value, json};
 
 /// An adapter whose spec is `{"shards": n}`.

@@ -9,7 +9,7 @@ use crate::message::{Hello, LeaseState, Welcome};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{AgentId, Capabilities, Digest, Epoch, EventIndex, FailureCode, JobId, LeaseId, signing};
 
 /// How an attempt ended on the agent.
 #[derive(Clone, PartialEq, Eq, Debug)]

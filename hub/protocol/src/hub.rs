@@ -5,12 +5,14 @@
 
 use crate::Now;
 use crate::close::CloseCode;
-use crate::limits::*;
+use crate::limits::{
+    BATCH_BYTES_MAX, BATCH_DELIVERIES_MAX, BATCHES_IN_FLIGHT_MAX, HELD_BYTES_MAX, RETRY_MS_MAX, RETRY_MS_MIN,
+};
 use crate::message::{CancelReason, Signature};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::*;
+use forge_event::{Checks, Digest, EventIndex, FailureCode, LeaseId, LostReason, RecordedResult, ResultOutcome};
 
 /// A result and the outcome of the hub's structural checks on it.
 #[derive(Clone, PartialEq, Eq, Debug)]

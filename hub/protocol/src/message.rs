@@ -6,7 +6,10 @@ use crate::log::{LogPart, LogRequest};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
-use forge_event::{AttemptStatus, DurationMs, JobId, *};
+use forge_event::{
+    AgentId, AttemptStatus, Capabilities, Digest, DurationMs, Epoch, EventIndex, GpuSet, JobId, KeyId, LeaseId,
+    ProjectId, ProviderId, Resources, ResultOutcome, RevokeReason,
+};
 use serde::{Deserialize, Serialize};
 
 /// A message from the agent to the hub.
@@ -42,7 +45,7 @@ pub enum AgentToHub {
     /// Enrolment: replaces the agent's key with the connection's key.
     ReplaceKey {
         agent: AgentId,
-        /// Ed25519 signature of [`signing::key_message`] by the current key, in two halves.
+        /// Ed25519 signature of [`forge_event::signing::key_message`] by the current key, in two halves.
         signature: [[u8; 32]; 2],
     },
     /// Request stream: the response to [`HubToAgent::ReadLog`].
@@ -308,7 +311,7 @@ pub struct Checkpoint {
     /// Number of cells completed, counted from the start of the payload.
     pub cells: u64,
     pub bytes: Vec<u8>,
-    /// Ed25519 signature of [`signing::checkpoint_message`], in two halves.
+    /// Ed25519 signature of [`forge_event::signing::checkpoint_message`], in two halves.
     pub signature: [[u8; 32]; 2],
 }
 
@@ -318,7 +321,7 @@ pub struct Signature {
     /// The last position covered.
     pub upto: u64,
     pub head: [u8; 32],
-    /// Ed25519 signature of [`signing::message`], in two halves.
+    /// Ed25519 signature of [`forge_event::signing::message`], in two halves.
     pub signature: [[u8; 32]; 2],
 }
 

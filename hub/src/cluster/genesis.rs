@@ -2,7 +2,7 @@
 
 use crate::clock::Clock;
 use crate::handle::committed::CommittedWorld;
-use forge_event::*;
+use forge_event::codec;
 use forge_log::{Appended, Log, MembershipError};
 use forge_projections::genesis::{Genesis, first_batch};
 use forge_projections::{Adapters, Rejection};

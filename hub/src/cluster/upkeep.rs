@@ -7,7 +7,7 @@ use super::peers::Peers;
 use super::voters;
 use crate::handle::Hub;
 use crate::telemetry::metrics::Metrics;
-use forge_event::*;
+use forge_event::{EventIndex, Head, NodeId, NodeLost, SegmentArchived};
 use forge_log::{Health, Log, PeerStatus, Status};
 use forge_projections::Command;
 use std::collections::{BTreeMap, BTreeSet};

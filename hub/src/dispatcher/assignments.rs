@@ -5,7 +5,7 @@
 use super::Dispatcher;
 use crate::handle::Hub;
 use crate::storage::blobs::{Grant, Holder, Operation, Owner};
-use forge_event::*;
+use forge_event::{AgentId, Checks, Digest, FailureCode, JobId, JobSubmitted, LeaseId, ShardIndex};
 use forge_projections::World;
 use forge_projections::adapter::{Adapter, Blobs, Fault, NoBlobs};
 use forge_projections::jobs::Stage;

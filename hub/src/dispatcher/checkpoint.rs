@@ -4,7 +4,7 @@ use super::Dispatcher;
 use super::assignments::BlobChecks;
 use crate::handle::Hub;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::*;
+use forge_event::{AgentId, CheckpointReceived, Digest, Epoch, Event, LeaseId, signing};
 use forge_projections::Command;
 use forge_protocol::Checkpoint;
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use crate::budget::{Class, Crashes, Lane, Meter, WorkError};
 use crate::handle::Hub;
 use crate::storage::blobs::Owner;
 use crate::storage::blobs::View;
-use forge_event::*;
+use forge_event::{Digest, EffectFailed, EffectFailure, EffectId, FailureCode, JobId, ProjectId};
 use forge_projections::Command;
 use forge_projections::adapter::{Blobs, Fault};
 use std::sync::Arc;

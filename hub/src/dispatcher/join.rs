@@ -6,7 +6,7 @@ use super::streams::ControlReader;
 use crate::handle::Hub;
 use forge_api::text;
 use forge_event::limits::LISTED_ATTEMPTS_MAX;
-use forge_event::*;
+use forge_event::{AgentId, Capabilities, Epoch, EventIndex};
 use forge_network::{Connection, StreamSender};
 use forge_projections::{Command, CommandError, Rejection};
 use forge_protocol::limits::PRESENTED_MAX;

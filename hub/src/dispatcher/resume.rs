@@ -1,6 +1,6 @@
 //! Reconciles a session's leases with the committed state.
 
-use forge_event::*;
+use forge_event::{AgentId, Digest, Epoch, EventIndex, LeaseId, NodeId, ResultOutcome};
 use forge_projections::World;
 
 use forge_protocol::{CloseCode, EndReason, Hello, LeaseState};

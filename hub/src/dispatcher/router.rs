@@ -2,7 +2,7 @@
 
 use super::requests::{self, Requester};
 use crate::handle::Hub;
-use forge_event::*;
+use forge_event::{AgentId, AttemptNumber, Epoch, Event, EventIndex, JobId, Observation, Runs};
 use forge_log::CommittedBatch;
 use forge_network::Connection;
 use forge_protocol::{AgentToHub, CancelReason, HubToAgent};

@@ -13,7 +13,7 @@ use super::streams::{ControlError, ControlReader, StreamResult};
 use super::{Dispatcher, checkpoint, resume, submit};
 use crate::handle::Hub;
 use attempts::Stream;
-use forge_event::*;
+use forge_event::{AgentId, DurationMs, Epoch, EventIndex, LeaseId, LostReason, ResultOutcome, signing};
 use forge_network::{Connection, ConnectionEnd, StreamSender};
 use forge_protocol::{
     Action, AgentToHub, Checkpoint, CloseCode, HubSession, HubToAgent, LeaderReply, Now, Signature, SubmissionId, frame,

@@ -3,7 +3,7 @@
 
 use super::router::Sessions;
 use crate::handle::Hub;
-use forge_event::*;
+use forge_event::{AgentId, AgentLost, Epoch, LostReason, NodeId};
 use forge_projections::{Command, World};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -15,7 +15,10 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::Response;
 use forge_api::{Code, Problem, fields, fingerprint, key};
-use forge_event::*;
+use forge_event::{
+    Credential, Digest, Event, EventIndex, Fact, JobId, KeyId, Permission, ProjectId, Reach, RequestOrigin, Scope,
+    UserId, UserRole,
+};
 use forge_projections::jobs::Job;
 use forge_projections::tenants::Key;
 use forge_projections::{Command, CommandError, Committed, Rejection, World};

@@ -6,7 +6,7 @@ use crate::handle::Hub;
 use crate::handle::retired::Condition;
 use crate::storage::blobs::{BlobStore, View};
 use forge_api::text;
-use forge_event::*;
+use forge_event::{Digest, EffectFailed, EffectFailure, EffectId, Fact, JobId, JobInputsListed, ProjectId, limits};
 use forge_projections::adapter::{Adapter, Blobs, FinishedStage, JobProgress, MemoryCause};
 use tokio::runtime::Handle;
 

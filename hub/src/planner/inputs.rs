@@ -8,7 +8,9 @@ use crate::job_files::{self, FinishedJob};
 use crate::storage::blobs::View;
 use forge_adapters::command::TREE_ENTRIES_MAX;
 use forge_event::limits::LISTED_INPUTS_MAX;
-use forge_event::*;
+use forge_event::{
+    Dependency, Digest, EffectFailure, Fact, FailureCode, JobId, JobInputsListed, JobSubmitted, ProjectId,
+};
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, Plan, TaskAdapter, TreeEntry};
 use forge_projections::{Command, CommandError, Rejection, rules};
 use std::collections::BTreeSet;

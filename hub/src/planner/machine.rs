@@ -82,7 +82,7 @@ impl Machine {
 mod tests {
     use super::*;
     use forge_adapters::Registry;
-    use forge_event::*;
+    use forge_event::{Clocks, EffectStarted, Event, JobSubmitted, LeaderStarted, NodeId, ProjectCreated};
 
     fn submitted(project: ProjectId) -> Event {
         JobSubmitted {

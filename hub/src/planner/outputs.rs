@@ -5,7 +5,7 @@ use crate::handle::Hub;
 use forge_adapters::{encoding, result_format};
 use forge_api::file::output_name;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::*;
+use forge_event::{Digest, JobId};
 use forge_projections::adapter::{Blobs, Fault, Metadata};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

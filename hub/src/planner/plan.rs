@@ -3,7 +3,7 @@
 use super::effect::{Context, with_adapter};
 use super::inputs::plan_tasks;
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
-use forge_event::*;
+use forge_event::{EffectFailure, Fact, JobId, Run, StagePlanned};
 use forge_projections::adapter::{Plan, PlanHints};
 use forge_projections::demand::Demand;
 

@@ -3,7 +3,7 @@
 use super::effect::{Context, with_adapter};
 use super::outputs::{Published, publish};
 use crate::job_files::unreadable;
-use forge_event::*;
+use forge_event::{EffectFailure, EffectId, Fact, JobId, JobReduced};
 use forge_projections::RowOutcome;
 use forge_projections::adapter::{Fault, TaskAdapter};
 use std::io;

@@ -1,6 +1,6 @@
 //! Packs an agent's results into events.
 
-use forge_event::*;
+use forge_event::{AgentId, Epoch, LeaseId, ResultReceived, ResultRun, Runs};
 use forge_projections::Delivery;
 
 /// Converts an agent's results, which must be sorted by job, attempt and shard, into events. Positions continue from
@@ -44,6 +44,8 @@ fn run_of(delivery: &Delivery) -> ResultRun {
 
 #[cfg(test)]
 mod tests {
+    use forge_event::{Checks, Digest, JobId};
+
     use super::*;
 
     fn delivery(job: u64, shard: u32, bytes: &[u8]) -> Delivery {

@@ -7,7 +7,10 @@
 use super::group_results;
 use crate::handle::CommandResult;
 use forge_event::limits::BATCH_FACT_BYTES_MAX;
-use forge_event::*;
+use forge_event::{
+    AgentEnrolled, AgentId, AgentJoined, AttemptLogged, Clocks, Digest, DurationMs, Elapsed, Epoch, EventBatch,
+    EventIndex, Fact, Head, LeaseId, NodeAdmitted, RecordedResult, Runs, ShardReportedFailed, Timestamp, codec,
+};
 use forge_projections::{
     Adapters, Command, CommandError, Committed, Delivery, RULES_VERSION, Rejection, World, job_of,
 };
@@ -442,6 +445,7 @@ fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Reject
 mod tests {
     use super::*;
     use forge_adapters::Registry;
+    use forge_event::NodeInvited;
 
     /// Returns a machine with an invite in flight, and a retry that conflicts with it.
     fn with_retry() -> Machine<&'static str> {

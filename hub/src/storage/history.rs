@@ -6,7 +6,7 @@
 use crate::handle::Hub;
 use crate::storage::kv::Kv;
 use crate::telemetry::metrics::Metrics;
-use forge_event::*;
+use forge_event::{Event, EventIndex, JobId, ProjectId, ProviderId};
 use forge_log::{Log, ReadBatch, ReadError, SealedSegment};
 use forge_projections::export::subject_of;
 use forge_projections::job_of;

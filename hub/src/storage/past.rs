@@ -8,7 +8,7 @@ use crate::blocking::{block_on, spawn_thread};
 use crate::budget::{Budget, Class, Lane};
 use crate::handle::Hub;
 use crate::handle::committed;
-use forge_event::*;
+use forge_event::{EventBatch, EventIndex, ProjectId, Timestamp};
 use forge_log::{ReadBatch, ReadError, SnapshotBytes};
 use forge_projections::{RecordedBatch, World};
 use futures::StreamExt;

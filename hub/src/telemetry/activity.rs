@@ -5,7 +5,7 @@
 use crate::handle::Hub;
 use crate::telemetry::log_lines;
 use crate::telemetry::metrics::Metrics;
-use forge_event::*;
+use forge_event::{Class, Event, JobId, ProjectId, Timestamp};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::broadcast::error::RecvError;

@@ -6,7 +6,9 @@
 
 use forge_api::change::{TRACEPARENT, trace_and_span};
 use forge_api::retention::show_period;
-use forge_event::*;
+use forge_event::{
+    AgentId, Credits, Event, EventBatch, EventIndex, JobId, KeyId, ShardId, StagesCompared, Term, TransferId,
+};
 use forge_log::CommittedBatch;
 use forge_projections::World;
 use std::collections::BTreeMap;

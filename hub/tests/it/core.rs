@@ -5,7 +5,11 @@
 mod memory;
 mod rule_faults;
 
-use forge_event::*;
+use forge_event::{
+    Addresses, AgentId, Capabilities, Checks, Credits, CreditsIssued, Digest, DurationMs, EnrolmentCreated, Epoch,
+    Event, EventIndex, Fact, JobCancelRequested, JobId, JobSubmitted, KeyId, LeaseId, NodeId, ProjectId,
+    ProviderCreated, ProviderId, RequestOrigin, ResultOutcome, ResultsSigned, codec,
+};
 use forge_hub::handle::committed::CommittedWorld;
 use forge_hub::node::core::{self, Core, CoreParts, NodeResources};
 use forge_hub::storage::history::{self, History, IndexKey, Search};

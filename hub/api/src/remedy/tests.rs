@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::resources::Resources;
+use forge_event::{Diagnostic, Expense, ProjectId, Timestamp};
 use serde_json::{Value, json};
 
 fn first_step(failure: Failure) -> Suggestion {

@@ -1,5 +1,7 @@
 //! Tests of the agent's session state machine.
 
+use forge_event::{ResultOutcome, ShardIndex};
+
 use super::*;
 use crate::message::EndReason;
 use alloc::vec;

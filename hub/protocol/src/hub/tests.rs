@@ -1,5 +1,7 @@
 //! Tests `HubSession` against scripted leader replies.
 
+use forge_event::{JobId, ShardIndex};
+
 use super::*;
 use alloc::vec;
 

@@ -1,9 +1,15 @@
 //! Compares one encoded frame per message with `golden/frames.txt`.
 
-use forge_event::{AttemptStatus, DurationMs, Phase, *};
+use forge_event::{
+    AgentId, AttemptStatus, Capabilities, Digest, DurationMs, EventIndex, JobId, KeyId, LeaseId, Phase, ProjectId,
+    ProviderId, ResultOutcome, ResultRejection, RevokeReason, codec, digest,
+};
 use forge_protocol::log::{LogPart, LogRequest, Stream};
 use forge_protocol::message::{Secret, WorkerGroup};
-use forge_protocol::*;
+use forge_protocol::{
+    AgentToHub, Assign, BlobAccess, BlobGrant, CancelReason, Checkpoint, EndReason, EnrolRejection, Enrolled, Hello,
+    HubAddress, HubToAgent, LeaseState, PROTOCOL_VERSION, Signature, TaskSample, Token, TokenKind, Welcome, frame,
+};
 
 fn lease() -> LeaseId {
     LeaseId { job: JobId(1842), shard: 17, attempt: 2 }

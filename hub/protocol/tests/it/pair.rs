@@ -1,7 +1,13 @@
 //! Runs both state machines against each other over a flaky link, with a leader that drops replies.
 
-use forge_event::*;
-use forge_protocol::*;
+use forge_event::{
+    AgentId, Capabilities, Checks, Digest, EventIndex, JobId, LeaseId, ProjectId, RecordedResult, ResultOutcome,
+    signing,
+};
+use forge_protocol::{
+    Action, AgentSession, AgentToHub, Assign, AssignAction, AttemptOutcome, Delivery, EndReason, Hello, HubSession,
+    HubToAgent, LeaderReply, LeaseState, Now, Signature, Submission, SubmissionId, Welcome,
+};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 const AGENT: AgentId = AgentId(37);

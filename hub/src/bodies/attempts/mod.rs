@@ -6,7 +6,11 @@
 use forge_adapters::command::TaskResult;
 use forge_api::attempt::{Attempt, AttemptOutcome, AttemptSeconds};
 use forge_api::task::{TaskFailure, one_line};
-use forge_event::*;
+use forge_event::{
+    AgentId, AttemptNumber, Blame, Ending, Event, EventIndex, FailureCode, JobId, RequeueReason, ResultAccepted,
+    ResultReceived, ResultRejection, RevokeReason, Role, Run, Runs, ShardAssigned, ShardId, ShardIndex, ShardRequeued,
+    Timestamp,
+};
 use forge_projections::adapter::{TaskAdapter, TaskVerdict};
 use std::collections::BTreeMap;
 use std::iter::repeat_n;

@@ -3,6 +3,7 @@
 use super::*;
 use forge_adapters::Registry;
 use forge_adapters::command::{self, Outcome};
+use forge_event::{Checks, Class, Digest, ResultRun, ShardReportedFailed};
 use forge_projections::Adapters;
 
 const JOB: JobId = JobId(5);

@@ -12,7 +12,10 @@ use forge_api::Problem;
 use forge_api::agent::{Agent, AgentGroup, AgentSummary, Enrolment};
 use forge_api::page::{Page, PageParams};
 use forge_api::requests::{self, EnrolmentRequest, JustificationRequest, ReasonRequest};
-use forge_event::*;
+use forge_event::{
+    AgentDrained, AgentId, AgentUndrained, DurationMs, EventIndex, ProviderId, Timestamp, TrustLevel,
+    TrustLevelRequested,
+};
 use forge_projections::agents::{AgentState, Enrolment as EnrolmentRecord};
 use forge_protocol::limits::HUB_ADDRESSES_MAX;
 use forge_protocol::message::{HubAddress, Secret};

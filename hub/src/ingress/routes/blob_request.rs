@@ -13,7 +13,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method};
 use forge_adapters::command::Slice;
 use forge_api::{Code, Problem};
-use forge_event::*;
+use forge_event::{AgentId, Digest, FailureCode, LeaseId, ProjectId, RequestOrigin};
 use forge_log::is_shortage;
 use forge_projections::tenants::Blob;
 

@@ -7,7 +7,7 @@ use crate::storage::history::{IndexKey, Search};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::convergence::{Convergence, Estimate};
-use forge_event::*;
+use forge_event::{AttemptNumber, Class, Event, EventIndex, JobId, ShardIndex};
 use forge_projections::adapter::Accumulator;
 use forge_projections::jobs::Job;
 use futures::StreamExt;

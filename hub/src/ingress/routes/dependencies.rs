@@ -13,7 +13,7 @@ use forge_adapters::faults::{excerpt, suggestion};
 use forge_api::dependency::output_reference;
 use forge_api::submit::{self, Submission};
 use forge_api::{Code, Problem};
-use forge_event::*;
+use forge_event::{Digest, FailureCode, JobId, JobSubmitted, KeyId, Permission, ProjectId, Scope, limits};
 use forge_projections::adapter::{Blobs, Fault, TreeEntry};
 use forge_projections::jobs::JobState;
 use forge_projections::{Committed, FieldFault, Rejection, Remedy, World, rules};

@@ -12,7 +12,7 @@ use crate::storage::past;
 use axum::http::StatusCode;
 use forge_api::Problem;
 use forge_api::diff::{Change, Diff};
-use forge_event::*;
+use forge_event::{EventIndex, Permission, ProjectId};
 use forge_projections::{Adapters, World};
 use std::io;
 

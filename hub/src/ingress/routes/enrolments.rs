@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use forge_api::Problem;
 use forge_api::agent::{Enrolment, EnrolmentState};
 use forge_api::page::{Page, PageParams};
-use forge_event::*;
+use forge_event::{EnrolmentRevoked, EventIndex, ProviderId};
 use serde_json::Value;
 
 /// Lists enrolment tokens, without their secrets.

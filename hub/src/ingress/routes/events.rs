@@ -13,7 +13,7 @@ use forge_adapters::faults::nearest;
 use forge_api::event::{LogEntry, type_fits};
 use forge_api::page::PageParams;
 use forge_api::{Problem, page};
-use forge_event::*;
+use forge_event::{Event, EventIndex, JobId, Permission};
 use forge_log::ReadError;
 use std::time::Duration;
 

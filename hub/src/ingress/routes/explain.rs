@@ -13,7 +13,7 @@ use forge_api::Problem;
 use forge_api::event::EventData;
 use forge_api::explain::{Explanation, LastFailure, PoolVerdict, Reason};
 use forge_api::task::TaskState;
-use forge_event::*;
+use forge_event::{EventIndex, JobId, LeaseId, Run, ShardId, ShardIndex};
 use forge_projections::World;
 use forge_projections::explain::Explainer;
 

@@ -1,6 +1,6 @@
 //! The events that a job's owner must not see while the job is active.
 
-use forge_event::*;
+use forge_event::{Event, Purpose};
 use forge_projections::World;
 
 /// Whether an event reveals a spot check of an active job, or its outcome. Most attempts after the first are spot

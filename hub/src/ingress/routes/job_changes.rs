@@ -15,7 +15,9 @@ use forge_api::change::{self, ChangeRequest, Retry, RetryRequest};
 use forge_api::job::Job;
 use forge_api::requests::{self, ReasonRequest};
 use forge_api::{Code, Problem, submit};
-use forge_event::*;
+use forge_event::{
+    Dependency, DurationMs, EventIndex, JobCancelRequested, JobChange, JobChanged, JobId, JobSubmitted, Reuse,
+};
 use forge_projections::jobs::{Job as JobRecord, JobState};
 use forge_projections::{FieldFault, Rejection, World, rules};
 use serde_json::Value;

@@ -12,7 +12,7 @@ use forge_api::group::GroupId;
 use forge_api::job::{Job, JobFilterParams, JobSummary};
 use forge_api::page::{Page, PageParams};
 use forge_api::text;
-use forge_event::*;
+use forge_event::{Credits, DurationMs, JobId, KeyId, ProjectId, Timestamp, UserId};
 use forge_projections::World;
 use forge_projections::explain::Explainer;
 use forge_projections::jobs::{Job as JobRecord, JobState};

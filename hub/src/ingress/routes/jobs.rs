@@ -14,7 +14,7 @@ use axum::http::{HeaderMap, StatusCode};
 use forge_api::job::{Job, WaitOutcome};
 use forge_api::submit::JobRequest;
 use forge_api::{Code, Problem};
-use forge_event::*;
+use forge_event::{Digest, EventIndex, JobId, JobSubmitted};
 use forge_projections::explain::Explainer;
 use forge_projections::jobs::Job as JobRecord;
 use forge_projections::{Committed, World};

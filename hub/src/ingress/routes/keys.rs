@@ -12,7 +12,7 @@ use forge_api::project::{Key, KeyState, NewKey};
 use forge_api::requests::{self, KeyRequest, WantedKey};
 use forge_api::user::{self, AcceptRequest, InvitationRequest};
 use forge_api::{Code, Problem, key};
-use forge_event::*;
+use forge_event::{EventIndex, InvitationAccepted, KeyCreated, KeyId, KeyRevoked, Permission, Reach};
 use forge_projections::tenants::Key as KeyRecord;
 use serde_json::Value;
 

@@ -12,7 +12,7 @@ use forge_api::cluster::StateDigest;
 use forge_api::event::LogEntry;
 use forge_api::page::{Page, PageParams};
 use forge_api::{Code, Problem};
-use forge_event::*;
+use forge_event::{EventIndex, Head};
 use forge_log::{ReadError, SnapshotBytes};
 use forge_projections::World;
 use forge_projections::export::Exported;

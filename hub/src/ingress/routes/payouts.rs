@@ -11,7 +11,7 @@ use forge_api::Problem;
 use forge_api::ledger::{Payout, PayoutState};
 use forge_api::page::{Page, PageParams};
 use forge_api::requests::{self, ConfirmRequest, JustificationRequest, PayoutRequest};
-use forge_event::*;
+use forge_event::{Event, PayoutConfirmed, PayoutReturned, ProviderId, TransferId};
 use forge_projections::ledger::{Payout as PayoutRecord, Settlement};
 
 /// Requests a payout of a provider's earnings.

@@ -15,7 +15,7 @@ use forge_api::plan::{
 use forge_api::remedy::Suggestion;
 use forge_api::submit::{JobRequest, Submission};
 use forge_api::{Code, Problem, text};
-use forge_event::*;
+use forge_event::{AgentId, Credits, Digest, DurationMs, FailureCode, JobSubmitted, Requirements};
 use forge_projections::adapter::{
     Adapter, Blobs, Fault, JobProgress, Plan as FirstStage, PlanHints, Reliance, SpecFault,
 };

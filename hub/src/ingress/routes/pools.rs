@@ -11,7 +11,7 @@ use forge_api::fields::Request;
 use forge_api::page::{Page, PageParams};
 use forge_api::pool::{MachineStart, Pool, PoolOrders, PoolReport};
 use forge_api::{Code, Problem};
-use forge_event::*;
+use forge_event::{EventIndex, Fact, RequestOrigin};
 use forge_projections::World;
 use forge_protocol::token::Token;
 

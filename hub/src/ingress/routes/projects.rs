@@ -12,7 +12,7 @@ use forge_api::ledger::Transfer;
 use forge_api::page::{Page, PageParams};
 use forge_api::project::{self as api, Project};
 use forge_api::requests::{self, CreditsRequest, ProjectChangeRequest, ProjectRequest, QuotaRequest};
-use forge_event::*;
+use forge_event::{CreditsIssued, CreditsRevoked, Event, EventIndex, ProjectDeleted, ProjectId, QuotaSet, TransferId};
 use forge_projections::World;
 use forge_projections::tenants::Project as ProjectRecord;
 

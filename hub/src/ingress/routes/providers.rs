@@ -10,7 +10,7 @@ use forge_api::Problem;
 use forge_api::agent::Provider;
 use forge_api::page::{Page, PageParams};
 use forge_api::requests::{self, ProviderRequest};
-use forge_event::*;
+use forge_event::{Credits, ProviderId};
 
 /// Creates a provider.
 #[utoipa::path(post, path = "/v1/providers", operation_id = "createProvider", tag = "agents", request_body = ProviderRequest,

@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use forge_api::cluster::{Prunable, Pruning};
 use forge_api::requests::{self, PruneRequest};
 use forge_api::{Code, Problem, text};
-use forge_event::*;
+use forge_event::{Digest, EventIndex, LogPruned, Timestamp};
 use forge_log::{ReadError, SealedSegment};
 use futures::StreamExt;
 

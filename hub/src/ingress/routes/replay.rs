@@ -9,7 +9,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use forge_api::event::LogEntry;
 use forge_api::{Code, Problem};
-use forge_event::*;
+use forge_event::{EventBatch, EventIndex, Head, ProjectId};
 use forge_log::{ReadBatch, ReadError};
 use forge_projections::World;
 use forge_projections::export::{Exported, Exporter};

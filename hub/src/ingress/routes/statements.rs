@@ -10,7 +10,7 @@ use axum::extract::Path;
 use axum::http::{StatusCode, header};
 use forge_api::ledger::{LedgerEntry, Statement};
 use forge_api::{Code, Problem, page::Page, text};
-use forge_event::*;
+use forge_event::{EventIndex, JobId, Permission, Timestamp};
 use forge_projections::World;
 use forge_projections::export::Exported;
 use forge_projections::ledger::Account;

@@ -9,7 +9,7 @@ use crate::ingress::view::View;
 use crate::storage::history::{IndexKey, Search};
 use axum::response::sse::Event as Frame;
 use forge_api::event::{LogEntry, type_fits};
-use forge_event::*;
+use forge_event::{Event, EventBatch, EventIndex, Head, JobId, KeyId, ProjectId, ProviderId};
 use forge_log::{CommittedBatch, ReadBatch, ReadError};
 use forge_projections::World;
 use forge_projections::export::{self, EventPlace, Exported};

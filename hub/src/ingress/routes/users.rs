@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use forge_api::page::{Page, PageParams};
 use forge_api::user::{self, User, UserChangeRequest, UserState};
 use forge_api::{Problem, text};
-use forge_event::*;
+use forge_event::{Event, ProjectId, Scope, Timestamp, UserId, UserRemoved};
 use forge_projections::World;
 use serde_json::Value;
 

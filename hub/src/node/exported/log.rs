@@ -4,7 +4,10 @@ use bytes::Bytes;
 use forge_event::archive::{ArchiveError, Reader};
 use forge_event::codec::decode_with_spans;
 use forge_event::{EventIndex, NodeId, Term};
-use forge_log::*;
+use forge_log::{
+    AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, Role, RoleState,
+    SealedSegment, SnapshotBytes, Status,
+};
 use futures::future::{BoxFuture, pending, ready};
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};

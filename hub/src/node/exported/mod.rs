@@ -16,7 +16,7 @@ use bytes::Bytes;
 use forge_adapters::Registry;
 use forge_api::key;
 use forge_dashboard::LoginLinks;
-use forge_event::*;
+use forge_event::{KeyId, Scope};
 use forge_log::Log;
 use forge_network::{Identity, Transport};
 use forge_projections::World;

@@ -38,7 +38,7 @@ pub use url::{Grant, Holder, Operation};
 pub use view::View;
 
 use crate::handle::{Hub, settled_voters};
-use forge_event::{AgentId, ProjectId, *};
+use forge_event::{AgentId, BlobRecorded, Digest, Fact, ProjectId, RequestOrigin};
 use forge_network::{Identity, Transport, verify};
 use forge_projections::{Command, CommandError, Committed};
 use std::io;

@@ -9,7 +9,7 @@ use super::{BlobError, BlobStore, Reservation, Writer};
 use crate::blocking::block_on;
 use crate::budget::Meter;
 use bytes::Bytes;
-use forge_event::*;
+use forge_event::{BlobRecorded, Digest, FailureCode, JobId, KeyId, ProjectId, RequestOrigin};
 use forge_projections::adapter::{Blobs, Fault};
 use forge_projections::{CommandError, Rejection};
 use forge_protocol::blocks::BLOCK_BYTES;

@@ -2,7 +2,7 @@
 
 use super::{COARSE, buckets};
 use crate::handle::committed::Voided;
-use forge_event::*;
+use forge_event::{Class, Credits, Event, JobId, Purpose, RequeueReason, Timestamp};
 use forge_log::CommittedBatch;
 use forge_projections::World;
 use forge_projections::jobs::JobState;

@@ -7,6 +7,7 @@ use super::*;
 use broken_kind::BrokenKind;
 use forge_adapters::Registry;
 use forge_api::cluster::RulesState;
+use forge_event::{CreditsRevoked, Failure, FailureCode, JobLimit, Limits, RulesFaulted};
 use forge_projections::cluster::SUSPENSION;
 use forge_projections::genesis::PROJECT;
 use forge_projections::{Adapters, World};
