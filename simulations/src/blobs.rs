@@ -9,7 +9,7 @@ use crate::plan::NODES;
 use crate::rng::SimRng;
 use crate::trace::{Kind, Trace};
 use bytes::Bytes;
-use forge_event::*;
+use forge_event::{AgentId, BlobRecorded, Digest, LeaseId, RequestOrigin};
 use forge_hub::Hub;
 use forge_hub::storage::blobs::{self, BlobError, BlobStore, Holder, LimitError, Writer};
 use forge_projections::genesis::PROJECT;

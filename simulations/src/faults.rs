@@ -9,7 +9,7 @@ use crate::plan::{Fault, NODES, Plan, Target};
 use crate::setup;
 use crate::trace::{Kind, Trace};
 use forge_event::codec::encode_batch;
-use forge_event::*;
+use forge_event::{AgentsObserved, Clocks, Digest, EventBatch, EventIndex, Head, LogPruned, NodeId, Term, codec};
 use forge_log::{Appended, Log};
 use forge_projections::RULES_VERSION;
 use forge_projections::jobs::Job;

@@ -1,6 +1,6 @@
 //! What holds each of the project's blobs, computed from events without the hub's index.
 
-use forge_event::{JobSucceeded, *};
+use forge_event::{Digest, Event, EventIndex, JobCancelled, JobFailed, JobId, JobSucceeded};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]

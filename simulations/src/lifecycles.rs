@@ -1,7 +1,7 @@
 //! What became of every job, computed from events without the hub's state or its projection of retired jobs.
 
 use crate::payments::Payments;
-use forge_event::*;
+use forge_event::{Digest, Elapsed, Event, EventBatch, EventIndex, JobChange, JobId, JobSubmitted, Timestamp};
 use forge_projections::jobs::JobState;
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! What became of every task, computed from events and from the bytes of results, without the hub's rules.
 
 use forge_adapters::command::{Outcome, TaskResult};
-use forge_event::*;
+use forge_event::{AgentId, AttemptNumber, Event, EventBatch, EventIndex, JobId, ShardIndex};
 use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

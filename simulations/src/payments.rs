@@ -1,6 +1,6 @@
 //! What jobs have paid and what providers have earned, computed from events without the ledger.
 
-use forge_event::*;
+use forge_event::{CreditAccrued, Event, EventIndex, JobId, PricesChanged, ProjectId, Purpose, TransferId};
 use std::collections::BTreeMap;
 
 /// All amounts are in micro-credits.

@@ -9,7 +9,11 @@ use crate::plan::{AGENT_SLOTS_MAX, AgentKind, NODES, Plan};
 use crate::rng::SimRng;
 use crate::trace::Trace;
 use forge_adapters::Registry;
-use forge_event::*;
+use forge_event::{
+    Addresses, AgentId, Credits, CreditsIssued, Digest, DurationMs, EnrolmentCreated, Event, EventIndex, Fact,
+    NodeInvited, ProjectChanged, ProjectConsentSet, ProjectRetentionSet, ProviderCreated, ProviderId, Quota, QuotaSet,
+    RetentionChanged, SearchesLimited, Timestamp,
+};
 use forge_hub::Hub;
 use forge_hub::cluster::genesis;
 use forge_log::Log;

@@ -4,7 +4,11 @@
 
 use anyhow::{Context, Result, anyhow, ensure};
 use forge_adapters::Registry;
-use forge_event::*;
+use forge_event::{
+    AgentEnrolled, AgentId, AgentJoined, AgentLost, Capabilities, Checks, Digest, DurationMs, EffectId, EffectStarted,
+    EnrolmentCreated, Epoch, Event, Fact, JobId, JobReduced, JobSubmitted, LostReason, NodeId, ProviderCreated,
+    ProviderId, RequestOrigin, ResultReceived, ResultRun, ResultsSigned, RetentionChanged, Run, StagePlanned, signing,
+};
 use forge_hub::node::offline::OfflineLog;
 use forge_network::Identity;
 use forge_projections::adapter::{JobProgress, NoBlobs, Plan, PlanHints};

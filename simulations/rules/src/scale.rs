@@ -3,7 +3,7 @@
 use crate::rng::SimRng;
 use crate::state_only::{StateOnly, submission};
 use forge_adapters::Registry;
-use forge_event::*;
+use forge_event::{AgentId, Checks, Digest, DurationMs, Event, Fact, JobId, LeaseId, ResultReceived, ResultRun, Runs};
 use forge_projections::World;
 use forge_projections::adapter::Adapters;
 use serde_json::{Value, json};

@@ -6,7 +6,10 @@ use crate::START_MS;
 use crate::marked::{self, Marked};
 use crate::rng::SimRng;
 use crate::state_only::{StateOnly, received, submission};
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentLost, DurationMs, Epoch, Event, Fact, JobId, JobSubmitted, LeaseExpired, LeaseId, LeaseRevoked,
+    LostReason, ProjectId, ProviderId, RequeueReason, Timestamp, Verify,
+};
 use forge_projections::genesis::PROJECT;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -3,7 +3,13 @@
 use crate::START_MS;
 use crate::rng::SimRng;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
-use forge_event::*;
+use forge_event::{
+    Addresses, AgentEnrolled, AgentId, AgentJoined, AttemptNumber, Capabilities, Checks, Clocks, Credits,
+    CreditsIssued, Digest, EffectId, EffectStarted, EnrolmentCreated, Epoch, Event, EventBatch, EventIndex, Fact, Head,
+    JobId, JobReduced, JobSubmitted, KeyCreated, KeyId, NodeId, ProjectCreated, ProjectId, ProviderCreated, ProviderId,
+    RequestOrigin, ResultReceived, ResultRun, ResultsSigned, Run, Runs, Scope, ShardIndex, StagePlanned, Timestamp,
+    Verify, codec,
+};
 use forge_projections::adapter::{Accumulator, Adapters, Blobs, Fault, FinishedStage, JobProgress, NoBlobs, PlanHints};
 use forge_projections::genesis::{ADMIN_KEY, Genesis, PROJECT, first_batch};
 use forge_projections::replay::{Options, verify};

@@ -8,7 +8,10 @@ use forge_adapters::Registry;
 use forge_adapters::command::{TaskResult, TaskValue};
 use forge_adapters::python::record::{self, Status};
 use forge_adapters::python::{self, Python, Source};
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentJoined, Capabilities, CommandConsent, DurationMs, Event, Fact, JobId, LeaseId, ProjectConsentSet,
+    Resources, Timestamp,
+};
 use forge_projections::adapter::Adapter;
 use forge_projections::genesis::PROJECT;
 use forge_protocol::affinity::Affinity;

@@ -4,7 +4,7 @@ use super::{AckedRequest, Client, Response, pick};
 use crate::blobs::Access;
 use crate::invariants::Observation;
 use crate::matrices::{self, Matrix};
-use forge_event::*;
+use forge_event::{BlobDeleted, Digest, JobDeleted, JobId};
 use forge_projections::genesis::PROJECT;
 
 impl Client {

@@ -17,7 +17,10 @@ use crate::plan::{AGENT_MEMORY_BYTES, AGENT_SLOTS_MAX, NODES, Plan};
 use crate::rng::SimRng;
 use crate::trace::{Kind, Trace};
 use forge_adapters::Registry;
-use forge_event::*;
+use forge_event::{
+    Assurance, Credits, CreditsIssued, Event, EventIndex, Fact, JobCancelRequested, JobChange, JobChanged, JobGroup,
+    JobId, JobLimit, JobSubmitted, KeyId, Limits, PricesChanged, RequestOrigin, UserId, Verify,
+};
 use forge_projections::adapter::Adapters;
 use forge_projections::genesis::{ADMIN_KEY, PROJECT};
 use forge_projections::jobs::Job;

@@ -3,7 +3,10 @@
 
 use super::{Client, Response, submission};
 use forge_adapters::python::{Python, Source};
-use forge_event::*;
+use forge_event::{
+    AgentId, Dependency, DurationMs, Event, JobCancelRequested, JobChange, JobChanged, JobId, JobLimit, JobSubmitted,
+    Limits, Recheck, Reuse, Runs, ShardIndex, TasksAdded, TasksCancelRequested,
+};
 use forge_projections::adapter::{NoBlobs, TaskAdapter};
 use forge_projections::genesis::PROJECT;
 use forge_projections::jobs::spec_patch;

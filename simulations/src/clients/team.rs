@@ -1,7 +1,10 @@
 //! Two colleagues who join, meddle with each other's jobs, and are removed.
 
 use super::{Client, Response, submission};
-use forge_event::*;
+use forge_event::{
+    Digest, Event, InvitationAccepted, JobCancelRequested, JobId, KeyCreated, KeyId, Scope, Timestamp, UserChanged,
+    UserId, UserRemoved, UserRole,
+};
 use forge_projections::genesis::PROJECT;
 use serde_json::json;
 

@@ -6,7 +6,7 @@
 use super::{Invariant, Observation, ensure};
 use crate::payments::Payments;
 use forge_adapters::Registry;
-use forge_event::*;
+use forge_event::{Assurance, Event, EventIndex, JobId, JobSubmitted, StagePlanned, StagesCompared, Verify};
 use forge_projections::adapter::{Adapters, Plan};
 use forge_projections::ledger::Price;
 use std::collections::BTreeMap;

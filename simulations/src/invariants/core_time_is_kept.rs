@@ -1,7 +1,7 @@
 //! The users' core time never falls, whatever is deleted. It rises in every batch that charges for a task.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::*;
+use forge_event::Event;
 use forge_projections::genesis::PROJECT;
 
 #[derive(Default)]

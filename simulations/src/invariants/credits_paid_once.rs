@@ -4,7 +4,10 @@
 
 use super::{Invariant, Observation, ensure};
 use crate::payments::Payments;
-use forge_event::*;
+use forge_event::{
+    AgentId, AttemptNumber, CreditRefunded, CreditReleased, Event, EventIndex, JobId, LeaseId, Purpose, Rate,
+    RevokeReason, Runs,
+};
 use forge_projections::World;
 use forge_projections::ledger::Account;
 use std::collections::{BTreeMap, BTreeSet};

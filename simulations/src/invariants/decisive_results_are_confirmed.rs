@@ -1,7 +1,10 @@
 //! While an anchor is at hand, no job moves on from a stage's only shard on the word of one provider.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::*;
+use forge_event::{
+    AgentDrained, AgentId, AgentLost, AttemptNumber, Class, Digest, Event, EventIndex, JobId, ProviderId, Requirements,
+    ShardIndex, StagesCompared, Verify,
+};
 use std::collections::BTreeMap;
 
 #[derive(Default)]

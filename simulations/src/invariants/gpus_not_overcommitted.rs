@@ -3,7 +3,7 @@
 
 use super::{Invariant, Observation, ensure};
 use forge_event::gpu::WHOLE_PERMILLE;
-use forge_event::*;
+use forge_event::{AgentId, Event, GpuSet, JobId, LeaseId};
 use std::collections::BTreeMap;
 
 #[derive(Default)]

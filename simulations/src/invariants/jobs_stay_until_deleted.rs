@@ -3,7 +3,7 @@
 
 use super::{Invariant, Observation, ensure};
 use crate::lifecycles::Lifecycles;
-use forge_event::*;
+use forge_event::{DurationMs, Event, Fact, JobDeleted};
 use forge_log::CommittedBatch;
 
 #[derive(Default)]

@@ -2,7 +2,10 @@
 //! a live lease can have a result accepted, and only completed shards are spot-checked. Checked from events alone.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::*;
+use forge_event::{
+    AgentId, AttemptNumber, Class, Epoch, Event, JobId, LeaseId, NodeId, NodeLost, NodeRemoved, RequeueReason,
+    ResultRejection, Role, Runs, ShardAssigned, ShardIndex,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]

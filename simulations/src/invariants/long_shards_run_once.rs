@@ -1,7 +1,7 @@
 //! Leader kills and disconnects of a minute cost a long shard neither its lease nor its result, and its job succeeds.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::*;
+use forge_event::{Event, JobFailed, JobId, LeaseExpired, LeaseRevoked, ShardRequeued};
 
 #[derive(Default)]
 pub struct LongShardsRunOnce {

@@ -1,7 +1,7 @@
 //! A job finishes once, its result matches its digest, and equal specs produce equal results regardless of sharding.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::*;
+use forge_event::{Digest, Event, EventIndex, JobId, ShardIndex};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A job's kind, its spec and, for a recheck, its sample.

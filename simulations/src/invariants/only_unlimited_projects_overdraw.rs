@@ -3,7 +3,7 @@
 
 use super::{Invariant, Observation, ensure};
 use crate::payments::Payments;
-use forge_event::*;
+use forge_event::{CreditLimit, Event, Failure};
 use forge_projections::genesis::PROJECT;
 use forge_projections::ledger::Account;
 

@@ -2,7 +2,7 @@
 
 use super::{Invariant, Observation, ensure};
 use crate::holds::Holds;
-use forge_event::*;
+use forge_event::{Event, FailureCode};
 use forge_projections::genesis::PROJECT;
 
 /// Failures that only the hub can be blamed for, given what clients submit.

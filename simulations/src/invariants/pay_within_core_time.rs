@@ -1,7 +1,7 @@
 //! A provider is never paid for more than its agents' cores, times the time for which they have had tasks.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::*;
+use forge_event::{AgentId, Clocks, DurationMs, Event, JobId, LeaseId, ProviderId};
 use forge_projections::ledger::Price;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,7 +2,7 @@
 
 use super::{Invariant, Observation, ensure};
 use crate::holds::Holds;
-use forge_event::*;
+use forge_event::{Digest, Event};
 use forge_projections::genesis::PROJECT;
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 //! has to reserve for. Needs are taken from the jobs' submissions, not from the scheduler's or the agent's accounts.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::*;
+use forge_event::{AgentId, Event, EventIndex, JobId, LeaseId, Requirements};
 use forge_projections::World;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -7,7 +7,7 @@ use crate::work;
 use forge_adapters::command::{TaskResult, TaskValue};
 use forge_adapters::python::result::PythonResult;
 use forge_adapters::python::{self, Python};
-use forge_event::*;
+use forge_event::{Digest, Event, JobId, Recheck, ShardIndex};
 use forge_projections::adapter::TaskAdapter;
 use std::collections::BTreeMap;
 

@@ -6,7 +6,7 @@
 
 use super::{Invariant, Observation, ensure};
 use crate::lifecycles::{Lifecycles, job_of};
-use forge_event::*;
+use forge_event::{Event, EventIndex, JobChange, JobId};
 use forge_projections::World;
 
 /// Number of batches between two searches.

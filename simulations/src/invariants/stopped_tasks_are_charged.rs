@@ -1,7 +1,7 @@
 //! A client pays for a running task that it cancels, or that is stopped because its credits have run out.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::*;
+use forge_event::{Event, LeaseId, Purpose, RevokeReason};
 use std::collections::BTreeSet;
 
 #[derive(Default)]

@@ -1,7 +1,7 @@
 //! A member changes nobody else's job and no user, an invitation works once, and a removed user does nothing further.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::*;
+use forge_event::{Event, EventIndex, JobId, KeyId, Role, UserId, UserRole};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]

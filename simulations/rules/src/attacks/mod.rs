@@ -17,7 +17,10 @@ use crate::marked::{self, Marked};
 use crate::rng::SimRng;
 use crate::state_only::{StateOnly, joined, received, submission};
 use behaviour::{Adversary, Assignment, Response, SMALL_JOB};
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentLost, DurationMs, Epoch, Event, Fact, FailureCode, JobId, LeaseId, LostReason, Runs,
+    ShardReportedFailed, Timestamp, TrustLevel, Verify,
+};
 use forge_projections::genesis::PROJECT;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -4,7 +4,10 @@ use crate::START_MS;
 use crate::marked::{self, Marked};
 use crate::rng::SimRng;
 use crate::state_only::{NODE, StateOnly, received, submission};
-use forge_event::*;
+use forge_event::{
+    AgentId, AgentJoined, AgentLost, Capabilities, DurationMs, Epoch, Event, Fact, JobId, LeaderStarted, LeaseId,
+    LostReason, NodeLost, ProjectId, Resources, Term, Timestamp, TrustLevel, TrustLevelRequested, Verify,
+};
 use forge_projections::genesis::PROJECT;
 use forge_protocol::limits::{IDLE_TIMEOUT_MS, PROGRESS_INTERVAL_MS};
 use forge_protocol::{Assign, RunQueue};

@@ -9,7 +9,7 @@ pub use report::print_report;
 
 use crate::rng::SimRng;
 use fleet::{Fleet, JITTER_PERCENT, MACHINE, Shards};
-use forge_event::*;
+use forge_event::{AgentId, DurationMs, ProjectId, Resources, Verify};
 
 pub const SIX_HOURS_S: u64 = 6 * 3_600;
 /// Verifies half of all shards, so that spot checks compete with other work for reservations.

@@ -4,7 +4,10 @@ use super::{CORES, Hub, invariants};
 use crate::rng::SimRng;
 use crate::state_only::{NODE, received};
 use forge_adapters::command::{Outcome, TaskResult};
-use forge_event::*;
+use forge_event::{
+    AgentEnrolled, AgentId, AgentJoined, AgentLost, Capabilities, CommandConsent, Digest, DurationMs, EventIndex, Fact,
+    JobId, LeaseId, LostReason, PoolPolled, PoolSpec, ProjectConsentSet, ShardIndex,
+};
 use forge_projections::genesis::PROJECT;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -15,7 +15,10 @@ use crate::rng::SimRng;
 use crate::state_only::{StateOnly, submission};
 use engine::{Engine, Site};
 use forge_adapters::{Registry, command};
-use forge_event::*;
+use forge_event::{
+    Dependency, JobCancelRequested, JobChange, JobChanged, JobId, JobLimit, JobSubmitted, LeaseId, Requirements,
+    Timestamp,
+};
 use forge_projections::Adapters;
 use forge_projections::genesis::PROJECT;
 use serde_json::json;
