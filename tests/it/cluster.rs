@@ -4,7 +4,7 @@ use forge_hub::cluster::join::JoinError;
 use forge_hub::node::init::{self, InitError, Settings};
 use forge_hub::node::restore;
 use forge_hub::storage::backup::BackupFolder;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, is_full, null_job, until};
 use futures::StreamExt;
 use serde_json::{Value, json};
 

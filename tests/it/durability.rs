@@ -1,7 +1,7 @@
 //! Files survive the replacement of nodes and damage to their disks, and a loss is reported as one.
 
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, is_full, put_blob, until};
 use futures::StreamExt;
 use reqwest::Method;
 use serde_json::{Value, json};

@@ -4,7 +4,7 @@ use crate::quic::enrolled;
 use forge_agent::host::{Host, Stop};
 use forge_agent::{AgentConfig, AgentHandle, Executor, Fleet, Registry};
 use forge_event::LeaseId;
-use forge_tests::*;
+use forge_tests::{Attempt, Client, Job, LocalCluster, ManualAgent, null_job, until};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::sync::Arc;

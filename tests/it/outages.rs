@@ -3,7 +3,7 @@
 //! The rule itself is tested by the matrix in `tests/outages`.
 
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, npy_matrix, null_job, pause, put_blob, until};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;

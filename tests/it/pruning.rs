@@ -1,6 +1,6 @@
 //! Pruning takes effect on every node, and reads of pruned history fail clearly.
 
-use forge_tests::*;
+use forge_tests::{Client, EventStream, Job, LocalCluster, null_job, until};
 use serde_json::json;
 
 async fn wait_until_pruned(client: &Client, last: u64) {

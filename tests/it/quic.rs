@@ -7,7 +7,7 @@ use forge_projections::replay::{Options, verify};
 use forge_protocol::message::Secret;
 use forge_protocol::{HubToAgent, Token};
 use forge_test_support::LossyProxy;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, ManualAgent, null_job, until};
 use serde_json::{Value, json};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;

@@ -2,7 +2,7 @@
 
 use forge_adapters::Registry;
 use forge_projections::replay::{Options, verify};
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, null_job, until};
 use serde_json::json;
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Under steady load, a short retention period and pruning stop the data directory from growing.
 
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Client, LocalCluster, is_full, npy_matrix, null_job, put_blob, until};
 use reqwest::Method;
 use serde_json::json;
 use std::collections::BTreeMap;

@@ -2,10 +2,10 @@
 
 use forge_adapters::Registry;
 use forge_event::archive::{self, Header, Reader, Trailer};
-use forge_event::*;
+use forge_event::{AgentId, Class, Credits, Digest, DurationMs, Event, EventBatch, ProviderId, RulesVersion, codec};
 use forge_projections::RULES_VERSION;
 use forge_projections::replay::{self, FaultCode, Options, Report};
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, call_option_job, is_full, null_job, until};
 use serde_json::{Value, json};
 use std::path::Path;
 

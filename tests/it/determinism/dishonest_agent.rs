@@ -7,7 +7,7 @@ use forge_agent::host::{Host, Stop};
 use forge_agent::{AgentConfig, Executor, Fleet, Registry};
 use forge_projections::adapter::Adapters;
 use forge_projections::replay::{Options, verify};
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, is_full, until};
 use serde_json::{Value, json};
 
 /// Perturbs storms with the wrong seed, so the next stage samples its years from incorrect losses.

@@ -8,7 +8,7 @@ mod older_cpu;
 use bytes::Bytes;
 use forge_adapters::Registry;
 use forge_projections::replay::{Options, verify};
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, call_option_job, is_full, until};
 use jobs::{Case, cases, sharded, storms};
 use serde_json::{Value, json};
 

@@ -2,7 +2,7 @@
 
 use super::jobs::cases_of_size;
 use super::run;
-use forge_tests::*;
+use forge_tests::{Client, LocalCluster, is_full, tool};
 use serde_json::{Value, json};
 
 /// QEMU's name for the original x86-64, without SSE4, AVX or FMA.

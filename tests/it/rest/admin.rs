@@ -1,6 +1,6 @@
 //! What an operator can find and undo: projects by name, any job by its ID, credits, and the last admin key.
 
-use forge_tests::*;
+use forge_tests::{LocalCluster, PROJECT};
 use reqwest::Method;
 use serde_json::json;
 

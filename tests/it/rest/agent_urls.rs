@@ -2,7 +2,7 @@
 
 use forge_event::Digest;
 use forge_protocol::BlobAccess;
-use forge_tests::*;
+use forge_tests::{Attempt, Client, Job, LocalCluster, ManualAgent, Response, npy_matrix, put_blob};
 use reqwest::Method;
 use serde_json::json;
 

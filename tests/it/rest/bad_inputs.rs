@@ -10,7 +10,7 @@
 mod bad_input;
 
 use bad_input::{Cases, Rejected};
-use forge_tests::*;
+use forge_tests::{LocalCluster, Response, put_blob};
 use futures::{StreamExt, stream};
 use reqwest::Method;
 use serde_json::{Value, json};

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, PROJECT, npy_matrix, put_blob, until};
 use reqwest::Method;
 use serde_json::json;
 use std::path::Path;

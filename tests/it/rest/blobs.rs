@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use forge_event::Digest;
 use forge_protocol::blocks::{BLOCK_BYTES, digest_of};
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, PROJECT, Response, is_full, npy_matrix, until};
 use futures::StreamExt;
 use reqwest::Method;
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 //! Request bodies, problem responses and common headers.
 
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, PROJECT, call_option_job, null_job};
 use reqwest::Method;
 use serde_json::json;
 

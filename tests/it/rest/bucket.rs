@@ -1,7 +1,7 @@
 //! Object storage: two nodes and their agents share a bucket on a real S3 server.
 
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, Response, S3Server, npy_matrix, until, within};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::path::Path;

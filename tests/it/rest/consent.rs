@@ -1,6 +1,6 @@
 //! Who may run a project's commands, and what they cost.
 
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, PROJECT};
 use reqwest::Method;
 use serde_json::{Value, json};
 

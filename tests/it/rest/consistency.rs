@@ -1,6 +1,6 @@
 //! Log indexes, read consistency and ETags.
 
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, null_job};
 use reqwest::Method;
 use serde_json::json;
 

@@ -1,7 +1,7 @@
 //! The dashboard over HTTP: login, page contents, project isolation and CSRF protection.
 
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, PROJECT, call_option_job, null_job};
 use reqwest::Method;
 use serde_json::json;
 use std::collections::{BTreeSet, VecDeque};

@@ -1,7 +1,7 @@
 //! The dashboard's pages for command jobs, groups and dependencies.
 
 use super::dashboard::{Browser, values};
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, null_job};
 use reqwest::Method;
 use serde_json::json;
 

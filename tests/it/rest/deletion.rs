@@ -1,7 +1,7 @@
 //! Deleting blobs, jobs and projects, and retention periods.
 
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, PROJECT, is_full, npy_matrix, null_job, put_blob, until};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::path::Path;

@@ -2,7 +2,7 @@
 
 use super::retirement::{retire_at_once, wait_until_retired};
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, npy_matrix, null_job, put_blob};
 use serde_json::{Value, json};
 
 fn after(job: &str) -> Value {

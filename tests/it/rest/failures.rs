@@ -1,6 +1,6 @@
 //! The error output of a failed attempt is visible only to the job's project.
 
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, ManualAgent, null_job};
 use serde_json::json;
 use std::path::Path;
 

@@ -2,7 +2,7 @@
 
 use forge_event::Digest;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, call_option_job, npy_matrix};
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! Groups of jobs.
 
 use super::retirement::{retire_at_once, wait_until_retired};
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, call_option_job, null_job};
 use serde_json::{Value, json};
 
 /// Returns the ID of one of the client's own groups.

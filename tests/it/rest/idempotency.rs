@@ -1,6 +1,6 @@
 //! A request with an `Idempotency-Key` is applied once, no matter how often it is sent.
 
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, null_job};
 use serde_json::json;
 
 #[tokio::test]

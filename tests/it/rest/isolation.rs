@@ -1,6 +1,6 @@
 //! A project cannot read, list or modify another project's objects, or learn whether they exist.
 
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, PROJECT, Response, null_job};
 use reqwest::Method;
 use serde_json::{Value, json};
 

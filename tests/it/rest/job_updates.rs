@@ -1,6 +1,6 @@
 //! Pausing, resuming, updating and retrying jobs.
 
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, Response, null_job, until};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Submitting, planning, watching and cancelling jobs.
 
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, PROJECT, call_option_job, npy_matrix, null_job, put_blob, until};
 use reqwest::Method;
 use serde_json::{Value, json};
 

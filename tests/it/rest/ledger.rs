@@ -1,6 +1,6 @@
 //! Ledger accounts, statements and payouts.
 
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, PROJECT, call_option_job};
 use serde_json::{Value, json};
 
 /// Parses an amount as microcredits.

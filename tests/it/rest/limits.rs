@@ -1,6 +1,6 @@
 //! Connection, size and rate limits that stop one client from degrading the service for others.
 
-use forge_tests::*;
+use forge_tests::{LocalCluster, PROJECT, null_job, until};
 use reqwest::Method;
 use serde_json::json;
 use std::io::{ErrorKind, Read, Write};

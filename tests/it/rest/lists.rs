@@ -1,6 +1,6 @@
 //! Pagination, filtering and ordering of lists.
 
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, call_option_job, null_job, until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
 //! Metrics, and the alerting rules and Grafana dashboard built on them.
 
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, null_job, until};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -4,7 +4,7 @@
 
 use super::users::{invite, join};
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, call_option_job, put_blob, until};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

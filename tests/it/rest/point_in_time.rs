@@ -1,6 +1,6 @@
 //! Point-in-time reads: `?at=` reproduces an earlier response, except for live progress, subject to current permissions.
 
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, PROJECT, call_option_job, is_full, null_job};
 use futures::future::join_all;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

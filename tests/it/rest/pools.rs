@@ -1,6 +1,6 @@
 //! A pool polls for machines, and only those whom it concerns see it.
 
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, call_option_job, until};
 use serde_json::{Value, json};
 
 fn report(provider: &str, machines: Value) -> Value {

@@ -1,6 +1,6 @@
 //! Setting prices.
 
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, null_job};
 use reqwest::Method;
 use serde_json::{Value, json};
 

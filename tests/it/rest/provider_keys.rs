@@ -1,6 +1,6 @@
 //! A provider key manages its own agents, tokens and earnings, and learns nothing about projects or other providers.
 
-use forge_tests::*;
+use forge_tests::{Client, EventStream, Job, LocalCluster, PROJECT};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! Response fields of plans, shards, attempts and cluster members.
 
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, PROJECT, null_job, until};
 use serde_json::{Value, json};
 
 #[tokio::test]

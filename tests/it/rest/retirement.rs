@@ -1,6 +1,6 @@
 //! Jobs that have retired to disk look exactly as they did in memory.
 
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, PROJECT, call_option_job, null_job, until};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::path::Path;

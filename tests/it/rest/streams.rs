@@ -1,6 +1,6 @@
 //! Event streams are gapless and resumable, and close when their job finishes.
 
-use forge_tests::*;
+use forge_tests::{Client, EventStream, Frame, Job, LocalCluster, is_full, null_job, until};
 use futures::future::join_all;
 use serde_json::Value;
 use std::collections::BTreeSet;

@@ -2,7 +2,7 @@
 
 use forge_api::task_log::{LogChunk, LogSource};
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, ManualAgent, PROJECT, put_blob, until};
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! What tasks use while they run and in the end, and raising their time limit.
 
 use forge_api::live::LiveUsage;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, until};
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! The table of a command job's tasks: paging, filters, sorting, the summary and the files.
 
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, PROJECT, put_blob, until};
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -2,7 +2,7 @@
 
 use forge_agent::host::{Host, Stop};
 use forge_agent::{AgentConfig, AgentHandle, Executor, Fleet, Registry, Stopped};
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, ManualAgent, PROJECT, call_option_job, null_job, until};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::path::PathBuf;

@@ -1,6 +1,6 @@
 //! Projects that may overdraw their balance.
 
-use forge_tests::*;
+use forge_tests::{Job, LocalCluster, call_option_job, until};
 use reqwest::Method;
 use serde_json::json;
 

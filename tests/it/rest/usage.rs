@@ -1,7 +1,7 @@
 //! What a project's members see of its machines and of each other's usage.
 
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, PROJECT, null_job, put_blob, until};
 use reqwest::Method;
 use serde_json::{Value, json};
 

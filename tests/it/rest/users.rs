@@ -1,7 +1,7 @@
 //! Joining and leaving, and what belongs to a user.
 
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Client, EventStream, Job, LocalCluster, PROJECT, Response, null_job, put_blob, until};
 use reqwest::Method;
 use serde_json::{Value, json};
 

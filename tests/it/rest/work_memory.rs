@@ -3,7 +3,7 @@
 use forge_adapters::npy::{Dtype, Header};
 use forge_adapters::number::Number;
 use forge_event::Digest;
-use forge_tests::*;
+use forge_tests::{Client, Job, LocalCluster, put_blob};
 use serde_json::{Value, json};
 use std::path::Path;
 
