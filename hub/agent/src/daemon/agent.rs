@@ -3,29 +3,22 @@
 use super::capabilities;
 use super::config::AgentConfig;
 use super::fleet::Fleet;
+use super::local_host::LocalHost;
 use super::patience::{DELIVERY_DEADLINE, Patience};
-use super::preferred_hub::PreferredHub;
-use super::survey::{self, Storage, Subject, Survey};
+use super::survey::{self, Subject, Survey};
 use crate::attempt::Shutdown;
 use crate::blobs::Blobs;
 use crate::data_dir::running_file::RunningFile;
 use crate::data_dir::{Stored, epoch_file};
 use crate::machine::disk::SCRATCH_FOLDER;
 use crate::machine::mounts::Location;
-use crate::session::{self, AgentState, End, Host, Order, ShardEvent};
+use crate::session::{self, AgentState, End, Host, Order};
 use crate::work::Work;
 use crate::work::activity::{OutageLog, ShardCounts, with_causes};
-use forge_event::{AgentId, AttemptStatus, Capabilities, Digest, LeaseId, Resources};
+use forge_event::{AgentId, Capabilities};
 use forge_network::{Connection, Identity};
 use forge_protocol::limits::attempt_streams_max;
-use forge_protocol::log::{LogPart, LogRequest};
-use forge_protocol::message::WorkerGroup;
-use forge_protocol::{
-    ALPN_AGENT, AgentSession, Assign, AttemptOutcome, CachedBlobs, ChainFault, CloseCode, HubAddress, TaskSample,
-    Welcome,
-};
-use futures::future::BoxFuture;
-use std::path::PathBuf;
+use forge_protocol::{ALPN_AGENT, AgentSession, ChainFault, CloseCode, HubAddress};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -149,149 +142,6 @@ impl AgentHandle {
     }
 }
 
-/// Runs an agent's shards on this machine and persists its state.
-struct LocalHost {
-    work: Work,
-    stored: Stored,
-    /// The state as it was last saved, for the survey.
-    saved: watch::Sender<Stored>,
-    folder: PathBuf,
-    storage: Arc<Storage>,
-    /// The address that the agent last dialled.
-    hub: String,
-    preferred_hub: Option<PreferredHub>,
-    patience: Patience,
-    phase: watch::Sender<Phase>,
-}
-
-impl LocalHost {
-    /// Saves `agent.toml`. Failures are logged and otherwise ignored.
-    fn save(&self) {
-        self.saved.send_replace(self.stored.clone());
-        if let Err(error) = self.stored.save(&self.folder) {
-            tracing::warn!(agent = %self.stored.agent, %error, "failed to save the agent's state");
-        }
-    }
-}
-
-impl Host for LocalHost {
-    fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
-        if assign.task.is_some() && !self.storage.check() {
-            return Some(crate::work::handed_back("the agent cannot use its scratch space"));
-        }
-        self.work.start(assign)
-    }
-
-    fn cancel(&mut self, lease: LeaseId) {
-        self.work.cancel(lease);
-    }
-
-    fn suspend(&mut self, lease: LeaseId) {
-        self.work.suspend(lease);
-    }
-
-    fn renew(&mut self, assign: Assign) {
-        self.work.renew(assign);
-    }
-
-    fn raise_time(&mut self, lease: LeaseId, time_left: forge_event::DurationMs) {
-        self.work.raise_time(lease, time_left);
-    }
-
-    fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
-        self.work.status(lease)
-    }
-
-    fn sample(&self, lease: LeaseId) -> Option<TaskSample> {
-        self.work.sample(lease)
-    }
-
-    fn inventory(&self) -> Option<CachedBlobs> {
-        self.work.blobs.inventory()
-    }
-
-    fn evict(&self, digests: Vec<Digest>) {
-        self.work.blobs.evict(digests);
-    }
-
-    async fn next(&mut self) -> ShardEvent {
-        self.work.next().await
-    }
-
-    fn bandwidth(&self) -> Option<u32> {
-        self.work.blobs.bandwidth().map(|rate| rate.try_into().unwrap_or(u32::MAX))
-    }
-
-    fn load_permille(&self) -> u16 {
-        self.work.load_permille()
-    }
-
-    fn progress_permille(&self, lease: LeaseId) -> u16 {
-        self.work.progress_permille(lease)
-    }
-
-    fn read_log(&self, request: LogRequest) -> LogPart {
-        self.work.read_log(request)
-    }
-
-    fn retire_workers(&self, group: WorkerGroup) -> BoxFuture<'static, ()> {
-        self.work.retire_workers(Some(group))
-    }
-
-    fn readiness(&self) -> watch::Receiver<bool> {
-        self.storage.is_usable.subscribe()
-    }
-
-    fn resize(&mut self, capacity: Resources) {
-        self.work.resize(capacity);
-    }
-
-    fn draining(&mut self) {
-        self.work.drain();
-    }
-
-    fn save_session(&mut self, welcome: &Welcome) {
-        epoch_file::save(&self.folder, welcome.epoch);
-        self.work.incarnation = welcome.incarnation;
-        if self.stored.incarnation != welcome.incarnation {
-            if self.stored.position > 0 || welcome.position > 0 {
-                tracing::warn!(agent = %self.stored.agent, "resynchronising: the cluster was recovered or restored");
-            }
-            self.stored.incarnation = welcome.incarnation;
-            self.stored.position = welcome.position;
-            self.stored.chain = welcome.chain;
-            self.save();
-        }
-    }
-
-    fn connected(&mut self, hubs: &[HubAddress]) {
-        tracing::info!(agent = %self.stored.agent, hub = %self.hub, "connected");
-        self.work.running_file.forget_previous();
-        self.work.blobs.set_connected(true);
-        self.hubs_changed(hubs);
-        self.phase.send_replace(Phase::Ready);
-    }
-
-    fn hubs_changed(&mut self, hubs: &[HubAddress]) {
-        let mut hubs = self.stored.with_fallback(hubs);
-        if hubs.is_empty() {
-            return;
-        }
-        self.preferred_hub.iter().for_each(|hub| hub.add_to(&mut hubs));
-        if self.stored.hubs != hubs {
-            self.stored.hubs = hubs;
-            self.save();
-        }
-    }
-
-    fn save_chain(&mut self, chain: (u64, [u8; 32])) {
-        if chain != (self.stored.position, self.stored.chain) {
-            (self.stored.position, self.stored.chain) = chain;
-            self.save();
-        }
-    }
-}
-
 pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: AgentConfig) -> AgentHandle {
     config.hub.iter().for_each(|hub| hub.add_to(&mut stored.hubs));
     let (orders, order) = watch::channel(Order::Run);
@@ -397,6 +247,7 @@ async fn run(
     agent.host.phase.send_replace(Phase::Ended(reason));
 }
 
+/// Runs one session after another, reconnecting with backoff, and returns why the agent has to stop.
 async fn serve_sessions(
     fleet: &Fleet,
     agent: &mut AgentState<LocalHost>,
@@ -417,12 +268,8 @@ async fn serve_sessions(
         if agent.machine.unfinished().next().is_some() {
             unreached_since = Instant::now();
         }
-        let deadline = if agent.machine.leases().next().is_some() { DELIVERY_DEADLINE } else { DRAIN_DIAL_DEADLINE };
-        match wanted {
-            Order::Stop => return Stopped::Stopped,
-            Order::Drain if agent.machine.is_idle() => return Stopped::Drained,
-            Order::Drain if unreached_since.elapsed() > deadline => return Stopped::Undelivered,
-            Order::Drain | Order::Run => {}
+        if let Some(reason) = stop_on_order(wanted, &agent.machine, unreached_since) {
+            return reason;
         }
         let known = agent.host.stored.hubs.clone();
         let preferred = agent.host.preferred_hub.clone();
@@ -458,13 +305,10 @@ async fn serve_sessions(
             duplicate_since = None;
         }
         agent.host.phase.send_if_modified(|p| std::mem::replace(p, Phase::Connecting) == Phase::Ready);
+        if let Some(reason) = stop_after(&end) {
+            return reason;
+        }
         match &end {
-            End::Left => return Stopped::Drained,
-            End::Stopped => return Stopped::Stopped,
-            End::Chain(fault) => return Stopped::Chain(*fault),
-            End::Removed(reason) => return Stopped::Removed(reason.clone()),
-            End::Closed { code: CloseCode::Unknown, .. } => return Stopped::Unknown,
-            End::Closed { code: CloseCode::Superseded, .. } => return Stopped::Superseded,
             End::Closed { code: CloseCode::Duplicate, .. } => {
                 if duplicate_since.get_or_insert_with(Instant::now).elapsed() > DUPLICATE_DEADLINE {
                     return Stopped::Duplicate(agent.host.stored.agent);
@@ -490,5 +334,29 @@ async fn serve_sessions(
             Ok(()) = order.changed() => {}
             () = agent.while_offline(sleep) => {}
         }
+    }
+}
+
+/// Returns why a disconnected agent stops under the order `wanted`, or `None` if it should dial again.
+fn stop_on_order(wanted: Order, machine: &AgentSession, unreached_since: Instant) -> Option<Stopped> {
+    let deadline = if machine.leases().next().is_some() { DELIVERY_DEADLINE } else { DRAIN_DIAL_DEADLINE };
+    match wanted {
+        Order::Stop => Some(Stopped::Stopped),
+        Order::Drain if machine.is_idle() => Some(Stopped::Drained),
+        Order::Drain if unreached_since.elapsed() > deadline => Some(Stopped::Undelivered),
+        Order::Drain | Order::Run => None,
+    }
+}
+
+/// Returns why an agent stops after a session that ended in this way, or `None` if it may reconnect.
+fn stop_after(end: &End) -> Option<Stopped> {
+    match end {
+        End::Left => Some(Stopped::Drained),
+        End::Stopped => Some(Stopped::Stopped),
+        End::Chain(fault) => Some(Stopped::Chain(*fault)),
+        End::Removed(reason) => Some(Stopped::Removed(reason.clone())),
+        End::Closed { code: CloseCode::Unknown, .. } => Some(Stopped::Unknown),
+        End::Closed { code: CloseCode::Superseded, .. } => Some(Stopped::Superseded),
+        _ => None,
     }
 }

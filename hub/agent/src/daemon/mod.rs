@@ -8,6 +8,7 @@ pub mod dial;
 pub mod enrol;
 pub mod fleet;
 pub mod lifecycle;
+mod local_host;
 mod patience;
 pub mod preferred_hub;
 pub mod replace_key;

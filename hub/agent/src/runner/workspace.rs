@@ -106,25 +106,15 @@ impl Workspace {
         let shared_folders = (isolation == Isolation::Container).then(SharedFolders::join);
         // Programs use absolute paths, and without a root of its own, `nobody` cannot pass through the data directory.
         let is_public = is_root() && !isolation.has_namespaces() && isolation != Isolation::Host;
-        let scratch = Scratch::new(&if is_public { crate::machine::temp_dir() } else { folder.to_owned() })?;
-        if is_public {
-            // The machine's other users must not see the inputs and outputs.
-            chown(scratch.base(), None, Some(NOBODY)).map_err(unwritable)?;
-            fs::set_permissions(scratch.base(), Permissions::from_mode(0o710)).map_err(unwritable)?;
-        }
+        let scratch = if is_public { scratch_for_nobody()? } else { Scratch::new(folder)? };
         let path = scratch.base().canonicalize().map_err(unwritable)?;
         let base = tree::open_folder(CWD, &path).map_err(unwritable)?;
         let [work, home, tmp] = [WORK, HOME, TMP].map(|name| create_folder(&base, name, true));
         let work = home.and(tmp).and(work).map_err(unwritable)?;
 
-        let Access { mut readable, devices, has_network, is_installer, is_interactive, mut mounts, links, image } =
-            access;
+        let Access { readable, devices, has_network, is_installer, is_interactive, mut mounts, links, image } = access;
         mounts.sort_by(|a, b| a.target.cmp(&b.target));
-        readable.extend(readable::NETWORK.iter().filter(|_| has_network).map(PathBuf::from));
-        readable.extend(readable::USERS.iter().filter(|_| !isolation.has_namespaces()).map(PathBuf::from));
-        let mut readable = readable::resolve(readable.into_iter());
-        readable
-            .retain(|path| image.is_none() || path.starts_with("/sys/") || readable::NETWORK.contains(&path.as_str()));
+        let readable = readable_paths(readable, isolation, has_network, image.is_some());
         let mut workspace = Workspace {
             runner: None,
             sandbox: sandbox.clone(),
@@ -153,19 +143,7 @@ impl Workspace {
             shared_claims: Vec::new(),
             own_claims: Vec::new(),
         };
-        for file in inputs.files {
-            workspace.stage(file, Some(inputs.writable_folders), host)?;
-        }
-        for (name, target) in links {
-            symlinkat(target, &workspace.work, &name).map_err(|error| unwritable(error.into()))?;
-            let (_, identity) = tree::inspect(&workspace.work, &name).map_err(unwritable)?;
-            workspace.sealed_inputs.insert(name, identity);
-        }
-        for (path, copy) in workspace.mounted_inputs.values() {
-            let source = copy.path.to_string_lossy().into_owned();
-            mounts.push(Mount { source, target: format!("{MOUNTED_BASE}/{WORK}/{path}"), is_writable: false });
-            workspace.profile.input_inodes.insert(copy.inode);
-        }
+        mounts.extend(workspace.stage_shared(inputs, links, host)?);
         let input_bytes: u64 = inputs.files.iter().map(staged_bytes).sum();
         let inputs = workspace.seal(inputs).map_err(unwritable)?;
         if !(isolation.has_namespaces() || denies_chmod(isolation) || is_public) {
@@ -184,6 +162,30 @@ impl Workspace {
             workspace.snapshots.push((name, snapshot.map_err(unwritable)?));
         }
         Ok(workspace)
+    }
+
+    /// Creates the inputs and the symbolic `links` that all tasks share. Returns the mounts that large inputs need.
+    fn stage_shared(
+        &mut self,
+        inputs: SharedInputs<'_>,
+        links: Vec<(String, String)>,
+        host: &mut dyn Host,
+    ) -> Result<Vec<Mount>, Stop> {
+        for file in inputs.files {
+            self.stage(file, Some(inputs.writable_folders), host)?;
+        }
+        for (name, target) in links {
+            symlinkat(target, &self.work, &name).map_err(|error| unwritable(error.into()))?;
+            let (_, identity) = tree::inspect(&self.work, &name).map_err(unwritable)?;
+            self.sealed_inputs.insert(name, identity);
+        }
+        let mut mounts = Vec::new();
+        for (path, copy) in self.mounted_inputs.values() {
+            let source = copy.path.to_string_lossy().into_owned();
+            mounts.push(Mount { source, target: format!("{MOUNTED_BASE}/{WORK}/{path}"), is_writable: false });
+            self.profile.input_inodes.insert(copy.inode);
+        }
+        Ok(mounts)
     }
 
     /// Creates an input. `writable_folders` is given for one that all tasks share. Any other belongs to its task.
@@ -447,4 +449,22 @@ fn create_folder(parent: &OwnedFd, name: &str, is_writable: bool) -> io::Result<
         fchown(&folder, Some(NOBODY), Some(NOBODY))?;
     }
     Ok(folder)
+}
+
+/// Creates a scratch directory that the user `nobody` can reach, in the system's temporary directory.
+fn scratch_for_nobody() -> Result<Scratch, Stop> {
+    let scratch = Scratch::new(&crate::machine::temp_dir())?;
+    // The machine's other users must not see the inputs and outputs.
+    chown(scratch.base(), None, Some(NOBODY)).map_err(unwritable)?;
+    fs::set_permissions(scratch.base(), Permissions::from_mode(0o710)).map_err(unwritable)?;
+    Ok(scratch)
+}
+
+/// Returns all paths of this machine that a workspace's tasks may read, given those in [`Access::readable`].
+fn readable_paths(mut readable: Vec<PathBuf>, isolation: Isolation, has_network: bool, has_image: bool) -> Vec<String> {
+    readable.extend(readable::NETWORK.iter().filter(|_| has_network).map(PathBuf::from));
+    readable.extend(readable::USERS.iter().filter(|_| !isolation.has_namespaces()).map(PathBuf::from));
+    let mut readable = readable::resolve(readable.into_iter());
+    readable.retain(|path| !has_image || path.starts_with("/sys/") || readable::NETWORK.contains(&path.as_str()));
+    readable
 }

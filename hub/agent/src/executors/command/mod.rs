@@ -57,6 +57,29 @@ struct Key {
     writable_folders: BTreeSet<String>,
 }
 
+impl Key {
+    /// Returns the key of one task. `slice` is where `program` is stored.
+    fn new(
+        job: JobId,
+        slice: Slice,
+        program: &Program,
+        invocation: &Invocation,
+        limits: Limits,
+        devices: Vec<String>,
+    ) -> Key {
+        let written = invocation.outputs.iter().chain(&invocation.checkpoint).map(|pattern| pattern.as_str());
+        let own_paths = written.chain(invocation.inputs.iter().map(InputFile::path));
+        Key {
+            job,
+            program: slice,
+            limits,
+            devices,
+            name: invocation.argv.first().filter(|name| !name.contains('/')).cloned(),
+            writable_folders: writable_folders(program.shared_inputs(), own_paths),
+        }
+    }
+}
+
 impl Commands {
     /// Returns the executor of the agent with this configuration, and [hides](runner::hide) its data directory.
     pub fn new(config: &TaskConfig, sandbox: Sandbox) -> Commands {
@@ -197,26 +220,11 @@ impl Executor for Commands {
             return Ok(TaskResult { outcome: Outcome::Timeout, ..TaskResult::default() }.encode());
         }
         let limits = sandboxes.limits(reserved, Duration::from_millis(time_left.0), options);
-        let written = invocation.outputs.iter().chain(&invocation.checkpoint).map(|pattern| pattern.as_str());
-        let own_paths = written.chain(invocation.inputs.iter().map(InputFile::path));
-        let key = Key {
-            job: lease.job,
-            program: payload.program,
-            limits,
-            devices: gpus.devices(),
-            name: invocation.argv.first().filter(|name| !name.contains('/')).cloned(),
-            writable_folders: writable_folders(program.shared_inputs(), own_paths),
-        };
+        let key = Key::new(lease.job, payload.program, &program, &invocation, limits, gpus.devices());
         let provided = sandboxes.provide(options, host)?;
         let mut workspace = self.workspace(&key, &program, &provided, host)?;
-        runner::staging::fetch(invocation.inputs.iter().map(|file| &file.entry), host)?;
-        invocation.inputs.iter().try_for_each(|input| workspace.add_input(input, host))?;
+        stage_task(&invocation, &mut workspace, host)?;
 
-        invocation
-            .outputs
-            .iter()
-            .chain(&invocation.checkpoint)
-            .try_for_each(|pattern| workspace.add_folder(pattern.folder()))?;
         let mut process = sandboxes.program(
             &invocation.argv,
             &invocation.env,
@@ -260,6 +268,18 @@ impl Executor for Commands {
         let fields = fields(logs.of(Stream::Stdout))?;
         Ok(TaskResult { fields, memory_limit_bytes: reserved.memory_bytes, ..concluded? }.encode())
     }
+}
+
+/// Adds a task's own inputs to a workspace, and creates the folders for its outputs and its checkpoint.
+fn stage_task(invocation: &Invocation, workspace: &mut Workspace, host: &mut dyn Host) -> Result<(), Stop> {
+    runner::staging::fetch(invocation.inputs.iter().map(|file| &file.entry), host)?;
+    for input in &invocation.inputs {
+        workspace.add_input(input, host)?;
+    }
+    for pattern in invocation.outputs.iter().chain(&invocation.checkpoint) {
+        workspace.add_folder(pattern.folder())?;
+    }
+    Ok(())
 }
 
 /// Returns the outcome of a program, or why it could not be executed.

@@ -48,19 +48,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     source.video()?;
     tracks::retain_usable(&mut source.media.streams, spec, &source.listing, &mut findings)?;
     let remuxed = source.remove_discontinuities(&mut findings, &scratch, host)?;
-    if is_truncated {
-        findings.defect(
-            FailureCode::InputTruncated,
-            "the source is truncated",
-            "the output ends with its last packet",
-        )?;
-    } else if has_corrupt_packets {
-        findings.defect(
-            FailureCode::InputDamaged,
-            "the source has corrupt packets",
-            "video and audio may have glitches",
-        )?;
-    }
+    report_damage(is_truncated, has_corrupt_packets, &mut findings)?;
     host.progress(600, 1000)?;
 
     let stream = source.video()?;
@@ -77,15 +65,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
         (true, None) => 0,
         (true, Some(_)) => source.media.start_us() - start_us.max(0),
     };
-    // No container stores frames before time 0.
-    let origin_us = if index.has_pts { origin_us.min(index.us(first)) } else { origin_us };
-    // In these formats, ffmpeg 5 replaces an offset that equals the file's start time with the start time of the streams
-    // that it reads, which would shift the tracks against each other. A microsecond less is still the same tick.
-    let is_replaced = origin_us == source.media.start_us() && ["mpegts", "mpeg", "ogg"].contains(&demuxer);
-    let origin_us = origin_us - i64::from(is_replaced);
-    if [origin_us, index.us(first), index.us(last)].iter().any(|us| us.unsigned_abs() > TIME_US_MAX / 2) {
-        return Err(Stop::failed(FailureCode::TimeOutOfRange, format!("a timestamp exceeds {} µs", TIME_US_MAX / 2)));
-    }
+    let origin_us = adjusted_origin_us(origin_us, &source.media, &index, first, last)?;
     check_duplicates(&index, &times, &mut findings)?;
     let is_last = |packet: &&Packet| packet.pts == Some(last) && packet.duration > 0 && index.has_pts;
     let last_us = packets.iter().rfind(is_last).map(|packet| index.us(packet.duration).unsigned_abs());
@@ -114,15 +94,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     let has_packet_pairs = matches!((&*stream.codec_name, has_fields), ("h264", true) | ("vp8" | "mpeg4", _));
     let mut video = SourceVideo { index, properties: Properties::of(stream, &frame), has_packet_pairs };
 
-    Encoder::new(spec, &outline, &video).trial(&scratch, host)?.map_err(|error| {
-        let is_unsupported = UNSUPPORTED.iter().any(|message| error.0.contains(message));
-        error.into_stop(if is_unsupported { FailureCode::UnsupportedCodec } else { FailureCode::EncodeFailed })
-    })?;
-    if losses::has_alpha(&frame.pix_fmt) {
-        // The muxer has to know whether the alpha channel has survived.
-        let encoded = Media::probe((SEGMENT, tool::OUTPUT_DEMUXERS), "-show_streams -show_frames", &scratch, host)?;
-        outline.output = format_of(encoded.unwrap_or_default().first_frame(0).unwrap_or(&frame));
-    }
+    outline.output = encode_trial(spec, &outline, &video, &frame, &scratch, host)?;
     let start_us = source.media.start_us();
     let (tracks, output, position) = mux_trial(spec, &outline, &wanted, start_us, &mut findings, &scratch, host)?;
     let (Some(output_stream), Some(output_frame)) = (output.streams.get(position), output.first_frame(position as u16))
@@ -137,11 +109,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     outline.tracks = tracks;
     outline.output = format_of(output_frame);
     outline.segments = segments(spec, &outline, &video.index, times.len() as u64, &mut findings);
-    let start_us =
-        |frame: usize| times.get(frame).map_or(outline.duration_us, |time| video.index.us(time - first).unsigned_abs());
-    let spans =
-        outline.segments.iter().scan(0, |next, count| Some(std::mem::replace(next, *next + *count as usize)..*next));
-    outline.segment_us = spans.map(|span| start_us(span.end).saturating_sub(start_us(span.start)).max(1)).collect();
+    outline.segment_us = segment_durations_us(&outline, &video.index, &times);
     outline.preroll_frames = video.index.preroll_frames(&outline.segments);
     outline.warnings = findings.into_warnings();
     if !outline.is_valid() {
@@ -226,6 +194,75 @@ impl Source {
         *self = copy;
         Ok(Some(tool::upload(INPUT, scratch, host)?.digest))
     }
+}
+
+/// Records a truncated or corrupt source as a defect, which fails a `strict` job.
+fn report_damage(is_truncated: bool, has_corrupt_packets: bool, findings: &mut Findings) -> Result<(), Stop> {
+    if is_truncated {
+        findings.defect(
+            FailureCode::InputTruncated,
+            "the source is truncated",
+            "the output ends with its last packet",
+        )?;
+    } else if has_corrupt_packets {
+        findings.defect(
+            FailureCode::InputDamaged,
+            "the source has corrupt packets",
+            "video and audio may have glitches",
+        )?;
+    }
+    Ok(())
+}
+
+/// Adjusts `origin_us`, the source time that becomes 0 in the output, to what ffmpeg and containers can handle.
+///
+/// `first` and `last` are the times of the first and the last frame, in ticks.
+fn adjusted_origin_us(origin_us: i64, media: &Media, index: &Index, first: i64, last: i64) -> Result<i64, Stop> {
+    // No container stores frames before time 0.
+    let origin_us = if index.has_pts { origin_us.min(index.us(first)) } else { origin_us };
+    // In these formats, ffmpeg 5 replaces an offset that equals the file's start time with the start time of the streams
+    // that it reads, which would shift the tracks against each other. A microsecond less is still the same tick.
+    let is_replaced = origin_us == media.start_us() && ["mpegts", "mpeg", "ogg"].contains(&media.demuxer());
+    let origin_us = origin_us - i64::from(is_replaced);
+    if [origin_us, index.us(first), index.us(last)].iter().any(|us| us.unsigned_abs() > TIME_US_MAX / 2) {
+        return Err(Stop::failed(FailureCode::TimeOutOfRange, format!("a timestamp exceeds {} µs", TIME_US_MAX / 2)));
+    }
+    Ok(origin_us)
+}
+
+/// Encodes a short trial segment, and returns the frame format for [`mux_trial`]. `frame` is the source's first frame.
+fn encode_trial(
+    spec: &Spec,
+    outline: &Outline,
+    video: &SourceVideo,
+    frame: &Frame,
+    scratch: &Scratch,
+    host: &mut dyn Host,
+) -> Result<FrameFormat, Stop> {
+    Encoder::new(spec, outline, video).trial(scratch, host)?.map_err(|error| {
+        let is_unsupported = UNSUPPORTED.iter().any(|message| error.0.contains(message));
+        error.into_stop(if is_unsupported { FailureCode::UnsupportedCodec } else { FailureCode::EncodeFailed })
+    })?;
+    if !losses::has_alpha(&frame.pix_fmt) {
+        return Ok(format_of(frame));
+    }
+    // The muxer has to know whether the alpha channel has survived.
+    let encoded = Media::probe((SEGMENT, tool::OUTPUT_DEMUXERS), "-show_streams -show_frames", scratch, host)?;
+    Ok(format_of(encoded.unwrap_or_default().first_frame(0).unwrap_or(frame)))
+}
+
+/// Returns the duration of each of the outline's segments, given the time of every frame in ticks.
+fn segment_durations_us(outline: &Outline, index: &Index, times: &[i64]) -> Vec<u64> {
+    let start_us =
+        |frame: usize| times.get(frame).map_or(outline.duration_us, |time| index.us(time - times[0]).unsigned_abs());
+    let mut durations_us = Vec::new();
+    let mut start = 0;
+    for frame_count in &outline.segments {
+        let end = start + *frame_count as usize;
+        durations_us.push(start_us(end).saturating_sub(start_us(start)).max(1));
+        start = end;
+    }
+    durations_us
 }
 
 fn first_frame(

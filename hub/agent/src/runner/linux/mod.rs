@@ -103,6 +103,20 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
     if isolation.has_landlock() && enforce()? == RulesetStatus::NotEnforced {
         return Err(io::Error::other("the kernel does not support Landlock"));
     }
+    drop_privileges(is_root)?;
+    // A change of user clears the death signal, so it is set afterwards.
+    adopt_task()?;
+
+    if isolation.has_seccomp() {
+        let has_sockets = has_loopback || profile.commands.is_some() && !is_offline;
+        let allowed = allowed_calls(profile, is_root, has_sockets, may_set_group);
+        seccomp::apply(allowed).context("install the seccomp filter")?;
+    }
+    Ok(())
+}
+
+/// Gives up root and all capabilities, for this process and its future children.
+fn drop_privileges(is_root: bool) -> io::Result<()> {
     if is_root {
         become_nobody().context("switch to the user `nobody`")?;
     }
@@ -111,35 +125,32 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
     thread::set_capabilities(None, sets).context("drop capabilities")?;
     thread::set_no_new_privs(true).context("disable setuid programs")?;
     // Tasks have the same user, and could otherwise reach this process's memory and socket through `/proc`.
-    process::set_dumpable_behavior(DumpableBehavior::NotDumpable).context("protect the runner's memory")?;
-    // A change of user clears the death signal, so it is set afterwards.
-    adopt_task()?;
+    process::set_dumpable_behavior(DumpableBehavior::NotDumpable).context("protect the runner's memory")
+}
 
-    if isolation.has_seccomp() {
-        let has_sockets = has_loopback || profile.commands.is_some() && !is_offline;
-        let is_container = isolation == Isolation::Container && profile.commands.is_some();
-        let allowed = seccomp::Allowed {
-            // Landlock does not control permissions, so only a mount or another owner protects a file from `chmod`.
-            permissions: match &profile.commands {
-                Some(_) if isolation.has_namespaces() => seccomp::Permissions::Allowed,
-                Some(commands) if commands.is_installer => seccomp::Permissions::Ignored,
-                Some(_) if is_root || is_container => seccomp::Permissions::Allowed,
-                _ => seccomp::Permissions::Denied,
-            },
-            truncate: profile.commands.is_some() && (isolation.has_namespaces() || is_root),
-            setgid: may_set_group,
-            tracing: isolation.has_namespaces()
-                && profile.commands.as_ref().is_some_and(|commands| commands.is_interactive),
-            // Programs such as `mpirun` assume that the machine is theirs, so they would all choose its first cores.
-            pinning: has_all_cores(profile),
-            internet_sockets: has_sockets,
-            // Outside a mount namespace, these would reach the machine's services, such as Docker and systemd.
-            unix_sockets: is_container || has_sockets && isolation.has_namespaces(),
-            runner_control: profile.commands.is_none(),
-        };
-        seccomp::apply(allowed).context("install the seccomp filter")?;
+/// Returns the exceptions to the seccomp filter. `was_root` says whether the process has switched to `nobody`.
+fn allowed_calls(profile: &Profile, was_root: bool, has_sockets: bool, may_set_group: bool) -> seccomp::Allowed {
+    let isolation = profile.isolation;
+    let is_container = isolation == Isolation::Container && profile.commands.is_some();
+    seccomp::Allowed {
+        // Landlock does not control permissions, so only a mount or another owner protects a file from `chmod`.
+        permissions: match &profile.commands {
+            Some(_) if isolation.has_namespaces() => seccomp::Permissions::Allowed,
+            Some(commands) if commands.is_installer => seccomp::Permissions::Ignored,
+            Some(_) if was_root || is_container => seccomp::Permissions::Allowed,
+            _ => seccomp::Permissions::Denied,
+        },
+        truncate: profile.commands.is_some() && (isolation.has_namespaces() || was_root),
+        setgid: may_set_group,
+        tracing: isolation.has_namespaces()
+            && profile.commands.as_ref().is_some_and(|commands| commands.is_interactive),
+        // Programs such as `mpirun` assume that the machine is theirs, so they would all choose its first cores.
+        pinning: has_all_cores(profile),
+        internet_sockets: has_sockets,
+        // Outside a mount namespace, these would reach the machine's services, such as Docker and systemd.
+        unix_sockets: is_container || has_sockets && isolation.has_namespaces(),
+        runner_control: profile.commands.is_none(),
     }
-    Ok(())
 }
 
 /// Lets the machine's own users go first, for the disk as well as for the cores.

@@ -1,0 +1,160 @@
+//! Connects an agent's sessions to its compute threads and its data directory.
+
+use super::agent::Phase;
+use super::patience::Patience;
+use super::preferred_hub::PreferredHub;
+use super::survey::Storage;
+use crate::data_dir::{Stored, epoch_file};
+use crate::session::{Host, ShardEvent};
+use crate::work::Work;
+use forge_event::{AttemptStatus, Digest, LeaseId, Resources};
+use forge_protocol::log::{LogPart, LogRequest};
+use forge_protocol::message::WorkerGroup;
+use forge_protocol::{Assign, AttemptOutcome, CachedBlobs, HubAddress, TaskSample, Welcome};
+use futures::future::BoxFuture;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// Runs an agent's shards on this machine and persists its state.
+pub(super) struct LocalHost {
+    pub work: Work,
+    pub stored: Stored,
+    /// The state as it was last saved, for the survey.
+    pub saved: watch::Sender<Stored>,
+    pub folder: PathBuf,
+    pub storage: Arc<Storage>,
+    /// The address that the agent last dialled.
+    pub hub: String,
+    pub preferred_hub: Option<PreferredHub>,
+    pub patience: Patience,
+    pub phase: watch::Sender<Phase>,
+}
+
+impl LocalHost {
+    /// Saves `agent.toml`. Failures are logged and otherwise ignored.
+    fn save(&self) {
+        self.saved.send_replace(self.stored.clone());
+        if let Err(error) = self.stored.save(&self.folder) {
+            tracing::warn!(agent = %self.stored.agent, %error, "failed to save the agent's state");
+        }
+    }
+}
+
+impl Host for LocalHost {
+    fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
+        if assign.task.is_some() && !self.storage.check() {
+            return Some(crate::work::handed_back("the agent cannot use its scratch space"));
+        }
+        self.work.start(assign)
+    }
+
+    fn cancel(&mut self, lease: LeaseId) {
+        self.work.cancel(lease);
+    }
+
+    fn suspend(&mut self, lease: LeaseId) {
+        self.work.suspend(lease);
+    }
+
+    fn renew(&mut self, assign: Assign) {
+        self.work.renew(assign);
+    }
+
+    fn raise_time(&mut self, lease: LeaseId, time_left: forge_event::DurationMs) {
+        self.work.raise_time(lease, time_left);
+    }
+
+    fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
+        self.work.status(lease)
+    }
+
+    fn sample(&self, lease: LeaseId) -> Option<TaskSample> {
+        self.work.sample(lease)
+    }
+
+    fn inventory(&self) -> Option<CachedBlobs> {
+        self.work.blobs.inventory()
+    }
+
+    fn evict(&self, digests: Vec<Digest>) {
+        self.work.blobs.evict(digests);
+    }
+
+    async fn next(&mut self) -> ShardEvent {
+        self.work.next().await
+    }
+
+    fn bandwidth(&self) -> Option<u32> {
+        self.work.blobs.bandwidth().map(|rate| rate.try_into().unwrap_or(u32::MAX))
+    }
+
+    fn load_permille(&self) -> u16 {
+        self.work.load_permille()
+    }
+
+    fn progress_permille(&self, lease: LeaseId) -> u16 {
+        self.work.progress_permille(lease)
+    }
+
+    fn read_log(&self, request: LogRequest) -> LogPart {
+        self.work.read_log(request)
+    }
+
+    fn retire_workers(&self, group: WorkerGroup) -> BoxFuture<'static, ()> {
+        self.work.retire_workers(Some(group))
+    }
+
+    fn readiness(&self) -> watch::Receiver<bool> {
+        self.storage.is_usable.subscribe()
+    }
+
+    fn resize(&mut self, capacity: Resources) {
+        self.work.resize(capacity);
+    }
+
+    fn draining(&mut self) {
+        self.work.drain();
+    }
+
+    fn save_session(&mut self, welcome: &Welcome) {
+        epoch_file::save(&self.folder, welcome.epoch);
+        self.work.incarnation = welcome.incarnation;
+        if self.stored.incarnation != welcome.incarnation {
+            if self.stored.position > 0 || welcome.position > 0 {
+                tracing::warn!(agent = %self.stored.agent, "resynchronising: the cluster was recovered or restored");
+            }
+            self.stored.incarnation = welcome.incarnation;
+            self.stored.position = welcome.position;
+            self.stored.chain = welcome.chain;
+            self.save();
+        }
+    }
+
+    fn connected(&mut self, hubs: &[HubAddress]) {
+        tracing::info!(agent = %self.stored.agent, hub = %self.hub, "connected");
+        self.work.running_file.forget_previous();
+        self.work.blobs.set_connected(true);
+        self.hubs_changed(hubs);
+        self.phase.send_replace(Phase::Ready);
+    }
+
+    fn hubs_changed(&mut self, hubs: &[HubAddress]) {
+        let mut hubs = self.stored.with_fallback(hubs);
+        if hubs.is_empty() {
+            return;
+        }
+        self.preferred_hub.iter().for_each(|hub| hub.add_to(&mut hubs));
+        if self.stored.hubs != hubs {
+            self.stored.hubs = hubs;
+            self.save();
+        }
+    }
+
+    fn save_chain(&mut self, chain: (u64, [u8; 32])) {
+        if chain != (self.stored.position, self.stored.chain) {
+            (self.stored.position, self.stored.chain) = chain;
+            self.save();
+        }
+    }
+}
