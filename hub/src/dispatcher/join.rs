@@ -65,11 +65,29 @@ pub(super) async fn join<C: Connection>(
     if !fits {
         return Err(CloseCode::Protocol);
     }
+    let index = commit_join(hub, &hello).await?;
+    if !hub.wait_applied(index, APPLY_TIMEOUT).await {
+        return Err(CloseCode::Unavailable);
+    }
+    // Register before reading the state, so that no later event is missed.
+    let registered = sessions.register(agent, index, connection.clone());
+    let welcome = welcome(hub, agent, index, &hello).ok_or(CloseCode::Rejoin)?;
+    let epoch = welcome.epoch;
+    let position = welcome.position;
+    let bytes = frame::encode(&HubToAgent::Welcome(welcome));
+    // Even if `Welcome` is not delivered, the session is in the log and has to be closed there.
+    let _ = tokio::time::timeout(HELLO_TIMEOUT, send.write_all(&bytes)).await;
+    Ok(Joined { agent, epoch, index, control, send, registered, position, slots: hello.slots })
+}
+
+/// Commits the `agent.joined` event for a validated `hello`, and returns the event's index.
+async fn commit_join(hub: &Hub, hello: &Hello) -> Result<EventIndex, CloseCode> {
+    let agent = hello.agent;
     let slots = hello.slots;
     let capabilities = capabilities(hello.capabilities.clone());
     let is_same_incarnation = hello.incarnation == hub.read(|world| world.cluster.incarnation());
     if is_same_incarnation {
-        check_for_copies(hub, &hello)?;
+        check_for_copies(hub, hello)?;
     }
     let crashed = if is_same_incarnation { hello.crashed.clone() } else { Vec::new() };
     let held = hello
@@ -84,30 +102,18 @@ pub(super) async fn join<C: Connection>(
             .collect()
     });
     let committed = hub.command(Command::Join { agent, node: hub.node(), slots, capabilities, crashed, held }).await;
-    let index = match committed {
-        Ok(committed) => committed.index,
+    match committed {
+        Ok(committed) => Ok(committed.index),
         // The agent has been removed, but this node has not applied that yet.
-        Err(CommandError::Rejected(Rejection::AgentUnknown)) => return Err(CloseCode::Removed),
-        Err(CommandError::Rejected(Rejection::Invalid(_))) => return Err(CloseCode::Protocol),
+        Err(CommandError::Rejected(Rejection::AgentUnknown)) => Err(CloseCode::Removed),
+        Err(CommandError::Rejected(Rejection::Invalid(_))) => Err(CloseCode::Protocol),
         Err(CommandError::Rejected(Rejection::QuotaExceeded { detail })) => {
             tracing::warn!(%agent, "rejected an agent: {detail}");
-            return Err(CloseCode::TooManyClasses);
+            Err(CloseCode::TooManyClasses)
         }
         // The event may still be committed. If so, the agent's next `agent.joined` supersedes that session.
-        Err(_) => return Err(CloseCode::Unavailable),
-    };
-    if !hub.wait_applied(index, APPLY_TIMEOUT).await {
-        return Err(CloseCode::Unavailable);
+        Err(_) => Err(CloseCode::Unavailable),
     }
-    // Register before reading the state, so that no later event is missed.
-    let registered = sessions.register(agent, index, connection.clone());
-    let welcome = welcome(hub, agent, index, &hello).ok_or(CloseCode::Rejoin)?;
-    let epoch = welcome.epoch;
-    let position = welcome.position;
-    let bytes = frame::encode(&HubToAgent::Welcome(welcome));
-    // Even if `Welcome` is not delivered, the session is in the log and has to be closed there.
-    let _ = tokio::time::timeout(HELLO_TIMEOUT, send.write_all(&bytes)).await;
-    Ok(Joined { agent, epoch, index, control, send, registered, position, slots })
 }
 
 /// Detects an agent that has missed one of its own sessions, because its data directory is a copy or was rolled back.

@@ -190,7 +190,7 @@ impl Node {
         let kv = open_kv(dir).await;
         let services = Services {
             hub: hub.clone(),
-            peers: peers.clone(),
+            peers,
             blobs: blobs.clone(),
             backups: Some(BackupSource::new(hub.clone(), dir.into(), dir.join(LOG_DIR), metrics.clone())),
             tunnels: Some(Tunnels::new(&identity, dispatcher.clone())),
@@ -208,22 +208,9 @@ impl Node {
         // These run on the main runtime, off the log thread.
         tasks.spawn(blobs::scrub(blobs.clone(), kv, metrics.clone(), stop.clone()));
         tasks.spawn(serve_links(blob_links, BLOB_LINKS_MAX, move |link| blobs::serve(blobs.clone(), link.link)));
-        tasks.spawn(run_until(stop.clone(), history::index(services.history.clone(), metrics.clone())));
-        tasks.spawn(run_until(stop.clone(), peers.poll()));
         tasks.spawn(run_until(stop.clone(), job_records::run(hub.clone(), transport.clone())));
-        tasks.spawn(run_until(stop.clone(), activity::report(hub.clone(), metrics, services.activity.clone())));
-        tasks.spawn(run_until(stop.clone(), prune::run(hub.clone(), services.past.clone())));
-        tasks.spawn(run_until(stop.clone(), admin_key::serve(hub.clone(), dir.to_owned())));
-        tasks.spawn(run_until(stop.clone(), past::evict_when_idle(services.past.clone())));
-        let owner = hub.clone();
-        let cluster_name = file.cluster_name.clone();
-        let ca = certificates.ca.subscribe();
-        tasks.spawn(serve_links(joiners, JOINERS_MAX, move |link| {
-            let ca = ca.borrow().clone();
-            let secrets =
-                JoinSecrets { cluster_name: cluster_name.clone(), ca_pem: ca.certificate, ca_key_pem: ca.key };
-            join::serve(owner.clone(), secrets, link)
-        }));
+        spawn_maintenance(&services, dir, &stop, &mut tasks);
+        spawn_join_server(joiners, hub.clone(), file.cluster_name.clone(), &certificates, &mut tasks);
         let mut listen = file.listen;
         listen.peers = transport.local_addr().map_err(cannot_listen("peers", file.listen.peers))?;
         let mut servers = JoinSet::new();
@@ -242,17 +229,14 @@ impl Node {
         tasks.spawn(run_until(listeners.clone(), async move {
             refuse.send_replace(Some(peers.announce(announced, seeds).await));
         }));
-        let name = file.cluster_name.clone();
-        let plain_rest = file.plain_rest;
-        let dir = dir.to_owned();
         Ok(Node {
             hub,
             services,
-            dir,
-            name,
+            dir: dir.to_owned(),
+            name: file.cluster_name.clone(),
             listen,
             addresses,
-            plain_rest,
+            plain_rest: file.plain_rest,
             file,
             certificates,
             refusal,
@@ -328,6 +312,33 @@ impl Node {
         self.hub.log().shutdown().await;
         self.transport.shutdown().await;
     }
+}
+
+/// Spawns the background tasks that keep a node's `services` up to date. They run until `stop` is cancelled.
+fn spawn_maintenance(services: &Services, dir: &Path, stop: &CancellationToken, tasks: &mut JoinSet<()>) {
+    let Services { hub, metrics, .. } = services;
+    tasks.spawn(run_until(stop.clone(), history::index(services.history.clone(), metrics.clone())));
+    tasks.spawn(run_until(stop.clone(), services.peers.clone().poll()));
+    tasks.spawn(run_until(stop.clone(), activity::report(hub.clone(), metrics.clone(), services.activity.clone())));
+    tasks.spawn(run_until(stop.clone(), prune::run(hub.clone(), services.past.clone())));
+    tasks.spawn(run_until(stop.clone(), admin_key::serve(hub.clone(), dir.to_owned())));
+    tasks.spawn(run_until(stop.clone(), past::evict_when_idle(services.past.clone())));
+}
+
+/// Spawns the task that answers joining and removed nodes.
+fn spawn_join_server(
+    links: mpsc::Receiver<Incoming>,
+    hub: Hub,
+    cluster_name: String,
+    certificates: &Certificates,
+    tasks: &mut JoinSet<()>,
+) {
+    let ca = certificates.ca.subscribe();
+    tasks.spawn(serve_links(links, JOINERS_MAX, move |link| {
+        let ca = ca.borrow().clone();
+        let secrets = JoinSecrets { cluster_name: cluster_name.clone(), ca_pem: ca.certificate, ca_key_pem: ca.key };
+        join::serve(hub.clone(), secrets, link)
+    }));
 }
 
 /// Waits for cancelled tasks to exit.

@@ -154,23 +154,14 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
         Some(metering) => of_task(metering.time_limit.min(rules::UNOBSERVED_TIME_MAX)).0,
         None => results + results * u128::from(quoted_percent) / 100,
     };
-    let available = world.ledger.balance(Account::ProjectAvailable(fact.project));
     let checks_percent = u128::from(if metering.is_some() {
         0
     } else {
         world.verification.checks_percent(fact.verify).max(quoted_percent)
     });
     let checks = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
-    let mut warnings = Vec::new();
-    if matching.is_empty() && world.pools_for(&demand).any(|pool| pool.is_live()) {
-        warnings.push("a pool has to start a machine first".to_string());
-    } else if matching.is_empty() {
-        warnings.push("no connected agent matches the requirements".to_string());
-        let obstacle = Obstacle::find(world, &demand, world.agents.connected()).filter(|_| metering.is_some());
-        if let Some(Obstacle { detail, remedies, .. }) = obstacle {
-            warnings.push(remedies.into_iter().fold(detail, |text, step| text + "; " + &Suggestion::from(step).change));
-        }
-    }
+    let mut warnings =
+        if matching.is_empty() { no_agent_warnings(world, &demand, metering.is_some()) } else { Vec::new() };
     if est_basis == EstimateBasis::Model && !matching.is_empty() {
         let warning = "no timings for this job kind yet; estimates assume a fast, idle machine";
         warnings.push(warning.into());
@@ -178,20 +169,11 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     if !plan.last {
         warnings.push("this job has several stages; the estimates cover only the first".into());
     }
+    warnings.extend(credit_warnings(world, fact, cost));
     let limit = fact.limits.max_credits();
-    if let Some(limit) = limit.filter(|limit| limit.0 < cost) {
-        warnings.push(format!("the job cannot start, because it needs more than its limit of {limit} credits"));
-    }
     let high =
         if plan.last && metering.is_none() { Some(Credits(cost)) } else { limit.filter(|limit| limit.0 >= cost) };
 
-    if world.spendable(fact.project).0 < cost {
-        let available = text::signed_credits(available);
-        warnings.push(format!(
-            "the job needs {} credits to start, but the project has {available}; ask an operator for more",
-            Credits(cost)
-        ));
-    }
     Ok(Plan {
         digest: Digest::of(&plan.body).to_string(),
         kind: fact.kind.clone(),
@@ -220,6 +202,35 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
         warnings,
         as_of_index: world.head.events,
     })
+}
+
+/// Explains why no connected agent can run a job. A job with tasks also gets the obstacle and its remedies.
+fn no_agent_warnings(world: &World, demand: &Demand, has_tasks: bool) -> Vec<String> {
+    if world.pools_for(demand).any(|pool| pool.is_live()) {
+        return vec!["a pool has to start a machine first".to_string()];
+    }
+    let mut warnings = vec!["no connected agent matches the requirements".to_string()];
+    let obstacle = Obstacle::find(world, demand, world.agents.connected()).filter(|_| has_tasks);
+    if let Some(Obstacle { detail, remedies, .. }) = obstacle {
+        warnings.push(remedies.into_iter().fold(detail, |text, step| text + "; " + &Suggestion::from(step).change));
+    }
+    warnings
+}
+
+/// Warns if the job's credit limit or its project's balance is below `cost`, the micro-credits that it needs to start.
+fn credit_warnings(world: &World, fact: &JobSubmitted, cost: u128) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if let Some(limit) = fact.limits.max_credits().filter(|limit| limit.0 < cost) {
+        warnings.push(format!("the job cannot start, because it needs more than its limit of {limit} credits"));
+    }
+    if world.spendable(fact.project).0 < cost {
+        let available = text::signed_credits(world.ledger.balance(Account::ProjectAvailable(fact.project)));
+        warnings.push(format!(
+            "the job needs {} credits to start, but the project has {available}; ask an operator for more",
+            Credits(cost)
+        ));
+    }
+    warnings
 }
 
 fn seconds(ns: u64, p95_factor: u64) -> SecondsEstimate {
