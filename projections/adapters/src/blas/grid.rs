@@ -23,7 +23,8 @@ const SIDE_MAX: u64 = 2048;
 const SIDE_MIN: u64 = 256;
 /// Target number of tiles per slot.
 const TILES_PER_SLOT: u64 = 4;
-/// Limits on a *small* product: the number of its tiles, and the entries in all of their panels together.
+/// Limits up to which a product is small enough for the hub to check every tile in full: the number of its tiles, and
+/// the entries in all of their panels together.
 const SMALL_TILES_MAX: u64 = 64;
 const SMALL_PANEL_ENTRIES_MAX: u64 = 1 << 22;
 
@@ -33,7 +34,8 @@ pub struct Grid {
     pub product: Product,
     /// Whether to compute only the tiles that intersect the lower triangle.
     pub lower_only: bool,
-    /// The matrices, rows and columns of a full tile. It has several matrices only if it covers them whole.
+    /// The number of matrices, rows and columns in a full tile. A tile spans several matrices only if it contains each
+    /// of them entirely.
     pub tile_shape: [u64; 3],
 }
 
@@ -152,7 +154,7 @@ pub fn lower_entries(rows: &Range<u64>, cols: &Range<u64>) -> u64 {
     (up_to(rows.end) - up_to(rows.start)) as u64
 }
 
-/// Returns the entries of a tile that takes about a second, or fewer if slots would be idle.
+/// Returns the number of entries in a tile that takes about a second, or fewer if slots would be idle.
 fn target_entries(product: &Product, slots: u32) -> u64 {
     let total = product.shape().iter().product::<u64>();
     let entry_ps = product_entry_ps(product);

@@ -13,7 +13,8 @@ pub fn panel_length(rows: u64, cols: u64) -> u64 {
 /// Returns the memory for a tile of a product.
 pub fn product_bytes(dtype: Dtype, [count, rows, cols]: [u64; 3], inner: u64) -> u64 {
     let panels = (rows + cols) * panel_length(rows, cols).min(inner);
-    // The sums, and either those of the current block or C. An operand is copied if it has to be transposed.
+    // Memory for the running sums, and for either the current block's sums or C. An operand is copied if it has to be
+    // transposed.
     dtype.bytes() * count * rows * cols + 8 * (3 * rows * cols + 2 * panels)
 }
 

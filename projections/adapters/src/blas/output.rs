@@ -23,7 +23,7 @@ pub fn check(grid: &Grid, output: MatrixView, blobs: &dyn Blobs) -> Result<Findi
     let mut is_wrong = vec![false; grid.band_lengths().count()];
     let mut mark = |matrix, row| is_wrong[grid.band_of(matrix, row) as usize] = true;
     let findings = freivalds::product(&grid.product, &Tile { matrices, rows, cols }, output, blobs, &mut mark)?;
-    // In a symmetric output, an error also shows in an earlier band than its own, so the last ones are named.
+    // A symmetric output mirrors each error into an earlier row of tiles, so only the last wrong rows are reported.
     let skipped = is_wrong.iter().filter(|is_wrong| **is_wrong).count().saturating_sub(SUSPECT_BANDS_MAX);
     let bands = grid.band_lengths().scan(0, |end, length| Some(core::mem::replace(end, *end + length as u32)..*end));
     let wrong = bands.zip(is_wrong).filter(|(_, is_wrong)| *is_wrong).skip(skipped);

@@ -57,7 +57,7 @@ pub struct Product {
     pub inner: u64,
     pub a: MatrixView,
     pub b: MatrixView,
-    /// `None` if `beta` is 0, for the same reason.
+    /// The matrix C, or `None` if `beta` is 0, so that C is not read and its NaNs do not propagate.
     pub c: Option<MatrixView>,
 }
 
@@ -136,7 +136,7 @@ impl FactorTile {
         })
     }
 
-    /// Views the column's diagonal tile, unless this is it.
+    /// Returns a view of the column's diagonal tile, or `None` if this tile is itself on the diagonal.
     pub fn diagonal(&self) -> Option<MatrixView> {
         self.diagonal.map(|blob| MatrixView::tile(blob, self.dtype, [1, length(&self.cols), length(&self.cols)]))
     }

@@ -29,9 +29,10 @@ pub const CHECK_RESIDUAL: u32 = 1 << 4;
 
 /// Side of the block that is recomputed in a product, and the number of entries recomputed in a factor.
 const SAMPLE_SIDE: u64 = 4;
-/// A block costs up to two reads per term, so on average a product is sampled only once per this many entries…
+/// On average, one block is recomputed per this many entries of a product, because a block costs up to two reads per
+/// term.
 const ENTRIES_PER_SAMPLE: u64 = 1 << 20;
-/// …or this often, whichever is more. Smaller tiles then add nothing to the total.
+/// The minimum average number of blocks recomputed per product, regardless of its tiling.
 const SAMPLES_MIN: u64 = 8;
 
 /// Checks every row of a tile of a product, and a sample as [`sample`] does.

@@ -55,7 +55,7 @@ struct Record {
 struct Storm {
     /// Line number of the storm's first row.
     line: u64,
-    /// The time of its latest row.
+    /// The time of the storm's latest row.
     seconds: Option<i64>,
 }
 
@@ -217,7 +217,7 @@ impl Builder {
     }
 }
 
-/// A track without gaps, with the values that its encoding has.
+/// A track with its gaps filled, and its values rounded as in the binary encoding.
 #[derive(Debug)]
 pub struct Track {
     pub line: u64,

@@ -16,7 +16,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault, FinishedStage};
 
-/// With a record at least this many years long, `years` is expected to agree with it.
+/// If the tracks span at least this many years, a much larger `years` in the spec produces a warning.
 const SPAN_YEARS_MIN: f64 = 10.0;
 
 /// The losses of one financial perspective, in cell order.
@@ -44,7 +44,7 @@ pub fn document(
         events: Vec::with_capacity(cells as usize),
         years: Vec::with_capacity(spec.years_simulated.unwrap_or(0) as usize),
     };
-    // Gross, and ground-up if that can differ.
+    // One perspective for gross losses, and one for ground-up losses if the exposure has policy terms.
     let mut perspectives: Vec<Perspective> = (0..=u8::from(parsed.exposure.steps > 0)).map(empty).collect();
     let results = ShardResults::of(events);
     let mut wind_max = 0.0f64;
@@ -126,7 +126,8 @@ fn standard_error(spec: &Spec, losses: &[f64]) -> f64 {
     libm::sqrt(total(squares))
 }
 
-/// Says where the length of the record came from if the spec does not give it, or that the file disagrees.
+/// Returns a warning if the length of the historical record had to be inferred, or if the spec's `years` disagrees with
+/// the track file.
 fn record_warning(spec: &Spec, parsed: &Parsed) -> Option<String> {
     let spanned = |span: f64| format!("the tracks span {}", counted(span as u64, "year"));
     match (spec.years, parsed.span()) {

@@ -23,7 +23,7 @@ pub struct Row {
     pub member: u32,
     /// Gross loss, after deductibles and limits, in the currency of the exposure.
     pub loss: f64,
-    /// The loss before them.
+    /// Ground-up loss, before deductibles and limits.
     pub ground_up: f64,
     /// Maximum wind speed over all exposure points, in m/s.
     pub max_wind: f64,

@@ -71,7 +71,7 @@ impl Point {
     }
 }
 
-/// Returns how many of a subtree's leaves, at least two, are in its first half.
+/// Returns how many of a subtree's `leaves` go into its first half. `leaves` must be at least 2.
 pub fn split(leaves: usize) -> usize {
     leaves / 2
 }

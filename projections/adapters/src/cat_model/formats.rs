@@ -145,7 +145,7 @@ pub struct Perturb {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Hazard {
     pub wind: Wind,
-    /// In m/s.
+    /// The wind speed threshold, in m/s.
     pub threshold: f64,
     pub vulnerability: Vulnerability,
     /// See [`Spec::dt_h`].
@@ -208,11 +208,12 @@ pub struct Years {
     /// The events that cause a loss; see [`EVENT_BYTES`].
     pub events: Digest,
     pub event_count: u64,
-    /// Their total annual rate.
+    /// The total annual rate of the events that cause a loss.
     pub rate: f64,
-    /// Their smallest ground-up loss, or 0 if there is none.
+    /// The smallest ground-up loss among the events that cause a loss, or 0 if there are none.
     pub loss_min: f64,
-    /// The estimated time for a year. It counts all events, because which of them cause a loss is the agents' word.
+    /// The estimated time to simulate one year. It counts all events, because the number that cause a loss is reported
+    /// by agents and cannot be trusted.
     pub year_ns: u64,
 }
 

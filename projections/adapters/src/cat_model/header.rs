@@ -13,11 +13,11 @@ const LISTED_MAX: usize = 12;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Header {
-    /// As written in the file.
+    /// The column names as written in the file.
     given: Vec<String>,
-    /// Shortened for messages.
+    /// The column names, shortened for messages.
     shown: Vec<String>,
-    /// See [`normalized`].
+    /// The column names in [`normalized`] form.
     names: Vec<String>,
     /// The columns that were renamed, which take precedence over the others.
     renamed: Vec<usize>,
@@ -37,7 +37,8 @@ impl Header {
         Header { names: given.iter().map(|name| normalized(name)).collect(), shown, given, renamed: Vec::new() }
     }
 
-    /// Renames columns, given pairs of a new name and the name in the file. A column that had a new name loses it.
+    /// Renames columns, given pairs of a new name and the name in the file. Any other column that already has one of
+    /// the new names loses that name.
     ///
     /// # Errors
     /// Fails with `missing-column` or `duplicate-column`.

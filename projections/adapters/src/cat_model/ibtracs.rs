@@ -41,7 +41,8 @@ const VMAX: [&str; 21] = [
     "neumann_wind",
     "mlc_wind",
 ];
-/// Names that imply no unit. The others belong to IBTrACS and CLIMADA, which use knots and nautical miles.
+/// Column names that imply no unit. All other accepted names belong to IBTrACS and CLIMADA, which use knots and
+/// nautical miles.
 const UNITLESS: [&str; 6] = ["vmax", "max_wind", "wind", "wind_speed", "rmax", "rmw"];
 const ID: [&str; 9] = ["sid", "ibtracsid", "storm_id", "track_id", "event_id", "id", "track", "storm", "usa_atcf_id"];
 const PCEN: [&str; 23] = [

@@ -125,7 +125,8 @@ fn read(
     parsed.work = survey.work;
     parsed.track_nodes_max = survey.track_nodes_max;
     parsed.tracks.wind_max = survey.wind_max;
-    // The warnings about the start of the tracks may not hold for the whole file. Those about the exposure do.
+    // If only the start of the track file was read, its warnings may not hold for the whole file. Warnings about the
+    // exposure always do.
     let is_whole = tracks.as_ref().is_ok_and(|(_, is_whole)| *is_whole);
     let outcomes = [
         ("/spec/tracks", tracks.map(|(warnings, _)| warnings), files.strict && is_whole),
@@ -141,7 +142,8 @@ fn read(
             }
             Err(fault) => faults.add(pointer, fault.code, fault.detail, "fix the file and upload it again"),
             Ok(warnings) => {
-                // Other perils, and what the survey finds, are caveats about the model rather than damage to a file.
+                // Other perils and the survey's warnings are caveats about the model, not defects in a file, so
+                // `strict` does not reject them.
                 for fault in warnings.faults().filter(|fault| is_strict && fault.code != FailureCode::OtherPeril) {
                     faults.add(pointer, fault.code, fault.detail, "fix the file, or set `strict=false`");
                 }
@@ -251,7 +253,8 @@ fn detected(first: &Row<'_>, header: &Header) -> Format {
     }
 }
 
-/// Returns the format of a table with renamed columns. It is the native one only if that has a use for all of them.
+/// Returns the format of a table with renamed columns. The native CSV format is chosen only if it supports every
+/// renamed column.
 fn table_format(header: &Header) -> Format {
     let is_foreign = |name: &str| matches!(name, "storm_id" | "time" | "basin") || name.starts_with("step_");
     let has_foreign = header.names().iter().enumerate().any(|(at, name)| header.is_renamed(at) && is_foreign(name));

@@ -9,17 +9,18 @@ use alloc::string::String;
 use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
 
-/// For each of our names, the name of the column in the file.
+/// Maps each standard column name to the name of that column in the user's file.
 pub type Mapping = BTreeMap<String, String>;
 
 /// Columns that number the time steps of a storm, and the hours per step.
 pub const STEP_NUMBERS: [(&str, f64); 3] = [("step_1h", 1.0), ("step_3h", 3.0), ("step_6h", 6.0)];
 const NAME_BYTES_MAX: usize = 255;
-/// Source: N. Sparks and R. Toumi, "The Imperial College Storm Model (IRIS) Dataset", Scientific Data 11 (2024) 424.
+/// The default column mapping for IRIS files. Source: N. Sparks and R. Toumi, "The Imperial College Storm Model (IRIS)
+/// Dataset", Scientific Data 11 (2024) 424.
 const IRIS: [(&str, &str); 5] =
     [("track", "tcid"), ("step_3h", "timestep"), ("vmax_ms", "vmax"), ("pcen_mb", "pmin"), ("rmax_km", "rmw")];
 
-/// Returns what a column of this name holds, whatever its unit, or `None` if the name is not one of ours.
+/// Returns what a column of this name holds, whatever its unit, or `None` if the name is not a standard column name.
 fn role(name: &str) -> Option<&str> {
     match name {
         "track" | "storm_id" => Some("track"),

@@ -14,9 +14,9 @@ const FILES: MemoryCause = MemoryCause { pointer: "/spec/tracks", fix: "split th
 const EVENTS: MemoryCause = MemoryCause { pointer: "/spec/members", fix: "use fewer members or tracks" };
 const YEARS: MemoryCause = MemoryCause { pointer: "/spec/years_simulated", fix: "simulate fewer years" };
 
-/// The survey's grids and its map of the exposure.
+/// Memory for the survey's grids and its map of the exposure.
 const TABLES_BYTES: u64 = 4 << 20;
-/// In the kernel: a point's position, value, peak wind and index of terms, and its share of the k-d tree.
+/// Kernel memory per exposure point: its position, value, peak wind and index of terms, and its share of the k-d tree.
 const POINT_BYTES: u64 = 48;
 
 /// Returns the largest blobs that files of these sizes can be parsed into.
@@ -48,7 +48,7 @@ pub fn reserve_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Fault> {
     blobs.reserve(parse_bytes(file_bytes) + rates_bytes(spec), FILES)
 }
 
-/// The rates as a file, decoded, and in a copy of the spec.
+/// Returns the memory for three copies of the rates: the file, the decoded values and a copy of the spec.
 fn rates_bytes(spec: &Spec) -> u64 {
     spec.rates.as_ref().map_or(0, |rates| 3 * 8 * rates.count())
 }

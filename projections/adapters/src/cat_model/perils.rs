@@ -15,7 +15,7 @@ const OTHERS: [&str; 43] = [
     "XHL", "XLT", "XSL", "XTD", "XX1", "XZ1", "ZFZ", "ZIC", "ZSN", "ZST", "ZZ1",
 ];
 
-/// What a row of a location file says about tropical cyclone wind, from most to least.
+/// Whether a row of a location file covers tropical cyclone wind. The most relevant case comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Scope {
     /// The location is covered, and the row's terms apply.
@@ -26,7 +26,8 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// Reads a row, given the columns `LocPerilsCovered` and `LocPeril`. Without codes, either includes all perils.
+    /// Reads a row, given the columns `LocPerilsCovered` and `LocPeril`. A column that is absent or empty counts as
+    /// including all perils.
     ///
     /// # Errors
     /// Fails with `unknown-peril`, because a guess would drop or invent a location or its terms.

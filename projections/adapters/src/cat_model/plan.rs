@@ -27,18 +27,18 @@ pub const CELLS_MAX: u64 = 1 << 22;
 pub const SHARDS_MAX: u64 = 1 << 16;
 
 // The cost model, measured on one core with AVX-512.
-/// Parsing a byte of either file.
+/// Time to parse one byte of the track or exposure file.
 const BYTE_NS: u64 = 30;
-/// Reading a track and summing an event's losses.
+/// Time to read a track and sum an event's losses.
 const EVENT_NS: u64 = 2000;
-/// Interpolating a node and finding that no exposure is near, and perturbing it.
+/// Time to interpolate a track node that has no exposure nearby, and (below) to perturb a node.
 const NODE_NS: u64 = 90;
 const PERTURB_NS: u64 = 1400;
-/// Setting up the wind field of a time step near the exposure.
+/// Time to set up the wind field of a time step near the exposure.
 const NEAR_STEP_NS: u64 = 4000;
-/// A point within reach of a time step, averaged over those that are skipped and those that are not.
+/// Average time per exposure point within reach of a time step, including points that are skipped.
 const PAIR_NS: u64 = 3;
-/// Sampling a year or one of its events.
+/// Time to sample a year or one of its events.
 const DRAW_NS: u64 = 300;
 
 /// Validates the files as far as the hub reads them, and the limits that follow.
@@ -53,7 +53,8 @@ pub fn check_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>
     reserve_document(spec, &parsed, blobs).map_err(stopped)
 }
 
-/// Returns a lower bound on the number of tracks, of which only the first may have been parsed. Each rate has one.
+/// Returns a lower bound on the number of tracks when only the start of the file may have been parsed. There is one
+/// track for each rate in the spec.
 fn tracks_min(spec: &Spec, parsed: &Parsed) -> u64 {
     spec.rates.as_ref().map_or(0, Rates::count).max(parsed.tracks.count.into())
 }
@@ -63,8 +64,8 @@ fn reserve_document(spec: &Spec, parsed: &Parsed, blobs: &dyn Blobs) -> Result<(
     memory::reserve_document(spec, tracks_min(spec, parsed) * spec.cells_per_track(), parsed, blobs)
 }
 
-/// Checks the limits that depend on the tracks. Unless `is_whole`, `parsed` describes the start of the file, and only
-/// what no further track could put right is a fault.
+/// Checks the limits that depend on the tracks. Unless `is_whole`, `parsed` describes the start of the file, so only
+/// violations that the remaining tracks cannot fix are reported.
 fn check_limits(spec: &Spec, parsed: &Parsed, is_whole: bool) -> Result<(), Vec<SpecFault>> {
     let are_rates_known = is_whole || spec.years.is_some() || spec.rates.is_some();
     let count = if is_whole { parsed.tracks.count as usize } else { tracks_min(spec, parsed) as usize };

@@ -38,7 +38,7 @@ impl Rates {
             let detail = format!("expected a 1-D array of at most {TRACKS_MAX} rates, got shape {:?}", header.shape);
             return Err(Fault::new(FailureCode::NpyShape, detail));
         }
-        // The file, the decoded rates, and a copy of them while a stage is planned.
+        // Reserve memory for the file, the decoded rates, and a copy of them while a stage is planned.
         let cause = MemoryCause { pointer: "/spec/rates", fix: "split the tracks across several jobs" };
         blobs.reserve(3 * 8 * header.count(), cause)?;
         let bytes = blobs.whole(&digest, TRACKS_MAX as u64 * 8 + HEADER_BYTES_MAX)?;

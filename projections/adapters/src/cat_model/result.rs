@@ -17,10 +17,10 @@ pub struct CatModelResult {
     pub total_value: Float,
     pub years: Option<f64>,
     pub elt: File,
-    /// After deductibles and limits.
+    /// Losses after deductibles and limits.
     #[serde(flatten)]
     pub gross: Losses,
-    /// Before them; `None` if the exposure has none.
+    /// Losses before deductibles and limits, or `None` if the exposure has no policy terms.
     pub ground_up: Option<Losses>,
     pub warnings: Vec<String>,
 }

@@ -75,7 +75,7 @@ pub struct Spec {
     /// of at most an hour, and those again as [`steps_in_hour`](super::wind::steps_in_hour) says.
     pub dt_h: Option<f64>,
     pub wind: Wind,
-    /// In m/s.
+    /// The wind speed threshold, in m/s.
     pub wind_threshold: f64,
     #[serde(with = "VulnerabilityJson")]
     pub vulnerability: Vulnerability,

@@ -52,7 +52,7 @@ struct Start {
     /// Basin, year and storm number, which are unique within a published file.
     id: [i32; 3],
     step: i32,
-    /// How often the years of the basin have gone back before this row.
+    /// How many times this basin's year numbering has restarted before this row.
     restarts: u32,
 }
 
@@ -63,7 +63,7 @@ pub struct Reader {
     indexes: Option<usize>,
     /// Storm ID and time step of the previous row.
     previous: Option<([i32; 3], i32)>,
-    /// For each basin: the year of the previous storm, and how often the years have gone back.
+    /// For each basin: the year of the previous storm, and how many times the year numbering has restarted.
     basins: [(i32, u32); PENV.len()],
     starts: Vec<Start>,
 }
@@ -100,7 +100,8 @@ fn header_indexes(row: &Row<'_>) -> Result<Option<usize>, Fault> {
     }
 }
 
-/// Returns the number of index columns in a row of data. The pressure shows it, since no column before it is as large.
+/// Returns the number of index columns in a row of data. The position of the pressure reveals that number, since no
+/// earlier column has such large values.
 fn data_indexes(row: &Row<'_>) -> usize {
     let is_pressure = |at| matches!(row.optional("pressure", at, PRESSURE.0, PRESSURE.1), Ok(Some(_)));
     (0..=INDEXES_MAX).find(|indexes| is_pressure(shift(row, *indexes) + 7)).unwrap_or(0)
@@ -109,8 +110,9 @@ fn data_indexes(row: &Row<'_>) -> usize {
 impl Reader {
     /// Returns how many published files of one basin were concatenated.
     ///
-    /// In any order, there are as many as there are copies of a storm ID. A regional selection may have fewer copies,
-    /// so the restarts of the years count too, but only if IDs recur across every one of them.
+    /// Whatever the order of the rows, the number of files equals the number of copies of a storm ID. A regional
+    /// selection may have fewer copies, so the restarts of the years count too, but only if IDs recur across every one
+    /// of them.
     ///
     /// # Errors
     /// Fails with `not-ascending` if the rows are so shuffled that most tracks are fragments of storms.
@@ -147,7 +149,7 @@ impl FormatReader for Reader {
         let integer =
             |name, at: usize, max| row.within(name, row.number(name, row.field(at))?, 0.0, max).map(|n| n as i32);
         if first > indexes {
-            // Otherwise an index and a year could pass for a year and a month.
+            // Validate the month, or an index column and a year could be mistaken for a year and a month.
             integer("month", indexes + 1, 12.0)?;
         }
         let year = integer("year", indexes, YEAR_MAX)?;

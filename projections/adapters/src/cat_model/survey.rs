@@ -22,7 +22,8 @@ const SPEED_KMH_MAX: f64 = 200.0;
 const STEP_RADII_MAX: f64 = 2.0;
 /// Winds and pressures are compared where the pressure deficit is at least this many hPa.
 const DEFICIT_MIN: f64 = 20.0;
-/// The range of ratios between reported and typical winds that knots can explain. For m/s it is 0.51, for km/h 1.85.
+/// The range of ratios between reported and typical winds that is plausible if the winds are in knots. For m/s the
+/// ratio is 0.51, for km/h 1.85.
 const WIND_RATIOS: core::ops::Range<f64> = 0.65..1.55;
 
 /// The exposure in one cell.

@@ -20,7 +20,7 @@ pub const ROW_BYTES_MAX: usize = 16 * 1024;
 const FIELDS_MAX: usize = 1024;
 /// Maximum file size.
 pub const TEXT_BYTES_MAX: u64 = 2 << 30;
-/// Must be even, so that a chunk never splits a UTF-16 code unit.
+/// Bytes read at a time. Must be even, so that a chunk never splits a UTF-16 code unit.
 const CHUNK_BYTES: u64 = 256 * 1024;
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 /// Sentinels for missing values.

@@ -62,7 +62,7 @@ impl Step {
     }
 }
 
-/// Returns the gross loss of a location with these steps, at least one, and this damage ratio.
+/// Returns the gross loss of a location, given its policy terms and its damage ratio. `steps` must not be empty.
 #[inline]
 pub fn gross(steps: &[Step], ratio: f64) -> f64 {
     steps.iter().fold(0.0, |before, step| {

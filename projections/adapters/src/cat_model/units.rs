@@ -20,9 +20,9 @@ const MILE_KM: f64 = 1.609344;
 /// A physical quantity.
 #[derive(Debug)]
 pub struct Quantity {
-    /// Spellings of each unit, and how many of it make one of ours.
+    /// Spellings of each unit, and the divisor that converts it to the model's unit (knots, hPa or nautical miles).
     units: &'static [(&'static [&'static str], f64)],
-    /// The valid range in our unit.
+    /// The valid range in the model's unit.
     range: (f64, f64),
 }
 
@@ -54,7 +54,7 @@ pub struct Column {
     /// The name without its unit and averaging period.
     pub base: &'static str,
     quantity: &'static Quantity,
-    /// How many of the column's unit make one of ours, or `None` if the file does not say.
+    /// The divisor that converts the column's values to the model's unit, or `None` if the file states no unit.
     pub unit: Option<f64>,
     /// Ratio to the 1-minute sustained wind, or `None` if the file does not say.
     pub averaging: Option<f64>,
@@ -113,7 +113,7 @@ impl Column {
         Ok(())
     }
 
-    /// Returns the column's value in our unit, or `None` if it is missing.
+    /// Returns the column's value in the model's unit, or `None` if it is missing.
     ///
     /// # Errors
     /// As [`Row::optional`].

@@ -40,7 +40,8 @@ pub fn check(plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
     }
 }
 
-/// Whether files of these sizes can have this outcome. The shards that read the blobs check them against it.
+/// Whether parsing files of these sizes could have produced `parsed`. Later shards check the blobs against `parsed`
+/// when they read them.
 fn is_plausible(parsed: &Parsed, file_bytes: [u64; 2]) -> bool {
     let Parsed { tracks, exposure, work, .. } = parsed;
     let (tracks_max, exposure_max) = parsed_max(file_bytes);

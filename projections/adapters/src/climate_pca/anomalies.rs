@@ -13,7 +13,8 @@ use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
 
-/// The mean of a point that is missing in some samples. That of a point that is missing in all is NaN.
+/// The marker stored as the mean of a point that is missing in some samples. A point that is missing in all samples
+/// gets NaN.
 pub const PARTLY_MISSING: f64 = f64::INFINITY;
 
 /// Reads little-endian doubles, starting at element `first`.
@@ -51,7 +52,7 @@ pub fn dot(a: &[f64], b: &[f64]) -> f64 {
     a_rest.iter().zip(b_rest).fold((sums[0] + sums[1]) + (sums[2] + sums[3]), |sum, (a, b)| sum + a * b)
 }
 
-/// A reader of Y. Every method fails if a blob cannot be read.
+/// A reader of Y, the samples × points matrix of weighted anomalies. Every method fails if a blob cannot be read.
 #[derive(Debug)]
 pub struct Anomalies<'a> {
     pub matrix: &'a Matrix,

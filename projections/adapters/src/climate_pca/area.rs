@@ -19,7 +19,7 @@ use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 
 pub const POINTER: &str = "/spec/area";
-/// Exceeds the Earth's surface in cm², so a larger value is an undeclared fill value.
+/// The largest valid cell area. It exceeds the Earth's surface in cm², so a larger value is an undeclared fill value.
 const AREA_MAX: f64 = 1e19;
 
 /// Where the areas are stored.
@@ -67,7 +67,7 @@ impl AreaFile {
     }
 }
 
-/// Adapts the advice about a member's file to the file of the areas.
+/// Rewrites advice about an input file so that it applies to the file of cell areas.
 pub fn reworded(advice: &str) -> String {
     advice.replace("`var=", "`area_var=")
 }
@@ -142,7 +142,7 @@ pub fn of_source(grid: &Grid, source: &Source, slab: &[u8]) -> Result<Vec<f64>, 
 /// Returns the field's axis for each axis of the areas: by name, as latitude or longitude, or else by position.
 fn axes_of(field: &Grid, areas: &Grid) -> Option<Vec<usize>> {
     let horizontal = |grid: &Grid| [&grid.latitude, &grid.longitude].map(|found| found.as_ref()?.axis());
-    // Positions count only if the coordinates will confirm them, or if the field has none to contradict them.
+    // Match axes by position only if the coordinates can confirm the match, or if the field has no coordinates.
     let by_position = (field.latitude.is_some() && areas.latitude.is_some()) || field.coordinates().next().is_none();
     let skipped = field.axes.len().checked_sub(areas.axes.len())?;
     let mut axes = Vec::new();

@@ -107,7 +107,7 @@ impl Decoding {
         let stored = Stored { variable, number, unsigned: unsigned.is_some() };
         let mut warnings = Vec::new();
         let mut valid = stored.valid_range(&mut warnings);
-        // Some versions of NEMO write such a range, which would mask every value.
+        // Some versions of NEMO write a minimum above the maximum, which would mask every value.
         if valid.take_if(|(low, high)| *low > *high).is_some() {
             warnings.push(format!("ignored the valid range of `{name}`, whose minimum exceeds its maximum"));
         }

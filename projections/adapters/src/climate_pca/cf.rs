@@ -219,7 +219,8 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     let [latitude, longitude] = [LATITUDE, LONGITUDE].map(|role| field.horizontal(&role));
     let spanned: Vec<usize> = latitude.iter().chain(&longitude).flat_map(|found| found.dimensions.clone()).collect();
     let sample = field.sample_dimension(&spanned, &mut warnings);
-    // Fields that do not vary in time, such as a land mask, are no alternative.
+    // Warn only about other variables that vary in time. The user cannot have meant a constant one, such as a land
+    // mask.
     if let Some(other) = passed_over.iter().find(|other| sample.is_some_and(|at| other.dimensions.contains(&at))) {
         let other = excerpt(&other.name);
         let guess = format!("analysed `{name}`, not `{other}`, because it has the most dimensions");
@@ -357,7 +358,8 @@ fn main_field(header: &Header) -> Result<(usize, Vec<&Variable>), SpecFault> {
 struct Field<'a> {
     file: &'a dyn Dataset,
     variable: &'a Variable,
-    /// Numeric variables in its own and enclosing groups that have no other dimensions, most likely first.
+    /// Possible coordinates, most likely first: the numeric variables in the field's group and its enclosing groups
+    /// that use only the field's dimensions.
     candidates: Vec<&'a Variable>,
 }
 
@@ -410,7 +412,8 @@ impl<'a> Field<'a> {
         self.plays(dimension, &TIME) || self.own(dimension).is_some_and(has_dates)
     }
 
-    /// Whether nothing suggests that a dimension is horizontal. `spanned` are those of latitude and longitude.
+    /// Whether nothing suggests that a dimension is horizontal. `spanned` lists the dimensions of latitude and
+    /// longitude.
     fn is_extra(&self, dimension: usize, spanned: &[usize]) -> bool {
         !spanned.contains(&dimension) && !is_among(&self.dimension(dimension).name, &HORIZONTAL_NAMES)
     }
@@ -441,7 +444,7 @@ impl<'a> Field<'a> {
         })
     }
 
-    /// Reads a candidate. If it has the dimension `fixed`, only at its first index.
+    /// Reads the values of a possible coordinate variable. Along the dimension `fixed`, only the first index is read.
     fn values(&self, variable: &Variable, fixed: Option<usize>) -> Result<Vec<f64>, FileFault> {
         let (decoding, _) = Decoding::of(variable)?;
         let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == fixed);

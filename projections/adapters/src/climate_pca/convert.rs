@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum size of a piece. An agent holds one in memory.
 pub const PIECE_BYTES_MAX: u64 = 64 << 20;
-/// Maximum number of pieces of a job, all of which are listed in a plan, and of a run.
+/// Maximum number of converted blobs (pieces) per job, whose plan lists them all, and per conversion shard.
 pub const PIECES_MAX: usize = 1400;
 pub const RUN_PIECES_MAX: usize = 512;
 /// Maximum total size of the input files.
@@ -31,13 +31,15 @@ pub const INPUT_BYTES_MAX: u64 = 48 << 30;
 /// Stored values are read in slabs of about this size.
 pub const SLAB_BYTES: u64 = 32 << 20;
 const LISTING_BYTES_MAX: u64 = 192 << 20;
-/// What a run may upload. It can far exceed its files, because HDF5 compresses and does not store unwritten chunks.
+/// What one conversion shard may upload. This can far exceed the size of its input files, because HDF5 compresses and
+/// does not store unwritten chunks.
 pub const UPLOAD_LIMIT: UploadLimit = UploadLimit {
     bytes: RUN_PIECES_MAX as u64 * PIECE_BYTES_MAX + LISTING_BYTES_MAX,
     blobs: 1 + RUN_PIECES_MAX as u64,
 };
 
-/// A run ends once it has this many files or bytes, or a larger share of the total than one in [`RUN_SHARES`].
+/// A run (the files that one shard converts) ends once it has this many files or bytes, or a larger share of the total
+/// than one in [`RUN_SHARES`].
 const RUN_FILES: usize = 32;
 const RUN_BYTES: u64 = 32 << 20;
 const RUN_SHARES: usize = 128;

@@ -25,7 +25,7 @@ const SAMPLE_BYTES: u64 = 112;
 /// Y is read in blocks of at most this many entries.
 pub const BLOCK_ENTRIES: u64 = 1 << 19;
 const DOUBLE: u64 = 8;
-/// The packed operands of a matrix product.
+/// Memory for the packed operands of a matrix product.
 const GEMM_BYTES: u64 = 12 << 20;
 const MEMBERS: MemoryCause =
     MemoryCause { pointer: "/spec/members", fix: "use a coarser grid, a smaller region or fewer samples" };
@@ -42,7 +42,8 @@ pub fn members_bytes(members: &Members) -> u64 {
     members.files.iter().map(|(_, name)| 256 + 2 * name.len() as u64).sum()
 }
 
-/// Returns the memory for decoding a listing and comparing its grid. A time of one byte becomes eight.
+/// Returns the memory for decoding a listing and comparing its grid. A timestamp encoded in one byte takes eight when
+/// decoded.
 pub fn listing_bytes(encoded_bytes: u64) -> u64 {
     25 * encoded_bytes.min(4 << 20) + 8 * encoded_bytes
 }
@@ -62,7 +63,8 @@ pub fn solver_bytes(size: Size) -> u64 {
     let order = size.order();
     let basis = size.basis_max().min(order);
     let (matrix, width) = if order <= ORDER_MAX { (order * order, size.modes) } else { (0, size.block()) };
-    // The basis, its image and two working copies; the projected eigenproblem; the vectors on the long side of Y.
+    // The terms are: the basis, its image and two working copies; the projected eigenproblem; the vectors on the long
+    // side of Y.
     let doubles = matrix + 5 * basis * order + 5 * basis * basis + 4 * width * size.terms() + 2 * BLOCK_ENTRIES;
     DOUBLE * doubles + GEMM_BYTES + catalog_bytes(size.samples, size.points)
 }
@@ -99,9 +101,9 @@ pub fn resources(stage: &Stage) -> Resources {
 }
 
 fn conversion_resources(conversion: &Conversion) -> Resources {
-    /// The metadata, coordinates and caches of the NetCDF-4 reader.
+    /// Memory for the metadata, coordinates and caches of the NetCDF-4 reader.
     const HDF5_BYTES: u64 = 96 << 20;
-    /// The manifest, and the times of a run.
+    /// Memory for the manifest, and for the timestamps in one shard's files.
     const LISTS_BYTES: u64 = 32 << 20;
     let inputs = (0..conversion.runs.len()).flat_map(|shard| conversion.inputs(shard));
     // The areas have a grid of their own, and both grids are copied to match them.

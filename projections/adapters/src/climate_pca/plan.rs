@@ -28,10 +28,10 @@ pub const TILES_MAX: u64 = 16;
 const SHARD_MEANS_MAX: u64 = 1 << 23;
 /// Maximum side of a tile.
 const EDGE_MAX: u64 = 512;
-/// Shards are at least this large, because smaller ones mostly read, which the price does not cover.
+/// Minimum shard sizes. A smaller shard would spend most of its time reading, which its price does not cover.
 const MEAN_POINTS_MIN: u64 = 2048;
 const EDGE_MIN: u64 = 192;
-/// Up to this many entries of Y, reading takes no time to speak of, and the client may choose smaller shards.
+/// Up to this many entries of Y, reading takes negligible time, and the client may choose smaller shards.
 const SMALL_ENTRIES_MAX: u64 = 1 << 16;
 
 /// Conversion time per byte of a file, and per NetCDF-4 file for starting its sandbox.
@@ -137,7 +137,7 @@ fn next(
         }
         Step::Gram { edge } => solve(Some((edge, results))),
         Step::Solve { .. } => {
-            // Fails now if the reduction would.
+            // Run the final checks now, so that a job that would fail them does not pay for the reconstruction.
             modes::check(spec, &anomalies.catalog, results[0], blobs)?;
             let samples = anomalies.catalog.spans.iter().map(|span| span.samples).collect();
             matrix.pieces.clear();

@@ -18,7 +18,7 @@ pub struct Solution<'a> {
     blobs: &'a dyn Blobs,
     blob: Digest,
     size: Size,
-    /// Fewer than requested if Y has a lower rank.
+    /// The number of modes. Fewer than requested if the anomaly matrix has a lower rank.
     pub modes: u64,
 }
 

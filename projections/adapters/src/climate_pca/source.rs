@@ -31,7 +31,7 @@ const SMALL_COORDINATE_MAX: u64 = 1 << 14;
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Member {
     pub samples: u64,
-    /// Empty if unknown, like `units`.
+    /// The name of the analysed variable. Empty if unknown, like `units`.
     pub variable: String,
     pub units: String,
     pub times: Option<Times>,
@@ -70,13 +70,13 @@ pub struct Source {
     pub decoding: Decoding,
     /// The index of the variable in the header.
     pub variable: usize,
-    /// The position of the sample axis among its dimensions, or `None` if it is a single sample.
+    /// The position of the sample axis among the variable's dimensions, or `None` if the variable is a single sample.
     pub axis: Option<usize>,
     /// The product of the dimensions before the sample axis: the number of separate runs that a sample is stored in.
     pub runs: u64,
     /// Whether the first axis of the grid varies fastest.
     pub is_fortran: bool,
-    /// If a sample is stored in two versions, as ERA5 and ERA5T are, the distance between those of a value.
+    /// If a sample is stored in two versions, as ERA5 and ERA5T are, the distance between the two versions of a value.
     pub version_stride: Option<u64>,
     /// The index of the time coordinate in the header.
     pub time_variable: Option<usize>,

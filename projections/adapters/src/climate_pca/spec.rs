@@ -102,7 +102,7 @@ pub struct Spec {
     pub ddof: u64,
     pub modes: Option<u64>,
     pub mask: Mask,
-    /// Sorted.
+    /// The outputs to produce, sorted.
     pub outputs: Vec<Output>,
     /// Whether warnings are errors.
     pub strict: bool,

@@ -19,7 +19,7 @@ pub const ORDER_MAX: u64 = 4096;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Size {
     pub samples: u64,
-    /// Including masked ones.
+    /// The number of grid points, including masked ones.
     pub points: u64,
     /// The number of means per point.
     pub groups: u64,
@@ -72,7 +72,7 @@ pub struct Input {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Conversion {
     pub selection: Selection,
-    /// Only read to name a file in an error.
+    /// The manifest of input files. It is read only to name a file in an error.
     pub manifest: Option<Digest>,
     /// For each shard, the index of its first member and its files.
     pub runs: Vec<(usize, Vec<Input>)>,
@@ -110,7 +110,8 @@ pub struct Matrix {
     /// The results of the mean stage: coefficients × `mean_points` doubles each, and fewer in the last.
     pub means: Vec<Digest>,
     pub mean_points: u64,
-    /// The time per point for decompressing the files that their size did not pay for. The mean stage charges it.
+    /// The decompression time per grid point that the conversion's price, which is based on file size, did not cover.
+    /// The mean stage charges for it.
     pub decompression_ns: u64,
 }
 

@@ -125,7 +125,7 @@ pub fn trend_times(
     if size.trends == 0 {
         return Ok(Vec::new());
     }
-    // An array cannot have dates, so it is in doubt only if a trend spans several of them.
+    // A `.npy` file never has dates, so warn about those only if one trend spans several files.
     if times.is_none() && (files.len() as u64 > size.trends || !files[0].variable.is_empty()) {
         warnings.push("without dates, the trend assumes that the samples are consecutive and equally spaced".into());
     }

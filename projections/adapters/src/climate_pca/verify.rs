@@ -121,7 +121,7 @@ impl Check<'_> {
         let masks = means.iter().zip(means[..width].iter().cycle());
         let mut bits =
             fails(masks.into_iter().all(|(mean, first)| mean.is_finite() == first.is_finite()), CHECK_FINITE);
-        // Later stages ignore masked points, so recompute one point of each sort.
+        // Later stages ignore masked points, so recompute one valid, one missing and one partly missing point.
         for sort in [f64::is_finite, f64::is_nan, |mean: f64| mean.abs() == PARTLY_MISSING] {
             let Some(at) = (start..width).chain(0..start).find(|at| sort(means[*at])) else { continue };
             let point = points.start + at as u64;

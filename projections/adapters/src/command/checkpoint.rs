@@ -1,4 +1,4 @@
-//! The state that a program has saved, as one blob: the contents of its files, an index, and the offset of that.
+//! The state that a program has saved, as one blob: the contents of its files, an index, and the offset of the index.
 //!
 //! A program asks for a checkpoint by exiting with [`EXIT_CODE`], as in HTCondor's "Self-Checkpointing Applications".
 //! Its files are then known to be complete, which they may not be at any other time.
@@ -16,13 +16,14 @@ const INDEX: MemoryCause = MemoryCause { pointer: "/spec/checkpoint", fix: "save
 
 #[derive(Serialize, Deserialize)]
 struct Index {
-    /// Makes the blob unique, so that it can be deleted as soon as the next has replaced it.
+    /// The attempt that saved the checkpoint. This makes the blob unique, so that it can be deleted as soon as a newer
+    /// checkpoint replaces it.
     lease: LeaseId,
     #[serde(deserialize_with = "encoding::at_most::<_, _, TREE_ENTRIES_MAX>")]
     entries: Vec<TreeEntry>,
 }
 
-/// Returns what follows the contents of these entries.
+/// Returns the end of a checkpoint's blob, which follows the file contents: the index of `entries`, and its offset.
 pub fn trailer(lease: LeaseId, entries: Vec<TreeEntry>) -> Vec<u8> {
     let offset: u64 = entries.iter().map(TreeEntry::bytes).sum();
     [encoding::encode(&Index { lease, entries }), offset.to_le_bytes().into()].concat()

@@ -18,7 +18,7 @@ use forge_event::{Digest, Requirements, ShardIndex, TaskChange};
 /// Why a task has to run and, if an input has changed, its path.
 pub type Change = (TaskChange, Option<String>);
 
-/// Names what is compared for tasks with these options.
+/// Lists, for display, the properties that must match for a task with these options to reuse an earlier result.
 pub fn compared(options: &TaskOptions) -> Vec<String> {
     let mut names = vec!["command", "parameters", "variables", "seed", "input files", "declared outputs", "cores"];
     names.extend(options.image.as_ref().map(|_| "image"));
@@ -26,7 +26,8 @@ pub fn compared(options: &TaskOptions) -> Vec<String> {
     names.into_iter().map(String::from).collect()
 }
 
-/// Names what such tasks can read although no plan describes it, starting with their [`outside_data`].
+/// Lists, for display, what tasks with these options can read but reuse does not compare, starting with their
+/// [`outside_data`].
 pub fn not_compared(options: &TaskOptions) -> Vec<String> {
     let mut names = outside_data(options);
     names.extend((!options.secrets.is_empty()).then(|| "the values of secrets".into()));
@@ -91,7 +92,7 @@ impl Planned {
         Ok(Digest::of(&encode(&values)))
     }
 
-    /// Compares what all tasks have in common.
+    /// Compares the settings that all tasks share with those of the `earlier` plan, and returns the first difference.
     pub fn shared_change(&self, earlier: &Planned) -> Option<Change> {
         let new = self.program.spec();
         let old = earlier.program.spec();
@@ -110,7 +111,7 @@ impl Planned {
         .or_else(|| changed_input(self.program.shared_inputs(), earlier.program.shared_inputs()))
     }
 
-    /// Compares the rest for two tasks with the same [`Planned::identity`].
+    /// Compares the per-task settings and inputs of two tasks with the same [`Planned::identity`].
     ///
     /// # Errors
     /// If a table cannot be read, or the new task is invalid.
@@ -147,12 +148,13 @@ impl Planned {
 
 type Variables<'a> = BTreeSet<&'a (String, String)>;
 
-/// Returns the variables that follow from a task's number, and all its other ones.
+/// Splits a task's environment variables into those derived from its task number, and the rest.
 fn split_variables(task: &Invocation) -> (Variables<'_>, Variables<'_>) {
     task.env.iter().partition(|(name, _)| matches!(name.as_str(), "FORGE_TASK" | "FORGE_SEED"))
 }
 
-/// Takes each kind of change with whether the tasks agree in that respect.
+/// Returns the first change that applies. Each check pairs a kind of change with whether the two tasks agree in that
+/// respect.
 fn first_change(checks: [(TaskChange, bool); 4]) -> Option<Change> {
     checks.into_iter().find(|(_, is_same)| !is_same).map(|(change, _)| (change, None))
 }

@@ -28,7 +28,8 @@ impl Add for CallSum {
     }
 }
 
-/// The sums of a batch. Its last call has its own, because it may get a row of its own.
+/// The hash sums of a batch of Python calls. The last call is summed separately, because it may get its own row in the
+/// task table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CallSums {
     pub earlier: CallSum,
@@ -62,7 +63,8 @@ fn sum_of(value: &TaskValue, first: ShardIndex) -> CallSum {
         TaskValue::Stored(_, sums) => return sums.earlier + sums.last,
         TaskValue::Inline(bytes) => bytes,
     };
-    // Only a faulty agent sends malformed records. They must not pass for the value that they spell.
+    // Only a faulty agent sends malformed records. They are hashed with a separate key, so that they cannot collide
+    // with a valid value.
     let Some(records) = record::decode(bytes) else { return CallSum(blake3::derive_key("malformed records", bytes)) };
     let returned = records.into_iter().filter(|(status, _)| *status == Status::Returned);
     let hashes = returned.zip(first..).map(|((_, pickle), task)| CallHasher::new(task).update(pickle).finish());

@@ -1,6 +1,7 @@
 //! The name of the folder that a task's outputs are saved to, such as `rate-0.1_run-2`.
 //!
-//! The form is that of BIDS. Hive's `rate=0.1` would be an assignment to awk and make, and a rename as an input.
+//! Names follow the BIDS convention. Hive's `rate=0.1` would be read as an assignment by awk and make, and as a rename
+//! when passed as an input.
 
 use super::Parameter;
 use alloc::format;
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of a table's columns in a name.
 const COLUMNS_MAX: usize = 4;
-/// The rows of a longer axis are not compared, and so do not count as distinct.
+/// Maximum number of rows that are checked for distinct folder names. A longer axis is assumed to have duplicates.
 const COMPARED_ROWS_MAX: u64 = 100_000;
 const VALUE_BYTES_MAX: usize = 48;
 const NAME_BYTES_MAX: usize = 200;
@@ -20,7 +21,7 @@ const NAME_BYTES_MAX: usize = 200;
 /// How the folders of a plan's tasks are named. No two tasks get the same name, even where case is ignored.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Folders {
-    /// The positions of the parameters that a name has.
+    /// The positions of the parameters that appear in a folder's name.
     parameters: Vec<usize>,
     /// Whether names start with the task's number, because those parameters may not tell all tasks apart.
     pub are_numbered: bool,

@@ -35,7 +35,7 @@ struct Dimension<'a> {
     axis: &'a Axis,
     table: Option<&'a Table>,
     rows: u64,
-    /// Its positions among the job's parameters.
+    /// The positions of this axis's parameters among all of the job's parameters.
     parameters: Range<usize>,
 }
 
@@ -47,7 +47,8 @@ impl Dimension<'_> {
         }
     }
 
-    /// Returns the rows that say everything about a path. The integers of a range all behave alike.
+    /// Returns the rows that must be checked to validate a path. Two suffice for a range, whose integers all behave
+    /// alike.
     fn telling_rows(&self) -> Range<u64> {
         0..if matches!(self.axis, Axis::Range { .. }) { self.rows.min(2) } else { self.rows }
     }
@@ -57,7 +58,7 @@ impl Dimension<'_> {
         format!("{} {}", if self.table.is_some() { "row" } else { "value" }, row + 1)
     }
 
-    /// Returns [`Parameter::is_numeric`] for each of its parameters.
+    /// Returns [`Parameter::is_numeric`] for each of the axis's parameters.
     fn numeric(&self) -> Vec<bool> {
         let mut columns: Vec<Option<bool>> = self.parameters.clone().map(|_| None).collect();
         let mut observe = |at: usize, value: &str| {
@@ -145,7 +146,8 @@ impl<'a> Grid<'a> {
         Template::parse(text, &self.names).ok()?.render(&values, usize::MAX)
     }
 
-    /// Returns whether it and the paths of these task inputs are within the limits, so that they can be enumerated.
+    /// Returns whether the grid and the paths of these task inputs are within the limits, so that they can be
+    /// enumerated.
     pub fn is_bounded(&self, task_inputs: &[String]) -> bool {
         let inputs = task_inputs.iter().filter_map(|text| TaskInput::parse(text, &self.names).ok());
         self.count() <= TASKS_MAX
@@ -189,7 +191,8 @@ impl<'a> Grid<'a> {
     }
 }
 
-/// Merges the `trees` that earlier jobs provide. Of a tree in which the task inputs name anything, only that is kept.
+/// Merges the `trees` that earlier jobs provide. If the task inputs name any files in a tree, only those files are kept
+/// from it.
 ///
 /// It skips what is invalid in the spec, which [`check`] reports.
 pub(super) fn select_provided(
@@ -239,7 +242,7 @@ struct Checker<'a> {
 }
 
 /// Checks everything that depends on the parameters. `tables` follow [`Spec::tables`], and `files` are sorted. The
-/// layout does not have the offsets of the tables yet. `blobs` is only asked whether to go on.
+/// layout does not have the offsets of the tables yet. `blobs` is used only to check for cancellation.
 pub(super) fn check(
     spec: &Spec,
     tables: &[Table],

@@ -17,7 +17,7 @@ pub(super) const FILES: MemoryCause = MemoryCause { pointer: "/spec", fix: "use 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InputFile {
     pub entry: TreeEntry,
-    /// Whether every task gets it, as opposed to only those that name it as a [task input](super::TaskInput).
+    /// Whether every task gets the file, as opposed to only those that name it as a [task input](super::TaskInput).
     pub is_shared: bool,
     /// Whether each task gets a private copy, which it may change.
     pub is_writable: bool,

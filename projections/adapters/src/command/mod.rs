@@ -76,7 +76,7 @@ use tasks::PlanHead;
 pub const KIND: &str = "command";
 /// Maximum total size of a task's output files. The project's blob quota applies as well.
 pub const OUTPUT_BYTES_MAX: u64 = 1 << 40;
-/// Maximum number of blobs for those files. An agent packs them so that this is enough.
+/// Maximum number of blobs for a task's output files. An agent packs them so that this is enough.
 const OUTPUT_BLOBS_MAX: u64 = 40_000;
 /// Maximum size of a pack of other tasks' logs and outputs that an agent may upload under one task's lease.
 pub const PACK_BYTES_MAX: u64 = 64 << 20;

@@ -5,9 +5,9 @@ use crate::fields::duration;
 use bytesize::ByteSize;
 use forge_event::limits::SLOTS_MAX;
 
-/// Maximum encoded size of these columns, which are part of an event.
+/// Maximum encoded size of the per-task resource columns, which are stored in the event that records the plan.
 pub(super) const NEEDS_BYTES_MAX: usize = 40 << 10;
-/// Maximum number of input sizes in that event. Beyond it, neighbouring rows get their mean.
+/// Maximum number of per-task input sizes stored in a plan. Beyond it, neighbouring rows share their mean size.
 pub(super) const SIZES_MAX: usize = 1024;
 
 /// How to read one column.

@@ -62,7 +62,7 @@ fn time_limit() -> Type {
     formatted("a duration between 1ms and 30d", "90m", json!({"pattern": "^[0-9]{1,11}(ms|s|m|h|d)$"}), accepts)
 }
 
-/// Follows the name of a volume that is writable.
+/// The suffix that marks a volume as writable, as in `data:rw`.
 pub const WRITABLE: &str = ":rw";
 
 /// Returns whether `text` can be the name of a volume.

@@ -12,9 +12,9 @@ const OUTPUTS: MemoryCause = MemoryCause { pointer: "/spec/outputs", fix: "write
 /// The entries of a tree, sorted by path.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outputs {
-    /// In the result itself, which saves a small task an upload.
+    /// The entries are stored in the result itself, which saves a small task an upload.
     Inline(#[serde(deserialize_with = "encoding::at_most::<_, _, { Outputs::INLINE_MAX }>")] Vec<TreeEntry>),
-    /// Encoded one after another, in a blob of their own. `digest` is their [`tree_digest`].
+    /// The entries are encoded one after another, in a blob of their own. `digest` is their [`tree_digest`].
     Stored { tree: Slice, count: u32, digest: Digest },
 }
 

@@ -171,7 +171,7 @@ fn advance(mut ends: Vec<bool>, token: &Token, path: &[char]) -> Vec<bool> {
 pub(super) struct OutputTemplate(pub Template);
 
 impl OutputTemplate {
-    /// Accepts `./plot.png` and `plots/` as well.
+    /// Parses an output pattern, accepting a leading `./` and a trailing `/`.
     pub fn parse(text: &str, names: &[String]) -> Result<OutputTemplate, Unknown> {
         let text = text.strip_prefix("./").unwrap_or(text);
         Template::parse(text.strip_suffix('/').unwrap_or(text), names).map(OutputTemplate)

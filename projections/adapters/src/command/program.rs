@@ -24,7 +24,7 @@ pub struct Payload {
     /// The encoded [`Program`]. It is the same for all tasks of a job, so it can be the key of a cache. Its blob also
     /// holds the job's tables, and ends with it.
     pub program: Slice,
-    /// Counts from 0 within the program.
+    /// The task's 0-based position within the program.
     pub task: u32,
 }
 
@@ -53,11 +53,11 @@ pub(super) struct Stored {
 pub struct Program {
     pub(super) tasks: Tasks,
     argv: Vec<Template>,
-    /// In the order of the spec's `env`.
+    /// The variables' values, in the order of the spec's `env`.
     env: Vec<Template>,
     task_inputs: Vec<TaskInput>,
     shared: Vec<InputFile>,
-    /// Of which every task gets its own copy.
+    /// Shared input files of which every task gets its own copy.
     copied: Vec<InputFile>,
     unshared: Vec<InputFile>,
 }
@@ -66,14 +66,14 @@ pub struct Program {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Invocation {
     pub task: u32,
-    /// Never empty.
+    /// The program and its arguments. Never empty.
     pub argv: Vec<String>,
     /// The spec's `env`, `FORGE_TASK`, `FORGE_SEED` and `FORGE_PARAM_<name>`. The agent adds `FORGE_JOB`,
     /// `FORGE_ATTEMPT` and its defaults.
     pub env: Vec<(String, String)>,
     /// The files that the task gets on top of the [`Program::shared_inputs`], sorted by path.
     pub inputs: Vec<InputFile>,
-    /// In the order of [`Spec::all_outputs`].
+    /// The output patterns, in the order of [`Spec::all_outputs`].
     pub outputs: Vec<Pattern>,
     /// How many of the `outputs` are not optional.
     pub required_count: usize,
@@ -111,7 +111,7 @@ impl Program {
                 .iter()
                 .map(|text| TaskInput::parse(text, &names).ok())
                 .collect::<Option<_>>()?;
-            // An agent creates these paths, so it does not take the hub's word for them.
+            // The agent will create these paths, so it validates them itself instead of trusting the hub.
             let (shared, unshared): (Vec<_>, _) =
                 manifest::sorted(files).ok()?.into_iter().partition(|file| file.is_shared);
             let (copied, shared) = shared.into_iter().partition(|file| file.is_writable);
@@ -157,7 +157,7 @@ impl Program {
         let mut seed = values.seed.to_string();
         for (parameter, value) in self.tasks.parameters().iter().zip(&values.parameters) {
             env.push((format!("FORGE_PARAM_{}", parameter.name), value.clone()));
-            // The variable always agrees with `{seed}`.
+            // A parameter named `seed` overrides `FORGE_SEED`, so that the variable always agrees with `{seed}`.
             if parameter.name == "seed" {
                 seed.clone_from(value);
             }
@@ -216,7 +216,8 @@ impl Program {
             .filter(|entry| is_declared(&entry.path) && !is_among(&self.shared, &entry.path));
         let saved =
             manifest::sorted(saved.map(|entry| InputFile { entry, is_shared: false, is_writable: true }).collect())?;
-        // What the checkpoint lacks, the program has deleted.
+        // An input under a checkpoint path is dropped even if the checkpoint lacks it, because then the program had
+        // deleted it.
         invocation
             .inputs
             .retain(|input| !(is_among(&saved, input.path()) || input.is_writable && is_declared(input.path())));

@@ -49,7 +49,7 @@ fn name() -> Type {
 }
 
 impl Software {
-    /// Returns the blobs that it consists of, which identify it.
+    /// Returns the blobs that make up this software, and so identify it.
     pub fn blobs(&self) -> impl Iterator<Item = Digest> {
         self.archives.iter().copied().chain([self.config])
     }
@@ -63,7 +63,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// Returns what an agent lists among its software if it can install this, such as `oci-amd64`.
+    /// Returns what an agent lists among its software if it can install this format, such as `oci-amd64`.
     pub fn capability(self, architecture: &str) -> String {
         format!("{}-{architecture}", if self == Format::Image { "oci" } else { "conda" })
     }
@@ -80,12 +80,13 @@ pub fn describe_agent(capability: &str) -> Option<String> {
     }
 }
 
-/// The [`Software::config`] of a conda environment: an explicit list, whose comments have what that format lacks.
+/// The [`Software::config`] of a conda environment: an explicit list, with the wheels and variables in comments,
+/// because conda's format has no place for them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CondaList {
     /// The URLs of the conda packages, each of which may end with `#` and a checksum.
     pub packages: Vec<String>,
-    /// The file names of the wheels that pip installs after them.
+    /// The file names of the wheels that pip installs after the conda packages.
     pub wheels: Vec<String>,
     /// The environment variables that tasks get.
     pub variables: BTreeMap<String, String>,

@@ -189,12 +189,12 @@ struct Records<'t> {
 }
 
 impl<'t> Records<'t> {
-    /// The delimiter is the one that is most frequent in the header, outside quotes.
+    /// Starts reading `text`. The delimiter is the one that is most frequent in the header, outside quotes.
     fn new(text: &'t str) -> Records<'t> {
         let header = text.split(['\r', '\n']).find(|line| !line.is_empty()).unwrap_or_default();
         let count =
             |delimiter: &u8| header.split('"').step_by(2).flat_map(str::bytes).filter(|byte| byte == delimiter).count();
-        // The last maximum wins.
+        // In a tie, `max_by_key` returns the last candidate, so commas are preferred.
         let delimiter = [b'\t', b';', b','].into_iter().max_by_key(count).unwrap_or(b',');
         let reader = ReaderBuilder::new().delimiter(delimiter).build();
         Records { reader, rest: text, line: 1, fields: vec![0; ROW_BYTES_MAX], ends: vec![0; FIELDS_MAX] }

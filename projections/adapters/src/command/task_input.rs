@@ -22,9 +22,10 @@ pub struct TaskInput(Template);
 /// What a [`TaskInput`] stands for in one task.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct TaskPath {
-    /// Without empty and `.` components, unless it is a URL. Empty if it is too long.
+    /// The path, without empty and `.` components, unless it is a URL. Empty if it is too long.
     pub text: String,
-    /// Whether it was built from an empty value. It then counts only if there is a file with exactly this path.
+    /// Whether the path was built from an empty parameter value. Such an input is used only if there is a file with
+    /// exactly this path.
     pub is_optional: bool,
 }
 
@@ -42,7 +43,7 @@ impl TaskInput {
         Ok(TaskInput(template))
     }
 
-    /// Returns the positions of the parameters that it uses.
+    /// Returns the positions of the parameters that the path uses.
     pub fn parameters(&self) -> impl Iterator<Item = usize> {
         self.0.sources().filter_map(|source| if let Source::Parameter(at) = source { Some(at) } else { None })
     }
@@ -69,7 +70,7 @@ impl TaskInput {
 }
 
 impl TaskPath {
-    /// Returns the file, or the files of the folder, that it names. `files` must be sorted by path.
+    /// Returns the file, or the files of the folder, that this path names. `files` must be sorted by path.
     pub(super) fn select<'f>(&self, files: &'f [InputFile]) -> &'f [InputFile] {
         match manifest::named(files, &self.text) {
             [first, ..] if self.is_optional && first.path() != self.text => &[],

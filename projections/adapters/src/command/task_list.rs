@@ -27,7 +27,7 @@ impl TaskList {
         Some(TaskList { first, tasks, parameters, columns })
     }
 
-    /// Returns whether a task is one of these. The methods that take a task require that.
+    /// Returns whether a task is in this list. All other methods that take a task require this.
     pub fn contains(&self, task: u32) -> bool {
         task.checked_sub(self.first).is_some_and(|position| u64::from(position) < self.tasks.count())
     }
@@ -60,7 +60,8 @@ impl TaskList {
         self.tasks.saved_paths(task, &own, &self.tasks.folder(task, &own), outputs)
     }
 
-    /// Returns the same for a later job, where it is named after the task's number, which a placeholder can spell.
+    /// Returns the paths at which a dependent job sees a task's outputs. The task's folder is named after its number,
+    /// so that a placeholder can refer to it.
     pub fn provided_paths(&self, task: u32, values: &[String], outputs: &[TreeEntry]) -> Vec<String> {
         self.tasks.saved_paths(task, &self.own_values(values), &task.to_string(), outputs)
     }

@@ -101,11 +101,12 @@ pub enum Outcome {
     NoReturn,
     /// The hub refused to store what the program wrote, for this reason.
     NotStored(String),
-    /// It was told to stop, or its agent was, so that its exit status means nothing.
+    /// The program or its agent was told to stop, so the exit status is meaningless.
     Interrupted,
-    /// It has saved its state in this [`checkpoint`](super::checkpoint).
+    /// The program has saved its state in this [`checkpoint`](super::checkpoint).
     Checkpointed(Digest),
-    /// Like [`Outcome::MissingOutput`], for a program that asked for a checkpoint and a path of that.
+    /// Like [`Outcome::MissingOutput`], but the program asked for a checkpoint, and nothing matches one of its
+    /// checkpoint paths.
     MissingCheckpoint {
         pattern: String,
         written: String,
@@ -114,7 +115,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Cuts each of its texts to [`PATH_BYTES_MAX`], and returns whether any was longer.
+    /// Cuts each string in the outcome to [`PATH_BYTES_MAX`], and returns whether any was longer.
     pub(super) fn truncate(&mut self) -> bool {
         let cut = |text: &mut String| !text.split_off(text.floor_char_boundary(PATH_BYTES_MAX)).is_empty();
         match self {
@@ -187,9 +188,9 @@ pub struct TaskResult {
     pub stdout: Option<Log>,
     pub stderr: Option<Log>,
     pub outputs: Outputs,
-    /// Only a Python task has one. If that has succeeded, it must.
+    /// The return values of a Python task. Required if such a task has succeeded, and always `None` for a command.
     pub value: Option<TaskValue>,
-    /// Set for a batch of Python calls. `outcome` is that of the last, which also gets the logs.
+    /// Set for a batch of Python calls. `outcome` and the logs then belong to the batch's last call.
     pub earlier: Option<EarlierCalls>,
     /// What a command has written besides its `outputs`.
     pub discarded: Discarded,
@@ -202,12 +203,13 @@ pub struct TaskResult {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EarlierCalls {
     pub count: u16,
-    /// Their part of the result's duration and of its value.
+    /// The earlier calls' share of the result's duration and (below) of its value.
     pub duration_ms: u64,
     pub value_bytes: u64,
 }
 
-/// Splits a result into that of its [`EarlierCalls`] and that of its last, unless they can share a row.
+/// Splits a batch's result into one outcome for its [`EarlierCalls`] and one for its last call, unless they can share a
+/// row of the task table.
 pub(super) fn outcomes(bytes: &Arc<[u8]>) -> Vec<TaskOutcome> {
     let whole =
         TaskResult::decode(bytes).unwrap_or_else(|| TaskResult { outcome: Outcome::NoReturn, ..TaskResult::default() });
@@ -274,7 +276,7 @@ impl TaskResult {
         logs.chain(self.outputs.slices()).chain(value).filter(|slice| slice.bytes > 0)
     }
 
-    /// Returns the code with which the program has exited, if it has. A Python function that has returned has not.
+    /// Returns the program's exit code, or `None` if it did not exit, as when a Python function returns.
     pub fn exit_code(&self) -> Option<u8> {
         match self.outcome {
             Outcome::Exited(0) if self.value.is_some() => None,

@@ -67,7 +67,7 @@ pub(super) struct PlanHead {
     pub log_limit: u64,
     pub has_outputs: bool,
     pub has_checkpoint: bool,
-    /// The number of its first task within the job.
+    /// The number of the plan's first task within the job.
     pub first: u32,
 }
 
@@ -106,7 +106,8 @@ impl Tasks {
         Tasks::new(serde_json::from_slice(spec).ok()?, layout, head.program.digest)
     }
 
-    /// Returns tasks with the outputs of `spec`, whose only parameter is their number. Their patterns cannot name it.
+    /// Returns tasks with the outputs of `spec`, whose only parameter is their number. Output patterns cannot refer to
+    /// that parameter.
     ///
     /// # Errors
     /// If a pattern is invalid.

@@ -66,7 +66,7 @@ impl Part {
     }
 }
 
-/// A placeholder that stands for nothing.
+/// The error for a placeholder that names no known parameter.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unknown {
     pub detail: String,

@@ -57,7 +57,7 @@ pub(super) struct Companion {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Role {
     Time,
-    /// The bounds of the times, whose values are decoded to seconds as the times are.
+    /// The bounds of the time coordinate. Like the times, they are decoded to seconds.
     TimeBounds,
     Coordinate,
     /// Bounds, flags, cell measures and grid mappings.
@@ -72,7 +72,7 @@ pub(super) enum Axis {
     Other(String, u64),
 }
 
-/// Why the output lacks something.
+/// Why an attribute or a variable of the input was not copied to the NetCDF output.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 enum Reason {
     PerValue,
@@ -122,7 +122,8 @@ impl Attributes {
         self.0.iter().map(|(name, value)| name.len() as u64 + bytes_of(value)).sum()
     }
 
-    /// Keeps the attributes on which both agree. The others are named as by `ncdump`: `owner:name`.
+    /// Keeps only the attributes that have the same value in `other`. The rest are added to `omissions`, as
+    /// `owner:name` like in `ncdump`.
     fn intersect(&mut self, other: &Attributes, owner: &str, omissions: &mut Omissions) {
         let names = self.0.iter().chain(&other.0).map(|(name, _)| name);
         let conflicts: Vec<String> =
@@ -143,7 +144,7 @@ impl Companion {
         self.axes.iter().any(|axis| matches!(axis, Axis::Grid(_)))
     }
 
-    /// Whether these are labels, such as station names, on an axis whose points no number identifies.
+    /// Whether this variable holds labels, such as station names, for an axis that has no numeric coordinate.
     fn identifies_points(&self, grid: &Grid) -> bool {
         let [Axis::Grid(axis)] = self.axes[..] else { return false };
         self.role == Role::Coordinate

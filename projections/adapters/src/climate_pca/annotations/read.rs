@@ -32,7 +32,7 @@ pub(super) const ENCODING: [&str; 10] = [
     "valid_max",
     "valid_range",
 ];
-/// The attributes that describe the layout of a file, so that the output has its own.
+/// Attributes that describe a file's layout. They are not copied, because the output has its own layout.
 const LAYOUT: [&str; 5] = ["Conventions", "coordinates", "_Encoding", "_NCProperties", "_ChunkSizes"];
 /// From this magnitude on, a double does not hold every integer.
 const INEXACT_MIN: f64 = (1u64 << 53) as f64;
@@ -167,7 +167,7 @@ impl<'a> Reader<'a> {
         related
     }
 
-    /// Returns what a dimension becomes in the output, or `None` if it is one of the field's with length 1.
+    /// Returns what a dimension becomes in the output, or `None` for a dimension of the field that has length 1.
     fn axis(&self, dimension: usize) -> Option<Axis> {
         let name = excerpt(&self.file.header().dimensions[dimension].name);
         let length = self.file.header().dimensions[dimension].length;

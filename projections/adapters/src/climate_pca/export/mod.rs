@@ -51,7 +51,8 @@ pub fn store(
     blobs.put(&mut core::iter::once(Ok(head)).chain(values).chain(eofs))
 }
 
-/// Returns the input's global attributes, and with a prefix those of its field, which describe no output variable.
+/// Returns the output's global attributes: the input's global attributes, plus those of the input field with a prefix,
+/// since no output variable corresponds to that field.
 fn global_attributes(annotations: &Annotations) -> Vec<(String, AttributeValue)> {
     let mut all = vec![("Conventions".into(), AttributeValue::Text("CF-1.8".into()))];
     all.extend(annotations.global.0.iter().cloned());
