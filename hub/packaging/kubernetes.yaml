@@ -34,7 +34,7 @@ spec:
             - --disk=30GiB
             - --drain-timeout=290s
             - --allow-commands=default
-          # The agent offers the cores and the memory of these limits.
+          # The agent offers the CPUs and the memory of these limits.
           resources:
             limits: {cpu: "4", memory: 8Gi}
           securityContext:

@@ -20,7 +20,7 @@ use absences::Absences;
 use alloc::string::String;
 use alloc::sync::Arc;
 use core::ops::Index;
-use forge_event::limits::{NAME_BYTES_MAX, SLOTS_MAX, WORDS_MAX};
+use forge_event::limits::{NAME_BYTES_MAX, CPUS_MAX, WORDS_MAX};
 use forge_event::{
     AgentDrained, AgentEnrolled, AgentId, AgentJoined, Capabilities, CommandConsent, EnrolmentCreated, Epoch, Event,
     EventIndex, MachineEnded, MachineRequested, NodeId, ProviderCreated, ProviderId, Requirements, Timestamp, limits,
@@ -40,7 +40,7 @@ pub const PROVIDER_AGENTS_MAX: u32 = 100_000;
 pub struct Session {
     /// The node that holds the connection and dispatches shards over it.
     pub node: NodeId,
-    pub slots: u32,
+    pub cpus: u32,
     /// Whether the agent gets no new work, because it is shutting down or has been drained.
     pub draining: bool,
     pub is_shutting_down: bool,
@@ -286,7 +286,7 @@ impl Agents {
     fn admit_session(&self, e: &AgentJoined) -> Admitted {
         let current = self.require(e.agent)?.epoch;
         ensure(e.epoch == current + 1, || Rejection::StaleEpoch { agent: e.agent, current })?;
-        ensure((1..=SLOTS_MAX).contains(&e.slots), || Rejection::out_of_range("/slots", "must be between 1 and 4096"))?;
+        ensure((1..=CPUS_MAX).contains(&e.cpus), || Rejection::out_of_range("/cpus", "must be between 1 and 4096"))?;
         ensure(e.crashed.len() <= limits::CRASHED_SHARDS_MAX && e.crashed.is_sorted_by(|a, b| a < b), || {
             Rejection::out_of_range("/crashed", "expected at most 256 leases in ascending order")
         })?;
@@ -333,7 +333,7 @@ impl Agents {
                 let draining = agent.drain.is_some();
                 let is_shutting_down = false;
                 agent.session =
-                    Some(Session { node: e.node, slots: e.slots, draining, is_shutting_down, joined: index });
+                    Some(Session { node: e.node, cpus: e.cpus, draining, is_shutting_down, joined: index });
                 agent.lost = None;
                 agent.capabilities = e.capabilities.clone();
                 let is_anchor = agent.anchor;

@@ -68,7 +68,7 @@ impl Demand {
     pub fn for_stage(self, estimate: Resources, shard_cost_ns: u64) -> Demand {
         let mut demand = self;
         let required = &mut demand.required;
-        required.cpus = required.cpus.max(estimate.cores);
+        required.cpus = required.cpus.max(estimate.cpus);
         required.mem_bytes_min = required.mem_bytes_min.max(round_up(estimate.memory_bytes));
         required.scratch_bytes_min = required.scratch_bytes_min.max(round_up(estimate.scratch_bytes));
         let gpus = Gpus::of(required.gpu.as_deref().unwrap_or(Gpus::ANY));
@@ -88,7 +88,7 @@ impl Demand {
         if are_short && self.required.gpu.is_none() { Sharing::Prefetched } else { Sharing::Reserved }
     }
 
-    /// Returns the demand without its cores, memory and scratch space. Work of one *shape* differs only in size.
+    /// Returns the demand without its CPUs, memory and scratch space. Work of one *shape* differs only in size.
     pub fn shape(&self) -> Demand {
         let mut shape = self.clone();
         shape.required.cpus = 0;

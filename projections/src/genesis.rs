@@ -27,7 +27,7 @@ pub struct Genesis {
     pub admin_key: Digest,
 }
 
-/// Returns the default prices: 0.01 credits per core-second, of which 90% goes to the provider.
+/// Returns the default prices: 0.01 credits per CPU-second, of which 90% goes to the provider.
 pub fn prices(adapters: &dyn Adapters) -> PricesChanged {
     let rate = |num, den| Rate { num, den };
     let mut kinds = adapters.kinds();

@@ -40,11 +40,11 @@ class Cluster:
         self.node = stack.enter_context(rig.node())
         self.hub = forge_hub.Client()
         self.agents = []
-        self.add_agent("probe", slots=2)
+        self.add_agent("probe", cpus=2)
 
-    def add_agent(self, region, slots):
+    def add_agent(self, region, cpus):
         options = ["--region", region, "--memory", "2TiB"]
-        agent = rig.agent(f"agent{len(self.agents)}", "--anchor", slots=slots, options=options)
+        agent = rig.agent(f"agent{len(self.agents)}", "--anchor", cpus=cpus, options=options)
         self.agents.append(self.stack.enter_context(agent))
 
     def submit(self, region, argv, memory=64 * MIB, **spec):
@@ -79,8 +79,8 @@ class Cluster:
         probe_s = self.hub_cpu_s() - hub_before - hub_idle * (time.monotonic() - started)
         return {
             "cpu_ms_per_job": 1000 * probe_s / PROBE_JOBS,
-            "hub_idle_cores": hub_idle,
-            "agents_idle_cores": agents_idle,
+            "hub_idle_cpus": hub_idle,
+            "agents_idle_cpus": agents_idle,
             "hub_mib": rig.resident_bytes(self.node) // MIB,
         }
 
@@ -92,7 +92,7 @@ def each(numbers):
 def queued(cluster, numbers, memory=lambda number: 64 * MIB):
     """Adds jobs that wait for a busy agent, as after a loop of submissions."""
     if numbers[0] == 0:
-        cluster.add_agent("busy", slots=1)
+        cluster.add_agent("busy", cpus=1)
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda number: cluster.submit("busy", SLEEP, memory(number)), numbers))
 
@@ -104,7 +104,7 @@ def shapes(cluster, numbers):
 
 def running(cluster, numbers):
     """Adds long tasks that are running."""
-    cluster.add_agent("busy", slots=len(numbers))
+    cluster.add_agent("busy", cpus=len(numbers))
     job = cluster.submit("busy", SLEEP, each=each(numbers))
     cluster.wait(job, lambda shown: shown["progress"]["running"] == len(numbers))
     # Starting the tasks must not count as idle load.

@@ -3,7 +3,7 @@
     FORGE=target/dist/forge python simulations/benches/commands.py [overhead] [logs] [scale]
 
 `overhead` needs GNU parallel and `pip install hyperqueue`; a missing peer is reported as skipped. Each runs `/bin/true`
-10,000 times on two slots. Only Forge Hub records every task durably and runs it in a sandbox. Prints NDJSON.
+10,000 times on two CPUs. Only Forge Hub records every task durably and runs it in a sandbox. Prints NDJSON.
 """
 
 import importlib.util

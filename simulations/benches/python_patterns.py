@@ -93,7 +93,7 @@ class Forge(System):
     def __init__(self):
         import forge_hub
 
-        self.hub = forge_hub.local(slots=WORKERS)
+        self.hub = forge_hub.local(cpus=WORKERS)
         self.pool = self.hub.executor()
         self.close = self.hub.close
 

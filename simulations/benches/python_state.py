@@ -44,7 +44,7 @@ def measure(kind):
     import forge_hub
 
     table = make_table(kind)
-    with forge_hub.local(slots=1) as hub, hub.executor(1) as pool:
+    with forge_hub.local(cpus=1) as hub, hub.executor(1) as pool:
         pool.submit(exec, f"import {type(table).__module__}").result()
         worker_start = pool.submit(time.process_time).result()
         start = time.process_time()

@@ -29,12 +29,12 @@ def running(*arguments):
 
 
 @contextlib.contextmanager
-def agent(name, *invitation, slots=2, options=()):
+def agent(name, *invitation, cpus=2, options=()):
     """Yields the process ID of an agent with a provider of its own. `options` go to `forge agent run`."""
     provider = forge("provider", "create", name, "-o", "id")
     forge("agent", "enrol", forge("agents", "invite", "--provider", provider, *invitation, "-o", "id"), "--data", name)
     forge("project", "allow", "demo", provider)
-    with running("agent", "run", "--data", name, "--slots", str(slots), "--allow-commands", "demo", *options) as pid:
+    with running("agent", "run", "--data", name, "--cpus", str(cpus), "--allow-commands", "demo", *options) as pid:
         yield pid
 
 

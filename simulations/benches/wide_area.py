@@ -39,7 +39,7 @@ def stop(*hosts):
 
 
 def tasks():
-    """Compares the throughput of an agent with four cores nearby, far away, and far away with packet loss."""
+    """Compares the throughput of an agent with four CPUs nearby, far away, and far away with packet loss."""
     hub, agent = Host("tasks-hub"), Host("tasks-agent")
     start_hub(hub)
     assert start_agent(agent, cpus=4)

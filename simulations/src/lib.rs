@@ -39,7 +39,7 @@ pub mod trace;
 mod work;
 mod world;
 
-pub use forge_rule_simulations::{core_count, rng, run_on_threads};
+pub use forge_rule_simulations::{cpu_count, rng, run_on_threads};
 pub use report::{Corpus, Failure, Report};
 pub use world::{plan_of, run_seed};
 

@@ -7,8 +7,8 @@ use crate::rng::SimRng;
 
 /// Number of nodes in a run.
 pub const NODES: u64 = 3;
-/// The most slots that an agent has. The second agent, which is an honest anchor, always has this many.
-pub const AGENT_SLOTS_MAX: u32 = 4;
+/// The most CPUs that an agent has. The second agent, which is an honest anchor, always has this many.
+pub const AGENT_CPUS_MAX: u32 = 4;
 /// The memory that every agent declares.
 pub const AGENT_MEMORY_BYTES: u64 = 1 << 30;
 /// One seed in this many has a long run. Nodes delete the files of blobs only after a grace period, which outlasts the

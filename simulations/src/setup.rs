@@ -5,7 +5,7 @@ use crate::clock::{self, Skew};
 use crate::network::Network;
 use crate::node::{Cluster, KnownAgent};
 use crate::oracle::Oracle;
-use crate::plan::{AGENT_SLOTS_MAX, AgentKind, NODES, Plan};
+use crate::plan::{AGENT_CPUS_MAX, AgentKind, NODES, Plan};
 use crate::rng::SimRng;
 use crate::trace::Trace;
 use forge_adapters::Registry;
@@ -154,15 +154,15 @@ pub async fn agents(
         let is_dishonest = *kind == AgentKind::Dishonest;
         let stolen_leases = is_dishonest.then(BTreeSet::new);
         cluster.add_agent(number, KnownAgent { id, public_key: identity.public_key(), stolen_leases });
-        // One reliable agent can run any job, and a long shard must leave a core for short ones.
+        // One reliable agent can run any job, and a long shard must leave a CPU for short ones.
         let is_large = number == 2 || plan.long_shards.is_some();
-        let slots = if is_large { AGENT_SLOTS_MAX } else { rng.between(1, AGENT_SLOTS_MAX.into()) as u32 };
+        let cpus = if is_large { AGENT_CPUS_MAX } else { rng.between(1, AGENT_CPUS_MAX.into()) as u32 };
         all.push(SimAgent {
             number,
             id,
             identity,
             behaviour: agents::behaviour(*kind, plan.stall_forever),
-            slots,
+            cpus,
             long_shards: plan.long_shards,
             is_dishonest,
             changes_offer: number % 2 == 0 && !plan.has_only_hub_faults,

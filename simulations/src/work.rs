@@ -38,7 +38,7 @@ pub fn duration_ms(kind: &str, payload: &[u8]) -> u64 {
 pub fn expected_document(kind: &str, spec: &[u8]) -> Vec<u8> {
     let adapter = Registry.newest(kind).and_then(|adapter| adapter.reducer()).expect("an admitted job's kind is known");
     let value = serde_json::from_slice(spec).expect("an admitted spec is JSON");
-    let hints = PlanHints { shard_cells: (kind == "monte_carlo").then_some(u64::MAX >> 1), slots: 1 };
+    let hints = PlanHints { shard_cells: (kind == "monte_carlo").then_some(u64::MAX >> 1), cpus: 1 };
     let CheckedSpec { spec, inputs } = adapter.check_spec(&value, None).expect("an admitted spec is valid");
     if let [input] = inputs[..] {
         return Matrix::with_digest(input).expect("clients factor only known matrices").document();

@@ -131,7 +131,7 @@ def add_untrusted_agents(hub):
         directory = hub.directory / "hub" / name
         agents.append(hub.start(name, "agent", "enrol", token, "--data", directory)["agent"])
         hub.processes.pop(name).wait()
-    hub.start("dishonest", "agent", "run", "--data", hub.directory / "hub" / "dishonest", "--slots", 1, "--lie")
+    hub.start("dishonest", "agent", "run", "--data", hub.directory / "hub" / "dishonest", "--cpus", 1, "--lie")
     hub.call("POST", f"/v1/agents/{agents[1]}/remove", {"reason": "decommissioned"})
     others = [one["id"] for one in hub.call("GET", "/v1/agents")["data"] if not one["anchor"] and one["id"] not in agents]
     hub.call("POST", f"/v1/agents/{others[0]}/quarantine", {"reason": "failing disk"})

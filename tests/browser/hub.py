@@ -97,7 +97,7 @@ class Hub:
             self.start_node(f"n{number}")
         self.urls = list(self.nodes.values())
         for number in (2, 3):
-            self.start(f"a{number}", "agent", "run", "--slots", 2, "--data", self.directory / "hub" / f"a{number}")
+            self.start(f"a{number}", "agent", "run", "--cpus", 2, "--data", self.directory / "hub" / f"a{number}")
 
     def start_node(self, node):
         self.nodes[node] = self.start(node, "hub", "run", "--data", self.directory / "hub" / node)["url"]

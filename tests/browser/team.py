@@ -64,15 +64,15 @@ def first_page(page, hub, monitor, screenshots):
 
         anna.submit("assembly", "--cpus 12 --memory 40GiB")
         chris.submit("training", "--cpus 6 --memory 8GiB")
-        expect(page.locator("#free-cores p")).to_have_text("6 of 24")
+        expect(page.locator("#free-cpus p")).to_have_text("6 of 24")
         job = ben.submit("alignment", "--cpus 10 --memory 16GiB")
         answers = {
             "#free-memory p": "48 GiB of 96 GiB",
             "#free-gpus p": "2 of 2",
-            "#free-cores li:has-text('anna')": "anna 12",
-            "#free-cores li:has-text('chris')": "chris 6",
+            "#free-cpus li:has-text('anna')": "anna 12",
+            "#free-cpus li:has-text('chris')": "chris 6",
             "#machines tr:has-text('node1')": re.compile("anna.*4 of 16"),
-            "#waiting tbody": re.compile(r"alignment.*ben \(you\).*matching agent is busy.*needs 10 cores"),
+            "#waiting tbody": re.compile(r"alignment.*ben \(you\).*matching agent is busy.*needs 10 CPUs"),
         }
         for selector, text in answers.items():
             expect(page.locator(selector)).to_contain_text(text)
@@ -89,7 +89,7 @@ def first_page(page, hub, monitor, screenshots):
 
         visit(page, "/")
         anna.run("forge job cancel assembly")
-        expect(page.locator("#free-cores ul")).to_contain_text("ben (you) 10")
+        expect(page.locator("#free-cpus ul")).to_contain_text("ben (you) 10")
         expect(page.locator("#waiting")).to_have_count(0)
 
         anna.open_dashboard(page, monitor)

@@ -201,7 +201,7 @@ def add_agent(page, hub, monitor, screenshots):
     inspect(page, monitor, "agent-token", screenshots)
     page.get_by_role("link", name="View new agents").click()
     expect(page.get_by_text("No matching agents")).to_be_visible()
-    hub.start("basement", "agent", "run", "--token", token, "--slots", 1, "--data", hub.directory / "basement")
+    hub.start("basement", "agent", "run", "--token", token, "--cpus", 1, "--data", hub.directory / "basement")
     expect(page.locator("#agents tbody tr")).to_contain_text("basement")
     page.get_by_role("link", name="Add agents").click()
     inspect(page, monitor, "agent-tokens", screenshots)

@@ -239,18 +239,18 @@ impl LocalCluster {
     }
 
     /// Enrols and starts agents, and returns their IDs.
-    pub async fn start_agents(&mut self, count: usize, slots: u32) -> Vec<String> {
-        expect_ok(self.cluster.start_agents(count, slots).await)
+    pub async fn start_agents(&mut self, count: usize, cpus: u32) -> Vec<String> {
+        expect_ok(self.cluster.start_agents(count, cpus).await)
     }
 
     /// Enrols and starts agents that run the commands of [`PROJECT`], and returns their IDs.
-    pub async fn start_command_agents(&mut self, count: usize, slots: u32) -> Vec<String> {
-        expect_ok(self.cluster.start_command_agents(count, slots).await)
+    pub async fn start_command_agents(&mut self, count: usize, cpus: u32) -> Vec<String> {
+        expect_ok(self.cluster.start_command_agents(count, cpus).await)
     }
 
     /// Starts a process for the agent that is enrolled in `dir`, and waits until it has connected.
     pub async fn run_agent(&self, dir: &Path) -> Process {
-        let arguments = ["agent", "run", "--slots", "1", "--data", dir.to_str().expect("paths are UTF-8")];
+        let arguments = ["agent", "run", "--cpus", "1", "--data", dir.to_str().expect("paths are UTF-8")];
         let mut process = expect_ok(Process::start(&self.cluster.program, &arguments, dir));
         expect_ok(process.read(forge_local_cluster::WAIT).await);
         process

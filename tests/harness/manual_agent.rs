@@ -35,16 +35,16 @@ impl ManualAgent {
     ///
     /// # Panics
     /// If the hub rejects the session.
-    pub async fn connect(dir: &Path, slots: u32) -> ManualAgent {
-        ManualAgent::connect_with(dir, slots, CommandConsent::default()).await
+    pub async fn connect(dir: &Path, cpus: u32) -> ManualAgent {
+        ManualAgent::connect_with(dir, cpus, CommandConsent::default()).await
     }
 
-    /// Like [`ManualAgent::connect`], with one slot that takes the commands of `project`.
+    /// Like [`ManualAgent::connect`], with one CPU that takes the commands of `project`.
     pub async fn connect_for_commands(dir: &Path, project: &str) -> ManualAgent {
         ManualAgent::connect_with(dir, 1, CommandConsent { projects: vec![project.into()], ..Default::default() }).await
     }
 
-    async fn connect_with(dir: &Path, slots: u32, commands: CommandConsent) -> ManualAgent {
+    async fn connect_with(dir: &Path, cpus: u32, commands: CommandConsent) -> ManualAgent {
         let stored = Stored::load(dir).expect("an enrolled agent's data directory");
         let key = Identity::load(&dir.join("agent.key")).expect("the agent's key");
         let connection = Fleet::default().connect(&key, ALPN_AGENT, &stored.hubs[0]).await.expect("connect to the hub");
@@ -55,7 +55,7 @@ impl ManualAgent {
             epoch: None,
             protocol: PROTOCOL_VERSION,
             agent: stored.agent,
-            slots,
+            cpus,
             capabilities: Capabilities { commands, ..forge_agent::capabilities::offer(&AgentConfig::new(dir), []) },
             position: stored.position,
             chain: stored.chain,

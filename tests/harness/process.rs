@@ -3,7 +3,7 @@
 //! ```text
 //! hub run -o json --data DIR            runs a node; prints {"url"} once REST is up; exits if removed from the cluster
 //! hub recover [--force] --data DIR      recovers a stopped node; prints {"Ok": REMOVED NODES} or {"Err": MESSAGE}
-//! agent run --slots SLOTS --data DIR    runs an agent; prints {"agent"} once its first session is up
+//! agent run --cpus CPUS --data DIR    runs an agent; prints {"agent"} once its first session is up
 //! ```
 //! Before `--data`, an agent accepts `--allow-commands PROJECT`, optionally followed by `--allow-network`.
 //! Writing `drain` to stdin triggers a graceful shutdown.
@@ -45,8 +45,8 @@ async fn run() -> anyhow::Result<ExitCode> {
     match arguments[..] {
         ["hub", "run", "-o", "json", "--data", _] => node(dir).await,
         ["hub", "recover", ref flags @ .., "--data", _] => recover(dir, flags == ["--force"]).await,
-        ["agent", "run", "--slots", slots, ref flags @ .., "--data", _] => {
-            agent(dir, slots.parse().context("--slots")?, flags).await
+        ["agent", "run", "--cpus", cpus, ref flags @ .., "--data", _] => {
+            agent(dir, cpus.parse().context("--cpus")?, flags).await
         }
         _ => bail!("unknown arguments: {arguments:?}"),
     }
@@ -98,7 +98,7 @@ async fn recover(dir: &Path, force: bool) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn agent(dir: &Path, slots: u32, flags: &[&str]) -> anyhow::Result<ExitCode> {
+async fn agent(dir: &Path, cpus: u32, flags: &[&str]) -> anyhow::Result<ExitCode> {
     let commands = match flags {
         [] => CommandConsent::default(),
         ["--allow-commands", project, terms @ ..] => CommandConsent {
@@ -112,7 +112,7 @@ async fn agent(dir: &Path, slots: u32, flags: &[&str]) -> anyhow::Result<ExitCod
     };
     let sandbox = forge_agent::runner::SandboxMode::Auto;
     let config =
-        AgentConfig { slots, commands, sandbox, checkpoint_interval: CHECKPOINT_INTERVAL, ..AgentConfig::new(dir) };
+        AgentConfig { cpus, commands, sandbox, checkpoint_interval: CHECKPOINT_INTERVAL, ..AgentConfig::new(dir) };
     let agent = forge_agent::Fleet::default().start(config).await?;
     let mut line = first_line();
     let ready = tokio::select! {

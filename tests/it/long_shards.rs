@@ -121,11 +121,11 @@ impl Executor for Concurrency {
 
 impl Concurrency {
     /// Starts an agent with 16 GiB of memory that runs only this executor.
-    async fn start_agent(&self, cluster: &mut LocalCluster, slots: u32) -> AgentHandle {
+    async fn start_agent(&self, cluster: &mut LocalCluster, cpus: u32) -> AgentHandle {
         let (dir, _) = enrolled(cluster).await;
         let registry = Registry::default().with(self.clone());
         let kinds = vec!["null".into()];
-        let config = AgentConfig { slots, memory_bytes: 16 << 30, kinds, registry, ..AgentConfig::new(&dir) };
+        let config = AgentConfig { cpus, memory_bytes: 16 << 30, kinds, registry, ..AgentConfig::new(&dir) };
         let agent = Fleet::default().start(config).await.expect("the agent starts");
         agent.ready().await.expect("the session is up");
         agent
@@ -140,7 +140,7 @@ impl Concurrency {
 }
 
 #[tokio::test]
-async fn agent_with_128_slots_runs_100_long_shards_at_once() {
+async fn agent_with_128_cpus_runs_100_long_shards_at_once() {
     let mut cluster = LocalCluster::start().await;
     let concurrency = Concurrency::default();
     let agent = concurrency.start_agent(&mut cluster, 128).await;

@@ -167,7 +167,7 @@ async fn counting_agent(cluster: &mut LocalCluster, runs: &Arc<AtomicU64>) -> Ag
     let (dir, stored) = enrolled(cluster).await;
     assert_eq!(stored.hubs.len(), cluster.running_nodes().len(), "the agent should know every node");
     let registry = Registry::default().with(CountingExecutor(runs.clone()));
-    let agent = forge_agent::Fleet::default().start(AgentConfig { slots: 2, registry, ..AgentConfig::new(&dir) }).await;
+    let agent = forge_agent::Fleet::default().start(AgentConfig { cpus: 2, registry, ..AgentConfig::new(&dir) }).await;
     let agent = agent.expect("the agent starts");
     agent.ready().await.expect("the session is up");
     agent

@@ -127,7 +127,7 @@ scenario_allocation() {
     line=$(forge invite --agent 2> /dev/null)
     sbatch --quiet --output agent.log --mem-per-cpu 300 --time 5 --wrap "$line --exit-when-idle 1s"
     within 120 is_empty
-    expect 'the agent finds its allocation' "$(< agent.log)" 'seconds_left=[23][0-9]{2}.*cores=1 memory_mib=300 '
+    expect 'the agent finds its allocation' "$(< agent.log)" 'seconds_left=[23][0-9]{2}.*cpus=1 memory_mib=300 '
 }
 
 start_hub

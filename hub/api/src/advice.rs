@@ -13,8 +13,8 @@ const TIGHT_PERCENT: u128 = 90;
 const MEMORY_BYTES_MIN: u64 = 128 << 20;
 /// Minimum saving for which less memory is suggested. The default reservation is too small to reach it.
 const SAVED_BYTES_MIN: u64 = 1 << 30;
-/// CPU use that is ignored, in thousandths of a core, so that a helper thread or noise does not suggest another core.
-const CORE_SLACK_PERMILLE: u64 = 200;
+/// CPU use that is ignored, in thousandths of a CPU, so that a helper thread or noise does not suggest another CPU.
+const CPU_SLACK_PERMILLE: u64 = 200;
 /// A lower time limit is suggested only at this multiple of the time needed, because a generous limit costs little.
 const TIME_EXCESS_FACTOR: u64 = 4;
 const MINUTE_MS: u64 = 60_000;
@@ -40,14 +40,14 @@ pub fn memory(peak_bytes: u64, reserved_bytes: u64) -> Option<Suggestion> {
     })
 }
 
-/// Suggests reserving the mean number of busy cores, if that is at most 50% or at least 150% of the reservation.
-pub fn cores(used_permille: u64, reserved: u32) -> Option<Suggestion> {
+/// Suggests reserving the mean number of busy CPUs, if that is at most 50% or at least 150% of the reservation.
+pub fn cpus(used_permille: u64, reserved: u32) -> Option<Suggestion> {
     let reserved = u64::from(reserved);
-    let enough = used_permille.saturating_sub(CORE_SLACK_PERMILLE).div_ceil(1000).max(1);
+    let enough = used_permille.saturating_sub(CPU_SLACK_PERMILLE).div_ceil(1000).max(1);
     (enough <= reserved / 2 || used_permille >= reserved * 1500).then(|| {
         let used = used_permille as f64 / 1000.0;
         let change =
-            format!("the busiest task averaged {used:.1} cores ({reserved} requested), so reserve {enough} next time");
+            format!("the busiest task averaged {used:.1} CPUs ({reserved} requested), so reserve {enough} next time");
         suggestion(change, format!("--cpus {enough}"), format!("cpus={enough}"))
     })
 }
@@ -79,9 +79,9 @@ mod tests {
         assert_eq!([(200, 8192), (1000, 1024)].map(of_mib), ["--memory 256MiB", "--memory 1536MiB"]);
         assert_eq!([(3, 1024), (200, 256), (1000, 1536), (4000, 8192)].map(of_mib), [""; 4]);
 
-        let of_cores = |(used, reserved)| flag(cores(used, reserved));
-        assert_eq!([(1_050, 8), (3_900, 1)].map(of_cores), ["--cpus 1", "--cpus 4"]);
-        assert_eq!([(0, 1), (1_050, 1), (3_900, 4), (5_000, 8)].map(of_cores), [""; 4]);
+        let of_cpus = |(used, reserved)| flag(cpus(used, reserved));
+        assert_eq!([(1_050, 8), (3_900, 1)].map(of_cpus), ["--cpus 1", "--cpus 4"]);
+        assert_eq!([(0, 1), (1_050, 1), (3_900, 4), (5_000, 8)].map(of_cpus), [""; 4]);
 
         let of_minutes =
             |(longest, limit): (u64, u64)| flag(time(DurationMs(longest * MINUTE_MS), DurationMs(limit * MINUTE_MS)));

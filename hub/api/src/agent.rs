@@ -20,7 +20,7 @@ pub struct MeasuredRate {
     /// CPU class.
     #[schema(example = "avx2")]
     pub class: String,
-    /// Throughput of one slot, including queueing and transfer. One unit is a nanosecond of estimated work.
+    /// Throughput of one CPU, including queueing and transfer. One unit is a nanosecond of estimated work.
     #[schema(example = 930000000)]
     pub units_per_second: u64,
     /// Number of assignments measured.
@@ -113,7 +113,7 @@ pub struct Agent {
     /// The node that the agent is connected to.
     pub node: Option<String>,
     pub epoch: u64,
-    pub slots: u32,
+    pub cpus: u32,
     pub leases: u32,
     /// Current maximum number of concurrent leases, based on the agent's speed and `lease_limit`.
     pub window: u32,
@@ -131,7 +131,7 @@ pub struct Agent {
     pub download_bytes_per_s: Option<u32>,
     /// Whether its connection runs through a WebSocket, because UDP is blocked.
     pub tunnelled: bool,
-    /// The share of its cores that are running shards, to within about a quarter. 0 while it is idle or offline.
+    /// The share of its CPUs that are running shards, to within about a quarter. 0 while it is idle or offline.
     pub load_permille: u16,
     pub reliability_permille: u16,
     pub accepted: u64,
@@ -154,7 +154,7 @@ impl Agent {
         self.unlimited && !self.is_barred()
     }
 
-    pub fn reserved_cores(&self) -> Reserved {
+    pub fn reserved_cpus(&self) -> Reserved {
         Reserved::Count(self.reserved.cpus.into(), self.capacity.cpus.into())
     }
 

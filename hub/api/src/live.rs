@@ -18,7 +18,7 @@ pub struct LiveUsage {
     /// Estimated time until the task ends. Null until another task of the job has succeeded, and once this one has run
     /// longer than all others.
     pub remaining_ms: Option<u64>,
-    /// The number of cores that the program is keeping busy.
+    /// The number of CPUs that the program is keeping busy.
     pub cpus: Option<f64>,
     /// The CPU time that the program has used during `elapsed_ms`.
     pub cpu_ms: Option<u64>,
@@ -39,9 +39,9 @@ impl LiveUsage {
         }
     }
 
-    /// Formats the busy cores as `1.9 of 4 cores`.
-    pub fn cores(&self) -> Option<String> {
-        Some(format!("{:.1} of {}", self.cpus?, counted(self.reserved.cpus.into(), "core")))
+    /// Formats the busy CPUs as `1.9 of 4 cpus`.
+    pub fn cpus(&self) -> Option<String> {
+        Some(format!("{:.1} of {}", self.cpus?, counted(self.reserved.cpus.into(), "CPU")))
     }
 
     /// Returns the peak of the memory if that was at least a tenth higher than it is now.

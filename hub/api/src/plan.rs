@@ -37,7 +37,7 @@ named! {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PlannedShards {
     pub count: u64,
-    /// Time to compute one shard on one slot.
+    /// Time to compute one shard on one CPU.
     pub est_seconds: SecondsEstimate,
     pub est_basis: EstimateBasis,
 }
@@ -52,7 +52,7 @@ pub struct Replication {
 /// The price of a task, which is charged for the time that it runs.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MeteredPrice {
-    /// Credits per second, for all of the task's cores.
+    /// Credits per second, for all of the task's CPUs.
     pub per_second: String,
     /// The price of an attempt that reaches the time limit, and uses up its grace period.
     pub per_attempt_max: String,
@@ -95,7 +95,7 @@ pub struct Capacity {
     pub matching_agents: u64,
     pub idle: u64,
     /// How many of the job's shards or tasks the matching agents can run at once.
-    pub slots: u32,
+    pub concurrency: u32,
 }
 
 named! {

@@ -5,7 +5,7 @@ use crate::fields::formats::{self, id, line, valid};
 use crate::fields::request;
 use crate::{schema, text};
 use forge_adapters::fields::{Type, list, with_default};
-use forge_event::limits::{SLOTS_MAX, WORDS_MAX};
+use forge_event::limits::{CPUS_MAX, WORDS_MAX};
 use forge_event::{CommandConsent, Digest, DurationMs, EventIndex, PoolPolled, PoolSpec, ProviderId, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -44,8 +44,8 @@ fn allowed_commands() -> Type {
 request! {
     /// What is known of a pool's machines before they start. The hub learns the rest from their agents.
     pub struct PoolOffer {
-        /// Cores per machine.
-        cpus: Option<u32> = optional(Type::Integer(1..=SLOTS_MAX.into())),
+        /// CPUs per machine.
+        cpus: Option<u32> = optional(Type::Integer(1..=CPUS_MAX.into())),
         /// Memory per machine.
         mem_bytes: Option<u64> = optional(Type::Integer(1..=INTEGER_MAX)),
         /// GPUs per machine. A pool that declares any starts machines only for work that needs a GPU.

@@ -1,4 +1,4 @@
-//! The price table, in credits per core-hour.
+//! The price table, in credits per CPU-hour.
 
 use crate::fields::formats::{format, valid};
 use crate::fields::{self, Request, request};
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 
-/// The micro-credits that a core-hour may cost. Nothing is free, because fair share is measured in credits.
+/// The micro-credits that a CPU-hour may cost. Nothing is free, because fair share is measured in credits.
 const PRICES: RangeInclusive<u128> = 1_000_000..=9_999_999_000;
 /// A price is a multiple of this many micro-credits, which divides an hour's seconds and keeps its rate small.
 const STEP: u64 = 200;
@@ -37,14 +37,14 @@ pub struct KindPrice {
     #[schema(example = "command")]
     pub kind: String,
     #[schema(example = "36.000000")]
-    pub credits_per_core_hour: String,
+    pub credits_per_cpu_hour: String,
 }
 
 impl Prices {
     pub fn of(table: &PricesChanged, adapters: &dyn Adapters) -> Prices {
         let kinds = rates(table, adapters).into_iter().map(|(kind, rate)| KindPrice {
             kind,
-            credits_per_core_hour: Credits(rate.of(HOUR_SECONDS.into())).to_string(),
+            credits_per_cpu_hour: Credits(rate.of(HOUR_SECONDS.into())).to_string(),
         });
         Prices { version: table.version, kinds: kinds.collect(), provider_percent: table.payout.of(100) as u64 }
     }
@@ -68,7 +68,7 @@ request! {
     /// Body of `PATCH /v1/prices`.
     pub struct PricesRequest {
         /// The new price.
-        credits_per_core_hour: String = required(price()),
+        credits_per_cpu_hour: String = required(price()),
         /// The kinds that get this price. By default, all do.
         kinds: Option<Vec<String>> = optional(list(fields::formats::line("command"), 1..=WORDS_MAX)),
     }
@@ -83,7 +83,7 @@ pub fn read(
     current: &PricesChanged,
     adapters: &dyn Adapters,
 ) -> Result<Option<PricesChanged>, Vec<FieldFault>> {
-    let PricesRequest { credits_per_core_hour, kinds } = Request::read(body)?;
+    let PricesRequest { credits_per_cpu_hour, kinds } = Request::read(body)?;
     let known = adapters.kinds();
     let mut faults = Faults::default();
     for (at, kind) in kinds.iter().flatten().enumerate().filter(|(_, kind)| !known.contains(&kind.as_str())) {
@@ -92,7 +92,7 @@ pub fn read(
     }
     fields::finish(faults, Some(()))?;
 
-    let Credits(amount) = valid(&credits_per_core_hour);
+    let Credits(amount) = valid(&credits_per_cpu_hour);
     let mut prices = rates(current, adapters);
     let mut has_changed = false;
     for (_, rate) in prices.iter_mut().filter(|(kind, _)| kinds.as_ref().is_none_or(|kinds| kinds.contains(kind))) {

@@ -1,4 +1,4 @@
-//! Cores, memory, GPUs and scratch space: what an agent offers, and what shards reserve.
+//! CPUs, memory, GPUs and scratch space: what an agent offers, and what shards reserve.
 
 use crate::readable::{binary_bytes, counted};
 use serde::{Deserialize, Serialize};
@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 /// Amounts of hardware.
 #[derive(Clone, Copy, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Resources {
-    /// Cores.
+    /// CPUs.
     pub cpus: u32,
     pub mem_bytes: u64,
     /// A multiple of 0.125, since tasks can share a GPU.
@@ -25,16 +25,16 @@ fn without_zero_fraction<S: serde::Serializer>(count: &f64, serializer: S) -> Re
 
 impl From<forge_event::Resources> for Resources {
     fn from(resources: forge_event::Resources) -> Resources {
-        let forge_event::Resources { cores, memory_bytes, gpu_permille, scratch_bytes } = resources;
+        let forge_event::Resources { cpus, memory_bytes, gpu_permille, scratch_bytes } = resources;
         let gpus = f64::from(gpu_permille) / f64::from(forge_event::gpu::WHOLE_PERMILLE);
-        Resources { cpus: cores, mem_bytes: memory_bytes, gpus, scratch_bytes }
+        Resources { cpus, mem_bytes: memory_bytes, gpus, scratch_bytes }
     }
 }
 
-/// Lists the cores and the other non-zero amounts: `2 cores, 4 GiB of memory, 1 GPU`.
+/// Lists the CPUs and the other non-zero amounts: `2 CPUs, 4 GiB of memory, 1 GPU`.
 impl fmt::Display for Resources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut parts = vec![counted(self.cpus.into(), "core")];
+        let mut parts = vec![counted(self.cpus.into(), "CPU")];
         parts.extend((self.mem_bytes > 0).then(|| binary_bytes(self.mem_bytes) + " of memory"));
         let noun = if self.gpus == 1.0 { "GPU" } else { "GPUs" };
         parts.extend((self.gpus > 0.0).then(|| format!("{} {noun}", self.gpus)));
@@ -82,9 +82,9 @@ mod tests {
     fn only_a_shared_gpu_has_a_fraction() {
         for (gpu_permille, text) in [(250, "0.25"), (2000, "2")] {
             let resources =
-                Resources::from(forge_event::Resources { gpu_permille, ..forge_event::Resources::one_core(0) });
+                Resources::from(forge_event::Resources { gpu_permille, ..forge_event::Resources::one_cpu(0) });
             assert_eq!(serde_json::json!(resources)["gpus"].to_string(), text);
-            assert_eq!(resources.to_string(), format!("1 core, {text} GPUs"));
+            assert_eq!(resources.to_string(), format!("1 CPU, {text} GPUs"));
             assert_eq!(Reserved::Count(resources.gpus, 4.0).to_string(), format!("{text} of 4"));
         }
     }
@@ -93,8 +93,8 @@ mod tests {
     fn amounts_are_shown_in_binary_units_and_zeros_are_omitted() {
         let small = Resources { cpus: 1, ..Resources::default() };
         let large = Resources { cpus: 4, mem_bytes: 1536 << 20, gpus: 1.0, scratch_bytes: 640 << 20 };
-        assert_eq!(small.to_string(), "1 core");
-        assert_eq!(large.to_string(), "4 cores, 1.5 GiB of memory, 1 GPU, 640 MiB of scratch space");
+        assert_eq!(small.to_string(), "1 CPU");
+        assert_eq!(large.to_string(), "4 CPUs, 1.5 GiB of memory, 1 GPU, 640 MiB of scratch space");
         assert_eq!(Reserved::Bytes(0, 16 << 30).to_string(), "0 of 16 GiB");
     }
 }

@@ -61,11 +61,11 @@ pub fn last_end_ms(mut ends: Vec<u128>, running_count: u64, left_count: u64, sha
     ends.resize(ends.len().max(running_count as usize), shard_ms);
     ends.sort_unstable();
     let running_end = *ends.last()?;
-    // Queued shards start in waves, each in the slot that is free first.
-    let slots = ends.len() as u64;
-    let last_queued = left_count.checked_sub(slots + 1);
+    // Queued shards start in waves, each on the CPU that is free first.
+    let concurrency = ends.len() as u64;
+    let last_queued = left_count.checked_sub(concurrency + 1);
     let queue_end =
-        last_queued.map_or(0, |last| ends[(last % slots) as usize] + u128::from(last / slots + 1) * shard_ms);
+        last_queued.map_or(0, |last| ends[(last % concurrency) as usize] + u128::from(last / concurrency + 1) * shard_ms);
     u64::try_from(queue_end.max(running_end)).ok()
 }
 

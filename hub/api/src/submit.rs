@@ -90,8 +90,8 @@ request! {
     pub struct RequirementsRequest {
         /// Minimum CPU class.
         cpu_class: Option<String> = optional(Type::Enum(&CPU_CLASSES)),
-        /// Cores to reserve for each shard or task.
-        cpus: Option<u32> = optional(Type::Integer(0..=limits::SLOTS_MAX.into())),
+        /// CPUs to reserve for each shard or task.
+        cpus: Option<u32> = optional(Type::Integer(0..=limits::CPUS_MAX.into())),
         /// GPUs to reserve, such as 2, 0.25, a100 or a100:2:40GiB. The form is `MODEL:COUNT:MEMORY`, with the memory of each
         /// whole GPU. A count of 0.5, 0.25 or 0.125 shares a GPU with other tasks.
         gpu: Option<String> = optional(gpus()),

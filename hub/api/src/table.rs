@@ -196,7 +196,7 @@ impl Table<Task> {
         let [cpu_label, memory_label] =
             if summary.counts.running > 0 { ["CPU", "Memory"] } else { ["CPU time", "Peak memory"] };
         table.add(measurement("cpu_ms", "CPU", cpu_label, "s"), |task| {
-            task.cpu_ms.map(Cell::DurationMs).or_else(|| live(task, LiveUsage::cores))
+            task.cpu_ms.map(Cell::DurationMs).or_else(|| live(task, LiveUsage::cpus))
         });
         let memory = measurement("peak_memory_bytes", "MEMORY", memory_label, "MiB");
         table.add(memory, |task| task.peak_memory_bytes.map(Cell::Bytes).or_else(|| live(task, LiveUsage::memory)));

@@ -24,9 +24,9 @@ pub struct ProjectUsage {
     pub unavailable: Resources,
     /// What other projects and the hub itself are using.
     pub other_work: Resources,
-    /// Up to 100 of the agents, those with the most free cores first.
+    /// Up to 100 of the agents, those with the most free CPUs first.
     pub agents: Vec<AgentUsage>,
-    /// Up to 1,000 users, ordered by the cores that they are using and then by their recent core time.
+    /// Up to 1,000 users, ordered by the CPUs that they are using and then by their recent CPU time.
     pub users: Vec<UserUsage>,
     /// The number of jobs that have something waiting, even if other tasks of theirs are running.
     pub waiting_job_count: u64,
@@ -78,10 +78,10 @@ pub struct UserUsage {
     pub running_jobs: u64,
     /// Jobs that are waiting and have no running task or shard.
     pub waiting_jobs: u64,
-    /// Core time of all the user's jobs, including running and deleted ones. For built-in kinds, it is estimated.
-    pub core_seconds: f64,
-    /// The part of `core_seconds` whose attempts are running, or ended in the last 30 days (UTC).
-    pub core_seconds_30d: f64,
+    /// CPU time of all the user's jobs, including running and deleted ones. For built-in kinds, it is estimated.
+    pub cpu_seconds: f64,
+    /// The part of `cpu_seconds` whose attempts are running, or ended in the last 30 days (UTC).
+    pub cpu_seconds_30d: f64,
     /// Size of the project's files that this user, or one of their jobs, was the first to store.
     pub storage_bytes: u64,
 }
@@ -117,7 +117,7 @@ impl WaitingJobs {
 /// One of the resources that people share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Measure {
-    Cores,
+    Cpus,
     Memory,
     Gpus,
 }
@@ -125,7 +125,7 @@ pub enum Measure {
 impl Measure {
     pub fn name(self) -> &'static str {
         match self {
-            Measure::Cores => "cores",
+            Measure::Cpus => "CPUs",
             Measure::Memory => "memory",
             Measure::Gpus => "GPUs",
         }
@@ -133,7 +133,7 @@ impl Measure {
 
     pub fn of(self, resources: Resources) -> f64 {
         match self {
-            Measure::Cores => resources.cpus.into(),
+            Measure::Cpus => resources.cpus.into(),
             Measure::Memory => resources.mem_bytes as f64,
             Measure::Gpus => resources.gpus,
         }
@@ -142,7 +142,7 @@ impl Measure {
     /// Formats this part of `resources`: `8`, `0.25` or `16 GiB`.
     pub fn show(self, resources: Resources) -> String {
         match self {
-            Measure::Cores => grouped(resources.cpus.into()),
+            Measure::Cpus => grouped(resources.cpus.into()),
             Measure::Memory if resources.mem_bytes > 0 => crate::readable::binary_bytes(resources.mem_bytes),
             Measure::Memory | Measure::Gpus => self.of(resources).to_string(),
         }
@@ -157,12 +157,12 @@ impl Measure {
 impl ProjectUsage {
     /// Returns the resources of which the agents have any.
     pub fn measures(&self) -> impl Iterator<Item = Measure> {
-        [Measure::Cores, Measure::Memory, Measure::Gpus].into_iter().filter(|measure| measure.of(self.capacity) > 0.0)
+        [Measure::Cpus, Measure::Memory, Measure::Gpus].into_iter().filter(|measure| measure.of(self.capacity) > 0.0)
     }
 }
 
-/// Formats core-seconds as hours, with one decimal place below 100.
-pub fn core_hours(seconds: f64) -> String {
+/// Formats CPU-seconds as hours, with one decimal place below 100.
+pub fn cpu_hours(seconds: f64) -> String {
     match seconds / 3600.0 {
         ..=0.0 => "0".into(),
         hours if hours < 0.1 => "<0.1".into(),

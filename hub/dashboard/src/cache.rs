@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// An entry lives this many times longer than its request took, which limits each query to about 1% of a core.
+/// An entry lives this many times longer than its request took, which limits each query to about 1% of a CPU.
 const TTL_FACTOR: u32 = 100;
 /// Pages refresh at least one second after an event, and must not get a response that predates it.
 const TTL_MAX: Duration = Duration::from_secs(1);

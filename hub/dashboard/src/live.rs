@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 /// Bounds of the refresh interval. A busy log grows thousands of times per second.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// CPU budget for live updates, as a fraction of one core.
+/// CPU budget for live updates, as a fraction of one CPU.
 const CPU_BUDGET: f64 = 0.1;
 /// Lifetime of a stream. The browser then reconnects, which checks its API key again.
 const STREAM_LIFETIME: Duration = Duration::from_secs(300);

@@ -78,7 +78,7 @@ fn utf8(path: &Path) -> Result<&str> {
 #[derive(Clone, Copy, Debug)]
 pub struct AgentOptions {
     /// Number of shards that the agent runs concurrently.
-    pub slots: u32,
+    pub cpus: u32,
     /// Whether the agent is an anchor, whose results are trusted and settle disputes.
     pub is_anchor: bool,
     /// Whether the agent returns plausible but wrong results.
@@ -301,30 +301,30 @@ impl LocalCluster {
         enrolment.token.context("the hub returned no token")
     }
 
-    /// Enrols and starts `count` agents with `slots` slots each, and returns their IDs.
+    /// Enrols and starts `count` agents with `cpus` CPUs each, and returns their IDs.
     ///
     /// The cluster's first agent is an anchor. Each agent has its own provider, so that they can spot-check each other.
     ///
     /// # Errors
     /// Fails if an agent does not connect.
-    pub async fn start_agents(&mut self, count: usize, slots: u32) -> Result<Vec<String>> {
-        self.start_several(count, slots, false).await
+    pub async fn start_agents(&mut self, count: usize, cpus: u32) -> Result<Vec<String>> {
+        self.start_several(count, cpus, false).await
     }
 
     /// Like [`LocalCluster::start_agents`], with the consent of both sides to run the default project's commands.
     ///
     /// # Errors
     /// Fails if an agent does not connect.
-    pub async fn start_command_agents(&mut self, count: usize, slots: u32) -> Result<Vec<String>> {
-        self.start_several(count, slots, true).await
+    pub async fn start_command_agents(&mut self, count: usize, cpus: u32) -> Result<Vec<String>> {
+        self.start_several(count, cpus, true).await
     }
 
-    async fn start_several(&mut self, count: usize, slots: u32, runs_commands: bool) -> Result<Vec<String>> {
+    async fn start_several(&mut self, count: usize, cpus: u32, runs_commands: bool) -> Result<Vec<String>> {
         let mut started = Vec::new();
         for _ in 0..count {
             let is_anchor = self.agents.is_empty();
             started
-                .push(self.start_agent(AgentOptions { slots, is_anchor, is_dishonest: false, runs_commands }).await?);
+                .push(self.start_agent(AgentOptions { cpus, is_anchor, is_dishonest: false, runs_commands }).await?);
         }
         Ok(started)
     }
@@ -338,9 +338,9 @@ impl LocalCluster {
         let token = self.agent_token(&provider, options.is_anchor).await?;
         let directory = self.new_directory("agent");
         let agent = forge_agent::Fleet::default().enrol(&token, &directory).await?.agent.to_string();
-        let slots = options.slots.to_string();
+        let cpus = options.cpus.to_string();
         let project = if options.runs_commands { Some(self.default_project().await?) } else { None };
-        let mut arguments = vec!["agent", "run", "--slots", &slots];
+        let mut arguments = vec!["agent", "run", "--cpus", &cpus];
         if let Some(project) = &project {
             self.client()?.allow_provider(project, &provider).await?;
             arguments.extend(["--allow-commands", project, "--allow-network", "--sandbox=auto"]);

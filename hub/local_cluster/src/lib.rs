@@ -14,7 +14,7 @@ use forge_client::{Client, Config, Timeouts};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Timeout for a process to start or a cluster to settle. Generous enough for a loaded two-core machine.
+/// Timeout for a process to start or a cluster to settle. Generous enough for a loaded two-CPU machine.
 pub const WAIT: Duration = Duration::from_secs(180);
 /// Duration of one long poll for a job.
 const LONG_POLL: Duration = Duration::from_secs(20);

@@ -1,4 +1,4 @@
-//! The agent's half of slot affinity: a core goes to the job whose worker has just become idle on it.
+//! The agent's half of worker affinity: a CPU goes to the job whose worker has just become idle on it.
 //!
 //! The hub decides how many leases each job has, but prefetched ones wait in one queue. In order of arrival, they would
 //! keep evicting each other's workers. A shard is only ever held back while its own job is running, so none starves.
@@ -8,7 +8,7 @@ use alloc::collections::{BTreeMap, VecDeque};
 use core::time::Duration;
 use forge_event::{JobId, LeaseId, Resources};
 
-/// How long a core waits for the hub to answer a result with the job's next task.
+/// How long a CPU waits for the hub to answer a result with the job's next task.
 const HOLD_TIME: Duration = Duration::from_millis(750);
 
 /// Starts and finishes the shards of a [`RunQueue`]. Times are measured from any fixed instant.
@@ -16,7 +16,7 @@ const HOLD_TIME: Duration = Duration::from_millis(750);
 pub struct Affinity {
     /// The resources of the running shards that will leave a worker behind.
     running: BTreeMap<LeaseId, Resources>,
-    /// Cores kept free for the jobs of idle workers, oldest first. Together they fit into the queue's free resources.
+    /// CPUs kept free for the jobs of idle workers, oldest first. Together they fit into the queue's free resources.
     holds: VecDeque<Hold>,
 }
 
@@ -40,7 +40,7 @@ impl Affinity {
         let position = self.choose(queue)?;
         queue.promote(position);
         let assign = queue.start_next()?;
-        // The shard takes its job's newest hold, so that a core which the job no longer needs is released.
+        // The shard takes its job's newest hold, so that a CPU which the job no longer needs is released.
         if let Some(own) = self.holds.iter().rposition(|hold| hold.job == assign.lease.job) {
             self.holds.remove(own);
         }
@@ -70,15 +70,15 @@ impl Affinity {
         self.holds.iter().fold(Resources::NONE, |sum, hold| sum.plus(hold.resources))
     }
 
-    /// Returns the position of the waiting shard that goes next, or `None` if the free cores are being held.
+    /// Returns the position of the waiting shard that goes next, or `None` if the free CPUs are being held.
     fn choose(&self, queue: &RunQueue) -> Option<usize> {
         let has_worker = |assign: &Assign| self.holds.iter().any(|hold| hold.job == assign.lease.job);
         let first = queue.waiting().next()?;
-        let evicts_nothing = queue.free().covers(first.resources.plus(Resources { cores: 0, ..self.held() }));
+        let evicts_nothing = queue.free().covers(first.resources.plus(Resources { cpus: 0, ..self.held() }));
         if evicts_nothing || has_worker(first) || !is_prefetched(first) {
             return Some(0);
         }
-        if self.holds.iter().any(|hold| is_owed_a_core(queue, first.lease.job, hold.job)) {
+        if self.holds.iter().any(|hold| is_owed_a_cpu(queue, first.lease.job, hold.job)) {
             return Some(0);
         }
         queue.waiting().position(|assign| has_worker(assign) && queue.free().covers(assign.resources))
@@ -89,13 +89,13 @@ fn is_prefetched(assign: &Assign) -> bool {
     assign.hand_back_after.is_some()
 }
 
-/// Returns whether a job has no core, or would have as many leases per core as `holder` even after taking one from it.
-fn is_owed_a_core(queue: &RunQueue, job: JobId, holder: JobId) -> bool {
+/// Returns whether a job has no CPU, or would have as many leases per CPU as `holder` even after taking one from it.
+fn is_owed_a_cpu(queue: &RunQueue, job: JobId, holder: JobId) -> bool {
     let backlog = |job| queue.waiting().filter(|assign| assign.lease.job == job && is_prefetched(assign)).count();
-    let cores = queue.running_count(job);
-    let leases = cores + backlog(job);
-    let holder_cores = queue.running_count(holder);
+    let cpus = queue.running_count(job);
+    let leases = cpus + backlog(job);
+    let holder_cpus = queue.running_count(holder);
     // The hub is about to replace the lease that has just ended.
-    let holder_leases = holder_cores + backlog(holder) + 1;
-    cores == 0 || (backlog(holder) > 0 && leases * holder_cores >= holder_leases * (cores + 1))
+    let holder_leases = holder_cpus + backlog(holder) + 1;
+    cpus == 0 || (backlog(holder) > 0 && leases * holder_cpus >= holder_leases * (cpus + 1))
 }

@@ -4,8 +4,8 @@
 pub const FRAME_BYTES_MAX: usize = 1 << 20;
 /// Returns the number of concurrent streams that an agent must allow the hub: one per lease, plus as many again that are
 /// closing.
-pub const fn attempt_streams_max(slots: u32) -> u32 {
-    2 * forge_event::limits::leases_max(slots)
+pub const fn attempt_streams_max(cpus: u32) -> u32 {
+    2 * forge_event::limits::leases_max(cpus)
 }
 
 /// How long a retired worker may take to exit before it is killed.
@@ -16,7 +16,7 @@ pub const RETIRE_TIMEOUT_MS: u64 = WORKER_EXIT_MS_MAX + 2_000;
 /// Maximum concurrent streams from an agent: the control stream and its replacement.
 pub const CONTROL_STREAMS_MAX: u32 = 2;
 /// Maximum number of leases and results listed in a [`crate::Hello`].
-pub const PRESENTED_MAX: usize = 4 * forge_event::limits::SLOTS_MAX as usize;
+pub const PRESENTED_MAX: usize = 4 * forge_event::limits::CPUS_MAX as usize;
 pub const HUB_ADDRESSES_MAX: usize = 64;
 /// Maximum size of a failed attempt's error output, matching what the log stores.
 pub const DETAIL_BYTES_MAX: usize = forge_event::limits::ATTEMPT_LOG_BYTES_MAX;

@@ -125,7 +125,7 @@ pub struct Hello {
     /// [`crate::PROTOCOL_VERSION`].
     pub protocol: u16,
     pub agent: AgentId,
-    pub slots: u32,
+    pub cpus: u32,
     pub capabilities: Capabilities,
     /// The length of the agent's own result chain; `chain` is its hash.
     pub position: u64,
@@ -215,7 +215,7 @@ pub struct Assign {
     pub project: ProjectId,
     pub kind: String,
     pub adapter_version: u16,
-    /// What the shard may use. The agent starts it only once this much is free. More cores than the agent
+    /// What the shard may use. The agent starts it only once this much is free. More CPUs than the agent
     /// has means that it must run alone.
     pub resources: Resources,
     /// The agent hands the shard back if it cannot start it within this time.
@@ -262,8 +262,8 @@ pub struct TaskSample {
     pub ran: DurationMs,
     pub cpu_time: DurationMs,
     pub peak_memory_bytes: u64,
-    /// The mean number of busy cores in the last second or two, in thousandths.
-    pub cores_permille: u32,
+    /// The mean number of busy CPUs in the last second or two, in thousandths.
+    pub cpus_permille: u32,
     /// The peak memory use in the last second or two.
     pub memory_bytes: u64,
 }

@@ -50,12 +50,12 @@ impl RunQueue {
         self.free = self.capacity.minus(used);
     }
 
-    /// Queues a shard. One that asks for more cores than there are gets all of them.
+    /// Queues a shard. One that asks for more CPUs than there are gets all of them.
     ///
     /// # Errors
     /// If it could never start.
     pub fn push(&mut self, mut assign: Assign) -> Result<(), TooLarge> {
-        assign.resources.cores = assign.resources.cores.min(self.capacity.cores).max(1);
+        assign.resources.cpus = assign.resources.cpus.min(self.capacity.cpus).max(1);
         if !self.capacity.covers(assign.resources) {
             return Err(TooLarge);
         }
@@ -123,9 +123,9 @@ impl RunQueue {
         self.free
     }
 
-    /// Returns the share of the cores that are in use.
+    /// Returns the share of the CPUs that are in use.
     pub fn load_permille(&self) -> u16 {
-        (1000 - self.free.cores * 1000 / self.capacity.cores.max(1)) as u16
+        (1000 - self.free.cpus * 1000 / self.capacity.cpus.max(1)) as u16
     }
 }
 
@@ -138,8 +138,8 @@ mod tests {
         LeaseId { job: JobId(1), shard, attempt: 1 }
     }
 
-    fn shard(number: u32, cores: u32, memory_bytes: u64) -> Assign {
-        let resources = Resources { cores, ..Resources::one_core(memory_bytes) };
+    fn shard(number: u32, cpus: u32, memory_bytes: u64) -> Assign {
+        let resources = Resources { cpus, ..Resources::one_cpu(memory_bytes) };
         Assign {
             lease: lease(number),
             project: forge_event::ProjectId(1),
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn shard_waits_for_memory_and_is_not_overtaken() {
-        let mut queue = RunQueue::new(Resources { cores: 4, ..Resources::one_core(100) });
+        let mut queue = RunQueue::new(Resources { cpus: 4, ..Resources::one_cpu(100) });
         for assign in [shard(0, 1, 90), shard(1, 1, 90), shard(2, 1, 5)] {
             queue.push(assign).expect("it fits");
         }
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn task_waits_for_its_own_gpu_although_another_is_free() {
-        let mut queue = RunQueue::new(Resources { cores: 4, gpu_permille: 2000, ..Resources::NONE });
+        let mut queue = RunQueue::new(Resources { cpus: 4, gpu_permille: 2000, ..Resources::NONE });
         for number in 0..3 {
             let mut half = shard(number, 1, 0);
             half.resources.gpu_permille = 500;
@@ -185,17 +185,17 @@ mod tests {
 
     #[test]
     fn finished_shard_does_not_bring_back_lost_capacity() {
-        let mut queue = RunQueue::new(Resources::one_core(100));
+        let mut queue = RunQueue::new(Resources::one_cpu(100));
         queue.push(shard(0, 1, 90)).expect("it fits");
         assert_eq!(started(&mut queue), [0]);
-        queue.resize(Resources::one_core(50));
+        queue.resize(Resources::one_cpu(50));
         queue.finish(lease(0));
-        assert_eq!(queue.free(), Resources::one_core(50));
+        assert_eq!(queue.free(), Resources::one_cpu(50));
     }
 
     #[test]
-    fn shard_that_asks_for_all_cores_runs_alone() {
-        let mut queue = RunQueue::new(Resources { cores: 2, ..Resources::NONE });
+    fn shard_that_asks_for_all_cpus_runs_alone() {
+        let mut queue = RunQueue::new(Resources { cpus: 2, ..Resources::NONE });
         for assign in [shard(0, 1, 0), shard(1, u32::MAX, 0), shard(2, 1, 0), shard(3, 1, 0)] {
             queue.push(assign).expect("it fits");
         }

@@ -159,20 +159,20 @@ class LocalClient(Client):
             self._process.stop()
 
     def _task_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        # With the hub's default of 1 GiB, a small machine would leave cores idle and a large one its memory.
+        # With the hub's default of 1 GiB, a small machine would leave CPUs idle and a large one its memory.
         if options.get("memory") is not None or options.get("max_memory") is not None:
             return dict(options)
-        cores, memory = self._capacity["cpus"], self._capacity["mem_bytes"]
+        total_cpus, memory = self._capacity["cpus"], self._capacity["mem_bytes"]
         cpus = options.get("cpus") or 1
         if isinstance(cpus, str):  # A column of the table
             cpus = 1
-        share = memory * min(cpus, cores) // cores
+        share = memory * min(cpus, total_cpus) // total_cpus
         return {**options, "memory": max(share, TASK_MEMORY_BYTES_MIN)}
 
     def _repr_html_(self) -> str:
         facts = {
             "Dashboard": _display.link(self.url, self.dashboard),
-            "Cores": self._capacity["cpus"],
+            "CPUs": self._capacity["cpus"],
             "Memory": f"{self._capacity['mem_bytes'] / 2**30:.1f} GiB",
         }
         return _display.card("Forge Hub on this machine", facts)
@@ -181,7 +181,7 @@ class LocalClient(Client):
 def local(
     agents: int = 1,
     nodes: int = 1,
-    slots: int | None = None,
+    cpus: int | None = None,
     data: str | os.PathLike[str] | None = None,
     secrets: Sequence[str] = (),
     isolate: bool = False,
@@ -189,7 +189,7 @@ def local(
     """Start a hub on this machine, and return a client for it.
 
     The hub stops when the client is closed or this process ends. Functions run as in a process pool, with your
-    packages, files, working directory, environment and network. Each task may use its cores' share of the memory.
+    packages, files, working directory, environment and network. Each task may use its CPUs' share of the memory.
 
     Parameters
     ----------
@@ -197,8 +197,8 @@ def local(
         Number of agents. Only the first runs functions and programs; the others share and verify built-in jobs.
     nodes : int
         Number of hub nodes: 1, 3 or 5.
-    slots : int, optional
-        Cores that each agent offers. By default, the first offers all, and the others one each.
+    cpus : int, optional
+        CPUs that each agent offers. By default, the first offers all, and the others one each.
     data : path, optional
         A folder that keeps jobs and results for the next session. By default, they are deleted.
     secrets : sequence of str
@@ -215,4 +215,4 @@ def local(
     """
     options = [f"--agents={agents}", f"--nodes={nodes}", f"--python={sys.executable}"]
     options += [f"--secret={secret}" for secret in secrets]
-    return LocalClient(options + ([] if slots is None else [f"--slots={slots}"]), data, isolate)
+    return LocalClient(options + ([] if cpus is None else [f"--cpus={cpus}"]), data, isolate)

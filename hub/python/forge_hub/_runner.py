@@ -187,7 +187,7 @@ class Runner:
         """Start a program, once or for each combination of parameters, like ``forge run``.
 
         The job's result is the table of its tasks, and `Job.save` downloads their output files. The `options` `cpus`,
-        `memory` and `time_limit` can name a column, like ``"{cores}"``. Files in the options add to those given here.
+        `memory` and `time_limit` can name a column, like ``"{cpus}"``. Files in the options add to those given here.
 
         Parameters
         ----------

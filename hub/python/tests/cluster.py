@@ -26,7 +26,7 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 
 class Cluster:
-    """Three nodes that serve TLS, and an agent with two cores that runs the functions of one project."""
+    """Three nodes that serve TLS, and an agent with two CPUs that runs the functions of one project."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -50,7 +50,7 @@ class Cluster:
         token = self._post("/v1/agents/enrolments", provider=provider, anchor=True)["token"]
         consent = [f"--allow-commands={project}", "--sandbox=auto", f"--python={sys.executable}"]
         self._spawn(
-            "agent", "agent", "run", f"--data={self._folder / 'agent'}", f"--token={token}", "--slots=2", *consent
+            "agent", "agent", "run", f"--data={self._folder / 'agent'}", f"--token={token}", "--cpus=2", *consent
         )
         wait_until(lambda: self._admin.request("GET", "/v1/agents", state="ready")["data"])
 

@@ -38,15 +38,15 @@ def _no_saved_contexts() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def hub() -> Iterator[forge_hub.LocalClient]:
-    """A hub with one agent of two cores, which isolates calls as a cluster does. All tests share it."""
-    with forge_hub.local(slots=2, isolate=True) as client:
+    """A hub with one agent of two CPUs, which isolates calls as a cluster does. All tests share it."""
+    with forge_hub.local(cpus=2, isolate=True) as client:
         yield client
 
 
 @pytest.fixture(scope="session")
 def host() -> Iterator[forge_hub.LocalClient]:
     """Like `hub`, but calls run as in a process pool."""
-    with forge_hub.local(slots=2) as client:
+    with forge_hub.local(cpus=2) as client:
         yield client
 
 

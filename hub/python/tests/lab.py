@@ -25,7 +25,7 @@ from forge_hub.transport import _program
 class Lab(contextlib.ExitStack):
     """A hub from `forge hub start` with one agent, which is started after the words in `wrapper`."""
 
-    def __init__(self, folder: Path, wrapper: str = "", options: str = "", slots: int = 2) -> None:
+    def __init__(self, folder: Path, wrapper: str = "", options: str = "", cpus: int = 2) -> None:
         super().__init__()
         programs = [os.path.dirname(_program.find()), os.path.dirname(sys.executable), os.environ["PATH"]]
         self.folder, self.log = folder, folder / "log"
@@ -36,7 +36,7 @@ class Lab(contextlib.ExitStack):
             "XDG_CACHE_HOME": str(folder / "cache"),
         }
         line = json.loads(self.start("forge hub start --listen 127.0.0.1:0 -o json").readline())["agent_command"]
-        options += f" --data {folder}/agent --slots {slots} --sandbox auto"
+        options += f" --data {folder}/agent --cpus {cpus} --sandbox auto"
         assert self.start(f"{wrapper} env {line} {options}").readline()
         self.variables["PYTHONPATH"] = str(Path(forge_hub.__file__).parent.parent)
         self.software: list[str] = json.loads(self.sh("forge agents -o json"))["data"][0]["software"]

@@ -59,7 +59,7 @@ if __name__ == "__main__":
     if sys.argv[1] == "forge":
         import forge_hub
 
-        Pool = forge_hub.local(slots=2).executor
+        Pool = forge_hub.local(cpus=2).executor
     else:
         Pool = functools.partial(ProcessPoolExecutor, mp_context=multiprocessing.get_context("fork"))
     for scale in (1, 2):

@@ -167,7 +167,7 @@ def test_current_client_is_the_newest_open_one(hub: forge_hub.LocalClient) -> No
 def test_local_hub_dies_with_python_despite_a_forked_child() -> None:
     code = """
 import os, signal, forge_hub
-hub = forge_hub.local(slots=1)
+hub = forge_hub.local(cpus=1)
 if os.fork() == 0:
     hub.close()
     print(os.getpid(), flush=True)
@@ -193,7 +193,7 @@ signal.pause()
 
 
 def test_nothing_is_sent_to_the_port_of_a_local_hub_that_has_stopped() -> None:
-    with forge_hub.local(slots=1) as hub:
+    with forge_hub.local(cpus=1) as hub:
         child = subprocess.check_output(["pgrep", "-P", str(hub._process._supervisor.pid)])
         os.kill(int(child), signal.SIGKILL)
         wait_until(lambda: hub._process._readable(0) and not is_listening(hub.url))
@@ -207,11 +207,11 @@ def test_nothing_is_sent_to_the_port_of_a_local_hub_that_has_stopped() -> None:
 
 
 def test_local_hub_keeps_results_in_its_data_folder(tmp_path: Path) -> None:
-    with forge_hub.local(slots=1, data=tmp_path / "data") as first:
+    with forge_hub.local(cpus=1, data=tmp_path / "data") as first:
         job = first.kinds.monte_carlo("pi", samples=1000)
         estimate = job.result()
     assert not is_listening(first.url)
-    with forge_hub.local(slots=1, data=tmp_path / "data") as second:
+    with forge_hub.local(cpus=1, data=tmp_path / "data") as second:
         assert second.job(job.id).result() == estimate
     assert os.listdir(os.environ["FORGE_CONFIG_DIR"]) == []
 
@@ -226,7 +226,7 @@ def test_secret_is_masked_in_an_exception(monkeypatch: pytest.MonkeyPatch) -> No
         raise ValueError("." * padding + os.environ["TOKEN"])
 
     monkeypatch.setenv("TOKEN", "hunter2hunter2")
-    with forge_hub.local(slots=1, secrets=["TOKEN"]) as hub:
+    with forge_hub.local(cpus=1, secrets=["TOKEN"]) as hub:
         # The second summary is truncated within the secret.
         for padding in (0, 980):
             with pytest.raises(ValueError, match=r"\*{14}"):

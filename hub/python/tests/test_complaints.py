@@ -31,7 +31,7 @@ REGIONS = ("east", "west")
 
 @dataclass
 class Fleet:
-    """A hub with a separate agent of one core in each of the `REGIONS`."""
+    """A hub with a separate agent of one CPU in each of the `REGIONS`."""
 
     hub: LocalClient
     folder: Path
@@ -44,7 +44,7 @@ def fleet() -> Iterator[Fleet]:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         # Under root, tasks run as another user, who has to reach their folders.
         folder.chmod(0o711)
-        hub = stack.enter_context(forge_hub.local(slots=1, isolate=True))
+        hub = stack.enter_context(forge_hub.local(cpus=1, isolate=True))
         provider = hub.request("GET", "/v1/agents")["data"][0]["provider"]
         (folder / "wheels").mkdir()
         environment = _program.environment(str(folder / "config"))
@@ -52,7 +52,7 @@ def fleet() -> Iterator[Fleet]:
         agents = {}
         for region in REGIONS:
             token = hub.request("POST", "/v1/agents/enrolments", {"provider": provider, "anchor": True})["token"]
-            command = [_program.find(), "agent", "run", f"--data={folder / region}", f"--token={token}", "--slots=1"]
+            command = [_program.find(), "agent", "run", f"--data={folder / region}", f"--token={token}", "--cpus=1"]
             command += [f"--region={region}", "--allow-commands=demo", "--sandbox=auto"]
             agents[region] = subprocess.Popen([*command, f"--python={sys.executable}"], env=environment)
             stack.enter_context(agents[region])
@@ -138,10 +138,10 @@ def test_results_outlive_a_killed_client(hub: LocalClient) -> None:
         assert other.job("laptop").result() == [x * x for x in range(10)]
 
 
-@pytest.mark.parametrize("cores", [1, 2])
-def test_thread_variables_equal_the_cores(hub: Client, cores: int) -> None:
+@pytest.mark.parametrize("cpus", [1, 2])
+def test_thread_variables_equal_the_cpus(hub: Client, cpus: int) -> None:
     names = ["OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"]
-    assert hub.options(cpus=cores).map(os.getenv, names) == [str(cores)] * 3
+    assert hub.options(cpus=cpus).map(os.getenv, names) == [str(cpus)] * 3
 
 
 @pytest.mark.skipif(not os.path.exists("/proc/self/io"), reason="requires the kernel's I/O accounting")
@@ -199,7 +199,7 @@ def test_job_is_never_placed_on_another_version_of_python(hub: Client, monkeypat
         with pytest.raises(InvalidRequestError) as rejected:
             hub.submit(abs, -1)
         job = hub.options(allow_wait=True).submit(abs, -1)
-    # A later job has overtaken it, so the agent had a free slot.
+    # A later job has overtaken it, so the agent had a free CPU.
     assert hub.submit(abs, -2).result() == 2
     for text in (str(rejected.value), job.explain()):
         assert f"python-{wanted}" in text and f"python-{offered}" in text, text

@@ -123,7 +123,7 @@ def test_options_that_would_have_no_effect_are_rejected(hub: Client, host: Clien
 def test_dask_and_joblib_see_the_size_of_the_cluster() -> None:
     dask, joblib = pytest.importorskip("dask"), pytest.importorskip("joblib")
     with (
-        forge_hub.local(slots=6) as hub,
+        forge_hub.local(cpus=6) as hub,
         hub.options(cpus=2).executor() as pool,
         joblib.parallel_config(backend="forge"),
     ):

@@ -104,9 +104,9 @@ def test_program_gets_the_files_of_its_options_too(
     monkeypatch.chdir(tmp_path)
     for name in "ab":
         Path(name).write_text(name)
-    runner = hub.options(inputs=Path().glob("a"), cpus="{cores}")
+    runner = hub.options(inputs=Path().glob("a"), cpus="{cpus}")
     for _ in range(2):
-        assert runner.run("cat a b", each={"cores": [1]}, inputs="b").wait().log() == "ab"
+        assert runner.run("cat a b", each={"cpus": [1]}, inputs="b").wait().log() == "ab"
 
 
 def test_kind_takes_its_own_fields_next_to_options(hub: Client) -> None:

@@ -58,7 +58,7 @@ def offline(index: Path) -> Iterator[forge_hub.Client]:
         patch.setenv("UV_OFFLINE", "1")
         patch.setenv("UV_FIND_LINKS", str(index))
         try:
-            hub = forge_hub.local(slots=2, isolate=True)
+            hub = forge_hub.local(cpus=2, isolate=True)
         finally:
             os.umask(umask)
     with hub:

@@ -22,7 +22,7 @@ def test_every_way_to_read_a_recalled_result_warns(tmp_path: Path, monkeypatch: 
             lab.sh(f"forge provider create {name}")
             token = lab.sh(f"forge agents invite --provider {name} {invitation} -o id").strip()
             lab.sh(f"forge agent enrol {token} --data {name}")
-            assert lab.start(f"forge agent run --data {name} --slots 1 {options}").readline()
+            assert lab.start(f"forge agent run --data {name} --cpus 1 {options}").readline()
 
         # With no other agent, nothing can be checked.
         own = json.loads(lab.sh("forge agents -o json"))["data"][0]["id"]

@@ -73,7 +73,7 @@ def volume_lab(tmp_path_factory):
     folder = tmp_path_factory.mktemp("lab")
     (folder / "volume").mkdir()
     (folder / "volume").chmod(0o777)
-    with Lab(folder, options=f"--volume v={folder}/volume:rw", slots=3) as lab:
+    with Lab(folder, options=f"--volume v={folder}/volume:rw", cpus=3) as lab:
         yield lab
 
 

@@ -31,7 +31,7 @@ def write():
     atexit.register(pathlib.Path("atexit").write_text, "row")
     threading.Thread(target=lambda: (threading.main_thread().join(), pathlib.Path("thread").write_text("row"))).start()
 
-hub = forge_hub.local(slots=1)
+hub = forge_hub.local(cpus=1)
 """
 #: `os._exit` has the hub killed, so that no later step can make up for the one under test.
 ENDINGS = {
@@ -61,7 +61,7 @@ def run(script: str, folder: Path) -> str:
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_worker_exits_normally(ending: str, tmp_path: Path) -> None:
     # A hub that keeps its data gets SIGTERM instead of SIGKILL.
-    script = SCRIPT.replace("slots=1", "slots=1, data='hub'") if ending == "agent stop" else SCRIPT
+    script = SCRIPT.replace("cpus=1", "cpus=1, data='hub'") if ending == "agent stop" else SCRIPT
     run(script + ENDINGS[ending], tmp_path)
     assert [(tmp_path / name).read_text() for name in ("plain", "atexit", "thread")] == ["row"] * 3
     assert gzip.decompress((tmp_path / "packed").read_bytes()) == b"row"

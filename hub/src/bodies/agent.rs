@@ -46,7 +46,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         reserved: worker.reserved.into(),
         node: agent.session.map(|s| s.node.to_string()),
         epoch: agent.epoch,
-        slots: agent.session.map_or(0, |s| s.slots),
+        cpus: agent.session.map_or(0, |s| s.cpus),
         leases: worker.leases,
         window: worker.window,
         slowdown_percent: Some(worker.slowdown_percent).filter(|percent| *percent > 0),

@@ -120,7 +120,7 @@ pub fn task_progress(job: &JobRecord) -> Option<TaskProgress> {
 fn reservation_advice(job: &JobRecord) -> Option<Vec<Suggestion>> {
     let tasks = job.tasks().filter(|_| job.ended.is_some())?;
     let usage = tasks.usage;
-    let cores_permille = usage.cores_permille_max?;
+    let cpus_permille = usage.cpus_permille_max?;
     let is_partial = usage.count < job.shard_count;
     // Commands that are added to an open job each have their own resource requirements.
     let is_mixed = tasks.additions.is_some() && job.submitted.kind == forge_adapters::command::KIND;
@@ -137,7 +137,7 @@ fn reservation_advice(job: &JobRecord) -> Option<Vec<Suggestion>> {
     }
     // One value cannot replace a column that has a value for each task.
     let all = [
-        advice::cores(cores_permille, reserved.cores).filter(|_| stage.needs.cores.is_none()),
+        advice::cpus(cpus_permille, reserved.cpus).filter(|_| stage.needs.cpus.is_none()),
         advice::memory(usage.memory_bytes_max, reserved.memory_bytes).filter(|_| stage.needs.memory_mib.is_none()),
         advice::time(usage.duration_max, time_limit).filter(|_| stage.needs.time_limit_s.is_none()),
     ];
@@ -293,7 +293,7 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
     } else if !world.scheduler.workers().any_meets(&demand) {
         reason(Reason::NoMatchingAgent, "No agent meets the requirements")
     } else {
-        reason(Reason::NoFreeSlot, ALL_BUSY)
+        reason(Reason::NoFreeCpu, ALL_BUSY)
     })
 }
 

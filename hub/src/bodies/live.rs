@@ -35,7 +35,7 @@ pub fn live_usage(
         time_limit_ms: job.time_limit(lease.shard)?.0,
         time_left_ms: work.time_left(job, lease.shard)?.0.saturating_sub(ran_ms),
         remaining_ms: if is_running { estimate_ms } else { Some(0) },
-        cpus: sample.map(|sample| f64::from(sample.cores_permille) / 1000.0),
+        cpus: sample.map(|sample| f64::from(sample.cpus_permille) / 1000.0),
         cpu_ms: sample.map(|sample| sample.cpu_time.0.saturating_add(saved.cpu_time.0)),
         memory_bytes: sample.map(|sample| sample.memory_bytes),
         peak_memory_bytes: sample.map(|sample| sample.peak_memory_bytes.max(saved.peak_memory_bytes)),

@@ -25,7 +25,7 @@ pub fn usage(world: &World, project: ProjectId, caller: Option<UserId>, agents: 
     survey.add_agents(agents);
     survey.add_jobs();
     let mut users = Vec::from_iter(survey.users.into_values());
-    users.sort_by(|a, b| b.in_use.cpus.cmp(&a.in_use.cpus).then(b.core_seconds_30d.total_cmp(&a.core_seconds_30d)));
+    users.sort_by(|a, b| b.in_use.cpus.cmp(&a.in_use.cpus).then(b.cpu_seconds_30d.total_cmp(&a.cpu_seconds_30d)));
     users.truncate(USERS_MAX);
     ProjectUsage { users, ..survey.body }
 }
@@ -43,11 +43,11 @@ impl Occupancy {
     fn of(world: &World, project: ProjectId, agent: AgentId, is_available: bool) -> Occupancy {
         let mut occupancy = Occupancy::default();
         let mut left = world.scheduler.workers()[agent].capacity;
-        // Short shards reserve nothing, and take turns on the cores that the reservations leave.
+        // Short shards reserve nothing, and take turns on the CPUs that the reservations leave.
         let mut grants = Vec::from_iter(world.scheduler.leases().of(agent));
         grants.sort_by_key(|grant| grant.reserved == Resources::NONE);
         for grant in grants {
-            let taken = grant.reserved.at_least(Resources::one_core(0)).times(grant.active_count()).at_most(left);
+            let taken = grant.reserved.at_least(Resources::one_cpu(0)).times(grant.active_count()).at_most(left);
             left = left.minus(taken);
             // A spot check must look like another project's work.
             let share = match world.jobs.get(grant.job).filter(|job| job.project() == project && grant.role.is_work()) {
@@ -94,16 +94,16 @@ impl Survey<'_> {
         })
     }
 
-    /// Adds the project's users, with the core time and the storage that the state has recorded.
+    /// Adds the project's users, with the CPU time and the storage that the state has recorded.
     fn add_totals(&mut self) {
         let world = self.world;
         for (id, _) in world.tenants.users().of_project(self.project).filter(|(_, user)| user.removed.is_none()) {
             self.user(Some(id));
         }
-        for (owner, time) in world.ledger.core_usage(self.project) {
+        for (owner, time) in world.ledger.cpu_usage(self.project) {
             let user = self.user(owner);
-            user.core_seconds += time.total_ns() as f64 / 1e9;
-            user.core_seconds_30d += time.recent_ns(world.at) as f64 / 1e9;
+            user.cpu_seconds += time.total_ns() as f64 / 1e9;
+            user.cpu_seconds_30d += time.recent_ns(world.at) as f64 / 1e9;
         }
         for (owner, bytes) in world.tenants.blobs().bytes_by_user(self.project) {
             self.user(owner).storage_bytes = bytes;
@@ -154,12 +154,12 @@ impl Survey<'_> {
             // An open job without tasks has nothing that waits.
             let reason = reasons.of(id, job).filter(|reason| *reason != Reason::AwaitingTasks);
             let is_running = job.running_count() > 0;
-            let running_seconds = world.running_core_ms(id) as f64 / 1e3;
+            let running_seconds = world.running_cpu_ms(id) as f64 / 1e3;
             let user = self.user(owner);
             user.running_jobs += u64::from(is_running);
             user.waiting_jobs += u64::from(reason.is_some() && !is_running);
-            user.core_seconds += running_seconds;
-            user.core_seconds_30d += running_seconds;
+            user.cpu_seconds += running_seconds;
+            user.cpu_seconds_30d += running_seconds;
             if let Some(reason) = reason {
                 let demand = job.stages.last().map(|stage| &stage.demand);
                 sets.entry((owner, reason, demand)).or_default().push((id, job));

@@ -81,7 +81,7 @@ impl JobCache {
         if let Some(demand) = (lease.attempt > 1).then(|| hub.read(demand)).flatten() {
             resources = demand.resources();
             if demand.sharing == forge_projections::demand::Sharing::Exclusive {
-                resources.cores = u32::MAX;
+                resources.cpus = u32::MAX;
             }
         }
         let patience = |world: &World| world.scheduler.patience(world.jobs.get(lease.job)?, agent, lease);

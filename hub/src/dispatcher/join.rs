@@ -29,7 +29,7 @@ pub(super) struct Joined<C: Connection> {
     pub registered: Registration,
     /// Position of the last result in the agent's chain.
     pub position: u64,
-    pub slots: u32,
+    pub cpus: u32,
 }
 
 /// Starts a session on a connection authenticated as `key`.
@@ -77,13 +77,13 @@ pub(super) async fn join<C: Connection>(
     let bytes = frame::encode(&HubToAgent::Welcome(welcome));
     // Even if `Welcome` is not delivered, the session is in the log and has to be closed there.
     let _ = tokio::time::timeout(HELLO_TIMEOUT, send.write_all(&bytes)).await;
-    Ok(Joined { agent, epoch, index, control, send, registered, position, slots: hello.slots })
+    Ok(Joined { agent, epoch, index, control, send, registered, position, cpus: hello.cpus })
 }
 
 /// Commits the `agent.joined` event for a validated `hello`, and returns the event's index.
 async fn commit_join(hub: &Hub, hello: &Hello) -> Result<EventIndex, CloseCode> {
     let agent = hello.agent;
-    let slots = hello.slots;
+    let cpus = hello.cpus;
     let capabilities = capabilities(hello.capabilities.clone());
     let is_same_incarnation = hello.incarnation == hub.read(|world| world.cluster.incarnation());
     if is_same_incarnation {
@@ -101,7 +101,7 @@ async fn commit_join(hub: &Hub, hello: &Hello) -> Result<EventIndex, CloseCode> 
             .take(LISTED_ATTEMPTS_MAX)
             .collect()
     });
-    let committed = hub.command(Command::Join { agent, node: hub.node(), slots, capabilities, crashed, held }).await;
+    let committed = hub.command(Command::Join { agent, node: hub.node(), cpus, capabilities, crashed, held }).await;
     match committed {
         Ok(committed) => Ok(committed.index),
         // The agent has been removed, but this node has not applied that yet.

@@ -6,7 +6,7 @@ use forge_event::{AgentLink, AgentsObserved, Observation};
 use forge_projections::Command;
 use std::time::Duration;
 
-/// How often agents' links are sampled. A distant agent's cores are partly idle until the scheduler knows its latency.
+/// How often agents' links are sampled. A distant agent's CPUs are partly idle until the scheduler knows its latency.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Load and bandwidth are sampled once in this many intervals.
 const ROUNDS: u32 = 5;

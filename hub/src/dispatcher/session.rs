@@ -108,7 +108,7 @@ enum Input<C: Connection> {
 
 impl<'a, C: Connection> Session<'a, C> {
     fn new(dispatcher: &'a Arc<Dispatcher>, connection: C, key: [u8; 32], joined: Joined<C>) -> Session<'a, C> {
-        let Joined { agent, epoch, index, control, send, registered, position, slots } = joined;
+        let Joined { agent, epoch, index, control, send, registered, position, cpus } = joined;
         Session {
             hub: &dispatcher.hub,
             dispatcher,
@@ -133,7 +133,7 @@ impl<'a, C: Connection> Session<'a, C> {
             timer: LazyTimer::default(),
             last_report: None,
             raised_times: BTreeMap::new(),
-            tasks_max: 2 * forge_protocol::limits::attempt_streams_max(slots) as usize,
+            tasks_max: 2 * forge_protocol::limits::attempt_streams_max(cpus) as usize,
             checkpoint_pending: false,
             cached_at: Instant::now(),
             ended: false,

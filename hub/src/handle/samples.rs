@@ -74,7 +74,7 @@ mod tests {
             ran: DurationMs(ran_ms),
             cpu_time: DurationMs(u64::MAX),
             peak_memory_bytes: u64::MAX,
-            cores_permille: u32::MAX,
+            cpus_permille: u32::MAX,
             memory_bytes: u64::MAX,
         }
     }

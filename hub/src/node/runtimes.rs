@@ -1,7 +1,7 @@
 //! A node's three runtimes.
 //!
 //! * Raft, the sequencer and peer links share one thread. Every batch passes through all three, so that avoids
-//!   cross-core handoffs.
+//!   cross-CPU handoffs.
 //! * Agent sessions have threads of their own. One task receives all of their packets, for 50 µs at a time, and would
 //!   fall behind if it had to take turns with thousands of REST connections.
 //! * REST and everything else run on the main runtime.
@@ -21,7 +21,7 @@ pub fn node_runtime() -> io::Result<Runtime> {
     Builder::new_multi_thread().worker_threads(worker_count()).enable_all().build()
 }
 
-/// Returns the number of cores, minus one for the log thread.
+/// Returns the number of CPUs, minus one for the log thread.
 fn worker_count() -> usize {
     available_parallelism().map_or(1, NonZero::get).saturating_sub(1).max(1)
 }

@@ -428,9 +428,9 @@ fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Reject
             let invite = Some(invite.index);
             Ok(NodeAdmitted { node, invite, addresses, public_key }.into())
         }
-        Command::Join { agent, node, slots, capabilities, crashed, held } => {
+        Command::Join { agent, node, cpus, capabilities, crashed, held } => {
             let epoch = head.agents.get(agent).ok_or(Rejection::AgentUnknown)?.epoch + 1;
-            Ok(AgentJoined { agent, node, epoch, slots, capabilities, crashed, held }.into())
+            Ok(AgentJoined { agent, node, epoch, cpus, capabilities, crashed, held }.into())
         }
         Command::ReportFailed { agent, epoch, lease: LeaseId { job, shard, attempt }, code, .. } => {
             Ok(ShardReportedFailed { job, agent, epoch, attempt, shards: Runs::one(shard), code }.into())

@@ -21,8 +21,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 
-/// Indexing uses at most 1/N of one core, so that it does not compete with the log.
-const CORE_SHARE: u32 = 32;
+/// Indexing uses at most 1/N of one CPU, so that it does not compete with the log.
+const CPU_SHARE: u32 = 32;
 /// How long the indexer works between sleeps.
 const WORK: Duration = Duration::from_millis(2);
 
@@ -225,7 +225,7 @@ async fn index_segment(hub: &Hub, kv: &Arc<Kv>, segment: SealedSegment) -> io::R
         }
         let worked = started.elapsed();
         if worked >= WORK {
-            tokio::time::sleep(worked * (CORE_SHARE - 1)).await;
+            tokio::time::sleep(worked * (CPU_SHARE - 1)).await;
             started = Instant::now();
         }
     }

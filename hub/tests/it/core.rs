@@ -130,7 +130,7 @@ async fn join_agent(hub: &Hub) -> (AgentId, Epoch) {
         scratch_bytes: 100 << 30,
         ..Capabilities::default()
     };
-    let join = Command::Join { agent, node: NodeId(1), slots: 4, capabilities, crashed: Vec::new(), held: Vec::new() };
+    let join = Command::Join { agent, node: NodeId(1), cpus: 4, capabilities, crashed: Vec::new(), held: Vec::new() };
     hub.command(join).await.expect("join");
     (agent, 1)
 }

@@ -136,10 +136,10 @@ impl CommandConsent {
 }
 
 impl Capabilities {
-    /// Returns the resources of an agent with these capabilities. Each slot is one core.
-    pub fn resources(&self, slots: u32) -> Resources {
+    /// Returns the resources of an agent with these capabilities.
+    pub fn resources(&self, cpus: u32) -> Resources {
         let gpu_permille = self.gpu.as_deref().map_or(0, |offer| Gpus::of(offer).device_count() * gpu::WHOLE_PERMILLE);
-        Resources { cores: slots, memory_bytes: self.mem_bytes, gpu_permille, scratch_bytes: self.scratch_bytes }
+        Resources { cpus, memory_bytes: self.mem_bytes, gpu_permille, scratch_bytes: self.scratch_bytes }
     }
 }
 
@@ -149,7 +149,7 @@ pub struct AgentJoined {
     /// The node that the agent is connected to.
     pub node: NodeId,
     pub epoch: Epoch,
-    pub slots: u32,
+    pub cpus: u32,
     pub capabilities: Capabilities,
     /// The shards that were running when the agent's previous process crashed, in ascending order.
     pub crashed: Vec<LeaseId>,

@@ -9,11 +9,11 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// What an agent must offer to run a job's shards. Cores, GPUs, memory and scratch space are reserved for each shard.
+/// What an agent must offer to run a job's shards. CPUs, GPUs, memory and scratch space are reserved for each shard.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub struct Requirements {
     pub cpu_class: Option<String>,
-    /// 0 means the default of one core.
+    /// 0 means the default of one CPU.
     pub cpus: u32,
     pub gpu: Option<String>,
     pub mem_bytes_min: u64,
@@ -28,7 +28,7 @@ impl Requirements {
     /// Returns what each shard reserves.
     pub fn resources(&self) -> Resources {
         Resources {
-            cores: self.cpus.max(1),
+            cpus: self.cpus.max(1),
             memory_bytes: self.mem_bytes_min,
             gpu_permille: self.gpu.as_deref().map_or(0, |required| Gpus::of(required).permille),
             scratch_bytes: self.scratch_bytes_min,

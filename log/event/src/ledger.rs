@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub struct PricesChanged {
     /// The price table's version, starting at 1.
     pub version: u32,
-    /// The price of each kind in micro-credits per core-second, sorted by kind.
+    /// The price of each kind in micro-credits per CPU-second, sorted by kind.
     pub prices: Vec<(String, Rate)>,
     /// The provider's share of a charge. The three shares sum to at most 1, and the remainder after rounding down
     /// goes to `hub:rounding`.

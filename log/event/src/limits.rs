@@ -16,8 +16,8 @@ pub const JOB_SHARDS_MAX: u64 = u32::MAX as u64;
 pub const OPEN_JOB_TASKS_MAX: u64 = 1 << 31;
 /// Maximum number of checkpoints per attempt. Each must advance by at least 1/16 of the attempt's cells.
 pub const CHECKPOINT_STEPS_MAX: u64 = 16;
-/// Maximum number of slots of an agent, and of cores that a shard may require.
-pub const SLOTS_MAX: u32 = 4096;
+/// Maximum number of CPUs that an agent may offer, or a shard may require.
+pub const CPUS_MAX: u32 = 4096;
 /// Maximum number of shards in a crash report. The decisions about all of them have to fit into one batch.
 pub const CRASHED_SHARDS_MAX: usize = 256;
 /// The highest time limit of a task.
@@ -46,11 +46,11 @@ pub const SALVAGED_BYTES_MAX: usize = 512;
 
 /// Returns the maximum number of leases that an agent of this size may hold. An agent with high latency needs several
 /// per CPU to stay busy.
-pub const fn leases_max(slots: u32) -> u32 {
-    match slots {
+pub const fn leases_max(cpus: u32) -> u32 {
+    match cpus {
         ..=16 => 128,
-        17..=128 => 8 * slots,
+        17..=128 => 8 * cpus,
         129..=512 => 1024,
-        _ => 2 * slots,
+        _ => 2 * cpus,
     }
 }

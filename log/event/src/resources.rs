@@ -2,21 +2,21 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Cores, memory, GPUs and scratch space.
+/// CPUs, memory, GPUs and scratch space.
 ///
 /// # Examples
 ///
 /// ```
 /// use forge_event::Resources;
 ///
-/// let machine = Resources { cores: 16, memory_bytes: 32 << 30, ..Resources::NONE };
-/// let shard = Resources::one_core(10 << 30);
+/// let machine = Resources { cpus: 16, memory_bytes: 32 << 30, ..Resources::NONE };
+/// let shard = Resources::one_cpu(10 << 30);
 /// assert_eq!(machine.count_of(shard), 3);
 /// assert_eq!(machine.minus(shard.times(3)).memory_bytes, 2 << 30);
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub struct Resources {
-    pub cores: u32,
+    pub cpus: u32,
     pub memory_bytes: u64,
     /// Thousandths of a GPU.
     pub gpu_permille: u32,
@@ -25,13 +25,13 @@ pub struct Resources {
 }
 
 impl Resources {
-    pub const NONE: Resources = Resources { cores: 0, memory_bytes: 0, gpu_permille: 0, scratch_bytes: 0 };
+    pub const NONE: Resources = Resources { cpus: 0, memory_bytes: 0, gpu_permille: 0, scratch_bytes: 0 };
     pub const MAX: Resources =
-        Resources { cores: u32::MAX, memory_bytes: u64::MAX, gpu_permille: u32::MAX, scratch_bytes: u64::MAX };
+        Resources { cpus: u32::MAX, memory_bytes: u64::MAX, gpu_permille: u32::MAX, scratch_bytes: u64::MAX };
 
-    /// Returns one core with this much memory.
-    pub const fn one_core(memory_bytes: u64) -> Resources {
-        Resources { cores: 1, memory_bytes, ..Resources::NONE }
+    /// Returns one CPU with this much memory.
+    pub const fn one_cpu(memory_bytes: u64) -> Resources {
+        Resources { cpus: 1, memory_bytes, ..Resources::NONE }
     }
 
     /// Returns whether these resources are enough for `needed`.
@@ -80,15 +80,15 @@ impl Resources {
 
     #[inline]
     fn amounts(self) -> [u64; 4] {
-        [self.cores.into(), self.memory_bytes, self.gpu_permille.into(), self.scratch_bytes]
+        [self.cpus.into(), self.memory_bytes, self.gpu_permille.into(), self.scratch_bytes]
     }
 
     #[inline]
     fn combine(self, other: Resources, operation: impl Fn(u64, u64) -> u64) -> Resources {
         let left = self.amounts();
         let right = other.amounts();
-        let [cores, memory_bytes, gpu_permille, scratch_bytes] = core::array::from_fn(|i| operation(left[i], right[i]));
+        let [cpus, memory_bytes, gpu_permille, scratch_bytes] = core::array::from_fn(|i| operation(left[i], right[i]));
         let narrow = |count| u32::try_from(count).unwrap_or(u32::MAX);
-        Resources { cores: narrow(cores), memory_bytes, gpu_permille: narrow(gpu_permille), scratch_bytes }
+        Resources { cpus: narrow(cpus), memory_bytes, gpu_permille: narrow(gpu_permille), scratch_bytes }
     }
 }

@@ -11,7 +11,7 @@ named! {
     /// What an attempt at a task is doing. It goes through these in order.
     #[derive(Default)]
     pub enum Phase {
-        /// Its agent has not reported on it yet, or has no free core.
+        /// Its agent has not reported on it yet, or has no free CPU.
         #[default]
         Assigned = "assigned",
         /// Downloading its inputs.
@@ -213,7 +213,7 @@ named! {
         Variables = "variables",
         Input = "input",
         Outputs = "outputs",
-        /// The task's cores, GPUs, secrets, volumes or network.
+        /// The task's CPUs, GPUs, secrets, volumes or network.
         Resources = "resources",
         Seed = "seed",
         /// The task's position in the job, which its program could read.

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 
 /// Target run time per shard, according to the cost model.
 const SHARD_NS: u64 = 1_000_000_000;
-/// Minimum run time per shard when splitting further to keep all slots busy.
+/// Minimum run time per shard when splitting further to keep all CPUs busy.
 const SHARD_NS_MIN: u64 = 20_000_000;
-/// Target number of shards per slot, so that slots finish at about the same time.
-const SHARDS_PER_SLOT: u64 = 4;
+/// Target number of shards per CPU, so that CPUs finish at about the same time.
+const SHARDS_PER_CPU: u64 = 4;
 
 /// Cells split into shards of equal size; the last shard may be smaller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -33,15 +33,15 @@ impl EqualShards {
 
 /// Returns the shard size for `cells` cells that take `cell_ns` each: a value in `1..=cells` if `cells` is nonzero.
 ///
-/// Unless the client set a size, shards run for about a second and every slot gets several.
+/// Unless the client set a size, shards run for about a second and every CPU gets several.
 pub fn cells_per_shard(cells: u64, cell_ns: u64, hints: PlanHints) -> u64 {
     if let Some(chosen) = hints.shard_cells {
         return chosen.clamp(1, cells.max(1));
     }
     let total = u128::from(cells) * u128::from(cell_ns);
     let shards = |ns: u64| u64::try_from(total.div_ceil(u128::from(ns))).unwrap_or(u64::MAX);
-    let for_slots = (u64::from(hints.slots.max(1)) * SHARDS_PER_SLOT).min(shards(SHARD_NS_MIN));
-    cells.div_ceil(shards(SHARD_NS).max(for_slots).max(1))
+    let for_cpus = (u64::from(hints.cpus.max(1)) * SHARDS_PER_CPU).min(shards(SHARD_NS_MIN));
+    cells.div_ceil(shards(SHARD_NS).max(for_cpus).max(1))
 }
 
 /// Returns the largest number below `limit` that `fits`, by binary search. `fits` must be monotonic and hold for 0.
@@ -64,11 +64,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shards_take_a_second_unless_slots_would_idle() {
+    fn shards_take_a_second_unless_cpus_would_idle() {
         let cells_per_shard =
-            |cells, cell_ns, slots| cells_per_shard(cells, cell_ns, PlanHints { shard_cells: None, slots });
+            |cells, cell_ns, cpus| cells_per_shard(cells, cell_ns, PlanHints { shard_cells: None, cpus });
         assert_eq!(cells_per_shard(10_000_000, 1000, 1), 1_000_000, "ten seconds make ten shards");
-        assert_eq!(cells_per_shard(1_000_000, 1000, 4), 62_500, "one second makes four shards per slot");
+        assert_eq!(cells_per_shard(1_000_000, 1000, 4), 62_500, "one second makes four shards per CPU");
         assert_eq!(cells_per_shard(10_000, 1000, 64), 10_000, "ten milliseconds make one shard");
         assert_eq!(cells_per_shard(7, u64::MAX, 1), 1);
         assert_eq!(cells_per_shard(7, 0, 0), 7);

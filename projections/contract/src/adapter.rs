@@ -58,8 +58,8 @@ pub struct CheckedSpec {
 pub struct PlanHints {
     /// Cells per shard, if the client chose a number. A cell is a kind's smallest unit of work.
     pub shard_cells: Option<u64>,
-    /// The total slots of the agents that meet the job's requirements.
-    pub slots: u32,
+    /// The total CPUs of the agents that meet the job's requirements.
+    pub cpus: u32,
 }
 
 /// A stage, split into shards.
@@ -254,7 +254,7 @@ pub trait Adapter: Sync + Send + Debug {
     /// The job fails with this fault.
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault>;
 
-    /// Estimates how long a typical shard takes on one core. Must not panic.
+    /// Estimates how long a typical shard takes on one CPU. Must not panic.
     fn shard_cost_ns(&self, _spec: &[u8], _plan: &Plan) -> u64 {
         1_000_000
     }
@@ -267,9 +267,9 @@ pub trait Adapter: Sync + Send + Debug {
 
     /// Returns an upper bound on what an agent needs for any one shard of a stage. It is reserved while the shard runs.
     ///
-    /// The default is one core, for shards that need no memory or disk space worth reserving.
+    /// The default is one CPU, for shards that need no memory or disk space worth reserving.
     fn shard_resources(&self, _spec: &[u8], _plan: &Plan) -> Resources {
-        Resources::one_core(0)
+        Resources::one_cpu(0)
     }
 
     /// Describes a job for users, given its spec and the plans of its stages so far.

@@ -33,7 +33,7 @@ pub enum Command {
     Join {
         agent: AgentId,
         node: NodeId,
-        slots: u32,
+        cpus: u32,
         capabilities: Capabilities,
         crashed: Vec<LeaseId>,
         held: Vec<LeaseId>,

@@ -141,10 +141,10 @@ fn quote(prefix: &str, diagnostic: &Diagnostic) -> String {
     if lines.is_empty() { String::new() } else { format!("{prefix}{}", lines.join("; ")) }
 }
 
-/// Lists the non-zero amounts, as in "2 cores, 4 GiB of memory and 1 GPU".
-pub fn describe(Resources { cores, memory_bytes, gpu_permille, scratch_bytes }: Resources) -> String {
+/// Lists the non-zero amounts, as in "2 CPUs, 4 GiB of memory and 1 GPU".
+pub fn describe(Resources { cpus, memory_bytes, gpu_permille, scratch_bytes }: Resources) -> String {
     let counted = |count, noun| alloc::format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
-    let mut parts = alloc::vec![counted(cores, "core")];
+    let mut parts = alloc::vec![counted(cpus, "CPU")];
     parts.extend((memory_bytes > 0).then(|| size(memory_bytes) + " of memory"));
     let noun = if gpu_permille == gpu::WHOLE_PERMILLE { "GPU" } else { "GPUs" };
     parts.extend((gpu_permille > 0).then(|| format!("{} {noun}", gpu::Amount(gpu_permille))));
@@ -176,7 +176,7 @@ pub fn of_change(changed: &ChangedTasks) -> String {
         TaskChange::Input if let Some(path) = &changed.path => return format!("the input `{path}` has changed"),
         TaskChange::Input => "an input has changed",
         TaskChange::Outputs => "the declared outputs have changed",
-        TaskChange::Resources => "the cores, GPUs, secrets, volumes or network access have changed",
+        TaskChange::Resources => "the CPUs, GPUs, secrets, volumes or network access have changed",
         TaskChange::Seed => "the seed has changed",
         TaskChange::Number => "the task number has changed, and the job is not `unnumbered`",
         TaskChange::Unknown => {

@@ -98,7 +98,7 @@ named! {
         /// Agents are unpacking the job's image or installing its packages.
         BuildingSoftware = "building-software",
         /// All agents that meet the requirements are busy.
-        NoFreeSlot = "no-free-slot",
+        NoFreeCpu = "no-free-cpu",
         /// The project has reached its quota of running shards.
         ProjectLimit = "project-limit",
         /// The job is running as many tasks or shards as its `max_concurrency` allows.
@@ -143,7 +143,7 @@ named! {
         Draining = "draining",
         /// The agent's lease window is full.
         WindowFull = "window-full",
-        /// The pending shards need cores, memory, GPUs or scratch space that running shards have reserved.
+        /// The pending shards need CPUs, memory, GPUs or scratch space that running shards have reserved.
         ResourcesReserved = "resources-reserved",
         /// No job has pending shards.
         NothingPending = "nothing-pending",
@@ -155,9 +155,9 @@ named! {
 named! {
     /// Whether an agent could run a shard.
     pub enum Verdict {
-        /// Eligible, with a free slot.
+        /// Eligible, with a free CPU.
         Free = "free",
-        /// Eligible, but without a free slot.
+        /// Eligible, but without a free CPU.
         Busy = "busy",
         /// Does not meet a requirement.
         Excluded = "excluded",

@@ -32,7 +32,7 @@ const BACKOFF_MS: (u64, u64) = (5_000, 300_000);
 /// What one of a pool's agents has offered. The pool's next machines are expected to offer the same.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub(crate) struct Sample {
-    pub slots: u32,
+    pub cpus: u32,
     /// The agent's capabilities, with its whole lifetime as `time_left`.
     pub capabilities: Capabilities,
     /// Whether the sample is only a guess from the pool's settings.
@@ -41,7 +41,7 @@ pub(crate) struct Sample {
 
 impl Sample {
     pub fn capacity(&self) -> Resources {
-        self.capabilities.resources(self.slots)
+        self.capabilities.resources(self.cpus)
     }
 
     pub fn stays_for(&self, time: DurationMs) -> bool {
@@ -51,7 +51,7 @@ impl Sample {
     /// Returns the properties that distinguish one machine type from another.
     fn key(&self) -> impl PartialEq {
         let Capabilities { cpu_class, gpu, mem_bytes, software, commands, .. } = &self.capabilities;
-        (self.slots, mem_bytes >> 30, cpu_class, gpu, software, commands)
+        (self.cpus, mem_bytes >> 30, cpu_class, gpu, software, commands)
     }
 }
 
@@ -336,7 +336,7 @@ impl Pools {
     ) -> bool {
         let Some(&pool) = self.owners.get(&token) else { return false };
         let capabilities = Capabilities { time_left: lifetime, ..e.capabilities.clone() };
-        self.update(pool, |pool| pool.learn(token, Sample { slots: e.slots, capabilities, is_assumed: false }, now));
+        self.update(pool, |pool| pool.learn(token, Sample { cpus: e.cpus, capabilities, is_assumed: false }, now));
         true
     }
 
@@ -395,7 +395,7 @@ mod tests {
     fn missing_volume_is_the_pools_error() {
         let mut pool = Pool::default();
         pool.spec.commands.volumes.push(("p".into(), "genomes".into()));
-        let sample = Sample { slots: 1, capabilities: Capabilities::default(), is_assumed: false };
+        let sample = Sample { cpus: 1, capabilities: Capabilities::default(), is_assumed: false };
         pool.learn(EventIndex(1), sample, Now::default());
         assert!(pool.error().is_some_and(|error| error.contains("volumes")), "{:?}", pool.error());
         assert!(pool.samples.is_empty(), "the next machine may have the volume");
@@ -406,7 +406,7 @@ mod tests {
         let mut pool = Pool::default();
         for scratch_bytes in [1 << 40, 1] {
             let capabilities = Capabilities { scratch_bytes, ..Capabilities::default() };
-            pool.learn(EventIndex(1), Sample { slots: 1, capabilities, is_assumed: false }, Now::default());
+            pool.learn(EventIndex(1), Sample { cpus: 1, capabilities, is_assumed: false }, Now::default());
         }
         assert_eq!(pool.samples[0].capacity().scratch_bytes, 1 << 40);
     }

@@ -1,4 +1,4 @@
-//! The placement funnel: how many agents remain after each filter, from "enrolled" to "with a free slot".
+//! The placement funnel: how many agents remain after each filter, from "enrolled" to "with a free CPU".
 
 use super::Explainer;
 use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict};
@@ -28,7 +28,7 @@ impl Explainer<'_> {
     /// Builds the funnel for `required`. `avoid` lists the agents that have already failed the shard.
     pub(super) fn funnel(&self, required: &Demand, avoid: &[AgentId], sees_agents: bool) -> Funnel {
         let conditions = self.scheduler.workers().conditions_of(required);
-        let after = ["not draining", "with no prior failure", "with a free slot"];
+        let after = ["not draining", "with no prior failure", "with a free CPU"];
         let first = 2;
         let last = 2 + conditions.len();
         let mut counts = alloc::vec![0u64; last + after.len()];
@@ -60,7 +60,7 @@ impl Explainer<'_> {
             _ if at < last => Reason::NoMatchingAgent,
             _ if at == last => Reason::AllAgentsDraining,
             _ if at == last + 1 => Reason::AvoidingAgents,
-            _ => Reason::NoFreeSlot,
+            _ => Reason::NoFreeCpu,
         });
         Funnel {
             by: empty.map(|at| steps[at].filter.clone()),

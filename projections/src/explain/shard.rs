@@ -26,7 +26,7 @@ impl Explainer<'_> {
         let (state, why) = self.why_shard(id, job, sees_agents);
         let charge = match job.time_limit(id.shard) {
             Some(limit) => {
-                self.ledger.price_of(job).map(|price| price.of_task(job.demand(id.shard).resources().cores, limit))
+                self.ledger.price_of(job).map(|price| price.of_task(job.demand(id.shard).resources().cpus, limit))
             }
             None => {
                 let rates = self.ledger.group_by_charge(id.job, job, &Runs::one(id.shard));
@@ -69,7 +69,7 @@ impl Explainer<'_> {
         let who = if sees_agents { agent.to_string() } else { "an agent".to_string() };
         let deadline = time_left(self.at, self.cluster.time_of(grant.deadline));
         let reservation = match grant.reserved {
-            _ if grant.set_aside.contains(shard) => ", and holds no slot".to_string(),
+            _ if grant.set_aside.contains(shard) => ", and holds no CPU".to_string(),
             Resources::NONE => String::new(),
             reserved => format!(", with {} reserved", describe(reserved)),
         };
@@ -196,22 +196,22 @@ impl Explainer<'_> {
                 self.why_limited(job.project(), unit)
             }
             Some(_) | None if retry.is_none() && work.is_backlogged() => {
-                (Reason::NoFreeSlot, format!("The job's {} requeued {unit}s go first", work.requeued_count()))
+                (Reason::NoFreeCpu, format!("The job's {} requeued {unit}s go first", work.requeued_count()))
             }
             Some(_) => self.why_behind(id, job, work, retry.is_some(), matching),
             None if may_be_held_back(&demand) && avoided_agent(self, id.job, id.shard).is_some() => {
-                (Reason::NoFreeSlot, "Waiting for room on an agent that has not run this task before".to_string())
+                (Reason::NoFreeCpu, "Waiting for room on an agent that has not run this task before".to_string())
             }
             None if may_be_held_back(&demand) => {
                 let or_unsuitable = if retry.is_some() { ", or may not retry this one" } else { "" };
                 (
-                    Reason::NoFreeSlot,
+                    Reason::NoFreeCpu,
                     format!("The agents with room are being kept free for other {unit}s{or_unsuitable}"),
                 )
             }
             None => (Reason::NextInLine, format!("About to be assigned to one of {matching} matching agents{resumed}")),
         };
-        let is_waiting_for_room = funnel.stop == Some(Reason::NoFreeSlot);
+        let is_waiting_for_room = funnel.stop == Some(Reason::NoFreeCpu);
         let mut why =
             Why::new(code, since, if is_waiting_for_room { headline + &needs(&demand, unit) } else { headline });
         if is_waiting_for_room && self.are_gpus_fragmented(&demand) {
@@ -273,7 +273,7 @@ impl Explainer<'_> {
         } else if self.other_jobs(id, job).next().is_some() {
             Reason::BehindOtherJobs
         } else {
-            Reason::NoFreeSlot
+            Reason::NoFreeCpu
         }
     }
 
@@ -308,16 +308,16 @@ impl Explainer<'_> {
 
 /// Returns whether a shard can be kept waiting by a reservation even though an agent has room for it.
 pub(super) fn may_be_held_back(demand: &Demand) -> bool {
-    demand.sharing != Sharing::Prefetched || demand.resources() != Resources::one_core(0)
+    demand.sharing != Sharing::Prefetched || demand.resources() != Resources::one_cpu(0)
 }
 
-/// Returns a sentence to append if a shard needs more than a free slot.
+/// Returns a sentence to append if a shard needs more than a free CPU.
 fn needs(demand: &Demand, unit: &str) -> String {
     match demand.resources() {
         _ if demand.sharing == Sharing::Exclusive => {
             format!(". The {unit} needs an agent to itself, because it was running when one crashed")
         }
-        resources if resources == Resources::one_core(0) => String::new(),
+        resources if resources == Resources::one_cpu(0) => String::new(),
         resources => format!(". Each {unit} needs {}", describe(resources)),
     }
 }

@@ -43,7 +43,7 @@ pub const JOB_WAITING_REASONS: [Reason; 22] = [
     Reason::AllAgentsDraining,
     Reason::OutlastsAgents,
     Reason::BuildingSoftware,
-    Reason::NoFreeSlot,
+    Reason::NoFreeCpu,
     Reason::ProjectLimit,
     Reason::ConcurrencyLimit,
     Reason::AwaitingTasks,
@@ -115,11 +115,11 @@ impl WaitingReasons<'_> {
         }
         let avoid = world.avoided(work, shard);
         Some(match supply.without(avoid, required, &world) {
-            Some(stop) if stop != Reason::NoFreeSlot => stop,
+            Some(stop) if stop != Reason::NoFreeCpu => stop,
             _ if retry.is_none() && world.scheduler.queue().is_throttled(job.project()) => Reason::ProjectLimit,
-            _ if retry.is_none() && work.is_backlogged() => Reason::NoFreeSlot,
+            _ if retry.is_none() && work.is_backlogged() => Reason::NoFreeCpu,
             Some(_) => world.served_before(id, job),
-            None if super::shard::may_be_held_back(required) => Reason::NoFreeSlot,
+            None if super::shard::may_be_held_back(required) => Reason::NoFreeCpu,
             None => Reason::NextInLine,
         })
     }
@@ -144,7 +144,7 @@ impl Supply {
             avoid.iter().filter(takes_work).fold((0, 0), |(n, free), id| (n + 1, free + has_room(id)));
         match (self.matching - avoided, self.free - free) {
             (0, _) => Some(Reason::AvoidingAgents),
-            (_, 0) => Some(Reason::NoFreeSlot),
+            (_, 0) => Some(Reason::NoFreeCpu),
             _ => None,
         }
     }

@@ -56,8 +56,8 @@ impl Stage {
     /// Returns what the first attempt at a shard of this stage demands of its agent.
     pub fn demand_of(&self, shard: ShardIndex) -> Cow<'_, Demand> {
         let mut demand = Cow::Borrowed(&*self.demand);
-        if let Some(cores) = &self.needs.cores {
-            demand.to_mut().required.cpus = cores.of(self.local(shard));
+        if let Some(cpus) = &self.needs.cpus {
+            demand.to_mut().required.cpus = cpus.of(self.local(shard));
         }
         if let Some(memory) = &self.needs.memory_mib {
             demand.to_mut().required.mem_bytes_min = u64::from(memory.of(self.local(shard))) << 20;

@@ -51,7 +51,7 @@ impl TaskTimes {
         self.are_known() && self.mean_ms <= SHORT_MS_MAX
     }
 
-    /// Returns whether an agent should get the next tasks while its cores are still busy.
+    /// Returns whether an agent should get the next tasks while its CPUs are still busy.
     pub(crate) fn are_worth_prefetching(self) -> bool {
         self.are_known() && self.mean_ms <= (OVERHEAD_FACTOR * self.overhead_ms).clamp(SHORT_MS_MAX, PREFETCHED_MS_MAX)
     }

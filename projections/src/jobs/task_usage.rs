@@ -4,7 +4,7 @@ use crate::adapter::TaskUsage;
 use forge_event::DurationMs;
 use serde::{Deserialize, Serialize};
 
-/// Minimum duration of a task whose core usage is measured. CPU time is too coarse for shorter tasks.
+/// Minimum duration of a task whose CPU usage is measured. CPU time is too coarse for shorter tasks.
 const MEASURED_MIN: DurationMs = DurationMs(1_000);
 
 /// The usage of the tasks that have run to their end in one job, each including the attempts that it resumed from.
@@ -15,8 +15,8 @@ pub struct UsageSummary {
     succeeded_ms: u64,
     pub duration_max: DurationMs,
     pub memory_bytes_max: u64,
-    /// The highest mean number of busy cores, in thousandths. `None` if all tasks were too short to tell.
-    pub cores_permille_max: Option<u64>,
+    /// The highest mean number of busy CPUs, in thousandths. `None` if all tasks were too short to tell.
+    pub cpus_permille_max: Option<u64>,
 }
 
 impl UsageSummary {
@@ -32,7 +32,7 @@ impl UsageSummary {
         self.memory_bytes_max = self.memory_bytes_max.max(usage.peak_memory_bytes);
         if usage.duration >= MEASURED_MIN {
             let permille = usage.cpu_time.0.saturating_mul(1000) / usage.duration.0;
-            self.cores_permille_max = self.cores_permille_max.max(Some(permille));
+            self.cpus_permille_max = self.cpus_permille_max.max(Some(permille));
         }
     }
 

@@ -10,11 +10,11 @@
 mod account;
 mod admit;
 mod apply;
-mod core_usage;
+mod cpu_usage;
 mod holdback;
 
 pub use account::{Account, Entry};
-pub use core_usage::CoreUsage;
+pub use cpu_usage::CpuUsage;
 pub use forge_contract::ledger::Price;
 
 use crate::adapter::ShardCosts;
@@ -103,8 +103,8 @@ pub struct Ledger {
     accruals: CowMap<TransferId, Accrual>,
     accruals_by_job: CowMap<(JobId, TransferId), ()>,
     earnings: CowMap<ProviderId, Earnings>,
-    /// Each user's core time. `None` stands for the keys that belong to no user.
-    core_usage: CowMap<(ProjectId, Option<UserId>), CoreUsage>,
+    /// Each user's CPU time. `None` stands for the keys that belong to no user.
+    cpu_usage: CowMap<(ProjectId, Option<UserId>), CpuUsage>,
     holdback: Holdback,
     /// All payout requests. Settled ones are kept: each takes an operator's action, so there are few.
     payouts: CowMap<TransferId, Payout>,
@@ -124,7 +124,7 @@ impl_root!(Ledger {
     accruals,
     accruals_by_job,
     earnings,
-    core_usage,
+    cpu_usage,
     holdback,
     payouts,
     pending_payouts
@@ -199,17 +199,17 @@ impl Ledger {
         self.accruals_by_job.of(id).next().is_some()
     }
 
-    /// Returns the core time of a project's finished attempts, by the owner of their jobs.
-    pub fn core_usage(&self, project: ProjectId) -> impl Iterator<Item = (Option<UserId>, &CoreUsage)> {
-        self.core_usage.of(project).map(|(user, usage)| (*user, usage))
+    /// Returns the CPU time of a project's finished attempts, by the owner of their jobs.
+    pub fn cpu_usage(&self, project: ProjectId) -> impl Iterator<Item = (Option<UserId>, &CpuUsage)> {
+        self.cpu_usage.of(project).map(|(user, usage)| (*user, usage))
     }
 
-    pub(crate) fn add_core_time(&mut self, project: ProjectId, user: Option<UserId>, core_ns: u128, at: Timestamp) {
-        self.core_usage.get_or_default((project, user)).add(core_ns, at);
+    pub(crate) fn add_cpu_time(&mut self, project: ProjectId, user: Option<UserId>, cpu_ns: u128, at: Timestamp) {
+        self.cpu_usage.get_or_default((project, user)).add(cpu_ns, at);
     }
 
-    /// Returns the estimated core time of some shards of a built-in kind, on which their price is based.
-    pub(crate) fn estimated_core_ns(&self, id: JobId, job: &Job, shards: &Runs) -> u128 {
+    /// Returns the estimated CPU time of some shards of a built-in kind, on which their price is based.
+    pub(crate) fn estimated_cpu_ns(&self, id: JobId, job: &Job, shards: &Runs) -> u128 {
         shards.iter().map(|shard| u128::from(self.shard_cost_ns(id, job, shard))).sum()
     }
 
@@ -272,7 +272,7 @@ impl Ledger {
     }
 
     /// Returns the charge for a typical shard of an admitted job's current stage, in micro-credits. For a task, it is that
-    /// for one of its cores.
+    /// for one of its CPUs.
     pub(crate) fn typical_charge(&self, job: &Job) -> u64 {
         let cost_ns =
             job.tasks().map_or(job.shard_cost_ns(), |tasks| tasks.times.typical().0.saturating_mul(1_000_000));

@@ -41,14 +41,14 @@ fn bill(
     let count = shards.count();
     let times =
         Vec::from_iter(end.leases().zip(claims).map(|(lease, claim)| credible_time(world, agent, lease, claim)));
-    let core_ms = shards
+    let cpu_ms = shards
         .iter()
         .zip(&times)
-        .map(|(task, time)| time.0 * u64::from(job.demand(task).resources().cores))
+        .map(|(task, time)| time.0 * u64::from(job.demand(task).resources().cpus))
         .fold(0, u64::saturating_add);
     let now = world.clocks();
-    let core_ms = world.scheduler.workers_mut().take_core_time(agent, core_ms, now);
-    let total = world.ledger.price_of(job).expect("an admitted job has a price").of_core_ms(core_ms.into());
+    let cpu_ms = world.scheduler.workers_mut().take_cpu_time(agent, cpu_ms, now);
+    let total = world.ledger.price_of(job).expect("an admitted job has a price").of_cpu_ms(cpu_ms.into());
     if total > 0 || purpose == Purpose::Result {
         let rate = Rate { num: u64::try_from(total).unwrap_or(u64::MAX), den: count };
         let results = PaidResults { agent, attempt, shards: shards.clone() };
@@ -62,16 +62,16 @@ fn bill(
         });
     }
 
-    let core_ns = u128::from(core_ms) * 1_000_000;
-    world.ledger.add_core_time(job.project(), world.tenants.user_of(job.by.key), core_ns, world.at);
+    let cpu_ns = u128::from(cpu_ms) * 1_000_000;
+    world.ledger.add_cpu_time(job.project(), world.tenants.user_of(job.by.key), cpu_ns, world.at);
 
     // The fair share was charged for typical tasks when these were assigned.
     let demand = job.demand(shards.0[0].first);
-    let per_core = total / u128::from(demand.resources().cores);
+    let per_cpu = total / u128::from(demand.resources().cpus);
     if let (None, excess @ 1..) =
-        (job.ended, per_core.saturating_sub(u128::from(count) * u128::from(world.ledger.typical_charge(job))))
+        (job.ended, per_cpu.saturating_sub(u128::from(count) * u128::from(world.ledger.typical_charge(job))))
     {
-        let weight = u128::from(world.scheduler.workers()[agent].slots_blocked_by(&demand));
+        let weight = u128::from(world.scheduler.workers()[agent].cpus_blocked_by(&demand));
         world.scheduler.charge(id, excess * weight, world.tenants[job.project()].weight);
     }
     times

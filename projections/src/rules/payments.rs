@@ -83,8 +83,8 @@ pub(super) fn bill(world: &mut World, e: &ResultAccepted) {
     // A spot check must not show in what the job's project can see.
     if e.class != Class::Recomputed {
         let record = &world.jobs[job];
-        let core_ns = world.ledger.estimated_core_ns(job, record, &e.shards);
-        world.ledger.add_core_time(record.project(), world.tenants.user_of(record.by.key), core_ns, world.at);
+        let cpu_ns = world.ledger.estimated_cpu_ns(job, record, &e.shards);
+        world.ledger.add_cpu_time(record.project(), world.tenants.user_of(record.by.key), cpu_ns, world.at);
     }
     for (rate, shards) in world.ledger.group_by_charge(job, &world.jobs[job], &e.shards) {
         let bill = |world: &mut World, purpose, shards: Runs, partners| {

@@ -22,7 +22,7 @@ pub struct Observed {
     pub phase: Phase,
     /// Whether the agent has shortened the attempt's batch, whose last task is then the one that is running.
     pub is_shortened: bool,
-    pub(crate) cores: u32,
+    pub(crate) cpus: u32,
     /// How long the program had run by `at`.
     pub(crate) ran: DurationMs,
     pub(crate) at: Deadline,
@@ -41,8 +41,8 @@ impl Observed {
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Meter {
     pub count: i64,
-    pub running_cores: i64,
-    /// The core time at time 0.
+    pub running_cpus: i64,
+    /// The CPU time at time 0.
     base_ms: i128,
     /// When the job's escrow was last compared with the meter, and when that escrow runs out.
     pub read_at: Deadline,
@@ -50,17 +50,17 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    pub fn core_ms(&self, at: Deadline) -> u128 {
-        (self.base_ms + i128::from(self.running_cores) * i128::from(at.0)).max(0).unsigned_abs()
+    pub fn cpu_ms(&self, at: Deadline) -> u128 {
+        (self.base_ms + i128::from(self.running_cpus) * i128::from(at.0)).max(0).unsigned_abs()
     }
 
     fn add(&mut self, attempt: &Observed, sign: i64) {
-        let cores = sign * i64::from(attempt.cores);
-        let running_cores = if attempt.phase == Phase::Running { cores } else { 0 };
+        let cpus = sign * i64::from(attempt.cpus);
+        let running_cpus = if attempt.phase == Phase::Running { cpus } else { 0 };
         self.count += sign;
-        self.running_cores += running_cores;
+        self.running_cpus += running_cpus;
         self.base_ms +=
-            i128::from(cores) * i128::from(attempt.ran.0) - i128::from(running_cores) * i128::from(attempt.at.0);
+            i128::from(cpus) * i128::from(attempt.ran.0) - i128::from(running_cpus) * i128::from(attempt.at.0);
     }
 }
 

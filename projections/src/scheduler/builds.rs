@@ -1,6 +1,6 @@
 //! Leases that are set aside while their agent builds their job's software.
 //!
-//! Such a lease keeps the agent's access to the job's files, but reserves nothing, so other jobs use its slot. The agent
+//! Such a lease keeps the agent's access to the job's files, but reserves nothing, so other jobs use its CPU. The agent
 //! gets no more of that job until it has handed these leases back, and their tasks then prefer it.
 
 use super::Scheduler;
@@ -8,7 +8,7 @@ use crate::jobs::Job;
 use forge_event::{AgentId, EventIndex, JobId, LeaseId, Phase, Runs, is_set_aside_by_build};
 
 impl Scheduler {
-    /// Frees the slot of a live lease that the event `reported` has shown to be building, unless it may keep it.
+    /// Frees the CPU of a live lease that the event `reported` has shown to be building, unless it may keep it.
     pub(crate) fn set_aside(&mut self, agent: AgentId, lease: LeaseId, reported: EventIndex) {
         let grant = self.leases.find(agent, lease).expect("only live leases are observed");
         if grant.set_aside.contains(lease.shard) || !is_set_aside_by_build(lease, grant.number) {

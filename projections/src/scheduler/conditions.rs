@@ -87,12 +87,12 @@ impl Workers {
         &self,
         provider: ProviderId,
         offer: &Capabilities,
-        slots: u32,
+        cpus: u32,
         demand: &Demand,
     ) -> Option<String> {
         let refusal = self.class_refusal(&AgentClass::of(offer, provider), demand);
         let fails = |condition: &Condition| match &condition.test {
-            Test::Meets(part) => !self.would_meet(provider, offer, slots, part),
+            Test::Meets(part) => !self.would_meet(provider, offer, cpus, part),
             Test::Lacks(lacked) => refusal == Some(*lacked),
         };
         // The kind is among the conditions only if some agent restricts it.

@@ -73,7 +73,7 @@ pub(super) struct Released {
     pub gpus: Vec<(GpuSet, Resources)>,
     pub is_work: bool,
     pub are_tasks: bool,
-    /// When the last affected grant was made, and how many leases were competing for the agent's slots then.
+    /// When the last affected grant was made, and how many leases were competing for the agent's CPUs then.
     pub grant: (Elapsed, u32),
     /// The same time and count for the last grant that has no leases left.
     pub finished_grant: Option<(Elapsed, u32)>,

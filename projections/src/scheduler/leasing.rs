@@ -214,7 +214,7 @@ impl Scheduler {
         let modelled_ms = self.expected_ns(job, agent, cost_ns) / 1_000_000;
         let is_prefetched = grant.reserved == Resources::NONE;
         let (expected_ms, (factor, min_ms)) = if job.accepted_count < MEDIAN_RESULTS_MIN {
-            let waves = if is_prefetched { grant.held.div_ceil(worker.slots().unwrap_or(1)) } else { 1 };
+            let waves = if is_prefetched { grant.held.div_ceil(worker.cpus().unwrap_or(1)) } else { 1 };
             (modelled_ms.saturating_mul(waves.into()), EARLY_STRAGGLER_AFTER)
         } else if worker.has_been_slow() {
             return grant.assigned_at.elapsed;
@@ -328,8 +328,8 @@ impl Scheduler {
     /// Measures how long an agent has spent on a grant. Returns `None` if that says little about the agent.
     fn sample(&self, end: LeaseEnd<'_>, job: &Job, (assigned_at, held): (Elapsed, u32), now: Now) -> Option<Sample> {
         let shard_cost_ns = job.stage_of(end.shards.0.last()?.last)?.shard_cost_ns;
-        let slots = self.workers[end.agent].slots()?;
-        Some(Sample { turnaround_ms: now.elapsed.since(assigned_at).0, held, slots, shard_cost_ns })
+        let cpus = self.workers[end.agent].cpus()?;
+        Some(Sample { turnaround_ms: now.elapsed.since(assigned_at).0, held, cpus, shard_cost_ns })
             .filter(|sample| sample.is_useful() && !job.has_tasks())
     }
 

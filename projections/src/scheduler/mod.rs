@@ -10,7 +10,7 @@ mod builds;
 mod classes;
 mod conditions;
 mod consent;
-mod core_time;
+mod cpu_time;
 mod exclusions;
 mod history;
 mod leases;
@@ -42,7 +42,7 @@ pub use terms::GRACE_MIN;
 pub(crate) use terms::Terms;
 pub use timing::{TimingProfile, TimingProfileKey};
 pub use untouched::Untouched;
-pub(crate) use worker::LEASES_PER_SLOT;
+pub(crate) use worker::LEASES_PER_CPU;
 pub use worker::Worker;
 pub use workers::Workers;
 

@@ -101,7 +101,7 @@ impl Scheduler {
         let holders =
             holders.filter(|id| workers.meets(*id, demand) && workers[*id].room_for(demand) > 0 && is_eligible(*id));
         candidates.extend(holders.filter_map(|id| workers[id].rank()));
-        // Work that needs no GPU would take the cores and memory without which a machine's GPUs are useless.
+        // Work that needs no GPU would take the CPUs and memory without which a machine's GPUs are useless.
         let has_gpus = |id: AgentId| workers[id].capacity.gpu_permille > 0;
         let is_alternative = |id: AgentId| !has_gpus(id) && workers[id].is_idle_for(demand) && !workers[id].is_slow();
         if candidates.iter().any(|(.., id)| has_gpus(*id)) && candidates.iter().any(|(.., id)| is_alternative(*id)) {
@@ -150,8 +150,8 @@ impl Scheduler {
         let worker = &self.workers[agent];
         let shard_us = u128::from(self.expected_ns(job, agent, job.shard_cost_ns()) / 1000);
         let shard_us = shard_us * u128::from(worker.assumed_slowdown_percent()) / 100;
-        // The shards that it already holds go first, one per slot at a time.
-        let waves = u128::from(worker.leases / worker.slots().unwrap_or(1)) + 1;
+        // The shards that it already holds go first, one per CPU at a time.
+        let waves = u128::from(worker.leases / worker.cpus().unwrap_or(1)) + 1;
         let us =
             shard_us * waves + u128::from(worker.link.latency_us) + u128::from(self.download_us(job, shard, agent));
 
@@ -164,7 +164,7 @@ impl Scheduler {
         us.max(1) * u128::from((1000 + load + region) * 1000 / u64::from(worker.reliability_permille.max(1)))
     }
 
-    /// Returns how long one of an agent's slots is expected to take for work that the cost model puts at `cost_ns`.
+    /// Returns how long one of an agent's CPUs is expected to take for work that the cost model puts at `cost_ns`.
     pub(crate) fn expected_ns(&self, job: &Job, agent: AgentId, cost_ns: u64) -> u64 {
         self.timing.get(&self.profile_key(job, agent)).map_or(cost_ns, |profile| profile.estimate_ns(cost_ns))
     }

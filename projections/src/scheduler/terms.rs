@@ -133,8 +133,8 @@ impl Scheduler {
             // A spot check waits for the prefetched shards ahead of it, and for the rest of its group.
             let ahead = self.leases.of(agent).iter().filter(|grant| grant.reserved == Resources::NONE);
             let ahead = ahead.map(|grant| assumed_ms(&jobs[grant.job], grant.shards.0[0].first) * grant.shards.count());
-            let slots = u64::from(self.workers[agent].slots().unwrap_or(1));
-            let queue_ms = ahead.fold(shard_ms * (shards.count() - 1), u64::saturating_add) / slots;
+            let cpus = u64::from(self.workers[agent].cpus().unwrap_or(1));
+            let queue_ms = ahead.fold(shard_ms * (shards.count() - 1), u64::saturating_add) / cpus;
             // The agent has a say in its own bandwidth, hence the limit.
             let download_ms = (self.download_us(job, shards.0[0].first, agent) / 1000).min(ALLOWANCE_MS.0);
             let own_ms = expected_ms.saturating_mul(SPOT_CHECK_FACTOR).max(SPOT_CHECK_MS_MIN).max(2 * download_ms);
@@ -237,9 +237,9 @@ impl Scheduler {
     /// Starts a session, in which the agent carries on with its leases unless it no longer has room for them.
     pub(crate) fn connect(&mut self, e: &AgentJoined, cluster: &Cluster, now: crate::cluster::Now) {
         let before = &self.workers[e.agent];
-        let capacity = e.capabilities.resources(e.slots);
+        let capacity = e.capabilities.resources(e.cpus);
         // The loss of a GPU ends only the leases that are on it.
-        let has_room = capacity.covers(Resources { cores: before.capacity.cores, gpu_permille: 0, ..before.reserved });
+        let has_room = capacity.covers(Resources { cpus: before.capacity.cpus, gpu_permille: 0, ..before.reserved });
         self.workers.connect(e, now);
         self.leases.retime(e.agent, |grant| match has_room && grant.gpus.is_within(capacity) {
             true => grant.renew(cluster, now.at),

@@ -2,7 +2,7 @@
 //! for detecting slow agents.
 //!
 //! A sample is the time from the assignment of a grant to the acceptance of its last result. While an agent holds
-//! `held` leases and runs `slots` of them at a time, one lease accounts for `slots / held` of that time (Little's law).
+//! `held` leases and runs `cpus` of them at a time, one lease accounts for `cpus / held` of that time (Little's law).
 
 use crate::collections::CowMap;
 use alloc::string::String;
@@ -53,12 +53,12 @@ impl TimingProfile {
         }
     }
 
-    /// Returns the work units that one slot completes per second. A unit is a nanosecond of the cost model.
+    /// Returns the work units that one CPU completes per second. A unit is a nanosecond of the cost model.
     pub fn units_per_second(&self) -> u64 {
         quotient(u128::from(self.cost_us) * 1_000_000_000, self.took_us)
     }
 
-    /// Returns how long one slot takes for `units` work units.
+    /// Returns how long one CPU takes for `units` work units.
     pub fn estimate_ns(&self, units: u64) -> u64 {
         quotient(u128::from(units) * u128::from(self.took_us), self.cost_us)
     }
@@ -76,7 +76,7 @@ pub(crate) struct Sample {
     pub turnaround_ms: u64,
     /// Leases that the agent held after the assignment.
     pub held: u32,
-    pub slots: u32,
+    pub cpus: u32,
     /// The cost model's time for one shard.
     pub shard_cost_ns: u64,
 }
@@ -86,11 +86,11 @@ impl Sample {
         self.shard_cost_ns / 1000 >= COST_US_MIN
     }
 
-    /// Returns the time that one slot took per shard.
+    /// Returns the time that one CPU took per shard.
     fn took_us(&self) -> u64 {
-        let slots = u64::from(self.slots.max(1));
+        let cpus = u64::from(self.cpus.max(1));
         let turnaround_us = u128::from(self.turnaround_ms) * 1000;
-        quotient(turnaround_us * u128::from(slots), slots.max(u64::from(self.held)))
+        quotient(turnaround_us * u128::from(cpus), cpus.max(u64::from(self.held)))
     }
 
     /// Returns the time taken as a percentage of the average of the agent's class.

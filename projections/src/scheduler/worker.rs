@@ -1,6 +1,6 @@
 //! One agent as the scheduler sees it: its reservations, its window of prefetched shards, and its rank.
 
-use super::core_time::CoreTime;
+use super::cpu_time::CpuTime;
 use super::leases::Released;
 use crate::demand::{Demand, Sharing};
 use forge_event::{
@@ -8,8 +8,8 @@ use forge_event::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The smallest window per slot, so that the next shard is always at hand.
-pub(crate) const LEASES_PER_SLOT: u32 = 2;
+/// The smallest window per CPU, so that the next shard is always at hand.
+pub(crate) const LEASES_PER_CPU: u32 = 2;
 /// A full window doubles while the mean turnaround is below the first value, because the agent is then limited by the
 /// network. It shrinks above the second, because a long queue at one agent only delays its shards.
 const TURNAROUND_TARGET_MS: (u32, u32) = (20, 200);
@@ -17,7 +17,7 @@ const TURNAROUND_TARGET_MS: (u32, u32) = (20, 200);
 const HUB_BOUND_TURNAROUND_TARGET_MS: (u32, u32) = (250, 1000);
 /// The smallest window of such an agent. It amortises the hub's cost per packet, batch and signature.
 const HUB_BOUND_WINDOW_MIN: u32 = 16;
-/// A window holds at least this much work per slot if that is measured tasks. Their results wait for an upload, during
+/// A window holds at least this much work per CPU if that is measured tasks. Their results wait for an upload, during
 /// which the agent needs more to do, and tasks can share an upload only if the agent has them at the same time.
 const TASK_WINDOW_MS: u64 = 200;
 /// Links are ranked by the time that a download of this size takes.
@@ -26,7 +26,7 @@ const RANKED_BYTES: u64 = 32 << 10;
 const SLOWDOWN_PERCENT_MAX: u32 = 3_200;
 /// The slowdown from which an agent counts as slow.
 const SLOW_PERCENT: u32 = 200;
-/// The rank of a pool's agent with an idle core starts from this delay and penalty, which put it just behind the other
+/// The rank of a pool's agent with an idle CPU starts from this delay and penalty, which put it just behind the other
 /// agents that have one.
 const POOLED_RANK: (u8, u32) = (4, 1 << 16);
 
@@ -38,7 +38,7 @@ pub(super) type Rank = (u8, u32, AgentId);
 pub struct Worker {
     /// The number of leases that the agent holds.
     pub leases: u32,
-    /// The number of prefetched shards that it may hold while none of its cores are reserved.
+    /// The number of prefetched shards that it may hold while none of its CPUs are reserved.
     pub window: u32,
     /// What it declared in its current or last session.
     pub capacity: Resources,
@@ -60,7 +60,7 @@ pub struct Worker {
     pub(crate) lifetime: Option<DurationMs>,
     /// When the agent's last session ended.
     pub(super) disconnected_at: Elapsed,
-    pub(super) core_time: CoreTime,
+    pub(super) cpu_time: CpuTime,
     /// The last event that ended a lease or started a session, which is the cause of the next assignment.
     pub freed_by: EventIndex,
     /// The oldest and the newest job of which it has had a lease.
@@ -95,7 +95,7 @@ pub struct Worker {
 impl Worker {
     /// Returns the number of short, small shards that the agent can be given now.
     pub fn free_leases(&self) -> u32 {
-        self.prefetch_room(self.free().cores).min(self.lease_room(self.takes_tasks()))
+        self.prefetch_room(self.free().cpus).min(self.lease_room(self.takes_tasks()))
     }
 
     /// Returns whether the agent has ever had a lease.
@@ -118,8 +118,8 @@ impl Worker {
 
     /// Returns how many more shards may be prefetched if `running` of them can run at a time.
     fn prefetch_room(&self, running: u32) -> u32 {
-        let Some(slots) = self.slots().filter(|_| !self.is_draining) else { return 0 };
-        let window = (self.window * running).div_ceil(slots);
+        let Some(cpus) = self.cpus().filter(|_| !self.is_draining) else { return 0 };
+        let window = (self.window * running).div_ceil(cpus);
         // An agent must not be able to collect any number of leases by claiming to build.
         let window_max = self.window_max().saturating_sub(self.set_aside_count);
         window.min(window_max).saturating_sub(self.prefetched)
@@ -145,13 +145,13 @@ impl Worker {
             && self.gpu_load.has_room(gpus, needed)
     }
 
-    /// Returns what a shard would reserve on this agent. A short shard reserves nothing if every slot could run one.
+    /// Returns what a shard would reserve on this agent. A short shard reserves nothing if every CPU could run one.
     pub(crate) fn reservation_for(&self, demand: &Demand) -> Resources {
         let needed = demand.resources();
         match demand.sharing {
-            Sharing::Prefetched if self.capacity.covers(needed.times(self.capacity.cores.into())) => Resources::NONE,
+            Sharing::Prefetched if self.capacity.covers(needed.times(self.capacity.cpus.into())) => Resources::NONE,
             Sharing::Prefetched | Sharing::Reserved => needed,
-            Sharing::Exclusive => Resources { cores: needed.cores.max(self.capacity.cores), ..needed },
+            Sharing::Exclusive => Resources { cpus: needed.cpus.max(self.capacity.cpus), ..needed },
         }
     }
 
@@ -177,14 +177,14 @@ impl Worker {
         self.prefetched < self.free().count_of(demand.resources())
     }
 
-    /// Returns the share of the agent that a shard takes up, in slots.
-    pub(crate) fn slots_blocked_by(&self, demand: &Demand) -> u32 {
-        self.capacity.cores.div_ceil(self.capacity.count_of(demand.resources()).max(1))
+    /// Returns the share of the agent that a shard takes up, in CPUs.
+    pub(crate) fn cpus_blocked_by(&self, demand: &Demand) -> u32 {
+        self.capacity.cpus.div_ceil(self.capacity.count_of(demand.resources()).max(1))
     }
 
     /// Returns the size to which its window can grow.
     pub fn window_max(&self) -> u32 {
-        limits::leases_max(self.capacity.cores)
+        limits::leases_max(self.capacity.cpus)
     }
 
     /// Returns whether it is connected and takes much longer than the rest of its class.
@@ -196,9 +196,9 @@ impl Worker {
         self.slowdown_percent >= SLOW_PERCENT
     }
 
-    /// Returns its slots, or `None` while it is disconnected.
-    pub(super) fn slots(&self) -> Option<u32> {
-        self.is_connected.then_some(self.capacity.cores)
+    /// Returns its CPUs, or `None` while it is disconnected.
+    pub(super) fn cpus(&self) -> Option<u32> {
+        self.is_connected.then_some(self.capacity.cpus)
     }
 
     pub(super) fn assumed_slowdown_percent(&self) -> u64 {
@@ -210,7 +210,7 @@ impl Worker {
     }
 
     pub(super) fn window_min(&self) -> u32 {
-        (self.capacity.cores * LEASES_PER_SLOT).max(1)
+        (self.capacity.cpus * LEASES_PER_CPU).max(1)
     }
 
     pub(super) fn compute_rank(&self, id: AgentId) -> Rank {
@@ -223,15 +223,15 @@ impl Worker {
             return (delay, penalty, id);
         }
         // The fullest machine goes first. Work that is spread evenly would keep all of them from leaving.
-        match self.capacity.cores.saturating_sub(self.reserved.cores + self.prefetched) {
-            idle_cores @ 1.. if !self.is_slow() => (POOLED_RANK.0, POOLED_RANK.1 + unreliability * 64 + idle_cores, id),
+        match self.capacity.cpus.saturating_sub(self.reserved.cpus + self.prefetched) {
+            idle_cpus @ 1.. if !self.is_slow() => (POOLED_RANK.0, POOLED_RANK.1 + unreliability * 64 + idle_cpus, id),
             _ => (delay.max(POOLED_RANK.0 + 1), penalty, id),
         }
     }
 
     pub(super) fn drop_idle_time(&mut self, at: Clocks) {
         if self.task_leases == 0 {
-            self.core_time = CoreTime::empty(at);
+            self.cpu_time = CpuTime::empty(at);
         }
     }
 
@@ -250,7 +250,7 @@ impl Worker {
         self.reserved = self.reserved.plus(each.times(count));
     }
 
-    /// Frees the slot of a lease that the agent keeps.
+    /// Frees the CPU of a lease that the agent keeps.
     pub(super) fn set_aside(&mut self, reserved: Resources, gpus: GpuSet, freed_by: EventIndex) {
         self.set_aside_count += 1;
         self.prefetched -= u32::from(reserved == Resources::NONE);
@@ -290,12 +290,12 @@ impl Worker {
             true => (HUB_BOUND_TURNAROUND_TARGET_MS, self.window_min().max(HUB_BOUND_WINDOW_MIN)),
             false => (TURNAROUND_TARGET_MS, self.window_min()),
         };
-        // What is in transit keeps no core busy.
+        // What is in transit keeps no CPU busy.
         let delay_ms = self.link.delay_ms();
         let transit_ms = if task_time.is_some() { 0 } else { 3 * delay_ms as u32 };
         let short_ms = short_ms + transit_ms;
         let long_ms = long_ms + 2 * transit_ms;
-        let tasks_in = |ms: u64| task_time.map_or(0, |time| u64::from(self.capacity.cores) * ms / time.0.max(1));
+        let tasks_in = |ms: u64| task_time.map_or(0, |time| u64::from(self.capacity.cpus) * ms / time.0.max(1));
         let wanted = tasks_in(TASK_WINDOW_MS).max(window_min.into()) + tasks_in(crate::jobs::ROUND_TRIPS * delay_ms);
         let window_min = wanted.min(self.window_max().into()) as u32;
         if delay_ms > 0 && self.window < window_min {

@@ -102,16 +102,16 @@ impl Workers {
     }
 
     /// Returns whether [`Workers::meets`] would hold for a new agent of a provider.
-    pub(crate) fn would_meet(&self, provider: ProviderId, offer: &Capabilities, slots: u32, demand: &Demand) -> bool {
+    pub(crate) fn would_meet(&self, provider: ProviderId, offer: &Capabilities, cpus: u32, demand: &Demand) -> bool {
         let class = AgentClass::of(offer, provider);
-        offer.resources(slots).covers(demand.resources())
+        offer.resources(cpus).covers(demand.resources())
             && class.meets(demand)
             && self.class_refusal(&class, demand).is_none()
     }
 
     /// Returns whether [`Workers::meets`] holds for any agent.
     pub fn any_meets(&self, demand: &Demand) -> bool {
-        let is_up_to_the_class = demand.resources() == Resources::one_core(0) && demand.consent.is_none();
+        let is_up_to_the_class = demand.resources() == Resources::one_cpu(0) && demand.consent.is_none();
         self.classes().any(|class| class.meets(demand) && self.class_refusal(class, demand).is_none())
             && (is_up_to_the_class || self.workers.keys().any(|id| self.meets(*id, demand)))
     }
@@ -183,8 +183,8 @@ impl Workers {
             if !withheld.contains(&id) {
                 room.borrow_mut().add(offer(&vacancy));
             } else if shape.sharing == Sharing::Prefetched {
-                let per_core = worker.capacity.divided_by(worker.capacity.cores.into());
-                room.borrow_mut().add(per_core.at_most(worker.free()));
+                let per_cpu = worker.capacity.divided_by(worker.capacity.cpus.into());
+                room.borrow_mut().add(per_cpu.at_most(worker.free()));
             }
         }
         room.into_inner()
@@ -280,9 +280,9 @@ impl Workers {
             worker.is_connected = true;
             worker.is_draining = false;
             worker.freed_by = index;
-            worker.core_time.take(0, worker.capacity.cores, at);
+            worker.cpu_time.take(0, worker.capacity.cpus, at);
             worker.set_time_left(e.capabilities.time_left, now.elapsed);
-            worker.capacity = e.capabilities.resources(e.slots);
+            worker.capacity = e.capabilities.resources(e.cpus);
             worker.offers_commands = !e.capabilities.commands.projects.is_empty();
             worker.window = worker.window.max(worker.window_min());
         });
@@ -303,10 +303,10 @@ impl Workers {
         assert!(!worker.is_connected && worker.leases == 0, "only idle, offline agents may be forgotten");
     }
 
-    /// Returns as much of the core time that an agent claims as it can have had.
-    pub(crate) fn take_core_time(&mut self, id: AgentId, core_ms: u64, at: Clocks) -> u64 {
+    /// Returns as much of the CPU time that an agent claims as it can have had.
+    pub(crate) fn take_cpu_time(&mut self, id: AgentId, cpu_ms: u64, at: Clocks) -> u64 {
         let worker = self.workers.get_mut(&id).expect("every enrolled agent has a worker");
-        worker.core_time.take(core_ms, worker.capacity.cores, at)
+        worker.cpu_time.take(cpu_ms, worker.capacity.cpus, at)
     }
 
     pub(crate) fn set_draining(&mut self, id: AgentId, is_draining: bool) {

@@ -20,7 +20,7 @@ impl World {
         }
         let workers = self.scheduler.workers();
         let mut samples = expected(pool, demand);
-        samples.retain(|sample| workers.would_meet(pool.provider, &sample.capabilities, sample.slots, demand));
+        samples.retain(|sample| workers.would_meet(pool.provider, &sample.capabilities, sample.cpus, demand));
         samples
     }
 
@@ -43,7 +43,7 @@ impl World {
             return Some("not reserved for GPU work".into());
         }
         let newest = expected(pool, demand).swap_remove(0);
-        let failed = self.scheduler.workers().would_fail(pool.provider, &newest.capabilities, newest.slots, demand);
+        let failed = self.scheduler.workers().would_fail(pool.provider, &newest.capabilities, newest.cpus, demand);
         Some(failed.unwrap_or_else(|| "provider not suspended".into()))
     }
 
@@ -112,5 +112,5 @@ fn expected<'p>(pool: &'p Pool, Demand { required, .. }: &Demand) -> Vec<Cow<'p,
         time_left: spec.time_limit,
         ..Capabilities::default()
     };
-    vec![Cow::Owned(Sample { slots: spec.cpus.unwrap_or(limits::SLOTS_MAX), capabilities, is_assumed: true })]
+    vec![Cow::Owned(Sample { cpus: spec.cpus.unwrap_or(limits::CPUS_MAX), capabilities, is_assumed: true })]
 }

@@ -149,9 +149,9 @@ impl World {
             && self.scheduler.workers().allowed_providers(project).any(|allowed| allowed == provider)
     }
 
-    /// Returns the core time of a job's running tasks so far, which the ledger records only once they end.
-    pub fn running_core_ms(&self, job: JobId) -> u128 {
-        self.scheduler.attempts().meter(job).core_ms(self.cluster.deadline(self.at))
+    /// Returns the CPU time of a job's running tasks so far, which the ledger records only once they end.
+    pub fn running_cpu_ms(&self, job: JobId) -> u128 {
+        self.scheduler.attempts().meter(job).cpu_ms(self.cluster.deadline(self.at))
     }
 
     /// Returns the state of an enrolled agent.
@@ -181,30 +181,30 @@ impl World {
         self.agents.connected().filter(|id| self.scheduler.workers().meets(*id, demand))
     }
 
-    /// Returns the total slots of [`World::agents_for`].
-    pub fn slots_for(&self, demand: &Demand) -> u32 {
+    /// Returns the total CPUs of [`World::agents_for`].
+    pub fn cpus_for(&self, demand: &Demand) -> u32 {
         self.agents_for(demand)
             .filter_map(|id| self.agents[id].session)
-            .fold(0, |sum, session| sum.saturating_add(session.slots))
+            .fold(0, |sum, session| sum.saturating_add(session.cpus))
     }
 
-    /// Estimates the run time of a shard that the cost model puts at `cost_ns`, averaged over the matching agents' slots.
+    /// Estimates the run time of a shard that the cost model puts at `cost_ns`, averaged over the matching agents' CPUs.
     ///
     /// A CPU class without a timing profile counts at the cost model's time. Returns `None` if no class has a profile.
     pub fn estimated_shard_ns(&self, kind: &str, adapter_version: u16, demand: &Demand, cost_ns: u64) -> Option<u64> {
-        let mut slots_by_class: BTreeMap<&str, u128> = BTreeMap::new();
+        let mut cpus_by_class: BTreeMap<&str, u128> = BTreeMap::new();
         for agent in self.agents_for(demand).map(|id| &self.agents[id]) {
-            *slots_by_class.entry(&agent.capabilities.cpu_class).or_default() += u128::from(agent.session?.slots);
+            *cpus_by_class.entry(&agent.capabilities.cpu_class).or_default() += u128::from(agent.session?.cpus);
         }
         let mut sum = 0;
         let mut all = 0;
         let mut has_profile = false;
-        for (cpu_class, slots) in slots_by_class {
+        for (cpu_class, cpus) in cpus_by_class {
             let key = TimingProfileKey { kind: kind.into(), adapter_version, cpu_class: cpu_class.into() };
             let profile = self.scheduler.timing_profile(&key);
             has_profile |= profile.is_some();
-            sum += u128::from(profile.map_or(cost_ns, |profile| profile.estimate_ns(cost_ns))) * slots;
-            all += slots;
+            sum += u128::from(profile.map_or(cost_ns, |profile| profile.estimate_ns(cost_ns))) * cpus;
+            all += cpus;
         }
         has_profile.then(|| u64::try_from(sum / all).unwrap_or(u64::MAX))
     }

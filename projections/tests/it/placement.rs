@@ -22,7 +22,7 @@ fn in_region(region: &str) -> Capabilities {
 }
 
 impl Fixture {
-    /// Connects one two-slot agent for each entry in `capabilities`.
+    /// Connects one two-CPU agent for each entry in `capabilities`.
     fn new(capabilities: &[Capabilities]) -> Fixture {
         let mut hub = Hub::new();
         let project = hub.project(1, None);
@@ -165,7 +165,7 @@ fn gpu_count_limits_concurrent_shards() {
     let job = fixture.submit(pairs);
     assert_eq!(count(&fixture, job), 1, "three GPUs should fit only one two-GPU shard");
     let other = fixture.submit(plain);
-    assert_eq!(count(&fixture, other), 2, "CPU-only shards should use the remaining slots");
+    assert_eq!(count(&fixture, other), 2, "CPU-only shards should use the remaining CPUs");
     let never = fixture.submit(too_many);
     fixture.deliver(0, job);
     assert_eq!((count(&fixture, job), count(&fixture, never)), (1, 0), "the freed GPUs should go to the next shard");
@@ -193,7 +193,7 @@ fn short_model_name_matches_and_a_rejection_lists_the_known_models() {
 }
 
 impl Fixture {
-    /// Connects the first agent again, with eight slots and these GPUs.
+    /// Connects the first agent again, with eight CPUs and these GPUs.
     fn offer_gpus(&mut self, offer: &str) {
         let joined = self.hub.joined(self.agents[0], NodeId(1), 8, with_gpus(offer));
         self.hub.batch(vec![joined]).unwrap();
@@ -278,7 +278,7 @@ fn thousands_of_jobs_with_one_deadline_fail_over_several_batches() {
 }
 
 #[test]
-fn agent_that_returns_with_fewer_slots_loses_its_leases() {
+fn agent_that_returns_with_fewer_cpus_loses_its_leases() {
     let mut fixture = Fixture::new(&[Hub::capabilities()]);
     fixture.submit(Hub::submission(fixture.project, 4));
     let agent = fixture.agents[0];

@@ -113,7 +113,7 @@ fn backoff_is_not_given_as_the_reason_while_no_agent_has_room() {
     let reason = |hub: &Hub| Explainer(&hub.follower).waiting_reasons().of(job, &hub.follower.jobs[job]);
     assert_eq!(reason(&cluster.hub), Some(Reason::BackingOff));
     cluster.job(1, 1);
-    assert_eq!(reason(&cluster.hub), Some(Reason::NoFreeSlot));
+    assert_eq!(reason(&cluster.hub), Some(Reason::NoFreeCpu));
 }
 
 #[test]

@@ -16,7 +16,7 @@ const CONCURRENT_ENROLMENTS: usize = 16;
 ///
 /// # Errors
 /// Fails if an agent cannot enrol, or exits before it connects.
-pub async fn run(dir: &Path, slots: u32) -> Result<()> {
+pub async fn run(dir: &Path, cpus: u32) -> Result<()> {
     let fleet = Fleet::default();
     let tokens = std::fs::read_to_string(dir.join(TOKENS_FILE)).context("reading tokens")?;
     let enrol = |(number, token): (usize, String)| {
@@ -37,7 +37,7 @@ pub async fn run(dir: &Path, slots: u32) -> Result<()> {
     }
     let mut agents = Vec::with_capacity(dirs.len());
     for dir in dirs {
-        agents.push(fleet.start(AgentConfig { slots, ..AgentConfig::new(dir) }).await?);
+        agents.push(fleet.start(AgentConfig { cpus, ..AgentConfig::new(dir) }).await?);
     }
     for agent in &agents {
         agent.ready().await?;

@@ -78,11 +78,11 @@ impl BenchCluster {
     ///
     /// # Errors
     /// Fails if an agent cannot enrol.
-    pub async fn enrol_agents(&mut self, count: usize, slots: u32) -> Result<()> {
+    pub async fn enrol_agents(&mut self, count: usize, cpus: u32) -> Result<()> {
         let provider = self.nodes.create_provider().await?;
         let tokens = stream::iter(0..count).map(|_| self.nodes.agent_token(&provider, true));
         let tokens: Vec<String> = tokens.buffer_unordered(CONCURRENT_TOKEN_REQUESTS).try_collect().await?;
-        self.enrol(&tokens, slots).await
+        self.enrol(&tokens, cpus).await
     }
 
     /// Like [`BenchCluster::enrol_agents`], but the agents start on probation, each under its own provider.
@@ -98,14 +98,14 @@ impl BenchCluster {
         self.enrol(&tokens, 1).await
     }
 
-    async fn enrol(&mut self, tokens: &[String], slots: u32) -> Result<()> {
+    async fn enrol(&mut self, tokens: &[String], cpus: u32) -> Result<()> {
         let shared = if tokens.len() <= SINGLE_AGENTS_MAX { 1 } else { tokens.len().div_ceil(AGENT_PROCESSES) };
         for tokens in tokens.chunks(shared) {
             let dir = self.nodes.new_directory("agents");
             std::fs::create_dir_all(&dir).context("creating the agents' directory")?;
             std::fs::write(dir.join(agent_processes::TOKENS_FILE), tokens.join("\n")).context("writing tokens")?;
             let path = dir.to_str().ok_or_else(|| anyhow!("directory path is not valid UTF-8"))?;
-            let arguments = ["run-agents", &slots.to_string(), path];
+            let arguments = ["run-agents", &cpus.to_string(), path];
             self.agents.push(Process::start(&Executable::current()?, &arguments, &dir)?);
         }
         self.wait_for_agents().await.context("enrolling agents")

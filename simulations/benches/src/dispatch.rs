@@ -21,7 +21,7 @@ pub struct Dispatch {
     shards: u64,
     /// Concurrent shards per agent
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-    slots: u32,
+    cpus: u32,
 }
 
 /// # Errors
@@ -30,7 +30,7 @@ pub async fn run(options: &Dispatch, dir: &Path) -> Result<Value> {
     let before = Common::before(dir).await?;
     let bare_quic = quic_streams(dir, options.agents).await?;
     let mut cluster = BenchCluster::start(dir, options.nodes, None).await?;
-    cluster.enrol_agents(options.agents, options.slots).await?;
+    cluster.enrol_agents(options.agents, options.cpus).await?;
     cluster.join_agents().await?;
     let fsyncs = cluster.fsyncs().await?;
     let cpu_us = cluster.node_cpu_us()?;
@@ -46,7 +46,7 @@ pub async fn run(options: &Dispatch, dir: &Path) -> Result<Value> {
     Ok(common.with(json!({
         "bench": "dispatch",
         "shards": options.shards,
-        "slots": options.slots,
+        "cpus": options.cpus,
         "shards_per_s": rate(options.shards, seconds),
         "cpu_us_per_shard": rounded(cpu_us as f64 / shards),
         "latency_ms_p50": latency_ms_p50,

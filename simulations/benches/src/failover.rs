@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
 const AGENTS: usize = 4;
-const SLOTS: u32 = 2;
+const CPUS: u32 = 2;
 /// Enough shards to keep the agents busy, so that there are always live leases.
 const SHARDS: u64 = 4_000_000;
 const SHARD_US: u64 = 20_000;
@@ -54,7 +54,7 @@ pub struct Failover {
 pub async fn run(options: &Failover, dir: &Path) -> Result<Value> {
     let before = Common::before(dir).await?;
     let mut cluster = BenchCluster::start(dir, options.nodes, None).await?;
-    cluster.enrol_agents(AGENTS, SLOTS).await?;
+    cluster.enrol_agents(AGENTS, CPUS).await?;
     cluster.join_agents().await?;
     cluster.submit_null_job(SHARDS, SHARD_US, 0).await?;
     let leader = cluster.nodes.leader().await?.parse().map_err(|error| anyhow!("invalid leader ID: {error}"))?;

@@ -9,7 +9,7 @@ use crate::cluster::BenchCluster;
 use crate::dispatch::verified;
 use crate::report::rounded;
 use crate::{machine, number};
-use agent::{Arrivals, SLOTS};
+use agent::{Arrivals, CPUS};
 use anyhow::{Context, Result, ensure};
 use audit::Audit;
 use forge_agent::Fleet;
@@ -44,7 +44,7 @@ pub struct Rehearsal {
     /// Mean duration of a task; raise it if the machine saturates
     #[arg(long, default_value_t = 60, value_parser = number(1..=1800))]
     task_seconds: usize,
-    /// Tasks per core
+    /// Tasks per CPU
     #[arg(long, default_value_t = 3, value_parser = number(1..=1000))]
     rounds: usize,
     /// Submit the job to a complete, idle fleet and make its tasks equally long, so that they start and end together
@@ -84,7 +84,7 @@ async fn rehearse(options: &Rehearsal, agents: usize, dir: &Path) -> Result<(f64
     let mut cluster = BenchCluster::start_with(program, dir, options.nodes, None).await?;
     let task_time = Duration::from_secs(options.task_seconds as u64);
     let ideal_time = task_time * options.rounds as u32;
-    let workload = Arc::new(Workload::new(agents * SLOTS as usize * options.rounds, task_time, options.burst));
+    let workload = Arc::new(Workload::new(agents * CPUS as usize * options.rounds, task_time, options.burst));
     let request = workload.upload(&cluster.client).await?;
     let arrivals = Arc::new(Arrivals::new(invite(&cluster).await?, cluster.project, workload.clone()));
     let hub_us_before = cluster.node_cpu_us()?;

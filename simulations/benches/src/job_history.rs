@@ -22,7 +22,7 @@ const EPOCH: Epoch = 1;
 /// The number of jobs that one batch submits. A job's facts take about 400 bytes, and must fit into a batch.
 const BATCH_JOBS: usize = 250;
 /// Enough for the jobs of several batches.
-const SLOTS: u32 = 2048;
+const CPUS: u32 = 2048;
 
 /// What every job consists of.
 struct Template {
@@ -56,7 +56,7 @@ pub async fn append(data: &Path, count: usize) -> Result<()> {
         agent,
         node: NODE,
         epoch: EPOCH,
-        slots: SLOTS,
+        cpus: CPUS,
         capabilities,
         crashed: Vec::new(),
         held: Vec::new(),

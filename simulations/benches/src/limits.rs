@@ -1,4 +1,4 @@
-//! Hardware baselines, measured without the hub: fdatasync, QUIC streams between two processes, single-core BLAKE3.
+//! Hardware baselines, measured without the hub: fdatasync, QUIC streams between two processes, single-CPU BLAKE3.
 
 use anyhow::{Context, Result, anyhow};
 use forge_event::digest::{hex, unhex};
@@ -41,12 +41,12 @@ pub struct Limits {
     pub fdatasync_us_p50: u64,
     /// Client-opened bidirectional streams, 64 bytes each way, loopback, TLS 1.3, two processes.
     pub quic_streams_per_s: u64,
-    /// Measured on one core.
+    /// Measured on one CPU.
     pub blake3_bytes_per_s: u64,
 }
 
 impl Limits {
-    /// Measures the disk that holds `dir`, the loopback network and one core.
+    /// Measures the disk that holds `dir`, the loopback network and one CPU.
     ///
     /// # Errors
     /// Fails if a disk or network operation fails.

@@ -30,7 +30,7 @@ pub struct Loss {
     agents: usize,
     /// Concurrent shards per agent
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-    slots: u32,
+    cpus: u32,
     /// Packet loss in each direction
     #[arg(long, default_value_t = 2.0, value_name = "PERCENT", value_parser = percent)]
     loss: f64,
@@ -75,7 +75,7 @@ pub async fn run(options: &Loss, dir: &Path) -> Result<Value> {
     let listen = SocketAddr::from((PROXY, hub.port()));
     let delay = Duration::from_millis(options.delay);
     let proxy = LossyProxy::open(listen, hub, options.seed, delay).await.context("opening the proxy")?;
-    cluster.enrol_agents(options.agents, options.slots).await?;
+    cluster.enrol_agents(options.agents, options.cpus).await?;
     cluster.join_agents().await?;
     let fsyncs = cluster.fsyncs().await?;
     let started = Instant::now();
@@ -103,7 +103,7 @@ pub async fn run(options: &Loss, dir: &Path) -> Result<Value> {
         "verdict": if ratio >= RATIO_MIN { "met" } else { "missed" },
         "loss": options.loss / 100.0,
         "delay_ms": options.delay,
-        "slots": options.slots,
+        "cpus": options.cpus,
         "rounds": options.rounds,
         "seed": options.seed,
     });

@@ -65,7 +65,7 @@ enum Bench {
     Checks(checks::Checks),
     /// Commit throughput and latency of the replicated log, with 256-byte events
     Log(log::LogBench),
-    /// Offline log replay on one core
+    /// Offline log replay on one CPU
     Replay(replay::Replay),
     /// Result throughput with and without packet loss
     Loss(loss::Loss),
@@ -94,9 +94,9 @@ fn main() -> Result<ExitCode> {
         ["hub", "run", "-o", "json", "--data", dir] => {
             forge_hub::node::runtimes::node_runtime()?.block_on(writers::run_node(Path::new(dir)))?;
         }
-        ["run-agents", slots, dir] => {
-            let slots = slots.parse().context("invalid slot count")?;
-            Runtime::new()?.block_on(agent_processes::run(Path::new(dir), slots))?;
+        ["run-agents", cpus, dir] => {
+            let cpus = cpus.parse().context("invalid CPU count")?;
+            Runtime::new()?.block_on(agent_processes::run(Path::new(dir), cpus))?;
         }
         ["run-echo"] => Runtime::new()?.block_on(limits::echo())?,
         _ => return Runtime::new()?.block_on(measure(Cli::parse())),

@@ -19,7 +19,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 const AGENTS: usize = 4;
-const SLOTS: u32 = 8;
+const CPUS: u32 = 8;
 /// Concurrent submissions. A project may have at most 100 unplanned jobs.
 const SUBMISSIONS: usize = 64;
 const JOBS_WAIT: Duration = Duration::from_secs(600);
@@ -61,7 +61,7 @@ pub struct Pages {
 pub async fn run(options: &Pages, dir: &Path) -> Result<Value> {
     let before = Common::before(dir).await?;
     let mut cluster = BenchCluster::start(dir, 1, None).await?;
-    cluster.enrol_agents(AGENTS, SLOTS).await?;
+    cluster.enrol_agents(AGENTS, CPUS).await?;
     cluster.join_agents().await?;
     let started = Instant::now();
     let jobs = run_jobs(&cluster, options.jobs).await?;
@@ -72,7 +72,7 @@ pub async fn run(options: &Pages, dir: &Path) -> Result<Value> {
     let jobs_page = browser.times("/jobs").await?;
     let list = list(&cluster.client).await?;
     let past = past(&cluster, &jobs, options.queries).await?;
-    let dashboards_cores = dashboards(&cluster, &browser, options.dashboards).await?;
+    let dashboards_cpus = dashboards(&cluster, &browser, options.dashboards).await?;
     let report = verified(&cluster.client.export_log().await?)?;
     let fsyncs = cluster.fsyncs().await?;
     let common = Common { agents: AGENTS, fsyncs, seconds, ..before.of(&cluster, &report) };
@@ -87,7 +87,7 @@ pub async fn run(options: &Pages, dir: &Path) -> Result<Value> {
         "list_of_10000_ms": rounded(list.as_secs_f64() * 1000.0),
         "past": past,
         "dashboards": options.dashboards,
-        "dashboards_cores": rounded(dashboards_cores),
+        "dashboards_cpus": rounded(dashboards_cpus),
     })))
 }
 
@@ -161,21 +161,21 @@ async fn past(cluster: &BenchCluster, jobs: &[u64], queries: usize) -> Result<Va
     }))
 }
 
-/// Measures the node's CPU cost of open dashboards while a job runs, as a fraction of one core.
+/// Measures the node's CPU cost of open dashboards while a job runs, as a fraction of one CPU.
 async fn dashboards(cluster: &BenchCluster, browser: &Browser, count: usize) -> Result<f64> {
     let job = cluster.submit_null_job(SHARDS, SHARD_US, 0).await?;
-    let cores = async || {
+    let cpus = async || {
         tokio::time::sleep(SETTLE).await;
         let started = Instant::now();
         let cpu_us = cluster.node_cpu_us()?;
         tokio::time::sleep(MEASURED).await;
         Ok::<_, anyhow::Error>((cluster.node_cpu_us()? - cpu_us) as f64 / started.elapsed().as_micros() as f64)
     };
-    let without = cores().await?;
+    let without = cpus().await?;
     let open = (0..count).map(|_| browser.keep_open());
     let with = tokio::select! { biased;
         closed = futures::future::try_join_all(open) => return Err(closed.err().context("the dashboards were closed")?),
-        with = cores() => with?,
+        with = cpus() => with?,
     };
     cluster.client.post::<Value>(&format!("/v1/jobs/{job}/cancel"), &json!({})).await?;
     Ok(with - without)

@@ -59,7 +59,7 @@ pub async fn run(options: &Replay, dir: &Path) -> Result<Value> {
     Ok(common.with(json!({
         "bench": "replay",
         "bytes": bytes.len(),
-        "cores": 1,
+        "cpus": 1,
         "events_per_s": rate(events, fold_seconds),
         "fold_seconds": rounded(fold_seconds),
         "decisions_rederived": derived.rederived,

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 const NODE: NodeId = NodeId(1);
 const PROJECT: ProjectId = ProjectId(4);
 const KEY: KeyId = KeyId(5);
-const SLOTS: u32 = 4;
+const CPUS: u32 = 4;
 /// Maximum log time between two batches.
 const BATCH_MS_MAX: u64 = 200;
 /// Every agent delivers results within this much log time, which is far shorter than a lease.
@@ -279,7 +279,7 @@ impl Hub {
                         agent,
                         node: NODE,
                         epoch: 1,
-                        slots: SLOTS,
+                        cpus: CPUS,
                         capabilities,
                         crashed: Vec::new(),
                         held: Vec::new(),

@@ -39,7 +39,7 @@ pub fn run_on_threads<T: Send>(seeds: &[u64], threads: usize, run: impl Fn(u64) 
     done.into_iter().map(|(_, result)| result).collect()
 }
 
-/// Returns the number of available CPU cores.
-pub fn core_count() -> usize {
+/// Returns the number of available CPUs.
+pub fn cpu_count() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }

@@ -2,7 +2,7 @@
 //! With `long-shards`, prints how shards of six hours fare instead, and with `pools`, how well machines follow demand.
 
 use forge_rule_simulations::attacks::{Kind, Outcome, Row, Scenario, chart, run, worst_cell};
-use forge_rule_simulations::{core_count, long_shards, pools, run_on_threads};
+use forge_rule_simulations::{cpu_count, long_shards, pools, run_on_threads};
 use std::process::ExitCode;
 
 #[global_allocator]
@@ -15,7 +15,7 @@ const USAGE: &str = "forge-rule-simulations [long-shards|pools] [OPTIONS]
     --only     run only the scenarios whose name starts with this prefix
     --rate     percentage of a dishonest agent's results that are wrong (default: the worst of five rates)
     --share    percentage of agents that are dishonest, except when re-enrolling (default: 5 and 20)
-    --threads  number of threads (default: one per core)
+    --threads  number of threads (default: one per CPU)
     --chart    write an SVG chart to this file
 
 `long-shards` simulates shards of six hours instead of attacks, and `pools` machines on demand.
@@ -82,7 +82,7 @@ fn arguments() -> Result<Arguments, String> {
         report,
         scenario: Scenario::default(),
         seeds: 5,
-        threads: core_count(),
+        threads: cpu_count(),
         only: String::new(),
         rates: RATES.into(),
         shares: vec![5, 20],

@@ -56,7 +56,7 @@ impl JobTimes {
     }
 }
 
-/// A hub and its agents, which have one slot each.
+/// A hub and its agents, which have one CPU each.
 #[derive(Debug)]
 pub struct Cluster {
     hub: StateOnly<Marked>,

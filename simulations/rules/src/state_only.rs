@@ -153,9 +153,9 @@ impl<F: Adapters> StateOnly<F> {
     }
 
     /// Enrols an agent and opens its first session.
-    pub fn agent(&mut self, provider: ProviderId, anchor: bool, slots: u32) -> AgentId {
+    pub fn agent(&mut self, provider: ProviderId, anchor: bool, cpus: u32) -> AgentId {
         let agent = self.enrol(provider, anchor);
-        self.accepted(joined(agent, 1, slots).into());
+        self.accepted(joined(agent, 1, cpus).into());
         agent
     }
 
@@ -256,9 +256,9 @@ pub fn origin(what: &str) -> RequestOrigin {
 }
 
 /// Returns the event that opens an agent session.
-pub fn joined(agent: AgentId, epoch: Epoch, slots: u32) -> Event {
+pub fn joined(agent: AgentId, epoch: Epoch, cpus: u32) -> Event {
     let capabilities = Capabilities { cpu_class: "avx2".into(), ..Capabilities::default() };
-    AgentJoined { agent, node: NODE, epoch, slots, capabilities, crashed: Vec::new(), held: Vec::new() }.into()
+    AgentJoined { agent, node: NODE, epoch, cpus, capabilities, crashed: Vec::new(), held: Vec::new() }.into()
 }
 
 /// Builds the event for one agent's results for one job and attempt number. `results` must be sorted by shard;

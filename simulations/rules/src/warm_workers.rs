@@ -1,6 +1,6 @@
 //! Python jobs on one agent whose memory they fill, so that each new worker evicts another and loads a model.
 //!
-//! Runs both halves of slot affinity: the hub's rules and the agent's run queue.
+//! Runs both halves of worker affinity: the hub's rules and the agent's run queue.
 
 use crate::rng::SimRng;
 use crate::state_only::{NODE, StateOnly, received, submission};
@@ -23,7 +23,7 @@ use std::time::Duration;
 const TICK_MS: u64 = 50;
 const LOAD_MS: u64 = 1_000;
 /// The hub's default for a task.
-const WORKER: Resources = Resources::one_core(1 << 30);
+const WORKER: Resources = Resources::one_cpu(1 << 30);
 /// As many items as fit into a spec.
 const CALLS_PER_JOB: u64 = 900;
 /// The lead that affinity allows, and room for the calls under way and for the error of the hub's estimates.
@@ -35,7 +35,7 @@ pub struct Tally {
     pub person: &'static str,
     pub calls: u64,
     pub loads: u64,
-    pub core_ms: u64,
+    pub cpu_ms: u64,
 }
 
 /// A hub with one agent.
@@ -43,7 +43,7 @@ pub struct Tally {
 pub struct SharedAgent {
     hub: StateOnly<Registry>,
     agent: AgentId,
-    cores: u32,
+    cpus: u32,
     call_ms: u64,
     now: Timestamp,
     queue: RunQueue,
@@ -58,12 +58,12 @@ pub struct SharedAgent {
 
 impl SharedAgent {
     /// Creates an agent on which a call takes `call_ms` on average.
-    pub fn new(seed: u64, cores: u32, call_ms: u64) -> SharedAgent {
+    pub fn new(seed: u64, cpus: u32, call_ms: u64) -> SharedAgent {
         let mut hub = StateOnly::with_log(seed, &Registry);
         let provider = hub.provider();
         hub.request(ProjectConsentSet { project: PROJECT, provider, is_allowed: true }.into());
         let agent = hub.enrol(provider, true);
-        let capacity = WORKER.times(cores.into());
+        let capacity = WORKER.times(cpus.into());
         let capabilities = Capabilities {
             cpu_class: "avx2".into(),
             mem_bytes: capacity.memory_bytes,
@@ -76,7 +76,7 @@ impl SharedAgent {
             agent,
             node: NODE,
             epoch: 1,
-            slots: cores,
+            cpus,
             capabilities,
             crashed: Vec::new(),
             held: Vec::new(),
@@ -86,7 +86,7 @@ impl SharedAgent {
             now: hub.world.at,
             hub,
             agent,
-            cores,
+            cpus,
             call_ms,
             queue: RunQueue::new(capacity),
             affinity: Affinity::default(),
@@ -175,9 +175,9 @@ impl SharedAgent {
                 duration_ms += LOAD_MS;
             }
             tally.calls += 1;
-            tally.core_ms += duration_ms;
+            tally.cpu_ms += duration_ms;
             self.running.insert(lease, (self.now.after(DurationMs(duration_ms)), duration_ms));
-            if self.running.len() + self.idle.len() > self.cores as usize {
+            if self.running.len() + self.idle.len() > self.cpus as usize {
                 self.idle.pop_front();
             }
         }
@@ -186,15 +186,15 @@ impl SharedAgent {
     /// The invariant: no person is far ahead of another, and no job is far ahead of another job of the same person.
     fn assert_leads_are_bounded(&self) {
         let total_ms = |person: &str| -> u64 {
-            self.jobs.values().filter(|job| job.person == person).map(|job| job.core_ms).sum()
+            self.jobs.values().filter(|job| job.person == person).map(|job| job.cpu_ms).sum()
         };
         for one in self.jobs.values() {
             for other in self.jobs.values() {
                 let lead_ms = match one.person == other.person {
-                    true => one.core_ms.abs_diff(other.core_ms),
+                    true => one.cpu_ms.abs_diff(other.cpu_ms),
                     false => total_ms(one.person).abs_diff(total_ms(other.person)),
                 };
-                assert!(lead_ms <= LEAD_MS_MAX, "a lead of {lead_ms} ms on {} cores: {:?}", self.cores, self.jobs);
+                assert!(lead_ms <= LEAD_MS_MAX, "a lead of {lead_ms} ms on {} CPUs: {:?}", self.cpus, self.jobs);
             }
         }
     }

@@ -30,7 +30,7 @@ pub(crate) struct SimAgent {
     pub id: AgentId,
     pub identity: Identity,
     pub behaviour: Box<dyn Behaviour>,
-    pub slots: u32,
+    pub cpus: u32,
     pub long_shards: Option<LongShards>,
     /// Faulty nodes hand this agent other agents' leases, possibly repeatedly, so its computations are not checked.
     pub is_dishonest: bool,
@@ -49,9 +49,9 @@ pub(crate) struct SimAgent {
 pub(crate) async fn run(mut agent: SimAgent) {
     let second_rng = agent.rng.fork();
     let second =
-        (agent.network.clone(), agent.number, (agent.id, agent.slots), agent.released.clone(), agent.trace.clone());
+        (agent.network.clone(), agent.number, (agent.id, agent.cpus), agent.released.clone(), agent.trace.clone());
     let is_faulty = agent.behaviour.repeats_messages();
-    let (offers, offer) = watch::channel(capabilities(agent.slots));
+    let (offers, offer) = watch::channel(capabilities(agent.cpus));
     let changes = change_offer(offers, agent.number, agent.released.clone(), agent.trace.clone());
     let is_changing = agent.changes_offer && !offer.borrow().commands.volumes.is_empty();
     tokio::select! { biased;
@@ -63,13 +63,13 @@ pub(crate) async fn run(mut agent: SimAgent) {
 
 async fn run_sessions(agent: SimAgent, offer: watch::Receiver<Capabilities>) {
     let id = agent.id;
-    let slots = agent.slots;
+    let cpus = agent.cpus;
     let identity = agent.identity.clone();
     let network = agent.network.clone();
     let number = agent.number;
     let is_faulty = agent.behaviour.repeats_messages();
-    let host = SimHost::new(agent, capabilities(slots).resources(slots));
-    let mut state = AgentState::new(AgentSession::new(id, 0, signing::START), host, identity, slots, offer);
+    let host = SimHost::new(agent, capabilities(cpus).resources(cpus));
+    let mut state = AgentState::new(AgentSession::new(id, 0, signing::START), host, identity, cpus, offer);
     let (_orders, mut order) = watch::channel(Order::Run);
     loop {
         let rng = &mut state.host.agent.rng;
@@ -124,7 +124,7 @@ async fn change_offer(offers: watch::Sender<Capabilities>, number: u64, released
 
 /// Periodically opens and drops a second session, which evicts the agent's first one.
 async fn open_second_sessions(
-    (network, number, (id, slots), released, trace): (Network, u64, (AgentId, u32), watch::Receiver<bool>, Trace),
+    (network, number, (id, cpus), released, trace): (Network, u64, (AgentId, u32), watch::Receiver<bool>, Trace),
     mut rng: SimRng,
 ) {
     loop {
@@ -136,25 +136,25 @@ async fn open_second_sessions(
         let Ok(connection) = network.dial(number, node, None).await else { continue };
         let Ok((mut send, mut recv)) = connection.open_stream().await else { continue };
         trace.count_fault("second session opened");
-        let hello = AgentToHub::Hello(AgentSession::new(id, 0, signing::START).hello(slots, capabilities(slots)));
+        let hello = AgentToHub::Hello(AgentSession::new(id, 0, signing::START).hello(cpus, capabilities(cpus)));
         if send.write_all(&frame::encode(&hello)).await.is_ok() {
             let _ = tokio::time::timeout(Duration::from_millis(200), recv.read()).await;
         }
     }
 }
 
-fn capabilities(slots: u32) -> Capabilities {
+fn capabilities(cpus: u32) -> Capabilities {
     Capabilities {
         cpu_class: "avx2".into(),
-        gpu: (slots > 2).then(|| "sim-80gb:2".into()),
+        gpu: (cpus > 2).then(|| "sim-80gb:2".into()),
         mem_bytes: AGENT_MEMORY_BYTES,
         region: "sim".into(),
         commands: CommandConsent {
             projects: vec![PROJECT.to_string()],
             secrets: Vec::from_iter(
-                (slots == crate::plan::AGENT_SLOTS_MAX).then(|| (PROJECT.to_string(), "TOKEN".into())),
+                (cpus == crate::plan::AGENT_CPUS_MAX).then(|| (PROJECT.to_string(), "TOKEN".into())),
             ),
-            volumes: Vec::from_iter((slots > 1).then(|| (PROJECT.to_string(), "grids".into()))),
+            volumes: Vec::from_iter((cpus > 1).then(|| (PROJECT.to_string(), "grids".into()))),
             ..CommandConsent::default()
         },
         ..Capabilities::default()

@@ -304,7 +304,7 @@ impl Host for SimHost {
             ran,
             cpu_time: ran,
             peak_memory_bytes: 1 << 20,
-            cores_permille: 1000,
+            cpus_permille: 1000,
             memory_bytes: 1 << 20,
         })
     }

@@ -1,7 +1,7 @@
 //! Runs seeds and prints a summary.
 
 use forge_simulations::long_shards::LongShards;
-use forge_simulations::{Corpus, Options, core_count, plan_of, run_on_threads, run_seed};
+use forge_simulations::{Corpus, Options, cpu_count, plan_of, run_on_threads, run_seed};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -29,7 +29,7 @@ fn arguments() -> Result<Arguments, String> {
         seeds: 300,
         first: 1,
         twice: 50,
-        threads: core_count(),
+        threads: cpu_count(),
         trace: None,
         until: None,
         options: Options::default(),

@@ -13,7 +13,7 @@ use crate::matrices::{self, Matrix};
 use crate::network::{Endpoint, Network};
 use crate::node::Cluster;
 use crate::oracle::Oracle;
-use crate::plan::{AGENT_MEMORY_BYTES, AGENT_SLOTS_MAX, NODES, Plan};
+use crate::plan::{AGENT_MEMORY_BYTES, AGENT_CPUS_MAX, NODES, Plan};
 use crate::rng::SimRng;
 use crate::trace::{Kind, Trace};
 use forge_adapters::Registry;
@@ -188,7 +188,7 @@ impl Client {
             _ => None,
         };
         if !self.is_beside_long_shards && rng.chance(250) {
-            job.requirements.cpus = *rng.pick(&[1, 1, 2, AGENT_SLOTS_MAX]);
+            job.requirements.cpus = *rng.pick(&[1, 1, 2, AGENT_CPUS_MAX]);
             job.requirements.mem_bytes_min = AGENT_MEMORY_BYTES / 10 * rng.pick(&[0, 2, 4, 9]);
         }
         job.into()

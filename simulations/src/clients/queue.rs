@@ -16,8 +16,8 @@ impl Client {
             self.submit_command(gpu, 1, Some(gpu)).await;
         }
         for number in 0..JOB_COUNT {
-            let cores = self.rng.between(1, 2) as u32;
-            let Some(job) = self.submit_command(&format!("sized {number}"), cores, None).await else { continue };
+            let cpus = self.rng.between(1, 2) as u32;
+            let Some(job) = self.submit_command(&format!("sized {number}"), cpus, None).await else { continue };
             for is_paused in [true, false] {
                 tokio::time::sleep(self.rng.ms(0, 3 * self.pause_ms)).await;
                 let change =
@@ -30,11 +30,11 @@ impl Client {
         }
     }
 
-    async fn submit_command(&mut self, name: &str, cores: u32, gpu: Option<&str>) -> Option<JobId> {
+    async fn submit_command(&mut self, name: &str, cpus: u32, gpu: Option<&str>) -> Option<JobId> {
         let each = json!([{"name": "n", "from": 1, "to": 2}]);
         let spec = json!({"argv": ["sim"], "each": each, "checkpoint": ["state"], "retries": 2});
         let mut job = JobSubmitted { allow_wait: true, ..submission("command", &spec, None) };
-        job.requirements.cpus = cores;
+        job.requirements.cpus = cpus;
         job.requirements.gpu = gpu.map(String::from);
         match self.send(name, &job.into()).await {
             Response::Done(committed) => Some(JobId::from_event(committed.index)),

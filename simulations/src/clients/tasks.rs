@@ -101,7 +101,7 @@ impl Client {
             ),
             false => (
                 "command",
-                json!({"argv": ["sim"], "each": [{"name": "n", "from": 1, "to": rng.between(1, 4)}, {"name": "cores", "values": ["1", "2"]}], "cpus_from": "cores", "checkpoint": ["state"]}),
+                json!({"argv": ["sim"], "each": [{"name": "n", "from": 1, "to": rng.between(1, 4)}, {"name": "cpus", "values": ["1", "2"]}], "cpus_from": "cpus", "checkpoint": ["state"]}),
             ),
         };
         spec["seed"] = number.into();
@@ -117,7 +117,7 @@ impl Client {
             spec["volumes"] = json!(["grids"]);
         }
         let mut job = submission(kind, &spec, None);
-        // From a few seconds of one core, to more than the job needs.
+        // From a few seconds of one CPU, to more than the job needs.
         let limits =
             [(JobLimit::MaxCredits, rng.between(40_000, 250_000)), (JobLimit::MaxConcurrency, rng.between(1, 3))];
         job.limits = Limits(

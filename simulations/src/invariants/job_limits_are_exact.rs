@@ -5,7 +5,7 @@ use super::{Invariant, Observation, ensure};
 use crate::lifecycles::Lifecycles;
 use forge_event::{Event, Failure, JobLimit};
 
-/// What a job may have left, in micro-credits: 3 s on two cores, at the higher of the two prices.
+/// What a job may have left, in micro-credits: 3 s on two CPUs, at the higher of the two prices.
 const UNSPENT_MAX: u128 = 120_000;
 
 #[derive(Default)]

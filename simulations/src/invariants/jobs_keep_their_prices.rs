@@ -46,7 +46,7 @@ impl JobsKeepTheirPrices {
         let job = world.jobs.get(e.job).filter(|job| job.ended.is_none());
         let pays_in_full = job.is_some_and(|job| job.has_tasks() && job.submitted.limits.max_credits().is_none());
         let charge = e.rate.of(e.count.into());
-        let per_ms = price.of_core_ms(1);
+        let per_ms = price.of_cpu_ms(1);
         ensure(!pays_in_full || charge.is_multiple_of(per_ms), || {
             format!("{} pays {charge}, which is not a multiple of its price of {per_ms} per millisecond", e.job)
         })

@@ -6,10 +6,10 @@ mod archive_covers_purge;
 pub mod arguments_are_complete;
 pub mod batch_is_reproducible;
 mod bugs_are_contained;
-mod builds_hold_no_slot;
+mod builds_hold_no_cpu;
 mod chain_intact;
 mod charges_within_quote;
-mod core_time_is_kept;
+mod cpu_time_is_kept;
 mod credits_paid_once;
 pub mod decisive_results_are_confirmed;
 mod dependencies_are_met;
@@ -37,7 +37,7 @@ pub mod only_changed_tasks_run;
 mod only_unlimited_projects_overdraw;
 mod only_unstarted_tasks_move;
 mod open_jobs_keep_their_blobs;
-mod pay_within_core_time;
+mod pay_within_cpu_time;
 mod preemptions_are_bounded;
 mod projection_matches_log;
 mod quota_matches_blobs;
@@ -162,7 +162,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(no_success_lost::NoSuccessLost::default()),
         Box::new(job_limits_are_exact::JobLimitsAreExact::default()),
         Box::new(stopped_tasks_are_charged::StoppedTasksAreCharged::default()),
-        Box::new(pay_within_core_time::PayWithinCoreTime::default()),
+        Box::new(pay_within_cpu_time::PayWithinCpuTime::default()),
         Box::new(result_matches_oracle::ResultMatchesOracle::default()),
         Box::new(idempotent_submissions::IdempotentSubmissions::default()),
         Box::new(no_resumed_lease_recomputed::NoResumedLeaseRecomputed::default()),
@@ -183,13 +183,13 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(votes_are_kept::VotesAreKept::default()),
         Box::new(leader_is_stable::LeaderIsStable::default()),
         Box::new(only_unstarted_tasks_move::OnlyUnstartedTasksMove::default()),
-        Box::new(builds_hold_no_slot::BuildsHoldNoSlot::default()),
+        Box::new(builds_hold_no_cpu::BuildsHoldNoCpu::default()),
         Box::new(runnable_work_starts::RunnableWorkStarts::default()),
         Box::new(preemptions_are_bounded::PreemptionsAreBounded::default()),
         Box::new(bugs_are_contained::BugsAreContained::default()),
         Box::new(hub_trouble_costs_nothing::HubTroubleCostsNothing::default()),
         Box::new(only_unlimited_projects_overdraw::OnlyUnlimitedProjectsOverdraw::default()),
-        Box::new(core_time_is_kept::CoreTimeIsKept::default()),
+        Box::new(cpu_time_is_kept::CpuTimeIsKept::default()),
         Box::new(nodes_stay_up::NodesStayUp),
         Box::new(every_job_ends::EveryJobEnds),
     ]

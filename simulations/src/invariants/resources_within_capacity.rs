@@ -1,4 +1,4 @@
-//! The shards that run on an agent never need more cores or memory than it declared, and neither do those that the hub
+//! The shards that run on an agent never need more CPUs or memory than it declared, and neither do those that the hub
 //! has to reserve for. Needs are taken from the jobs' submissions, not from the scheduler's or the agent's accounts.
 
 use super::{Invariant, Observation, ensure};
@@ -11,13 +11,13 @@ const SHORT_SLEEP_US_MAX: u64 = 2_000_000;
 
 #[derive(Clone, Copy, Default, Debug)]
 struct Amount {
-    cores: u64,
+    cpus: u64,
     memory_bytes: u64,
 }
 
 impl Amount {
     fn fits(self, count: u64, into: Amount) -> bool {
-        self.cores * count <= into.cores && self.memory_bytes * count <= into.memory_bytes
+        self.cpus * count <= into.cpus && self.memory_bytes * count <= into.memory_bytes
     }
 }
 
@@ -62,16 +62,16 @@ impl ResourcesWithinCapacity {
                 let Requirements { cpus, mem_bytes_min, .. } = e.requirements;
                 let spec: serde_json::Value = serde_json::from_slice(&e.spec).unwrap_or_default();
                 let is_long = spec["sleep_us"].as_u64().is_some_and(|sleep_us| sleep_us > SHORT_SLEEP_US_MAX);
-                let needs = Amount { cores: cpus.max(1).into(), memory_bytes: mem_bytes_min };
+                let needs = Amount { cpus: cpus.max(1).into(), memory_bytes: mem_bytes_min };
                 self.jobs.insert(JobId::from_event(index), (needs, is_long));
             }
             Event::AgentJoined(e) => {
-                self.declared.insert(e.agent, Amount { cores: e.slots.into(), memory_bytes: e.capabilities.mem_bytes });
+                self.declared.insert(e.agent, Amount { cpus: e.cpus.into(), memory_bytes: e.capabilities.mem_bytes });
             }
             Event::ShardAssigned(e) => {
                 let (needs, is_long) = self.jobs[&e.job];
                 let declared = self.declared[&e.agent];
-                if is_long || !needs.fits(declared.cores, declared) {
+                if is_long || !needs.fits(declared.cpus, declared) {
                     let leases = e.shards.iter().map(|shard| LeaseId { job: e.job, shard, attempt: e.attempt });
                     self.reserving.entry(e.agent).or_default().extend(leases);
                 }
@@ -91,7 +91,7 @@ impl ResourcesWithinCapacity {
 
     fn check(&self, agent: AgentId, leases: &BTreeSet<LeaseId>, verb: &str) -> Result<(), String> {
         let total = leases.iter().map(|lease| self.jobs[&lease.job].0).fold(Amount::default(), |sum, needs| Amount {
-            cores: sum.cores + needs.cores,
+            cpus: sum.cpus + needs.cpus,
             memory_bytes: sum.memory_bytes + needs.memory_bytes,
         });
         let declared = self.declared[&agent];

@@ -70,12 +70,12 @@ fn runnable(world: &World) -> Vec<(JobId, ShardIndex, Demand)> {
     runnable
 }
 
-/// Returns whether an agent is connected, and has fewer leases than its cores and its trust level allow.
+/// Returns whether an agent is connected, and has fewer leases than its CPUs and its trust level allow.
 fn takes_work(world: &World, agent: AgentId) -> bool {
     let worker = &world.scheduler.workers()[agent];
     let lease_limit = world.verification.trust()[agent].lease_limit();
     let active: u64 = world.scheduler.leases().of(agent).iter().map(|grant| grant.active_count()).sum();
-    world.agents[agent].accepts_work() && active < u64::from(worker.capacity.cores) && worker.leases < lease_limit
+    world.agents[agent].accepts_work() && active < u64::from(worker.capacity.cpus) && worker.leases < lease_limit
 }
 
 /// Returns whether a shard could run next to everything that an agent holds.
@@ -83,7 +83,7 @@ fn fits(world: &World, agent: AgentId, demand: &Demand) -> bool {
     let grants = world.scheduler.leases().of(agent);
     let needed = grants.iter().fold(demand.resources(), |sum, grant| {
         // A prefetched shard reserves nothing, so it is assumed to be as large as the new one.
-        let each = if grant.reserved.cores == 0 { demand.resources() } else { grant.reserved };
+        let each = if grant.reserved.cpus == 0 { demand.resources() } else { grant.reserved };
         sum.plus(each.times(grant.active_count()))
     });
     let mut gpu_load = GpuLoad::default();

@@ -1,6 +1,6 @@
 //! Writes continue while a cluster grows and shrinks.
 
-use forge_simulations::{churn, core_count, run_on_threads};
+use forge_simulations::{churn, cpu_count, run_on_threads};
 
 /// Number of runs; 50 with `FORGE_FULL=1`.
 const RUNS: u64 = 2;
@@ -14,7 +14,7 @@ fn write_downtime_is_short_under_membership_churn() {
     let full = forge_test_support::is_full();
     let run_count = if full { 50 } else { RUNS };
     let seeds: Vec<u64> = (1..=run_count).collect();
-    let mut runs = run_on_threads(&seeds, core_count(), churn::run);
+    let mut runs = run_on_threads(&seeds, cpu_count(), churn::run);
     runs.sort_by_key(|run| run.stopped_ms);
     for run in &runs {
         assert!(run.failures.is_empty(), "an invariant failed: {run:#?}");

@@ -1,6 +1,6 @@
 //! Runs a few seeds with all faults and all invariants.
 
-use forge_simulations::{Corpus, FAULTS, Options, Report, WORKLOADS, core_count, run_on_threads, run_seed};
+use forge_simulations::{Corpus, FAULTS, Options, Report, WORKLOADS, cpu_count, run_on_threads, run_seed};
 
 /// Highest seed to try while waiting for rare faults to trigger.
 const SEED_MAX: u64 = 24;
@@ -8,7 +8,7 @@ const SEED_MAX: u64 = 24;
 const RAREST: &str = "shard resumed";
 
 fn run(seeds: &[u64]) -> Vec<Report> {
-    run_on_threads(seeds, core_count(), |seed| run_seed(seed, Options::default()))
+    run_on_threads(seeds, cpu_count(), |seed| run_seed(seed, Options::default()))
 }
 
 #[test]

@@ -35,7 +35,7 @@ pub struct MemoryHost<'a> {
 
 impl<'a> MemoryHost<'a> {
     pub fn new(blobs: &'a MemoryBlobs) -> MemoryHost<'a> {
-        let resources = Resources::one_core(0);
+        let resources = Resources::one_cpu(0);
         MemoryHost { blobs, readable: None, resources, stored: RefCell::default(), checkpoints: Vec::new() }
     }
 
@@ -181,7 +181,7 @@ impl TestJob<'_> {
         loop {
             assert!(done.len() < STAGES_MAX, "planning exceeds {STAGES_MAX} stages");
             let plan = with_progress(&checked.spec, &done, |progress| {
-                self.adapter.plan(progress, PlanHints { shard_cells, slots: 2 }, self.blobs)
+                self.adapter.plan(progress, PlanHints { shard_cells, cpus: 2 }, self.blobs)
             });
             let plan = plan.map_err(fault)?;
             assert!((1..=SHARDS_MAX).contains(&plan.shard_count), "a stage must have 1 to {SHARDS_MAX} shards");

@@ -185,7 +185,7 @@ async fn agents_read_from_the_store(cluster: &mut LocalCluster, store: &S3Server
     let digest = document["C"]["digest"].as_str().expect("the result references its matrix");
     assert_eq!(digest, Digest::of(&product).to_string());
     assert!(client.get(&format!("/v1/blobs/{digest}")).await.is(200).bytes == product, "the product is wrong");
-    // There are two matrices, and two slots may fetch the same one concurrently.
+    // There are two matrices, and two CPUs may fetch the same one concurrently.
     assert!((2..=4).contains(&(store.presigned_downloads() - before)), "the agent should read directly from the store");
 }
 

@@ -11,9 +11,9 @@ async fn new_price_applies_only_to_new_jobs() {
     let set = async |body: Value| client.send(Method::PATCH, "/v1/prices", &[], Some(body)).await;
     let before = Job::submit(&client, null_job(2, 10_000)).await;
     for _ in 0..2 {
-        let prices = set(json!({"credits_per_core_hour": "3600", "kinds": ["null"]})).await.is(200).json();
+        let prices = set(json!({"credits_per_cpu_hour": "3600", "kinds": ["null"]})).await.is(200).json();
         assert_eq!(prices["version"], 2, "the same price again is no change");
-        assert_eq!(prices["kinds"][0], json!({"kind": "blas", "credits_per_core_hour": "36.000000"}));
+        assert_eq!(prices["kinds"][0], json!({"kind": "blas", "credits_per_cpu_hour": "36.000000"}));
     }
     let after = Job::submit(&client, null_job(2, 10_000)).await;
 
@@ -27,11 +27,11 @@ async fn new_price_applies_only_to_new_jobs() {
     assert!((90.0..=100.1).contains(&ratio), "the later job paid {ratio} times as much");
 
     for price in ["1.001000", "9999.999000"] {
-        set(json!({"credits_per_core_hour": price})).await.is(200);
-        assert_eq!(client.get("/v1/prices").await.is(200).json()["kinds"][0]["credits_per_core_hour"], price);
+        set(json!({"credits_per_cpu_hour": price})).await.is(200);
+        assert_eq!(client.get("/v1/prices").await.is(200).json()["kinds"][0]["credits_per_cpu_hour"], price);
     }
     for price in ["0", "1.0001", "10000"] {
-        set(json!({"credits_per_core_hour": price})).await.is(422);
+        set(json!({"credits_per_cpu_hour": price})).await.is(422);
     }
-    set(json!({"credits_per_core_hour": "5", "kinds": ["comand"]})).await.is(422);
+    set(json!({"credits_per_cpu_hour": "5", "kinds": ["comand"]})).await.is(422);
 }

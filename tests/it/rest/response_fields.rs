@@ -15,7 +15,7 @@ async fn plan_reports_cost_eta_and_rejected_agents() {
     let p95 = &plan["shards"]["est_seconds"]["p95"];
     assert!(p50.as_f64() >= Some(0.5) && p95.as_f64() >= p50.as_f64(), "{plan}");
     assert_eq!(plan["replication"], json!({"floor": 0.0, "expected_overhead": 0.08}));
-    // Eight shards on four slots take two waves of half a second each.
+    // Eight shards on four CPUs take two waves of half a second each.
     for percentile in ["p50", "p95"] {
         let eta = plan["eta"][percentile].as_str().and_then(|t| t.strip_suffix("ms")).and_then(|t| t.parse().ok());
         assert!(eta >= Some(1000u64), "{plan}");

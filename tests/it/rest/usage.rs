@@ -82,12 +82,12 @@ async fn usage_names_colleagues_and_puts_the_callers_waiting_jobs_first() {
     assert_eq!(usage["agents"][0]["users"], json!(["anna"]));
     let first = &usage["waiting"][0];
     assert_eq!(json!([first["owner"], first["job_count"], usage["waiting_job_count"]]), json!(["ben", 2, 3]));
-    assert!(first["headline"].to_string().contains("needs 3 cores"), "{first}");
+    assert!(first["headline"].to_string().contains("needs 3 CPUs"), "{first}");
     assert!(!usage.to_string().contains("mallory"), "{usage}");
 }
 
 #[tokio::test]
-async fn deleting_a_job_frees_its_owners_storage_and_keeps_their_core_time() {
+async fn deleting_a_job_frees_its_owners_storage_and_keeps_their_cpu_time() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_command_agents(1, 1).await;
     let anna = member(&cluster.client(), PROJECT, "anna").await;
@@ -98,12 +98,12 @@ async fn deleting_a_job_frees_its_owners_storage_and_keeps_their_core_time() {
     again.expect("a response").is(200);
     let job = Job::submit(&ben, command("seq 100000", 1)).await.finished(&ben).await;
     let before = own_row(&ben).await;
-    assert!(before["storage_bytes"].as_u64() > Some(0) && before["core_seconds"].as_f64() > Some(0.0), "{before}");
+    assert!(before["storage_bytes"].as_u64() > Some(0) && before["cpu_seconds"].as_f64() > Some(0.0), "{before}");
 
     let path = format!("/v1/jobs/{}", job["id"].as_str().expect("an ID"));
     until("the job is deleted", async || (ben.delete(&path).await.status == 204).then_some(())).await;
     let after = own_row(&ben).await;
-    assert_eq!(json!([after["storage_bytes"], after["core_seconds"]]), json!([0, before["core_seconds"]]));
+    assert_eq!(json!([after["storage_bytes"], after["cpu_seconds"]]), json!([0, before["cpu_seconds"]]));
     let hers = own_row(&anna).await;
-    assert_eq!(json!([hers["storage_bytes"], hers["core_seconds"]]), json!([6, 0.0]));
+    assert_eq!(json!([hers["storage_bytes"], hers["cpu_seconds"]]), json!([6, 0.0]));
 }

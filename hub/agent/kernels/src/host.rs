@@ -45,7 +45,7 @@ pub trait Host {
 
     /// Returns the resources that are reserved for the shard.
     fn resources(&self) -> Resources {
-        Resources::one_core(0)
+        Resources::one_cpu(0)
     }
 
     /// Returns services that this `no_std` interface cannot name, such as an agent's files.

@@ -5,7 +5,7 @@ use forge_kernels::host::Stop;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Settles the race between a build finishing and the task being reported as building, so that a task never starts
-/// after the hub has freed its slot.
+/// after the hub has freed its CPU.
 #[derive(Debug, Default)]
 pub(crate) struct BuildWait(Mutex<State>);
 
@@ -14,7 +14,7 @@ enum State {
     #[default]
     NotWaiting,
     Waiting,
-    /// The task has given up its slot. This state is final.
+    /// The task has given up its CPU. This state is final.
     SetAside,
 }
 
@@ -47,7 +47,7 @@ impl BuildWait {
     /// Records that the software is ready.
     ///
     /// # Errors
-    /// `not-started-in-time`, which hands the task back, if it has given up its slot.
+    /// `not-started-in-time`, which hands the task back, if it has given up its CPU.
     pub fn end(&self) -> Result<(), Stop> {
         let mut state = self.state();
         if *state == State::SetAside {

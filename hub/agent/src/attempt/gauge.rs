@@ -46,7 +46,7 @@ impl Gauge {
             ran: DurationMs(ran.as_millis() as u64),
             cpu_time: DurationMs(self.whole.cpu_time.as_millis() as u64),
             peak_memory_bytes: self.whole.peak_memory_bytes,
-            cores_permille: (recent.cpu_time.as_millis() * 1000 / recent.length.as_millis()) as u32,
+            cpus_permille: (recent.cpu_time.as_millis() * 1000 / recent.length.as_millis()) as u32,
             memory_bytes: recent.peak_memory_bytes,
         })
     }
@@ -64,7 +64,7 @@ mod tests {
         let mut after = |ran, cpu, memory| {
             gauge.add(ms(ran), ms(cpu), memory);
             let sample = gauge.sample(lease, ms(ran))?;
-            Some((sample.cores_permille, sample.memory_bytes, sample.cpu_time.0, sample.peak_memory_bytes))
+            Some((sample.cpus_permille, sample.memory_bytes, sample.cpu_time.0, sample.peak_memory_bytes))
         };
         assert_eq!(after(500, 1_000, 900), None);
         assert_eq!(after(1_000, 1_000, 700), Some((2_000, 900, 2_000, 900)));

@@ -7,7 +7,7 @@
 //! 3. calls [`Attempt::attach`] with the output files, or [`Attempt::attach_value`] with a large value, and
 //! 4. returns an encoded `TaskResult` that has no logs and no outputs.
 //!
-//! The agent then frees the core, uploads the logs and the files, and adds their slices to the result.
+//! The agent then frees the CPU, uploads the logs and the files, and adds their slices to the result.
 
 mod build;
 mod gauge;
@@ -37,7 +37,7 @@ pub(crate) const REPORTED_AGE_MIN: Duration = Duration::from_secs(1);
 /// reach the agent too.
 const HOLD_DIVISOR: u32 = 50;
 const HOLD: std::ops::Range<Duration> = Duration::from_millis(2)..Duration::from_secs(1);
-/// Limits the grace period of a task that has lost its lease, because nobody pays for it or counts its cores.
+/// Limits the grace period of a task that has lost its lease, because nobody pays for it or counts its CPUs.
 const REVOKED_GRACE_MAX: Duration = Duration::from_secs(10);
 const SIGTERM: u8 = 15;
 
@@ -265,7 +265,7 @@ impl Attempt {
             .or(self.is_revoked().then_some(grace_period.min(REVOKED_GRACE_MAX)))
     }
 
-    /// Returns the task's status for the hub. Reporting that it is building its software may make it give up its slot.
+    /// Returns the task's status for the hub. Reporting that it is building its software may make it give up its CPU.
     pub(crate) fn status(&self, transferred_bytes: u64) -> Option<AttemptStatus> {
         let terms = self.terms().filter(|_| self.placement.waited + self.created.elapsed() >= REPORTED_AGE_MIN)?;
         let course = *self.course();

@@ -147,7 +147,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
     let (orders, order) = watch::channel(Order::Run);
     let (phase_sender, phase) = watch::channel(Phase::Connecting);
     let agent = stored.agent;
-    let slots = config.slots.max(1);
+    let cpus = config.cpus.max(1);
     crate::executors::prepare(&config.data);
     let blobs = Blobs::new(&config.data, config.cache_bytes(), tokio::runtime::Handle::current());
     let (running_file, crashed) = RunningFile::open(&config.data);
@@ -169,7 +169,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
             Vec::new()
         });
     }
-    let capacity = capabilities.resources(slots);
+    let capacity = capabilities.resources(cpus);
     let blobs = Arc::new(blobs);
     let cache = blobs.clone();
     survey.add(Subject::Scratch, move |_, _| {
@@ -179,7 +179,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
     let work =
         Work::new(registry, config.kinds, config.checkpoint_interval, capacity, running_file, fleet.pool(), blobs);
     let memory_mib = config.memory_bytes >> 20;
-    tracing::info!(%agent, host = %config.host, cores = slots, memory_mib, data = %config.data.display(), "starting");
+    tracing::info!(%agent, host = %config.host, cpus, memory_mib, data = %config.data.display(), "starting");
     let counts = work.counts.clone();
     let shutdown = work.shutdown.clone();
     let host = LocalHost {
@@ -194,7 +194,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
         phase: phase_sender,
     };
     let (offers, offer) = watch::channel(capabilities);
-    let task = tokio::spawn(run(fleet, AgentState::new(machine, host, key, slots, offer), survey, offers, order));
+    let task = tokio::spawn(run(fleet, AgentState::new(machine, host, key, cpus, offer), survey, offers, order));
     AgentHandle { agent, orders, phase, task, counts, shutdown }
 }
 
@@ -290,7 +290,7 @@ async fn serve_sessions(
                 let tunnel = connection.is_tunnelled().then(|| hub.url.clone());
                 tunnel.iter().for_each(|url| agent.host.hub.clone_from(url));
                 agent.host.work.blobs.prefer(tunnel.or_else(|| preferred.as_ref()?.url()));
-                connection.set_max_concurrent_bi_streams(attempt_streams_max(agent.slots).into());
+                connection.set_max_concurrent_bi_streams(attempt_streams_max(agent.cpus).into());
                 session::run(&connection, agent, order).await
             }
             Err(error) => End::Unreached(with_causes(&error)),

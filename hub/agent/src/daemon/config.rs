@@ -22,8 +22,8 @@ pub struct AgentConfig {
     pub host: String,
     /// A hub to try before the ones that the agent knows.
     pub hub: Option<PreferredHub>,
-    /// Cores to offer; at least 1. Most shards take one.
-    pub slots: u32,
+    /// CPUs to offer; at least 1. Most shards take one.
+    pub cpus: u32,
     /// Memory to offer.
     pub memory_bytes: u64,
     /// Disk space for scratch files and cached inputs.
@@ -64,11 +64,11 @@ impl AgentConfig {
     pub fn new(data: impl Into<PathBuf>) -> Self {
         let data = data.into();
         let allocation = machine::Allocation::this();
-        let allocated_cores = allocation.map_or(u32::MAX, |allocation| allocation.cores);
+        let allocated_cpus = allocation.map_or(u32::MAX, |allocation| allocation.cpus);
         let allocated_bytes = allocation.and_then(|allocation| allocation.memory_bytes).unwrap_or(u64::MAX);
         AgentConfig {
             host: machine::host_name(),
-            slots: machine::cores().min(allocated_cores),
+            cpus: machine::cpus().min(allocated_cpus),
             memory_bytes: machine::memory_bytes().min(allocated_bytes),
             disk_bytes: machine::disk_bytes(&data),
             cache_bytes_max: u64::MAX,
@@ -96,7 +96,7 @@ impl AgentConfig {
     pub fn tasks(&self) -> TaskConfig {
         TaskConfig {
             data: self.data.clone(),
-            cores: self.slots.max(1),
+            cpus: self.cpus.max(1),
             scratch_bytes: self.disk_bytes - self.cache_bytes(),
             cache_bytes: self.cache_bytes(),
             gpus: self.gpus.clone(),

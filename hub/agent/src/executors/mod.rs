@@ -50,7 +50,7 @@ pub fn kinds() -> Vec<&'static str> {
 #[derive(Debug, Default)]
 pub struct TaskConfig {
     pub(crate) data: PathBuf,
-    pub(crate) cores: u32,
+    pub(crate) cpus: u32,
     pub(crate) scratch_bytes: u64,
     pub(crate) cache_bytes: u64,
     pub(crate) gpus: Arc<gpus::Inventory>,
@@ -121,7 +121,7 @@ mod tests {
         let adapter = Registry.newest("monte_carlo").expect("built-in kind");
         let spec = serde_json::json!({"model": "pi", "samples": samples, "seed": 1});
         let spec = adapter.check_spec(&spec, None).expect("valid spec").spec;
-        let hints = PlanHints { shard_cells: Some(samples), slots: 1 };
+        let hints = PlanHints { shard_cells: Some(samples), cpus: 1 };
         let plan = adapter.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("planning needs no blobs");
         adapter.payload(&spec, &plan.body, 0)
     }

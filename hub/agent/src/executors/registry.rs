@@ -45,7 +45,7 @@ pub trait Executor: Send + Sync + 'static {
     /// The adapter version whose payloads this executor understands.
     fn version(&self) -> u16;
 
-    /// Downloads what a shard will read, while it waits for a core. `shard` is its number in the job.
+    /// Downloads what a shard will read, while it waits for a CPU. `shard` is its number in the job.
     ///
     /// # Errors
     /// The caller ignores errors, because they occur again when the shard runs.

@@ -11,7 +11,7 @@ const SQUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Allocation {
     job: u64,
-    pub cores: u32,
+    pub cpus: u32,
     /// The memory limit, unless the job may use all of the node's.
     pub memory_bytes: Option<u64>,
     /// The job's end as a Unix time, which Slurm provides from version 23.02.
@@ -26,13 +26,13 @@ impl Allocation {
 
     fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Option<Allocation> {
         let number = |name: &str| variable(name)?.parse::<u64>().ok().filter(|number| *number > 0);
-        let cores = number("SLURM_CPUS_ON_NODE")?;
+        let cpus = number("SLURM_CPUS_ON_NODE")?;
         let memory_mib = number("SLURM_MEM_PER_NODE")
             .or_else(|| number("SLURM_MEM_PER_GPU")?.checked_mul(number("SLURM_GPUS_ON_NODE")?))
-            .or_else(|| number("SLURM_MEM_PER_CPU")?.checked_mul(cores));
+            .or_else(|| number("SLURM_MEM_PER_CPU")?.checked_mul(cpus));
         Some(Allocation {
             job: number("SLURM_JOB_ID")?,
-            cores: cores.try_into().ok()?,
+            cpus: cpus.try_into().ok()?,
             memory_bytes: memory_mib.and_then(|mib| mib.checked_mul(1 << 20)),
             end_s: number("SLURM_JOB_END_TIME"),
         })

@@ -1,4 +1,4 @@
-//! This machine's name, and the cores, memory and disk space that this process may use.
+//! This machine's name, and the CPUs, memory and disk space that this process may use.
 
 mod allocation;
 pub(crate) mod disk;
@@ -49,10 +49,10 @@ pub fn temp_dir() -> PathBuf {
     chosen.into()
 }
 
-/// Returns the number of cores, respecting the affinity mask and the cgroup's CPU quota.
-pub fn cores() -> u32 {
-    static CORES: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
-    (*CORES).min(forge_event::limits::SLOTS_MAX as usize) as u32
+/// Returns the number of CPUs, respecting the affinity mask and the cgroup's CPU quota.
+pub fn cpus() -> u32 {
+    static CPUS: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
+    (*CPUS).min(forge_event::limits::CPUS_MAX as usize) as u32
 }
 
 /// Returns the machine's memory or the cgroup's limit, whichever is lower, or 0 if neither is known.
@@ -61,10 +61,10 @@ pub fn memory_bytes() -> u64 {
     *BYTES
 }
 
-/// Returns whether this process may use fewer cores, or over a tenth less memory, than when it first looked.
+/// Returns whether this process may use fewer CPUs, or over a tenth less memory, than when it first looked.
 pub(crate) fn has_shrunk() -> bool {
-    let has_fewer_cores = std::thread::available_parallelism().is_ok_and(|count| count.get() < cores() as usize);
-    has_fewer_cores
+    let has_fewer_cpus = std::thread::available_parallelism().is_ok_and(|count| count.get() < cpus() as usize);
+    has_fewer_cpus
         || memory_limit(|path| fs::read_to_string(path).ok()).is_some_and(|bytes| bytes < memory_bytes() / 10 * 9)
 }
 

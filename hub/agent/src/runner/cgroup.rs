@@ -21,8 +21,8 @@ const PREFIX: &str = "forge-task-";
 const PAGE_CACHE_BYTES: u64 = 32 << 20;
 /// The kernel's default period for CPU quotas.
 const CPU_PERIOD_US: u64 = 100_000;
-/// Maximum number of processes and threads for each reserved core.
-const PROCESSES_PER_CORE_MAX: u64 = 1024;
+/// Maximum number of processes and threads for each reserved CPU.
+const PROCESSES_PER_CPU_MAX: u64 = 1024;
 /// An empty cgroup of this age has lost its supervisor.
 const STALE_AFTER: Duration = Duration::from_secs(60);
 const SYSTEMCTL_TIME_MAX: Duration = Duration::from_secs(30);
@@ -61,8 +61,8 @@ impl Controller {
     fn limit(self, limits: Limits) -> Option<u64> {
         match self {
             Controller::Memory => limits.memory_bytes.map(|bytes| bytes.saturating_add(PAGE_CACHE_BYTES)),
-            Controller::Cpu => limits.cores.map(|cores| u64::from(cores) * CPU_PERIOD_US),
-            Controller::Pids => limits.cores.map(|cores| u64::from(cores) * PROCESSES_PER_CORE_MAX),
+            Controller::Cpu => limits.cpus.map(|cpus| u64::from(cpus) * CPU_PERIOD_US),
+            Controller::Pids => limits.cpus.map(|cpus| u64::from(cpus) * PROCESSES_PER_CPU_MAX),
         }
     }
 }

@@ -66,7 +66,7 @@ impl Isolation {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Limits {
     /// CPU time per second. The number of processes is limited in proportion. Both need a cgroup.
-    pub cores: Option<u32>,
+    pub cpus: Option<u32>,
     /// Anonymous memory, resident or swapped.
     pub memory_bytes: Option<u64>,
     /// The size of the scratch directory, not counting inputs.
@@ -82,7 +82,7 @@ impl Limits {
     pub fn new(reserved: Resources, time: Duration) -> Limits {
         let limit = |bytes: u64| (bytes > 0).then_some(bytes);
         Limits {
-            cores: (reserved.cores > 0).then_some(reserved.cores),
+            cpus: (reserved.cpus > 0).then_some(reserved.cpus),
             memory_bytes: limit(reserved.memory_bytes),
             scratch_bytes: limit(reserved.scratch_bytes),
             time,

@@ -45,7 +45,7 @@ pub trait Host: Send {
     /// Waits for the next event from any shard. Cancel safe.
     fn next(&mut self) -> impl Future<Output = ShardEvent> + Send;
 
-    /// The share of cores in use.
+    /// The share of CPUs in use.
     fn load_permille(&self) -> u16;
 
     /// Returns the rate of recent large downloads, in bytes per second.

@@ -51,7 +51,7 @@ pub struct AgentState<H> {
     pub machine: AgentSession,
     pub host: H,
     pub key: Identity,
-    pub slots: u32,
+    pub cpus: u32,
     /// The agent's capabilities. A change ends the current session.
     pub offer: watch::Receiver<Capabilities>,
     started: Instant,
@@ -62,10 +62,10 @@ impl<H: Host> AgentState<H> {
         machine: AgentSession,
         host: H,
         key: Identity,
-        slots: u32,
+        cpus: u32,
         offer: watch::Receiver<Capabilities>,
     ) -> AgentState<H> {
-        AgentState { machine, host, key, slots, offer, started: Instant::now() }
+        AgentState { machine, host, key, cpus, offer, started: Instant::now() }
     }
 
     /// Waits for `future` between sessions, and keeps the shards going meanwhile.
@@ -129,9 +129,9 @@ async fn open<'a, C: Connection, H: Host>(
     agent: &'a mut AgentState<H>,
 ) -> Result<Session<'a, C, H>, End> {
     let offer = agent.offer.borrow_and_update().clone();
-    let capacity = offer.resources(agent.slots);
+    let capacity = offer.resources(agent.cpus);
     let time_left = offer.time_left.map(|left| forge_event::DurationMs(left.0.saturating_sub(agent.now().0)));
-    let hello = agent.machine.hello(agent.slots, Capabilities { time_left, ..offer });
+    let hello = agent.machine.hello(agent.cpus, Capabilities { time_left, ..offer });
     let exchange = async {
         let (mut send, recv) = connection.open_stream().await.map_err(|_| End::of(connection, false))?;
         send.write_all(&frame::encode(&AgentToHub::Hello(hello))).await.map_err(|_| End::of(connection, false))?;

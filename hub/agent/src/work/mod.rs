@@ -294,7 +294,7 @@ impl Work {
         None
     }
 
-    /// Frees the slot of a task that waits for a build. An agent that is shutting down has no use for that build.
+    /// Frees the CPU of a task that waits for a build. An agent that is shutting down has no use for that build.
     fn set_aside(&mut self, lease: LeaseId) {
         if !self.running.get(&lease).is_some_and(|host| host.is_set_aside() && !host.is_cancelled()) {
             return;
@@ -335,12 +335,12 @@ impl Work {
         self.events.extend(outcome.map(|outcome| ShardEvent::Ended(lease, outcome)));
     }
 
-    /// Gives up a shard that has not started, so that an agent with a free core can run it.
+    /// Gives up a shard that has not started, so that an agent with a free CPU can run it.
     fn hand_back(&mut self, lease: LeaseId) -> AttemptOutcome {
         tracing::debug!(%lease, "handing back a shard that has not started");
         self.withdraw(lease);
         self.start_waiting();
-        handed_back("the agent had no free core in time")
+        handed_back("the agent had no free CPU in time")
     }
 
     /// Returns what a task has printed so far.
@@ -362,7 +362,7 @@ impl Work {
         Box::pin(async move { drop(exited.await) })
     }
 
-    /// The share of cores in use.
+    /// The share of CPUs in use.
     pub(crate) fn load_permille(&self) -> u16 {
         self.queue.load_permille()
     }

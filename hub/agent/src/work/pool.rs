@@ -14,7 +14,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 
 /// Maximum number of compute threads per process: enough for the largest agent.
-const THREADS_MAX: usize = forge_event::limits::SLOTS_MAX as usize;
+const THREADS_MAX: usize = forge_event::limits::CPUS_MAX as usize;
 /// Maximum number of waiting shards that download at a time.
 const PREFETCH_THREADS_MAX: usize = 32;
 /// How often a delayed failure report checks for cancellation.
@@ -45,7 +45,7 @@ pub(crate) struct ReadyShard {
     pub reports: mpsc::Sender<Report>,
 }
 
-/// A thread pool with a single queue. An agent never runs more shards than it has slots, and uploads take further threads.
+/// A thread pool with a single queue. An agent never runs more shards than it has CPUs, and uploads take further threads.
 #[derive(Clone, Debug)]
 pub(crate) struct Pool {
     threads: Arc<Threads>,
@@ -129,7 +129,7 @@ fn finish(shard: &ReadyShard, result: Vec<u8>, started: tokio::time::Instant) ->
     }
 }
 
-/// Delays the failure report after repeated disk-full failures. Otherwise this agent would always have a free slot, and
+/// Delays the failure report after repeated disk-full failures. Otherwise this agent would always have a free CPU, and
 /// the hub would keep sending it shards.
 fn delay_if_disk_full(shard: &ReadyShard, result: &Result<Vec<u8>, Stop>, disk_full_count: &AtomicU32) {
     if !matches!(result, Err(Stop::Failed { code: FailureCode::AgentDiskFull, .. })) {

@@ -1,4 +1,4 @@
-//! Downloads the inputs of shards while they wait for a core.
+//! Downloads the inputs of shards while they wait for a CPU.
 
 use super::pool::Pool;
 use crate::blobs::{Blobs, Prefetched, ShardBlobs};

@@ -12,7 +12,7 @@ pub(crate) enum Report {
         cells: u64,
         result: Vec<u8>,
     },
-    /// A task waits for a build, and has given up its slot. It is repeated until `Ended` follows.
+    /// A task waits for a build, and has given up its CPU. It is repeated until `Ended` follows.
     SetAside(LeaseId),
     /// A task's program has ended, and its thread is uploading what it left. `Ended` follows.
     Uploading(LeaseId),

@@ -14,7 +14,7 @@ use forge_agent::{AgentConfig, DataDir, EnrolError, Registry, ReplaceKeyError, R
 use forge_api::agent::AgentStatus;
 use forge_client::{Body, parse_json};
 use forge_event::Gpus;
-use forge_event::limits::{NAME_BYTES_MAX, SLOTS_MAX};
+use forge_event::limits::{NAME_BYTES_MAX, CPUS_MAX};
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -80,9 +80,9 @@ pub struct Options {
     /// Host name to report [default: this machine's]
     #[arg(long, value_name = "NAME", value_parser = host_name)]
     hostname: Option<String>,
-    /// Cores to offer; most shards take one [default: all that this process may use]
-    #[arg(long, visible_alias = "cpus", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(SLOTS_MAX)))]
-    slots: Option<u32>,
+    /// CPUs to offer; most shards take one [default: all that this process may use]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(CPUS_MAX)))]
+    cpus: Option<u32>,
     /// Memory to offer, e.g. 16GiB [default: that of the machine, the cgroup or the Slurm job]
     #[arg(long, value_name = "SIZE")]
     memory: Option<bytesize::ByteSize>,
@@ -184,7 +184,7 @@ fn run_agent(options: Options) -> CommandResult {
 
 /// Checks the options, and returns the configuration of an agent in the directory `data`.
 pub(super) fn configure(options: Options, data: &Path) -> Result<AgentConfig, Failure> {
-    let Options { hub, hostname, slots, memory, disk, kinds, commands, region, gpu, software, lie, .. } = options;
+    let Options { hub, hostname, cpus, memory, disk, kinds, commands, region, gpu, software, lie, .. } = options;
     if lie && !has_only_local_hubs(data)? {
         return Err(Failure::usage("`--lie` can only be used with a cluster on this machine"));
     }
@@ -194,7 +194,7 @@ pub(super) fn configure(options: Options, data: &Path) -> Result<AgentConfig, Fa
     let mut config = AgentConfig::new(data);
     config.hub = hub;
     config.host = hostname.unwrap_or(config.host);
-    config.slots = slots.unwrap_or(config.slots);
+    config.cpus = cpus.unwrap_or(config.cpus);
     config.memory_bytes = memory.map_or(config.memory_bytes, |size| size.as_u64());
     config.disk_bytes = disk.map_or(config.disk_bytes, |size| size.as_u64());
     if disk.is_none() && data.starts_with(&state_root) {

@@ -21,7 +21,7 @@ pub const LIST: Verb = Verb::List { state: None, trust_level: None, slow: false,
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// List agents, with their load and the cores and memory that shards have reserved on each
+    /// List agents, with their load and the CPUs and memory that shards have reserved on each
     List {
         /// Filter by state: ready, busy, draining or offline
         #[arg(long)]
@@ -147,7 +147,7 @@ const LIST_COLUMNS: &[Column<Agent>] = &[
     wide_if(column("TRUST LEVEL", trust_level), Agent::hides_trust_level),
     field!("CLASS", class),
     field!("REGION", region),
-    column("CORES", |agent| cell(agent.reserved_cores())),
+    column("CPUS", |agent| cell(agent.reserved_cpus())),
     column("MEMORY", |agent| cell(agent.reserved_memory())),
     wide_if(column("GPUS", |agent| cell(agent.reserved_gpus())), |agent| agent.capacity.gpus == 0.0),
     column("LOAD", |agent| agent.load().unwrap_or(NONE.into())),
@@ -180,7 +180,7 @@ const DETAILS: &[Column<Agent>] = &[
     field!("region", region),
     column("kinds", Agent::accepted_kinds),
     column("commands", Agent::accepted_commands),
-    column("cores", |agent| line(agent.reserved_cores())),
+    column("cpus", |agent| line(agent.reserved_cpus())),
     column("memory", |agent| line(agent.reserved_memory())),
     column("gpu", gpus),
     column("scratch", |agent| line(agent.reserved_scratch())),
@@ -228,7 +228,7 @@ pub const STATUS: &[Column<AgentStatus>] = &[
     wide(field!("region", agent.region)),
     wide(column("kinds", |status| status.agent.accepted_kinds())),
     wide(column("commands", |status| status.agent.accepted_commands())),
-    wide(column("cores", |status| line(status.agent.reserved_cores()))),
+    wide(column("cpus", |status| line(status.agent.reserved_cpus()))),
     wide(column("memory", |status| line(status.agent.reserved_memory()))),
     wide(column("gpu", |status| gpus(&status.agent))),
     wide(column("scratch", |status| line(status.agent.reserved_scratch()))),
@@ -284,7 +284,7 @@ fn trust_level(agent: &Agent) -> String {
 }
 
 fn trust_level_with_limit(agent: &Agent) -> String {
-    // A trusted agent's lease limit is far above what its slots can use.
+    // A trusted agent's lease limit is far above what its CPUs can use.
     let limit = agent.lease_limit.filter(|_| agent.trust_level != TrustLevel::Trusted);
     trust_level(agent) + &join(limit, "", |limit| format!(" (limited to {} at a time)", counted(limit.into(), "shard")))
 }
@@ -318,7 +318,7 @@ fn relative_latency(agent: &Agent) -> String {
     agent.slowdown_percent.map_or(NONE.into(), |percent| format!("{}{slow}", slowdown(percent.into())))
 }
 
-/// Formats the speed of one slot for each kind, relative to that kind's cost model.
+/// Formats the speed of one CPU for each kind, relative to that kind's cost model.
 fn speeds(agent: &Agent) -> String {
     join(&agent.rates, ", ", |rate| format!("{} {:.2}", rate.kind, rate.units_per_second as f64 / 1e9))
 }

@@ -64,7 +64,7 @@ pub enum TopLevel {
         /// Job ID, name or `last`, with .N for one of its tasks or shards; or an agent ID
         id: String,
     },
-    /// Show what is free, who is using the rest, what waits, and each user's core-hours and storage
+    /// Show what is free, who is using the rest, what waits, and each user's CPU-hours and storage
     #[command(after_help = "Examples:\n  forge usage\n  forge usage -o csv    one row for each user")]
     Usage,
     /// Show a live view of jobs and agents

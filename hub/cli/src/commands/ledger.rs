@@ -53,7 +53,7 @@ pub enum Verb {
   forge ledger prices --set 20
   forge ledger prices --set 50 --kind command,python")]
     Prices {
-        /// Set the price, in credits per core-hour
+        /// Set the price, in credits per CPU-hour
         #[arg(long, value_name = "CREDITS")]
         set: Option<String>,
         /// Set it only for these kinds (comma-separated)
@@ -73,7 +73,7 @@ const ENTRIES: &[Column<LedgerEntry>] = &[
     field!("BALANCE", balance),
 ];
 
-const PRICES: &[Column<KindPrice>] = &[field!("KIND", kind), field!("CREDITS PER CORE-HOUR", credits_per_core_hour)];
+const PRICES: &[Column<KindPrice>] = &[field!("KIND", kind), field!("CREDITS PER CPU-HOUR", credits_per_cpu_hour)];
 
 const TOTALS: &[Column<Statement>] =
     &[field!("account", account), field!("opening balance", opening), field!("closing balance", closing)];
@@ -129,8 +129,8 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         }
         Verb::Prices { set, kind: kinds } => {
             let request = match set {
-                Some(credits_per_core_hour) => {
-                    Request::patch("/v1/prices", &PricesRequest { credits_per_core_hour, kinds })
+                Some(credits_per_cpu_hour) => {
+                    Request::patch("/v1/prices", &PricesRequest { credits_per_cpu_hour, kinds })
                 }
                 None => Request::get("/v1/prices"),
             };

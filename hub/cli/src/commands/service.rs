@@ -242,7 +242,7 @@ mod tests {
         let words = given_options::<Options>(&matches).expect("the options are valid").join(" ");
         assert_eq!(
             words.replace(&*here.to_string_lossy(), "HERE"),
-            "--slots=2 --allow-commands=p --allow-network --python=python3 --python=HERE/env/python --secret=A \
+            "--cpus=2 --allow-commands=p --allow-network --python=python3 --python=HERE/env/python --secret=A \
              --secret=B=@HERE/b --volume=v=HERE/data:rw --sandbox-read=/opt"
         );
     }

@@ -5,7 +5,7 @@ use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{self, Column, NONE, field, join, table_lines};
 use forge_api::readable::{bytes, counted, grouped};
 use forge_api::resources::Resources;
-use forge_api::usage::{ProjectUsage, UserUsage, core_hours};
+use forge_api::usage::{ProjectUsage, UserUsage, cpu_hours};
 use forge_client::Body;
 
 /// The columns of `-o csv`, which are not rounded.
@@ -17,8 +17,8 @@ const EXPORTED: &[Column<UserUsage>] = &[
     output::column("gpus", |user| user.in_use.gpus.to_string()),
     field!("running_jobs", running_jobs),
     field!("waiting_jobs", waiting_jobs),
-    field!("core_seconds_30d", core_seconds_30d),
-    field!("core_seconds", core_seconds),
+    field!("cpu_seconds_30d", cpu_seconds_30d),
+    field!("cpu_seconds", cpu_seconds),
     field!("storage_bytes", storage_bytes),
 ];
 
@@ -62,14 +62,14 @@ fn agents(usage: &ProjectUsage) -> Vec<String> {
 /// Renders what these users are using and have used, followed by what is not the project's.
 pub fn users(usage: &ProjectUsage, users: &[UserUsage]) -> Vec<String> {
     let in_use = Vec::from_iter(usage.measures().map(|measure| measure.name().to_uppercase()));
-    let totals = ["CORE-HOURS (30 D)", "ALL TIME", "STORAGE"];
+    let totals = ["CPU-HOURS (30 D)", "ALL TIME", "STORAGE"];
     let heading = ["USER"].into_iter().chain(in_use.iter().map(String::as_str)).chain(totals);
     let row = |name: String, in_use: Resources| {
         Vec::from_iter([name].into_iter().chain(usage.measures().map(|measure| measure.show(in_use))))
     };
     let rows = users.iter().map(|user| {
         let mut row = row(format!("{}{}", user.name, if user.removed { " (removed)" } else { "" }), user.in_use);
-        row.extend([core_hours(user.core_seconds_30d), core_hours(user.core_seconds), bytes(user.storage_bytes)]);
+        row.extend([cpu_hours(user.cpu_seconds_30d), cpu_hours(user.cpu_seconds), bytes(user.storage_bytes)]);
         row
     });
     let other_work = (usage.other_work.cpus > 0).then(|| row("(other work)".into(), usage.other_work));

@@ -45,9 +45,9 @@ pub struct DevOptions {
     /// Number of agents; the first runs commands, and is an anchor, whose results settle disputes
     #[arg(long, default_value_t = 4)]
     pub agents: usize,
-    /// Cores that each agent offers [default: all for the first agent, and 1 for the others]
+    /// CPUs that each agent offers [default: all for the first agent, and 1 for the others]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
-    pub slots: Option<u32>,
+    pub cpus: Option<u32>,
     /// How to confine commands and Python functions: `required`, `auto` (run them even if this machine cannot), `container` (one that exists only for this agent) or `off`
     #[arg(long, value_name = "MODE", default_value_t)]
     pub sandbox: forge_agent::runner::SandboxMode,
@@ -223,8 +223,8 @@ async fn start_agents(
             fleet.enrol(&token.context("the hub returned no token")?, &directory).await?;
         }
         let mut config = AgentConfig::new(directory);
-        config.slots = options.slots.unwrap_or(if number == 1 { config.slots } else { 1 });
-        // One agent offers the whole machine to commands. With several, tasks would be promised the same cores and memory.
+        config.cpus = options.cpus.unwrap_or(if number == 1 { config.cpus } else { 1 });
+        // One agent offers the whole machine to commands. With several, tasks would be promised the same CPUs and memory.
         if number == 1 {
             client.allow_provider(project, &Stored::load(&config.data)?.provider.to_string()).await?;
             let projects = vec![project.into()];

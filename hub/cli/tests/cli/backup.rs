@@ -71,7 +71,7 @@ fn backup_taken_under_load_is_restored_on_new_addresses() {
     home.json(&["job", "pause", &open]);
     let load = submit(&["null", "shards=100000", "sleep_us=50000"]);
     let data = home.path("agent");
-    let run_agent = |more: &[&str]| home.start(&[&["agent", "run", "--slots", "1", "--data", &data], more].concat());
+    let run_agent = |more: &[&str]| home.start(&[&["agent", "run", "--cpus", "1", "--data", &data], more].concat());
     let agent = run_agent(&[]);
     home.wait_for(&["job", "show", &load], "the first result", |job| done(job) > 0);
 

@@ -81,10 +81,10 @@ impl Lab {
         self
     }
 
-    /// Starts an agent with two cores and more directories on its `PATH`, and returns it with its id.
+    /// Starts an agent with two CPUs and more directories on its `PATH`, and returns it with its id.
     fn agent_with_path(&self, name: &str, path: &str) -> (Running, String) {
         let token = text(&self.home.json(&["agents", "invite", "--provider", "lab"])["token"]);
-        let arguments = ["agent", "run", "--token", &token, "--data", &self.home.path(name), "--slots", "2"];
+        let arguments = ["agent", "run", "--token", &token, "--data", &self.home.path(name), "--cpus", "2"];
         let consent = ["--memory", "8GiB", "--allow-commands", self.project, "--sandbox=auto"];
         let mut command = self.home.command(&[&arguments[..], &consent].concat());
         command.env("PATH", format!("{path}/usr/bin:/bin"));
@@ -243,13 +243,13 @@ fn every_row_has_one_result_after_the_client_an_agent_and_the_leader_are_killed(
 }
 
 #[test]
-fn command_streams_its_output_returns_its_exit_code_and_gets_as_many_threads_as_cores() {
+fn command_streams_its_output_returns_its_exit_code_and_gets_as_many_threads_as_cpus() {
     let lab = Lab::start();
     let _agent = lab.agent("agent");
-    for cores in [1, 2] {
+    for cpus in [1, 2] {
         let script = "echo $OMP_NUM_THREADS $OPENBLAS_NUM_THREADS $MKL_NUM_THREADS; echo oops >&2; exit 42";
-        let output = lab.run(&format!("--cpus {cores}"), script).with(42).and_error("oops");
-        assert_eq!(output.stdout, format!("{cores} {cores} {cores}\n"));
+        let output = lab.run(&format!("--cpus {cpus}"), script).with(42).and_error("oops");
+        assert_eq!(output.stdout, format!("{cpus} {cpus} {cpus}\n"));
     }
 }
 
@@ -324,7 +324,7 @@ fn shared_input_reaches_an_agent_once() {
     let script = format!(r#"[ $(wc -c < model.bin) = {bytes} ] && echo '{{"n": {{n}} }}'"#);
     lab.run(&format!("--each n=0..{} --input model.bin", count - 1), &script).with(0);
     assert_complete(&lab.rows("last"), count);
-    // Whatever the agent downloads, it writes to its cache. Each of its two slots needs at most one copy of that.
+    // Whatever the agent downloads, it writes to its cache. Each of its two CPUs needs at most one copy of that.
     let io = fs::read_to_string(format!("/proc/{}/io", agent.child.id())).expect("the agent's I/O counters");
     let written = io.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<usize>().ok()).expect("wchar");
     assert!((bytes..4 * bytes).contains(&written), "the agent wrote {written} bytes for an input of {bytes}");

@@ -8,8 +8,8 @@ fn dev_hub_runs_a_task_on_the_whole_machine_while_its_project_consents() {
     let data = home.path("dev");
     let mut dev = home.start(&["dev", "--sandbox=auto", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"]);
     let project = dev.line()["project"].as_str().expect("a dev hub has a project").to_owned();
-    let cores = std::thread::available_parallelism().expect("the number of cores").to_string();
-    let run = ["run", "--cpus", &cores, "--", "true"];
+    let cpus = std::thread::available_parallelism().expect("the number of CPUs").to_string();
+    let run = ["run", "--cpus", &cpus, "--", "true"];
     home.run(&run).with(0);
 
     let allowed = home.json(&["project", "show", "demo"])["allowed_providers"].clone();

@@ -33,7 +33,7 @@ fn start_hub(home: &Home) -> Running {
 
 /// Starts an agent, and returns it with its log.
 fn start_agent(home: &Home, arguments: &[&str]) -> (Running, BufReader<ChildStderr>) {
-    let mut agent = home.start_with_log(&[&["agent", "run", "--slots", "1"], arguments].concat(), Stdio::piped());
+    let mut agent = home.start_with_log(&[&["agent", "run", "--cpus", "1"], arguments].concat(), Stdio::piped());
     let log = BufReader::new(agent.child.stderr.take().expect("stderr is piped"));
     (agent, log)
 }

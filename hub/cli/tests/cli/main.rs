@@ -27,7 +27,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// Timeout for anything a test waits for. Generous enough for a loaded two-core machine.
+/// Timeout for anything a test waits for. Generous enough for a loaded two-CPU machine.
 const WAIT: Duration = Duration::from_secs(180);
 
 /// A temporary directory for contexts and data.

@@ -125,8 +125,8 @@ fn actions(session: &Session, agent: &Agent) -> Markup {
 
 fn stats(agent: &Agent) -> Markup {
     Properties::new()
-        .add("Running shards", agent.leases.min(agent.slots))
-        .add("Queued shards", agent.leases.saturating_sub(agent.slots))
+        .add("Running shards", agent.leases.min(agent.cpus))
+        .add("Queued shards", agent.leases.saturating_sub(agent.cpus))
         .add("Accepted results", grouped(agent.accepted))
         .add_if_some("Confirmed results", agent.confirmed.map(grouped))
         .add("Failure rate", agents::failure_rate(agent))
@@ -136,7 +136,7 @@ fn stats(agent: &Agent) -> Markup {
 
 fn reservations(agent: &Agent) -> Markup {
     let rows = Properties::new()
-        .add_if_some("Cores", agents::reservation(agent.reserved_cores()))
+        .add_if_some("CPUs", agents::reservation(agent.reserved_cpus()))
         .add_if_some("Memory", agents::reservation(agent.reserved_memory()))
         .add_if_some("GPUs", agents::reservation(agent.reserved_gpus()))
         .add_if_some("Scratch space", agents::reservation(agent.reserved_scratch()));
@@ -171,7 +171,7 @@ fn class_speed(rates: &[MeasuredRate]) -> Markup {
     html! {
         section #speed {
             h2 { "CPU class speed" }
-            p class="muted" { "Measured speed per slot, relative to the hub’s estimate for one core." }
+            p class="muted" { "Measured speed per CPU, relative to the hub’s estimate for one CPU." }
             (rates.iter().fold(Properties::new(), |tiles, rate| tiles.add(&rate.kind, speed(rate))).stats())
         }
     }

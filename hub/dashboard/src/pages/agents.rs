@@ -30,7 +30,7 @@ const COLUMNS: [(&str, &str); 13] = [
     ("Region and class", "hide-sm"),
     ("State", ""),
     ("Trust level", ""),
-    ("Reserved cores", "num hide-sm"),
+    ("Reserved CPUs", "num hide-sm"),
     ("Reserved memory", "num hide-sm"),
     ("Load", "num hide-sm"),
     ("Accepted", "num hide-md"),
@@ -296,7 +296,7 @@ fn row(session: &Session, agent: &Agent) -> Markup {
                     @if let Some(change) = change { small { "since " (session.clock.minutes(&change.since)) } }
                 }
             }
-            @for reserved in [agent.reserved_cores(), agent.reserved_memory()] {
+            @for reserved in [agent.reserved_cpus(), agent.reserved_memory()] {
                 td class="num hide-sm" { (reservation(reserved).unwrap_or_else(|| html! { (MISSING) })) }
             }
             td class="num hide-sm" { (agent.load().unwrap_or_else(|| MISSING.into())) }

@@ -256,7 +256,7 @@ fn add_fields(rows: Properties, prefix: &str, object: &Value, depth: u8) -> Prop
 fn shard_resources(job: &Job, Resources { cpus, mem_bytes, gpus, scratch_bytes }: Resources) -> Markup {
     let size = |bytes: u64| (bytes > 0).then(|| binary_bytes(bytes));
     Properties::new()
-        .add("Cores", cpus)
+        .add("CPUs", cpus)
         .add_if_some("Memory", size(mem_bytes))
         .add_if_some("GPUs", (gpus > 0.0).then_some(gpus))
         .add_if_some("Scratch space", size(scratch_bytes))

@@ -366,7 +366,7 @@ fn shard_resources(draft: &Draft) -> Markup {
     let required = draft.request.requirements.clone().unwrap_or_default();
     let gib = |bytes: Option<u64>| bytes.map(|bytes| bytes as f64 / GIB);
     let inputs = [
-        ("cpus", "Cores", "1", required.cpus.map(f64::from)),
+        ("cpus", "CPUs", "1", required.cpus.map(f64::from)),
         ("mem_bytes_min", "Memory (GiB)", "any", gib(required.mem_bytes_min)),
         ("scratch_bytes_min", "Scratch space (GiB)", "any", gib(required.scratch_bytes_min)),
     ]

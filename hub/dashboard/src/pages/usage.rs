@@ -8,7 +8,7 @@ use crate::session::Session;
 use forge_api::Problem;
 use forge_api::readable::{bytes, counted, grouped};
 use forge_api::resources::Resources;
-use forge_api::usage::{Measure, ProjectUsage, UserUsage, core_hours};
+use forge_api::usage::{Measure, ProjectUsage, UserUsage, cpu_hours};
 use forge_charts::percent;
 use maud::{Markup, html};
 
@@ -150,7 +150,7 @@ pub fn waiting(session: &Session, usage: &ProjectUsage, rows_max: usize) -> Mark
     }
 }
 
-/// Renders each user's jobs, core-hours and storage. With `rows_max`, it is a summary with fewer columns.
+/// Renders each user's jobs, CPU-hours and storage. With `rows_max`, it is a summary with fewer columns.
 pub fn users(usage: &ProjectUsage, rows_max: Option<usize>) -> Markup {
     let is_full = rows_max.is_none();
     let shown = &usage.users[..usage.users.len().min(rows_max.unwrap_or(usize::MAX))];
@@ -158,7 +158,7 @@ pub fn users(usage: &ProjectUsage, rows_max: Option<usize>) -> Markup {
     let labels = Vec::from_iter(measures.iter().map(|measure| capitalize(measure.name())));
     let mut columns = vec![("User", ""), ("Jobs", "hide-sm")];
     columns.extend(labels.iter().map(|label| (label.as_str(), "num hide-md")));
-    columns.push(("Core-hours, 30 days", "num"));
+    columns.push(("CPU-hours, 30 days", "num"));
     columns.extend(is_full.then_some(("All time", "num hide-sm")));
     columns.push(("Storage", "num"));
     let rows = shown.iter().map(|user| {
@@ -179,8 +179,8 @@ pub fn users(usage: &ProjectUsage, rows_max: Option<usize>) -> Markup {
                 }
                 td class="hide-sm" { @if counts.is_empty() { (MISSING) } @else { (counts.join(", ")) } }
                 @for measure in &measures { td class="num hide-md" { (measure.show(user.in_use)) } }
-                td class="num" { (core_hours(user.core_seconds_30d)) }
-                @if is_full { td class="num hide-sm" { (core_hours(user.core_seconds)) } }
+                td class="num" { (cpu_hours(user.cpu_seconds_30d)) }
+                @if is_full { td class="num hide-sm" { (cpu_hours(user.cpu_seconds)) } }
                 td class="num" { (bytes(user.storage_bytes)) }
             }
         }

@@ -35,7 +35,7 @@ tests:
     input_series:
       - { series: 'forge_raft_has_leader{job="a",instance="n1"}', values: 1x100 }
       - { series: 'forge_raft_has_leader{job="b",instance="n1"}', values: 1x3 0x100 }
-      - { series: 'forge_queue_shards{job="a",reason="no-free-slot"}', values: 9x100 }
+      - { series: 'forge_queue_shards{job="a",reason="no-free-cpu"}', values: 9x100 }
       - { series: 'forge_queue_shards{job="b",reason="no-agents"}', values: 0x3 5x100 }
       - { series: 'forge_shards{job="a",state="running"}', values: 3x100 }
       - { series: 'forge_shards{job="b",state="running"}', values: 3x3 0x100 }

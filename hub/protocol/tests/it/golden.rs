@@ -42,7 +42,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
     let hello = Hello {
         protocol: PROTOCOL_VERSION,
         agent: AgentId(37),
-        slots: 4,
+        cpus: 4,
         capabilities,
         position: 300,
         chain: [1; 32],
@@ -72,7 +72,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
                     ran: DurationMs(1500),
                     cpu_time: DurationMs(900),
                     peak_memory_bytes: 8192,
-                    cores_permille: 900,
+                    cpus_permille: 900,
                     memory_bytes: 4096,
                 }],
             },
@@ -125,7 +125,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         incarnation: EventIndex(1_000_043),
     };
     let assign = Assign {
-        resources: forge_event::Resources::one_core(1 << 30),
+        resources: forge_event::Resources::one_cpu(1 << 30),
         lease: lease(),
         project: ProjectId(3),
         kind: "null".into(),

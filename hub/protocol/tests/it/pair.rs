@@ -243,7 +243,7 @@ impl Rig {
                         lease,
                         kind: "null".into(),
                         adapter_version: 1,
-                        resources: forge_event::Resources::one_core(0),
+                        resources: forge_event::Resources::one_cpu(0),
                         payload: vec![],
                         blobs: None,
                         task: None,

@@ -42,7 +42,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         self._client = client
         self._options: dict[str, Any] = dict(self.backend_kwargs)
         self._workers: _pool.Pool | None = None
-        self._slots: int | None = None
+        self._concurrency: int | None = None
 
     def _caller(self) -> _calls.Caller:
         options = {name: value for name, value in self._options.items() if name not in ("initializer", "initargs")}
@@ -57,15 +57,15 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         n_jobs = n_jobs or self.default_n_jobs
         if n_jobs > 0:
             return n_jobs
-        self._slots = self._slots or _pool.slots(self._caller())
+        self._concurrency = self._concurrency or _pool.concurrency(self._caller())
         # With one, joblib would run the calls in this process.
-        return max(2, self._slots + 1 + n_jobs)
+        return max(2, self._concurrency + 1 + n_jobs)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
         for name, defaults in _MAPPING_DEFAULTS.items():
             if options.pop(name, None) not in defaults:
                 warnings.warn(f"`{name}` has no effect, because each call gets a copy of its arrays", ForgeWarning, 4)
-        self._client, self.parallel, self._slots = options.pop("client", self._client), parallel, None
+        self._client, self.parallel, self._concurrency = options.pop("client", self._client), parallel, None
         self._options = self.backend_kwargs | {name: value for name, value in options.items() if name not in _GENERAL}
         self._n_jobs = self.effective_n_jobs(n_jobs)
         self._open()

@@ -41,7 +41,7 @@ BATCH_SIZE = 100
 HORIZON_SECONDS = 0.2
 HORIZON_ROUND_TRIPS = 16
 RELEASED_AHEAD_MAX = 16_384
-#: As in a process pool, one call waits for the next free worker. Otherwise another job would take its slot.
+#: As in a process pool, one call waits for the next free worker. Otherwise another job would take its CPU.
 EXTRA_CALLS = 1
 NAMES_MAX = 64
 #: How long the hub gets to close or cancel the job.
@@ -82,7 +82,7 @@ def close_all(transport: Transport | None, abort: bool) -> None:
             pool.join()
 
 
-def slots(caller: Caller) -> int:
+def concurrency(caller: Caller) -> int:
     """Return how many calls with these options the cluster can run at once, or 1 if none."""
     nothing = {"base64": base64.b64encode(struct.pack("<3Q", 1, 0, 2) + b"N.").decode()}
     spec = {"python": _environment.python_version(), "function": nothing, "items": nothing}
@@ -91,7 +91,7 @@ def slots(caller: Caller) -> int:
         "/v1/plans",
         body=_options.submission("python", spec, caller._options | {"after": None, "idle_timeout": None}),
     )
-    return max(1, int(plan["capacity"]["slots"]))
+    return max(1, int(plan["capacity"]["concurrency"]))
 
 
 class _Call(NamedTuple):
@@ -133,7 +133,7 @@ class Pool:
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         self.caller, self._max_workers, self._is_for_joblib = caller, max_workers, is_for_joblib
-        self.size, self._sized_at = max_workers or slots(caller), time.monotonic()
+        self.size, self._sized_at = max_workers or concurrency(caller), time.monotonic()
         #: Why no call can run any more.
         self.broken: BaseException | None = None
         self._aborted_at = 0.0
@@ -440,7 +440,7 @@ class Pool:
                 self._complete(self._pair_with_futures(feed, self._read(feed, wait)))
             if not self._max_workers and time.monotonic() > self._sized_at + RESIZE_SECONDS:
                 with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(0):
-                    self.size = slots(self.caller)
+                    self.size = concurrency(self.caller)
                 self._sized_at = time.monotonic()
 
     def _read(self, feed: _Feed, wait: float) -> list[Outcome]:

@@ -288,7 +288,7 @@ class Function:
             raise
         self._adopt_logging()
         if joblib := sys.modules.get("joblib.parallel"):
-            # A call has no API key, so a nested loop runs on its own cores.
+            # A call has no API key, so a nested loop runs on its own CPUs.
             joblib.BACKENDS["forge"] = joblib.ThreadingBackend
         files = [] if type(item) is tuple else item.pop()
         if not files and not _context["outputs"]:

@@ -40,7 +40,7 @@ class JobOptions(TypedDict, total=False):
     priority : int
         0 to 9, by default 5. Each step doubles the job's part of its owner's share.
     cpus : int
-        Cores to reserve for each task.
+        CPUs to reserve for each task.
     memory, disk : int or str
         Memory and scratch space to reserve for each task, in bytes or like ``"2G"`` or ``"512MiB"``.
     gpu : int, float or str

@@ -9,7 +9,7 @@ import types
 def hub():
     import forge_hub
 
-    return forge_hub.local(slots=5)
+    return forge_hub.local(cpus=5)
 
 
 if "FORGE_JOB" in os.environ:

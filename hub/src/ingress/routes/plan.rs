@@ -51,9 +51,9 @@ pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
 /// # Errors
 /// 422 if the inputs are invalid.
 pub async fn planned(request: &ApiRequest, submission: &Submission) -> Result<FirstStage, ApiError> {
-    let slots = request.hub().read(|w| w.slots_for(&Demand::of_job(&submission.fact)));
+    let cpus = request.hub().read(|w| w.cpus_for(&Demand::of_job(&submission.fact)));
     with_adapter(request, submission, None, move |adapter, fact, blobs| {
-        let hints = PlanHints { shard_cells: fact.shard_cells, slots };
+        let hints = PlanHints { shard_cells: fact.shard_cells, cpus };
         adapter.plan(&JobProgress::new(&fact.spec), hints, blobs).map_err(|fault| in_spec(adapter, fault))
     })
     .await
@@ -133,7 +133,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let demand = world.demand_of(fact, consent).for_stage(adapter.shard_resources(&fact.spec, plan), units);
     let matching: Vec<_> = world.agents_for(&demand).collect();
     let capacities = matching.iter().map(|id| world.scheduler.workers()[*id].capacity);
-    let slots = capacities.map(|capacity| capacity.count_of(demand.resources())).fold(0, u32::saturating_add);
+    let concurrency = capacities.map(|capacity| capacity.count_of(demand.resources())).fold(0, u32::saturating_add);
     let measured = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &demand, units);
     let (shard_ns, est_basis) = match (metering, measured) {
         (Some(metering), _) => (metering.time_limit.0.saturating_mul(1_000_000), EstimateBasis::TimeLimit),
@@ -141,7 +141,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
         (None, None) => (units, EstimateBasis::Model),
     };
     let price = world.ledger.prices().and_then(|prices| Price::of(prices, &fact.kind));
-    let of_task = |time| price.map_or(Credits(0), |price| price.of_task(demand.resources().cores, time));
+    let of_task = |time| price.map_or(Credits(0), |price| price.of_task(demand.resources().cpus, time));
     let metered = metering.map(|metering| MeteredPrice {
         per_second: of_task(DurationMs(1000)).to_string(),
         per_attempt_max: of_task(DurationMs(metering.time_limit.0 + metering.grace_period.0)).to_string(),
@@ -192,10 +192,10 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
             metered,
             unlimited: world.is_unlimited(fact.project),
         },
-        eta: eta(plan.shard_count + checks, slots, shard_ns).filter(|_| metering.is_none()),
+        eta: eta(plan.shard_count + checks, concurrency, shard_ns).filter(|_| metering.is_none()),
         capacity: Capacity {
             matching_agents: matching.len() as u64,
-            slots,
+            concurrency,
             idle: matching.iter().filter(|id| world.scheduler.workers()[**id].leases == 0).count() as u64,
         },
         rejected_agents: rejected(world, &demand, request.may_see_agents()),
@@ -237,9 +237,9 @@ fn seconds(ns: u64, p95_factor: u64) -> SecondsEstimate {
     SecondsEstimate { p50: ns as f64 / 1e9, p95: ns.saturating_mul(p95_factor) as f64 / 1e9 }
 }
 
-/// Estimates the time from submission to result, assuming one shard per slot at a time. `shards` includes spot checks.
-fn eta(shards: u64, slots: u32, shard_ns: u64) -> Option<DurationEstimate> {
-    let rounds = shards.div_ceil(u64::from(Some(slots).filter(|slots| *slots > 0)?));
+/// Estimates the time from submission to result, assuming `concurrency` shards at a time. `shards` includes spot checks.
+fn eta(shards: u64, concurrency: u32, shard_ns: u64) -> Option<DurationEstimate> {
+    let rounds = shards.div_ceil(u64::from(Some(concurrency).filter(|concurrency| *concurrency > 0)?));
     let median = (u128::from(rounds) * u128::from(shard_ns)).div_ceil(1_000_000);
     let median = u64::try_from(median).unwrap_or(u64::MAX / 4).min(u64::MAX / 4);
     let span = |ms: u64| text::show_duration(DurationMs(ms + OVERHEAD_MS));
@@ -273,7 +273,7 @@ fn mismatch(world: &World, id: AgentId, demand @ Demand { kind, required, .. }: 
         })
     } else if !workers.meets(id, &Demand { kind: kind.clone(), ..Demand::default() }) {
         Some(Mismatch::Kind)
-    } else if session.slots < required.cpus {
+    } else if session.cpus < required.cpus {
         Some(Mismatch::Cpus)
     } else if agent.capabilities.scratch_bytes < required.scratch_bytes_min {
         Some(Mismatch::Scratch)
@@ -297,8 +297,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_slots_need_fewer_rounds() {
-        let estimate = eta(9, 4, 1_000_000_000).expect("there are slots");
+    fn more_cpus_need_fewer_rounds() {
+        let estimate = eta(9, 4, 1_000_000_000).expect("there is capacity");
         assert_eq!((estimate.p50.as_str(), estimate.p95.as_str()), ("3500ms", "6500ms"));
         assert_eq!(eta(9, 0, 1), None);
         assert!(eta(u64::MAX, 1, u64::MAX).is_some());

@@ -9,7 +9,7 @@ use forge_api::{Code, Problem};
 use forge_event::EventIndex;
 use forge_projections::World;
 
-/// Returns what is free, who is using the rest, what waits and why, and each user's core time and storage.
+/// Returns what is free, who is using the rest, what waits and why, and each user's CPU time and storage.
 #[utoipa::path(get, path = "/v1/usage", operation_id = "getUsage", tag = "jobs",
     responses((status = 200, body = ProjectUsage)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 /// Minimum time between scans of the state.
 const AGE_MIN: Duration = Duration::from_secs(1);
-/// Scanning uses at most about 1/N of one core, however often metrics are scraped.
+/// Scanning uses at most about 1/N of one CPU, however often metrics are scraped.
 const PAUSE_FACTOR: u32 = 50;
 
 /// The most recent scan and its expiry time.
@@ -64,8 +64,8 @@ pub(super) struct Counts {
     retired_jobs: u64,
     blob_bytes: u64,
     slow_agents: u64,
-    slots: u64,
-    busy_slots: u64,
+    cpus: u64,
+    busy_cpus: u64,
     open_checks: u64,
     checks_percent: u64,
     open_payouts: u64,
@@ -137,9 +137,9 @@ impl Counts {
             if let Some(session) = &agent.session {
                 let worker = &world.scheduler.workers()[id];
                 self.slow_agents += u64::from(worker.is_slow());
-                self.slots += u64::from(session.slots);
-                self.busy_slots +=
-                    u64::from(if session.draining { session.slots } else { worker.leases.min(session.slots) });
+                self.cpus += u64::from(session.cpus);
+                self.busy_cpus +=
+                    u64::from(if session.draining { session.cpus } else { worker.leases.min(session.cpus) });
             }
         }
     }
@@ -170,9 +170,9 @@ impl Counts {
             ["trust_level", "state"],
             agents,
         );
-        let slots = [("busy", self.busy_slots), ("free", self.slots - self.busy_slots)];
-        let slots = slots.map(|(state, n)| ([state.to_string()], n as f64));
-        all.add_by("forge_agent_slots", "Number of shard slots on connected agents", ["state"], slots);
+        let cpus = [("busy", self.busy_cpus), ("free", self.cpus - self.busy_cpus)];
+        let cpus = cpus.map(|(state, n)| ([state.to_string()], n as f64));
+        all.add_by("forge_agent_cpus", "Number of CPUs on connected agents", ["state"], cpus);
         let AccumulatorUsage { accumulator_count, used_bytes, charged_bytes, charged_bytes_max } = self.accumulators;
         let others = [
             ("forge_jobs_retired", "Number of finished jobs that have moved from memory to disk", self.retired_jobs),

@@ -167,7 +167,7 @@ pub fn events() -> Vec<Event> {
             agent,
             node,
             epoch: 4,
-            slots: 8,
+            cpus: 8,
             capabilities: Capabilities {
                 host: "node17".into(),
                 cpu_class: "avx2".into(),

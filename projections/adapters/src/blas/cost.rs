@@ -1,4 +1,4 @@
-//! The cost model: core time for arithmetic, for fetching every operand once, and for storing the output.
+//! The cost model: CPU time for arithmetic, for fetching every operand once, and for storing the output.
 
 use super::payload::Product;
 use crate::npy::Dtype;

@@ -15,14 +15,14 @@ pub const TILES_MAX: u64 = 65_536;
 pub const TILE_ENTRIES_MAX: u64 = 1 << 23;
 /// Target run time per shard, in picoseconds.
 const SHARD_PS: u64 = 1_000_000_000_000;
-/// The planner does not make shards shorter than this to occupy more slots.
+/// The planner does not make shards shorter than this to occupy more CPUs.
 const SHARD_PS_MIN: u64 = 20_000_000_000;
 /// Maximum side of a square tile chosen by the planner.
 const SIDE_MAX: u64 = 2048;
 /// Minimum side chosen by the planner. A smaller tile spends more time reading its panels than multiplying them.
 const SIDE_MIN: u64 = 256;
-/// Target number of tiles per slot.
-const TILES_PER_SLOT: u64 = 4;
+/// Target number of tiles per CPU.
+const TILES_PER_CPU: u64 = 4;
 /// Limits up to which a product is small enough for the hub to check every tile in full: the number of its tiles, and
 /// the entries in all of their panels together.
 const SMALL_TILES_MAX: u64 = 64;
@@ -44,9 +44,9 @@ impl Grid {
     ///
     /// # Errors
     /// `too-many-tiles` or `tile-too-large`.
-    pub fn new(spec: &Spec, product: Product, slots: u32) -> Result<Grid, Fault> {
+    pub fn new(spec: &Spec, product: Product, cpus: u32) -> Result<Grid, Fault> {
         let [count, rows, cols] = product.shape();
-        let entries = target_entries(&product, slots);
+        let entries = target_entries(&product, cpus);
         let [height, width] = spec.tile.unwrap_or_else(|| choose_tile(&product, entries));
         let height = height.min(rows);
         let width = width.min(cols);
@@ -154,13 +154,13 @@ pub fn lower_entries(rows: &Range<u64>, cols: &Range<u64>) -> u64 {
     (up_to(rows.end) - up_to(rows.start)) as u64
 }
 
-/// Returns the number of entries in a tile that takes about a second, or fewer if slots would be idle.
-fn target_entries(product: &Product, slots: u32) -> u64 {
+/// Returns the number of entries in a tile that takes about a second, or fewer if CPUs would be idle.
+fn target_entries(product: &Product, cpus: u32) -> u64 {
     let total = product.shape().iter().product::<u64>();
     let entry_ps = product_entry_ps(product);
-    let for_slots = total.div_ceil(TILES_PER_SLOT * u64::from(slots.max(1))).max(SHARD_PS_MIN / entry_ps);
+    let for_cpus = total.div_ceil(TILES_PER_CPU * u64::from(cpus.max(1))).max(SHARD_PS_MIN / entry_ps);
     // Tiles at the edges are smaller, so stay well below the limit on their number.
-    for_slots.min(SHARD_PS / entry_ps).max(total.div_ceil(TILES_MAX / 8)).min(SIDE_MAX * SIDE_MAX)
+    for_cpus.min(SHARD_PS / entry_ps).max(total.div_ceil(TILES_MAX / 8)).min(SIDE_MAX * SIDE_MAX)
 }
 
 /// Chooses tiles of about `entries` entries that divide the output evenly, and are as square as it allows.

@@ -61,10 +61,10 @@ enum Stage {
 }
 
 impl Stage {
-    fn next(spec: &Spec, operands: &Operands, done: &[FinishedStage<'_>], slots: u32) -> Result<Stage, Fault> {
+    fn next(spec: &Spec, operands: &Operands, done: &[FinishedStage<'_>], cpus: u32) -> Result<Stage, Fault> {
         match spec.op {
             Op::Cholesky => CholeskyStage::next(operands.a, operands.dtype, spec.tile, done).map(Stage::Factor),
-            _ => Grid::new(spec, operands.product(spec), slots).map(Stage::Product),
+            _ => Grid::new(spec, operands.product(spec), cpus).map(Stage::Product),
         }
     }
 
@@ -155,7 +155,7 @@ impl Adapter for Blas {
 
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
         let spec: Spec = parse_checked(past.spec);
-        let stage = Stage::next(&spec, &operands(&spec, blobs)?, past.stages, hints.slots)?;
+        let stage = Stage::next(&spec, &operands(&spec, blobs)?, past.stages, hints.cpus)?;
         let last = match &stage {
             Stage::Product(_) => true,
             Stage::Factor(level) => level.is_last(),

@@ -26,7 +26,7 @@ pub const CELLS_MAX: u64 = 1 << 22;
 /// Maximum number of shards per stage.
 pub const SHARDS_MAX: u64 = 1 << 16;
 
-// The cost model, measured on one core with AVX-512.
+// The cost model, measured on one CPU with AVX-512.
 /// Time to parse one byte of the track or exposure file.
 const BYTE_NS: u64 = 30;
 /// Time to read a track and sum an event's losses.

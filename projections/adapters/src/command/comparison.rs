@@ -20,7 +20,7 @@ pub type Change = (TaskChange, Option<String>);
 
 /// Lists, for display, the properties that must match for a task with these options to reuse an earlier result.
 pub fn compared(options: &TaskOptions) -> Vec<String> {
-    let mut names = vec!["command", "parameters", "variables", "seed", "input files", "declared outputs", "cores"];
+    let mut names = vec!["command", "parameters", "variables", "seed", "input files", "declared outputs", "CPUs"];
     names.extend(options.image.as_ref().map(|_| "image"));
     names.extend(options.conda.as_ref().map(|_| "conda packages"));
     names.into_iter().map(String::from).collect()
@@ -131,7 +131,7 @@ impl Planned {
             (TaskChange::Command, new.argv == old.argv),
             (TaskChange::Variables, variables == old_variables && numbers.len() == old_numbers.len()),
             (TaskChange::Outputs, outputs == old_outputs),
-            (TaskChange::Resources, self.cores(task) == earlier.cores(earlier_task)),
+            (TaskChange::Resources, self.cpus(task) == earlier.cpus(earlier_task)),
         ]);
         let change = change.or_else(|| changed_input(&new.inputs, &old.inputs));
         Ok(change.or((numbers != old_numbers).then_some((TaskChange::Number, None))))
@@ -141,8 +141,8 @@ impl Planned {
         self.program.invocation(task - self.tasks.start, task, blobs)
     }
 
-    fn cores(&self, task: ShardIndex) -> u32 {
-        self.needs.cores.as_ref().map_or(self.required.resources().cores, |column| column.of(task - self.tasks.start))
+    fn cpus(&self, task: ShardIndex) -> u32 {
+        self.needs.cpus.as_ref().map_or(self.required.resources().cpus, |column| column.of(task - self.tasks.start))
     }
 }
 

@@ -132,7 +132,7 @@ pub fn describe() -> Kind {
             json!([]),
             "The files, folders or globs in which the program saves its state. If it exits with code 85, it is started again, on any agent, with these and with its outputs so far.",
         ),
-        optional("cpus_from", name(), "A parameter with each task's number of cores, in place of the job's."),
+        optional("cpus_from", name(), "A parameter with each task's number of CPUs, in place of the job's."),
         optional("memory_from", name(), "A parameter with each task's memory, such as `4GiB`, in place of the job's."),
         optional(
             "time_limit_from",

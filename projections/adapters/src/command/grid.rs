@@ -376,7 +376,7 @@ impl Checker<'_> {
     fn needs(&self, faults: &mut Faults) -> TaskNeeds {
         let mut column = |name: &Option<String>, need| self.column(name.as_ref()?, need, faults);
         let needs = TaskNeeds {
-            cores: column(&self.spec.cpus_from, &needs::CORES),
+            cpus: column(&self.spec.cpus_from, &needs::CPUS),
             memory_mib: column(&self.spec.memory_from, &needs::MEMORY),
             time_limit_s: column(&self.spec.time_limit_from, &needs::TIME_LIMIT),
             inputs: Inputs::default(),

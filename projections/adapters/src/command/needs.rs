@@ -3,7 +3,7 @@
 use super::options::TIME_LIMIT_MAX;
 use crate::fields::duration;
 use bytesize::ByteSize;
-use forge_event::limits::SLOTS_MAX;
+use forge_event::limits::CPUS_MAX;
 
 /// Maximum encoded size of the per-task resource columns, which are stored in the event that records the plan.
 pub(super) const NEEDS_BYTES_MAX: usize = 40 << 10;
@@ -18,10 +18,10 @@ pub(super) struct Need {
     pub parse: fn(&str) -> Option<u32>,
 }
 
-pub(super) const CORES: Need = Need {
+pub(super) const CPUS: Need = Need {
     pointer: "/spec/cpus_from",
-    fix: "give every row a whole number of cores, such as 4",
-    parse: |text| text.parse().ok().filter(|cores| (1..=SLOTS_MAX).contains(cores)),
+    fix: "give every row a whole number of CPUs, such as 4",
+    parse: |text| text.parse().ok().filter(|cpus| (1..=CPUS_MAX).contains(cpus)),
 };
 
 pub(super) const MEMORY: Need = Need {

@@ -58,7 +58,7 @@ const OPEN_NS: u64 = 20_000_000;
 const LOSSY_SAMPLE_NS: u64 = 200;
 const LOSSLESS_SAMPLE_NS: u64 = 15;
 
-/// Returns the encoding time per pixel. Rough figures for one core; they vary several-fold with the content.
+/// Returns the encoding time per pixel. Rough figures for one CPU; they vary several-fold with the content.
 fn pixel_ns(video: &Video) -> u64 {
     let by_preset: &[u64] = match video.codec {
         VideoCodec::X264 => &[5, 10, 15, 28, 42, 55, 85, 170, 360],
@@ -265,7 +265,7 @@ pub fn resources(video: &Video, stage: &Stage) -> Resources {
             (inputs + frames + queued, 2 * output + FRAME_ENTRY_BYTES * summary.frame_count)
         }
     };
-    Resources { scratch_bytes: BASE_FILE_BYTES + scratch, ..Resources::one_core(BASE_MEMORY_BYTES + memory) }
+    Resources { scratch_bytes: BASE_FILE_BYTES + scratch, ..Resources::one_cpu(BASE_MEMORY_BYTES + memory) }
 }
 
 /// Returns an upper bound on what a shard uploads.

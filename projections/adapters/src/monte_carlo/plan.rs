@@ -24,7 +24,7 @@ pub const SHARDS_PLANNED_MAX: u64 = 1 << 20;
 ///
 /// `values` is the length of the bootstrap column.
 pub fn cell_cost_ns(model: &Model, antithetic: bool, values: u64) -> u64 {
-    // In tenths of a nanosecond, on a core with AVX-512 on which NumPy prices a European call in 20 ns per sample. An
+    // In tenths of a nanosecond, on a CPU with AVX-512 on which NumPy prices a European call in 20 ns per sample. An
     // antithetic pair shares its draws.
     const STATISTICS: u64 = 18;
     const UNIFORM: u64 = 13;
@@ -44,7 +44,7 @@ pub fn cell_cost_ns(model: &Model, antithetic: bool, values: u64) -> u64 {
             (program.variables().iter().map(draw).sum(), 10 * program.cost_ns())
         }
         Model::PortfolioVar { .. } | Model::PortfolioVarBlob { .. } => (NORMAL, 2),
-        // A longer column no longer fits in the core's cache.
+        // A longer column no longer fits in the CPU's cache.
         Model::Bootstrap { .. } => (300 + values * if values <= 1 << 18 { 25 } else { 130 }, 0),
     };
     (STATISTICS + draws + if antithetic { 2 } else { 1 } * arithmetic).div_ceil(10)
@@ -229,12 +229,12 @@ mod tests {
         Spec::read(&value, &mut Faults::default()).expect("valid spec")
     }
 
-    fn hints(slots: u32) -> PlanHints {
-        PlanHints { shard_cells: None, slots }
+    fn hints(cpus: u32) -> PlanHints {
+        PlanHints { shard_cells: None, cpus }
     }
 
     #[test]
-    fn shards_take_about_a_second_and_every_slot_gets_several() {
+    fn shards_take_about_a_second_and_every_cpu_gets_several() {
         let large = spec(0.2, json!({"samples": 10_000_000_000u64}));
         let count = plan(&large, 0, hints(8)).shard_count;
         let seconds = 10_000_000_000 * cell_cost_ns(&large.model(), false, 0) / 1_000_000_000;
@@ -249,7 +249,7 @@ mod tests {
     fn shards_cover_the_samples_once() {
         for (samples, cells) in [(10, 3), (9, 3), (1, 1), (7, 100)] {
             let spec = spec(0.2, json!({"samples": samples}));
-            let plan = plan(&spec, 0, PlanHints { shard_cells: Some(cells), slots: 1 });
+            let plan = plan(&spec, 0, PlanHints { shard_cells: Some(cells), cpus: 1 });
             let layout = ShardLayout::decode(&plan.body).expect("valid plan");
             let mut next = 0;
             for shard in 0..plan.shard_count as u32 {

@@ -21,7 +21,7 @@ proptest! {
     fn charge_is_independent_of_sharding(
         samples in 1u64..1 << 36,
         cells in prop::option::of(1u64..1 << 36),
-        slots in 0u32..5000,
+        cpus in 0u32..5000,
         num in 1u64..1 << 27,
         den in 1u64..1 << 27,
         steps in 1u32..400,
@@ -30,9 +30,9 @@ proptest! {
             "option": "call", "steps": steps, "averaging": "arithmetic"});
         let spec = json!({"model": "asian", "params": params, "samples": samples, "seed": 1});
         let price = Price(Rate { num, den });
-        let whole = charge("monte_carlo", &spec, PlanHints { shard_cells: Some(samples), slots }, price);
+        let whole = charge("monte_carlo", &spec, PlanHints { shard_cells: Some(samples), cpus }, price);
         let cells = cells.map(|cells| cells.max(samples.div_ceil(JOB_SHARDS_MAX)));
-        let cut = charge("monte_carlo", &spec, PlanHints { shard_cells: cells, slots }, price);
+        let cut = charge("monte_carlo", &spec, PlanHints { shard_cells: cells, cpus }, price);
         prop_assert_eq!(whole.1, 1);
         prop_assert!(whole.0 <= cut.0 + 1 && cut.0 <= whole.0 + u128::from(cut.1), "{:?} {:?}", whole, cut);
     }

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 use forge_event::ShardIndex;
 use serde::{Deserialize, Serialize};
 
-/// The core time of each shard of a stage according to the adapter's cost model, in nanoseconds.
+/// The CPU time of each shard of a stage according to the adapter's cost model, in nanoseconds.
 ///
 /// Stored as runs of consecutive shards with equal cost: (number of shards up to the end of the run, cost of one).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

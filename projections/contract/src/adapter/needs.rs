@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// The columns that replace a job's own settings, and the sizes of the inputs.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TaskNeeds {
-    pub cores: Option<Column>,
+    pub cpus: Option<Column>,
     pub memory_mib: Option<Column>,
     pub time_limit_s: Option<Column>,
     pub inputs: Inputs,
@@ -49,7 +49,7 @@ impl Inputs {
 
 impl TaskNeeds {
     pub fn columns(&self) -> impl Iterator<Item = &Column> {
-        self.cores.iter().chain(&self.memory_mib).chain(&self.time_limit_s)
+        self.cpus.iter().chain(&self.memory_mib).chain(&self.time_limit_s)
     }
 
     /// Returns how many consecutive tasks, starting with this one, are known to need the same.
@@ -65,8 +65,8 @@ impl TaskNeeds {
 /// use forge_contract::adapter::Column;
 ///
 /// // Three rows, each of which is combined with the two rows of a later axis.
-/// let cores = Column::new(2, [1, 1, 8]);
-/// assert_eq!([0, 3, 4, 5, 6].map(|task| cores.of(task)), [1, 1, 8, 8, 1]);
+/// let cpus = Column::new(2, [1, 1, 8]);
+/// assert_eq!([0, 3, 4, 5, 6].map(|task| cpus.of(task)), [1, 1, 8, 8, 1]);
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Column {

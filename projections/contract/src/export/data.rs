@@ -167,7 +167,7 @@ event_data! { |e, cx|
     AgentEnrolled "agent.enrolled" { provider: String, anchor: bool, public_key: String, enrolment: EventIndex }
     AgentKeyReplaced "agent.key_replaced" { replaces: String, public_key: String, signature: String }
     AgentJoined "agent.joined" {
-        node: String, epoch: Epoch, slots: u32, capabilities: Capabilities,
+        node: String, epoch: Epoch, cpus: u32, capabilities: Capabilities,
         crashed: Vec<String> = e.crashed.iter().map(ToString::to_string).collect(),
         held: Vec<String> = e.held.iter().map(ToString::to_string).collect(),
     }

@@ -1,4 +1,4 @@
-//! Prices: core time according to the adapter's cost model, multiplied by the price of a core-second.
+//! Prices: CPU time according to the adapter's cost model, multiplied by the price of a CPU-second.
 //!
 //! A job costs the same however it is sharded, except that each shard is rounded up to a whole micro-credit. Tasks have no
 //! cost model, and are charged for the time that they take.
@@ -6,7 +6,7 @@
 use crate::adapter::ShardCosts;
 use forge_event::{Credits, DurationMs, PricesChanged, Rate};
 
-/// A price in micro-credits per core-second.
+/// A price in micro-credits per CPU-second.
 ///
 /// # Examples
 /// ```
@@ -14,7 +14,7 @@ use forge_event::{Credits, DurationMs, PricesChanged, Rate};
 /// use forge_contract::adapter::ShardCosts;
 /// use forge_contract::ledger::Price;
 ///
-/// // Ten cells of 0.25 s each, four to a shard, at 3 micro-credits per core-second.
+/// // Ten cells of 0.25 s each, four to a shard, at 3 micro-credits per CPU-second.
 /// let costs = ShardCosts::even(10, 4, 250_000_000);
 /// assert_eq!(costs.runs().collect::<Vec<_>>(), [(2, 1_000_000_000), (1, 500_000_000)]);
 /// // The last shard's 1.5 micro-credits are rounded up.
@@ -31,24 +31,24 @@ impl Price {
         listed.or_else(highest).map(|(_, rate)| Price(*rate))
     }
 
-    /// Returns the charge for one shard that takes `cost_ns` of core time, in whole micro-credits.
+    /// Returns the charge for one shard that takes `cost_ns` of CPU time, in whole micro-credits.
     pub fn of_shard(self, cost_ns: u64) -> Rate {
         let charge = (u128::from(cost_ns) * u128::from(self.0.num)).div_ceil(u128::from(self.0.den) * 1_000_000_000);
         Rate { num: u64::try_from(charge).unwrap_or(u64::MAX), den: 1 }
     }
 
-    /// Returns the charge for a task that occupies `cores` for `time`.
-    pub fn of_task(self, cores: u32, time: DurationMs) -> Credits {
-        Credits(self.of_core_ms(u128::from(cores) * u128::from(time.0)))
+    /// Returns the charge for a task that occupies `cpus` for `time`.
+    pub fn of_task(self, cpus: u32, time: DurationMs) -> Credits {
+        Credits(self.of_cpu_ms(u128::from(cpus) * u128::from(time.0)))
     }
 
     /// Returns the charge for metered time, in whole micro-credits.
-    pub fn of_core_ms(self, core_ms: u128) -> u128 {
-        (core_ms * u128::from(self.0.num)).div_ceil(u128::from(self.0.den) * 1000)
+    pub fn of_cpu_ms(self, cpu_ms: u128) -> u128 {
+        (cpu_ms * u128::from(self.0.num)).div_ceil(u128::from(self.0.den) * 1000)
     }
 
     /// Returns the metered time that some micro-credits buy, or `None` if it is free.
-    pub fn core_ms_for(self, amount: u128) -> Option<u128> {
+    pub fn cpu_ms_for(self, amount: u128) -> Option<u128> {
         amount.saturating_mul(u128::from(self.0.den) * 1000).checked_div(self.0.num.into())
     }
 

@@ -18,7 +18,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_contract::limits::QUORUM_COPIES_MAX;
 use forge_event::limits::{
-    INLINE_BYTES_MAX, INPUT_PATH_BYTES_MAX, JOB_SHARDS_MAX, LABELS_MAX, NAME_BYTES_MAX, SLOTS_MAX, WORDS_MAX,
+    INLINE_BYTES_MAX, INPUT_PATH_BYTES_MAX, JOB_SHARDS_MAX, LABELS_MAX, NAME_BYTES_MAX, CPUS_MAX, WORDS_MAX,
 };
 use forge_event::{
     Diagnostic, Digest, EffectFailed, EffectFailure, EffectId, EffectStarted, JobChange, JobChanged, JobId, JobLimit,
@@ -53,7 +53,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
             "may list at most 64 regions and 64 software names, of up to 255 bytes each",
         )
     })?;
-    ensure(e.requirements.cpus <= SLOTS_MAX, || Rejection::out_of_range("/requirements/cpus", "must be at most 4096"))?;
+    ensure(e.requirements.cpus <= CPUS_MAX, || Rejection::out_of_range("/requirements/cpus", "must be at most 4096"))?;
     let path_bytes: usize = e.input_paths.iter().map(String::len).sum();
     ensure(path_bytes <= INPUT_PATH_BYTES_MAX, || Rejection::internal("too many input paths"))?;
     check_priority(e.priority)?;

@@ -41,7 +41,7 @@ impl<'w> Escrow<'w> {
         let next = new.or_else(|| work?.requeued().next()).unwrap_or(0);
         let limit = job.time_limit(next)?;
         let time = if times.are_short() { times.typical() } else { UNOBSERVED_TIME_MAX };
-        let per_task = price.of_task(job.demand(next).resources().cores, time.min(limit)).0;
+        let per_task = price.of_task(job.demand(next).resources().cpus, time.min(limit)).0;
         Some(Escrow {
             world,
             job,
@@ -55,7 +55,7 @@ impl<'w> Escrow<'w> {
     /// Returns what `count` tasks need on top of the running ones.
     fn needed_for(&self, count: u64) -> u128 {
         let unobserved_count = self.job.running_count().saturating_sub(self.meter.count.unsigned_abs());
-        self.price.of_core_ms(self.meter.core_ms(self.meter.read_at))
+        self.price.of_cpu_ms(self.meter.cpu_ms(self.meter.read_at))
             + self.per_task * u128::from(unobserved_count + count)
     }
 
@@ -117,23 +117,23 @@ impl<'w> Escrow<'w> {
     }
 
     fn step(&self) -> u128 {
-        self.per_task.max(self.price.of_core_ms(ADVANCE_MS.1))
+        self.per_task.max(self.price.of_cpu_ms(ADVANCE_MS.1))
     }
 
     fn price_of_running(&self, ms: u128) -> u128 {
-        self.price.of_core_ms(ms * u128::from(self.meter.running_cores.unsigned_abs()))
+        self.price.of_cpu_ms(ms * u128::from(self.meter.running_cpus.unsigned_abs()))
     }
 
     /// Returns when the running tasks will have used up the escrow, or `None` if they cost nothing.
     pub fn runs_out_at(&self, now: Deadline) -> Option<Deadline> {
-        let left = self.price.core_ms_for(self.balance)?.saturating_sub(self.meter.core_ms(now));
-        let ms = left.checked_div(self.meter.running_cores.unsigned_abs().into())?;
+        let left = self.price.cpu_ms_for(self.balance)?.saturating_sub(self.meter.cpu_ms(now));
+        let ms = left.checked_div(self.meter.running_cpus.unsigned_abs().into())?;
         Some(Deadline(now.0 + ms.min(u32::MAX.into()) as u64))
     }
 
     /// Returns what to add, as far as the limits allow, to pay `unpaid` and for all running tasks up to now.
     pub fn arrears(&self, unpaid: u128) -> Credits {
-        let owed = unpaid + self.price.of_core_ms(self.meter.core_ms(self.world.cluster.deadline(self.world.at)));
+        let owed = unpaid + self.price.of_cpu_ms(self.meter.cpu_ms(self.world.cluster.deadline(self.world.at)));
         Credits(owed.saturating_sub(self.balance).min(self.headroom().0))
     }
 

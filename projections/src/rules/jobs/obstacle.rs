@@ -150,8 +150,8 @@ fn unmet(world: &World, condition: &Condition, closest: &[AgentId], agent: &str,
     let exceeds = |what: &str, need: String, most: String| {
         format!("each {unit} needs {need} {what}, but no {agent} has more than {most}")
     };
-    if need.cores > most.cores.max(1) {
-        exceeds("cores", need.cores.to_string(), most.cores.to_string())
+    if need.cpus > most.cpus.max(1) {
+        exceeds("CPUs", need.cpus.to_string(), most.cpus.to_string())
     } else if need.memory_bytes > most.memory_bytes {
         exceeds("of memory", size(need.memory_bytes), size(most.memory_bytes))
     } else if need.scratch_bytes > most.scratch_bytes {

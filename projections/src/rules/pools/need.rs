@@ -263,9 +263,9 @@ fn worthwhile_slots(world: &World, id: JobId, worthwhile_ms: u64, now: Elapsed) 
         if grant.age(now).0 > 2 * worthwhile_ms {
             overdue_count += grant.shards.count();
         } else {
-            // Prefetched leases wait for a core.
+            // Prefetched leases wait for a CPU.
             let slots = busy.entry(agent).or_default();
-            *slots = (*slots + grant.shards.count()).min(world.scheduler.workers()[agent].capacity.cores.into());
+            *slots = (*slots + grant.shards.count()).min(world.scheduler.workers()[agent].capacity.cpus.into());
         }
     }
     let busy_count: u64 = busy.values().sum();

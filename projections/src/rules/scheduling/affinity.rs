@@ -1,11 +1,11 @@
-//! Slot affinity: a job with warm workers gets back the slots that it has just freed, even if it is not first in line.
+//! Worker affinity: a job with warm workers gets back the CPUs that it has just freed, even if it is not first in line.
 //!
-//! In strict fair-share order, slots would change hands after almost every task, and each time a worker would have to load
+//! In strict fair-share order, CPUs would change hands after almost every task, and each time a worker would have to load
 //! its model again. The job is charged as usual and its lead is bounded, so shares still even out over time.
 
 use crate::demand::Sharing;
 use crate::jobs::Job;
-use crate::scheduler::{LEASES_PER_SLOT, Room};
+use crate::scheduler::{LEASES_PER_CPU, Room};
 use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
 use forge_event::{AgentId, Event, JobId};
@@ -14,10 +14,10 @@ use forge_event::{AgentId, Event, JobId};
 const LEAD_MS_MAX: u128 = 20_000;
 
 /// The number of leases that jobs with warm workers have completed on each agent in the current batch.
-pub struct FreedSlots(BTreeMap<AgentId, BTreeMap<JobId, u64>>);
+pub struct FreedCpus(BTreeMap<AgentId, BTreeMap<JobId, u64>>);
 
-impl FreedSlots {
-    pub fn new(world: &World, decisions: &[Event]) -> FreedSlots {
+impl FreedCpus {
+    pub fn new(world: &World, decisions: &[Event]) -> FreedCpus {
         let mut freed: BTreeMap<AgentId, BTreeMap<JobId, u64>> = BTreeMap::new();
         for decision in decisions {
             if let Event::ResultAccepted(e) = decision
@@ -26,7 +26,7 @@ impl FreedSlots {
                 *freed.entry(e.agent).or_default().entry(e.job).or_default() += e.shards.count();
             }
         }
-        FreedSlots(freed)
+        FreedCpus(freed)
     }
 
     /// Removes and returns a job that goes before the `first` in line on an agent, with the most leases that it may get.
@@ -35,8 +35,8 @@ impl FreedSlots {
         let is_alone = freed.len() == 1;
         let (&job, count) =
             freed.iter_mut().find(|(job, count)| **count > 0 && may_keep(world, agent, **job, first))?;
-        // A slot holds more leases once the job's tasks have turned out to be short.
-        let factor = if is_alone { leases_per_slot(&world.jobs[job]) } else { 1 };
+        // A CPU holds more leases once the job's tasks have turned out to be short.
+        let factor = if is_alone { leases_per_cpu(&world.jobs[job]) } else { 1 };
         Some((job, core::mem::take(count) * factor))
     }
 }
@@ -48,9 +48,9 @@ fn may_keep(world: &World, agent: AgentId, job: JobId, first: JobId) -> bool {
     }
     let workers = world.scheduler.workers();
     let capacity = workers[agent].capacity;
-    // If every core has another job waiting for it, the worker is lost in any case.
+    // If every CPU has another job waiting for it, the worker is lost in any case.
     let holders = world.scheduler.leases().of(agent).iter().map(|grant| grant.job);
-    if BTreeSet::from_iter(holders.filter(|holder| *holder != job)).len() >= capacity.cores as usize {
+    if BTreeSet::from_iter(holders.filter(|holder| *holder != job)).len() >= capacity.cpus as usize {
         return false;
     }
     // A project or a person that stays slightly ahead is never first in line, so their other jobs would starve.
@@ -69,16 +69,16 @@ fn may_overtake(world: &World, agent: AgentId, id: JobId, rival_id: JobId) -> bo
     let rival = &world.jobs[rival_id];
     // Somebody may be waiting for the first result of a new job, or for the next one of an open job.
     let is_awaited = rival.running_count() == 0 && (rival.accepted_count == 0 || rival.accepts_tasks());
-    let own_slots = job.running_count() / leases_per_slot(job);
-    let rival_slots = rival.running_count().div_ceil(leases_per_slot(rival));
+    let own_cpus = job.running_count() / leases_per_cpu(job);
+    let rival_cpus = rival.running_count().div_ceil(leases_per_cpu(rival));
 
-    let blocked_slots = world.scheduler.workers()[agent].slots_blocked_by(&job.stages[0].demand);
-    let charge = u128::from(world.ledger.typical_charge(job).max(1)) * u128::from(blocked_slots);
+    let blocked_cpus = world.scheduler.workers()[agent].cpus_blocked_by(&job.stages[0].demand);
+    let charge = u128::from(world.ledger.typical_charge(job).max(1)) * u128::from(blocked_cpus);
     let lead_max = charge * LEAD_MS_MAX / u128::from(job.task_times().typical().0.max(1));
     let lead = world.scheduler.queue().lead(id, rival_id, world.tenants[job.project()].weight);
-    !is_awaited && own_slots <= rival_slots && lead <= lead_max
+    !is_awaited && own_cpus <= rival_cpus && lead <= lead_max
 }
 
-fn leases_per_slot(job: &Job) -> u64 {
-    if job.stages[0].demand.sharing == Sharing::Prefetched { LEASES_PER_SLOT.into() } else { 1 }
+fn leases_per_cpu(job: &Job) -> u64 {
+    if job.stages[0].demand.sharing == Sharing::Prefetched { LEASES_PER_CPU.into() } else { 1 }
 }

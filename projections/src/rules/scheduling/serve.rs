@@ -1,12 +1,12 @@
 //! Serving the queue: new work and retries get agents in fair-share order.
 //!
 //! When shards do not fit, agents are withheld for them: work further back in line may not reserve anything there, or a
-//! stream of small shards would starve a large one. Prefetched shards may still use the idle cores.
+//! stream of small shards would starve a large one. Prefetched shards may still use the idle CPUs.
 //!
 //! The search has no limit. Instead, each miss narrows it to the sizes that the remaining agents could still take, and the
 //! queue's index skips everything else.
 
-use super::affinity::FreedSlots;
+use super::affinity::FreedCpus;
 use super::assign::{
     agents_to_withhold, assign_batches, even_share, has_software, place, place_with_builder, startable_count,
 };
@@ -81,7 +81,7 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
     // Each shape is listed under a place that is no later than that of its next entry.
     let mut line: BinaryHeap<_> = servable.map(|shape| Reverse((Place::default(), shape))).collect();
     let mut lanes: BTreeMap<Shape, Lane> = BTreeMap::new();
-    let mut freed = FreedSlots::new(d.world, d.decisions());
+    let mut freed = FreedCpus::new(d.world, d.decisions());
     while let Some(Reverse((_, shape))) = line.pop().filter(|_| d.world.scheduler.workers().any_ready()) {
         let lane = lanes.entry(shape).or_insert(Lane { room: Room::UNLIMITED, ..Lane::default() });
         if lane.room.is_empty() {
@@ -102,7 +102,7 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
         d.working_on(job);
         let offer = offer(d, lane, job, part);
         let kept = match offer {
-            Offer::Leases { agent, .. } if assigns_untouched => offer_freed_slots(d, &mut freed, agent, job),
+            Offer::Leases { agent, .. } if assigns_untouched => offer_freed_cpus(d, &mut freed, agent, job),
             _ => None,
         };
         let (job, offer) = kept.unwrap_or((job, offer));
@@ -146,8 +146,8 @@ fn offer(d: &Decider<'_>, lane: &Lane, job: JobId, part: Part) -> Offer {
     }
 }
 
-/// Returns a job that keeps its slots on an agent although another is `first` in line, and its leases there.
-fn offer_freed_slots(d: &Decider<'_>, freed: &mut FreedSlots, agent: AgentId, first: JobId) -> Option<(JobId, Offer)> {
+/// Returns a job that keeps its CPUs on an agent although another is `first` in line, and its leases there.
+fn offer_freed_cpus(d: &Decider<'_>, freed: &mut FreedCpus, agent: AgentId, first: JobId) -> Option<(JobId, Offer)> {
     while let Some((job, count)) = freed.claim(d.world, agent, first) {
         let lane = Lane { room: Room::UNLIMITED, ..Lane::default() };
         let count_max = count.min(startable_count(d.world, job)).min(d.assignable);
@@ -192,8 +192,8 @@ fn offer_untouched(
 
     let share = even_share(world, demand, work.untouched().shard_count());
     let alike = share.min(run.count()).min(stage.needs.alike_count(stage.local(first)));
-    let per_core = share.div_ceil(world.scheduler.workers()[agent].capacity.cores.into());
-    let batch_size = alike.min(per_core).min(job.batch_size().into()) as u32;
+    let per_cpu = share.div_ceil(world.scheduler.workers()[agent].capacity.cpus.into());
+    let batch_size = alike.min(per_cpu).min(job.batch_size().into()) as u32;
     let count = (alike / u64::from(batch_size)).min(room).min(count_max).min(startable_shards(world, job.project()));
     let shards = match batch_size {
         1 => Runs::span(first, first + (count - 1) as u32),

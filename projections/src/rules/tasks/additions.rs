@@ -51,7 +51,7 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters
         check_schedulable(world, &stage.demand, job.submitted.allow_wait)?;
     }
     let Some(Failure::TaskTooLarge(task, _)) = too_large_task(world, job, &stage) else { return Ok(()) };
-    let detail = format!("task {task} needs more cores or memory than any agent has");
+    let detail = format!("task {task} needs more CPUs or memory than any agent has");
     Err(Rejection::Unschedulable { detail, remedies: Vec::new() })
 }
 

@@ -31,7 +31,7 @@ impl World {
             let is_due = self.at >= self.cluster.time_of(seen.at).after(PROGRESS_INTERVAL);
             is_due && seen.phase != Phase::Running && status.transferred_bytes > seen.transferred_bytes
         });
-        // A lease that has given up its slot cannot start.
+        // A lease that has given up its CPU cannot start.
         if status.phase > Phase::Building && self.scheduler.is_set_aside(agent, lease) {
             return false;
         }
@@ -65,7 +65,7 @@ pub fn observed(world: &mut World, e: &AttemptsObserved) {
             phase: status.phase.max(attempts.phase(status.lease)),
             is_shortened: status.batch_size.is_some()
                 || attempts.observed(status.lease).is_some_and(|seen| seen.is_shortened),
-            cores: world.jobs[id].demand(shard).resources().cores,
+            cpus: world.jobs[id].demand(shard).resources().cpus,
             ran: status.ran.min(now.clocks().longest_since(grant.assigned_at)),
             transferred_bytes: status.transferred_bytes,
             at: world.cluster.deadline(now.at),

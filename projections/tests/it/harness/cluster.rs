@@ -28,11 +28,11 @@ impl Cluster {
         Cluster { hub, project, provider }
     }
 
-    pub fn agent(&mut self, cores: u32, memory_gib: u64) -> AgentId {
+    pub fn agent(&mut self, cpus: u32, memory_gib: u64) -> AgentId {
         let agent = self.hub.agent(self.provider);
         let commands = CommandConsent { projects: vec![self.project.to_string()], ..CommandConsent::default() };
         let capabilities = Capabilities { commands, mem_bytes: memory_gib * GIB, ..Hub::capabilities() };
-        self.commit(self.hub.joined(agent, NodeId(1), cores, capabilities));
+        self.commit(self.hub.joined(agent, NodeId(1), cpus, capabilities));
         agent
     }
 

@@ -262,9 +262,9 @@ impl Hub {
         Capabilities { cpu_class: "avx2".into(), mem_bytes: 8 << 30, region: "eu".into(), ..Capabilities::default() }
     }
 
-    pub fn joined(&self, agent: AgentId, node: NodeId, slots: u32, capabilities: Capabilities) -> Fact {
+    pub fn joined(&self, agent: AgentId, node: NodeId, cpus: u32, capabilities: Capabilities) -> Fact {
         let epoch = self.leader.agents.get(agent).map_or(0, |a| a.epoch) + 1;
-        AgentJoined { agent, node, epoch, slots, capabilities, crashed: Vec::new(), held: Vec::new() }.into()
+        AgentJoined { agent, node, epoch, cpus, capabilities, crashed: Vec::new(), held: Vec::new() }.into()
     }
 
     /// Returns the position of an agent's last result.

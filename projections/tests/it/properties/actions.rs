@@ -19,7 +19,7 @@ pub enum Action {
     EffectFailed(u8),
     Join {
         agent: u8,
-        slots: u8,
+        cpus: u8,
         class: u8,
     },
     Lose(u8),
@@ -94,7 +94,7 @@ pub fn actions() -> impl Strategy<Value = Action> {
         6 => n().prop_map(Action::Start),
         6 => n().prop_map(Action::Finish),
         1 => n().prop_map(Action::EffectFailed),
-        4 => (n(), 1..4u8, n()).prop_map(|(agent, slots, class)| Action::Join { agent, slots, class }),
+        4 => (n(), 1..4u8, n()).prop_map(|(agent, cpus, class)| Action::Join { agent, cpus, class }),
         2 => n().prop_map(Action::Lose),
         1 => n().prop_map(Action::Leave),
         1 => n().prop_map(Action::Drain),

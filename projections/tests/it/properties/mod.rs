@@ -125,7 +125,7 @@ impl Driver {
                 };
                 job.and_then(|job| job.running).into_iter().map(|r| failed(r).into()).collect()
             }
-            Action::Join { agent, slots, class } => {
+            Action::Join { agent, cpus, class } => {
                 let mut capabilities = Hub::capabilities();
                 if class % 2 == 0 {
                     capabilities.cpu_class = "avx512".into();
@@ -136,7 +136,7 @@ impl Driver {
                 }
                 capabilities.region = if class % 5 == 0 { "us".into() } else { "eu".into() };
                 let agent = pick(&self.agents, agent).unwrap();
-                vec![self.hub.joined(agent, NodeId(1), u32::from(slots), capabilities)]
+                vec![self.hub.joined(agent, NodeId(1), u32::from(cpus), capabilities)]
             }
             Action::Lose(agent) | Action::Leave(agent) => {
                 let agent = pick(&self.agents, agent).unwrap();

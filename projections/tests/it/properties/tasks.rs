@@ -41,7 +41,7 @@ pub fn retry(hub: &Hub, id: JobId) -> Option<Fact> {
 }
 
 /// Starts a job of a million tasks, which are retried once, on `agent_count` agents.
-fn huge_job(agent_count: usize, slots: u32) -> (Hub, JobId, Vec<AgentId>) {
+fn huge_job(agent_count: usize, cpus: u32) -> (Hub, JobId, Vec<AgentId>) {
     let mut hub = Hub::new();
     let project = hub.project(1, None);
     let provider = hub.provider();
@@ -49,7 +49,7 @@ fn huge_job(agent_count: usize, slots: u32) -> (Hub, JobId, Vec<AgentId>) {
     hub.batch(vec![metering::consent(&hub, project, provider, true)]).unwrap();
     let agents: Vec<AgentId> = (0..agent_count).map(|_| hub.agent(provider)).collect();
     let capabilities = Capabilities { commands: metering::all_projects(), ..Hub::capabilities() };
-    hub.batch(agents.iter().map(|agent| hub.joined(*agent, NodeId(1), slots, capabilities.clone())).collect()).unwrap();
+    hub.batch(agents.iter().map(|agent| hub.joined(*agent, NodeId(1), cpus, capabilities.clone())).collect()).unwrap();
     let spec = fake::task_spec(1_000_000, |name| ["limit", "retries"].contains(&name).then_some(1));
     let job = JobSubmitted { adapter_version: fake::TASKS.version, spec, ..Hub::submission(project, 1) };
     let job = JobId::from_event(hub.batch(vec![hub.api_fact(job)]).unwrap());

@@ -306,7 +306,7 @@ impl Runner {
             ..default
         };
         let node = command.options.get("node").map_or(NodeId(1), |n| n.parse().unwrap());
-        let mut fact = self.hub.joined(agent, node, command.number("slots", 1) as u32, capabilities);
+        let mut fact = self.hub.joined(agent, node, command.number("cpus", 1) as u32, capabilities);
         if let Event::AgentJoined(e) = &mut fact.event {
             let leases =
                 |name| command.options.get(name).map(|text| self.leases(text, command.number("attempt", 1) as u16));

@@ -17,7 +17,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-pub const SLOTS: u32 = 8;
+pub const CPUS: u32 = 8;
 /// Each seat of the fleet has one mishap in this many task durations.
 const MISHAP_INTERVAL_TASKS: u32 = 10;
 /// The longest pause before an agent connects again, which is that of a real agent with work.
@@ -86,10 +86,10 @@ impl Arrivals {
     async fn run_agent(&self, fleet: &Fleet, mishaps: &mut Vec<(Instant, Mishap)>) -> Result<()> {
         let key = Identity::generate();
         let id = self.enrol(fleet, &key).await?;
-        let host = EmulatedHost::new(self.workload.clone(), self.offer.resources(SLOTS));
+        let host = EmulatedHost::new(self.workload.clone(), self.offer.resources(CPUS));
         let offers = watch::Sender::new(self.offer.clone());
         let machine = AgentSession::new(id, 0, signing::START);
-        let mut agent = AgentState::new(machine, host, key.clone(), SLOTS, offers.subscribe());
+        let mut agent = AgentState::new(machine, host, key.clone(), CPUS, offers.subscribe());
         let (orders, mut order) = watch::channel(Order::Run);
         loop {
             if let Ok(connection) = agent.while_offline(fleet.connect(&key, ALPN_AGENT, self.any_hub())).await {

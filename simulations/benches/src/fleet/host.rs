@@ -42,7 +42,7 @@ struct Attempt {
     arrived: Instant,
     /// When the program started.
     started: Arc<OnceLock<Instant>>,
-    /// `None` while the attempt waits for a core.
+    /// `None` while the attempt waits for a CPU.
     task: Option<AbortHandle>,
 }
 

@@ -72,7 +72,7 @@ impl Workload {
         self.inputs[task as usize % INPUTS]
     }
 
-    /// Returns how long a task occupies its core, apart from transfers.
+    /// Returns how long a task occupies its CPU, apart from transfers.
     pub fn duration(&self, task: ShardIndex) -> Duration {
         if self.is_uniform { self.task_time } else { self.task_time.mul_f64(0.75 + spread(task as usize) / 2.0) }
     }

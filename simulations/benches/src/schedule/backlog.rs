@@ -1,6 +1,6 @@
 //! Measures how the cost of an assignment depends on the number of distinct requests that are waiting.
 //!
-//! Every shard needs more than half of an agent's memory, so all agents are busy although they have spare cores. One agent
+//! Every shard needs more than half of an agent's memory, so all agents are busy although they have spare CPUs. One agent
 //! finishes in each batch, which leaves nothing to amortize the cost of a batch over.
 
 use super::{Hub, Schedule, fact_of, null_job};

@@ -1,4 +1,4 @@
-//! A hub and agents with several cores, which queue their shards, report them and reconnect like real ones.
+//! A hub and agents with several CPUs, which queue their shards, report them and reconnect like real ones.
 
 use crate::START_MS;
 use crate::marked::{self, Marked};
@@ -18,7 +18,7 @@ const TICK: DurationMs = DurationMs(1_000);
 /// Maximum deviation of a shard's run time from its estimate.
 pub const JITTER_PERCENT: u64 = 20;
 /// What every agent declares.
-pub const MACHINE: Resources = Resources { cores: 4, ..Resources::one_core(16 << 30) };
+pub const MACHINE: Resources = Resources { cpus: 4, ..Resources::one_cpu(16 << 30) };
 
 /// The shards of a job.
 #[derive(Clone, Copy, Debug)]
@@ -135,7 +135,7 @@ impl Fleet {
         let mut submitted = submission(marked::KIND, 1, spec, Some(self.verify));
         submitted.project = project.unwrap_or(PROJECT);
         submitted.allow_wait = true;
-        submitted.requirements.cpus = shards.needs.cores;
+        submitted.requirements.cpus = shards.needs.cpus;
         submitted.requirements.mem_bytes_min = shards.needs.memory_bytes;
         self.hub.batch(self.now, Vec::new());
         let job = JobId::from_event(self.hub.request(submitted.into()));
@@ -236,13 +236,13 @@ impl Fleet {
             let capabilities =
                 Capabilities { cpu_class: "avx2".into(), mem_bytes: MACHINE.memory_bytes, ..Capabilities::default() };
             let epoch = agent.epoch;
-            let slots = MACHINE.cores;
+            let cpus = MACHINE.cpus;
             return vec![
                 AgentJoined {
                     agent: id,
                     node: NODE,
                     epoch,
-                    slots,
+                    cpus,
                     capabilities,
                     crashed: Vec::new(),
                     held: Vec::new(),

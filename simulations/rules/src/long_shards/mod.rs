@@ -15,7 +15,7 @@ pub const SIX_HOURS_S: u64 = 6 * 3_600;
 /// Verifies half of all shards, so that spot checks compete with other work for reservations.
 pub const SPOT_CHECKS: Verify = Verify::Redundant { percent: 50 };
 
-const ONE_CORE: Resources = Resources::one_core(0);
+const ONE_CPU: Resources = Resources::one_cpu(0);
 const DISCONNECT: DurationMs = DurationMs(60_000);
 /// A lease's allowance, as a multiple of the shard's estimate.
 const ALLOWANCE_FACTOR: u64 = 16;
@@ -66,8 +66,8 @@ pub fn run_mixed(seed: u64, verify: Verify) -> Mixed {
     let mut rng = SimRng::of(seed, "faults");
     let agents: Vec<AgentId> = (0..AGENT_COUNT).map(|_| fleet.add_agent(false)).collect();
     fleet.tick();
-    // Memory limits them to two per agent, so some have to wait, and cores are left for the short ones.
-    let needs = Resources::one_core(MACHINE.memory_bytes * 2 / 5);
+    // Memory limits them to two per agent, so some have to wait, and CPUs are left for the short ones.
+    let needs = Resources::one_cpu(MACHINE.memory_bytes * 2 / 5);
     let long = fleet.submit(None, Shards { count: 2 * AGENT_COUNT + 1, seconds: SIX_HOURS_S, needs });
     let began = fleet.now;
     let mut leader_kill_count = 0;
@@ -81,7 +81,7 @@ pub fn run_mixed(seed: u64, verify: Verify) -> Mixed {
         let disconnect = is_due(DISCONNECT_EVERY_S);
         // A job also arrives just before each fault, so that short shards are affected too.
         if (short_job || leader_kill || disconnect) && fleet.has_leader() && short_job_at < fleet.now {
-            fleet.submit(None, Shards { count: rng.between(1, 20), seconds: 1, needs: ONE_CORE });
+            fleet.submit(None, Shards { count: rng.between(1, 20), seconds: 1, needs: ONE_CPU });
             fleet.tick();
             short_job_at = fleet.now;
         }
@@ -133,7 +133,7 @@ impl Wait {
     }
 }
 
-/// Jobs of one-core shards that arrive whenever the queue gets short, so that no core is ever idle for lack of work.
+/// Jobs of one-CPU shards that arrive whenever the queue gets short, so that no CPU is ever idle for lack of work.
 struct Stream {
     project: ProjectId,
     shards: Shards,
@@ -141,7 +141,7 @@ struct Stream {
 
 impl Stream {
     fn new(fleet: &mut Fleet, agent_count: u64, seconds: u64) -> Stream {
-        let shards = Shards { count: agent_count * u64::from(MACHINE.cores), seconds, needs: ONE_CORE };
+        let shards = Shards { count: agent_count * u64::from(MACHINE.cpus), seconds, needs: ONE_CPU };
         Stream { project: fleet.add_project(), shards }
     }
 
@@ -160,8 +160,8 @@ impl Stream {
 /// What a stalling agent holds, and how it tries to keep it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stall {
-    /// A shard of one core, for which a speculative attempt soon finds room.
-    OneCore,
+    /// A shard of one CPU, for which a speculative attempt soon finds room.
+    OneCpu,
     /// A shard that needs a whole machine, so that no speculative attempt finds room.
     WholeMachine,
     /// The same, and the agent leaves just before its allowance is used up, which does not count as a failed attempt.
@@ -177,7 +177,7 @@ pub fn run_staller(seed: u64, verify: Verify, stall: Stall, shard_s: u64) -> Wai
 
     let mut fleet = Fleet::new(seed, verify);
     let staller = fleet.add_agent(true);
-    let needs = if stall == Stall::OneCore { ONE_CORE } else { MACHINE };
+    let needs = if stall == Stall::OneCpu { ONE_CPU } else { MACHINE };
     let job = fleet.submit(None, Shards { count: 1, seconds: shard_s, needs });
     fleet.victim = Some(job);
     fleet.tick();
@@ -188,7 +188,7 @@ pub fn run_staller(seed: u64, verify: Verify, stall: Stall, shard_s: u64) -> Wai
 
     // In multiples of the estimate: what the staller gets, and then what it takes to find room and to run the shard.
     let stalled = match stall {
-        Stall::OneCore => 4,
+        Stall::OneCpu => 4,
         Stall::WholeMachine => ALLOWANCE_FACTOR,
         Stall::Evasive => 2 * ALLOWANCE_FACTOR,
     };

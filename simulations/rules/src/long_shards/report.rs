@@ -53,7 +53,7 @@ fn print_waits(seeds: &[u64], threads: usize) -> bool {
         }
     };
     for (stall, scenario) in [
-        (Stall::OneCore, "Job of 6 h on one core, stalled"),
+        (Stall::OneCpu, "Job of 6 h on one CPU, stalled"),
         (Stall::WholeMachine, "Job of 6 h on a whole machine, stalled"),
         (Stall::Evasive, "The same, and the staller evades its allowance"),
     ] {

@@ -1,6 +1,6 @@
 //! A batch system with a queue, its machines' agents, and the pool's loop in front of it.
 
-use super::{CORES, Hub, invariants};
+use super::{CPUS, Hub, invariants};
 use crate::rng::SimRng;
 use crate::state_only::{NODE, received};
 use forge_adapters::command::{Outcome, TaskResult};
@@ -55,7 +55,7 @@ impl Engine {
         let spec = PoolSpec {
             runner: "simulation".into(),
             machines_max: site.machines_max,
-            cpus: Some(CORES),
+            cpus: Some(CPUS),
             mem_bytes: Some(MEMORY_BYTES),
             gpu: site.gpu.map(String::from),
             commands: CommandConsent { projects: vec![PROJECT.to_string()], ..CommandConsent::default() },
@@ -132,7 +132,7 @@ impl Engine {
             agent,
             node: NODE,
             epoch: 1,
-            slots: CORES,
+            cpus: CPUS,
             capabilities,
             crashed: Vec::new(),
             held: Vec::new(),

@@ -1,6 +1,6 @@
 //! Checks of the hub's decisions about pools, which use neither the scheduler's queue nor its matching.
 
-use super::CORES;
+use super::CPUS;
 use super::engine::{Engine, Machine};
 use forge_event::{AgentId, JobId, ShardId, ShardIndex};
 use forge_projections::World;
@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 pub fn assert_start_is_needed(world: &World, engine: &Engine) {
     let runnable = world.jobs.iter().map(|(_, job)| job).filter(|job| {
         let required = &job.submitted.requirements;
-        let is_suitable = required.cpus <= CORES && required.gpu.is_some() == engine.site.gpu.is_some();
+        let is_suitable = required.cpus <= CPUS && required.gpu.is_some() == engine.site.gpu.is_some();
         is_suitable && job.paused.is_none() && !job.is_awaiting_dependencies()
     });
     // While leases are paused, a machine may be needed to take over from lost agents.
@@ -24,7 +24,7 @@ pub fn assert_start_is_needed(world: &World, engine: &Engine) {
         .sum();
     let pending_count = engine.machines.values().filter(|machine| matches!(machine, Machine::Queued { .. })).count();
     assert!(
-        pending_count as u64 <= task_count.div_ceil(CORES.into()),
+        pending_count as u64 <= task_count.div_ceil(CPUS.into()),
         "{pending_count} machines are pending for {task_count} runnable tasks"
     );
 }

@@ -27,8 +27,8 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 type Hub = StateOnly<Registry>;
 
-/// The cores of every machine. Each task needs one.
-const CORES: u32 = 8;
+/// The CPUs of every machine. Each task needs one.
+const CPUS: u32 = 8;
 /// A batch system, and a cluster that starts pods quickly.
 const SITES: [Site; 2] = [
     Site { machines_max: 12, delay_s: (30, 150), gpu: None, lifetime_s: None },
@@ -93,28 +93,28 @@ impl Workload {
     }
 
     /// Returns the figures of an allocator that requests every machine at the first submission, waits in the same kind of
-    /// queue, runs the tasks in order, and pays only for busy cores.
+    /// queue, runs the tasks in order, and pays only for busy CPUs.
     pub fn ideal(self, seed: u64) -> Figures {
         let mut rng = SimRng::of(seed, "ideal delays");
         let mut free_at = BinaryHeap::new();
         for site in SITES {
             for _ in 0..site.machines_max {
-                free_at.extend([Reverse(rng.between(site.delay_s.0, site.delay_s.1)); CORES as usize]);
+                free_at.extend([Reverse(rng.between(site.delay_s.0, site.delay_s.1)); CPUS as usize]);
             }
         }
         let mut spans = Vec::new();
-        let mut core_s = 0;
+        let mut cpu_s = 0;
         for Arrival { at_s, tasks_s } in self.arrivals(seed) {
             let mut end_s = at_s;
             for task_s in tasks_s {
-                let mut core = free_at.peek_mut().expect("the sites have cores");
-                core.0 = core.0.max(at_s) + task_s;
-                end_s = end_s.max(core.0);
-                core_s += task_s;
+                let mut cpu = free_at.peek_mut().expect("the sites have CPUs");
+                cpu.0 = cpu.0.max(at_s) + task_s;
+                end_s = end_s.max(cpu.0);
+                cpu_s += task_s;
             }
             spans.push((at_s, end_s));
         }
-        Figures::of(&spans, core_s / u64::from(CORES))
+        Figures::of(&spans, cpu_s / u64::from(CPUS))
     }
 
     /// Runs the workload on two new pools, which have yet to learn what their machines offer.
@@ -131,7 +131,7 @@ impl Workload {
         simulation.hub.request(JobChanged { project: PROJECT, job: paused, changes, reason: None }.into());
         simulation
             .submit(JobSubmitted { after: vec![Dependency { job: paused, ..Dependency::default() }], ..job(1000) });
-        let requirements = Requirements { cpus: CORES + 1, ..Requirements::default() };
+        let requirements = Requirements { cpus: CPUS + 1, ..Requirements::default() };
         simulation.submit(JobSubmitted { requirements, allow_wait: true, ..job(1000) });
         simulation.finish(self.arrivals(seed), 300)
     }

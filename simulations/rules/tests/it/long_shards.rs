@@ -15,7 +15,7 @@ fn shards_of_six_hours_survive_leader_kills_and_disconnects() {
 
 #[test]
 fn agent_that_claims_progress_for_ever_delays_a_job_by_a_bounded_time() {
-    for stall in [Stall::OneCore, Stall::WholeMachine, Stall::Evasive] {
+    for stall in [Stall::OneCpu, Stall::WholeMachine, Stall::Evasive] {
         for verify in [Verify::None, SPOT_CHECKS] {
             let wait = run_staller(1, verify, stall, SHARD_S);
             assert!(wait.is_within_bounds(), "{stall:?} with {verify:?}: {wait:?}");

@@ -52,7 +52,7 @@ fn confinement(config: &AgentConfig) -> Vec<Finding> {
 }
 
 fn resources(config: &AgentConfig) -> Vec<Finding> {
-    let offered = format!("{} and {} of memory", counted(config.slots.into(), "core"), size(config.memory_bytes));
+    let offered = format!("{} and {} of memory", counted(config.cpus.into(), "CPU"), size(config.memory_bytes));
     if machine::has_shrunk() {
         let summary = format!("the machine's limits have been lowered since the agent started with {offered}");
         return vec![Finding::warning(summary, "restart the agent if that is now too much")];

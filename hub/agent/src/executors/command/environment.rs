@@ -23,7 +23,7 @@ const DEFAULTS: [(&str, &str); 5] = [
     ("LOGNAME", runner::USER),
     ("USER", runner::USER),
 ];
-/// The variables that tell libraries how many cores to use. Without them, each task would use all of the machine's.
+/// The variables that tell libraries how many CPUs to use. Without them, each task would use all of the machine's.
 const THREAD_COUNTS: &str = "BLIS_NUM_THREADS CARGO_BUILD_JOBS CMAKE_BUILD_PARALLEL_LEVEL DASK_NUM_WORKERS \
     DOTNET_PROCESSOR_COUNT FORGE_CPUS GOMAXPROCS ITK_GLOBAL_DEFAULT_NUMBER_OF_THREADS JULIA_CPU_THREADS \
     JULIA_NUM_THREADS LOKY_MAX_CPU_COUNT MC_CORES MKL_NUM_THREADS NUMBA_NUM_THREADS NUMEXPR_NUM_THREADS \
@@ -35,12 +35,12 @@ const HEAP_PERCENT: u64 = 75;
 const INTERPRETER_BYTES_MAX: u64 = 256;
 
 /// Returns the variables that keep runtimes from sizing their heaps by the machine's memory. Their own flags take precedence.
-fn heap_sizes(Resources { cores, memory_bytes, .. }: Resources) -> impl Iterator<Item = (String, String)> {
+fn heap_sizes(Resources { cpus, memory_bytes, .. }: Resources) -> impl Iterator<Item = (String, String)> {
     let mib = memory_bytes >> 20;
     let heap_mib = (memory_bytes >> 20) * HEAP_PERCENT / 100;
     // Java 8 has had these flags only since update 191.
     let java = format!(
-        "-XX:+IgnoreUnrecognizedVMOptions -XX:ActiveProcessorCount={cores} -XX:MaxRAM={mib}m -XX:MaxRAMPercentage={HEAP_PERCENT}.0"
+        "-XX:+IgnoreUnrecognizedVMOptions -XX:ActiveProcessorCount={cpus} -XX:MaxRAM={mib}m -XX:MaxRAMPercentage={HEAP_PERCENT}.0"
     );
     let variables = [
         ("FORGE_MEMORY_MIB", mib.to_string()),
@@ -99,7 +99,7 @@ impl Environment {
         workspace: &Workspace,
     ) -> ProcessSpec {
         let mut variables =
-            BTreeMap::from_iter(THREAD_COUNTS.split(' ').map(|name| (name.to_owned(), reserved.cores.to_string())));
+            BTreeMap::from_iter(THREAD_COUNTS.split(' ').map(|name| (name.to_owned(), reserved.cpus.to_string())));
         variables.extend(gpus::share_variables(reserved));
         let is_host = workspace.isolation() == Isolation::Host;
         if is_host {

@@ -86,7 +86,7 @@ impl Commands {
         Commands {
             sandboxes: Arc::new(Sandboxes::new(config, sandbox)),
             programs: Mutex::default(),
-            idle: Idle::new(config.cores as usize, |_, idle| idle <= IDLE_TIME_MAX),
+            idle: Idle::new(config.cpus as usize, |_, idle| idle <= IDLE_TIME_MAX),
         }
     }
 
@@ -167,7 +167,7 @@ impl Commands {
         }
         self.sandboxes.check_disk(&outcome)?;
         // A tick of the CPU clock is longer than a short task.
-        let cpu_time = report.cpu_time.min(report.duration * machine::cores());
+        let cpu_time = report.cpu_time.min(report.duration * machine::cpus());
         Ok(TaskResult {
             outcome,
             final_checkpoint,

@@ -45,7 +45,7 @@ pub struct Sandboxes {
     pub volumes: Volumes,
     allows_network: bool,
     is_interactive: bool,
-    cores: u32,
+    cpus: u32,
     /// The agent's total scratch space, which is the limit for a task that has reserved none. 0 if unknown.
     scratch_bytes: u64,
 }
@@ -66,7 +66,7 @@ impl Sandboxes {
             secrets: config.secrets.clone(),
             allows_network: config.allows_network,
             is_interactive: config.is_interactive,
-            cores: config.cores,
+            cpus: config.cpus,
             scratch_bytes,
         }
     }
@@ -172,7 +172,7 @@ impl Sandboxes {
         workspace: &Workspace,
     ) -> ProcessSpec {
         let visible_gpus = gpus.names(workspace.isolation());
-        let reserved = Resources { cores: reserved.cores.clamp(1, self.cores), ..reserved };
+        let reserved = Resources { cpus: reserved.cpus.clamp(1, self.cpus), ..reserved };
         self.environment.program(
             argv,
             variables,

@@ -43,7 +43,7 @@ pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mu
     let [work, home, _] = build.workspace.directories();
     let lines: String = packages.iter().map(|(path, checksum)| format!("file://{work}/{path}{checksum}\n")).collect();
     build.workspace.add_setting("list.txt", &format!("@EXPLICIT\n{lines}")).map_err(unwritable)?;
-    build.variables.push(("MAMBA_EXTRACT_THREADS".into(), host.resources().cores.max(1).to_string()));
+    build.variables.push(("MAMBA_EXTRACT_THREADS".into(), host.resources().cpus.max(1).to_string()));
     build.variables.push(("MAMBA_SKIP_RUN_LINK_SCRIPTS".into(), "true".into()));
     let create = [&*micromamba.to_string_lossy(), "create", "--no-rc", "--no-pyc", "--offline", "--yes", "--quiet"];
     let places =

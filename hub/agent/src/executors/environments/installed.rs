@@ -23,7 +23,7 @@ const PREFIX: &str = "env";
 const RECORD: &str = "record";
 /// An environment is built again after this long, so that neither an unpinned version nor a project's files stay for ever.
 const AGE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-/// A check of the files' metadata is trusted for this many times as long as it took, so checks cost 1% of a core.
+/// A check of the files' metadata is trusted for this many times as long as it took, so checks cost 1% of a CPU.
 const REUSE_FACTOR: u32 = 100;
 
 /// An environment. It is deleted on drop, unless it has been saved and not discarded since.

@@ -221,7 +221,7 @@ impl Environments {
     ///
     /// # Errors
     /// Fails with `environment-failed`, with another code if the cause lies in this machine, or if `host` cancels.
-    /// A task that has given up its slot meanwhile is handed back.
+    /// A task that has given up its CPU meanwhile is handed back.
     pub(super) fn get(
         &self,
         key: Key,

@@ -472,7 +472,7 @@ impl<'a> Batch<'a> {
             outcome: self.outcome,
             duration_ms: self.duration.as_micros().div_ceil(1000) as u64,
             // A sample may include some of the short tasks before this one.
-            cpu_ms: self.usage.cpu_time.min(self.duration * machine::cores()).as_millis() as u64,
+            cpu_ms: self.usage.cpu_time.min(self.duration * machine::cpus()).as_millis() as u64,
             peak_memory_bytes: self.usage.peak_memory_bytes,
             memory_limit_bytes: self.capture.host.resources().memory_bytes,
             fields: self.fields,

@@ -47,7 +47,7 @@ impl Calls {
     pub fn new(config: &TaskConfig, commands: &Commands) -> Calls {
         let sandboxes = commands.sandboxes().clone();
         Calls {
-            warm: Warm::new(config.cores as usize),
+            warm: Warm::new(config.cpus as usize),
             interpreters: Interpreters::new(config, sandboxes.environments.clone()),
 
             sandboxes,

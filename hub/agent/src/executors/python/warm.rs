@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 /// How long an idle process is kept: long enough to edit a cell of a notebook and run it again.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
-/// The CPU time that an idle process may use between two sweeps. It has no core reserved, and nobody pays for it.
+/// The CPU time that an idle process may use between two sweeps. It has no CPU reserved, and nobody pays for it.
 const IDLE_CPU_TIME_MAX: Duration = Duration::from_millis(100);
 /// Thread pools spin for a moment after their last work, so the limit applies only after this time.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
@@ -91,10 +91,10 @@ impl Warm {
         }
     }
 
-    /// Keeps the newest processes that together fit beside a shard, and that are not on its GPUs. They need no cores.
+    /// Keeps the newest processes that together fit beside a shard, and that are not on its GPUs. They need no CPUs.
     pub fn make_room(&self, Placement { mut room, gpus, .. }: Placement) {
         self.0.retain(|(purpose, process), _| {
-            let held = Resources { cores: 0, ..purpose.reserved };
+            let held = Resources { cpus: 0, ..purpose.reserved };
             let fits = room.covers(held) && !purpose.placement.gpus.overlaps(gpus);
             if fits {
                 room = room.minus(held);

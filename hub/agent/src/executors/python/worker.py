@@ -29,7 +29,7 @@ FIELDS_BYTES_MAX = 4096
 SUMMARY_CHARACTERS_MAX = 1000
 SCALARS = (type(None), bool, int, float, str)
 PROTOCOL = 5
-# A batch ends early once it has taken this long or returned this much, so that other cores can take the rest.
+# A batch ends early once it has taken this long or returned this much, so that other CPUs can take the rest.
 BATCH_SECONDS_MAX = 0.2
 BATCH_BYTES_MAX = 1 << 19
 # Besides Python's own, these are the exceptions of PyTorch, CuPy and TensorFlow for a full GPU.

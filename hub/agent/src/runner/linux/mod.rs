@@ -24,7 +24,7 @@ const DEVICES: [&str; 5] = ["/dev/full", "/dev/null", "/dev/random", "/dev/urand
 const SHARED_MEMORY: &str = "/dev/shm";
 /// What a task may read of `/proc` outside a PID namespace, where the rest would expose the user's other processes.
 const PROC_FILES: [&str; 3] = ["/proc/cpuinfo", "/proc/meminfo", "/proc/stat"];
-/// The default of `nice`, which gives a task a tenth of a core that it has to share.
+/// The default of `nice`, which gives a task a tenth of a CPU that it has to share.
 const NICENESS: i32 = 10;
 /// The newest Landlock version that the rules were written for. An older kernel enforces the part that it knows.
 const LANDLOCK: ABI = ABI::V6;
@@ -144,8 +144,8 @@ fn allowed_calls(profile: &Profile, was_root: bool, has_sockets: bool, may_set_g
         setgid: may_set_group,
         tracing: isolation.has_namespaces()
             && profile.commands.as_ref().is_some_and(|commands| commands.is_interactive),
-        // Programs such as `mpirun` assume that the machine is theirs, so they would all choose its first cores.
-        pinning: has_all_cores(profile),
+        // Programs such as `mpirun` assume that the machine is theirs, so they would all choose its first CPUs.
+        pinning: has_all_cpus(profile),
         internet_sockets: has_sockets,
         // Outside a mount namespace, these would reach the machine's services, such as Docker and systemd.
         unix_sockets: is_container || has_sockets && isolation.has_namespaces(),
@@ -153,16 +153,16 @@ fn allowed_calls(profile: &Profile, was_root: bool, has_sockets: bool, may_set_g
     }
 }
 
-/// Lets the machine's own users go first, for the disk as well as for the cores.
+/// Lets the machine's own users go first, for the disk as well as for the CPUs.
 fn lower_priority() {
     let _ = process::nice(NICENESS);
     // Without a CPU cgroup, the kernel divides time among sessions first. Source: sched(7), "The autogroup feature".
     let _ = fs::write("/proc/self/autogroup", NICENESS.to_string());
 }
 
-fn has_all_cores(profile: &Profile) -> bool {
-    let available = thread::sched_getaffinity(None).map_or(u32::MAX, |cores| cores.count());
-    profile.limits.cores.is_some_and(|cores| cores >= available)
+fn has_all_cpus(profile: &Profile) -> bool {
+    let available = thread::sched_getaffinity(None).map_or(u32::MAX, |cpus| cpus.count());
+    profile.limits.cpus.is_some_and(|cpus| cpus >= available)
 }
 
 /// Returns whether `chmod` may set the setgid bit: if no file outlasts the task where others can reach it, or if a

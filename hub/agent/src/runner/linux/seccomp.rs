@@ -17,7 +17,7 @@ pub struct Allowed {
     pub truncate: bool,
     /// Setting the setgid bit with `chmod`. A filter cannot tell a program from a folder, where the bit is harmless.
     pub setgid: bool,
-    /// Binding to particular cores. Otherwise that reports success, but has no effect.
+    /// Binding to particular CPUs. Otherwise that reports success, but has no effect.
     pub pinning: bool,
     pub internet_sockets: bool,
     pub unix_sockets: bool,

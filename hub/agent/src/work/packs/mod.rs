@@ -1,7 +1,7 @@
 //! Packs: the logs, small output files and small values of several tasks of one job, uploaded as one blob.
 //!
 //! A result refers to its slices of a pack, so it is sent only once the pack is stored. Until then it holds its lease,
-//! but no core.
+//! but no CPU.
 
 mod finished;
 mod piece;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 /// A pack is uploaded once it has this size, and takes no further members.
 const FULL_BYTES: usize = 4 << 20;
 /// A pack is uploaded this long after the earliest of its tasks started. A longer task does not wait at all, because the
-/// hub may keep its cores reserved until it has the result.
+/// hub may keep its CPUs reserved until it has the result.
 const WAIT: Duration = Duration::from_millis(100);
 
 /// Maximum number of concurrent uploads of one job's packs.

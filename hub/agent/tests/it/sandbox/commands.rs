@@ -40,7 +40,7 @@ fn the_environment_describes_the_reservation() {
     let spec = with(script(text), "env", json!({"GOMAXPROCS": "9", "CUDA_VISIBLE_DEVICES": "0"}));
     let launcher = ["env", "LAUNCHED=yes"].map(String::from);
     let mut job = Job::configured(&SANDBOXES[0], spec, &[], |config| config.launcher = launcher.to_vec());
-    job.resources.cores = 3;
+    job.resources.cpus = 3;
     assert_eq!(job.run(5).stdout, "3 3 3 9 [] j7 5 1 yes []\n");
 }
 

@@ -83,7 +83,7 @@ impl Job {
         let spec = with(spec, "inputs", blobs.keep(&manifest).to_string().into());
         let spec = command::Command.check_spec(&spec, None).expect("the spec is valid").spec;
         let plan = command::plan(&spec, Vec::new(), &blobs).expect("the job can be planned").body;
-        let mut config = AgentConfig { slots: 4, ..AgentConfig::new(data.path()) };
+        let mut config = AgentConfig { cpus: 4, ..AgentConfig::new(data.path()) };
         configure(&mut config);
         let executor = Commands::new(&config.tasks(), sandbox.clone());
         Job {
@@ -91,7 +91,7 @@ impl Job {
             spec,
             plan,
             blobs,
-            resources: Resources::one_core(256 << 20),
+            resources: Resources::one_cpu(256 << 20),
             placement: Placement::default(),
             data,
         }

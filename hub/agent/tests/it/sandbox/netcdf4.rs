@@ -65,7 +65,7 @@ fn members_may_have_different_formats() {
 fn convert(blobs: &MemoryBlobs, bytes: &[u8], var: &str) -> Result<Vec<u8>, Stop> {
     let spec = ClimatePca.check_spec(&spec(blobs, &[bytes], Some(var)), None).expect("valid spec").spec;
     ClimatePca.check_inputs(&spec, blobs).expect("the hub does not parse NetCDF-4");
-    let hints = PlanHints { shard_cells: None, slots: 1 };
+    let hints = PlanHints { shard_cells: None, cpus: 1 };
     let plan = ClimatePca.plan(&JobProgress::new(&spec), hints, blobs).expect("the hub does not parse NetCDF-4");
     let resources = ClimatePca.shard_resources(&spec, &plan);
     assert!((1..=512 << 20).contains(&resources.memory_bytes), "a small file should fit a small agent: {resources:?}");

@@ -23,7 +23,7 @@ use tempfile::TempDir;
 
 /// The system's interpreter, which `nobody` can reach at every isolation level.
 const PYTHON: &str = "/usr/bin/python3";
-const RESERVED: Resources = Resources::one_core(128 << 20);
+const RESERVED: Resources = Resources::one_cpu(128 << 20);
 /// Prints how often this has run in the same process.
 const COUNT: &str = "import sys; sys.count = getattr(sys, 'count', 0) + 1; print(sys.count, end='')";
 
@@ -58,7 +58,7 @@ impl Agent {
         let data = tempfile::tempdir().expect("create a directory");
         let pythons = forge_agent::Pythons::named(&[PYTHON.into()]).expect("the interpreter works");
         let config =
-            AgentConfig { slots: 4, pythons, gpus: super::gpus::declared("a100:2"), ..AgentConfig::new(data.path()) };
+            AgentConfig { cpus: 4, pythons, gpus: super::gpus::declared("a100:2"), ..AgentConfig::new(data.path()) };
         let calls = Calls::new(&config.tasks(), &Commands::new(&config.tasks(), sandbox.clone()));
         let placement = Placement { room: RESERVED.times(3), ..Placement::default() };
         Some(Agent { calls, version, placement, submitter: None, _data: data })
@@ -220,9 +220,9 @@ fn only_the_call_that_meets_leftovers_is_repeated_at_every_level() {
 fn idle_worker_gives_way_to_other_work() {
     let Some(mut agent) = Agent::new(&SANDBOXES[0]) else { return };
     assert_eq!(agent.count(), "1");
-    agent.calls.make_room(Placement { room: Resources { cores: 0, ..RESERVED }, ..agent.placement });
+    agent.calls.make_room(Placement { room: Resources { cpus: 0, ..RESERVED }, ..agent.placement });
     assert_eq!(agent.count(), "2", "it fits");
-    agent.calls.make_room(Placement { room: Resources::one_core(RESERVED.memory_bytes - 1), ..agent.placement });
+    agent.calls.make_room(Placement { room: Resources::one_cpu(RESERVED.memory_bytes - 1), ..agent.placement });
     assert_eq!(agent.count(), "1", "another executor needed its memory");
     agent.placement.room = Resources::NONE;
     assert_eq!(agent.run(&[COUNT], &[("OTHER", "1")]).expect("the task runs").stdout, "1");

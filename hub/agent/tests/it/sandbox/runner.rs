@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 const WAIT: Duration = Duration::from_secs(120);
 const UNLIMITED: Limits =
-    Limits { cores: None, memory_bytes: None, scratch_bytes: None, time: WAIT, grace_period: Duration::ZERO };
+    Limits { cpus: None, memory_bytes: None, scratch_bytes: None, time: WAIT, grace_period: Duration::ZERO };
 
 pub static SANDBOXES: LazyLock<Vec<Sandbox>> = LazyLock::new(|| {
     let works = |sandbox: &Sandbox| {

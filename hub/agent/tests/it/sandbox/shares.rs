@@ -15,7 +15,7 @@ fn has_controller(name: &str) -> bool {
 }
 
 #[test]
-fn a_task_gets_the_cpu_time_of_its_cores() {
+fn a_task_gets_the_cpu_time_of_its_cpus() {
     if has_controller("cpu") {
         let spin = "for n in 1 2 3 4; do timeout 2 sh -c 'while :; do :; done' & done; wait";
         let result = Job::new(&SANDBOXES[0], script(spin), &[]).run(0).result;
@@ -34,13 +34,13 @@ fn a_task_cannot_start_threads_without_end() {
 }
 
 #[test]
-fn only_a_task_with_all_cores_can_pin_itself() {
+fn only_a_task_with_all_cpus_can_pin_itself() {
     let available = rustix::thread::sched_getaffinity(None).expect("read the affinity").count();
     let pin = "import os; os.sched_setaffinity(0, [min(os.sched_getaffinity(0))]); print(len(os.sched_getaffinity(0)))";
     for sandbox in SANDBOXES.iter().filter(|sandbox| sandbox.isolation().has_seccomp()) {
         let mut job = Job::new(sandbox, script(&format!("python3 -c '{pin}'")), &[]);
         assert_eq!(job.run(0).stdout, format!("{available}\n"), "{sandbox:?}");
-        job.resources.cores = available;
+        job.resources.cpus = available;
         assert_eq!(job.run(1).stdout, "1\n", "{sandbox:?}");
     }
 }

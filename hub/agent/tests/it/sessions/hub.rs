@@ -8,7 +8,7 @@ use forge_event::{Event, LostReason};
 use serde_json::json;
 
 fn config(folder: &tempfile::TempDir) -> AgentConfig {
-    AgentConfig { slots: 2, ..AgentConfig::new(folder.path()) }
+    AgentConfig { cpus: 2, ..AgentConfig::new(folder.path()) }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -46,7 +46,7 @@ async fn starting_agent_sweeps_its_scratch_space_and_reports_its_sandbox() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_jobs_share_the_slots() {
+async fn two_jobs_share_the_cpus() {
     let mut hub = TestHub::start().await;
     let folder = tempfile::tempdir().expect("create a temporary directory");
     hub.enrol(folder.path()).await;
@@ -117,7 +117,7 @@ async fn lost_shard_continues_from_its_checkpoint() {
     let start = async |hub: &mut TestHub, folder: &tempfile::TempDir| {
         hub.enrol(folder.path()).await;
         let registry = Registry::default().with(counted.clone());
-        let config = AgentConfig { slots: 1, registry, checkpoint_interval: Counted::INTERVAL, ..config(folder) };
+        let config = AgentConfig { cpus: 1, registry, checkpoint_interval: Counted::INTERVAL, ..config(folder) };
         let agent = hub.fleet.start(config).await.expect("start");
         agent.ready().await.expect("establish a session");
         agent

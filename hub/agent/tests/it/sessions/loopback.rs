@@ -190,7 +190,7 @@ fn assign(kind: &str, shard: ShardIndex, payload: Vec<u8>) -> Assign {
         kind: kind.into(),
         adapter_version: forge_projections::Adapters::newest(&forge_adapters::Registry, kind)
             .map_or(1, |a| a.version()),
-        resources: forge_event::Resources::one_core(0),
+        resources: forge_event::Resources::one_cpu(0),
         hand_back_after: None,
         payload,
         blobs: None,
@@ -280,12 +280,12 @@ impl Executor for Gate {
     }
 }
 
-/// Returns a one-slot configuration that runs only [`Gate`], along with the gate's bits and start counter.
+/// Returns a one-CPU configuration that runs only [`Gate`], along with the gate's bits and start counter.
 fn gated(folder: &TempDir) -> (AgentConfig, Arc<AtomicU32>, Arc<AtomicU32>) {
     let opened = Arc::new(AtomicU32::new(0));
     let starts = Arc::new(AtomicU32::new(0));
     let gate = Gate { opened: opened.clone(), starts: starts.clone() };
-    let config = AgentConfig { slots: 1, registry: Registry::default().with(gate), ..plain(folder) };
+    let config = AgentConfig { cpus: 1, registry: Registry::default().with(gate), ..plain(folder) };
     (config, opened, starts)
 }
 
@@ -355,7 +355,7 @@ async fn unread_result_does_not_block_other_streams() {
 }
 
 #[tokio::test]
-async fn cancelled_shard_frees_its_slot() {
+async fn cancelled_shard_frees_its_cpu() {
     let hub = FakeHub::start(3);
     let folder = folder();
     let (config, opened, _) = gated(&folder);
@@ -380,7 +380,7 @@ async fn cancelled_shard_frees_its_slot() {
 async fn shard_that_waits_behind_a_long_one_is_handed_back_if_it_may_be() {
     let hub = FakeHub::start(10);
     let folder = folder();
-    let agent = hub.agent(&folder, AgentConfig { slots: 1, ..plain(&folder) }).await;
+    let agent = hub.agent(&folder, AgentConfig { cpus: 1, ..plain(&folder) }).await;
     let session = hub.session(&Log::default()).await;
     let sleeping = |shard, sleep_us, may_hand_back: bool| {
         let payload = forge_adapters::null::Payload { sleep_us, result_bytes: 1 }.encode().to_vec();

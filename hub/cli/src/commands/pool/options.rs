@@ -12,7 +12,7 @@ use clap::{ArgMatches, Args, value_parser};
 use forge_api::pool::{PoolOffer, PoolReport};
 use forge_event::Gpus;
 use forge_event::gpu::WHOLE_PERMILLE;
-use forge_event::limits::SLOTS_MAX;
+use forge_event::limits::CPUS_MAX;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -60,8 +60,8 @@ pub struct Options {
 /// The options that are passed on to `forge agent run`.
 #[derive(Args)]
 pub struct AgentOptions {
-    /// Cores to request and offer [default: what the machine turns out to have]
-    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=i64::from(SLOTS_MAX)))]
+    /// CPUs to request and offer [default: what the machine turns out to have]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=i64::from(CPUS_MAX)))]
     #[arg(required_if_eq("engine", "kubernetes"))]
     cpus: Option<u32>,
     /// Memory to request and offer, e.g. 16GiB [default: what the machine turns out to have]

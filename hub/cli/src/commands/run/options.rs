@@ -29,7 +29,7 @@ A task sees only its inputs, and its own or the agent's software. If its last li
 object, such as {\"price\": 7.13}, its fields become columns of the table. COMMAND and --output can use {NAME},
 {NAME.stem}, {NAME.name}, {NAME.dir}, {task} and {seed}. For pipes and redirections, name a shell and pass
 values as its arguments, which keeps spaces intact: sh -c 'sort \"$1\" | uniq' sh {NAME}
-By default, a task has 1 core, 1 GiB of memory and no network. Without --each, logs keep 256 MiB.
+By default, a task has 1 CPU, 1 GiB of memory and no network. Without --each, logs keep 256 MiB.
 To take --cpus, --memory or --time-limit from a column, write '{NAME}'.
 
 {all-args}{after-help}

@@ -131,17 +131,17 @@ fn agents(view: &View) -> Vec<String> {
     let row = |agent: &Agent| {
         let mut host = agent.host.clone();
         abbreviate(&mut host, NAME_CHARACTERS_MAX);
-        let cores = agent.reserved_cores().to_string();
+        let cpus = agent.reserved_cpus().to_string();
         let memory = agent.reserved_memory().to_string();
         let load = agent.load().unwrap_or(NONE.into());
         let state = state_with_symbol(agent.state.name());
-        [agent.id.clone(), host, state, load, agent.leases.to_string(), cores, memory].into_iter()
+        [agent.id.clone(), host, state, load, agent.leases.to_string(), cpus, memory].into_iter()
     };
     match view.agents {
         Some(_) if view.connected.is_empty() => {
             vec![" No agents are connected. An administrator adds one with `forge invite --agent`.".into()]
         }
-        _ => section(["AGENT", "HOST", "STATE", "LOAD", "LEASES", "CORES", "MEMORY"], view.connected.iter().map(row)),
+        _ => section(["AGENT", "HOST", "STATE", "LOAD", "LEASES", "CPUS", "MEMORY"], view.connected.iter().map(row)),
     }
 }
 

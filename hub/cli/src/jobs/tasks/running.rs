@@ -30,12 +30,12 @@ pub async fn lines(session: &Session, job: &Job) -> Result<Vec<String>, Failure>
     Ok(lines)
 }
 
-/// Formats a task as `task 3 on node7: 12 s (ETA 30 s), 1.0 of 1 core, 203 MiB of 1 GiB`.
+/// Formats a task as `task 3 on node7: 12 s (ETA 30 s), 1.0 of 1 CPU, 203 MiB of 1 GiB`.
 fn line(task: &Task) -> String {
     let place =
         join(task.host.as_ref().or(task.agent.as_ref()), "", |name| format!(" on {}", output::escaped_line(name)));
     let parts = match task.live.filter(|_| task.phase == Some(Phase::Running)) {
-        Some(live) => [live.time()].into_iter().chain(live.cores()).chain(live.memory()).collect(),
+        Some(live) => [live.time()].into_iter().chain(live.cpus()).chain(live.memory()).collect(),
         None => vec![task.status().to_owned()],
     };
     format!("task {}{place}: {}", task.task, parts.join(", "))

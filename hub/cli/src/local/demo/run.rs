@@ -84,7 +84,7 @@ async fn run_steps(options: &DemoOptions, directory: &Path, started: Instant) ->
     print_progress("starting 3 hub nodes and 4 agents as separate processes …");
     let mut cluster = start(&directory.join("cluster"), 3, 3).await?;
     let dishonest = cluster
-        .start_agent(AgentOptions { slots: 1, is_anchor: false, is_dishonest: true, runs_commands: false })
+        .start_agent(AgentOptions { cpus: 1, is_anchor: false, is_dishonest: true, runs_commands: false })
         .await?;
     print_progress(&format!("agent {dishonest} secretly returns plausible but wrong results"));
     let client = cluster.client()?;

@@ -173,8 +173,8 @@ fn live_stats(live: &LiveUsage) -> Properties {
     };
     let reserved = live.reserved;
     let time_share = live.time_left_ms as f64 / live.time_limit_ms as f64;
-    let cores =
-        |used: f64| gauge(format!("{used:.1}"), counted(reserved.cpus.into(), "core"), used / f64::from(reserved.cpus));
+    let cpus =
+        |used: f64| gauge(format!("{used:.1}"), counted(reserved.cpus.into(), "CPU"), used / f64::from(reserved.cpus));
     let memory = |used: u64| {
         gauge(binary_bytes(used), binary_bytes(reserved.mem_bytes), used as f64 / reserved.mem_bytes as f64)
     };
@@ -182,7 +182,7 @@ fn live_stats(live: &LiveUsage) -> Properties {
         .add("Elapsed", span(live.elapsed_ms))
         .add_if_some("ETA", live.remaining_ms.map(about))
         .add("Time left", gauge(span(live.time_left_ms), span(live.time_limit_ms), time_share))
-        .add_if_some("CPU", live.cpus.map(cores))
+        .add_if_some("CPU", live.cpus.map(cpus))
         .add_if_some("Memory", live.memory_bytes.map(memory))
         .add_if_some("Peak memory", live.earlier_peak_bytes().map(binary_bytes))
 }

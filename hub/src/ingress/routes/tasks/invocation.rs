@@ -105,8 +105,8 @@ fn describe(hub: &Hub, rows: Rows<'_>, task: ShardIndex, caller: Option<UserId>)
 
     let needs = adapter.needs(&plan);
     let mut resources = stage.demand.resources();
-    if let Some(cores) = &needs.cores {
-        resources.cores = cores.of(position);
+    if let Some(cpus) = &needs.cpus {
+        resources.cpus = cpus.of(position);
     }
     if let Some(memory_mib) = &needs.memory_mib {
         resources.memory_bytes = u64::from(memory_mib.of(position)) << 20;

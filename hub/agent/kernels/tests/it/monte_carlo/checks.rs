@@ -119,7 +119,7 @@ fn extreme_parameters_can_be_planned() {
                 let adapter = MonteCarlo;
                 let spec = adapter.check_spec(&spec, None).expect("a thousand samples always fit").spec;
                 let plan = adapter
-                    .plan(&JobProgress::new(&spec), PlanHints { shard_cells: None, slots: 3 }, &NoBlobs)
+                    .plan(&JobProgress::new(&spec), PlanHints { shard_cells: None, cpus: 3 }, &NoBlobs)
                     .expect("planning needs no blobs");
                 let result = kernel::run(&adapter.payload(&spec, &plan.body, 0), &mut Bare).expect("a payload");
                 assert_eq!(adapter.check_result(&spec, &plan.body, 0, &result), 0, "{spot} {volatility} {rate}");

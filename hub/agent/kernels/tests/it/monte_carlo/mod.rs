@@ -30,7 +30,7 @@ fn run(spec: &Value, shard_cells: Option<u64>, blobs: &MemoryBlobs) -> (Value, S
     let adapter = adapter();
     let spec = adapter.check_spec(spec, shard_cells).expect("valid spec").spec;
     adapter.check_inputs(&spec, blobs).expect("valid inputs");
-    let plan = adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells, slots: 4 }, blobs).expect("a plan");
+    let plan = adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells, cpus: 4 }, blobs).expect("a plan");
     let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
     let payload = |shard| adapter.payload(&spec, &plan.body, shard);
     for shard in 0..plan.shard_count as u32 {

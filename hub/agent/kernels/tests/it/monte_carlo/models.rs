@@ -129,7 +129,7 @@ fn results_fit_inline_for_any_distribution() {
     let spec = json!({"model": "expr", "params": {"expression": wild}, "samples": 3_000_000, "seed": 1,
         "outputs": ["quantiles"], "quantiles": [0.5]});
     let spec = adapter().check_spec(&spec, None).expect("valid spec").spec;
-    let hints = PlanHints { shard_cells: None, slots: 1 };
+    let hints = PlanHints { shard_cells: None, cpus: 1 };
     let plan = adapter().plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("planning needs no blobs");
     let result = kernel::run(&adapter().payload(&spec, &plan.body, 0), &mut Bare).expect("a payload");
     assert_eq!(adapter().check_result(&spec, &plan.body, 0, &result), 0);
@@ -297,7 +297,7 @@ fn resampling_needs_a_host_and_costs_more_for_longer_columns() {
     let mut spec = good("bootstrap");
     spec["params"]["column"] = json!(blobs.keep(&column(&values)).to_string());
     let spec = adapter().check_spec(&spec, None).expect("valid spec").spec;
-    let hints = PlanHints { shard_cells: None, slots: 1 };
+    let hints = PlanHints { shard_cells: None, cpus: 1 };
     let plan = adapter().plan(&JobProgress::new(&spec), hints, &blobs).expect("the inputs exist");
     assert!((50_000_000..2_000_000_000).contains(&adapter().shard_cost_ns(&spec, &plan)));
     let known = adapter().metadata(&spec, &[&plan.body]);
@@ -328,7 +328,7 @@ fn extreme_heston_parameters_pass_the_checks() {
                     spec["hist"] = json!({"edges": [0, 1]});
                     spec["quantiles"] = json!([0.2, 0.9]);
                     let checked = adapter().check_spec(&spec, None).expect("valid spec").spec;
-                    let hints = PlanHints { shard_cells: None, slots: 1 };
+                    let hints = PlanHints { shard_cells: None, cpus: 1 };
                     let plan =
                         adapter().plan(&JobProgress::new(&checked), hints, &NoBlobs).expect("planning needs no blobs");
                     let result =

@@ -81,7 +81,7 @@ fn start<'b>(builder: &'b Builder, uv: &Path, python: &Python, host: &mut dyn Ho
     let [_, home, _] = build.workspace.directories();
     let own = [
         ("XDG_CONFIG_DIRS", format!("{home}/{}", Settings::SYSTEM)),
-        ("UV_CONCURRENT_INSTALLS", host.resources().cores.clamp(1, crate::machine::cores()).to_string()),
+        ("UV_CONCURRENT_INSTALLS", host.resources().cpus.clamp(1, crate::machine::cpus()).to_string()),
     ];
     build.variables.extend(settings.variables.into_iter().chain(own.map(|(name, value)| (name.into(), value))));
     build.variables.extend(std::env::var("LD_LIBRARY_PATH").map(|path| ("LD_LIBRARY_PATH".into(), path)));

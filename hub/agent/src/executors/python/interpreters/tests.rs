@@ -60,7 +60,7 @@ impl Agent {
 
     fn start(folder: TempDir, isolation: Isolation, cache_bytes: u64) -> Agent {
         let pythons = Pythons::on(&folder.path().to_string_lossy());
-        let config = TaskConfig { data: folder.path().join("data"), cores: 1, cache_bytes, ..TaskConfig::default() };
+        let config = TaskConfig { data: folder.path().join("data"), cpus: 1, cache_bytes, ..TaskConfig::default() };
         let environments = Arc::new(Environments::new(&config, sandbox(isolation)));
         Agent { interpreters: Interpreters { pythons, environments }, folder }
     }

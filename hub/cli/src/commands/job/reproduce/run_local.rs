@@ -153,7 +153,7 @@ impl RunLocal {
         let projects = [Placement::default().project.to_string()];
         let mut config = AgentConfig::new(&data);
         // A result can depend on the number of threads, so that stays the same on a smaller machine.
-        config.slots = reserved.cores;
+        config.cpus = reserved.cpus;
         config.commands.network = self.allow_network;
         config.secrets = Secrets::read(&self.secret, &projects).map_err(Failure::usage)?;
         config.volumes = Volumes::read(&self.volume, &projects).map_err(Failure::usage)?;
@@ -179,7 +179,7 @@ impl RunLocal {
         is_interrupted: &AtomicBool,
     ) -> Result<(Vec<u8>, Vec<OutputFile>), Failure> {
         let reserved = Resources {
-            cores: task.resources.cpus,
+            cpus: task.resources.cpus,
             memory_bytes: if self.command.is_empty() { task.resources.mem_bytes } else { 0 },
             gpu_permille: (task.resources.gpus * f64::from(WHOLE_PERMILLE)) as u32,
             scratch_bytes: task.resources.scratch_bytes,

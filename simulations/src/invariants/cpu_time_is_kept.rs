@@ -1,17 +1,17 @@
-//! The users' core time never falls, whatever is deleted. It rises in every batch that charges for a task.
+//! The users' CPU time never falls, whatever is deleted. It rises in every batch that charges for a task.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::Event;
 use forge_projections::genesis::PROJECT;
 
 #[derive(Default)]
-pub struct CoreTimeIsKept {
+pub struct CpuTimeIsKept {
     total_ns: u128,
 }
 
-impl Invariant for CoreTimeIsKept {
+impl Invariant for CpuTimeIsKept {
     fn name(&self) -> &'static str {
-        "core_time_is_kept"
+        "cpu_time_is_kept"
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
@@ -19,10 +19,10 @@ impl Invariant for CoreTimeIsKept {
         let has_tasks = |job| world.jobs.get(job).is_some_and(|job| job.has_tasks());
         let is_charge = |event: &Event| matches!(event, Event::CreditAccrued(e) if e.rate.num > 0 && has_tasks(e.job));
         let has_charged = batch.batch.events().any(|(_, event)| is_charge(event));
-        let after: u128 = world.ledger.core_usage(PROJECT).map(|(_, usage)| usage.total_ns()).sum();
+        let after: u128 = world.ledger.cpu_usage(PROJECT).map(|(_, usage)| usage.total_ns()).sum();
         let before = std::mem::replace(&mut self.total_ns, after);
         ensure(after >= before + u128::from(has_charged), || {
-            format!("batch {} took the core time from {before} ns to {after} ns", batch.head.batches)
+            format!("batch {} took the CPU time from {before} ns to {after} ns", batch.head.batches)
         })
     }
 }

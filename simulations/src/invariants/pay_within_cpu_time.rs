@@ -1,4 +1,4 @@
-//! A provider is never paid for more than its agents' cores, times the time for which they have had tasks.
+//! A provider is never paid for more than its agents' CPUs, times the time for which they have had tasks.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::{AgentId, Clocks, DurationMs, Event, JobId, LeaseId, ProviderId};
@@ -6,29 +6,29 @@ use forge_projections::ledger::Price;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
-pub struct PayWithinCoreTime {
+pub struct PayWithinCpuTime {
     jobs: BTreeSet<JobId>,
-    /// Micro-credits per core-second, by version.
+    /// Micro-credits per CPU-second, by version.
     prices: BTreeMap<u32, u128>,
     /// The agents that held tasks after the last batch, and the time of that.
     busy: Vec<(ProviderId, u32)>,
     at: Clocks,
     /// When each lease was last revoked. Its agent may be working on it, and get it back.
     revoked_at: BTreeMap<LeaseId, Clocks>,
-    unpaid_core_ms: BTreeMap<ProviderId, i128>,
+    unpaid_cpu_ms: BTreeMap<ProviderId, i128>,
 }
 
-impl Invariant for PayWithinCoreTime {
+impl Invariant for PayWithinCpuTime {
     fn name(&self) -> &'static str {
-        "pay_within_core_time"
+        "pay_within_cpu_time"
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
         let at = batch.batch.clocks();
-        let owner = |agent: AgentId| (world.agents[agent].provider, world.scheduler.workers()[agent].capacity.cores);
-        let mut add = |(provider, cores): (ProviderId, u32), ms: i128| {
-            *self.unpaid_core_ms.entry(provider).or_default() += i128::from(cores) * ms
+        let owner = |agent: AgentId| (world.agents[agent].provider, world.scheduler.workers()[agent].capacity.cpus);
+        let mut add = |(provider, cpus): (ProviderId, u32), ms: i128| {
+            *self.unpaid_cpu_ms.entry(provider).or_default() += i128::from(cpus) * ms
         };
         self.busy.iter().for_each(|agent| add(*agent, at.longest_since(self.at).0.into()));
         for (index, event) in batch.batch.events() {
@@ -61,8 +61,8 @@ impl Invariant for PayWithinCoreTime {
             self.jobs.iter().flat_map(|job| world.scheduler.leases().of_job(*job)).map(|(agent, _)| agent).collect();
         self.busy = holders.into_iter().map(owner).collect();
         self.at = at;
-        self.unpaid_core_ms.iter().try_for_each(|(provider, ms)| {
-            ensure(*ms >= 0, || format!("{provider} has been paid for {} ms that its cores did not have", -ms))
+        self.unpaid_cpu_ms.iter().try_for_each(|(provider, ms)| {
+            ensure(*ms >= 0, || format!("{provider} has been paid for {} ms that its CPUs did not have", -ms))
         })
     }
 }

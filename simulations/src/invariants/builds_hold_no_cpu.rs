@@ -1,4 +1,4 @@
-//! An agent's reservations are those of its leases that are not building, apart from tasks that have lost their slot too
+//! An agent's reservations are those of its leases that are not building, apart from tasks that have lost their CPU too
 //! often. The agent gets no more tasks of a job whose software it is building.
 
 use super::{Invariant, Observation, ensure};
@@ -6,14 +6,14 @@ use forge_event::{AgentId, Event, LeaseId, Phase, Resources, is_set_aside_by_bui
 use std::collections::BTreeSet;
 
 #[derive(Default)]
-pub struct BuildsHoldNoSlot {
+pub struct BuildsHoldNoCpu {
     /// The leases that were building after the previous batch.
     building: BTreeSet<(AgentId, LeaseId)>,
 }
 
-impl Invariant for BuildsHoldNoSlot {
+impl Invariant for BuildsHoldNoCpu {
     fn name(&self) -> &'static str {
-        "builds_hold_no_slot"
+        "builds_hold_no_cpu"
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
