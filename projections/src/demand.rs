@@ -69,8 +69,8 @@ impl Demand {
         let mut demand = self;
         let required = &mut demand.required;
         required.cpus = required.cpus.max(estimate.cpus);
-        required.mem_bytes_min = required.mem_bytes_min.max(round_up(estimate.memory_bytes));
-        required.scratch_bytes_min = required.scratch_bytes_min.max(round_up(estimate.scratch_bytes));
+        required.memory_bytes = required.memory_bytes.max(round_up(estimate.memory_bytes));
+        required.disk_bytes = required.disk_bytes.max(round_up(estimate.disk_bytes));
         let gpus = Gpus::of(required.gpu.as_deref().unwrap_or(Gpus::ANY));
         if estimate.gpu_permille > required.resources().gpu_permille {
             required.gpu = Some(Gpus { permille: estimate.gpu_permille, ..gpus }.to_string());
@@ -88,12 +88,12 @@ impl Demand {
         if are_short && self.required.gpu.is_none() { Sharing::Prefetched } else { Sharing::Reserved }
     }
 
-    /// Returns the demand without its CPUs, memory and scratch space. Work of one *shape* differs only in size.
+    /// Returns the demand without its CPUs, memory and disk space. Work of one *shape* differs only in size.
     pub fn shape(&self) -> Demand {
         let mut shape = self.clone();
         shape.required.cpus = 0;
-        shape.required.mem_bytes_min = 0;
-        shape.required.scratch_bytes_min = 0;
+        shape.required.memory_bytes = 0;
+        shape.required.disk_bytes = 0;
         shape
     }
 
@@ -101,7 +101,7 @@ impl Demand {
     pub fn has_shape_of(&self, other: &Demand) -> bool {
         fn key(demand: &Demand) -> impl PartialEq {
             let Demand { kind, required, sharing, excluded, consent } = demand;
-            let Requirements { cpu_class, gpu, regions, software, cpus: _, mem_bytes_min: _, scratch_bytes_min: _ } =
+            let Requirements { cpu_class, gpu, regions, software, cpus: _, memory_bytes: _, disk_bytes: _ } =
                 required;
             (kind, sharing, excluded, consent, cpu_class, gpu, regions, software)
         }

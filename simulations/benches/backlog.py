@@ -48,7 +48,7 @@ class Cluster:
         self.agents.append(self.stack.enter_context(agent))
 
     def submit(self, region, argv, memory=64 * MIB, **spec):
-        requirements = {"regions": [region], "mem_bytes_min": memory}
+        requirements = {"regions": [region], "memory_bytes": memory}
         body = {"kind": "command", "spec": {"argv": argv, **spec}, "requirements": requirements}
         return self.hub.request("POST", "/v1/jobs", body)["id"]
 

@@ -95,7 +95,7 @@ impl LongShards {
         let spec = json!({"shards": AGENT_COUNT, "sleep_us": self.estimate_ms() * 1000});
         let mut job = submission("null", &spec, None);
         // An agent has room for only one of them, and so none for a speculative attempt.
-        job.requirements.mem_bytes_min = AGENT_MEMORY_BYTES / 4 * 3;
+        job.requirements.memory_bytes = AGENT_MEMORY_BYTES / 4 * 3;
         job.verify = Some(Verify::None);
         let id = JobId::from_event(setup::admin(cluster, "long job", job.into()).await?);
         oracle.observe(&Observation::LongJob(id));

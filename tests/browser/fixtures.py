@@ -103,7 +103,7 @@ def populate(hub):
 def add_commands(hub, option):
     """Adds a parameter study with failed tasks, a command with one task, and a sweep."""
     each = [{"name": "method", "values": ["newton", "secant", "bisection"]}, {"name": "n", "from": 1, "to": 10}]
-    small = {"mem_bytes_min": 64 << 20}
+    small = {"memory_bytes": 64 << 20}
     study = {"argv": ["sh", "-c", STUDY], "each": each, "outputs": ["fit.txt"], "time_limit": "3s"}
     hub.study = hub.submit("study", "command", study, hub.client_key, requirements=small)
     jobs = [hub.submit("one-task", "command", {"argv": ["sh", "-c", "seq 100; echo warning >&2"]}, requirements=small)]

@@ -146,7 +146,7 @@ def tasks_without_javascript(page, hub):
 def live_log(page, hub):
     """Follows the output of a running task, which produces no events."""
     counter = {"argv": ["sh", "-c", "n=0; while sleep 0.2; do n=$((n + 1)); echo line $n; done"]}
-    requirements = {"mem_bytes_min": 64 << 20}
+    requirements = {"memory_bytes": 64 << 20}
     job = hub.submit("counter", "command", counter, hub.client_key, requirements=requirements, priority=9)
     log_in(page, hub.urls[0], hub.client_key)
     page.goto(f"{hub.urls[0]}/jobs/{job}")

@@ -12,7 +12,7 @@ from schemathesis.core.parameters import ParameterLocation
 # Fields whose validity depends on other fields or on the hub's state (objects, blobs, agents), or whose syntax is
 # described only in words.
 JOB = ("#/after", "#/requirements/gpu")
-TASK_OPTIONS = ("#/inputs", "#/time_limit", "#/retries", "#/max_failures", "#/max_memory", "#/network", "#/log_limit")
+TASK_OPTIONS = ("#/inputs", "#/time_limit", "#/retries", "#/max_failures", "#/max_memory_bytes", "#/network", "#/log_limit_bytes")
 RELATED = {
     "submitJob": (*JOB, "#/spec", "#/shard_cells", "#/verify"),
     "planJob": (*JOB, "#/spec", "#/shard_cells", "#/verify"),

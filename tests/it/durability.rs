@@ -27,7 +27,7 @@ async fn tolerates_one(client: &Client) {
 
 fn command(script: &str, tasks: u64) -> Value {
     let spec = json!({"argv": ["sh", "-c", script], "each": [{"name": "n", "from": 1, "to": tasks}], "optional_outputs": ["out"]});
-    json!({"kind": "command", "spec": spec, "requirements": {"mem_bytes_min": 64 << 20}})
+    json!({"kind": "command", "spec": spec, "requirements": {"memory_bytes": 64 << 20}})
 }
 
 /// Flips a bit wherever a file below `path` contains `marker`. Returns the number of places.

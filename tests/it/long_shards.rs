@@ -160,7 +160,7 @@ async fn shards_that_need_most_of_the_memory_run_one_at_a_time() {
     let client = cluster.client();
     let submit = async |sleep_us| {
         let mut request = null_job(4, sleep_us);
-        request["requirements"] = json!({"cpus": 2, "mem_bytes_min": 14u64 << 30, "scratch_bytes_min": 1 << 20});
+        request["requirements"] = json!({"cpus": 2, "memory_bytes": 14u64 << 30, "disk_bytes": 1 << 20});
         Job::submit(&client, request).await
     };
     submit(50_000).await.result(&client).await;
@@ -168,12 +168,12 @@ async fn shards_that_need_most_of_the_memory_run_one_at_a_time() {
 
     let long = submit(LONG_US).await;
     concurrency.reaches(1).await;
-    let one = json!({"cpus": 2, "mem_bytes": 14u64 << 30, "gpus": 0, "scratch_bytes": 1 << 20});
+    let one = json!({"cpus": 2, "memory_bytes": 14u64 << 30, "gpus": 0, "disk_bytes": 1 << 20});
     let job = client.get(&format!("/v1/jobs/{}", long.id)).await.is(200).json();
     assert_eq!((&job["progress"]["running"], &job["shard_resources"]), (&json!(1), &one), "{job}");
     let shown = client.get(&format!("/v1/agents/{}", agent.agent_id())).await.is(200).json();
     assert_eq!((&shown["reserved"], &shown["kinds"]), (&one, &json!(["null"])), "{shown}");
-    assert_eq!(shown["capacity"]["mem_bytes"], 16u64 << 30);
+    assert_eq!(shown["capacity"]["memory_bytes"], 16u64 << 30);
     agent.stop();
 }
 

@@ -70,7 +70,7 @@ async fn open_job_closes_once_its_client_is_silent_and_still_runs_its_tasks() {
     let body = json!({
         "kind": "command",
         "spec": {"argv": ["true"]},
-        "requirements": {"mem_bytes_min": 64 << 20},
+        "requirements": {"memory_bytes": 64 << 20},
         "limits": {"idle_timeout": "4s"},
         "open": true,
         "allow_wait": true,

@@ -100,7 +100,7 @@ pub struct Agent {
     /// `MODEL:COUNT:MEMORY`, with the memory per GPU. Count and memory are omitted if unknown.
     #[schema(example = "a100:4:80GiB")]
     pub gpu: Option<String>,
-    pub mem_bytes: u64,
+    pub memory_bytes: u64,
     pub region: String,
     pub software: Vec<String>,
     /// The kinds of job that the agent accepts. An empty list means all kinds.
@@ -159,15 +159,15 @@ impl Agent {
     }
 
     pub fn reserved_memory(&self) -> Reserved {
-        Reserved::Bytes(self.reserved.mem_bytes, self.capacity.mem_bytes)
+        Reserved::Bytes(self.reserved.memory_bytes, self.capacity.memory_bytes)
     }
 
     pub fn reserved_gpus(&self) -> Reserved {
         Reserved::Count(self.reserved.gpus, self.capacity.gpus)
     }
 
-    pub fn reserved_scratch(&self) -> Reserved {
-        Reserved::Bytes(self.reserved.scratch_bytes, self.capacity.scratch_bytes)
+    pub fn reserved_disk(&self) -> Reserved {
+        Reserved::Bytes(self.reserved.disk_bytes, self.capacity.disk_bytes)
     }
 
     /// Formats the load as a percentage, or returns `None` if the agent is offline.

@@ -163,7 +163,7 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
     let requires = |name: &str| patch.get("requirements").is_some_and(|required| required.get(name).is_some());
     let columns = [
         ("cpus_from", requires("cpus")),
-        ("memory_from", requires("mem_bytes_min")),
+        ("memory_from", requires("memory_bytes")),
         ("time_limit_from", spec.contains_key("time_limit")),
     ];
     spec.extend(
@@ -326,16 +326,16 @@ mod tests {
 
     #[test]
     fn retry_of_tasks_changes_only_the_listed_settings() {
-        let requirements = Requirements { cpus: 2, mem_bytes_min: 100, ..Requirements::default() };
+        let requirements = Requirements { cpus: 2, memory_bytes: 100, ..Requirements::default() };
         let job = JobSubmitted { spec: br#"{"argv":["true"],"time_limit":"1h"}"#.to_vec(), requirements, ..job() };
         let inputs = Digest::of(b"[]").to_string();
         let body = json!({"failed_only": true, "time_limit": "2h", "retries": 2, "inputs": inputs,
-            "requirements": {"mem_bytes_min": 200}});
+            "requirements": {"memory_bytes": 200}});
         let Retry { request, reused, .. } = retry(&body, JobId(7), &job, Some(1)).expect("valid");
         assert!(reused == Some(JobId(7)) && request.get("failed_only").is_none(), "{request}");
         assert_eq!(request["spec"], json!({"argv": ["true"], "time_limit": "2h", "retries": 2, "inputs": inputs}));
         let required = &request["requirements"];
-        assert_eq!((&required["cpus"], &required["mem_bytes_min"]), (&json!(2), &json!(200)));
+        assert_eq!((&required["cpus"], &required["memory_bytes"]), (&json!(2), &json!(200)));
 
         let faults = retry(&body, JobId(7), &job, None).expect_err("the job has no tasks");
         let pointers: Vec<&str> = faults.iter().map(|fault| fault.pointer.as_str()).collect();

@@ -63,7 +63,7 @@ pub struct Member {
     /// Round-trip time from this node to each of the others that it can reach, by node ID.
     pub peer_rtt_ms: std::collections::BTreeMap<String, f64>,
     /// Free bytes on the disk that holds the node's log.
-    pub disk_free: Option<u64>,
+    pub disk_free_bytes: Option<u64>,
     /// Software version; null while the node is unreachable.
     pub version: Option<String>,
     /// `HOST:PORT` that agents connect to.

@@ -54,6 +54,6 @@ impl LiveUsage {
     pub fn memory(&self) -> Option<String> {
         let used = self.memory_bytes?;
         let peak = self.earlier_peak_bytes().map(|peak| format!(" (peak {})", binary_bytes(peak))).unwrap_or_default();
-        Some(format!("{} of {}{peak}", binary_bytes(used), binary_bytes(self.reserved.mem_bytes)))
+        Some(format!("{} of {}{peak}", binary_bytes(used), binary_bytes(self.reserved.memory_bytes)))
     }
 }

@@ -115,7 +115,7 @@ named! {
         Quarantined = "quarantined",
         Kind = "kind",
         Cpus = "cpus",
-        Scratch = "scratch",
+        Disk = "disk",
         CpuClass = "cpu-class",
         Gpu = "gpu",
         Memory = "memory",

@@ -47,7 +47,7 @@ request! {
         /// CPUs per machine.
         cpus: Option<u32> = optional(Type::Integer(1..=CPUS_MAX.into())),
         /// Memory per machine.
-        mem_bytes: Option<u64> = optional(Type::Integer(1..=INTEGER_MAX)),
+        memory_bytes: Option<u64> = optional(Type::Integer(1..=INTEGER_MAX)),
         /// GPUs per machine. A pool that declares any starts machines only for work that needs a GPU.
         gpu: Option<String> = optional(line("a100:4")),
         /// The agents' region.
@@ -131,7 +131,7 @@ impl PoolReport {
     }
 
     fn spec(&self) -> PoolSpec {
-        let PoolOffer { cpus, mem_bytes, gpu, region, kinds, commands, time_limit_ms, idle_timeout_ms } =
+        let PoolOffer { cpus, memory_bytes, gpu, region, kinds, commands, time_limit_ms, idle_timeout_ms } =
             self.offer.clone();
         let AllowedCommands { projects, network, unconfined, secrets, volumes } = commands;
         // A project's name can contain a colon, and so can a volume's.
@@ -149,7 +149,7 @@ impl PoolReport {
             fingerprint: self.fingerprint.clone(),
             machines_max: self.max,
             cpus,
-            mem_bytes,
+            memory_bytes,
             gpu,
             region,
             kinds: sorted(kinds),

@@ -11,7 +11,7 @@ pub use forge_event::Scope;
 
 /// Memory used by the accumulators (partial results) of a project's active jobs, on every node and in every snapshot.
 #[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
-pub struct VMem {
+pub struct AccumulatorMemory {
     /// Measured on the node that served the request.
     pub used_bytes: u64,
     /// Worst-case usage of the active jobs. A job that would exceed the budget is rejected with 429, or waits if it sets
@@ -30,7 +30,7 @@ pub struct Limits {
     pub blob_bytes: u64,
     pub blob_count: u64,
     /// Memory for the accumulators of active jobs.
-    pub vmem_bytes: u64,
+    pub accumulator_bytes: u64,
     /// Concurrent blob uploads per node.
     pub uploads: u32,
     /// Credits that jobs can reserve per day (UTC). Unused reservations are returned.
@@ -45,7 +45,7 @@ pub struct Used {
     pub shards: u64,
     pub blob_bytes: u64,
     pub blob_count: u64,
-    pub vmem_bytes: u64,
+    pub accumulator_bytes: u64,
     /// Since midnight UTC, or since the limit was first set. Null if there is no limit.
     pub credits_per_day: Option<String>,
     /// During the current minute. Null if there is no limit.
@@ -90,7 +90,7 @@ pub struct Project {
     /// The balance, which is negative if the project has used more than it was issued.
     pub available: String,
     pub escrow: String,
-    pub vmem: VMem,
+    pub accumulators: AccumulatorMemory,
     /// IDs of the providers whose agents may run the project's commands.
     pub allowed_providers: Vec<String>,
     /// The names of the providers in `allowed_providers`, in the same order.

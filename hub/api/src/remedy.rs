@@ -41,7 +41,7 @@ pub enum RaisedLimit {
     DeadlineMs(u64),
     MaxCredits(String),
     MemoryBytes(u64),
-    ScratchBytes(u64),
+    DiskBytes(u64),
     TimeLimitMs(u64),
 }
 
@@ -74,7 +74,7 @@ impl Suggestion {
             RaisedLimit::DeadlineMs(ms) => ("deadline", duration::show(DurationMs(*ms))),
             RaisedLimit::MaxCredits(credits) => ("max_credits", credits.clone()),
             RaisedLimit::MemoryBytes(bytes) => ("memory", size(*bytes)),
-            RaisedLimit::ScratchBytes(bytes) => ("disk", size(*bytes)),
+            RaisedLimit::DiskBytes(bytes) => ("disk", size(*bytes)),
             RaisedLimit::TimeLimitMs(ms) => ("time_limit", duration::show(DurationMs(*ms))),
         });
         let flags: String = options.clone().map(|(name, to)| format!(" --{} {to}", name.replace('_', "-"))).collect();
@@ -89,15 +89,15 @@ impl RaisedLimit {
     /// Returns twice the limit that a task with this `cause` has exceeded, if there is one and it can be raised.
     pub fn against(cause: Cause, job: &Job, spec: &Spec) -> Option<RaisedLimit> {
         let doubled = |value: u64| (value > 0).then(|| value.saturating_mul(2));
-        let (memory, scratch) = job.shard_resources.map_or((0, 0), |task| (task.mem_bytes, task.scratch_bytes));
+        let (memory, disk) = job.shard_resources.map_or((0, 0), |task| (task.memory_bytes, task.disk_bytes));
         match cause {
             Cause::OutOfMemory if spec.memory_from.is_some() => None,
             Cause::Timeout if spec.time_limit_from.is_some() => None,
-            // With `max_memory`, a task has already been tried with more than the job reserves.
+            // With `max_memory_bytes`, a task has already been tried with more than the job reserves.
             Cause::OutOfMemory => {
-                doubled(memory.max(spec.options.max_memory.unwrap_or(0))).map(RaisedLimit::MemoryBytes)
+                doubled(memory.max(spec.options.max_memory_bytes.unwrap_or(0))).map(RaisedLimit::MemoryBytes)
             }
-            Cause::OutOfDisk => doubled(scratch).map(RaisedLimit::ScratchBytes),
+            Cause::OutOfDisk => doubled(disk).map(RaisedLimit::DiskBytes),
             Cause::Timeout if spec.options.time_limit < TIME_LIMIT_MAX => {
                 doubled(spec.options.time_limit.0).map(|ms| RaisedLimit::TimeLimitMs(ms.min(TIME_LIMIT_MAX.0)))
             }
@@ -286,7 +286,7 @@ pub fn of_code(code: FailureCode) -> Vec<Suggestion> {
     let grant =
         || row!("if it is installed, the agent's owner can grant access to it", "forge agent run --sandbox-read PATH");
     vec![match code {
-        FailureCode::InputsTooLarge => row!("reserve more scratch space", "--disk SIZE", "hub.options(disk=...)"),
+        FailureCode::InputsTooLarge => row!("reserve more disk space", "--disk SIZE", "hub.options(disk=...)"),
         FailureCode::BadCheckpoint => {
             row!("retry without the checkpoints", "forge job retry JOB --failed --from-start", "from_start=True")
         }
@@ -375,9 +375,9 @@ impl From<Remedy> for Suggestion {
             AddAgent(filter, kind, required) => {
                 let flag = match *required {
                     Requirements { cpus: cpus @ 2.., .. } => Some(format!("--cpus {cpus}")),
-                    Requirements { mem_bytes_min: bytes @ 1.., .. } => Some(format!("--memory {}", size(bytes))),
+                    Requirements { memory_bytes: bytes @ 1.., .. } => Some(format!("--memory {}", size(bytes))),
                     // A quarter of an agent's disk space caches inputs.
-                    Requirements { scratch_bytes_min: bytes @ 1.., .. } => {
+                    Requirements { disk_bytes: bytes @ 1.., .. } => {
                         Some(format!("--disk {}", size(bytes.div_ceil(3).saturating_mul(4))))
                     }
                     _ => required.regions.first().map(|region| format!("--region {}", shell_word(region))),

@@ -73,7 +73,7 @@ request! {
         /// Maximum number of blobs.
         blob_count: Option<u64> = optional(Type::Integer(0..=u64::MAX)),
         /// Memory budget for the accumulators of unfinished jobs.
-        vmem_bytes: Option<u64> = optional(Type::Integer(0..=u64::MAX)),
+        accumulator_bytes: Option<u64> = optional(Type::Integer(0..=u64::MAX)),
         /// Maximum concurrent blob uploads per node.
         uploads: Option<u32> = optional(Type::Integer(0..=UPLOADS_MAX.into())),
         /// Maximum credits reserved per day (UTC). Unused credits are returned to the budget.
@@ -85,11 +85,11 @@ request! {
 
 pub fn quota(body: &Value, project: ProjectId) -> Validated<QuotaSet> {
     let request = QuotaRequest::read(body)?;
-    let QuotaRequest { shards, blob_bytes, blob_count, vmem_bytes, uploads, submissions_per_minute, .. } = request;
+    let QuotaRequest { shards, blob_bytes, blob_count, accumulator_bytes, uploads, submissions_per_minute, .. } = request;
     let credits = request.credits.as_deref().map(valid);
     let credits_per_day = request.credits_per_day.as_deref().map(valid);
     let quota =
-        Quota { credits, shards, blob_bytes, blob_count, vmem_bytes, uploads, credits_per_day, submissions_per_minute };
+        Quota { credits, shards, blob_bytes, blob_count, accumulator_bytes, uploads, credits_per_day, submissions_per_minute };
     Ok(QuotaSet { project, quota, replaces: None })
 }
 

@@ -1,4 +1,4 @@
-//! CPUs, memory, GPUs and scratch space: what an agent offers, and what shards reserve.
+//! CPUs, memory, GPUs and disk space: what an agent offers, and what shards reserve.
 
 use crate::readable::{binary_bytes, counted};
 use serde::{Deserialize, Serialize};
@@ -10,12 +10,12 @@ use utoipa::ToSchema;
 pub struct Resources {
     /// CPUs.
     pub cpus: u32,
-    pub mem_bytes: u64,
+    pub memory_bytes: u64,
     /// A multiple of 0.125, since tasks can share a GPU.
     #[serde(serialize_with = "without_zero_fraction")]
     pub gpus: f64,
     /// Disk space for temporary files.
-    pub scratch_bytes: u64,
+    pub disk_bytes: u64,
 }
 
 /// Writes `2` rather than `2.0`.
@@ -25,9 +25,9 @@ fn without_zero_fraction<S: serde::Serializer>(count: &f64, serializer: S) -> Re
 
 impl From<forge_event::Resources> for Resources {
     fn from(resources: forge_event::Resources) -> Resources {
-        let forge_event::Resources { cpus, memory_bytes, gpu_permille, scratch_bytes } = resources;
+        let forge_event::Resources { cpus, memory_bytes, gpu_permille, disk_bytes } = resources;
         let gpus = f64::from(gpu_permille) / f64::from(forge_event::gpu::WHOLE_PERMILLE);
-        Resources { cpus, mem_bytes: memory_bytes, gpus, scratch_bytes }
+        Resources { cpus, memory_bytes, gpus, disk_bytes }
     }
 }
 
@@ -35,10 +35,10 @@ impl From<forge_event::Resources> for Resources {
 impl fmt::Display for Resources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts = vec![counted(self.cpus.into(), "CPU")];
-        parts.extend((self.mem_bytes > 0).then(|| binary_bytes(self.mem_bytes) + " of memory"));
+        parts.extend((self.memory_bytes > 0).then(|| binary_bytes(self.memory_bytes) + " of memory"));
         let noun = if self.gpus == 1.0 { "GPU" } else { "GPUs" };
         parts.extend((self.gpus > 0.0).then(|| format!("{} {noun}", self.gpus)));
-        parts.extend((self.scratch_bytes > 0).then(|| binary_bytes(self.scratch_bytes) + " of scratch space"));
+        parts.extend((self.disk_bytes > 0).then(|| binary_bytes(self.disk_bytes) + " of disk space"));
         f.write_str(&parts.join(", "))
     }
 }
@@ -92,9 +92,9 @@ mod tests {
     #[test]
     fn amounts_are_shown_in_binary_units_and_zeros_are_omitted() {
         let small = Resources { cpus: 1, ..Resources::default() };
-        let large = Resources { cpus: 4, mem_bytes: 1536 << 20, gpus: 1.0, scratch_bytes: 640 << 20 };
+        let large = Resources { cpus: 4, memory_bytes: 1536 << 20, gpus: 1.0, disk_bytes: 640 << 20 };
         assert_eq!(small.to_string(), "1 CPU");
-        assert_eq!(large.to_string(), "4 CPUs, 1.5 GiB of memory, 1 GPU, 640 MiB of scratch space");
+        assert_eq!(large.to_string(), "4 CPUs, 1.5 GiB of memory, 1 GPU, 640 MiB of disk space");
         assert_eq!(Reserved::Bytes(0, 16 << 30).to_string(), "0 of 16 GiB");
     }
 }

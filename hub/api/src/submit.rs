@@ -97,9 +97,9 @@ request! {
         gpu: Option<String> = optional(gpus()),
         /// Memory to reserve for each shard or task. A kind's own estimate applies if it is higher. For a task, this is
         /// also its limit, and defaults to 1 GiB.
-        mem_bytes_min: Option<u64> = optional(Type::Integer(0..=u64::MAX)) in "bytes",
-        /// Scratch space to reserve for each shard or task. A kind's own estimate applies if it is higher.
-        scratch_bytes_min: Option<u64> = optional(Type::Integer(0..=u64::MAX)) in "bytes",
+        memory_bytes: Option<u64> = optional(Type::Integer(0..=u64::MAX)) in "bytes",
+        /// Disk space to reserve for each shard or task. A kind's own estimate applies if it is higher.
+        disk_bytes: Option<u64> = optional(Type::Integer(0..=u64::MAX)) in "bytes",
         /// The agent must be in one of these regions. An empty list allows any region.
         regions: Option<Vec<String>> = optional(list(line("eu"), 0..=WORDS_MAX)),
         /// Software that the agent must have installed.
@@ -181,8 +181,8 @@ impl From<RequirementsRequest> for Requirements {
             cpu_class: request.cpu_class,
             cpus: request.cpus.unwrap_or_default(),
             gpu: request.gpu.as_deref().and_then(Gpus::parse).map(|gpus| gpus.to_string()),
-            mem_bytes_min: request.mem_bytes_min.unwrap_or_default(),
-            scratch_bytes_min: request.scratch_bytes_min.unwrap_or_default(),
+            memory_bytes: request.memory_bytes.unwrap_or_default(),
+            disk_bytes: request.disk_bytes.unwrap_or_default(),
             regions: request.regions.unwrap_or_default(),
             software: request.software.unwrap_or_default(),
         }
@@ -215,8 +215,8 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
 
     let mut requirements = request.requirements.map(Requirements::from).unwrap_or_default();
     requirements.software.extend(adapter.policy(&checked.spec).software);
-    if requirements.mem_bytes_min == 0 {
-        requirements.mem_bytes_min = adapter.tasks().map_or(0, |tasks| tasks.default_memory_bytes(&checked.spec));
+    if requirements.memory_bytes == 0 {
+        requirements.memory_bytes = adapter.tasks().map_or(0, |tasks| tasks.default_memory_bytes(&checked.spec));
     }
     for names in [&mut requirements.regions, &mut requirements.software] {
         names.sort_unstable();

@@ -246,7 +246,7 @@ impl TaskFailure {
                 };
                 failure(Cause::OutOfMemory, &format!("exceeded its memory limit of {limit}{peak}"))
             }
-            Outcome::OutOfDisk => failure(Cause::OutOfDisk, "ran out of scratch space"),
+            Outcome::OutOfDisk => failure(Cause::OutOfDisk, "ran out of disk space"),
             Outcome::MissingOutput { pattern, written, written_count } => {
                 let instead = written_instead(&written, written_count);
                 failure(Cause::MissingOutput, &format!("did not produce the output `{pattern}`; it wrote {instead}"))

@@ -66,7 +66,7 @@ pub struct LogChunk {
     /// Whether the requested offset was dropped, because it belongs to another attempt. The log then starts from 0.
     pub restarted: bool,
     pub source: LogSource,
-    /// The number of bytes right before `offset` that were requested, but not kept because of the job's `log_limit`.
+    /// The number of bytes right before `offset` that were requested, but not kept because of the job's `log_limit_bytes`.
     pub omitted_bytes: u64,
     /// The offset of the first byte of `data`.
     pub offset: u64,

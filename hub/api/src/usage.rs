@@ -134,7 +134,7 @@ impl Measure {
     pub fn of(self, resources: Resources) -> f64 {
         match self {
             Measure::Cpus => resources.cpus.into(),
-            Measure::Memory => resources.mem_bytes as f64,
+            Measure::Memory => resources.memory_bytes as f64,
             Measure::Gpus => resources.gpus,
         }
     }
@@ -143,7 +143,7 @@ impl Measure {
     pub fn show(self, resources: Resources) -> String {
         match self {
             Measure::Cpus => grouped(resources.cpus.into()),
-            Measure::Memory if resources.mem_bytes > 0 => crate::readable::binary_bytes(resources.mem_bytes),
+            Measure::Memory if resources.memory_bytes > 0 => crate::readable::binary_bytes(resources.memory_bytes),
             Measure::Memory | Measure::Gpus => self.of(resources).to_string(),
         }
     }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 const BODY_BYTES_MAX: usize = 1 << 20;
-/// The unit of the fields for memory and scratch space.
+/// The unit of the fields for memory and disk space.
 pub const GIB: f64 = (1u64 << 30) as f64;
 /// The limits of a job that forms have fields for.
 pub const LIMITS: [JobLimit; 2] = [JobLimit::MaxCredits, JobLimit::Deadline];

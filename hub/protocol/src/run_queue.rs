@@ -24,7 +24,7 @@ pub struct RunQueue {
 
 /// A shard needs more than the agent has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the shard needs more memory, GPUs or scratch space than this agent offers")]
+#[error("the shard needs more memory, GPUs or disk space than this agent offers")]
 pub struct TooLarge;
 
 impl RunQueue {

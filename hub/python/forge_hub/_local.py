@@ -162,7 +162,7 @@ class LocalClient(Client):
         # With the hub's default of 1 GiB, a small machine would leave CPUs idle and a large one its memory.
         if options.get("memory") is not None or options.get("max_memory") is not None:
             return dict(options)
-        total_cpus, memory = self._capacity["cpus"], self._capacity["mem_bytes"]
+        total_cpus, memory = self._capacity["cpus"], self._capacity["memory_bytes"]
         cpus = options.get("cpus") or 1
         if isinstance(cpus, str):  # A column of the table
             cpus = 1
@@ -173,7 +173,7 @@ class LocalClient(Client):
         facts = {
             "Dashboard": _display.link(self.url, self.dashboard),
             "CPUs": self._capacity["cpus"],
-            "Memory": f"{self._capacity['mem_bytes'] / 2**30:.1f} GiB",
+            "Memory": f"{self._capacity['memory_bytes'] / 2**30:.1f} GiB",
         }
         return _display.card("Forge Hub on this machine", facts)
 

@@ -85,7 +85,7 @@ def test_job_can_be_awaited_cancelled_retried_and_found_again(hub: forge_hub.Loc
         deadline=timedelta(hours=1),
         max_credits=2.5,
     ).kinds._submit("null", shards=1)
-    assert job.status()["request"]["requirements"]["mem_bytes_min"] == 3 << 29
+    assert job.status()["request"]["requirements"]["memory_bytes"] == 3 << 29
     with pytest.raises(TimeoutError, match=job.id):
         job.result(timeout=0)
     assert not job.done()

@@ -79,7 +79,7 @@ def test_options_reach_the_hub(hub: forge_hub.Client) -> None:
     )
     request = job.wait().status()["request"]
     assert (request["labels"], request["after"][0]["job"]) == ({"k": "a=b"}, first.id)
-    assert (request["requirements"]["cpus"], request["requirements"]["mem_bytes_min"]) == (2, 300_000_000)
+    assert (request["requirements"]["cpus"], request["requirements"]["memory_bytes"]) == (2, 300_000_000)
     assert (request["spec"]["network"], request["spec"]["retries"]) == (True, 1)
     assert "\n[3,793 bytes omitted]\n" in first.log()
 

@@ -95,7 +95,7 @@ def test_rules_get_their_software_resources_and_files(lab, tmp_path_factory):
     lab.sh(f"touch tool.yml; mv tool.txt tool.linux-$(uname -m | sed s/x86_//).pin.txt; {SNAKEMAKE}")
     assert Path("all.txt").read_text() == "hello\nA\nconda\n" and not Path("a b.txt").exists()
     request = json.loads(lab.sh("forge job show contained -o json"))["request"]
-    reserved = [request["requirements"][name] for name in ("cpus", "mem_bytes_min", "scratch_bytes_min")]
+    reserved = [request["requirements"][name] for name in ("cpus", "memory_bytes", "disk_bytes")]
     assert (reserved, request["spec"]["time_limit"]) == ([2, 300e6, 200e6], "5m")
     assert "Nothing to be done" in lab.sh(f"{SNAKEMAKE} 2>&1")
     plan = lab.sh(f"echo '# changed' >> tool.*.pin.txt; {SNAKEMAKE} --dry-run 2>&1")

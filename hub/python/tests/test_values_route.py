@@ -34,7 +34,7 @@ def submit(hub: forge_hub.Client, function: Callable[..., Any], items: Sequence[
         "items": {"base64": base64.b64encode(index + b"".join(pickles)).decode()},
         **settings,
     }
-    body = {"kind": "python", "spec": spec, "requirements": {"mem_bytes_min": 256 << 20}}
+    body = {"kind": "python", "spec": spec, "requirements": {"memory_bytes": 256 << 20}}
     return str(hub.request("POST", "/v1/jobs", body)["id"])
 
 

@@ -37,7 +37,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         lease_limit: Some(reputation.lease_limit().min(worker.window_max())),
         class: capabilities.cpu_class.clone(),
         gpu: capabilities.gpu.clone(),
-        mem_bytes: capabilities.mem_bytes,
+        memory_bytes: capabilities.memory_bytes,
         region: capabilities.region.clone(),
         software: capabilities.software.clone(),
         kinds: capabilities.kinds.clone(),

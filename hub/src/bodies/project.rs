@@ -2,7 +2,7 @@
 
 use forge_api::blob::{Blob, JOBS_MAX};
 use forge_api::file::OCTET_STREAM;
-use forge_api::project::{Key, KeyState, Limits, Project, Quota, Used, VMem};
+use forge_api::project::{Key, KeyState, Limits, Project, Quota, Used, AccumulatorMemory};
 use forge_api::requests::QuotaRequest;
 use forge_api::retention::{ProjectRetention, show_period};
 use forge_api::text;
@@ -25,7 +25,7 @@ pub fn project(id: ProjectId, project: &ProjectRecord, world: &World, used_bytes
         escrow: world.ledger.escrow(id).to_string(),
         allowed_providers: providers().map(|id| id.to_string()).collect(),
         allowed_provider_names: providers().filter_map(|id| Some(world.agents.provider(id)?.name.clone())).collect(),
-        vmem: VMem {
+        accumulators: AccumulatorMemory {
             used_bytes,
             charged_bytes: world.jobs.load(id).accumulator_bytes,
             budget_bytes: project.accumulator_bytes_max(),
@@ -45,7 +45,7 @@ pub fn quota(id: ProjectId, project: &ProjectRecord, world: &World) -> Quota {
             shards: set.shards,
             blob_bytes: project.blob_bytes_max(),
             blob_count: project.blob_count_max(),
-            vmem_bytes: project.accumulator_bytes_max(),
+            accumulator_bytes: project.accumulator_bytes_max(),
             uploads: project.uploads_max(),
             credits_per_day: quota.credits_per_day.clone(),
             submissions_per_minute: set.submissions_per_minute,
@@ -55,7 +55,7 @@ pub fn quota(id: ProjectId, project: &ProjectRecord, world: &World) -> Quota {
             shards: load.started_count,
             blob_bytes: world.tenants.blobs().usage(id).bytes,
             blob_count: world.tenants.blobs().usage(id).count,
-            vmem_bytes: load.accumulator_bytes,
+            accumulator_bytes: load.accumulator_bytes,
             credits_per_day: set.credits_per_day.map(|_| project.spent_today(world.at).to_string()),
             submissions_per_minute: set.submissions_per_minute.map(|_| project.submissions_this_minute(world.at)),
         },
@@ -70,7 +70,7 @@ fn quota_body(set: &forge_event::Quota) -> QuotaRequest {
         shards: set.shards,
         blob_bytes: set.blob_bytes,
         blob_count: set.blob_count,
-        vmem_bytes: set.vmem_bytes,
+        accumulator_bytes: set.accumulator_bytes,
         uploads: set.uploads,
         credits_per_day: set.credits_per_day.map(|credits| credits.to_string()),
         submissions_per_minute: set.submissions_per_minute,

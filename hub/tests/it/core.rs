@@ -126,8 +126,8 @@ async fn join_agent(hub: &Hub) -> (AgentId, Epoch) {
     let agent = AgentId::from_event(enrolled.index);
     let capabilities = Capabilities {
         cpu_class: "avx2".into(),
-        mem_bytes: 16 << 30,
-        scratch_bytes: 100 << 30,
+        memory_bytes: 16 << 30,
+        disk_bytes: 100 << 30,
         ..Capabilities::default()
     };
     let join = Command::Join { agent, node: NodeId(1), cpus: 4, capabilities, crashed: Vec::new(), held: Vec::new() };

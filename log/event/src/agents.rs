@@ -71,9 +71,9 @@ pub struct Capabilities {
     /// `sse2`, `avx2`, `avx512` or `neon`.
     pub cpu_class: String,
     pub gpu: Option<String>,
-    pub mem_bytes: u64,
+    pub memory_bytes: u64,
     /// Disk space for the temporary files of shards.
-    pub scratch_bytes: u64,
+    pub disk_bytes: u64,
     pub region: String,
     /// Installed software, such as `ffmpeg-5.1`. Sorted and deduplicated.
     pub software: Vec<String>,
@@ -139,7 +139,7 @@ impl Capabilities {
     /// Returns the resources of an agent with these capabilities.
     pub fn resources(&self, cpus: u32) -> Resources {
         let gpu_permille = self.gpu.as_deref().map_or(0, |offer| Gpus::of(offer).device_count() * gpu::WHOLE_PERMILLE);
-        Resources { cpus, memory_bytes: self.mem_bytes, gpu_permille, scratch_bytes: self.scratch_bytes }
+        Resources { cpus, memory_bytes: self.memory_bytes, gpu_permille, disk_bytes: self.disk_bytes }
     }
 }
 

@@ -53,7 +53,7 @@ endings! {
     /// The result came from an agent that was proven wrong, or was aggregated with that agent's results.
     Recalled = "recalled":                     Agent,   Unlimited,   Provider, AtOnce;
 
-    /// A shard of a built-in kind exceeded its estimated memory or scratch space, and gets twice as much.
+    /// A shard of a built-in kind exceeded its estimated memory or disk space, and gets twice as much.
     Underestimated = "underestimated":         Hub,     Unlimited,   Provider, AtOnce;
     /// The outputs of a batch of calls were refused together, so each call runs alone.
     Unbatched = "unbatched":                   Hub,     Unlimited,   Client,   AtOnce;
@@ -117,8 +117,8 @@ named! {
     pub enum AttemptLimit {
         /// The job's `retries`.
         Retries = "retries",
-        /// The job's `max_memory`.
-        Memory = "max_memory",
+        /// The job's `max_memory_bytes`.
+        Memory = "max_memory_bytes",
         /// The task's time limit.
         TimeLimit = "time_limit",
         /// The job's `max_attempts`.

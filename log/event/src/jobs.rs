@@ -9,15 +9,15 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// What an agent must offer to run a job's shards. CPUs, GPUs, memory and scratch space are reserved for each shard.
+/// What an agent must offer to run a job's shards. CPUs, GPUs, memory and disk space are reserved for each shard.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub struct Requirements {
     pub cpu_class: Option<String>,
     /// 0 means the default of one CPU.
     pub cpus: u32,
     pub gpu: Option<String>,
-    pub mem_bytes_min: u64,
-    pub scratch_bytes_min: u64,
+    pub memory_bytes: u64,
+    pub disk_bytes: u64,
     /// The agent must be in one of these regions; empty means any. Sorted and deduplicated.
     pub regions: Vec<String>,
     /// The agent must have all of this software. Sorted and deduplicated.
@@ -29,9 +29,9 @@ impl Requirements {
     pub fn resources(&self) -> Resources {
         Resources {
             cpus: self.cpus.max(1),
-            memory_bytes: self.mem_bytes_min,
+            memory_bytes: self.memory_bytes,
             gpu_permille: self.gpu.as_deref().map_or(0, |required| Gpus::of(required).permille),
-            scratch_bytes: self.scratch_bytes_min,
+            disk_bytes: self.disk_bytes,
         }
     }
 }

@@ -19,7 +19,7 @@ pub struct PoolSpec {
     /// The limit on pending and running machines together. It is 0 once the pool has been stopped.
     pub machines_max: u32,
     pub cpus: Option<u32>,
-    pub mem_bytes: Option<u64>,
+    pub memory_bytes: Option<u64>,
     /// A pool that declares GPUs starts machines only for work that needs some.
     pub gpu: Option<String>,
     pub region: Option<String>,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// CPUs, memory, GPUs and scratch space.
+/// CPUs, memory, GPUs and disk space.
 ///
 /// # Examples
 ///
@@ -21,13 +21,13 @@ pub struct Resources {
     /// Thousandths of a GPU.
     pub gpu_permille: u32,
     /// Disk space for temporary files.
-    pub scratch_bytes: u64,
+    pub disk_bytes: u64,
 }
 
 impl Resources {
-    pub const NONE: Resources = Resources { cpus: 0, memory_bytes: 0, gpu_permille: 0, scratch_bytes: 0 };
+    pub const NONE: Resources = Resources { cpus: 0, memory_bytes: 0, gpu_permille: 0, disk_bytes: 0 };
     pub const MAX: Resources =
-        Resources { cpus: u32::MAX, memory_bytes: u64::MAX, gpu_permille: u32::MAX, scratch_bytes: u64::MAX };
+        Resources { cpus: u32::MAX, memory_bytes: u64::MAX, gpu_permille: u32::MAX, disk_bytes: u64::MAX };
 
     /// Returns one CPU with this much memory.
     pub const fn one_cpu(memory_bytes: u64) -> Resources {
@@ -80,15 +80,15 @@ impl Resources {
 
     #[inline]
     fn amounts(self) -> [u64; 4] {
-        [self.cpus.into(), self.memory_bytes, self.gpu_permille.into(), self.scratch_bytes]
+        [self.cpus.into(), self.memory_bytes, self.gpu_permille.into(), self.disk_bytes]
     }
 
     #[inline]
     fn combine(self, other: Resources, operation: impl Fn(u64, u64) -> u64) -> Resources {
         let left = self.amounts();
         let right = other.amounts();
-        let [cpus, memory_bytes, gpu_permille, scratch_bytes] = core::array::from_fn(|i| operation(left[i], right[i]));
+        let [cpus, memory_bytes, gpu_permille, disk_bytes] = core::array::from_fn(|i| operation(left[i], right[i]));
         let narrow = |count| u32::try_from(count).unwrap_or(u32::MAX);
-        Resources { cpus: narrow(cpus), memory_bytes, gpu_permille: narrow(gpu_permille), scratch_bytes }
+        Resources { cpus: narrow(cpus), memory_bytes, gpu_permille: narrow(gpu_permille), disk_bytes }
     }
 }

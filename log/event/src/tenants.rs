@@ -40,7 +40,7 @@ pub struct Quota {
     pub blob_bytes: Option<u64>,
     pub blob_count: Option<u64>,
     /// Memory for the accumulators of running jobs.
-    pub vmem_bytes: Option<u64>,
+    pub accumulator_bytes: Option<u64>,
     /// Concurrent uploads per node.
     pub uploads: Option<u32>,
     /// Credits reserved for jobs per UTC day.

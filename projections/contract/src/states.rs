@@ -143,7 +143,7 @@ named! {
         Draining = "draining",
         /// The agent's lease window is full.
         WindowFull = "window-full",
-        /// The pending shards need CPUs, memory, GPUs or scratch space that running shards have reserved.
+        /// The pending shards need CPUs, memory, GPUs or disk space that running shards have reserved.
         ResourcesReserved = "resources-reserved",
         /// No job has pending shards.
         NothingPending = "nothing-pending",

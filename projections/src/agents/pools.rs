@@ -50,8 +50,8 @@ impl Sample {
 
     /// Returns the properties that distinguish one machine type from another.
     fn key(&self) -> impl PartialEq {
-        let Capabilities { cpu_class, gpu, mem_bytes, software, commands, .. } = &self.capabilities;
-        (self.cpus, mem_bytes >> 30, cpu_class, gpu, software, commands)
+        let Capabilities { cpu_class, gpu, memory_bytes, software, commands, .. } = &self.capabilities;
+        (self.cpus, memory_bytes >> 30, cpu_class, gpu, software, commands)
     }
 }
 
@@ -181,7 +181,7 @@ impl Pool {
             // Free space varies. One full disk must not rule out the work that would start the next machine.
             if let Some(known) = self.samples.iter().find(|known| known.key() == sample.key()) {
                 let offer = &mut sample.capabilities;
-                offer.scratch_bytes = offer.scratch_bytes.max(known.capabilities.scratch_bytes);
+                offer.disk_bytes = offer.disk_bytes.max(known.capabilities.disk_bytes);
             }
             self.samples.retain(|known| known.key() != sample.key());
             self.samples.insert(0, sample);
@@ -404,10 +404,10 @@ mod tests {
     #[test]
     fn full_disk_does_not_shrink_a_pools_offer() {
         let mut pool = Pool::default();
-        for scratch_bytes in [1 << 40, 1] {
-            let capabilities = Capabilities { scratch_bytes, ..Capabilities::default() };
+        for disk_bytes in [1 << 40, 1] {
+            let capabilities = Capabilities { disk_bytes, ..Capabilities::default() };
             pool.learn(EventIndex(1), Sample { cpus: 1, capabilities, is_assumed: false }, Now::default());
         }
-        assert_eq!(pool.samples[0].capacity().scratch_bytes, 1 << 40);
+        assert_eq!(pool.samples[0].capacity().disk_bytes, 1 << 40);
     }
 }

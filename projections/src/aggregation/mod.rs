@@ -2,7 +2,7 @@
 //!
 //! A received result is appended to its agent's [`ResultChain`]. Once the agent has signed the chain up to that point,
 //! the result is folded into an accumulator of its stage. Accumulators are partitioned by agent, so that one agent's
-//! results can be recalled. The user documentation calls the store of accumulators VMem.
+//! results can be recalled.
 
 mod chain;
 mod checkpoints;

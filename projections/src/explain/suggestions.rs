@@ -31,9 +31,9 @@ impl Explainer<'_> {
             let half = required.cpus / 2;
             relax(format!("lower requirements.cpus to {half}"), &|r| r.cpus = half);
         }
-        if required.mem_bytes_min > 0 && required.mem_bytes_min == demand.required.mem_bytes_min {
-            let half = required.mem_bytes_min / 2;
-            relax(format!("lower requirements.mem_bytes_min to {half}"), &|r| r.mem_bytes_min = half);
+        if required.memory_bytes > 0 && required.memory_bytes == demand.required.memory_bytes {
+            let half = required.memory_bytes / 2;
+            relax(format!("lower requirements.memory_bytes to {half}"), &|r| r.memory_bytes = half);
         }
         if !required.regions.is_empty() {
             let others = self.other_regions(&required.regions);

@@ -60,7 +60,7 @@ impl Stage {
             demand.to_mut().required.cpus = cpus.of(self.local(shard));
         }
         if let Some(memory) = &self.needs.memory_mib {
-            demand.to_mut().required.mem_bytes_min = u64::from(memory.of(self.local(shard))) << 20;
+            demand.to_mut().required.memory_bytes = u64::from(memory.of(self.local(shard))) << 20;
         }
         demand
     }

@@ -15,17 +15,17 @@ pub struct AgentClass {
     pub software: Vec<String>,
     pub kinds: Vec<String>,
     /// ⌊log₂ memory in bytes⌋, or 0 if unknown.
-    pub mem_log2: u8,
+    pub memory_log2: u8,
     /// The agents' provider and what it allows, if they run any project's commands.
     pub commands: Option<(ProviderId, CommandConsent)>,
 }
 
 impl AgentClass {
     pub(super) fn of(capabilities: &Capabilities, provider: ProviderId) -> AgentClass {
-        let Capabilities { cpu_class, gpu, mem_bytes, region, software, kinds, commands, .. } = capabilities.clone();
-        let mem_log2 = mem_bytes.checked_ilog2().unwrap_or(0) as u8;
+        let Capabilities { cpu_class, gpu, memory_bytes, region, software, kinds, commands, .. } = capabilities.clone();
+        let memory_log2 = memory_bytes.checked_ilog2().unwrap_or(0) as u8;
         let commands = (!commands.projects.is_empty()).then_some((provider, commands));
-        AgentClass { cpu_class, gpu, region, software, kinds, mem_log2, commands }
+        AgentClass { cpu_class, gpu, region, software, kinds, memory_log2, commands }
     }
 
     /// Returns the class that has only this much of the GPUs. Even with 0, it differs from that of agents without GPUs.
@@ -50,7 +50,7 @@ impl AgentClass {
             && (self.kinds.is_empty() || kind.as_ref().is_none_or(|kind| self.kinds.contains(kind)))
             && (required.regions.is_empty() || required.regions.contains(&self.region))
             && required.software.iter().all(|name| self.software.contains(name))
-            && u32::from(self.mem_log2) >= required.mem_bytes_min.checked_ilog2().unwrap_or(0)
+            && u32::from(self.memory_log2) >= required.memory_bytes.checked_ilog2().unwrap_or(0)
     }
 }
 

@@ -62,11 +62,11 @@ impl Workers {
         if let Some(gpu) = &all.gpu {
             add(format!("gpu={gpu}"), Requirements { gpu: Some(gpu.clone()), ..none() });
         }
-        if let mem_bytes_min @ 1.. = all.mem_bytes_min {
-            add(format!("memory>={}", size(mem_bytes_min)), Requirements { mem_bytes_min, ..none() });
+        if let memory_bytes @ 1.. = all.memory_bytes {
+            add(format!("memory>={}", size(memory_bytes)), Requirements { memory_bytes, ..none() });
         }
-        if let scratch_bytes_min @ 1.. = all.scratch_bytes_min {
-            add(format!("scratch>={}", size(scratch_bytes_min)), Requirements { scratch_bytes_min, ..none() });
+        if let disk_bytes @ 1.. = all.disk_bytes {
+            add(format!("disk>={}", size(disk_bytes)), Requirements { disk_bytes, ..none() });
         }
         if !all.regions.is_empty() {
             let name = format!("region in [{}]", all.regions.join(","));

@@ -98,8 +98,8 @@ impl History {
     pub(super) fn adjust<'d>(&self, mut demand: Cow<'d, Demand>) -> Cow<'d, Demand> {
         if let Some(raised) = self.raised {
             let required = &mut demand.to_mut().required;
-            required.mem_bytes_min = raised.memory_bytes;
-            required.scratch_bytes_min = raised.scratch_bytes;
+            required.memory_bytes = raised.memory_bytes;
+            required.disk_bytes = raised.disk_bytes;
         }
         if self.setbacks.is_suspect() {
             demand.to_mut().sharing = Sharing::Exclusive;

@@ -66,7 +66,7 @@ impl Project {
     }
 
     pub fn accumulator_bytes_max(&self) -> u64 {
-        self.quota.vmem_bytes.unwrap_or(ACCUMULATOR_BYTES_MAX)
+        self.quota.accumulator_bytes.unwrap_or(ACCUMULATOR_BYTES_MAX)
     }
 
     pub fn uploads_max(&self) -> u32 {

@@ -247,7 +247,7 @@ fn cpu_work_goes_to_a_gpu_machine_only_once_the_others_are_busy() {
 fn unused_requirements_and_agent_classes_are_garbage_collected() {
     let mut fixture = Fixture::new(&[in_region("eu")]);
     for number in 0..20 {
-        let requirements = Requirements { mem_bytes_min: 1024 + number, ..Requirements::default() };
+        let requirements = Requirements { memory_bytes: 1024 + number, ..Requirements::default() };
         let job = fixture.submit(JobSubmitted { requirements, ..Hub::submission(fixture.project, 1) });
         let cancelled = fixture.hub.api_fact(JobCancelRequested { job, reason: None });
         let capabilities = Capabilities { software: vec![format!("tool-{number}")], ..Hub::capabilities() };

@@ -165,7 +165,7 @@ fn capabilities(number: usize) -> Capabilities {
     Capabilities {
         cpu_class: ["sse2", "avx2", "avx512"][pick(0, 3)].into(),
         gpu: (pick(1, 4) == 0).then(|| "a100".into()),
-        mem_bytes: [8u64, 32, 128][pick(2, 3)] << 30,
+        memory_bytes: [8u64, 32, 128][pick(2, 3)] << 30,
         region: ["eu", "us", "ap"][pick(3, 3)].into(),
         software: if pick(4, 2) == 0 { vec!["ffmpeg-5.1".into()] } else { Vec::new() },
         ..Capabilities::default()
@@ -180,8 +180,8 @@ fn shapes() -> Vec<Requirements> {
         Requirements { cpu_class: Some("avx2".into()), ..any.clone() },
         Requirements { cpu_class: Some("avx512".into()), regions: vec!["eu".into()], ..any.clone() },
         Requirements { gpu: Some("a100".into()), ..any.clone() },
-        Requirements { mem_bytes_min: 64 << 30, regions: vec!["ap".into(), "us".into()], ..any.clone() },
-        Requirements { gpu: Some("a100".into()), software: vec!["ffmpeg-5.1".into()], mem_bytes_min: 100 << 30, ..any },
+        Requirements { memory_bytes: 64 << 30, regions: vec!["ap".into(), "us".into()], ..any.clone() },
+        Requirements { gpu: Some("a100".into()), software: vec!["ffmpeg-5.1".into()], memory_bytes: 100 << 30, ..any },
     ]
 }
 

@@ -66,8 +66,8 @@ impl SharedAgent {
         let capacity = WORKER.times(cpus.into());
         let capabilities = Capabilities {
             cpu_class: "avx2".into(),
-            mem_bytes: capacity.memory_bytes,
-            scratch_bytes: 1 << 40,
+            memory_bytes: capacity.memory_bytes,
+            disk_bytes: 1 << 40,
             software: vec!["python-3.12".into()],
             commands: CommandConsent { projects: vec![PROJECT.to_string()], ..CommandConsent::default() },
             ..Capabilities::default()

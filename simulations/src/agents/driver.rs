@@ -147,7 +147,7 @@ fn capabilities(cpus: u32) -> Capabilities {
     Capabilities {
         cpu_class: "avx2".into(),
         gpu: (cpus > 2).then(|| "sim-80gb:2".into()),
-        mem_bytes: AGENT_MEMORY_BYTES,
+        memory_bytes: AGENT_MEMORY_BYTES,
         region: "sim".into(),
         commands: CommandConsent {
             projects: vec![PROJECT.to_string()],

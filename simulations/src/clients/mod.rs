@@ -189,7 +189,7 @@ impl Client {
         };
         if !self.is_beside_long_shards && rng.chance(250) {
             job.requirements.cpus = *rng.pick(&[1, 1, 2, AGENT_CPUS_MAX]);
-            job.requirements.mem_bytes_min = AGENT_MEMORY_BYTES / 10 * rng.pick(&[0, 2, 4, 9]);
+            job.requirements.memory_bytes = AGENT_MEMORY_BYTES / 10 * rng.pick(&[0, 2, 4, 9]);
         }
         job.into()
     }

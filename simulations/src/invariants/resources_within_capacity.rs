@@ -59,14 +59,14 @@ impl ResourcesWithinCapacity {
     fn record(&mut self, index: EventIndex, event: &Event) {
         match event {
             Event::JobSubmitted(e) => {
-                let Requirements { cpus, mem_bytes_min, .. } = e.requirements;
+                let Requirements { cpus, memory_bytes, .. } = e.requirements;
                 let spec: serde_json::Value = serde_json::from_slice(&e.spec).unwrap_or_default();
                 let is_long = spec["sleep_us"].as_u64().is_some_and(|sleep_us| sleep_us > SHORT_SLEEP_US_MAX);
-                let needs = Amount { cpus: cpus.max(1).into(), memory_bytes: mem_bytes_min };
+                let needs = Amount { cpus: cpus.max(1).into(), memory_bytes };
                 self.jobs.insert(JobId::from_event(index), (needs, is_long));
             }
             Event::AgentJoined(e) => {
-                self.declared.insert(e.agent, Amount { cpus: e.cpus.into(), memory_bytes: e.capabilities.mem_bytes });
+                self.declared.insert(e.agent, Amount { cpus: e.cpus.into(), memory_bytes: e.capabilities.memory_bytes });
             }
             Event::ShardAssigned(e) => {
                 let (needs, is_long) = self.jobs[&e.job];

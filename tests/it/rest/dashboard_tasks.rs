@@ -19,7 +19,7 @@ async fn command_is_tabulated_plotted_and_retried_without_trusting_its_output() 
         echo '{"loss": -{n}, "'$s'": "=1"}'"#;
     let spec = json!({"argv": ["sh", "-c", script], "each": [{"name": "n", "from": 1, "to": 3}], "outputs": ["*.html"],
         "seed": u64::MAX});
-    let body = json!({"kind": "command", "spec": spec, "requirements": {"mem_bytes_min": 64 << 20}});
+    let body = json!({"kind": "command", "spec": spec, "requirements": {"memory_bytes": 64 << 20}});
     let job = Job::submit(&client, body).await;
     job.finished(&client).await;
     let browser = Browser::log_in(&client).await;
@@ -49,11 +49,11 @@ async fn command_is_tabulated_plotted_and_retried_without_trusting_its_output() 
     let past = browser.get(&format!("{path}?at={}", job.finished(&client).await["updated_index"])).await;
     assert!(past.status == 200 && past.text.contains("Individual tasks have no history"), "{}", past.text);
 
-    let form = "failed_only=true&mem_bytes_min=0.125&time_limit=2h";
+    let form = "failed_only=true&memory_bytes=0.125&time_limit=2h";
     let retry = browser.send(Method::POST, &format!("{path}/retry"), &[("origin", &*client.url)], form).await;
     assert_eq!(retry.status, 303, "{}", retry.text);
     let retried = client.get(&format!("/v1{}?until=terminal&wait=60s", retry.location)).await.is(200).json();
-    let settings = [&retried["request"]["spec"]["time_limit"], &retried["shard_resources"]["mem_bytes"]];
+    let settings = [&retried["request"]["spec"]["time_limit"], &retried["shard_resources"]["memory_bytes"]];
     assert_eq!(json!([settings, retried["tasks"]["reused"]]), json!([["2h", 128 << 20], 2]));
 }
 

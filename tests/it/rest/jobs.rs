@@ -139,7 +139,7 @@ async fn project_quotas_are_enforced() {
         let etag = etag.to_owned();
         async move { admin.send(Method::PUT, path, &[("if-match", &*etag)], Some(body)).await }
     };
-    let quota = json!({"credits": null, "shards": 2, "blob_bytes": 10, "blob_count": null, "vmem_bytes": null, "uploads": 3,
+    let quota = json!({"credits": null, "shards": 2, "blob_bytes": 10, "blob_count": null, "accumulator_bytes": null, "uploads": 3,
         "credits_per_day": null, "submissions_per_minute": null});
     let changed = set(quota.clone(), &seen).await.is(200);
     assert_eq!((&changed.json()["quota"], &changed.json()["limits"]["uploads"]), (&quota, &json!(3)));

@@ -85,11 +85,11 @@ async fn requests_are_rate_limited_per_key() {
 }
 
 #[tokio::test]
-async fn project_over_its_vmem_quota_is_throttled_alone() {
+async fn project_over_its_accumulator_quota_is_throttled_alone() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     // Without agents, the accumulators of open jobs add up.
-    let quota = json!({"vmem_bytes": 200_000});
+    let quota = json!({"accumulator_bytes": 200_000});
     client.send(Method::PUT, &format!("/v1/projects/{PROJECT}/quota"), &[], Some(quota)).await.is(200);
     for _ in 0..3 {
         client.post("/v1/jobs", null_job(1000, 0)).await.is(201);

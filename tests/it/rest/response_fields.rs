@@ -37,12 +37,12 @@ async fn plan_reports_cost_eta_and_rejected_agents() {
     assert_eq!(plan["shards"]["est_basis"], "model");
     let job = Job::submit(&client, null_job(8, 100_000)).await;
     let if_charged =
-        |project: Value| project["vmem"]["charged_bytes"].as_u64().filter(|bytes| *bytes > 0).map(|_| project);
+        |project: Value| project["accumulators"]["charged_bytes"].as_u64().filter(|bytes| *bytes > 0).map(|_| project);
     let project = format!("/v1/projects/{PROJECT}");
     let project =
-        until("the project is charged for VMem", async || if_charged(client.get(&project).await.is(200).json())).await;
-    assert!(project["vmem"]["used_bytes"].as_u64() <= project["vmem"]["charged_bytes"].as_u64(), "{project}");
-    assert_eq!(project["vmem"]["budget_bytes"], 256 << 20);
+        until("the project is charged for accumulators", async || if_charged(client.get(&project).await.is(200).json())).await;
+    assert!(project["accumulators"]["used_bytes"].as_u64() <= project["accumulators"]["charged_bytes"].as_u64(), "{project}");
+    assert_eq!(project["accumulators"]["budget_bytes"], 256 << 20);
     job.result(&client).await;
     let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json();
     assert_eq!(shown["metadata"], json!({"payload_bytes": 0, "shards": 8, "sleep_us": 100_000}));
@@ -114,7 +114,7 @@ async fn members_report_rtt_version_and_free_disk_space() {
         .await;
         for member in members.as_array().expect("members") {
             assert_eq!(member["version"], *version, "{member}");
-            assert!(member["disk_free"].as_u64() > Some(0), "{member}");
+            assert!(member["disk_free_bytes"].as_u64() > Some(0), "{member}");
             assert_eq!(member["rtt_ms"].is_null(), member["id"] == *node, "only remote members have an RTT: {member}");
             assert!(member["rtt_ms"].is_null() || member["rtt_ms"].as_f64() > Some(0.0), "{member}");
             assert!(["addr", "role", "state"].iter().all(|f| member[f].is_string()), "{member}");

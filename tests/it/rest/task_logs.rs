@@ -7,7 +7,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 fn shell(script: &str) -> Value {
-    json!({"kind": "command", "spec": {"argv": ["sh", "-c", script]}, "requirements": {"mem_bytes_min": 64 << 20}})
+    json!({"kind": "command", "spec": {"argv": ["sh", "-c", script]}, "requirements": {"memory_bytes": 64 << 20}})
 }
 
 async fn chunk(client: &Client, job: &Job, query: &str) -> LogChunk {
@@ -64,7 +64,7 @@ async fn every_byte_is_delivered_once_or_counted_as_omitted() {
     assert!(follow(&client, &whole).await == printed);
 
     let mut limited = shell("seq 1 100000");
-    limited["spec"]["log_limit"] = 100.into();
+    limited["spec"]["log_limit_bytes"] = 100.into();
     let limited = Job::submit(&client, limited).await;
     limited.finished(&client).await;
     let expected = [&printed[..50], &vec![b'?'; printed.len() - 100], &printed[printed.len() - 50..]].concat();

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 fn shell(script: &str, time_limit: &str) -> Value {
     let spec = json!({"argv": ["sh", "-c", script], "time_limit": time_limit, "checkpoint": ["state"]});
-    json!({"kind": "command", "spec": spec, "requirements": {"mem_bytes_min": 256 << 20}})
+    json!({"kind": "command", "spec": spec, "requirements": {"memory_bytes": 256 << 20}})
 }
 
 async fn task(client: &Client, job: &Job) -> Value {
@@ -32,7 +32,7 @@ async fn every_node_shows_what_a_task_uses_and_a_raised_limit_outlives_the_leade
         let is_settled = |live: &LiveUsage| live.memory_bytes >= Some(64 << 20) && live.cpus < Some(0.2);
         let live = live(&cluster.client_of(&node), &job, is_settled).await;
         assert!(live.memory_bytes < Some(80 << 20), "{live:?}");
-        assert_eq!((live.elapsed_ms + live.time_left_ms, live.reserved.mem_bytes), (600_000, 256 << 20));
+        assert_eq!((live.elapsed_ms + live.time_left_ms, live.reserved.memory_bytes), (600_000, 256 << 20));
     }
 
     let path = format!("/v1/jobs/{}", job.id);

@@ -34,7 +34,7 @@ async fn finished_tasks_are_filtered_sorted_summarized_and_downloaded() {
     let script = r#"mkdir out; : > out/empty; printf '<script>%s' {task} > 'out/a b.html'
         [ {Exit_code} = 0 ] && echo '{"half": {task}.5, "note": "ok"}'; exit {Exit_code}"#;
     let spec = json!({"argv": ["sh", "-c", script], "each": [{"table": table}], "outputs": ["out"]});
-    let body = json!({"kind": "command", "spec": spec, "requirements": {"mem_bytes_min": 64 << 20}});
+    let body = json!({"kind": "command", "spec": spec, "requirements": {"memory_bytes": 64 << 20}});
     let job = Job::submit(&client, body).await;
     let finished = job.finished(&client).await;
     assert_eq!(finished["error"]["code"], "tasks-failed");
@@ -122,7 +122,7 @@ async fn unfinished_tasks_of_a_huge_job_are_paged_and_followed() {
     );
     assert_eq!(client.get(&format!("{tasks}?sort=b")).await.is(400).problem(), "invalid-request");
     let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json();
-    assert_eq!(shown["shard_resources"]["mem_bytes"], 1 << 30, "{shown}");
+    assert_eq!(shown["shard_resources"]["memory_bytes"], 1 << 30, "{shown}");
 
     let (finished, token) = page(&client, &format!("{tasks}?sort=finished")).await;
     assert!(finished.is_empty());

@@ -11,7 +11,7 @@ async fn member(admin: &Client, project: &str, name: &str) -> Client {
 }
 
 fn command(script: &str, cpus: u32) -> Value {
-    let requirements = json!({"cpus": cpus, "mem_bytes_min": 64 << 20});
+    let requirements = json!({"cpus": cpus, "memory_bytes": 64 << 20});
     json!({"kind": "command", "spec": {"argv": ["sh", "-c", script]}, "requirements": requirements})
 }
 

@@ -97,7 +97,7 @@ impl AgentConfig {
         TaskConfig {
             data: self.data.clone(),
             cpus: self.cpus.max(1),
-            scratch_bytes: self.disk_bytes - self.cache_bytes(),
+            disk_bytes: self.disk_bytes - self.cache_bytes(),
             cache_bytes: self.cache_bytes(),
             gpus: self.gpus.clone(),
             allows_network: self.commands.network,

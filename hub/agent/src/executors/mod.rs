@@ -51,7 +51,7 @@ pub fn kinds() -> Vec<&'static str> {
 pub struct TaskConfig {
     pub(crate) data: PathBuf,
     pub(crate) cpus: u32,
-    pub(crate) scratch_bytes: u64,
+    pub(crate) disk_bytes: u64,
     pub(crate) cache_bytes: u64,
     pub(crate) gpus: Arc<gpus::Inventory>,
     pub(crate) allows_network: bool,

@@ -45,7 +45,7 @@ pub fn main() -> io::Result<()> {
 
 fn confine(profile: &Profile) -> io::Result<()> {
     // One byte more than the limit, so that a task that ignores `SIGXFSZ` is still found to have exceeded it.
-    let file_bytes_max = profile.limits.scratch_bytes.map(|bytes| bytes.saturating_add(1));
+    let file_bytes_max = profile.limits.disk_bytes.map(|bytes| bytes.saturating_add(1));
     for (resource, limit) in [(Resource::Core, Some(0)), (Resource::Fsize, file_bytes_max)] {
         if limit.is_some() {
             // This fails only if the limit is already lower.

@@ -15,7 +15,7 @@ const OBJECT_BYTES: u64 = 512;
 /// The default capacities of a pipe and a socket. They are charged in full, because their contents cannot be measured.
 const PIPE_BYTES: u64 = 64 << 10;
 const SOCKET_BYTES: u64 = 256 << 10;
-/// Paths whose deleted files are not scratch space: they count as memory, or are libraries that have been upgraded.
+/// Paths whose deleted files are not disk space: they count as memory, or are libraries that have been upgraded.
 const NOT_SCRATCH: [&str; 3] = ["/dev/shm/", "/usr/lib", "/lib"];
 /// A few files that cannot be measured are normal: runtimes unpack libraries, load them and delete them.
 const UNMEASURED_MAX: usize = 16;

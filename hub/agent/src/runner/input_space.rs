@@ -42,7 +42,7 @@ impl InputSpace {
             return Ok(());
         }
         let detail =
-            format!("the task's inputs need {bytes} bytes, but the agent has {bytes_max} bytes of scratch space");
+            format!("the task's inputs need {bytes} bytes, but the agent has {bytes_max} bytes of disk space");
         Err(Stop::failed(FailureCode::InputsTooLarge, detail))
     }
 
@@ -58,7 +58,7 @@ impl InputSpace {
     pub(super) fn claim(&self, input: &InputFile) -> Result<Claim, Stop> {
         let claim = Claim { bytes: disk_bytes(input), copied_bytes: self.copied_bytes.clone() };
         if self.copied_bytes.fetch_add(claim.bytes, Ordering::Relaxed).saturating_add(claim.bytes) > self.bytes_max {
-            return Err(disk::full_fault("the inputs of other tasks take up its scratch space").into());
+            return Err(disk::full_fault("the inputs of other tasks take up its disk space").into());
         }
         Ok(claim)
     }

@@ -84,7 +84,7 @@ impl Sandbox {
     ///
     /// | Code | Cause |
     /// |---|---|
-    /// | `out-of-memory`, `scratch-limit`, `time-limit` | the task exceeded one of its `limits` |
+    /// | `out-of-memory`, `disk-limit`, `time-limit` | the task exceeded one of its `limits` |
     /// | `crashed` | a fault in the task, such as a segmentation fault or a stack overflow |
     /// | `killed` | a signal from outside, which says nothing about the task |
     /// | `sandbox-unavailable` | the task could not be confined or started |
@@ -123,9 +123,9 @@ fn outcome(end: End, action: &Action, limits: Limits) -> Result<i32, Stop> {
             FailureCode::OutOfMemory,
             format!("{name} exceeded its memory limit of {} MiB", mebibytes(limits.memory_bytes)),
         ),
-        End::ScratchExceeded => {
-            let limit = mebibytes(limits.scratch_bytes);
-            (FailureCode::ScratchLimit, format!("{name} exceeded its limit of {limit} MiB of scratch space"))
+        End::DiskExceeded => {
+            let limit = mebibytes(limits.disk_bytes);
+            (FailureCode::DiskLimit, format!("{name} exceeded its limit of {limit} MiB of disk space"))
         }
         End::TimeExceeded => {
             (FailureCode::TimeLimit, format!("{name} exceeded its time limit of {} s", limits.time.as_secs()))

@@ -48,7 +48,7 @@ pub struct Profile {
     pub readable: Vec<String>,
     /// What to hide within the readable paths and the mounts: as tasks see it or, without namespaces, by its real path.
     pub private: Vec<OsString>,
-    /// The inode numbers of the files and directories in [`WORK`] that do not count as scratch space.
+    /// The inode numbers of the files and directories in [`WORK`] that do not count as disk space.
     pub input_inodes: BTreeSet<u64>,
     /// Set for users' programs, which need more of the system than ffmpeg and the NetCDF-4 reader do.
     pub commands: Option<CommandProfile>,
@@ -96,7 +96,7 @@ pub type Ready = Result<(), String>;
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Order {
     pub action: Action,
-    /// The size of the inputs that only this task has, which is added to the limit on scratch space.
+    /// The size of the inputs that only this task has, which is added to the limit on disk space.
     pub input_bytes: u64,
     /// Whether the task is a worker. The order is then followed by a socket, which becomes its standard input.
     pub is_worker: bool,
@@ -148,7 +148,7 @@ pub enum End {
     Exited(i32),
     Signalled(i32),
     MemoryExceeded,
-    ScratchExceeded,
+    DiskExceeded,
     TimeExceeded,
     /// The program could not be executed, with this `errno`.
     NotExecuted(i32),

@@ -70,7 +70,7 @@ pub struct Limits {
     /// Anonymous memory, resident or swapped.
     pub memory_bytes: Option<u64>,
     /// The size of the scratch directory, not counting inputs.
-    pub scratch_bytes: Option<u64>,
+    pub disk_bytes: Option<u64>,
     /// Wall-clock time.
     pub time: Duration,
     /// The time between SIGTERM and SIGKILL.
@@ -84,7 +84,7 @@ impl Limits {
         Limits {
             cpus: (reserved.cpus > 0).then_some(reserved.cpus),
             memory_bytes: limit(reserved.memory_bytes),
-            scratch_bytes: limit(reserved.scratch_bytes),
+            disk_bytes: limit(reserved.disk_bytes),
             time,
             grace_period: Duration::ZERO,
         }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 /// The interval between memory samples grows to this multiple of what a sample takes, but not beyond [`SLOW_INTERVAL_MAX`].
 const SAMPLE_COST_FACTOR: u32 = 20;
 const SLOW_INTERVAL_MAX: Duration = Duration::from_millis(500);
-/// Scratch space is measured less often, because it takes a walk of the directory.
+/// Disk space is measured less often, because it takes a walk of the directory.
 const SCRATCH_INTERVAL: Duration = Duration::from_millis(200);
 /// Replaces [`SCRATCH_INTERVAL`] while neither the task's memory nor the free disk space changes.
 const QUIET_SCRATCH_INTERVAL: Duration = Duration::from_secs(3);
@@ -129,8 +129,8 @@ impl Confined {
                 peak_memory_bytes = peak_memory_bytes.max(self.profile.limits.memory_bytes.unwrap_or(0));
                 End::MemoryExceeded
             }
-            End::Signalled(signal) if signal == Signal::XFSZ.as_raw() => End::ScratchExceeded,
-            End::Exited(_) if self.exceeds_scratch(order, &Held::default()) => End::ScratchExceeded,
+            End::Signalled(signal) if signal == Signal::XFSZ.as_raw() => End::DiskExceeded,
+            End::Exited(_) if self.exceeds_scratch(order, &Held::default()) => End::DiskExceeded,
             end => end,
         };
         Ok(Report {
@@ -243,7 +243,7 @@ impl Confined {
                 );
                 held_memory = held.memory();
                 if self.exceeds_scratch(order, &held) {
-                    return Ok(Report::new(End::ScratchExceeded, false));
+                    return Ok(Report::new(End::DiskExceeded, false));
                 }
                 scratch_due = walked + scratch_interval.max(walked.elapsed() * SAMPLE_COST_FACTOR);
             }
@@ -266,7 +266,7 @@ impl Confined {
             held.disk_bytes(usage::disk_bytes(&folders, input_inodes), lost_bytes)
                 > limit.saturating_add(order.input_bytes)
         };
-        limits.scratch_bytes.is_some_and(exceeds)
+        limits.disk_bytes.is_some_and(exceeds)
     }
 
     /// Returns how the confined process ended, which is how its task did if it sent no report.

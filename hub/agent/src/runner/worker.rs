@@ -1,7 +1,7 @@
 //! A program that keeps running in a workspace, and serves requests over a socket that is its standard input.
 //!
 //! The agent talks to it directly, so a request costs the supervisor nothing. The supervisor still enforces the limits on
-//! memory and scratch space, but samples at the full rate only because the agent asks it to while it waits for a reply.
+//! memory and disk space, but samples at the full rate only because the agent asks it to while it waits for a reply.
 
 use super::message::{self, End, Order, Status, Usage};
 use super::pace::INTERVAL_MIN;

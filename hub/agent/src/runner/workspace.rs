@@ -149,8 +149,8 @@ impl Workspace {
         if !(isolation.has_namespaces() || denies_chmod(isolation) || is_public) {
             // A task can change these inputs, so they are measured and checked like its other files.
             workspace.profile.input_inodes.clear();
-            workspace.profile.limits.scratch_bytes =
-                limits.scratch_bytes.map(|bytes| bytes.saturating_add(input_bytes));
+            workspace.profile.limits.disk_bytes =
+                limits.disk_bytes.map(|bytes| bytes.saturating_add(input_bytes));
         }
         workspace.profile.commands =
             Some(CommandProfile { has_network, is_installer, is_interactive, devices, inputs, mounts, image });
@@ -417,7 +417,7 @@ impl Workspace {
     }
 }
 
-/// Returns the most scratch space that an input can count as, with its folders.
+/// Returns the most disk space that an input can count as, with its folders.
 fn staged_bytes(input: &InputFile) -> u64 {
     let entries = input.path().split('/').count() as u64;
     input.entry.bytes() + 2 * entries * ENTRY_BYTES

@@ -43,7 +43,7 @@ fn storage_failure_is_retried_but_bad_input_is_not() {
 #[test]
 fn retry_doubles_the_limits_that_tasks_exceeded() {
     let mut job = Job::at_submission(JobId(5), &JobSubmitted::default(), Timestamp(0));
-    job.shard_resources = Some(Resources { cpus: 1, mem_bytes: 1 << 30, gpus: 0.0, scratch_bytes: 0 });
+    job.shard_resources = Some(Resources { cpus: 1, memory_bytes: 1 << 30, gpus: 0.0, disk_bytes: 0 });
     let raised = Cause::ALL.into_iter().filter_map(|cause| RaisedLimit::against(cause, &job, &Spec::default()));
     let retry = Suggestion::retry("retry", "j5", true, raised.collect());
     assert_eq!(retry.for_cli(), "retry: forge job retry j5 --failed --time-limit 2h --memory 2GiB");

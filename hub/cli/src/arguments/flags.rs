@@ -30,9 +30,11 @@ pub fn name(field: &str) -> String {
     match field {
         "inputs" | "task_inputs" => "input".into(),
         "outputs" | "labels" | "regions" | "secrets" | "volumes" => field.trim_end_matches('s').into(),
-        "mem_bytes_min" => "memory".into(),
+        "memory_bytes" => "memory".into(),
         _ if let Some(flag) = field.strip_suffix("_from") => name(flag),
-        "scratch_bytes_min" => "disk".into(),
+        "disk_bytes" => "disk".into(),
+        "max_memory_bytes" => "max-memory".into(),
+        "log_limit_bytes" => "log-limit".into(),
         _ => field.replace('_', "-"),
     }
 }
@@ -207,7 +209,7 @@ mod tests {
     #[test]
     fn values_are_converted_to_the_syntax_of_the_hub() {
         let body = given::<RetryRequest>("--region eu --region us --mem 2MB --gpus 2 --time-limit 1h30m --network");
-        let requirements = json!({"regions": ["eu", "us"], "mem_bytes_min": 2_000_000, "gpu": "2"});
+        let requirements = json!({"regions": ["eu", "us"], "memory_bytes": 2_000_000, "gpu": "2"});
         assert_eq!(body.expect("valid"), json!({"requirements": requirements, "time_limit": "90m", "network": true}));
         for line in ["--memory 8", "--label a", "--deadline 5", "--retries many"] {
             assert!(given::<RetryRequest>(line).is_err(), "{line}");

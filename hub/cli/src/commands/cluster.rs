@@ -97,7 +97,7 @@ const MEMBERS: &[Column<Member>] = &[
     field!("LAG", lag),
     column("FILES", |member| member.files.as_ref().map_or(NONE.into(), MemberFiles::progress)),
     column("RTT (ms)", |member| member.round_trips().unwrap_or(NONE.into())),
-    column("DISK FREE", |member| member.disk_free.map_or(NONE.into(), bytes)),
+    column("DISK FREE", |member| member.disk_free_bytes.map_or(NONE.into(), bytes)),
     field!("VERSION", version),
     field!("ADDRESS", addr),
     wide(field!("LAST CONTACT (ms)", last_contact_ms)),

@@ -142,7 +142,7 @@ pub struct QuotaChanges {
     blob_count: Option<String>,
     /// Maximum accumulator memory for active jobs in bytes, or `none` for the default
     #[arg(long, value_name = "BYTES")]
-    vmem_bytes: Option<String>,
+    accumulator_bytes: Option<String>,
     /// Maximum concurrent uploads per node, or `none` for the default
     #[arg(long, value_name = "N")]
     uploads: Option<String>,
@@ -162,7 +162,7 @@ impl QuotaChanges {
             shards: updated(&self.shards, &quota.shards, count)?,
             blob_bytes: updated(&self.blob_bytes, &quota.blob_bytes, count)?,
             blob_count: updated(&self.blob_count, &quota.blob_count, count)?,
-            vmem_bytes: updated(&self.vmem_bytes, &quota.vmem_bytes, count)?,
+            accumulator_bytes: updated(&self.accumulator_bytes, &quota.accumulator_bytes, count)?,
             uploads: updated(&self.uploads, &quota.uploads, count)?,
             credits_per_day: updated(&self.credits_per_day, &quota.credits_per_day, amount)?,
             submissions_per_minute: updated(&self.submissions_per_minute, &quota.submissions_per_minute, count)?,
@@ -195,9 +195,9 @@ const PROJECT: &[Column<Project>] = &[
     wide_if(field!("RESERVED", escrow), |project| project.unlimited),
     column("QUOTA", |project| overrides(&project.quota_overrides)),
     field!("WEIGHT", weight),
-    column("MEMORY", |project| format!("{} / {}", bytes(project.vmem.charged_bytes), bytes(project.vmem.budget_bytes))),
+    column("MEMORY", |project| format!("{} / {}", bytes(project.accumulators.charged_bytes), bytes(project.accumulators.budget_bytes))),
     field!("PROVIDERS", allowed_provider_names),
-    wide(column("MEMORY USED", |project| bytes(project.vmem.used_bytes))),
+    wide(column("MEMORY USED", |project| bytes(project.accumulators.used_bytes))),
 ];
 
 const TRANSFER: &[Column<Transfer>] = &[field!("transfer", transfer), field!("amount", amount)];
@@ -210,7 +210,7 @@ const QUOTA: &[Column<Quota>] = &[
     column("shards", |quota| usage(&quota.used.shards, &quota.limits.shards)),
     column("blob storage", |quota| usage(&bytes(quota.used.blob_bytes), &bytes(quota.limits.blob_bytes))),
     column("blobs", |quota| usage(&quota.used.blob_count, &quota.limits.blob_count)),
-    column("memory", |quota| usage(&bytes(quota.used.vmem_bytes), &bytes(quota.limits.vmem_bytes))),
+    column("memory", |quota| usage(&bytes(quota.used.accumulator_bytes), &bytes(quota.limits.accumulator_bytes))),
     field!("uploads per node", limits.uploads),
     wide_if(
         column("credits per day", |quota| usage(&quota.used.credits_per_day, &quota.limits.credits_per_day)),

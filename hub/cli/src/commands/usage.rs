@@ -13,7 +13,7 @@ const EXPORTED: &[Column<UserUsage>] = &[
     field!("id", id),
     field!("name", name),
     field!("cpus", in_use.cpus),
-    field!("mem_bytes", in_use.mem_bytes),
+    field!("memory_bytes", in_use.memory_bytes),
     output::column("gpus", |user| user.in_use.gpus.to_string()),
     field!("running_jobs", running_jobs),
     field!("waiting_jobs", waiting_jobs),

@@ -139,7 +139,7 @@ fn reservations(agent: &Agent) -> Markup {
         .add_if_some("CPUs", agents::reservation(agent.reserved_cpus()))
         .add_if_some("Memory", agents::reservation(agent.reserved_memory()))
         .add_if_some("GPUs", agents::reservation(agent.reserved_gpus()))
-        .add_if_some("Scratch space", agents::reservation(agent.reserved_scratch()));
+        .add_if_some("Disk space", agents::reservation(agent.reserved_disk()));
     html! {
         @if !rows.is_empty() {
             section #reservations {

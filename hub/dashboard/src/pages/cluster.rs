@@ -122,7 +122,7 @@ fn row(session: &Session, member: &Member, has_actions: bool) -> Markup {
             td class="num" title="Raft log entries behind the leader" { (member.lag.map_or(MISSING.into(), grouped)) }
             td class="num" { (member.files.as_ref().map_or(MISSING.into(), MemberFiles::progress)) }
             td class="hide-sm" { (member.round_trips().unwrap_or(MISSING.into())) }
-            td class="num hide-sm" { (member.disk_free.map_or(MISSING.into(), bytes)) }
+            td class="num hide-sm" { (member.disk_free_bytes.map_or(MISSING.into(), bytes)) }
             td class="muted hide-md" { (member.version.as_deref().unwrap_or(MISSING)) }
             @if has_actions {
                 td class="num" {

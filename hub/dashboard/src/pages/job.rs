@@ -229,8 +229,8 @@ fn parameters(job: &Job, request: &JobRequest, command: Option<&Command<'_>>) ->
     let size = |bytes: &mut Option<u64>| bytes.take().filter(|bytes| *bytes > 0).map(binary_bytes);
     rows = rows
         .add_if_some("cpus", requirements.cpus.take().filter(|cpus| *cpus > 0))
-        .add_if_some("mem_bytes_min", size(&mut requirements.mem_bytes_min))
-        .add_if_some("scratch_bytes_min", size(&mut requirements.scratch_bytes_min));
+        .add_if_some("memory_bytes", size(&mut requirements.memory_bytes))
+        .add_if_some("disk_bytes", size(&mut requirements.disk_bytes));
     let general = json!({"shard_cells": request.shard_cells, "priority": request.priority, "verify": request.verify});
     for fields in [json!(requirements), json!(request.limits), general] {
         rows = add_fields(rows, "", &fields, 0);
@@ -253,13 +253,13 @@ fn add_fields(rows: Properties, prefix: &str, object: &Value, depth: u8) -> Prop
     })
 }
 
-fn shard_resources(job: &Job, Resources { cpus, mem_bytes, gpus, scratch_bytes }: Resources) -> Markup {
+fn shard_resources(job: &Job, Resources { cpus, memory_bytes, gpus, disk_bytes }: Resources) -> Markup {
     let size = |bytes: u64| (bytes > 0).then(|| binary_bytes(bytes));
     Properties::new()
         .add("CPUs", cpus)
-        .add_if_some("Memory", size(mem_bytes))
+        .add_if_some("Memory", size(memory_bytes))
         .add_if_some("GPUs", (gpus > 0.0).then_some(gpus))
-        .add_if_some("Scratch space", size(scratch_bytes))
+        .add_if_some("Disk space", size(disk_bytes))
         .section("resources", &format!("Resources per {}", unit_of(job)))
 }
 

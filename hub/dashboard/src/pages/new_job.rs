@@ -142,8 +142,8 @@ fn parse(form: &Form) -> JobRequest {
     JobRequest {
         requirements: Some(RequirementsRequest {
             cpus: form.get("cpus").parse().ok(),
-            mem_bytes_min: form.gib("mem_bytes_min"),
-            scratch_bytes_min: form.gib("scratch_bytes_min"),
+            memory_bytes: form.gib("memory_bytes"),
+            disk_bytes: form.gib("disk_bytes"),
             ..base.requirements.clone().unwrap_or_default()
         }),
         spec: spec_form::parse(spec_form::kind(&base.kind), form),
@@ -367,8 +367,8 @@ fn shard_resources(draft: &Draft) -> Markup {
     let gib = |bytes: Option<u64>| bytes.map(|bytes| bytes as f64 / GIB);
     let inputs = [
         ("cpus", "CPUs", "1", required.cpus.map(f64::from)),
-        ("mem_bytes_min", "Memory (GiB)", "any", gib(required.mem_bytes_min)),
-        ("scratch_bytes_min", "Scratch space (GiB)", "any", gib(required.scratch_bytes_min)),
+        ("memory_bytes", "Memory (GiB)", "any", gib(required.memory_bytes)),
+        ("disk_bytes", "Disk space (GiB)", "any", gib(required.disk_bytes)),
     ]
     .map(|(name, label, step, value)| (name, label, step, value.filter(|value| *value > 0.0)));
     html! {
@@ -430,11 +430,11 @@ mod tests {
             ("deadline", "2h"),
             ("after", "j7, j9=fits"),
             ("cpus", "2"),
-            ("mem_bytes_min", "1.5"),
+            ("memory_bytes", "1.5"),
         ]
         .map(|(name, value)| (name.into(), value.into()));
         let expected = json!({"kind": "null", "spec": {"shards": 3}, "labels": {"team": "ocean"},
-            "requirements": {"regions": ["eu"], "cpus": 2, "mem_bytes_min": 1536 << 20},
+            "requirements": {"regions": ["eu"], "cpus": 2, "memory_bytes": 1536 << 20},
             "limits": {"deadline": "2h", "max_attempts": 2}, "after": [{"job": "j7"}, {"job": "j9", "folder": "fits"}]});
         assert_eq!(parse(&Form(fields.into())), serde_json::from_value(expected).expect("valid request"));
     }

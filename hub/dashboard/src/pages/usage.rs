@@ -42,7 +42,7 @@ impl Share {
     fn total(&self) -> Resources {
         let add = |sum: Resources, part: &Resources| Resources {
             cpus: sum.cpus.saturating_add(part.cpus),
-            mem_bytes: sum.mem_bytes.saturating_add(part.mem_bytes),
+            memory_bytes: sum.memory_bytes.saturating_add(part.memory_bytes),
             gpus: sum.gpus + part.gpus,
             ..sum
         };

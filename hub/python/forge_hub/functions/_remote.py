@@ -50,7 +50,7 @@ MAPPED_BYTES_MIN = 1 << 20
 MAPPED_MAX = 64
 #: The size of a huge page. Linux can map a file with far fewer page faults if it was written in such chunks.
 COPY_BYTES = 2 << 20
-#: What is not in use is kept only while the worker is within this fraction of its memory or scratch space.
+#: What is not in use is kept only while the worker is within this fraction of its memory or disk space.
 CACHE_DIVISOR = 4
 KEPT_MAX = 32
 
@@ -151,7 +151,7 @@ def _copy(part: Part, file: Any) -> None:
 
 def _map(part: Part) -> bytearray | mmap.mmap:
     """Like `_read`, but a large buffer is copied only as far as the call writes to it."""
-    room = min(_current.job.scratch_bytes // CACHE_DIVISOR, _current.job.memory_bytes)
+    room = min(_current.job.disk_bytes // CACHE_DIVISOR, _current.job.memory_bytes)
     if not isinstance(part, tuple) or not MAPPED_BYTES_MIN <= part[2] <= room:
         return _read(part)
     _used[-1].add(part)

@@ -42,7 +42,7 @@ class JobOptions(TypedDict, total=False):
     cpus : int
         CPUs to reserve for each task.
     memory, disk : int or str
-        Memory and scratch space to reserve for each task, in bytes or like ``"2G"`` or ``"512MiB"``.
+        Memory and disk space to reserve for each task, in bytes or like ``"2G"`` or ``"512MiB"``.
     gpu : int, float or str
         A count, a share of one GPU (0.5, 0.25 or 0.125), a model, or ``"MODEL:COUNT:MEMORY"``.
     regions, software : str or sequence of str
@@ -235,8 +235,8 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "labels": ("labels", _strings),
     "priority": ("priority", _same),
     "cpus": ("requirements.cpus", _same),
-    "memory": ("requirements.mem_bytes_min", _reservation),
-    "disk": ("requirements.scratch_bytes_min", _reservation),
+    "memory": ("requirements.memory_bytes", _reservation),
+    "disk": ("requirements.disk_bytes", _reservation),
     "gpu": (
         "requirements.gpu",
         lambda gpu: (f"{float(gpu):g}" if gpu else None) if isinstance(gpu, numbers.Real) else gpu,
@@ -257,7 +257,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "grace_period": ("spec.grace_period", _duration),
     "retries": ("spec.retries", _same),
     "max_failures": ("spec.max_failures", _same),
-    "max_memory": ("spec.max_memory", _reservation),
+    "max_memory": ("spec.max_memory_bytes", _reservation),
     "env": ("spec.env", _strings),
     "secrets": ("spec.secrets", _list),
     "volumes": ("spec.volumes", _list),
@@ -265,7 +265,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "conda": ("spec.conda", _software),
     "network": ("spec.network", _same),
     "seed": ("spec.seed", _same),
-    "log_limit": ("spec.log_limit", size_bytes),
+    "log_limit": ("spec.log_limit_bytes", size_bytes),
 }
 OPTIONS = frozenset(_FIELDS)
 JOB_OPTIONS = JobOptions.__optional_keys__ & OPTIONS

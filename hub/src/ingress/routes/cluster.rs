@@ -168,7 +168,7 @@ impl View<'_> {
             last_contact_ms: seen.and_then(|m| m.heard_ms),
             rtt_ms: peer.as_ref().map(|seen| seen.rtt.as_micros() as f64 / 1000.0),
             peer_rtt_ms: round_trips.map(|(to, rtt)| (to.to_string(), rtt.as_micros() as f64 / 1000.0)).collect(),
-            disk_free: info.and_then(|info| info.disk_free_bytes),
+            disk_free_bytes: info.and_then(|info| info.disk_free_bytes),
             version: info.map(|info| info.version.clone()),
             agents: node.addresses.agents.clone(),
             peers: node.addresses.peers.clone(),

@@ -275,13 +275,13 @@ fn mismatch(world: &World, id: AgentId, demand @ Demand { kind, required, .. }: 
         Some(Mismatch::Kind)
     } else if session.cpus < required.cpus {
         Some(Mismatch::Cpus)
-    } else if agent.capabilities.scratch_bytes < required.scratch_bytes_min {
-        Some(Mismatch::Scratch)
+    } else if agent.capabilities.disk_bytes < required.disk_bytes {
+        Some(Mismatch::Disk)
     } else if lacks(Requirements { cpu_class: required.cpu_class.clone(), ..none() }) {
         Some(Mismatch::CpuClass)
     } else if lacks(Requirements { gpu: required.gpu.clone(), ..none() }) {
         Some(Mismatch::Gpu)
-    } else if agent.capabilities.mem_bytes < required.mem_bytes_min {
+    } else if agent.capabilities.memory_bytes < required.memory_bytes {
         Some(Mismatch::Memory)
     } else if lacks(Requirements { regions: required.regions.clone(), ..none() }) {
         Some(Mismatch::Region)

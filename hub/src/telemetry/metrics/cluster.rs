@@ -193,11 +193,11 @@ impl Counts {
                 self.checks_percent,
             ),
             ("forge_payouts_open", "Number of payout requests awaiting a decision", self.open_payouts),
-            ("forge_vmem_accumulators", "Number of accumulators held for active jobs", accumulator_count),
-            ("forge_vmem_bytes", "Memory used by accumulators on this node", used_bytes),
-            ("forge_vmem_charged_bytes", "Memory reserved for accumulators by all projects", charged_bytes),
-            ("forge_vmem_project_charged_bytes_max", "Largest reservation by a single project", charged_bytes_max),
-            ("forge_vmem_project_budget_bytes", "Default per-project limit on reserved memory", ACCUMULATOR_BYTES_MAX),
+            ("forge_accumulators", "Number of accumulators held for active jobs", accumulator_count),
+            ("forge_accumulator_bytes", "Memory used by accumulators on this node", used_bytes),
+            ("forge_accumulator_charged_bytes", "Memory reserved for accumulators by all projects", charged_bytes),
+            ("forge_accumulator_project_charged_bytes_max", "Largest reservation by a single project", charged_bytes_max),
+            ("forge_accumulator_project_budget_bytes", "Default per-project limit on reserved memory", ACCUMULATOR_BYTES_MAX),
         ];
         for (name, help, value) in others {
             all.add(name, help, value as f64);

@@ -91,7 +91,7 @@ pub fn resources(stage: &Stage) -> Resources {
     let catalog = catalog_bytes(size.samples, size.points);
     let blocks = 3 * DOUBLE * BLOCK_ENTRIES.min(size.samples * size.points);
     // A result that is uploaded in parts passes through the scratch space.
-    let spooled = |bytes| Resources { scratch_bytes: largest, ..shard_resources(bytes) };
+    let spooled = |bytes| Resources { disk_bytes: largest, ..shard_resources(bytes) };
     match step {
         Step::Mean => shard_resources(catalog + 3 * largest),
         Step::Gram { .. } => shard_resources(catalog + blocks + GEMM_BYTES + 3 * largest),
@@ -116,7 +116,7 @@ fn conversion_resources(conversion: &Conversion) -> Resources {
             [header + SLAB_BYTES.min(input.bytes) + POINT_BYTES * POINTS_MAX.min(input.bytes), 0]
         }
     });
-    let [memory, scratch_bytes] = needs.fold([0, 0], |most, one| [most[0].max(one[0]), most[1].max(one[1])]);
+    let [memory, disk_bytes] = needs.fold([0, 0], |most, one| [most[0].max(one[0]), most[1].max(one[1])]);
     let lists_bytes = LISTS_BYTES + annotations_bytes(annotations::BYTES_MAX);
-    Resources { scratch_bytes, ..shard_resources(memory + area_bytes + lists_bytes + PIECE_BYTES_MAX) }
+    Resources { disk_bytes, ..shard_resources(memory + area_bytes + lists_bytes + PIECE_BYTES_MAX) }
 }

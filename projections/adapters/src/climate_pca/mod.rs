@@ -89,7 +89,7 @@ const SANDBOX_FAULTS: [(FailureCode, &str); 4] = [
         "the file is corrupt, or its chunks or time steps are very large for its size; rewrite the variable without compression (`nccopy -d 0 -V NAME`)",
     ),
     (
-        FailureCode::ScratchLimit,
+        FailureCode::DiskLimit,
         "a time step is very large for the size of the file; rewrite it without compression (`nccopy -d 0`)",
     ),
     (FailureCode::TimeLimit, "the file is corrupt or has very many groups; extract the variable with `nccopy -V NAME`"),

@@ -82,9 +82,9 @@ const OUTPUT_BLOBS_MAX: u64 = 40_000;
 pub const PACK_BYTES_MAX: u64 = 64 << 20;
 
 /// Returns what a task may upload: its outputs, its two logs and a pack.
-pub(crate) fn upload_limit(log_limit: u64, has_outputs: bool) -> UploadLimit {
+pub(crate) fn upload_limit(log_limit_bytes: u64, has_outputs: bool) -> UploadLimit {
     let (bytes, blobs) = if has_outputs { (OUTPUT_BYTES_MAX + TREE_BYTES_MAX, OUTPUT_BLOBS_MAX) } else { (0, 0) };
-    UploadLimit { bytes: bytes + 2 * log_limit + PACK_BYTES_MAX, blobs: blobs + 3 }
+    UploadLimit { bytes: bytes + 2 * log_limit_bytes + PACK_BYTES_MAX, blobs: blobs + 3 }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -168,8 +168,8 @@ impl Adapter for Command {
     }
 
     fn shard_uploads(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex) -> UploadLimit {
-        let PlanHead { log_limit, has_outputs, .. } = PlanHead::of(plan);
-        upload_limit(log_limit, has_outputs)
+        let PlanHead { log_limit_bytes, has_outputs, .. } = PlanHead::of(plan);
+        upload_limit(log_limit_bytes, has_outputs)
     }
 
     fn check_result(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex, result: &[u8]) -> u32 {

@@ -16,7 +16,7 @@ use serde_json::json;
 pub const TIME_LIMIT_MAX: DurationMs = DurationMs(TIME_LIMIT_MS_MAX);
 /// Maximum of [`TaskOptions::grace_period`].
 const GRACE_PERIOD_MAX: DurationMs = DurationMs(600_000);
-/// Maximum of [`TaskOptions::log_limit`].
+/// Maximum of [`TaskOptions::log_limit_bytes`].
 pub const LOG_BYTES_MAX: u64 = 256 << 20;
 /// The memory of a task whose job requires none.
 const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
@@ -40,7 +40,7 @@ crate::described! {
         /// Stop the job once this many tasks have failed. By default, all tasks run.
         max_failures: Option<u64> = optional(Type::Integer(1..=TASKS_MAX)),
         /// Run a task that is out of memory again with twice as much, up to this limit.
-        max_memory: Option<u64> = optional(Type::Integer(1..=1 << 50)) in "bytes",
+        max_memory_bytes: Option<u64> = optional(Type::Integer(1..=1 << 50)) in "bytes",
         /// Allow network access. The job then runs only on agents whose owner allows it too.
         network: bool = with_default(Type::Boolean, false),
         /// Environment variables that the agent's owner provides. The hub never sees their values, and logs mask them.
@@ -53,7 +53,7 @@ crate::described! {
         /// A conda environment, which comes before the agent's own software.
         conda: Option<Software> = optional(Type::Object(Software::fields())),
         /// How much of a task's stdout, and stderr, is kept. The middle of a longer stream is omitted.
-        log_limit: u64 = with_default(Type::Integer(1..=LOG_BYTES_MAX), 1 << 20) in "bytes",
+        log_limit_bytes: u64 = with_default(Type::Integer(1..=LOG_BYTES_MAX), 1 << 20) in "bytes",
     }
 }
 
@@ -94,7 +94,7 @@ impl Default for TaskOptions {
 impl TaskOptions {
     /// Returns the options that the hub's rules enforce.
     pub(crate) fn policy(&self, batch_size_max: u32) -> ExecutionPolicy {
-        let TaskOptions { time_limit, grace_period, retries, max_failures, max_memory, network, .. } = *self;
+        let TaskOptions { time_limit, grace_period, retries, max_failures, max_memory_bytes, network, .. } = *self;
         ExecutionPolicy {
             reproducibility: Reproducibility::Never,
             allows_speculation: false,
@@ -106,7 +106,7 @@ impl TaskOptions {
                 metering: Metering { time_limit, grace_period },
                 retries,
                 max_failures,
-                max_memory_bytes: max_memory,
+                max_memory_bytes,
                 batch_size_max,
                 has_warm_workers: false,
             }),
@@ -168,6 +168,6 @@ impl TaskOptions {
 
     /// Returns the memory of a task whose job requires none.
     pub(crate) fn default_memory_bytes(&self) -> u64 {
-        MEMORY_BYTES_DEFAULT.min(self.max_memory.unwrap_or(u64::MAX))
+        MEMORY_BYTES_DEFAULT.min(self.max_memory_bytes.unwrap_or(u64::MAX))
     }
 }

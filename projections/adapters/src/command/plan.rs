@@ -170,7 +170,7 @@ pub fn plan(spec: &[u8], more: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result
     let head = PlanHead {
         program,
         tasks,
-        log_limit: spec.options.log_limit,
+        log_limit_bytes: spec.options.log_limit_bytes,
         first: 0,
         has_outputs: spec.all_outputs().chain(&spec.checkpoint).next().is_some(),
         has_checkpoint: !spec.checkpoint.is_empty(),

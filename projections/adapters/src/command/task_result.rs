@@ -24,7 +24,7 @@ const FIELDS_DEPTH_MAX: usize = 32;
 /// What was kept of stdout or stderr.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Log {
-    /// The head of the stream, directly followed by its tail. At most the spec's `log_limit`.
+    /// The head of the stream, directly followed by its tail. At most the spec's `log_limit_bytes`.
     pub kept: Slice,
     /// The length of the head, if anything was omitted.
     pub omitted_at: u64,

@@ -64,7 +64,7 @@ pub(super) struct PlanHead {
     /// The encoded program, in the job's blob.
     pub program: Slice,
     pub tasks: u64,
-    pub log_limit: u64,
+    pub log_limit_bytes: u64,
     pub has_outputs: bool,
     pub has_checkpoint: bool,
     /// The number of the plan's first task within the job.

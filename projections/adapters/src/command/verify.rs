@@ -34,9 +34,9 @@ fn are_disjoint<'r>(slices: impl Iterator<Item = &'r Slice>) -> bool {
 }
 
 /// Runs the checks that apply to the tasks of every kind and need no blobs.
-pub(crate) fn check_limits(result: &TaskResult, log_limit: u64) -> u32 {
+pub(crate) fn check_limits(result: &TaskResult, log_limit_bytes: u64) -> u32 {
     let log_fits =
-        |log: &Log| log.kept.bytes <= log_limit && log.omitted_at <= log.kept.bytes && log.written_bytes() < u64::MAX;
+        |log: &Log| log.kept.bytes <= log_limit_bytes && log.omitted_at <= log.kept.bytes && log.written_bytes() < u64::MAX;
     let name_fits = !result.outcome.clone().truncate();
     let paths_fit = match &result.outputs {
         Outputs::Inline(_) => true,
@@ -69,7 +69,7 @@ fn check_tree(entries: &[TreeEntry]) -> u32 {
 /// Runs the checks that need no blobs. The task's patterns depend on its parameters, which may be in one.
 pub(super) fn check_result(plan: &[u8], result: &[u8]) -> u32 {
     let Some(result) = TaskResult::decode(result) else { return CHECK_DECODE };
-    let bits = check_limits(&result, PlanHead::of(plan).log_limit)
+    let bits = check_limits(&result, PlanHead::of(plan).log_limit_bytes)
         | unless(result.value.is_none() && result.earlier.is_none(), CHECK_UNDECLARED)
         | unless(result.checkpoint().is_none() || PlanHead::of(plan).has_checkpoint, CHECK_UNDECLARED);
     if bits == 0 { check_inline_tree(&result) } else { bits }

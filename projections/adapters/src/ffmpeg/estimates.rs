@@ -1,6 +1,6 @@
-//! Estimates the time, memory, scratch space and uploads that the shards of each stage need.
+//! Estimates the time, memory, disk space and uploads that the shards of each stage need.
 //!
-//! These are meant as upper bounds: a shard that exceeds its memory or scratch space has to start again with more, and
+//! These are meant as upper bounds: a shard that exceeds its memory or disk space has to start again with more, and
 //! the hub refuses uploads beyond the limit. Blobs that a shard reads are not counted: they stay in the agent's cache.
 
 use super::codec::{AudioCodec, Filter, VideoCodec, Word};
@@ -265,7 +265,7 @@ pub fn resources(video: &Video, stage: &Stage) -> Resources {
             (inputs + frames + queued, 2 * output + FRAME_ENTRY_BYTES * summary.frame_count)
         }
     };
-    Resources { scratch_bytes: BASE_FILE_BYTES + scratch, ..Resources::one_cpu(BASE_MEMORY_BYTES + memory) }
+    Resources { disk_bytes: BASE_FILE_BYTES + scratch, ..Resources::one_cpu(BASE_MEMORY_BYTES + memory) }
 }
 
 /// Returns an upper bound on what a shard uploads.

@@ -83,7 +83,7 @@ const PERMANENT: [(FailureCode, &str); 21] = [
         "the output exceeds 64 GiB; lower the resolution or quality, compress the audio, or split the input",
     ),
     (
-        FailureCode::ScratchLimit,
+        FailureCode::DiskLimit,
         "the intermediate files exceed the agents' disk space; lower the quality, or split the input",
     ),
     (FailureCode::TimeLimit, "ffmpeg did not finish within 24 hours; split the input, or choose a faster preset"),

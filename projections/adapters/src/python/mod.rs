@@ -52,7 +52,7 @@ const SPEC_COPIES_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, Serialize, Deserialize)]
 struct PlanBody {
     items: u32,
-    log_limit: u64,
+    log_limit_bytes: u64,
     /// The digest of the canonical spec.
     spec: Digest,
     is_spec_stored: bool,
@@ -78,7 +78,7 @@ impl PlanBody {
         let is_spec_stored = u64::from(items.div_ceil(batch_size)) * spec.len() as u64 > SPEC_COPIES_BYTES_MAX;
         Ok(PlanBody {
             items,
-            log_limit: options.log_limit,
+            log_limit_bytes: options.log_limit_bytes,
             spec: Digest::of(spec),
             is_spec_stored,
             inputs,
@@ -210,17 +210,17 @@ impl Adapter for Python {
     }
 
     fn shard_uploads(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex) -> UploadLimit {
-        let PlanBody { log_limit, has_outputs, .. } = PlanBody::of(plan);
-        let UploadLimit { bytes, blobs } = command::upload_limit(log_limit, has_outputs);
+        let PlanBody { log_limit_bytes, has_outputs, .. } = PlanBody::of(plan);
+        let UploadLimit { bytes, blobs } = command::upload_limit(log_limit_bytes, has_outputs);
         UploadLimit { bytes: bytes + VALUE_BYTES_MAX, blobs: blobs + 1 }
     }
 
     fn check_result(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex, result: &[u8]) -> u32 {
         let Some(result) = TaskResult::decode(result) else { return CHECK_DECODE };
         let has_records = result.value.as_ref().is_some_and(|value| value.bytes() >= record::HEADER_BYTES as u64);
-        let PlanBody { log_limit, has_outputs, .. } = PlanBody::of(plan);
+        let PlanBody { log_limit_bytes, has_outputs, .. } = PlanBody::of(plan);
         let is_declared = (has_outputs || result.outputs.count() == 0) && result.checkpoint().is_none();
-        verify::check_limits(&result, log_limit)
+        verify::check_limits(&result, log_limit_bytes)
             | verify::check_inline_tree(&result)
             | verify::unless(is_declared, CHECK_UNDECLARED)
             | verify::unless(has_records || !result.outcome.is_success(), CHECK_SIZE)

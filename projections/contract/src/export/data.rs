@@ -133,7 +133,7 @@ event_data! { |e, cx|
         shards: Option<u64> = e.quota.shards,
         blob_bytes: Option<u64> = e.quota.blob_bytes,
         blob_count: Option<u64> = e.quota.blob_count,
-        vmem_bytes: Option<u64> = e.quota.vmem_bytes,
+        accumulator_bytes: Option<u64> = e.quota.accumulator_bytes,
         uploads: Option<u32> = e.quota.uploads,
         credits_per_day: Option<String> = e.quota.credits_per_day.export(),
         submissions_per_minute: Option<u32> = e.quota.submissions_per_minute,

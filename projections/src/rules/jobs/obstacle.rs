@@ -154,8 +154,8 @@ fn unmet(world: &World, condition: &Condition, closest: &[AgentId], agent: &str,
         exceeds("CPUs", need.cpus.to_string(), most.cpus.to_string())
     } else if need.memory_bytes > most.memory_bytes {
         exceeds("of memory", size(need.memory_bytes), size(most.memory_bytes))
-    } else if need.scratch_bytes > most.scratch_bytes {
-        exceeds("of scratch space", size(need.scratch_bytes), size(most.scratch_bytes))
+    } else if need.disk_bytes > most.disk_bytes {
+        exceeds("of disk space", size(need.disk_bytes), size(most.disk_bytes))
     } else {
         format!("no {agent} meets the job's requirement {}", condition.name)
     }

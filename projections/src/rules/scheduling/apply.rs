@@ -173,7 +173,7 @@ pub fn amend_history<T>(world: &mut World, id: JobId, shard: ShardIndex, change:
 fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
     let resource: fn(&mut Resources) -> &mut u64 = match e.code {
         FailureCode::OutOfMemory => |resources| &mut resources.memory_bytes,
-        FailureCode::ScratchLimit => |resources| &mut resources.scratch_bytes,
+        FailureCode::DiskLimit => |resources| &mut resources.disk_bytes,
         _ => return false,
     };
     let mut is_raised = false;

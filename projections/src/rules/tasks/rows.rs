@@ -130,14 +130,14 @@ impl Finished {
     /// Returns what a task that has run out of memory reserves next, or `None` if it cannot get more.
     fn with_more_memory(world: &World, lease: LeaseId) -> Option<Resources> {
         let mut demand = world.scheduler.work(lease.job)?.demand(&world.jobs[lease.job], lease.shard);
-        let before = demand.required.mem_bytes_min;
-        demand.to_mut().required.mem_bytes_min =
+        let before = demand.required.memory_bytes;
+        demand.to_mut().required.memory_bytes =
             before.saturating_mul(2).min(world.jobs[lease.job].tasks()?.policy.max_memory_bytes?);
         let raised = demand.resources();
         // An agent that is offline may never return. The task would wait for ever, and no row would say why.
         let has_pool = world
             .pools_for(&demand)
-            .any(|pool| pool.is_live() && (pool.spec.mem_bytes.is_some() || !pool.samples.is_empty()));
+            .any(|pool| pool.is_live() && (pool.spec.memory_bytes.is_some() || !pool.samples.is_empty()));
         (raised.memory_bytes > before && (has_pool || candidates_for(world, demand).next().is_some())).then_some(raised)
     }
 

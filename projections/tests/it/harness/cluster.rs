@@ -31,7 +31,7 @@ impl Cluster {
     pub fn agent(&mut self, cpus: u32, memory_gib: u64) -> AgentId {
         let agent = self.hub.agent(self.provider);
         let commands = CommandConsent { projects: vec![self.project.to_string()], ..CommandConsent::default() };
-        let capabilities = Capabilities { commands, mem_bytes: memory_gib * GIB, ..Hub::capabilities() };
+        let capabilities = Capabilities { commands, memory_bytes: memory_gib * GIB, ..Hub::capabilities() };
         self.commit(self.hub.joined(agent, NodeId(1), cpus, capabilities));
         agent
     }
@@ -44,7 +44,7 @@ impl Cluster {
         let job = JobSubmitted {
             adapter_version: fake::TASKS.version,
             spec,
-            requirements: Requirements { mem_bytes_min: memory_gib * GIB, ..Requirements::default() },
+            requirements: Requirements { memory_bytes: memory_gib * GIB, ..Requirements::default() },
             allow_wait: true,
             ..Hub::submission(self.project, 1)
         };

@@ -26,7 +26,7 @@ pub static TASKS: Fake = Fake { version: 5 };
 
 /// The options of a job with tasks, in canonical order. `limit` is in seconds, 60 by default, and the last three are 0 or 1.
 pub const TASK_OPTIONS: [&str; 9] =
-    ["limit", "retries", "max_failures", "max_mem_gib", "batch", "network", "deterministic", "secret", "mixed"];
+    ["limit", "retries", "max_failures", "max_memory_gib", "batch", "network", "deterministic", "secret", "mixed"];
 
 /// Returns the spec of a job with tasks.
 pub fn task_spec(shards: u64, option: impl Fn(&str) -> Option<u64>) -> Vec<u8> {
@@ -128,7 +128,7 @@ impl Adapter for Fake {
                 },
                 retries: spec["retries"].as_u64().unwrap_or(0) as u16,
                 max_failures: spec["max_failures"].as_u64(),
-                max_memory_bytes: spec["max_mem_gib"].as_u64().map(|gib| gib << 30),
+                max_memory_bytes: spec["max_memory_gib"].as_u64().map(|gib| gib << 30),
                 batch_size_max: spec["batch"].as_u64().unwrap_or(1) as u32,
             };
             return ExecutionPolicy {

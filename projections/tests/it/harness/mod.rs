@@ -259,7 +259,7 @@ impl Hub {
     }
 
     pub fn capabilities() -> Capabilities {
-        Capabilities { cpu_class: "avx2".into(), mem_bytes: 8 << 30, region: "eu".into(), ..Capabilities::default() }
+        Capabilities { cpu_class: "avx2".into(), memory_bytes: 8 << 30, region: "eu".into(), ..Capabilities::default() }
     }
 
     pub fn joined(&self, agent: AgentId, node: NodeId, cpus: u32, capabilities: Capabilities) -> Fact {

@@ -172,7 +172,7 @@ fn named_blobs_outlive_only_a_successful_job() {
 #[test]
 fn blobs_and_accumulators_are_limited() {
     let (mut hub, project, job, _) = with_job(1);
-    let quota = Quota { blob_bytes: Some(10), blob_count: Some(2), vmem_bytes: Some(1), ..Quota::default() };
+    let quota = Quota { blob_bytes: Some(10), blob_count: Some(2), accumulator_bytes: Some(1), ..Quota::default() };
     set_quota(&mut hub, project, quota);
     let blob = |hub: &Hub, name: &[u8], bytes| {
         hub.api_fact(BlobRecorded { project, digest: Digest::of(name), bytes, ..BlobRecorded::default() })
@@ -196,7 +196,7 @@ fn submission_of(project: ProjectId, mib: u64, stages: u64) -> JobSubmitted {
 }
 
 fn accumulator_quota(mib: u64) -> Quota {
-    Quota { vmem_bytes: Some(mib << 20), ..Quota::default() }
+    Quota { accumulator_bytes: Some(mib << 20), ..Quota::default() }
 }
 
 #[test]

@@ -16,13 +16,13 @@ pub fn convert(job: &mut JobSubmitted, shards: u64, options: u8) {
         "limit" => Some(2),
         "retries" => bit(0).then_some(2),
         "max_failures" => (bit(1) && bit(2)).then_some(2),
-        "max_mem_gib" => bit(3).then_some(16),
+        "max_memory_gib" => bit(3).then_some(16),
         "deterministic" => bit(4).then_some(1),
         _ => None,
     });
     job.adapter_version = fake::TASKS.version;
     job.verify = None;
-    job.requirements = Requirements { mem_bytes_min: 2 << 30, ..Requirements::default() };
+    job.requirements = Requirements { memory_bytes: 2 << 30, ..Requirements::default() };
 }
 
 /// Returns a task's result, which has any verdict.

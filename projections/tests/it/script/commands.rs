@@ -286,7 +286,7 @@ impl Runner {
         let capabilities = Capabilities {
             cpu_class: command.text("cpu").unwrap_or(default.cpu_class),
             gpu: command.text("gpu"),
-            mem_bytes: command.number("mem_gib", default.mem_bytes >> 30) << 30,
+            memory_bytes: command.number("memory_gib", default.memory_bytes >> 30) << 30,
             region: command.text("region").unwrap_or(default.region),
             software: command.list("software"),
             kinds: command.list("kinds"),
@@ -377,8 +377,8 @@ impl Runner {
             cpu_class: command.text("cpu"),
             gpu: command.text("gpu"),
             cpus: command.number("cpus", 0) as u32,
-            scratch_bytes_min: command.number("scratch_gib", 0) << 30,
-            mem_bytes_min: command.number("mem_gib", 0) << 30,
+            disk_bytes: command.number("disk_gib", 0) << 30,
+            memory_bytes: command.number("memory_gib", 0) << 30,
             regions: command.list("regions"),
             software: command.list("software"),
         };

@@ -50,8 +50,8 @@ impl Arrivals {
         let offer = Capabilities {
             host: "emulated".into(),
             cpu_class: "emulated".into(),
-            mem_bytes: 64 << 30,
-            scratch_bytes: 1 << 40,
+            memory_bytes: 64 << 30,
+            disk_bytes: 1 << 40,
             is_ephemeral: true,
             commands: CommandConsent { projects: vec![project.to_string()], ..CommandConsent::default() },
             ..Capabilities::default()

@@ -54,7 +54,7 @@ fn busy_cluster(agent_count: usize, request_count: usize) -> Result<Hub> {
     // No lease may expire during the set-up.
     hub.batch_ms = DurationMs(0);
     hub.enrol(agent_count, |_| Capabilities {
-        mem_bytes: AGENT_MEMORY_BYTES,
+        memory_bytes: AGENT_MEMORY_BYTES,
         cpu_class: "avx2".into(),
         ..Capabilities::default()
     })?;
@@ -71,8 +71,8 @@ fn busy_cluster(agent_count: usize, request_count: usize) -> Result<Hub> {
         }
         // An odd factor scatters the sizes over the upper half of an agent's memory, without repeating any.
         let half = AGENT_MEMORY_BYTES / 2;
-        let mem_bytes_min = half + 1 + number as u64 * 10_617_743_077 % half;
-        let requirements = Requirements { mem_bytes_min, ..Requirements::default() };
+        let memory_bytes = half + 1 + number as u64 * 10_617_743_077 % half;
+        let requirements = Requirements { memory_bytes, ..Requirements::default() };
         let job = null_job(project, shard_count, requirements);
         hub.submit_one(JobSubmitted { verify: Some(Verify::None), ..job })?;
     }

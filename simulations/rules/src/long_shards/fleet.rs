@@ -136,7 +136,7 @@ impl Fleet {
         submitted.project = project.unwrap_or(PROJECT);
         submitted.allow_wait = true;
         submitted.requirements.cpus = shards.needs.cpus;
-        submitted.requirements.mem_bytes_min = shards.needs.memory_bytes;
+        submitted.requirements.memory_bytes = shards.needs.memory_bytes;
         self.hub.batch(self.now, Vec::new());
         let job = JobId::from_event(self.hub.request(submitted.into()));
         let started = None;
@@ -234,7 +234,7 @@ impl Fleet {
             agent.is_connected = true;
             agent.epoch = epoch + 1;
             let capabilities =
-                Capabilities { cpu_class: "avx2".into(), mem_bytes: MACHINE.memory_bytes, ..Capabilities::default() };
+                Capabilities { cpu_class: "avx2".into(), memory_bytes: MACHINE.memory_bytes, ..Capabilities::default() };
             let epoch = agent.epoch;
             let cpus = MACHINE.cpus;
             return vec![

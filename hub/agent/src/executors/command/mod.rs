@@ -235,7 +235,7 @@ impl Executor for Commands {
             &workspace,
         );
         process.stdout.clone_from(&invocation.stdout);
-        let logs = attempt_of(host)?.capture(options.log_limit);
+        let logs = attempt_of(host)?.capture(options.log_limit_bytes);
         attempt_of(host)?.start();
         let grace_period = limits.grace_period;
         let can_checkpoint = !invocation.checkpoint.is_empty();
@@ -288,7 +288,7 @@ pub(super) fn outcome_of(end: End) -> Result<Outcome, Errno> {
         End::Exited(code) => Ok(Outcome::Exited(code as u8)),
         End::Signalled(signal) => Ok(Outcome::Signalled(signal as u8)),
         End::MemoryExceeded => Ok(Outcome::OutOfMemory),
-        End::ScratchExceeded => Ok(Outcome::OutOfDisk),
+        End::DiskExceeded => Ok(Outcome::OutOfDisk),
         End::TimeExceeded => Ok(Outcome::Timeout),
         End::NotExecuted(errno) => Err(Errno::from_raw_os_error(errno)),
     }

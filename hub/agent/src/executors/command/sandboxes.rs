@@ -46,28 +46,28 @@ pub struct Sandboxes {
     allows_network: bool,
     is_interactive: bool,
     cpus: u32,
-    /// The agent's total scratch space, which is the limit for a task that has reserved none. 0 if unknown.
-    scratch_bytes: u64,
+    /// The agent's total disk space, which is the limit for a task that has reserved none. 0 if unknown.
+    disk_bytes: u64,
 }
 
 impl Sandboxes {
     /// Prepares an agent's sandboxes, and [hides](runner::hide) its data directory from them.
     pub fn new(config: &TaskConfig, sandbox: Sandbox) -> Sandboxes {
         runner::hide(&config.data);
-        let scratch_bytes = config.scratch_bytes;
+        let disk_bytes = config.disk_bytes;
         Sandboxes {
             environments: Arc::new(Environments::new(config, sandbox.for_software())),
             volumes: config.volumes.clone(),
             sandbox,
             scratch: config.data.join(disk::SCRATCH_FOLDER),
             environment: Environment::new(config.launcher.clone()),
-            input_space: InputSpace::new(if scratch_bytes == 0 { u64::MAX } else { scratch_bytes }),
+            input_space: InputSpace::new(if disk_bytes == 0 { u64::MAX } else { disk_bytes }),
             gpus: config.gpus.clone(),
             secrets: config.secrets.clone(),
             allows_network: config.allows_network,
             is_interactive: config.is_interactive,
             cpus: config.cpus,
-            scratch_bytes,
+            disk_bytes,
         }
     }
 
@@ -92,7 +92,7 @@ impl Sandboxes {
     pub fn limits(&self, reserved: Resources, time: Duration, options: &TaskOptions) -> Limits {
         let limits =
             Limits { grace_period: Duration::from_millis(options.grace_period.0), ..Limits::new(reserved, time) };
-        Limits { scratch_bytes: limits.scratch_bytes.or(Some(self.scratch_bytes).filter(|bytes| *bytes > 0)), ..limits }
+        Limits { disk_bytes: limits.disk_bytes.or(Some(self.disk_bytes).filter(|bytes| *bytes > 0)), ..limits }
     }
 
     /// Finds a job's volumes, and installs its software unless that has been done.

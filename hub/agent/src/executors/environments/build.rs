@@ -109,7 +109,7 @@ impl Builder {
     ) -> Result<Build<'_>, Stop> {
         let mut limits = Limits::new(host.resources(), STEP_TIME_MAX);
         limits.memory_bytes = limits.memory_bytes.map(|bytes| bytes.clamp(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX));
-        limits.scratch_bytes = Some(self.bytes_max);
+        limits.disk_bytes = Some(self.bytes_max);
         let archives = Vec::from_iter(archives);
         // This learns all sizes together, rather than with a round trip for each.
         let starts = Vec::from_iter(archives.iter().map(|(_, digest)| TreeEntry::of_blob(String::new(), *digest, 1)));
@@ -209,7 +209,7 @@ impl Build<'_> {
                 "`{name}` exceeded {memory} MiB; a build may use the task's memory, up to {} MiB",
                 MEMORY_BYTES_MAX >> 20
             ),
-            End::ScratchExceeded => self.builder.too_large(),
+            End::DiskExceeded => self.builder.too_large(),
             End::TimeExceeded => format!("`{name}` did not finish within {} s", STEP_TIME_MAX.as_secs()),
             _ if disk::is_full(&self.builder.data) => {
                 return Err(disk::full_fault("cannot build an environment").into());

@@ -48,7 +48,7 @@ struct Request {
     /// Whether the worker has to load the function again.
     is_new_job: bool,
     memory_bytes: u64,
-    scratch_bytes: u64,
+    disk_bytes: u64,
     /// A folder for temporary files.
     scratch: String,
     /// The outputs of the previous call, which the worker deletes before it creates `folders` for the next outputs.
@@ -107,7 +107,7 @@ pub struct Batch<'a> {
     sums: CallSums,
     patterns: Vec<Pattern>,
     folder: &'a Path,
-    scratch_bytes: u64,
+    disk_bytes: u64,
     /// The limit on the records that workers send.
     value_bytes_max: u64,
     outcome: Outcome,
@@ -128,7 +128,7 @@ impl<'a> Batch<'a> {
         lease: LeaseId,
         capture: Capture<'a>,
         folder: &'a Path,
-        scratch_bytes: u64,
+        disk_bytes: u64,
     ) -> Result<Batch<'a>, Stop> {
         let count = attempt_of(capture.host)?.terms().map_or(1, |terms| terms.batch_size);
         let time_left_ms = attempt_of(capture.host)?.terms().map_or(0, |terms| terms.time_left.0);
@@ -146,8 +146,8 @@ impl<'a> Batch<'a> {
             sums: CallSums::default(),
             patterns: spec.output_patterns(lease.shard),
             folder,
-            scratch_bytes,
-            value_bytes_max: scratch_bytes.clamp(MEMORY_BYTES_MAX as u64, VALUE_BYTES_MAX - ADDED_BYTES_MAX),
+            disk_bytes,
+            value_bytes_max: disk_bytes.clamp(MEMORY_BYTES_MAX as u64, VALUE_BYTES_MAX - ADDED_BYTES_MAX),
             outcome: Outcome::default(),
             suspects_leftovers: false,
             started_count: 0,
@@ -212,7 +212,7 @@ impl<'a> Batch<'a> {
         self.duration += duration;
         if let Err(interruption) = served {
             self.suspects_leftovers =
-                matches!(interruption, Interruption::Halt(Halt::Ended(End::MemoryExceeded | End::ScratchExceeded)));
+                matches!(interruption, Interruption::Halt(Halt::Ended(End::MemoryExceeded | End::DiskExceeded)));
             self.capture.finish()?;
             let (outcome, detail) = self.explain(interruption, process, usage)?;
             self.fail(outcome, &detail)?;
@@ -235,7 +235,7 @@ impl<'a> Batch<'a> {
         let (found, mut problem) = outputs::collect(workspace, &self.patterns, required)?;
         process.collected = found.iter().map(|found| found.entry.path.clone()).collect();
         // Sparse files and links take more room as copies.
-        let copied = match found.iter().map(|found| found.entry.bytes()).sum::<u64>() <= self.scratch_bytes {
+        let copied = match found.iter().map(|found| found.entry.bytes()).sum::<u64>() <= self.disk_bytes {
             true => files::copy(found, workspace, self.folder, self.capture.host)?,
             false => Err(Outcome::OutOfDisk),
         };
@@ -288,7 +288,7 @@ impl<'a> Batch<'a> {
         let request = Request {
             is_new_job: std::mem::replace(&mut process.job, job) != job,
             memory_bytes: self.capture.host.resources().memory_bytes,
-            scratch_bytes: self.scratch_bytes,
+            disk_bytes: self.disk_bytes,
             scratch,
             collected: std::mem::take(&mut process.collected),
             folders: self.patterns.iter().map(|pattern| pattern.folder().into()).collect(),
@@ -454,7 +454,7 @@ impl<'a> Batch<'a> {
                         let [limit, peak] = [limit, usage.peak_memory_bytes].map(mebibytes);
                         format!("exceeded its memory limit of {limit} MiB, with a peak of {peak} MiB")
                     }
-                    _ => "ran out of scratch space".into(),
+                    _ => "ran out of disk space".into(),
                 };
                 (outcome, detail)
             }

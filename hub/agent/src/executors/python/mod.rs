@@ -95,8 +95,8 @@ impl Calls {
         let inputs = SharedInputs { files: &files, writable_folders: &writable, has_other_tasks: true };
         // Each call has a time limit of its own.
         let mut limits = sandboxes.limits(*reserved, Duration::MAX, &spec.options);
-        // The agent's scratch space says nothing about the user's own disks.
-        limits.scratch_bytes.take_if(|_| isolation == Isolation::Host && reserved.scratch_bytes == 0);
+        // The agent's disk space says nothing about the user's own disks.
+        limits.disk_bytes.take_if(|_| isolation == Isolation::Host && reserved.disk_bytes == 0);
         let workspace = sandboxes.workspace(isolation, limits, access, inputs, capture.host)?;
 
         let folder = interpreter.program.rsplit_once('/').map_or("", |(folder, _)| folder);
@@ -156,7 +156,7 @@ impl Executor for Calls {
         self.sandboxes.check_network(spec.options.network)?;
         let attempt = attempt_of(host)?;
         let lease = attempt.lease();
-        let logs = attempt.capture(spec.options.log_limit);
+        let logs = attempt.capture(spec.options.log_limit_bytes);
         let secrets = self.sandboxes.secrets.select(&spec.options.secrets, attempt)?;
         let purpose = Purpose {
             placement: attempt.placement(),
@@ -167,7 +167,7 @@ impl Executor for Calls {
             spec: spec.clone(),
         };
         let limits = self.sandboxes.limits(purpose.reserved, Duration::MAX, &spec.options);
-        let scratch_bytes = limits.scratch_bytes.unwrap_or(u64::MAX);
+        let disk_bytes = limits.disk_bytes.unwrap_or(u64::MAX);
 
         let capture = Capture {
             logs: &logs,
@@ -176,7 +176,7 @@ impl Executor for Calls {
             grace_period: limits.grace_period,
             can_checkpoint: false,
         };
-        let mut batch = Batch::new(&spec, &payload, lease, capture, &self.sandboxes.scratch, scratch_bytes)?;
+        let mut batch = Batch::new(&spec, &payload, lease, capture, &self.sandboxes.scratch, disk_bytes)?;
 
         let warm = self.warm.take(&purpose, (lease.job, payload.spec));
         if let Some(process) = batch.run(warm, |capture| self.start(&purpose, lease, secrets.clone(), capture))? {

@@ -1,6 +1,6 @@
 //! The idle Python processes of an agent.
 //!
-//! Invariant: their reservations of memory, scratch space and GPUs fit into what running shards have not reserved. The hub
+//! Invariant: their reservations of memory, disk space and GPUs fit into what running shards have not reserved. The hub
 //! knows nothing of them, so a shard evicts as many as it has to before it starts.
 
 use super::process::Process;

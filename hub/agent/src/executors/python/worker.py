@@ -100,7 +100,7 @@ class Job:
 
     def __init__(self, channel: Channel, work: str, batch: dict[str, Any]) -> None:
         self.channel, self.work, self.scratch = channel, work, batch["scratch"]
-        self.memory_bytes, self.scratch_bytes = batch["memory_bytes"], batch["scratch_bytes"]
+        self.memory_bytes, self.disk_bytes = batch["memory_bytes"], batch["disk_bytes"]
         self.function: Any = None
         # Whether earlier calls may have caused the latest exception.
         self.suspects_leftovers = False

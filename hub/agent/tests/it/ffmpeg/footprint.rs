@@ -87,7 +87,7 @@ fn a_small_video_fits_a_small_agent_and_reports_progress() {
         watch(&dir.read("source.mp4"), json!({"video": {"codec": "libx264"}, "container": "mkv"}), None);
     assert!(ended.is_ok() && shards.len() == 3, "{ended:?} {shards:?}");
     let fits = |bytes: u64| (1..=512 << 20).contains(&bytes);
-    let is_good = |s: &Footprint| fits(s.reserved.memory_bytes) && fits(s.reserved.scratch_bytes) && s.permille > 500;
+    let is_good = |s: &Footprint| fits(s.reserved.memory_bytes) && fits(s.reserved.disk_bytes) && s.permille > 500;
     assert!(shards.iter().all(is_good), "{shards:?}");
 }
 

@@ -78,7 +78,7 @@ fn each_way_to_fail_has_its_own_outcome_and_spares_the_next_task() {
     for sandbox in &*SANDBOXES {
         let mut job = Job::new(sandbox, with(script(text), "outputs", json!(["out"])), &[]);
         job.resources.memory_bytes = 32 << 20;
-        job.resources.scratch_bytes = 4 << 20;
+        job.resources.disk_bytes = 4 << 20;
         let ended = [0, 1, 2, 3, 4, 5, 6].map(|task| job.run(task));
         let expected = [
             Outcome::Exited(3),
@@ -124,7 +124,7 @@ fn a_task_that_exceeds_its_time_limit_is_stopped() {
 
 #[test]
 fn a_long_log_keeps_its_head_and_tail() {
-    let spec = with(script("seq 100000; echo '{\"done\": true}'"), "log_limit", json!(4096));
+    let spec = with(script("seq 100000; echo '{\"done\": true}'"), "log_limit_bytes", json!(4096));
     let ended = Job::new(&SANDBOXES[0], spec, &[]).run(0);
     assert!(ended.stdout.starts_with("1\n2\n") && ended.stdout.ends_with("\n100000\n{\"done\": true}\n"), "{ended:?}");
     assert_eq!((ended.stdout.len(), ended.result.fields.as_deref()), (4096, Some("{\"done\": true}")));

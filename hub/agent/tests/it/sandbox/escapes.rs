@@ -285,7 +285,7 @@ fn memory_and_disk_space_count_however_they_are_held() {
             );
             let mut job = Job::new(sandbox, json!({"argv": ["/usr/bin/python3", "-c", program]}), &[]);
             job.resources.memory_bytes = 32 << 20;
-            job.resources.scratch_bytes = 8 << 20;
+            job.resources.disk_bytes = 8 << 20;
             let ended = job.run(0);
             assert_eq!(ended.result.outcome, *outcome, "{step}: {ended:?}");
         }

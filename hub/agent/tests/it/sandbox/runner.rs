@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 const WAIT: Duration = Duration::from_secs(120);
 const UNLIMITED: Limits =
-    Limits { cpus: None, memory_bytes: None, scratch_bytes: None, time: WAIT, grace_period: Duration::ZERO };
+    Limits { cpus: None, memory_bytes: None, disk_bytes: None, time: WAIT, grace_period: Duration::ZERO };
 
 pub static SANDBOXES: LazyLock<Vec<Sandbox>> = LazyLock::new(|| {
     let works = |sandbox: &Sandbox| {
@@ -133,7 +133,7 @@ fn blobs_cannot_be_changed_and_are_not_scratch_space() {
     for sandbox in SANDBOXES.iter().filter(|sandbox| sandbox.isolation().has_seccomp()) {
         let scratch = scratch();
         scratch.add_blob("in", &digest, &mut MemoryHost::new(&blobs)).expect("add the blob");
-        let limits = Limits { scratch_bytes: Some(1 << 19), ..UNLIMITED };
+        let limits = Limits { disk_bytes: Some(1 << 19), ..UNLIMITED };
         let ended = sandbox.run(script("chmod 666 in; echo > in; wc -c < in"), &scratch, limits, &mut || Ok(()));
         assert_eq!((ended, scratch.text(STDOUT)), (Ok(0), Ok("1048576\n".into())), "{:?}", sandbox.isolation());
     }
@@ -154,17 +154,17 @@ fn what_a_task_leaves_behind_cannot_mislead_the_agent() {
 
 #[test]
 fn each_cause_of_failure_has_its_own_code() {
-    let limits = Limits { memory_bytes: Some(32 << 20), scratch_bytes: Some(1 << 20), ..UNLIMITED };
+    let limits = Limits { memory_bytes: Some(32 << 20), disk_bytes: Some(1 << 20), ..UNLIMITED };
     for sandbox in &*SANDBOXES {
         let run = |text: &str, limits| sandbox.run(script(text), &scratch(), limits, &mut || Ok(()));
         assert_eq!(run("exit 3", limits), Ok(3));
         for (text, limits, code, cause) in [
             ("(setsid tail /dev/zero &); sleep 1000", limits, FailureCode::OutOfMemory, "memory limit of 32 MiB"),
-            ("exec cat /dev/zero > one", limits, FailureCode::ScratchLimit, "1 MiB of scratch space"),
+            ("exec cat /dev/zero > one", limits, FailureCode::DiskLimit, "1 MiB of disk space"),
             (
                 "for n in 1 2 3; do head -c 500k /dev/zero > $n; done; sleep 1000",
                 limits,
-                FailureCode::ScratchLimit,
+                FailureCode::DiskLimit,
                 "1 MiB",
             ),
             ("sleep 1000", Limits { time: Duration::ZERO, ..limits }, FailureCode::TimeLimit, "time limit of 0 s"),

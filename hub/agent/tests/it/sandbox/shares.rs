@@ -61,7 +61,7 @@ fn limits_hold_for_a_task_that_has_been_quiet() {
     for (excess, outcome) in [(allocate, Outcome::OutOfMemory), (write, Outcome::OutOfDisk)] {
         let mut job = Job::new(&SANDBOXES[0], script(&format!("sleep 3; {excess}; echo unnoticed")), &[]);
         job.resources.memory_bytes = 64 << 20;
-        job.resources.scratch_bytes = 4 << 20;
+        job.resources.disk_bytes = 4 << 20;
         let ended = job.run(0);
         assert!(ended.result.outcome == outcome && ended.stdout.is_empty(), "{ended:?}");
     }

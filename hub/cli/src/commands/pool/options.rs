@@ -179,7 +179,7 @@ impl Options {
             max: self.max.into_iter().chain(host_count).min().expect("clap requires a maximum or hosts"),
             offer: PoolOffer {
                 cpus: agent.cpus,
-                mem_bytes: agent.memory.map(|size| size.as_u64()),
+                memory_bytes: agent.memory.map(|size| size.as_u64()),
                 gpu: self.gpu.clone(),
                 region: agent.region.clone(),
                 kinds: agent.kinds.clone(),

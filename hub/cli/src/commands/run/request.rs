@@ -129,8 +129,8 @@ fn take_column(given: Option<&mut Value>, field: &str) -> Option<String> {
 
 fn spec(options: &RunOptions, parameters: &Parameters, job: &mut Value) -> Result<Spec, Failure> {
     let mut task = options.task.given.clone();
-    if options.each.is_empty() && task["log_limit"].is_null() {
-        task["log_limit"] = command::LOG_BYTES_MAX.into();
+    if options.each.is_empty() && task["log_limit_bytes"].is_null() {
+        task["log_limit_bytes"] = command::LOG_BYTES_MAX.into();
     }
     Ok(Spec {
         argv: options.command.clone(),
@@ -142,7 +142,7 @@ fn spec(options: &RunOptions, parameters: &Parameters, job: &mut Value) -> Resul
         stdout: options.stdout.clone(),
         checkpoint: options.checkpoint.clone(),
         cpus_from: take_column(job.get_mut("requirements"), "cpus"),
-        memory_from: take_column(job.get_mut("requirements"), "mem_bytes_min"),
+        memory_from: take_column(job.get_mut("requirements"), "memory_bytes"),
         time_limit_from: take_column(Some(&mut task), "time_limit"),
         env_values: None,
         env: options.env.iter().map(|text| variable(text)).collect::<Result<_, _>>()?,
@@ -227,7 +227,7 @@ mod tests {
         let line = "--each a=x,y --each n=1..9..2 --gpu 2 --memory 2GiB --time-limit 1h30m --env A={a} -- echo {n}";
         let Prepared { body, task_count, .. } = prepared(line).expect("valid options");
         assert_eq!((task_count, &body["name"]), (10, &json!("echo {n}")));
-        assert_eq!(body["requirements"], json!({"gpu": "2", "mem_bytes_min": 2u64 << 30}));
+        assert_eq!(body["requirements"], json!({"gpu": "2", "memory_bytes": 2u64 << 30}));
         let each = json!([{"name": "a", "values": ["x", "y"]}, {"name": "n", "from": 1, "to": 9, "step": 2}]);
         assert_eq!((&body["spec"]["each"], &body["spec"]["time_limit"]), (&each, &json!("90m")));
     }

@@ -141,7 +141,7 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
     }
     let code = exit_code(&job, &task)?;
     job.advice.iter().for_each(|advice| output::hint(format, &advice.for_cli()));
-    let expects_repeats = ["retries", "max_memory"].iter().any(|name| options.task.given.get(name).is_some());
+    let expects_repeats = ["retries", "max_memory_bytes"].iter().any(|name| options.task.given.get(name).is_some());
     let is_damaged = |stdout: &Relay| stdout.has_gap || (stdout.has_repeat && !expects_repeats);
     // A pipeline must not take a damaged result for a good one.
     if code == 0 && relays.first().is_some_and(is_damaged) && !std::io::stdout().is_terminal() {

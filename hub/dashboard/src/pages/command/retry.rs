@@ -31,8 +31,8 @@ pub fn field(limit: &RaisedLimit) -> (&'static str, &'static str, String) {
     match limit {
         DeadlineMs(ms) => ("deadline", "Deadline", duration::show(DurationMs(*ms))),
         MaxCredits(credits) => ("max_credits", "Credit limit", credits.clone()),
-        MemoryBytes(bytes) => ("mem_bytes_min", "Memory (GiB)", gib(bytes)),
-        ScratchBytes(bytes) => ("scratch_bytes_min", "Scratch space (GiB)", gib(bytes)),
+        MemoryBytes(bytes) => ("memory_bytes", "Memory (GiB)", gib(bytes)),
+        DiskBytes(bytes) => ("disk_bytes", "Disk space (GiB)", gib(bytes)),
         TimeLimitMs(ms) => ("time_limit", "Time limit", duration::show(DurationMs(*ms))),
     }
 }
@@ -45,18 +45,18 @@ pub struct Retry<'j> {
 
 impl<'j> Retry<'j> {
     pub fn new(job: &'j Job, spec: &Spec, failures: &[FailureGroup]) -> Retry<'j> {
-        let (memory, scratch) = job.shard_resources.map_or((0, 0), |task| (task.mem_bytes, task.scratch_bytes));
+        let (memory, disk) = job.shard_resources.map_or((0, 0), |task| (task.memory_bytes, task.disk_bytes));
         let current = [
             (Cause::OutOfMemory, MemoryBytes(memory)),
             (Cause::Timeout, TimeLimitMs(spec.options.time_limit.0)),
-            (Cause::OutOfDisk, ScratchBytes(scratch)),
+            (Cause::OutOfDisk, DiskBytes(disk)),
         ];
         let limits = current.map(|(cause, current)| {
             let is_exceeded = failures.iter().any(|group| group.cause == cause);
             let raised = RaisedLimit::against(cause, job, spec).filter(|_| is_exceeded);
             let raised_to = match raised {
                 Some(MemoryBytes(bytes)) => Some(format!("{} of memory", binary_bytes(bytes))),
-                Some(ScratchBytes(bytes)) => Some(format!("{} of scratch space", binary_bytes(bytes))),
+                Some(DiskBytes(bytes)) => Some(format!("{} of disk space", binary_bytes(bytes))),
                 Some(TimeLimitMs(ms)) => Some(format!("a time limit of {}", span(ms))),
                 _ => None,
             };
@@ -114,7 +114,7 @@ impl<'j> Retry<'j> {
 /// If a size is not a positive number. The API checks the rest.
 pub fn request(form: &Form) -> Result<Value, Problem> {
     let mut patch = json!({"limits": form.limits(), "failed_only": form.find("failed_only").is_some()});
-    for (name, label) in [("mem_bytes_min", "memory"), ("scratch_bytes_min", "scratch space")] {
+    for (name, label) in [("memory_bytes", "memory"), ("disk_bytes", "disk space")] {
         let Some(text) = form.non_empty(name) else { continue };
         let invalid =
             || Problem::new(Code::InvalidRequest, format!("{label} must be a number of GiB above 0, not `{text:.40}`"));
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn only_exceeded_limits_are_doubled() {
         let mut job = Job::at_submission(JobId(5), &JobSubmitted::default(), Timestamp(0));
-        job.shard_resources = Some(Resources { cpus: 1, mem_bytes: 100 << 20, gpus: 0.0, scratch_bytes: 0 });
+        job.shard_resources = Some(Resources { cpus: 1, memory_bytes: 100 << 20, gpus: 0.0, disk_bytes: 0 });
         let suggested = |spec: &Spec, cause| {
             let group = FailureGroup {
                 cause,
@@ -151,14 +151,14 @@ mod tests {
             (request["requirements"].clone(), request["time_limit"].clone())
         };
         let mut spec = Spec::default();
-        spec.options.max_memory = Some(400 << 20);
-        assert_eq!(suggested(&spec, Cause::OutOfMemory), (json!({"mem_bytes_min": 800 << 20}), json!("1h")));
-        assert_eq!(suggested(&spec, Cause::Timeout), (json!({"mem_bytes_min": 100 << 20}), json!("2h")));
+        spec.options.max_memory_bytes = Some(400 << 20);
+        assert_eq!(suggested(&spec, Cause::OutOfMemory), (json!({"memory_bytes": 800 << 20}), json!("1h")));
+        assert_eq!(suggested(&spec, Cause::Timeout), (json!({"memory_bytes": 100 << 20}), json!("2h")));
     }
 
     #[test]
     fn malformed_size_is_rejected() {
-        let problem = request(&Form(vec![("mem_bytes_min".into(), "8G".into())])).expect_err("not a number");
+        let problem = request(&Form(vec![("memory_bytes".into(), "8G".into())])).expect_err("not a number");
         assert_eq!(problem.detail, "memory must be a number of GiB above 0, not `8G`");
     }
 }

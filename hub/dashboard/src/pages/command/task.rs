@@ -176,7 +176,7 @@ fn live_stats(live: &LiveUsage) -> Properties {
     let cpus =
         |used: f64| gauge(format!("{used:.1}"), counted(reserved.cpus.into(), "CPU"), used / f64::from(reserved.cpus));
     let memory = |used: u64| {
-        gauge(binary_bytes(used), binary_bytes(reserved.mem_bytes), used as f64 / reserved.mem_bytes as f64)
+        gauge(binary_bytes(used), binary_bytes(reserved.memory_bytes), used as f64 / reserved.memory_bytes as f64)
     };
     Properties::new()
         .add("Elapsed", span(live.elapsed_ms))

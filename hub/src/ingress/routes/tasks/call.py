@@ -19,7 +19,7 @@ class Job:
     work = str(HERE.parent)
     scratch = tempfile.gettempdir()
     memory_bytes = sys.maxsize
-    scratch_bytes = 0
+    disk_bytes = 0
 
     def open(self, name, start=0, end=None):
         source = CALL["sources"].get(name, name)

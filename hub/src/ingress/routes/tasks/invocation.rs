@@ -113,7 +113,7 @@ fn describe(hub: &Hub, rows: Rows<'_>, task: ShardIndex, caller: Option<UserId>)
     }
     // Its last attempt may have been given more.
     let raised_bytes = rows.entry(task)?.result().map_or(0, |result| result.memory_limit_bytes);
-    resources.memory_bytes = resources.memory_bytes.max(raised_bytes.min(spec.options.max_memory.unwrap_or(0)));
+    resources.memory_bytes = resources.memory_bytes.max(raised_bytes.min(spec.options.max_memory_bytes.unwrap_or(0)));
 
     let listed = |file: &InputFile| TaskInputFile {
         entry: file.entry.clone().into(),

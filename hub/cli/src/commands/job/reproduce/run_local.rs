@@ -128,7 +128,7 @@ impl RunLocal {
         }
         spec.options.network = self.allow_network;
         spec.options.time_limit = command::TIME_LIMIT_MAX;
-        spec.options.log_limit = command::LOG_BYTES_MAX;
+        spec.options.log_limit_bytes = command::LOG_BYTES_MAX;
         // Nothing would resume from a checkpoint, so its files are kept like outputs.
         spec.optional_outputs.append(&mut spec.checkpoint);
         if !self.command.is_empty() {
@@ -180,9 +180,9 @@ impl RunLocal {
     ) -> Result<(Vec<u8>, Vec<OutputFile>), Failure> {
         let reserved = Resources {
             cpus: task.resources.cpus,
-            memory_bytes: if self.command.is_empty() { task.resources.mem_bytes } else { 0 },
+            memory_bytes: if self.command.is_empty() { task.resources.memory_bytes } else { 0 },
             gpu_permille: (task.resources.gpus * f64::from(WHOLE_PERMILLE)) as u32,
-            scratch_bytes: task.resources.scratch_bytes,
+            disk_bytes: task.resources.disk_bytes,
         };
         let executor = self.executor(folder, reserved)?;
         let (blobs, inputs) = LocalBlobs::scan(folder, task)?;
