@@ -267,7 +267,7 @@ impl Agents {
             }
             Event::PoolPolled(e) => self.require_provider(e.provider).and_then(|()| self.pools.admit(e)),
             Event::AgentJoined(e) => self.admit_session(e),
-            Event::AgentDraining(e) => self.require_session(e.agent, e.epoch),
+            Event::AgentStopping(e) => self.require_session(e.agent, e.epoch),
             Event::AgentDrained(e) => {
                 ensure(self.agents.contains(&e.agent), || Rejection::not_found(e.agent))?;
                 e.reason.iter().try_for_each(|reason| check_name("/reason", reason))
@@ -340,7 +340,7 @@ impl Agents {
                 self.anchors.set_member(e.agent, is_anchor);
                 self.sessions.insert((e.node, e.agent), ());
             }
-            Event::AgentDraining(e) => {
+            Event::AgentStopping(e) => {
                 let session = self.agent_mut(e.agent).session.as_mut().expect("admitted with a session");
                 session.draining = true;
                 session.is_shutting_down = true;

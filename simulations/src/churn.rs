@@ -13,7 +13,7 @@ use crate::report::Failure;
 use crate::rng::SimRng;
 use crate::setup;
 use crate::trace::Trace;
-use forge_event::{Credits, CreditsIssued, Digest, EventIndex, Fact, NodeId, NodeRemoved};
+use forge_event::{Credits, CreditIssued, Digest, EventIndex, Fact, NodeId, NodeRemoved};
 use forge_log::{Log, Status};
 use forge_projections::Command;
 use forge_projections::genesis::PROJECT;
@@ -294,7 +294,7 @@ async fn write(cluster: Cluster, oracle: Oracle, pauses: Arc<Mutex<Pauses>>) {
 }
 
 async fn write_once(cluster: &Cluster, oracle: &Oracle, what: &str) -> Result<(), ()> {
-    let event = CreditsIssued { project: PROJECT, amount: Credits(1), reference: what.into() };
+    let event = CreditIssued { project: PROJECT, amount: Credits(1), reference: what.into() };
     let fact = Fact { origin: Some(origin(what)), event: event.into() };
     let hubs = (1..=NODES_MAX).filter_map(|node| cluster.hub(node));
     let mut pending: FuturesUnordered<_> = hubs

@@ -9,7 +9,7 @@ use crate::invariants::Observation;
 use crate::plan::NODES;
 use crate::setup;
 use crate::trace::Kind;
-use forge_event::{Credits, CreditsIssued};
+use forge_event::{Credits, CreditIssued};
 use forge_log::Machine;
 use forge_projections::genesis::PROJECT;
 use std::time::Duration;
@@ -36,7 +36,7 @@ impl FaultInjector {
                 cluster.crash(node);
                 let start_count = cluster.start_count(node);
                 let reference = format!("without n{node} {attempt}");
-                let write = CreditsIssued { project: PROJECT, amount: Credits(1), reference: reference.clone() };
+                let write = CreditIssued { project: PROJECT, amount: Credits(1), reference: reference.clone() };
                 let written = timeout(WRITE_TIMEOUT, setup::admin(cluster, &reference, write.into())).await;
                 for other in (1..=NODES).filter(|other| is_log_purged && *other != node) {
                     self.snapshot(other).await;

@@ -10,7 +10,7 @@ use crate::rng::SimRng;
 use crate::trace::Trace;
 use forge_adapters::Registry;
 use forge_event::{
-    Addresses, AgentId, Credits, CreditsIssued, Digest, DurationMs, EnrolmentCreated, Event, EventIndex, Fact,
+    Addresses, AgentId, Credits, CreditIssued, Digest, DurationMs, EnrolmentCreated, Event, EventIndex, Fact,
     NodeInvited, ProjectChanged, ProjectConsentSet, ProjectRetentionSet, ProviderCreated, ProviderId, Quota, QuotaSet,
     RetentionChanged, SearchesLimited, Timestamp,
 };
@@ -64,7 +64,7 @@ async fn try_form(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
     }
     let funding: Event = match plan.is_unlimited() {
         true => ProjectChanged { project: PROJECT, name: None, weight: None, is_unlimited: Some(true) }.into(),
-        false => CreditsIssued { project: PROJECT, amount: Credits(CREDITS), reference: "start".into() }.into(),
+        false => CreditIssued { project: PROJECT, amount: Credits(CREDITS), reference: "start".into() }.into(),
     };
     admin(cluster, "money", funding).await?;
     let quota = Quota { blob_count: plan.blob_count_max, ..Quota::default() };

@@ -250,7 +250,7 @@ fn report(plan: &Plan, oracle: &Oracle, trace: &Trace, virtual_ms: u64) -> Repor
                 Event::LeaderStarted(_) => report.leader_changes += 1,
                 Event::ResultAccepted(e) => report.shards += e.shards.count(),
                 Event::JobSucceeded(_) => report.succeeded += 1,
-                Event::JobSubmitted(_) | Event::JobCancelRequested(_) | Event::CreditsIssued(_) => {
+                Event::JobSubmitted(_) | Event::JobCancelRequested(_) | Event::CreditIssued(_) => {
                     report.jobs += u64::from(matches!(event, Event::JobSubmitted(_)));
                     report.acknowledged += 1;
                 }

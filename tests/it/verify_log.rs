@@ -236,7 +236,7 @@ fn forgeries_are_detected(log: &[u8]) {
         (
             "a hold is reduced",
             tamper(log, |event| {
-                let Event::CreditHeld(e) = event else { return false };
+                let Event::CreditReserved(e) = event else { return false };
                 e.amount = Credits(e.amount.0 - 1);
                 true
             }),

@@ -70,13 +70,13 @@ fn details(data: EventData) -> Option<String> {
             format!("{} skipped: {reason}", counted(shards.count(), "spot check"))
         }
 
-        CreditsIssued { amount, reference, .. } => {
+        CreditIssued { amount, reference, .. } => {
             with_reason(&format!("{} credits issued", credits(&amount)), Some(reference))
         }
-        CreditsRevoked { amount, reference, .. } => {
+        CreditRevoked { amount, reference, .. } => {
             with_reason(&format!("{} credits revoked", credits(&amount)), Some(reference))
         }
-        CreditHeld { amount, .. } => format!("{} credits reserved", credits(&amount)),
+        CreditReserved { amount, .. } => format!("{} credits reserved", credits(&amount)),
         CreditAccrued { charge, count, purpose: forge_event::Purpose::Result, .. } => {
             format!("{} credits charged for {}", credits(&charge), counted(count, "result"))
         }
@@ -153,7 +153,7 @@ fn details(data: EventData) -> Option<String> {
         EnrolmentRevoked { enrolment } => format!("Enrolment token {enrolment} revoked"),
         EnrolmentForgotten { enrolment } => format!("Enrolment token {enrolment} is no longer listed"),
         ProviderSuspended { .. } => "Suspended: too many of its agents were proven wrong".into(),
-        AgentDraining { .. } => "Shutting down".into(),
+        AgentStopping { .. } => "Shutting down".into(),
         AgentDrained { reason: Some(reason), .. } => format!("Drained: {reason}"),
         AgentDrained { .. } => "Drained".into(),
         AgentUndrained { .. } => "Drain lifted".into(),

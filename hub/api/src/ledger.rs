@@ -22,7 +22,7 @@ pub struct LedgerEntry {
     /// Log index of the event.
     pub index: u64,
     pub at: String,
-    #[schema(example = "credit.held")]
+    #[schema(example = "credit.reserved")]
     pub r#type: String,
     /// Negative if credits left the account.
     #[schema(example = "-12.500000")]

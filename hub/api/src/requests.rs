@@ -11,7 +11,7 @@ use forge_contract::FieldFault;
 use forge_contract::limits::UPLOADS_MAX;
 use forge_event::limits::WORDS_MAX;
 use forge_event::{
-    CreditsIssued, Digest, DurationMs, EnrolmentCreated, EventIndex, KeyCreated, NodeId, PayoutRequested,
+    CreditIssued, Digest, DurationMs, EnrolmentCreated, EventIndex, KeyCreated, NodeId, PayoutRequested,
     ProjectChanged, ProjectCreated, ProjectId, ProviderCreated, ProviderId, Quota, QuotaSet, Scope, Timestamp,
     UserRole,
 };
@@ -103,9 +103,9 @@ request! {
     }
 }
 
-pub fn credits(body: &Value, project: ProjectId) -> Validated<CreditsIssued> {
+pub fn credits(body: &Value, project: ProjectId) -> Validated<CreditIssued> {
     let CreditsRequest { amount, reference } = Request::read(body)?;
-    Ok(CreditsIssued { project, amount: valid(&amount), reference: reference.unwrap_or_default() })
+    Ok(CreditIssued { project, amount: valid(&amount), reference: reference.unwrap_or_default() })
 }
 
 request! {

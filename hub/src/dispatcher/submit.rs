@@ -1,7 +1,7 @@
 //! Translates a session's submissions into commands, and their outcomes into replies.
 
 use crate::handle::Hub;
-use forge_event::{AgentDraining, AgentId, AgentLost, Epoch, Event, ResultsSigned};
+use forge_event::{AgentStopping, AgentId, AgentLost, Epoch, Event, ResultsSigned};
 use forge_projections::{Command, CommandError, Rejection};
 use forge_protocol::{LeaderReply, Submission};
 
@@ -29,7 +29,7 @@ pub async fn submit(hub: Hub, agent: AgentId, epoch: Epoch, after: u64, submissi
             // An earlier submission of this signature was committed, but its response was lost.
             if reply == LeaderReply::Rejected && is_signed() { LeaderReply::Committed } else { reply }
         }
-        Submission::Draining => simple(&hub, fact(AgentDraining { agent, epoch }.into())).await,
+        Submission::Draining => simple(&hub, fact(AgentStopping { agent, epoch }.into())).await,
         Submission::AgentLost(reason) => simple(&hub, fact(AgentLost { agent, epoch, reason }.into())).await,
     }
 }

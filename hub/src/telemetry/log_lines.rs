@@ -193,12 +193,12 @@ fn log_job_event(index: EventIndex, event: &Event, key: &RequestingKey, ended: &
 
 fn log_credit_event(index: EventIndex, event: &Event, key: &RequestingKey) {
     match event {
-        Event::CreditsIssued(e) => {
+        Event::CreditIssued(e) => {
             let project = e.project;
             let credits = e.amount;
             line!(info, index, "credits issued", %project, %credits, reference = e.reference, key);
         }
-        Event::CreditsRevoked(e) => {
+        Event::CreditRevoked(e) => {
             let project = e.project;
             let credits = e.amount;
             line!(info, index, "credits revoked", %project, %credits, reference = e.reference, key);

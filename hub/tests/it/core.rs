@@ -6,7 +6,7 @@ mod memory;
 mod rule_faults;
 
 use forge_event::{
-    Addresses, AgentId, Capabilities, Checks, Credits, CreditsIssued, Digest, DurationMs, EnrolmentCreated, Epoch,
+    Addresses, AgentId, Capabilities, Checks, Credits, CreditIssued, Digest, DurationMs, EnrolmentCreated, Epoch,
     Event, EventIndex, Fact, JobCancelRequested, JobId, JobSubmitted, KeyId, LeaseId, NodeId, ProjectId,
     ProviderCreated, ProviderId, RequestOrigin, ResultOutcome, ResultsSigned, codec,
 };
@@ -97,7 +97,7 @@ fn job(shards: u32) -> JobSubmitted {
 }
 
 async fn give_credits(hub: &Hub) {
-    let credits = CreditsIssued { project: ProjectId(4), amount: Credits(1_000_000), reference: "test".into() };
+    let credits = CreditIssued { project: ProjectId(4), amount: Credits(1_000_000), reference: "test".into() };
     fact(hub, by(None, "c"), credits).await.expect("issue credits");
 }
 

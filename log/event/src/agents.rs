@@ -160,7 +160,7 @@ pub struct AgentJoined {
 
 /// The agent is shutting down, and wants no more work in this session.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct AgentDraining {
+pub struct AgentStopping {
     pub agent: AgentId,
     pub epoch: Epoch,
 }

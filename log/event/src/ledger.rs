@@ -23,22 +23,22 @@ pub struct PricesChanged {
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct CreditsIssued {
+pub struct CreditIssued {
     pub project: ProjectId,
     pub amount: Credits,
     pub reference: String,
 }
 
-/// An operator takes back some of a project's available credits. This reverses [`CreditsIssued`].
+/// An operator takes back some of a project's available credits. This reverses [`CreditIssued`].
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct CreditsRevoked {
+pub struct CreditRevoked {
     pub project: ProjectId,
     pub amount: Credits,
     pub reference: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct CreditHeld {
+pub struct CreditReserved {
     pub job: JobId,
     /// The job's project. Every event that can change its balance names it, so that statements outlive deleted jobs.
     pub project: ProjectId,

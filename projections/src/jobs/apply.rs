@@ -292,7 +292,7 @@ impl Jobs {
     pub(crate) fn admit(&mut self, id: JobId, index: EventIndex) {
         let job = self.job_mut(id);
         job.state = JobState::Queued;
-        job.hold.as_mut().expect("credit.held precedes job.admitted").admitted = index;
+        job.hold.as_mut().expect("credit.reserved precedes job.admitted").admitted = index;
     }
 
     /// Adjusts what a job has been charged, in micro-credits.

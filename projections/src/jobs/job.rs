@@ -74,7 +74,7 @@ impl Stage {
 /// The credits reserved for a job.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct Hold {
-    /// The first `credit.held` event.
+    /// The first `credit.reserved` event.
     pub transfer: TransferId,
     /// The price of the funded stages that have not been discarded. For a job with tasks, its charges plus its escrow.
     pub amount: Credits,

@@ -6,15 +6,15 @@ use crate::rejection::{Admitted, Rejection, check_name, ensure};
 use alloc::format;
 use forge_event::limits::NAME_BYTES_MAX;
 use forge_event::unit::{CREDITS_MAX, signed};
-use forge_event::{Credits, CreditsRevoked, Event, PayoutRequested, PricesChanged, Rate, TransferId};
+use forge_event::{Credits, CreditRevoked, Event, PayoutRequested, PricesChanged, Rate, TransferId};
 
 impl Ledger {
     /// Checks a fact about prices, credits or payouts. The caller checks that its project or provider exists.
     pub(crate) fn admit(&self, event: &Event, adapters: &dyn Adapters) -> Admitted {
         match event {
             Event::PricesChanged(e) => self.admit_prices(e, adapters),
-            Event::CreditsIssued(e) => check_transfer(e.amount, &e.reference),
-            Event::CreditsRevoked(e) => self.admit_revocation(e),
+            Event::CreditIssued(e) => check_transfer(e.amount, &e.reference),
+            Event::CreditRevoked(e) => self.admit_revocation(e),
             Event::PayoutRequested(e) => self.admit_payout(e),
             Event::PayoutConfirmed(e) => {
                 check_name("/reference", &e.reference)?;
@@ -46,7 +46,7 @@ impl Ledger {
         })
     }
 
-    fn admit_revocation(&self, e: &CreditsRevoked) -> Admitted {
+    fn admit_revocation(&self, e: &CreditRevoked) -> Admitted {
         check_transfer(e.amount, &e.reference)?;
         let available = self.available(e.project);
         ensure(e.amount <= available, || {

@@ -308,9 +308,9 @@ impl Ledger {
     pub(crate) fn entries_of(&self, event: &Event) -> Option<Vec<Entry>> {
         use Account::*;
         Some(match event {
-            Event::CreditsIssued(e) => transfer(EquityIssued, ProjectAvailable(e.project), e.amount),
-            Event::CreditsRevoked(e) => transfer(ProjectAvailable(e.project), EquityIssued, e.amount),
-            Event::CreditHeld(e) => transfer(ProjectAvailable(e.project), JobEscrow(e.job), e.amount),
+            Event::CreditIssued(e) => transfer(EquityIssued, ProjectAvailable(e.project), e.amount),
+            Event::CreditRevoked(e) => transfer(ProjectAvailable(e.project), EquityIssued, e.amount),
+            Event::CreditReserved(e) => transfer(ProjectAvailable(e.project), JobEscrow(e.job), e.amount),
             Event::CreditAccrued(e) => {
                 let payer = if e.purpose.is_charged() { JobEscrow(e.job) } else { HubVerification };
                 Split::default().entries_to(Split::new(self.prices.get(&e.prices)?, e.rate, e.count), payer, e.provider)

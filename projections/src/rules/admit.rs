@@ -4,7 +4,7 @@ use super::{deletion, jobs, results, tasks, verification};
 use crate::adapter::Adapters;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
-use forge_event::{CreditsIssued, CreditsRevoked, Event, Fact, Timestamp};
+use forge_event::{CreditIssued, CreditRevoked, Event, Fact, Timestamp};
 
 pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Adapters) -> Admitted {
     super::permissions::authorise(world, fact, at)?;
@@ -51,7 +51,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         | Event::EnrolmentRevoked(_)
         | Event::PoolPolled(_)
         | Event::AgentEnrolled(_)
-        | Event::AgentDraining(_)
+        | Event::AgentStopping(_)
         | Event::AgentDrained(_)
         | Event::AgentUndrained(_)
         | Event::AgentLost(_) => world.agents.admit(event, at),
@@ -115,7 +115,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
             ensure(is_sorted && are_in_range, || Rejection::internal("settings must be sorted, unique and in range"))
         }
 
-        Event::CreditsIssued(CreditsIssued { project, .. }) | Event::CreditsRevoked(CreditsRevoked { project, .. }) => {
+        Event::CreditIssued(CreditIssued { project, .. }) | Event::CreditRevoked(CreditRevoked { project, .. }) => {
             world.tenants.require(*project).and_then(|_| world.ledger.admit(event, adapters))
         }
         Event::PayoutRequested(e) => {

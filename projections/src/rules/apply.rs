@@ -5,7 +5,7 @@ use super::{agents, jobs, metering, payments, pools, results, scheduling, tasks}
 use crate::adapter::Adapters;
 use crate::world::{World, job_of};
 use forge_event::{
-    AgentDraining, AgentUndrained, Event, LostReason, MachineEnded, MachineRequested, NodeLost, NodeRemoved,
+    AgentStopping, AgentUndrained, Event, LostReason, MachineEnded, MachineRequested, NodeLost, NodeRemoved,
     PoolDeferred, PoolForgotten, PoolLost, RequestOrigin, RequeueReason,
 };
 
@@ -94,7 +94,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.agents.drain(e, key.is_some_and(|key| key.provider.is_some()), now);
             agents::availability_changed(world, e.agent);
         }
-        Event::AgentDraining(AgentDraining { agent, .. }) | Event::AgentUndrained(AgentUndrained { agent }) => {
+        Event::AgentStopping(AgentStopping { agent, .. }) | Event::AgentUndrained(AgentUndrained { agent }) => {
             world.agents.apply(event, now);
             agents::availability_changed(world, *agent);
         }
@@ -176,9 +176,9 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::StagesCompared(e) => recall::stages_compared(world, e),
 
         Event::PricesChanged(_)
-        | Event::CreditsIssued(_)
-        | Event::CreditsRevoked(_)
-        | Event::CreditHeld(_)
+        | Event::CreditIssued(_)
+        | Event::CreditRevoked(_)
+        | Event::CreditReserved(_)
         | Event::CreditAccrued(_)
         | Event::CreditVoided(_)
         | Event::CreditReleased(_)

@@ -14,7 +14,7 @@ use crate::world::{UnpaidResults, World};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, CreditHeld, CreditLimit, CreditReleased, Credits, DurationMs, Failure, JobId, LeaseId, PaidResults, Phase,
+    AgentId, CreditReserved, CreditLimit, CreditReleased, Credits, DurationMs, Failure, JobId, LeaseId, PaidResults, Phase,
     Purpose, Rate, Resources, RevokeReason,
 };
 
@@ -129,7 +129,7 @@ pub(super) fn cover_unpaid(d: &mut Decider<'_>) {
 
 fn hold(d: &mut Decider<'_>, job: JobId, amount: Credits) {
     if amount.0 > 0 {
-        d.emit(CreditHeld { job, project: d.world.jobs[job].project(), amount });
+        d.emit(CreditReserved { job, project: d.world.jobs[job].project(), amount });
     }
 }
 

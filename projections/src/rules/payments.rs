@@ -25,12 +25,12 @@ const EXPIRED_AGENTS_MAX: usize = 1024;
 /// Applies an event of the ledger, and its consequences for the other subsystems.
 pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
     let now = world.now();
-    if let Event::CreditHeld(e) = event {
+    if let Event::CreditReserved(e) = event {
         assert!(e.amount <= world.spendable(e.project), "only an unlimited project may overdraw its balance");
     }
     let entries = world.ledger.apply(event, &world.jobs, now);
     match event {
-        Event::CreditHeld(e) => funding::funded(world, e, adapters),
+        Event::CreditReserved(e) => funding::funded(world, e, adapters),
         Event::CreditAccrued(e) => mark_paid(world, e),
         Event::CreditVoided(e) => void_results(world, e),
         Event::CreditReleased(e) if world.jobs.open(e.job).is_some_and(|job| job.has_tasks()) => {

@@ -41,7 +41,7 @@ pub struct Project {
     pub deleted: Option<EventIndex>,
     /// The day of the last reservation, counted from 1970 in UTC.
     day: u64,
-    /// The first `credit.held` event of that day.
+    /// The first `credit.reserved` event of that day.
     day_started: EventIndex,
     /// Credits reserved on that day, less those that finished jobs did not use.
     day_credits: Credits,

@@ -10,7 +10,7 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{
-    AgentId, Checks, CommandConsent, CreditHeld, CreditRefunded, CreditReleased, CreditVoided, Credits, Event,
+    AgentId, Checks, CommandConsent, CreditReserved, CreditRefunded, CreditReleased, CreditVoided, Credits, Event,
     EventIndex, JobId, JobSubmitted, LeaseId, MachineEnded, MachineRequested, PoolLost, ProjectId, ProviderId,
     ShardIndex,
 };
@@ -71,10 +71,10 @@ impl World {
             Event::InvitationAccepted(e) => self.tenants.key(e.key)?.project,
             Event::UserChanged(e) => self.tenants.users().get(e.user)?.project,
             Event::UserRemoved(e) => self.tenants.users().get(e.user)?.project,
-            Event::CreditsIssued(e) => Some(e.project),
-            Event::CreditsRevoked(e) => Some(e.project),
+            Event::CreditIssued(e) => Some(e.project),
+            Event::CreditRevoked(e) => Some(e.project),
             Event::ProjectChanged(e) => Some(e.project),
-            Event::CreditHeld(CreditHeld { project, .. })
+            Event::CreditReserved(CreditReserved { project, .. })
             | Event::CreditVoided(CreditVoided { project, .. })
             | Event::CreditReleased(CreditReleased { project, .. })
             | Event::CreditRefunded(CreditRefunded { project, .. }) => Some(*project),
@@ -114,7 +114,7 @@ impl World {
             Event::PayoutReturned(e) => return Some(e.provider),
             Event::AgentKeyReplaced(e) => e.agent,
             Event::AgentJoined(e) => e.agent,
-            Event::AgentDraining(e) => e.agent,
+            Event::AgentStopping(e) => e.agent,
             Event::AgentLost(e) => e.agent,
             Event::TrustLevelRequested(e) => e.agent,
             Event::AgentQuarantined(e) => e.agent,

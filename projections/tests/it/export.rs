@@ -120,7 +120,7 @@ fn fact_envelope_includes_the_request_origin() {
     assert_eq!(line["idempotency"], Digest::of(b"K").to_string());
     assert_eq!(line["request"], Digest::of(b"R").to_string());
     assert_eq!(line["subject"], format!("j{}", line["index"]));
-    let issued = find(&lines, "credits.issued");
+    let issued = find(&lines, "credit.issued");
     assert!(issued.get("idempotency").is_none() && issued["key"].is_string(), "{issued}");
     assert!(find(&lines, "agent.joined").get("request").is_none());
 }
@@ -132,13 +132,13 @@ fn credit_events_include_balanced_ledger_entries() {
         let entries = line["data"]["entries"].as_array().expect("entries");
         let micro = |e: &Value| e["amount"].as_str().unwrap().replace('.', "").parse::<i128>().unwrap();
         assert_eq!(entries.iter().map(micro).sum::<i128>(), 0, "{line}");
-        if line["type"] != "credits.issued" {
+        if line["type"] != "credit.issued" {
             assert_eq!(line["data"]["transfer"], format!("t{}", line["index"]));
         }
     }
     let accrued = &find(&lines, "credit.accrued")["data"];
     assert_eq!((accrued["charge"].as_str(), accrued["payout"].as_str()), (Some("3.000000"), Some("2.400000")));
-    assert_eq!(find(&lines, "job.admitted")["data"]["hold"], find(&lines, "credit.held")["data"]["transfer"]);
+    assert_eq!(find(&lines, "job.admitted")["data"]["hold"], find(&lines, "credit.reserved")["data"]["transfer"]);
 }
 
 #[test]

@@ -134,7 +134,7 @@ impl LogTotals {
             for (_, event) in step?.batch.events() {
                 match event {
                     // Skips the cluster's initial credits, whose reference is not numeric.
-                    Event::CreditsIssued(e) => found.references.extend(e.reference.parse::<u64>().ok()),
+                    Event::CreditIssued(e) => found.references.extend(e.reference.parse::<u64>().ok()),
                     Event::AgentLost(e) if e.reason != LostReason::Left => found.agents_lost += 1,
                     Event::LeaseExpired(e) => found.leases_expired += e.shards.count(),
                     Event::LeaseRevoked(e) => found.leases_revoked += e.shards.count(),

@@ -4,7 +4,7 @@
 
 use crate::cluster::BenchCluster;
 use anyhow::{Context, Result, anyhow};
-use forge_event::{Credits, CreditsIssued, Digest, Fact, KeyId, NodeId, ProjectId, RequestOrigin, codec};
+use forge_event::{Credits, CreditIssued, Digest, Fact, KeyId, NodeId, ProjectId, RequestOrigin, codec};
 use forge_hub::cluster::peers::forwarder;
 use forge_hub::handle::Forwarder;
 use forge_hub::node::data_dir::IDENTITY_FILE;
@@ -115,7 +115,7 @@ impl CreditFacts {
         let idempotency = idempotent.then(|| Digest::of(&number.to_le_bytes()));
         Fact {
             origin: Some(RequestOrigin { key: Some(key), idempotency, request: idempotency }),
-            event: CreditsIssued { project, amount: Credits(1), reference: padded(number, width) }.into(),
+            event: CreditIssued { project, amount: Credits(1), reference: padded(number, width) }.into(),
         }
     }
 }

@@ -11,7 +11,7 @@ use anyhow::{Result, anyhow, bail};
 use forge_adapters::Registry;
 use forge_event::{
     Addresses, AgentEnrolled, AgentId, AgentJoined, AttemptNumber, Capabilities, Checks, Clocks, Credits,
-    CreditsIssued, Digest, DurationMs, EffectStarted, EnrolmentCreated, Event, EventIndex, Fact, FailureCode, JobId,
+    CreditIssued, Digest, DurationMs, EffectStarted, EnrolmentCreated, Event, EventIndex, Fact, FailureCode, JobId,
     JobSubmitted, KeyId, NodeId, ProjectCreated, ProjectId, ProviderCreated, ProviderId, RequestOrigin, Requirements,
     ResultReceived, ResultRun, ResultsSigned, Run, Runs, ShardReportedFailed, StagePlanned, TrustLevel,
     TrustLevelRequested, codec, limits,
@@ -314,7 +314,7 @@ impl Hub {
             projects.push(ProjectId::from_event(self.batch(vec![created])?));
         }
         for project in &projects {
-            self.batch(vec![fact_of(CreditsIssued { project: *project, amount, reference: "bench".into() })])?;
+            self.batch(vec![fact_of(CreditIssued { project: *project, amount, reference: "bench".into() })])?;
         }
         for (number, requirements) in shapes().into_iter().enumerate() {
             for copy in 0..JOBS_EACH {

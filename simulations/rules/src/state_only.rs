@@ -5,7 +5,7 @@ use crate::rng::SimRng;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::{
     Addresses, AgentEnrolled, AgentId, AgentJoined, AttemptNumber, Capabilities, Checks, Clocks, Credits,
-    CreditsIssued, Digest, EffectId, EffectStarted, EnrolmentCreated, Epoch, Event, EventBatch, EventIndex, Fact, Head,
+    CreditIssued, Digest, EffectId, EffectStarted, EnrolmentCreated, Epoch, Event, EventBatch, EventIndex, Fact, Head,
     JobId, JobReduced, JobSubmitted, KeyCreated, KeyId, NodeId, ProjectCreated, ProjectId, ProviderCreated, ProviderId,
     RequestOrigin, ResultReceived, ResultRun, ResultsSigned, Run, Runs, Scope, ShardIndex, StagePlanned, Timestamp,
     Verify, codec,
@@ -46,7 +46,7 @@ impl<F: Adapters> StateOnly<F> {
         let header = Header { magic: *b"FORGELOG", cluster: world.genesis, before: Head::default() };
         let log = Some([encode_header(&header), frame].concat());
         let mut hub = StateOnly { world, adapters, rng, request_count: 0, decisions: Vec::new(), log };
-        let credits = CreditsIssued { project: PROJECT, amount: Credits(1 << 90), reference: "start".into() };
+        let credits = CreditIssued { project: PROJECT, amount: Credits(1 << 90), reference: "start".into() };
         hub.request(credits.into());
         hub
     }
@@ -148,7 +148,7 @@ impl<F: Adapters> StateOnly<F> {
     pub fn project(&mut self, weight: u16) -> ProjectId {
         let created = ProjectCreated { name: format!("project {}", self.request_count), quota: None, weight };
         let project = ProjectId::from_event(self.request(created.into()));
-        self.request(CreditsIssued { project, amount: Credits(1 << 90), reference: "start".into() }.into());
+        self.request(CreditIssued { project, amount: Credits(1 << 90), reference: "start".into() }.into());
         project
     }
 

@@ -18,7 +18,7 @@ use crate::rng::SimRng;
 use crate::trace::{Kind, Trace};
 use forge_adapters::Registry;
 use forge_event::{
-    Assurance, Credits, CreditsIssued, Event, EventIndex, Fact, JobCancelRequested, JobChange, JobChanged, JobGroup,
+    Assurance, Credits, CreditIssued, Event, EventIndex, Fact, JobCancelRequested, JobChange, JobChanged, JobGroup,
     JobId, JobLimit, JobSubmitted, KeyId, Limits, PricesChanged, RequestOrigin, UserId, Verify,
 };
 use forge_projections::adapter::Adapters;
@@ -278,7 +278,7 @@ impl Client {
 
     async fn issue(&mut self, number: u64) {
         let name = format!("c{} money {number}", self.number);
-        let issued = CreditsIssued { project: PROJECT, amount: Credits(1_000_000), reference: name.clone() };
+        let issued = CreditIssued { project: PROJECT, amount: Credits(1_000_000), reference: name.clone() };
         self.send(&name, &issued.into()).await;
         self.change_prices(&name).await;
     }

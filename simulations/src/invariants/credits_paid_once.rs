@@ -63,7 +63,7 @@ impl CreditsPaidOnce {
             Event::LeaseRevoked(e) if e.reason != RevokeReason::Lost => {
                 self.stopped.extend(leases(e.job, e.agent, e.attempt, &e.shards))
             }
-            Event::CreditHeld(e) => {
+            Event::CreditReserved(e) => {
                 *self.reserved.entry(e.job).or_default() += e.amount.0;
                 touched.insert(e.job);
             }

@@ -25,7 +25,7 @@ impl Invariant for OnlyUnlimitedProjectsOverdraw {
             self.payments.apply(index, event);
             match event {
                 Event::ProjectChanged(e) => self.is_unlimited = e.is_unlimited.unwrap_or(self.is_unlimited),
-                Event::CreditsIssued(e) => self.issued += e.amount.0.cast_signed(),
+                Event::CreditIssued(e) => self.issued += e.amount.0.cast_signed(),
                 Event::JobFailed(e) if self.is_unlimited => {
                     let is_out = matches!(*e.failure, Failure::Credits { limit: CreditLimit::Balance { .. }, .. });
                     ensure(!is_out, || format!("{} failed for the balance of an unlimited project", e.job))?;

@@ -100,11 +100,11 @@ mod tests {
             {"account": "project:p4:available", "amount": "-2.500000"},
             {"account": "job:j7:escrow", "amount": "2.500000"},
         ]});
-        let export = line(7, "job.submitted", json!({})) + &line(9, "credit.held", held);
+        let export = line(7, "job.submitted", json!({})) + &line(9, "credit.reserved", held);
         let mut journal = Journal::default();
         let written: Vec<u8> = export.as_bytes().chunks(50).flat_map(|chunk| journal.convert(chunk)).collect();
         let declared = "commodity 1.000000 credits\naccount project:p4:available\naccount job:j7:escrow\n";
-        let expected = "2026-12-20 * (9) credit.held | j7  ; time:09:00:01.000Z\n    project:p4:available                           \
+        let expected = "2026-12-20 * (9) credit.reserved | j7  ; time:09:00:01.000Z\n    project:p4:available                           \
             -2.500000 credits\n    job:j7:escrow                                   2.500000 credits\n\n";
         assert_eq!(String::from_utf8_lossy(&written), format!("{declared}{expected}"));
 

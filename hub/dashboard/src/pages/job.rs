@@ -37,7 +37,7 @@ const EVENTS_MAX: &str = "12";
 const EVENT_TYPES: &str = "job.*,stage.planned,shard.requeued,shard.reported_failed,shard.abandoned,lease.*,\
     result.rejected,agent.proven_wrong,spot_check.abandoned,stages.compared";
 /// These are listed too, if credits are shown. A command holds and releases them too often for that.
-const ESCROW_EVENT_TYPES: &str = "credit.held,credit.released,credit.refunded";
+const ESCROW_EVENT_TYPES: &str = "credit.reserved,credit.released,credit.refunded";
 /// Time limit for each optional section that scans the job's history.
 pub const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -29,10 +29,10 @@ const CATEGORIES: [(&str, &str); 9] = [
     (
         "Operator actions",
         "agent.trust_level_requested,agent.drained,agent.undrained,enrolment.created,enrolment.revoked,\
-         verification.changed,project.*,quota.*,payout.*,key.*,credits.*",
+         verification.changed,project.*,quota.*,payout.*,key.*,credit.issued,credit.revoked",
     ),
     ("Agents", "agent.*,pool.*,machine.*"),
-    ("Credits", "credit.*,credits.*"),
+    ("Credits", "credit.*"),
     ("Cluster", "node.*,leader.started,log.pruned,rules.faulted,prices.changed"),
 ];
 const COLUMNS: [(&str, &str); 5] =

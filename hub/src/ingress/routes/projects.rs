@@ -12,7 +12,7 @@ use forge_api::ledger::Transfer;
 use forge_api::page::{Page, PageParams};
 use forge_api::project::{self as api, Project};
 use forge_api::requests::{self, CreditsRequest, ProjectChangeRequest, ProjectRequest, QuotaRequest};
-use forge_event::{CreditsIssued, CreditsRevoked, Event, EventIndex, ProjectDeleted, ProjectId, QuotaSet, TransferId};
+use forge_event::{CreditIssued, CreditRevoked, Event, EventIndex, ProjectDeleted, ProjectId, QuotaSet, TransferId};
 use forge_projections::World;
 use forge_projections::tenants::Project as ProjectRecord;
 
@@ -151,11 +151,11 @@ pub async fn issue(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     params(("id" = String, Path, description = "Project ID or name")), request_body = CreditsRequest, responses((status = 201, body = Transfer)),
     security(("key" = ["operate-cluster"])))]
 pub async fn revoke(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
-    let reversed = |CreditsIssued { project, amount, reference }| CreditsRevoked { project, amount, reference }.into();
+    let reversed = |CreditIssued { project, amount, reference }| CreditRevoked { project, amount, reference }.into();
     transfer(&request, &id, body, reversed).await
 }
 
-async fn transfer(request: &ApiRequest, id: &str, body: Body, event: fn(CreditsIssued) -> Event) -> ApiResult {
+async fn transfer(request: &ApiRequest, id: &str, body: Body, event: fn(CreditIssued) -> Event) -> ApiResult {
     let number = visible_project(request, id)?;
     let body = request.json_body(body).await?;
     let fact = requests::credits(&body, number)?;

@@ -184,14 +184,15 @@ impl<'r> History<'r> {
         let types = match account {
             Account::ProjectAvailable(id) => {
                 project = Some(id);
-                "credits.*,credit.held,credit.released,credit.refunded,credit.voided,project.deleted"
+                "credit.issued,credit.revoked,credit.reserved,credit.released,credit.refunded,credit.voided,\
+                 project.deleted"
             }
             Account::JobEscrow(id) => {
                 job = Some(id);
                 "credit.*"
             }
             Account::ProviderPayable(_) => "credit.posted,payout.confirmed",
-            Account::EquityIssued => "credits.*,payout.confirmed,project.deleted",
+            Account::EquityIssued => "credit.issued,credit.revoked,payout.confirmed,project.deleted",
             _ => "credit.*,payout.confirmed",
         };
         // The job pays for the verification it requested. A payment reveals that a spot check finished, but not its shard.

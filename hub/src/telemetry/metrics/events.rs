@@ -130,9 +130,9 @@ impl EventCounters {
             Event::AgentProvenWrong(_) => self.check("wrong", 1),
             Event::AgentQuarantined(e) if e.reason.is_dispute() => self.check("disputed", 1),
             Event::SpotCheckAbandoned(e) => self.check("abandoned", e.shards.count()),
-            Event::CreditsIssued(e) => self.credit("issued", e.amount),
-            Event::CreditsRevoked(e) => self.credit("revoked", e.amount),
-            Event::CreditHeld(e) => self.credit("reserved", e.amount),
+            Event::CreditIssued(e) => self.credit("issued", e.amount),
+            Event::CreditRevoked(e) => self.credit("revoked", e.amount),
+            Event::CreditReserved(e) => self.credit("reserved", e.amount),
             Event::CreditReleased(e) => self.credit("released", e.amount),
             Event::CreditAccrued(e) => {
                 if let Some((charge, payout)) = world.ledger.charge_of(e) {

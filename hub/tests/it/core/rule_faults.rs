@@ -7,7 +7,7 @@ use super::*;
 use broken_kind::BrokenKind;
 use forge_adapters::Registry;
 use forge_api::cluster::RulesState;
-use forge_event::{CreditsRevoked, Failure, FailureCode, JobLimit, Limits, RulesFaulted};
+use forge_event::{CreditRevoked, Failure, FailureCode, JobLimit, Limits, RulesFaulted};
 use forge_projections::cluster::SUSPENSION;
 use forge_projections::genesis::PROJECT;
 use forge_projections::{Adapters, World};
@@ -76,7 +76,7 @@ impl Node {
         let limits = Limits(vec![(JobLimit::Deadline, DEADLINE.as_millis() as _)]);
         let blocker = self.submit(JobSubmitted { limits, ..job(10_000) }).await;
         let amount = self.hub().read(|world| world.ledger.available(PROJECT));
-        let revoked = CreditsRevoked { project: PROJECT, amount, reference: "rest".into() };
+        let revoked = CreditRevoked { project: PROJECT, amount, reference: "rest".into() };
         fact(self.hub(), by(None, "revoke"), revoked).await.expect("revoke credits");
         blocker
     }

@@ -1,13 +1,13 @@
 //! A sample of every event type, shared by the golden and property tests.
 
 use forge_event::{
-    AbandonReason, Abandonment, Addresses, AgentDrained, AgentDraining, AgentEnrolled, AgentExcluded, AgentForgotten,
+    AbandonReason, Abandonment, Addresses, AgentDrained, AgentStopping, AgentEnrolled, AgentExcluded, AgentForgotten,
     AgentId, AgentJoined, AgentKeyReplaced, AgentLink, AgentLost, AgentProvenWrong, AgentQuarantined, AgentReadmitted,
     AgentReleased, AgentRemoved, AgentUndrained, AgentsObserved, Assurance, AttemptLogged, AttemptSalvaged,
     AttemptSaving, AttemptStatus, AttemptsObserved, BlobDeleted, BlobRecorded, BlobsClaimed, Capabilities, Category,
     ChangedTasks, CheckpointReceived, Checks, Class, ClockRead, ClusterRecovered, CommandConsent, CreditAccrued,
-    CreditForfeited, CreditHeld, CreditPosted, CreditRefunded, CreditReleased, CreditShared, CreditVoided, Credits,
-    CreditsIssued, CreditsRevoked, Dependency, Diagnostic, Digest, DurationMs, EffectFailed, EffectFailure, EffectId,
+    CreditForfeited, CreditReserved, CreditPosted, CreditRefunded, CreditReleased, CreditShared, CreditVoided, Credits,
+    CreditIssued, CreditRevoked, Dependency, Diagnostic, Digest, DurationMs, EffectFailed, EffectFailure, EffectId,
     EffectStarted, EnrolmentCreated, EnrolmentForgotten, EnrolmentRevoked, Event, EventBatch, EventIndex, Fact,
     Failure, FailureCode, Head, InvitationAccepted, JobAdmitted, JobCancelRequested, JobCancelled, JobChange,
     JobChanged, JobDeleted, JobFailed, JobGroup, JobId, JobInputsListed, JobLimit, JobReduced, JobRetired,
@@ -190,7 +190,7 @@ pub fn events() -> Vec<Event> {
             held: Vec::new(),
         }
         .into(),
-        AgentDraining { agent, epoch: 4 }.into(),
+        AgentStopping { agent, epoch: 4 }.into(),
         AgentDrained { agent, reason: Some("new disk".into()) }.into(),
         AgentUndrained { agent }.into(),
         AgentLost { agent, epoch: 4, reason: LostReason::Protocol }.into(),
@@ -243,8 +243,8 @@ pub fn events() -> Vec<Event> {
             summary: None,
         }
         .into(),
-        CreditsIssued { project: ProjectId(3), amount: Credits(1_000_000_000), reference: "invoice 7".into() }.into(),
-        CreditsRevoked { project: ProjectId(3), amount: Credits(900_000_000), reference: "typo".into() }.into(),
+        CreditIssued { project: ProjectId(3), amount: Credits(1_000_000_000), reference: "invoice 7".into() }.into(),
+        CreditRevoked { project: ProjectId(3), amount: Credits(900_000_000), reference: "typo".into() }.into(),
         JobAdmitted { job, reserved: Credits(12_500_000) }.into(),
         JobSucceeded { job, version: 1, digest: digest(7), bytes: 2, structural: 100, evidence: digest(8) }.into(),
         JobFailed { job, failure: Failure::Tasks { failed: 2, unfinished: 1, total: 9 }.into() }.into(),
@@ -329,7 +329,7 @@ pub fn events() -> Vec<Event> {
         LeaseRevoked { job, agent, shards: runs(), attempt: 2, reason: RevokeReason::Raced }.into(),
         ResultAccepted { job, agent, attempt: 2, shards: runs(), class: Class::Structural }.into(),
         ResultRejected { job, agent, attempt: 2, shards: runs(), code: ResultRejection::Closed }.into(),
-        CreditHeld { job, project: ProjectId(3), amount: Credits(12_500_000) }.into(),
+        CreditReserved { job, project: ProjectId(3), amount: Credits(12_500_000) }.into(),
         CreditAccrued {
             job,
             provider: ProviderId(12),

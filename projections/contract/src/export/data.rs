@@ -171,7 +171,7 @@ event_data! { |e, cx|
         crashed: Vec<String> = e.crashed.iter().map(ToString::to_string).collect(),
         held: Vec<String> = e.held.iter().map(ToString::to_string).collect(),
     }
-    AgentDraining "agent.draining" { epoch: Epoch }
+    AgentStopping "agent.stopping" { epoch: Epoch }
     AgentDrained "agent.drained" { agent: String, reason: Option<String> }
     AgentUndrained "agent.undrained" { agent: String }
     AgentForgotten "agent.forgotten" { agent: String }
@@ -334,9 +334,9 @@ event_data! { |e, cx|
             e.prices.iter().cloned().collect(),
         payout: Rate, fee: Rate, verification: Rate,
             }
-    CreditsIssued "credits.issued" { amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries() }
-    CreditsRevoked "credits.revoked" { amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries() }
-    CreditHeld "credit.held" {
+    CreditIssued "credit.issued" { amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries() }
+    CreditRevoked "credit.revoked" { amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries() }
+    CreditReserved "credit.reserved" {
         transfer: String = cx.transfer(), job: String, amount: String, entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditAccrued "credit.accrued" {
@@ -392,9 +392,9 @@ impl EventData {
     /// The event's ledger entries; empty if it moves no credits.
     pub fn entries(&self) -> &[LedgerPosting] {
         match self {
-            EventData::CreditsIssued { entries, .. }
-            | EventData::CreditsRevoked { entries, .. }
-            | EventData::CreditHeld { entries, .. }
+            EventData::CreditIssued { entries, .. }
+            | EventData::CreditRevoked { entries, .. }
+            | EventData::CreditReserved { entries, .. }
             | EventData::CreditAccrued { entries, .. }
             | EventData::CreditVoided { entries, .. }
             | EventData::CreditReleased { entries, .. }
@@ -411,8 +411,8 @@ impl EventData {
     /// The operator's reference for a transfer, such as an invoice number, if one was given.
     pub fn reference(&self) -> Option<&str> {
         match self {
-            EventData::CreditsIssued { reference, .. }
-            | EventData::CreditsRevoked { reference, .. }
+            EventData::CreditIssued { reference, .. }
+            | EventData::CreditRevoked { reference, .. }
             | EventData::PayoutConfirmed { reference, .. } => Some(reference.as_str()).filter(|text| !text.is_empty()),
             _ => None,
         }

@@ -6,7 +6,7 @@ use crate::rules::decide::Decider;
 use crate::rules::payments::release_escrow;
 use crate::rules::verification::doubts;
 use forge_event::{
-    CreditHeld, Credits, DurationMs, Failure, JobAdmitted, JobCancelRequested, JobCancelled, JobFailed, JobId,
+    CreditReserved, Credits, DurationMs, Failure, JobAdmitted, JobCancelRequested, JobCancelled, JobFailed, JobId,
     JobSucceeded,
 };
 
@@ -112,7 +112,7 @@ pub fn fund_waiting(d: &mut Decider<'_>) {
 
 fn fund(d: &mut Decider<'_>, job: JobId, amount: Credits) {
     let is_new = d.world.jobs[job].hold.is_none();
-    d.emit(CreditHeld { job, project: d.world.jobs[job].project(), amount });
+    d.emit(CreditReserved { job, project: d.world.jobs[job].project(), amount });
     if is_new {
         d.emit(JobAdmitted { job, reserved: amount });
     }

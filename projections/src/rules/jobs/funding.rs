@@ -4,7 +4,7 @@ use super::escrow::Escrow;
 use crate::adapter::Adapters;
 use crate::jobs::Job;
 use crate::world::World;
-use forge_event::{CreditHeld, CreditLimit, Credits, Expense, Failure, JobId, ProjectId};
+use forge_event::{CreditReserved, CreditLimit, Credits, Expense, Failure, JobId, ProjectId};
 
 /// Returns the price of an open job's current stage, including the spot checks that its client pays for.
 ///
@@ -113,7 +113,7 @@ fn exceeds_own_limit(world: &World, id: JobId) -> bool {
 }
 
 /// Starts a job's current stage, for which credits have been reserved, or adds to the escrow of a job with tasks.
-pub fn funded(world: &mut World, e: &CreditHeld, adapters: &dyn Adapters) {
+pub fn funded(world: &mut World, e: &CreditReserved, adapters: &dyn Adapters) {
     let now = world.now();
     let job = &world.jobs[e.job];
     let project = job.project();

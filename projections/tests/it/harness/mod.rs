@@ -12,7 +12,7 @@ use fake::ADAPTERS;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::{
     Addresses, AgentEnrolled, AgentId, AgentJoined, AttemptNumber, Capabilities, Category, CheckpointReceived, Checks,
-    ClockRead, Clocks, Credits, CreditsIssued, Digest, DurationMs, EffectId, EffectStarted, Elapsed, EnrolmentCreated,
+    ClockRead, Clocks, Credits, CreditIssued, Digest, DurationMs, EffectId, EffectStarted, Elapsed, EnrolmentCreated,
     Epoch, Event, EventBatch, EventIndex, Fact, Head, JobChange, JobChanged, JobId, JobInputsListed, JobReduced,
     JobSubmitted, KeyCreated, KeyId, LeaderStarted, LeaseId, NodeAdmitted, NodeId, PricesChanged, ProjectCreated,
     ProjectId, ProviderCreated, ProviderId, Rate, RequestOrigin, ResultReceived, ResultRun, ResultsSigned, Run, Runs,
@@ -219,7 +219,7 @@ impl Hub {
     }
 
     pub fn issue(&mut self, project: ProjectId, credits: u128) {
-        let fact = self.api_fact(CreditsIssued { project, amount: Credits(credits), reference: "test".into() });
+        let fact = self.api_fact(CreditIssued { project, amount: Credits(credits), reference: "test".into() });
         self.batch(vec![fact]).expect("the fact should be admitted");
     }
 

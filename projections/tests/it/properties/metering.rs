@@ -63,7 +63,7 @@ fn short_tasks_are_paid_exactly_with_one_credit_event_per_batch() {
         let count = |name| hub.exported.iter().filter(|event| event.name == name).count();
         batches += 1;
         accruals += count("credit.accrued");
-        adjustments += count("credit.held") + count("credit.released");
+        adjustments += count("credit.reserved") + count("credit.released");
         check(&hub.leader);
         hub.batch(vec![hub.signed(agent, hub.position(agent))]).unwrap();
     }

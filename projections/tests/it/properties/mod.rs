@@ -17,7 +17,7 @@ use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS};
 use actions::{Action, actions};
 use forge_event::{
-    AgentDraining, AgentId, AgentLost, Assurance, AttemptNumber, Credits, CreditsIssued, DurationMs, EffectFailed,
+    AgentStopping, AgentId, AgentLost, Assurance, AttemptNumber, Credits, CreditIssued, DurationMs, EffectFailed,
     EffectFailure, EffectId, EffectStarted, Fact, FailureCode, JobCancelRequested, JobChange, JobId, JobLimit,
     LeaderStarted, LeaseId, LostReason, NodeId, NodeLost, PayoutConfirmed, PayoutRequested, PayoutReturned,
     PricesChanged, ProjectId, ProviderId, Quota, QuotaSet, Rate, RetentionChanged, Runs, ShardIndex,
@@ -146,7 +146,7 @@ impl Driver {
             }
             Action::Drain(agent) => {
                 let agent = pick(&self.agents, agent).unwrap();
-                vec![AgentDraining { agent, epoch: epoch(self, agent) }.into()]
+                vec![AgentStopping { agent, epoch: epoch(self, agent) }.into()]
             }
             Action::Deliver { agent, count_max, byte } => {
                 let agent = pick(&self.agents, agent).unwrap();
@@ -218,7 +218,7 @@ impl Driver {
             Action::Issue { project, credits } => {
                 let project = pick(&self.projects, project).unwrap();
                 let amount = Credits(u128::from(credits) * 100_000);
-                vec![self.hub.api_fact(CreditsIssued { project, amount, reference: String::new() })]
+                vec![self.hub.api_fact(CreditIssued { project, amount, reference: String::new() })]
             }
             Action::NodeLost => vec![NodeLost { node: NodeId(1), term: self.term }.into()],
             Action::Leader(outage_ms) => {

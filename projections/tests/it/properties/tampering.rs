@@ -3,7 +3,7 @@
 use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS};
 use forge_event::{
-    BlobRecorded, Credits, CreditsIssued, Digest, Event, EventBatch, EventIndex, Fact, Head, JobId, NodeId, ProjectId,
+    BlobRecorded, Credits, CreditIssued, Digest, Event, EventBatch, EventIndex, Fact, Head, JobId, NodeId, ProjectId,
     RulesVersion, Runs, archive, codec,
 };
 use forge_projections::adapter::Adapter;
@@ -136,7 +136,7 @@ fn forged_fact_is_rejected() {
     let hub = history();
     let (batch, _) = codec::decode_batch(&hub.frames).unwrap();
     let mut forged = batch.clone();
-    let extra = CreditsIssued { project: ProjectId(4), amount: Credits(1), reference: String::new() };
+    let extra = CreditIssued { project: ProjectId(4), amount: Credits(1), reference: String::new() };
     forged.facts.push(Fact { origin: None, event: extra.into() });
     let report = verify(&rebuild_archive(vec![forged]), &ADAPTERS, Options::default());
     let fault = report.fault.expect("issuing credits should require an API key");

@@ -3,9 +3,9 @@
 use super::{Command, Runner, credits, milliseconds};
 use crate::harness::{Hub, fake};
 use forge_event::{
-    Addresses, AgentDrained, AgentDraining, AgentEnrolled, AgentId, AgentLink, AgentLost, AgentUndrained,
+    Addresses, AgentDrained, AgentStopping, AgentEnrolled, AgentId, AgentLink, AgentLost, AgentUndrained,
     AgentsObserved, Assurance, AttemptNumber, AttemptStatus, AttemptsObserved, Capabilities, ClusterRecovered,
-    CommandConsent, CreditsIssued, CreditsRevoked, Dependency, Diagnostic, Digest, DurationMs, EffectFailed,
+    CommandConsent, CreditIssued, CreditRevoked, Dependency, Diagnostic, Digest, DurationMs, EffectFailed,
     EffectFailure, EnrolmentCreated, EnrolmentRevoked, Event, EventIndex, Fact, FailureCode, JobCancelRequested,
     JobChange, JobId, JobLimit, LeaderStarted, LeaseId, LeasesRenewed, Limits, LostReason, NodeAdmitted, NodeId,
     NodeInvited, NodeLost, Observation, PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, ProjectChanged,
@@ -103,8 +103,8 @@ impl Runner {
                 let amount = credits(amount);
                 let reference = String::new();
                 match verb {
-                    "issue" => self.hub.api_fact(CreditsIssued { project, amount, reference }),
-                    _ => self.hub.api_fact(CreditsRevoked { project, amount, reference }),
+                    "issue" => self.hub.api_fact(CreditIssued { project, amount, reference }),
+                    _ => self.hub.api_fact(CreditRevoked { project, amount, reference }),
                 }
             }
             [project, verb @ ("allows" | "disallows"), provider] => {
@@ -225,7 +225,7 @@ impl Runner {
             ["joins", ..] => self.joined(agent, command),
             ["disconnects"] => AgentLost { agent, epoch, reason: LostReason::Disconnected }.into(),
             ["leaves"] => AgentLost { agent, epoch, reason: LostReason::Left }.into(),
-            ["drains"] => AgentDraining { agent, epoch }.into(),
+            ["drains"] => AgentStopping { agent, epoch }.into(),
             ["returns", what, ..] => {
                 let (job, shards) = shards(what);
                 let byte = command.number("byte", 1) as u8;

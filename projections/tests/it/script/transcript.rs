@@ -82,7 +82,7 @@ impl Runner {
             "lease.revoked" => format!("{} on {agent}, attempt {attempt}, {}", shards(), text("reason")),
             "result.accepted" => format!("{} from {agent}, attempt {attempt}", shards()),
             "result.rejected" => format!("{} from {agent}, attempt {attempt}, {}", shards(), text("code")),
-            "credit.held" => format!("{} for {job}", text("amount")),
+            "credit.reserved" => format!("{} for {job}", text("amount")),
             "credit.released" | "credit.refunded" => format!("{} from {job}", text("amount")),
             "credit.accrued" => {
                 let results = pluralize(&data["count"], "result");

@@ -7,7 +7,7 @@ use super::{Hub, Schedule, fact_of, null_job};
 use crate::report::{Common, rounded};
 use anyhow::{Result, ensure};
 use forge_event::{
-    Capabilities, Credits, CreditsIssued, DurationMs, JobSubmitted, ProjectCreated, ProjectId, Requirements, Verify,
+    Capabilities, Credits, CreditIssued, DurationMs, JobSubmitted, ProjectCreated, ProjectId, Requirements, Verify,
 };
 use forge_projections::rules::{OPEN_JOBS_MIN, REMAINING_SHARDS_MAX};
 use serde_json::{Value, json};
@@ -67,7 +67,7 @@ fn busy_cluster(agent_count: usize, request_count: usize) -> Result<Hub> {
             let created = ProjectCreated { name: format!("bench{number}"), quota: None, weight: 100 };
             project = ProjectId::from_event(hub.batch(vec![fact_of(created)])?);
             let amount = Credits(u128::from(SHARD_COUNT) * 1_000_000);
-            hub.batch(vec![fact_of(CreditsIssued { project, amount, reference: "bench".into() })])?;
+            hub.batch(vec![fact_of(CreditIssued { project, amount, reference: "bench".into() })])?;
         }
         // An odd factor scatters the sizes over the upper half of an agent's memory, without repeating any.
         let half = AGENT_MEMORY_BYTES / 2;

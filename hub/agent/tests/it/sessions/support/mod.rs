@@ -8,7 +8,7 @@ pub mod memory;
 
 use forge_agent::Fleet;
 use forge_event::{
-    Addresses, AgentId, Credits, CreditsIssued, Digest, DurationMs, EnrolmentCreated, Event, Fact, JobId, JobSubmitted,
+    Addresses, AgentId, Credits, CreditIssued, Digest, DurationMs, EnrolmentCreated, Event, Fact, JobId, JobSubmitted,
     KeyId, NodeId, ProjectId, ProviderCreated, ProviderId, RequestOrigin,
 };
 use forge_hub::cluster::genesis;
@@ -96,7 +96,7 @@ impl TestHub {
         let listener = tokio::spawn(listener.run(dispatcher, stop.clone()));
         let mut hub =
             TestHub { handle: hub, log, fleet: Fleet::default(), sessions, address, listener, stop, tasks, secrets: 0 };
-        let credits = CreditsIssued { project: PROJECT, amount: Credits(1_000_000_000_000), reference: "test".into() };
+        let credits = CreditIssued { project: PROJECT, amount: Credits(1_000_000_000_000), reference: "test".into() };
         hub.commit(credits).await;
         hub
     }
