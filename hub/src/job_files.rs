@@ -65,7 +65,7 @@ impl FinishedJob {
     /// Returns `None` if the job does not exist or has not finished.
     ///
     /// # Errors
-    /// `job-unreadable`.
+    /// `job_unreadable`.
     pub fn read(hub: &Hub, id: JobId) -> Result<Option<FinishedJob>, Fault> {
         let found = hub.read_jobs(&[id], |world| {
             let job = world.jobs.get(id).filter(|job| job.state.is_final())?;
@@ -77,7 +77,7 @@ impl FinishedJob {
     /// Calls `visit` with each output file, under the path by which later jobs refer to it.
     ///
     /// # Errors
-    /// The first error from `visit` or `blobs`, or `job-unreadable`.
+    /// The first error from `visit` or `blobs`, or `job_unreadable`.
     pub fn visit_files<E: From<Fault>>(
         &self,
         hub: &Hub,
@@ -144,7 +144,7 @@ impl FinishedJob {
     /// Copies the records of a Python job's calls into one file, in the order of its items.
     ///
     /// # Errors
-    /// Any error from `blobs`, or `job-unreadable`.
+    /// Any error from `blobs`, or `job_unreadable`.
     pub fn store_values(&self, hub: &Hub, blobs: &dyn Blobs) -> Result<TreeEntry, Fault> {
         let mut count = 0;
         let stored = hub.retired().scan(|reader| {

@@ -130,7 +130,7 @@ async fn damage_is_repaired_from_a_peer_or_else_reported_with_its_jobs() {
 
     tolerates_one(&client).await;
     assert_eq!(blobs.map(|folder| rot(folder, b"total\": 1000")), [1; 3]);
-    assert_eq!(client.get(&file).await.is(404).problem(), "blob-lost");
+    assert_eq!(client.get(&file).await.is(404).problem(), "blob_lost");
     assert_eq!(client.get("/v1/cluster").await.json()["damage"]["lost"][0]["jobs"], json!([job.id]));
     client.delete(&format!("/v1/jobs/{}", job.id)).await.is(204);
     status(&client, "the loss no longer matters", |cluster| cluster["damage"].is_null()).await;

@@ -190,5 +190,5 @@ async fn shard_that_is_running_whenever_its_agent_dies_fails_its_job() {
     }
     let _agent = cluster.run_agent(&dir).await;
     let finished = job.finished(&client).await;
-    assert_eq!(finished["error"]["code"], "shard-crashed", "{finished}");
+    assert_eq!(finished["error"]["code"], "shard_crashed", "{finished}");
 }

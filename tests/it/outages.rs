@@ -40,7 +40,7 @@ async fn job_fails_after_three_crashes_but_not_after_orderly_restarts() {
         cluster.start_node("n1").await;
     }
     let failed = job.finished(&cluster.client()).await;
-    assert_eq!(failed["error"]["code"], "effect-crashed", "{failed}");
+    assert_eq!(failed["error"]["code"], "effect_crashed", "{failed}");
 }
 
 #[tokio::test]

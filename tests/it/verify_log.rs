@@ -275,7 +275,7 @@ async fn out_of_order_batches_and_unknown_rules_versions_are_rejected() {
     // All hashes are valid, but the batch has an unknown rules version.
     let (header, mut later) = batches(&log);
     later[4].rules_version = RulesVersion(RULES_VERSION.0 + 1);
-    assert_eq!(code(&forged(header, later)), ("unsupported-format", 5));
+    assert_eq!(code(&forged(header, later)), ("unsupported_format", 5));
     // The elapsed time must not decrease.
     let (header, mut earlier) = batches(&log);
     earlier[5].elapsed.0 = earlier[4].elapsed.0 - 1;

@@ -12,13 +12,13 @@ named! {
     #[derive(ToSchema)]
     pub enum AttemptOutcome {
         Accepted = "accepted",
-        TaskFailed = "task-failed",
-        OutOfMemory = "out-of-memory",
+        TaskFailed = "task_failed",
+        OutOfMemory = "out_of_memory",
         Failed = "failed",
         Rejected = "rejected",
         Expired = "expired",
-        PreemptedTooOften = "preempted-too-often",
-        DiskFull = "disk-full",
+        PreemptedTooOften = "preempted_too_often",
+        DiskFull = "disk_full",
         Voided = "voided",
         Recalled = "recalled",
         Underestimated = "underestimated",

@@ -50,37 +50,37 @@ codes! {
     InvalidRequest "invalid-request" 400 no "Malformed request"
         "The body is not valid JSON, or a query parameter or header is malformed. With status 422, a field has an invalid value, and `errors` identifies each such field by JSON pointer. Nothing was applied."
         "#/priority: expected an integer from 0 to 9";
-    UnknownField "unknown-field" 422 no "Unknown field"
+    UnknownField "unknown_field" 422 no "Unknown field"
         "Unknown fields are rejected so that a typo is never silently ignored. `errors` identifies the field and `fix` suggests the closest match. Nothing was applied."
         "#/spec/sample: unknown field `sample`";
-    UnknownKind "unknown-kind" 422 no "Unknown job kind"
+    UnknownKind "unknown_kind" 422 no "Unknown job kind"
         "This hub does not support the job kind in `kind`. `fix` suggests the closest match."
         "#/kind: unknown job kind `monte_calro`";
-    UnknownModel "unknown-model" 422 no "Unknown model"
+    UnknownModel "unknown_model" 422 no "Unknown model"
         "The job kind does not support the model in `spec.model`."
         "#/spec/model: unknown model `american`";
-    DigestMismatch "digest-mismatch" 422 no "Checksum mismatch"
+    DigestMismatch "digest_mismatch" 422 no "Checksum mismatch"
         "A blob is addressed by the BLAKE3 digest of its contents, and the uploaded data has a different digest. Nothing was stored. Hash the file again and repeat the upload."
         "checksum mismatch: expected blake3:90aa…, got blake3:41c7…; nothing was stored";
-    BlobLost "blob-lost" 404 no "File lost"
+    BlobLost "blob_lost" 404 no "File lost"
         "No node has an intact copy of the file. `forge cluster status` lists lost files with the jobs that they affect. Upload an input again, or submit the job again to replace an output."
         "blob blake3:41c7… is lost: no node has an intact copy";
-    BlobMissing "blob-missing" 422 no "Input blob not found"
+    BlobMissing "blob_missing" 422 no "Input blob not found"
         "A spec can only refer to blobs in its own project. Upload the file first: `forge blob put FILE` prints its digest."
         "#/spec/A: the project has no blob blake3:41c7…";
-    BadSignature "bad-signature" 403 no "Invalid signed URL"
+    BadSignature "bad_signature" 403 no "Invalid signed URL"
         "A signed URL is valid for one method on one blob of one project, with a fixed size or range, until it expires. Request a new one with `POST /v1/blobs/sign`. An agent's URLs are valid while it holds the lease that they came with."
         "invalid signature";
     OffsetMismatch "offset-mismatch" 409 no "Upload offset mismatch"
         "A resumed upload must continue where the previous upload to this node stopped. `upload_offset` has that position, as does the response to a HEAD request for the same URL."
         "the upload is at byte 1048576; resume with Upload-Offset: 1048576, or restart from 0";
-    UnsupportedCodec "unsupported-codec" 422 no "Codec not supported by the container"
+    UnsupportedCodec "unsupported_codec" 422 no "Codec not supported by the container"
         "The output container does not support one of the selected codecs. Choose a different container or codec."
         "#/spec/video/codec: webm does not support ffv1";
     NotSupported "not-supported" 422 no "Not supported"
         "The request is well-formed, but this node cannot serve it. `detail` names the missing capability."
         "this node has no blob storage";
-    TooLargeInline "too-large-inline" 422 no "Inline size limit exceeded"
+    TooLargeInline "too_large_inline" 422 no "Inline size limit exceeded"
         "Specs and shard results are stored in the log and are limited to 64 KiB each. Upload large inputs as blobs, or split the job."
         "#/spec: the spec is 91,204 bytes; the limit is 65,536";
     Unauthenticated "unauthenticated" 401 no "Missing or invalid API key"
@@ -122,7 +122,7 @@ codes! {
     NoResult "no-result" 409 no "Job has no result"
         "The job failed or was cancelled. Its `error` field has the reason."
         "job j1842 was cancelled: wrong seed";
-    QuotaExceeded "quota-exceeded" 409 no "Quota exceeded"
+    QuotaExceeded "quota_exceeded" 409 no "Quota exceeded"
         "The request exceeds the project's available credits, one of its quotas (credits, blobs, accumulator memory or uploads), or the job's own `max_credits`. `detail` has the figures. Reduce the request, raise the limit with `forge project quota`, or add credits."
         "the job needs 21.000000 credits; the project has 9.750000 available";
     QuorumAtRisk "quorum-at-risk" 409 no "Quorum at risk"

@@ -29,7 +29,7 @@ named! {
         /// The job kind's cost model alone.
         Model = "model",
         /// The job's time limit, which is only an upper bound. The hub cannot estimate a task.
-        TimeLimit = "time-limit",
+        TimeLimit = "time_limit",
     }
 }
 
@@ -105,9 +105,9 @@ named! {
         Offline = "offline",
         Draining = "draining",
         /// The agent's owner has not allowed the project's commands.
-        AgentConsent = "agent-consent",
+        AgentConsent = "agent_consent",
         /// The project has not allowed the agent's provider.
-        ProjectConsent = "project-consent",
+        ProjectConsent = "project_consent",
         Network = "network",
         /// The agent's owner does not provide a secret that the job needs.
         Secret = "secret",
@@ -116,7 +116,7 @@ named! {
         Kind = "kind",
         Cpus = "cpus",
         Disk = "disk",
-        CpuClass = "cpu-class",
+        CpuClass = "cpu_class",
         Gpu = "gpu",
         Memory = "memory",
         Region = "region",

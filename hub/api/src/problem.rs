@@ -13,7 +13,7 @@ pub struct FieldError {
     /// JSON pointer into the body, as a URI fragment: `#/limits/max_credits`.
     #[schema(example = "#/spec/sample")]
     pub pointer: String,
-    #[schema(example = "unknown-field")]
+    #[schema(example = "unknown_field")]
     pub code: String,
     pub detail: String,
 }
@@ -45,12 +45,12 @@ pub struct Problem {
 #[derive(Serialize, Deserialize, ToSchema)]
 #[schema(as = Problem)]
 pub struct ProblemBody {
-    #[schema(example = "/docs/errors/quota-exceeded")]
+    #[schema(example = "/docs/errors/quota_exceeded")]
     pub r#type: String,
     pub title: String,
     pub status: u16,
     /// See `GET /docs/errors`.
-    #[schema(example = "quota-exceeded")]
+    #[schema(example = "quota_exceeded")]
     pub code: String,
     pub detail: String,
     pub instance: Option<String>,
@@ -275,7 +275,7 @@ mod tests {
     fn first_field_error_determines_the_code() {
         let fault = FieldFault {
             pointer: "/spec/sample".into(),
-            code: "unknown-field".into(),
+            code: "unknown_field".into(),
             detail: "spec has no field `sample`".into(),
             fix: Some("did you mean `samples`?".into()),
         };
@@ -288,7 +288,7 @@ mod tests {
     #[test]
     fn other_field_errors_are_invalid_requests() {
         let fault =
-            FieldFault { pointer: "/priority".into(), code: "out-of-range".into(), detail: "0 to 9".into(), fix: None };
+            FieldFault { pointer: "/priority".into(), code: "out_of_range".into(), detail: "0 to 9".into(), fix: None };
         let problem = Problem::fields(vec![fault]);
         assert_eq!((problem.code, problem.status), (Code::InvalidRequest, 422));
         assert_eq!(problem.to_value()["title"], "Invalid field value");

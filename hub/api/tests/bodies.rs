@@ -119,10 +119,10 @@ fn field_errors_have_a_code_and_a_pointer() {
         body
     };
     let named = |code: &str, pointer: &str| (code.to_string(), pointer.to_string());
-    assert_eq!(fault_of(with("prioritty", json!(1))), named("unknown-field", "#/prioritty"));
+    assert_eq!(fault_of(with("prioritty", json!(1))), named("unknown_field", "#/prioritty"));
     assert_eq!(fault_of(with("priority", json!(10))), named("invalid-request", "#/priority"));
     assert_eq!(fault_of(with("priority", json!(1.5))), named("invalid-request", "#/priority"));
-    assert_eq!(fault_of(with("kind", json!("nul"))), named("unknown-kind", "#/kind"));
+    assert_eq!(fault_of(with("kind", json!("nul"))), named("unknown_kind", "#/kind"));
     assert_eq!(fault_of(with("kind", json!(7))), named("invalid-request", "#/kind"));
     assert_eq!(fault_of(with("spec", json!({}))), named("invalid-request", "#/spec/shards"));
     assert_eq!(fault_of(with("shard_cells", json!(7))), named("invalid-request", "#/shard_cells"));
@@ -131,7 +131,7 @@ fn field_errors_have_a_code_and_a_pointer() {
         named("invalid-request", "#/verify/agree")
     );
     assert_eq!(fault_of(with("verify", json!({"mode": "redundant"}))), named("invalid-request", "#/verify/percent"));
-    assert_eq!(fault_of(with("limits", json!({"max_credit": "1"}))), named("unknown-field", "#/limits/max_credit"));
+    assert_eq!(fault_of(with("limits", json!({"max_credit": "1"}))), named("unknown_field", "#/limits/max_credit"));
     assert_eq!(fault_of(with("limits", json!({"deadline": "5"}))), named("invalid-request", "#/limits/deadline"));
     assert_eq!(fault_of(with("labels", json!({"team": 5}))), named("invalid-request", "#/labels/team"));
     assert_eq!(

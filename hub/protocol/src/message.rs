@@ -364,7 +364,7 @@ impl EnrolRejection {
             EnrolRejection::KeyInUse => "key-in-use",
             EnrolRejection::Connected => "agent-connected",
             EnrolRejection::NotSigned => "key-not-signed",
-            EnrolRejection::TooManyAgents => "quota-exceeded",
+            EnrolRejection::TooManyAgents => "quota_exceeded",
         }
     }
 

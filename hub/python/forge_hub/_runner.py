@@ -124,7 +124,7 @@ class Runner:
         function = _keywords.bind(function, kwargs)
         if job := self._caller("map_async")._map(function, (items, *more_items)):
             return job
-        raise InvalidRequestError("there are no items", "bad-items", ["a job needs at least one; `map` accepts none"])
+        raise InvalidRequestError("there are no items", "bad_items", ["a job needs at least one; `map` accepts none"])
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> PythonJob[T]:
         """Start ``function(*args, **kwargs)``, and return its job. All keywords go to the function; see `options`.

@@ -21,7 +21,7 @@ class ForgeError(Exception):
     detail : str
         What went wrong.
     code : str or None
-        The hub's error code, such as ``unknown-field``. Branch on this, never on the text.
+        The hub's error code, such as ``unknown_field``. Branch on this, never on the text.
     fixes : list of str
         What would help.
     problem : dict

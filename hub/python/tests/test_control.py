@@ -24,7 +24,7 @@ def test_only_the_call_that_failed_is_retried(hub: Client) -> None:
     assert list(values) == [(n, 1 + (n % 50 == 7)) for n in range(1000)]
     assert [task.attempt for task in tasks] == [number for _, number in values]
     history = [(attempt["n"], attempt["outcome"], attempt["detail"]) for attempt in tasks[957].attempts()]
-    assert history == [(1, "task-failed", "raised OSError: flaky"), (2, "accepted", None)]
+    assert history == [(1, "task_failed", "raised OSError: flaky"), (2, "accepted", None)]
     assert [attempt["outcome"] for attempt in tasks[956].attempts()] == ["accepted"]
     assert "OSError: flaky" in tasks[957].log("stderr", attempt=1)
 

@@ -95,7 +95,7 @@ def test_share_of_a_gpu_reaches_the_hub(hub: forge_hub.Client) -> None:
 def test_mistakes_are_rejected_before_anything_runs(hub: forge_hub.Client) -> None:
     with pytest.raises(forge_hub.InvalidRequestError, match="rate") as raised:
         hub.run("echo {rat}", each={"rate": [1]})
-    assert raised.value.code == "unknown-placeholder"
+    assert raised.value.code == "unknown_placeholder"
     with pytest.raises(forge_hub.InvalidRequestError, match="row 1"):
         hub.run("true", each=[{"a": 1}, {"b": 1}])
     with pytest.raises(forge_hub.InvalidRequestError, match="row 1 of `each` is empty"):

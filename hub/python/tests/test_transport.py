@@ -114,7 +114,7 @@ def test_errors_are_typed_and_carry_the_explanation(hub: forge_hub.LocalClient) 
     with pytest.raises(forge_hub.InvalidRequestError, match="did you mean `shards`") as raised:
         hub.kinds._submit("null", shard=1)
     copy = pickle.loads(pickle.dumps(raised.value))
-    assert (str(copy), copy.code, copy.problem["status"]) == (str(raised.value), "unknown-field", 422)
+    assert (str(copy), copy.code, copy.problem["status"]) == (str(raised.value), "unknown_field", 422)
     with pytest.raises(forge_hub.AuthenticationError):
         forge_hub.Client(hub.url, "fk_wrong")
     with pytest.raises(forge_hub.NotFoundError):

@@ -124,5 +124,5 @@ def test_long_build_is_reported_once_without_a_bar(monkeypatch, caplog):
     monkeypatch.setattr(_progress, "QUIET_BUILD_SECONDS", 0)
     watch = _progress.Watch("1", None, False)
     for _ in range(2):
-        watch.note({"waiting_reason": {"code": "building-software", "text": "Building"}, "progress": {"running": 0}})
+        watch.note({"waiting_reason": {"code": "building_software", "text": "Building"}, "progress": {"running": 0}})
     assert caplog.messages == ["Job 1 is waiting: Building"]

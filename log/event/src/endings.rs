@@ -34,9 +34,9 @@ macro_rules! endings {
 endings! {
     //                                         Blame    Limit        Payer     Next attempt
     /// The program failed or timed out.
-    TaskFailed = "task-failed":                Program, Retries,     Client,   Elsewhere;
+    TaskFailed = "task_failed":                Program, Retries,     Client,   Elsewhere;
     /// The program ran out of memory, and gets twice as much.
-    OutOfMemory = "out-of-memory":             Program, Memory,      Client,   AtOnce;
+    OutOfMemory = "out_of_memory":             Program, Memory,      Client,   AtOnce;
 
     /// The agent could not start the program or compute the shard.
     Failed = "failed":                         Agent,   Attempts,    Provider, Elsewhere;
@@ -45,9 +45,9 @@ endings! {
     /// The agent stopped reporting on the attempt, or exceeded its allowance.
     Expired = "expired":                       Agent,   Attempts,    Provider, Elsewhere;
     /// The agent reported a preemption after the task had reached their limit.
-    PreemptedTooOften = "preempted-too-often": Agent,   Attempts,    Provider, Elsewhere;
+    PreemptedTooOften = "preempted_too_often": Agent,   Attempts,    Provider, Elsewhere;
     /// The agent's disk was full.
-    DiskFull = "disk-full":                    Agent,   FullDisks,   Provider, Elsewhere;
+    DiskFull = "disk_full":                    Agent,   FullDisks,   Provider, Elsewhere;
     /// The agent did not sign a shard's result in time.
     Voided = "voided":                         Agent,   Unlimited,   Provider, AtOnceElsewhere;
     /// The result came from an agent that was proven wrong, or was aggregated with that agent's results.
@@ -60,7 +60,7 @@ endings! {
     /// Another attempt finished first, or was still running when this one was preempted.
     Raced = "raced":                           Hub,     Unlimited,   Provider, Never;
     /// The agent was too busy to start the task, had to build its software first, or was leaving.
-    HandedBack = "handed-back":                Hub,     HandBacks,   Nobody,   AfterBackoff;
+    HandedBack = "handed_back":                Hub,     HandBacks,   Nobody,   AfterBackoff;
     /// The task had not started, and an idle agent could start it sooner.
     Moved = "moved":                           Hub,     Moves,       Nobody,   AtOnce;
 
@@ -125,7 +125,7 @@ named! {
         Attempts = "max_attempts",
         FullDisks = "full disks",
         Preemptions = "preemptions",
-        HandBacks = "hand-backs",
+        HandBacks = "hand_backs",
         Moves = "moves",
         Unlimited = "nothing",
     }

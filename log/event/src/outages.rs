@@ -33,12 +33,12 @@ pub struct LeasesResumed {
 named! {
     /// Why the cluster cannot store or serve files, in ascending order of severity.
     pub enum StorageFault {
-        StoreUnavailable = "store-unavailable",
-        DiskFailing = "disk-failing",
+        StoreUnavailable = "store_unavailable",
+        DiskFailing = "disk_failing",
         /// There is no room for files.
-        DiskFull = "disk-full",
+        DiskFull = "disk_full",
         /// The little space that is left is kept for deletions, so no work is accepted or started.
-        LogFull = "log-full",
+        LogFull = "log_full",
     }
 }
 

@@ -85,7 +85,7 @@ named! {
         /// The task had not started, and an idle agent can start it sooner.
         Moved = "moved",
         /// The agent reported a preemption, but the task has had as many as it may.
-        PreemptedTooOften = "preempted-too-often",
+        PreemptedTooOften = "preempted_too_often",
     }
 }
 

@@ -21,7 +21,7 @@ pub struct SpotCheckChosen {
 named! {
     pub enum AbandonReason {
         /// No other connected agent could run the shard.
-        NoAgent = "no-agent",
+        NoAgent = "no_agent",
         /// Several agents were assigned the spot check, and none returned a result.
         Unanswered = "unanswered",
     }

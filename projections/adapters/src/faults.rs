@@ -169,7 +169,7 @@ impl Faults {
     }
 }
 
-/// Returns whether a list has the expected length, and adds a `length-mismatch` fault if not.
+/// Returns whether a list has the expected length, and adds a `length_mismatch` fault if not.
 pub fn lengths_agree(faults: &mut Faults, pointer: &str, what: &str, expected: usize, found: usize) -> bool {
     if expected != found {
         let detail = format!("expected {expected} {what}, got {found}");

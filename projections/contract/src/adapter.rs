@@ -109,19 +109,19 @@ pub trait Blobs {
     /// Returns the size of a blob in bytes.
     ///
     /// # Errors
-    /// `blob-missing`.
+    /// `blob_missing`.
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault>;
 
     /// Fills `buffer` from a blob, starting at offset `first`.
     ///
     /// # Errors
-    /// `blob-missing`, or `blob-unreadable` if the blob is too short.
+    /// `blob_missing`, or `blob_unreadable` if the blob is too short.
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault>;
 
     /// Stores the concatenation of `parts`, and returns its digest and its size in bytes.
     ///
     /// # Errors
-    /// The first error in `parts`, `blob-quota-exceeded` or `blob-unwritable`.
+    /// The first error in `parts`, `blob_quota_exceeded` or `blob_unwritable`.
     fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault>;
 
     /// Declares that the caller is about to hold up to `bytes` of memory in total. Reservations do not add up: the
@@ -145,7 +145,7 @@ pub trait Blobs {
     /// Declares one of the job's blobs an output file. The project keeps it, under this name, if the job succeeds.
     ///
     /// # Errors
-    /// `blob-missing`, or `blob-unwritable`, which is the default: only the hub's store has outputs.
+    /// `blob_missing`, or `blob_unwritable`, which is the default: only the hub's store has outputs.
     fn keep_as(&self, _digest: &Digest, name: &str) -> Result<(), Fault> {
         Err(Fault::new(FailureCode::BlobUnwritable, alloc::format!("this blob store cannot keep the output `{name}`")))
     }
@@ -153,7 +153,7 @@ pub trait Blobs {
     /// Reads a whole blob of at most `bytes_max` bytes.
     ///
     /// # Errors
-    /// As [`Blobs::read`], or `blob-too-large`.
+    /// As [`Blobs::read`], or `blob_too_large`.
     fn whole(&self, digest: &Digest, bytes_max: u64) -> Result<Vec<u8>, Fault> {
         let bytes = self.bytes(digest)?;
         if bytes > bytes_max {

@@ -128,7 +128,7 @@ impl Rejection {
     }
 
     pub fn out_of_range(pointer: &str, detail: impl Into<String>) -> Rejection {
-        Rejection::invalid(pointer, "out-of-range", detail)
+        Rejection::invalid(pointer, "out_of_range", detail)
     }
 
     pub fn not_found(what: impl ToString) -> Rejection {

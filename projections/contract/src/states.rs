@@ -76,51 +76,51 @@ named! {
         /// The job's next stage has not been split into shards yet.
         Planning = "planning",
         /// Some of the jobs that this one runs after have not finished yet.
-        WaitingForDependencies = "waiting-for-dependencies",
+        WaitingForDependencies = "waiting_for_dependencies",
         /// The project cannot currently pay for the job.
-        WaitingForCredits = "waiting-for-credits",
+        WaitingForCredits = "waiting_for_credits",
         /// The shard is backing off after a failed attempt.
-        BackingOff = "backing-off",
+        BackingOff = "backing_off",
         /// The only eligible agents have already failed this shard, so it briefly waits for another one.
-        AvoidingAgents = "avoiding-agents",
+        AvoidingAgents = "avoiding_agents",
         /// No connected agent can take the shard, but a pool can start a machine for it.
-        WaitingForMachines = "waiting-for-machines",
+        WaitingForMachines = "waiting_for_machines",
         /// No agent has enrolled yet.
-        NoAgents = "no-agents",
+        NoAgents = "no_agents",
         /// No connected agent meets the requirements.
-        NoMatchingAgent = "no-matching-agent",
+        NoMatchingAgent = "no_matching_agent",
         /// Every agent that meets the requirements is offline.
-        AllAgentsLost = "all-agents-lost",
+        AllAgentsLost = "all_agents_lost",
         /// All agents that meet the requirements are draining.
-        AllAgentsDraining = "all-agents-draining",
+        AllAgentsDraining = "all_agents_draining",
         /// The task has outlasted an agent's time limit without a checkpoint, and no agent stays long enough for it.
-        OutlastsAgents = "outlasts-agents",
+        OutlastsAgents = "outlasts_agents",
         /// Agents are unpacking the job's image or installing its packages.
-        BuildingSoftware = "building-software",
+        BuildingSoftware = "building_software",
         /// All agents that meet the requirements are busy.
-        NoFreeCpu = "no-free-cpu",
+        NoFreeCpu = "no_free_cpu",
         /// The project has reached its quota of running shards.
-        ProjectLimit = "project-limit",
+        ProjectLimit = "project_limit",
         /// The job is running as many tasks or shards as its `max_concurrency` allows.
-        ConcurrencyLimit = "concurrency-limit",
+        ConcurrencyLimit = "concurrency_limit",
         /// The job is open, and all of its tasks so far have finished.
-        AwaitingTasks = "awaiting-tasks",
+        AwaitingTasks = "awaiting_tasks",
         /// Other projects are ahead in the queue.
-        BehindOtherProjects = "behind-other-projects",
+        BehindOtherProjects = "behind_other_projects",
         /// Other jobs of the same project are ahead in the queue.
-        BehindOtherJobs = "behind-other-jobs",
+        BehindOtherJobs = "behind_other_jobs",
         /// The hub's disk is full or failing, or its object store is unavailable.
-        WaitingForStorage = "waiting-for-storage",
+        WaitingForStorage = "waiting_for_storage",
         /// The hub has lost touch with most of its agents, which keep their work while it waits for them.
-        WaitingForAgents = "waiting-for-agents",
+        WaitingForAgents = "waiting_for_agents",
         /// The job is paused.
         Paused = "paused",
         /// The next event batch will assign the shard.
-        NextInLine = "next-in-line",
+        NextInLine = "next_in_line",
         /// An agent holds the shard's lease.
         Leased = "leased",
         /// The result has been accepted, but its agent has not signed it yet.
-        AwaitingSignature = "awaiting-signature",
+        AwaitingSignature = "awaiting_signature",
         /// The shard's result is signed and aggregated.
         Done = "done",
         /// All results are in, and spot checks are still running.
@@ -128,7 +128,7 @@ named! {
         /// All results are aggregated, and the result document is being built.
         Reducing = "reducing",
         /// The job has succeeded, failed or been cancelled.
-        JobFinished = "job-finished",
+        JobFinished = "job_finished",
         /// The agent was removed from the cluster.
         Removed = "removed",
         /// The agent is quarantined and has reached its lease limit.
@@ -136,19 +136,19 @@ named! {
         /// The agent is on probation and has reached its lease limit.
         Probation = "probation",
         /// The agent has never connected.
-        NeverJoined = "never-joined",
+        NeverJoined = "never_joined",
         /// The agent is disconnected.
         Offline = "offline",
         /// The agent is draining.
         Draining = "draining",
         /// The agent's lease window is full.
-        WindowFull = "window-full",
+        WindowFull = "window_full",
         /// The pending shards need CPUs, memory, GPUs or disk space that running shards have reserved.
-        ResourcesReserved = "resources-reserved",
+        ResourcesReserved = "resources_reserved",
         /// No job has pending shards.
-        NothingPending = "nothing-pending",
+        NothingPending = "nothing_pending",
         /// The agent does not meet the requirements of any pending shard.
-        NoMatchingWork = "no-matching-work",
+        NoMatchingWork = "no_matching_work",
     }
 }
 

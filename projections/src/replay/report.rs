@@ -17,21 +17,21 @@ forge_event::named! {
         /// The file ends before its trailer.
         Truncated = "truncated",
         /// An event or field is unknown to this build, or is not in canonical form.
-        UnknownEvent = "unknown-event",
+        UnknownEvent = "unknown_event",
         /// The file needs a format, rules or adapter version that this build does not support.
-        UnsupportedFormat = "unsupported-format",
+        UnsupportedFormat = "unsupported_format",
         /// A recorded fact is one that the rules reject.
-        FactRejected = "fact-rejected",
+        FactRejected = "fact_rejected",
         /// A recorded decision differs from the one that the rules derive.
-        DecisionDiffers = "decision-differs",
+        DecisionDiffers = "decision_differs",
         /// A result's recorded checks or a job's document differ from what the adapter computes.
-        ResultDiffers = "result-differs",
+        ResultDiffers = "result_differs",
         /// A signature is invalid.
-        BadSignature = "bad-signature",
+        BadSignature = "bad_signature",
         /// The log does not contain the head that the auditor expects.
-        HeadMissing = "head-missing",
+        HeadMissing = "head_missing",
         /// A file's snapshot is not the state that the files before it lead to.
-        SnapshotDiffers = "snapshot-differs",
+        SnapshotDiffers = "snapshot_differs",
         /// The accounts do not sum to zero.
         Ledger = "ledger",
     }

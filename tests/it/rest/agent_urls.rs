@@ -50,8 +50,8 @@ async fn upload(node: &Client, access: &BlobAccess, output: &[u8]) -> Response {
 }
 
 async fn assert_denied(node: &Client, access: &BlobAccess) {
-    assert_eq!(download(node, access, &[]).await.is(403).problem(), "bad-signature");
-    assert_eq!(upload(node, access, b"late").await.is(403).problem(), "bad-signature");
+    assert_eq!(download(node, access, &[]).await.is(403).problem(), "bad_signature");
+    assert_eq!(upload(node, access, b"late").await.is(403).problem(), "bad_signature");
 }
 
 #[tokio::test]
@@ -127,5 +127,5 @@ async fn output_can_arrive_in_parts_that_resume_and_share_its_limit() {
     put(&[("forge-join", "1"), ("forge-part", "0")], 0..0).await.is(400);
     put(&[("forge-join", "2"), ("upload-offset", "1")], 0..0).await.is(400);
     assert_eq!(put(&[("forge-join", "2")], 0..0).await.is(201).json()["bytes"], TILE_BYTES);
-    assert_eq!(put(&[("forge-join", "2")], 0..0).await.problem(), "digest-mismatch");
+    assert_eq!(put(&[("forge-join", "2")], 0..0).await.problem(), "digest_mismatch");
 }

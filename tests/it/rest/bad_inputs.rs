@@ -1,10 +1,10 @@
 //! Invalid inputs are rejected with a pointer to the field and a suggested fix, and have no side effects.
 //!
 //! The cases come from `projections/adapters/tests/it/bad_input`. Some faults only fail the job at run time:
-//! - `ffmpeg`: whatever takes ffmpeg to find, such as `input-unreadable`, `input-damaged`, `no-video`, `encode-failed`,
-//!   and `unsupported-codec` outside WebM;
-//! - `climate_pca`: faults in values or in NetCDF-4 files, `rank-deficient` and `not-converged`;
-//! - `blas`: `not-positive-definite`.
+//! - `ffmpeg`: whatever takes ffmpeg to find, such as `input_unreadable`, `input_damaged`, `no_video`, `encode_failed`,
+//!   and `unsupported_codec` outside WebM;
+//! - `climate_pca`: faults in values or in NetCDF-4 files, `rank_deficient` and `not_converged`;
+//! - `blas`: `not_positive_definite`.
 
 #[path = "../../../projections/adapters/tests/it/bad_input/mod.rs"]
 mod bad_input;

@@ -64,7 +64,7 @@ async fn concurrent_uploads_share_the_quota() {
     assert_eq!(put().await.is(429).problem(), "rate-limited");
     finish.send(()).expect("the upload is waiting");
     assert_eq!(sending.await.expect("the sender does not panic"), 201);
-    assert_eq!(put().await.is(409).problem(), "quota-exceeded");
+    assert_eq!(put().await.is(409).problem(), "quota_exceeded");
     assert_eq!(bytes_on_disk(&cluster), 200_000);
 }
 
@@ -90,7 +90,7 @@ async fn adapters_write_nothing_beyond_the_quota() {
     let job = Job::submit(&client, job).await.finished(&client).await;
     assert_eq!(
         (&job["error"]["code"], &job["progress"]["completed"]),
-        (&json!("blob-quota-exceeded"), &json!(1)),
+        (&json!("blob_quota_exceeded"), &json!(1)),
         "{job}"
     );
     assert!(bytes_on_disk(&cluster) <= (input_bytes + TILE_BYTES) as u64, "{} bytes", bytes_on_disk(&cluster));
@@ -119,6 +119,6 @@ async fn shard_whose_output_exceeds_the_quota_fails_its_job() {
     put_blob(&client, &matrix, input).await;
     let spec = json!({"op": "syrk", "dtype": "f64", "A": matrix});
     let job = Job::submit(&client, json!({"kind": "blas", "spec": spec})).await.finished(&client).await;
-    assert_eq!(job["error"]["code"], "blob-quota-exceeded", "{job}");
+    assert_eq!(job["error"]["code"], "blob_quota_exceeded", "{job}");
     assert!(job["error"]["detail"].as_str().is_some_and(|detail| detail.contains("cannot upload")), "{job}");
 }

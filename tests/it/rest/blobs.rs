@@ -96,7 +96,7 @@ async fn interrupted_upload_resumes_and_corrupt_bytes_are_discarded() {
     assert_eq!(head.header("upload-offset"), Some("0"));
     // A complete request with a truncated body is rejected, and nothing is stored.
     let part = client.try_send(PUT, &path, &[], Some(blob[..100_000].to_vec())).await.expect("a response");
-    assert_eq!(part.is(422).problem(), "digest-mismatch");
+    assert_eq!(part.is(422).problem(), "digest_mismatch");
     assert_eq!(client.send(HEAD, &path, &[], None).await.header("upload-offset"), Some("0"));
     let ahead = client.try_send(PUT, &path, &[("upload-offset", "7")], Some(blob[7..].to_vec())).await;
     let ahead = ahead.expect("a response").is(409);
@@ -123,14 +123,14 @@ async fn signed_url_allows_one_operation_and_rejects_tampering() {
     assert_eq!((&signed["method"], &signed["exists"]), (&json!("PUT"), &json!(false)));
     let url = signed["url"].as_str().expect("a URL").to_string();
     let short = send_signed(&client, PUT, &url, &[], Some(blob[..4999].to_vec())).await;
-    assert_eq!(short.is(422).problem(), "digest-mismatch");
+    assert_eq!(short.is(422).problem(), "digest_mismatch");
     let long = send_signed(&client, PUT, &url, &[], Some([&blob[..], b"more"].concat())).await;
-    assert_eq!(long.is(422).problem(), "digest-mismatch");
+    assert_eq!(long.is(422).problem(), "digest_mismatch");
     let ahead = send_signed(&client, PUT, &url, &[("upload-offset", "7")], Some(blob.clone())).await.is(409);
     assert_eq!((ahead.problem(), ahead.json()["upload_offset"].as_u64()), ("offset-mismatch".into(), Some(0)));
     send_signed(&client, PUT, &url, &[], Some(blob.clone())).await.is(201);
     let put_only = send_signed(&client, Method::GET, &url, &[], None).await;
-    assert_eq!(put_only.is(403).problem(), "bad-signature");
+    assert_eq!(put_only.is(403).problem(), "bad_signature");
 
     let signed = sign(json!({"digest": digest, "op": "get", "range": [10, 19]})).await;
     let url = signed["url"].as_str().expect("a URL").to_string();
@@ -138,7 +138,7 @@ async fn signed_url_allows_one_operation_and_rejects_tampering() {
     let inner = send_signed(&client, Method::GET, &url, &[("range", "bytes=12-13")], None).await;
     assert_eq!(inner.is(206).bytes, blob[12..14]);
     let outer = send_signed(&client, Method::GET, &url, &[("range", "bytes=0-13")], None).await;
-    assert_eq!(outer.is(403).problem(), "bad-signature");
+    assert_eq!(outer.is(403).problem(), "bad_signature");
     let other = upload(&client, &bytes(5000, 4)).await;
     let altered = [
         url.replace(&digest, &other),
@@ -157,7 +157,7 @@ async fn signed_url_allows_one_operation_and_rejects_tampering() {
     ];
     for url in altered {
         let rejected = send_signed(&client, Method::GET, &url, &[], None).await;
-        assert_eq!(rejected.is(403).problem(), "bad-signature", "{url}");
+        assert_eq!(rejected.is(403).problem(), "bad_signature", "{url}");
     }
     let expired = sign(json!({"digest": digest, "op": "get", "ttl": "1ms"})).await;
     let expired = until("the URL expires", async || {
@@ -165,14 +165,14 @@ async fn signed_url_allows_one_operation_and_rejects_tampering() {
         (response.status != 200).then_some(response)
     })
     .await;
-    assert_eq!(expired.is(403).problem(), "bad-signature");
+    assert_eq!(expired.is(403).problem(), "bad_signature");
     for (body, code) in [
-        (json!({"digest": digest, "op": "put"}), "missing-field"),
-        (json!({"digest": "abc", "op": "get"}), "bad-digest"),
-        (json!({"digest": digest, "op": "get", "range": [9, 5]}), "out-of-range"),
-        (json!({"digest": digest, "op": "get", "range": [0, 5000]}), "out-of-range"),
-        (json!({"digest": digest, "op": "get", "ttl": "25h"}), "out-of-range"),
-        (json!({"digest": digest, "op": "look"}), "unknown-value"),
+        (json!({"digest": digest, "op": "put"}), "missing_field"),
+        (json!({"digest": "abc", "op": "get"}), "bad_digest"),
+        (json!({"digest": digest, "op": "get", "range": [9, 5]}), "out_of_range"),
+        (json!({"digest": digest, "op": "get", "range": [0, 5000]}), "out_of_range"),
+        (json!({"digest": digest, "op": "get", "ttl": "25h"}), "out_of_range"),
+        (json!({"digest": digest, "op": "look"}), "unknown_value"),
     ] {
         let rejected = client.post("/v1/blobs/sign", body).await.is(422).json();
         assert_eq!(rejected["errors"][0]["code"], code, "{rejected}");
@@ -188,12 +188,12 @@ async fn revoking_a_key_invalidates_its_signed_urls() {
     let client = admin.with_key(&created.text("key"));
     let digest = upload(&client, b"shared").await;
     let long = client.post("/v1/blobs/sign", json!({"digest": digest, "op": "get", "ttl": "61m"})).await.is(422);
-    assert_eq!(long.json()["errors"][0]["code"], "out-of-range");
+    assert_eq!(long.json()["errors"][0]["code"], "out_of_range");
     let url = client.post("/v1/blobs/sign", json!({"digest": digest, "op": "get", "ttl": "1h"})).await;
     let url = url.is(200).text("url");
     assert_eq!(&send_signed(&client, Method::GET, &url, &[], None).await.is(200).bytes[..], b"shared");
     admin.delete(&format!("/v1/keys/{}", created.text("id"))).await.is(200);
-    assert_eq!(send_signed(&client, Method::GET, &url, &[], None).await.is(403).problem(), "bad-signature");
+    assert_eq!(send_signed(&client, Method::GET, &url, &[], None).await.is(403).problem(), "bad_signature");
 }
 
 /// Sends the headers and the whole body before reading the response, as simple clients do. Returns the status.
@@ -257,7 +257,7 @@ async fn blobs_are_scoped_to_a_project() {
     assert_eq!(other.get(&format!("/v1/blobs/{digest}")).await.is(404).problem(), "not-found");
     // Knowing the digest is not enough: another project must upload the bytes to gain access.
     let wrong = other.try_send(PUT, &format!("/v1/blobs/{digest}"), &[], Some(bytes(1000, 6))).await;
-    assert_eq!(wrong.expect("a response").is(422).problem(), "digest-mismatch");
+    assert_eq!(wrong.expect("a response").is(422).problem(), "digest_mismatch");
     upload(&other, &blob).await;
     assert_eq!(other.get(&format!("/v1/blobs/{digest}")).await.is(200).bytes, blob);
     let unscoped = client.with_key(&cluster.key(&project, &["jobs:read"]).await);
@@ -409,7 +409,7 @@ async fn invalid_input_blobs_are_rejected_before_the_job_is_created() {
     let truncated = upload(&client, &npy_matrix(4, 4, |_, _| 1.0)[..100]).await;
     let text = upload(&client, b"not a matrix").await;
     let unknown = Digest([9; 32]).to_string();
-    for (bad, code) in [(&unknown, "blob-missing"), (&truncated, ""), (&text, "")] {
+    for (bad, code) in [(&unknown, "blob_missing"), (&truncated, ""), (&text, "")] {
         let spec = json!({"op": "gemm", "dtype": "f64", "A": matrix, "B": bad});
         let rejected = client.post("/v1/jobs", json!({"kind": "blas", "spec": spec})).await.is(422).json();
         let fault = &rejected["errors"][0];

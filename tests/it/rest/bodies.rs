@@ -28,11 +28,11 @@ async fn every_post_rejects_unknown_fields_with_a_pointer() {
         let mut bad = good;
         bad["surprise"] = json!(1);
         let response = client.post(&path, bad).await.is(422);
-        assert_eq!(response.problem(), "unknown-field", "{path}");
+        assert_eq!(response.problem(), "unknown_field", "{path}");
         let errors = response.json()["errors"].clone();
         assert_eq!(
             (errors[0]["pointer"].as_str(), errors[0]["code"].as_str()),
-            (Some("#/surprise"), Some("unknown-field"))
+            (Some("#/surprise"), Some("unknown_field"))
         );
     }
 }
@@ -52,10 +52,10 @@ async fn spec_errors_have_pointers_and_spelling_suggestions() {
     assert!(pointers.contains(&"#/spec/sample") && pointers.contains(&"#/priority"), "expected both errors: {problem}");
     assert!(problem["fix"].to_string().contains("samples"), "{problem}");
     let misspelt = client.post("/v1/jobs", json!({"kind": "monte_calro", "spec": {}})).await.is(422);
-    assert_eq!(misspelt.problem(), "unknown-kind");
+    assert_eq!(misspelt.problem(), "unknown_kind");
     let mut wasm = call_option_job(1000, json!(null));
     wasm["spec"]["model"] = json!("wasm");
-    assert_eq!(client.post("/v1/jobs", wasm).await.is(422).problem(), "unknown-model");
+    assert_eq!(client.post("/v1/jobs", wasm).await.is(422).problem(), "unknown_model");
     let mut cells = null_job(5, 0);
     cells["shard_cells"] = json!(2);
     client.post("/v1/jobs", cells).await.is(422).problem();
@@ -99,7 +99,7 @@ async fn error_codes_have_doc_pages_and_responses_have_common_headers() {
     let client = cluster.client();
     let list = client.get("/docs/errors").await.is(200);
     let text = String::from_utf8_lossy(&list.bytes).into_owned();
-    for code in ["quota-exceeded", "outcome-unknown", "enrolment-spent", "not-finished"] {
+    for code in ["quota_exceeded", "outcome-unknown", "enrolment-spent", "not-finished"] {
         assert!(text.contains(code), "{code} is missing in {text}");
         let page = client.get(&format!("/docs/errors/{code}")).await.is(200);
         assert!(String::from_utf8_lossy(&page.bytes).contains(code), "the page for {code} does not mention it");

@@ -106,7 +106,7 @@ async fn uploads_resume_and_corrupt_bytes_are_discarded(store: &S3Server, client
     let blob = bytes(300_000, 3);
     let path = path_of(&blob);
     let wrong = client.try_send(Method::PUT, &path, &[], Some(bytes(300_000, 4))).await.expect("a response");
-    assert_eq!(wrong.is(422).problem(), "digest-mismatch");
+    assert_eq!(wrong.is(422).problem(), "digest_mismatch");
     assert_eq!(blobs().await, before);
     client.put_partially(&path, blob[..100_000].to_vec()).await;
     assert_eq!(blobs().await, before, "a partial upload must not reach the store");

@@ -85,7 +85,7 @@ async fn deleted_job_takes_only_its_own_files_and_leaves_the_ledger_intact() {
     let cancelled_path = format!("/v1/jobs/{}", cancelled.id);
     assert_eq!(client.get(&cancelled_path).await.is(200).json()["inputs"][0]["bytes"], Value::Null);
     let retry = client.post(&format!("{cancelled_path}/retry"), json!({})).await.is(422).json();
-    assert_eq!(retry["errors"][0]["code"], "blob-missing", "{retry}");
+    assert_eq!(retry["errors"][0]["code"], "blob_missing", "{retry}");
 }
 
 #[tokio::test]

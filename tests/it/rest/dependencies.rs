@@ -32,7 +32,7 @@ async fn job_waits_for_its_dependency_and_reads_its_output_after_it_has_retired(
 
     let waiting = client.get(&format!("/v1/jobs/{}", second.id)).await.is(200).json();
     assert_eq!((&waiting["state"], &waiting["waiting_for"]), (&json!("queued"), &json!([first])));
-    assert_eq!(waiting["waiting_reason"]["code"], "waiting-for-dependencies");
+    assert_eq!(waiting["waiting_reason"]["code"], "waiting_for_dependencies");
     let output = format!("{first}:C.npy");
     assert_eq!(rejection(&client, gram_matrix_of(&output)).await, "not-finished");
 
@@ -44,12 +44,12 @@ async fn job_waits_for_its_dependency_and_reads_its_output_after_it_has_retired(
     let third = Job::submit(&client, body).await.finished(&client).await;
     let document = client.get(&format!("/v1/jobs/{first}/result")).await.is(200).json();
     assert_eq!((&third["state"], &third["inputs"][0]["digest"]), (&json!("succeeded"), &document["C"]["digest"]));
-    assert_eq!(rejection(&client, gram_matrix_of(&format!("{first}:D.npy"))).await, "blob-missing");
+    assert_eq!(rejection(&client, gram_matrix_of(&format!("{first}:D.npy"))).await, "blob_missing");
 
     let other = cluster.project("other").await;
     let outsider = client.with_key(&cluster.key(&other, &["jobs:read", "jobs:write"]).await);
     for body in [after(&first), after("j999999"), gram_matrix_of(&output)] {
-        assert_eq!(rejection(&outsider, body).await, "unknown-job");
+        assert_eq!(rejection(&outsider, body).await, "unknown_job");
     }
 }
 
@@ -61,12 +61,12 @@ async fn job_whose_dependency_was_cancelled_is_retried_after_another_one() {
     let second = Job::submit(&client, after(&first)).await;
     client.post(&format!("/v1/jobs/{first}/cancel"), json!({})).await.is(200);
     let error = &second.finished(&client).await["error"];
-    assert_eq!(error["code"], "dependency-failed");
+    assert_eq!(error["code"], "dependency_failed");
     assert_eq!(error["detail"], format!("dependency {first} was cancelled"));
     assert_eq!(error["suggestions"][1]["python"], format!("hub.job('{}').retry(after=JOB)", second.id));
 
     let retry = format!("/v1/jobs/{}/retry", second.id);
-    assert_eq!(client.post(&retry, json!({})).await.is(422).json()["errors"][0]["code"], "dependency-failed");
+    assert_eq!(client.post(&retry, json!({})).await.is(422).json()["errors"][0]["code"], "dependency_failed");
     let again = client.post(&format!("/v1/jobs/{first}/retry"), json!({})).await.is(201).text("id");
     let retried = client.post(&retry, json!({"after": [{"job": again}]})).await.is(201).json();
     assert_eq!(retried["after"], json!([{"job": again, "folder": null}]));

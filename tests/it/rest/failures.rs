@@ -21,7 +21,7 @@ async fn tool_output_appears_in_the_error_the_explanation_and_the_attempt_log() 
     let finished = job.finished(&client).await;
     let detail = finished["error"]["detail"].as_str().expect("a failed job has an error detail");
     assert!(
-        detail.ends_with("Last error (agent-error): [31min.mp4: moov atom not found; Invalid data found"),
+        detail.ends_with("Last error (agent_error): [31min.mp4: moov atom not found; Invalid data found"),
         "{detail}"
     );
     for subject in [format!("/v1/jobs/{}/explain", job.id), format!("/v1/shards/{}.0/explain", job.id)] {

@@ -61,7 +61,7 @@ async fn patch_updates_a_job() {
     assert_eq!(patch(&client, &job, changes).await.is(200).text("name"), "night");
     let events = client.get(&events).await.is(200).json();
     assert_eq!(events["data"].as_array().map(Vec::len), Some(1), "the second PATCH should be a no-op: {events}");
-    assert_eq!(patch(&client, &job, json!({"spec": {}})).await.is(422).problem(), "unknown-field");
+    assert_eq!(patch(&client, &job, json!({"spec": {}})).await.is(422).problem(), "unknown_field");
     let past = patch(&client, &job, json!({"limits": {"deadline": "1ms"}})).await.is(422).json();
     assert_eq!(past["errors"][0]["pointer"], "#/limits/deadline");
     let stale = [("if-match", "\"j1-0\"")];
@@ -80,7 +80,7 @@ async fn failed_job_is_retried_with_new_limits() {
     body["limits"] = json!({"deadline": "100ms"});
     let failed = Job::submit(&client, body).await;
     let retry = format!("/v1/jobs/{}/retry", failed.id);
-    assert_eq!(failed.finished(&client).await["error"]["code"], "deadline-exceeded");
+    assert_eq!(failed.finished(&client).await["error"]["code"], "deadline_exceeded");
     cluster.start_agents(1, 1).await;
     let changes = json!({"limits": {"deadline": null}, "name": "second try"});
     let new = client.post_once(&retry, "once", changes.clone()).await.is(201);

@@ -113,15 +113,15 @@ async fn job_without_enough_credits_fails_with_quota_exceeded() {
             let finished = Job { id: job.text("id") }.finished(&client).await;
             assert_eq!(
                 (finished["state"].as_str(), finished["error"]["code"].as_str()),
-                (Some("failed"), Some("quota-exceeded"))
+                (Some("failed"), Some("quota_exceeded"))
             );
         }
-        _ => assert_eq!(job.is(409).problem(), "quota-exceeded"),
+        _ => assert_eq!(job.is(409).problem(), "quota_exceeded"),
     }
     let mut capped = call_option_job(100_000, json!(100));
     capped["limits"] = json!({"max_credits": "0.000001"});
     let capped = Job::submit(&admin, capped).await.finished(&admin).await;
-    assert_eq!(capped["error"]["code"], "quota-exceeded", "{capped}");
+    assert_eq!(capped["error"]["code"], "quota_exceeded", "{capped}");
 }
 
 #[tokio::test]
@@ -154,7 +154,7 @@ async fn project_quotas_are_enforced() {
     let blob = b"eleven bytes".to_vec();
     let digest = Digest::of(&blob).to_string();
     let rejected = client.try_send(Method::PUT, &format!("/v1/blobs/{digest}"), &[], Some(blob)).await;
-    assert_eq!(rejected.expect("a response").is(409).problem(), "quota-exceeded");
+    assert_eq!(rejected.expect("a response").is(409).problem(), "quota_exceeded");
     set(json!({"shards": 2, "uploads": 0}), "*").await.is(200);
     let digest = Digest::of(b"small").to_string();
     let rejected = client.try_send(Method::PUT, &format!("/v1/blobs/{digest}"), &[], Some(b"small".to_vec())).await;
@@ -165,7 +165,7 @@ async fn project_quotas_are_enforced() {
         let explanation = client.get(&format!("/v1/shards/{}.5/explain", job.id)).await;
         (used == Some(2) && explanation.status == 200).then(|| explanation.json()["reason"].clone())
     });
-    assert_eq!(reason.await, "project-limit");
+    assert_eq!(reason.await, "project_limit");
     job.result(&client).await;
     assert_eq!(client.get(&path).await.is(200).json()["used"]["shards"], 0);
 }

@@ -74,10 +74,10 @@ async fn jobs_are_filtered_by_state_kind_name_and_label() {
     assert_eq!(client.get(&begun).await.is(200).json()["data"], json!([]), "no shard can start without an agent");
     let summary = until("both jobs wait for an agent", async || {
         let summary = client.get("/v1/jobs/summary").await.is(200).json();
-        (summary["waiting"]["no-agents"]["jobs"] == 2).then_some(summary)
+        (summary["waiting"]["no_agents"]["jobs"] == 2).then_some(summary)
     })
     .await;
-    assert!(summary["waiting"]["no-agents"]["shards"].as_u64() > Some(1), "{summary}");
+    assert!(summary["waiting"]["no_agents"]["shards"].as_u64() > Some(1), "{summary}");
     cluster.start_agents(1, 1).await;
     waiting.finished(&client).await;
     Job { id: ocean }.finished(&client).await;

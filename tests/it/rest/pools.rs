@@ -27,7 +27,7 @@ async fn failed_start_ends_its_token_and_is_explained_only_to_those_who_see_the_
 
     let path = format!("/v1/jobs/{}/explain", job.id);
     let explanation = admin.get(&path).await.json();
-    assert_eq!(explanation["reason"], "waiting-for-machines");
+    assert_eq!(explanation["reason"], "waiting_for_machines");
     assert_eq!(explanation["pools"][0]["pool"]["error"], "sbatch: invalid partition");
 
     let project = admin.get(&format!("/v1/jobs/{}", job.id)).await.text("project");

@@ -83,7 +83,7 @@ async fn log_that_exceeds_the_quota_fails_its_task_and_says_why() {
     client.send(Method::PUT, &format!("/v1/projects/{PROJECT}/quota"), &[], quota).await.is(200);
     body["limits"] = json!({"max_attempts": 1});
     let job = Job::submit(&client, body).await;
-    assert_eq!(job.finished(&client).await["error"]["code"], "tasks-failed");
+    assert_eq!(job.finished(&client).await["error"]["code"], "tasks_failed");
     let task = client.get(&format!("/v1/jobs/{}/tasks/0", job.id)).await.is(200);
     assert_eq!(task.text("cause"), "quota_exceeded");
     assert!(task.text("detail").contains("blob quota"), "{}", task.json());

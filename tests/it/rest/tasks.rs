@@ -37,7 +37,7 @@ async fn finished_tasks_are_filtered_sorted_summarized_and_downloaded() {
     let body = json!({"kind": "command", "spec": spec, "requirements": {"memory_bytes": 64 << 20}});
     let job = Job::submit(&client, body).await;
     let finished = job.finished(&client).await;
-    assert_eq!(finished["error"]["code"], "tasks-failed");
+    assert_eq!(finished["error"]["code"], "tasks_failed");
     assert_eq!(finished["progress"]["percent"], 100);
     let shards = client.get(&format!("/v1/jobs/{}/shards", job.id)).await.is(200).json();
     let states = [0, 1, 2, 3, 4].map(|task: usize| shards["data"][task]["state"].as_str().unwrap_or_default());

@@ -19,7 +19,7 @@ async fn unlimited_project_runs_without_credits_and_owes_what_it_used() {
     patient["allow_wait"] = true.into();
     let job = Job::submit(&member, patient).await;
     until("the job waits for credits", async || {
-        member.get("/v1/jobs/summary").await.json()["waiting"].get("waiting-for-credits").map(drop)
+        member.get("/v1/jobs/summary").await.json()["waiting"].get("waiting_for_credits").map(drop)
     })
     .await;
 
@@ -32,5 +32,5 @@ async fn unlimited_project_runs_without_credits_and_owes_what_it_used() {
     let spent = finished["credits"]["spent"].as_str().expect("an amount");
     assert_eq!(set_unlimited(false).await.text("available"), format!("-{spent}"));
     let failed = Job::submit(&member, request).await.finished(&member).await;
-    assert_eq!(failed["error"]["code"], "quota-exceeded", "{failed}");
+    assert_eq!(failed["error"]["code"], "quota_exceeded", "{failed}");
 }

@@ -56,7 +56,7 @@ async fn inputs_that_can_never_fit_are_rejected_at_submission() {
     let error = &problem["errors"][0];
     assert_eq!(
         (&error["pointer"], &error["code"]),
-        (&json!("#/spec/years_simulated"), &json!("hub-memory-exceeded")),
+        (&json!("#/spec/years_simulated"), &json!("hub_memory_exceeded")),
         "{problem}"
     );
     assert!(problem["fix"][0].as_str().is_some_and(|fix| fix.contains("work memory")), "{problem}");
@@ -76,7 +76,7 @@ async fn result_check_that_can_never_fit_fails_its_job() {
     let mut job = pca(vec![upload(&client, Number::BigI16, false, &[2, points], |at| (at % 7) as u8).await]);
     job["shard_cells"] = points.into();
     let job = Job::submit(&client, job).await.finished(&client).await;
-    assert_eq!(job["error"]["code"], "hub-memory-exceeded", "{job}");
+    assert_eq!(job["error"]["code"], "hub_memory_exceeded", "{job}");
     let detail = job["error"]["detail"].as_str().expect("a failed job has an error detail");
     assert!(detail.contains("/spec/members: ") && detail.ends_with("> 256 MiB"), "{detail}");
     assert_eq!(job["error"]["suggestions"][0]["command"], "--work-memory SIZE");
@@ -98,7 +98,7 @@ async fn check_that_was_running_at_three_crashes_fails_only_its_own_job() {
     cluster.start_node("n1").await;
     cluster.leader().await;
     let client = cluster.client();
-    assert_eq!(culprit.finished(&client).await["error"]["code"], "effect-crashed");
+    assert_eq!(culprit.finished(&client).await["error"]["code"], "effect_crashed");
     cluster.start_agents(1, 1).await;
     bystander.result(&client).await;
 }

@@ -47,7 +47,7 @@ impl BuildWait {
     /// Records that the software is ready.
     ///
     /// # Errors
-    /// `not-started-in-time`, which hands the task back, if it has given up its CPU.
+    /// `not_started_in_time`, which hands the task back, if it has given up its CPU.
     pub fn end(&self) -> Result<(), Stop> {
         let mut state = self.state();
         if *state == State::SetAside {

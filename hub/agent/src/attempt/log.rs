@@ -88,7 +88,7 @@ impl Log {
     /// Adds what the program has written.
     ///
     /// # Errors
-    /// `agent-disk-full` or `scratch-unwritable`.
+    /// `agent_disk_full` or `scratch_unwritable`.
     pub fn append(&self, mut bytes: &[u8]) -> Result<(), Fault> {
         let mut state = self.state();
         state.hasher.update(bytes);
@@ -105,7 +105,7 @@ impl Log {
     /// Returns the bytes that were kept from `offset` on, up to the omitted ones and to the size limit of a part.
     ///
     /// # Errors
-    /// `scratch-unreadable`.
+    /// `scratch_unreadable`.
     pub fn read(&self, offset: u64) -> Result<LogPart, Fault> {
         let state = self.state();
         let range = part_at(offset, &self.omitted_of(state.written), state.written);

@@ -14,7 +14,7 @@ const COPY_BYTES: u64 = 1 << 20;
 /// A disk with less free space than this counts as full, because a failed write can leave a little unused.
 const FULL_BYTES: u64 = 64 << 10;
 
-/// Converts an I/O error into a shard failure: `agent-disk-full` if the disk is full, and `code` otherwise.
+/// Converts an I/O error into a shard failure: `agent_disk_full` if the disk is full, and `code` otherwise.
 pub(crate) fn fault(code: FailureCode, what: &str, error: &io::Error) -> Fault {
     if is_disk_full(error) {
         full_fault(&format!("{what}: {error}"))

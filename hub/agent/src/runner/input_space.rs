@@ -34,7 +34,7 @@ impl InputSpace {
     /// Checks that these inputs of a task fit if no other task is running.
     ///
     /// # Errors
-    /// `inputs-too-large`.
+    /// `inputs_too_large`.
     pub fn check<'f>(&self, inputs: impl Iterator<Item = &'f InputFile>) -> Result<(), Stop> {
         let bytes = inputs.map(disk_bytes).fold(0, u64::saturating_add);
         let bytes_max = self.bytes_max;
@@ -54,7 +54,7 @@ impl InputSpace {
     /// Reserves the space for a copy of an input.
     ///
     /// # Errors
-    /// `agent-disk-full`, after which the hub runs the task later or elsewhere.
+    /// `agent_disk_full`, after which the hub runs the task later or elsewhere.
     pub(super) fn claim(&self, input: &InputFile) -> Result<Claim, Stop> {
         let claim = Claim { bytes: disk_bytes(input), copied_bytes: self.copied_bytes.clone() };
         if self.copied_bytes.fetch_add(claim.bytes, Ordering::Relaxed).saturating_add(claim.bytes) > self.bytes_max {

@@ -84,10 +84,10 @@ impl Sandbox {
     ///
     /// | Code | Cause |
     /// |---|---|
-    /// | `out-of-memory`, `disk-limit`, `time-limit` | the task exceeded one of its `limits` |
+    /// | `out_of_memory`, `disk_limit`, `time_limit` | the task exceeded one of its `limits` |
     /// | `crashed` | a fault in the task, such as a segmentation fault or a stack overflow |
     /// | `killed` | a signal from outside, which says nothing about the task |
-    /// | `sandbox-unavailable` | the task could not be confined or started |
+    /// | `sandbox_unavailable` | the task could not be confined or started |
     pub fn run(
         &self,
         action: Action,

@@ -93,7 +93,7 @@ pub fn use_program(path: impl Into<PathBuf>) {
 /// Returns the strongest sandbox that works on this machine. The first call finds it by running a task in `folder`.
 ///
 /// # Errors
-/// Fails with `sandbox-unavailable` if no level works.
+/// Fails with `sandbox_unavailable` if no level works.
 pub fn sandbox(folder: &Path) -> Result<&'static Sandbox, Stop> {
     let unavailable =
         |reason: &str| Stop::failed(FailureCode::SandboxUnavailable, format!("the agent has no sandbox: {reason}"));

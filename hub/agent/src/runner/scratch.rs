@@ -47,7 +47,7 @@ impl Scratch {
     /// Creates a scratch directory in `folder`.
     ///
     /// # Errors
-    /// Fails with `agent-disk-full` or `scratch-unwritable`, as does every method that writes.
+    /// Fails with `agent_disk_full` or `scratch_unwritable`, as does every method that writes.
     pub fn new(folder: &Path) -> Result<Scratch, Stop> {
         fs::create_dir_all(folder).map_err(unwritable)?;
         let mut builder = tempfile::Builder::new();
@@ -164,7 +164,7 @@ impl Scratch {
     /// Opens a file for reading.
     ///
     /// # Errors
-    /// Fails with `scratch-unreadable` unless it is a regular file, as does every method that reads.
+    /// Fails with `scratch_unreadable` unless it is a regular file, as does every method that reads.
     pub fn open(&self, name: &str) -> Result<File, Fault> {
         // Without `NONBLOCK`, opening a FIFO would block forever.
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
@@ -185,7 +185,7 @@ impl Scratch {
     /// Reads a range of a file into memory.
     ///
     /// # Errors
-    /// Fails with `out-of-memory` if the shard has not reserved enough to process it, or see [`Scratch::open`].
+    /// Fails with `out_of_memory` if the shard has not reserved enough to process it, or see [`Scratch::open`].
     pub fn read_range(&self, name: &str, range: Range<u64>) -> Result<Vec<u8>, Fault> {
         let bytes = range.end - range.start;
         let limit = self.read_bytes_max;

@@ -54,7 +54,7 @@ impl Worker {
     /// Starts `program`. The workspace's time limit applies to its whole life.
     ///
     /// # Errors
-    /// An error from `observer`, or `sandbox-unavailable`.
+    /// An error from `observer`, or `sandbox_unavailable`.
     pub fn start(mut workspace: Workspace, program: ProcessSpec, observer: &mut dyn Observer) -> Result<Worker, Stop> {
         let runner = workspace.take_runner(observer)?;
         let pair = UnixStream::pair().and_then(|pair| pair.0.set_nonblocking(true).map(|()| pair));
@@ -189,7 +189,7 @@ impl Worker {
     /// Has the supervisor sample the program's usage, and end the program if it exceeds a limit.
     ///
     /// # Errors
-    /// An error from `observer`, or `sandbox-unavailable` or `killed` if the runner fails.
+    /// An error from `observer`, or `sandbox_unavailable` or `killed` if the runner fails.
     pub fn measure(&mut self, observer: &mut dyn Observer) -> Result<(), Stop> {
         if self.end.is_some() {
             return Ok(());

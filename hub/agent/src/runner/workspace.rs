@@ -92,7 +92,7 @@ impl Workspace {
     /// Creates a workspace in `folder`, downloads its inputs and starts its runner.
     ///
     /// # Errors
-    /// Fails if an input cannot be downloaded or written, or with `sandbox-unavailable`.
+    /// Fails if an input cannot be downloaded or written, or with `sandbox_unavailable`.
     pub fn new(
         sandbox: &Sandbox,
         folder: &Path,
@@ -371,7 +371,7 @@ impl Workspace {
     /// Runs a task. None of its processes is left when this returns.
     ///
     /// # Errors
-    /// An error from `observer`, or `sandbox-unavailable` or `killed` if the runner fails.
+    /// An error from `observer`, or `sandbox_unavailable` or `killed` if the runner fails.
     pub fn run(&mut self, action: Action, observer: &mut dyn Observer) -> Result<Report, Stop> {
         // Only a worker has a standard input.
         let is_worker = self.profile.commands.as_ref().is_some_and(|commands| commands.is_interactive);

@@ -25,21 +25,21 @@ pub fn corrected(kind: &Kind, pairs: &[String], errors: &[FieldError]) -> Option
         let name = pointer.rsplit('/').next()?;
         let pair = given.iter_mut().find(|(key, _)| key.rsplit('.').next() == Some(name));
         match error.code.as_str() {
-            "unknown-field" => {
+            "unknown_field" => {
                 let pair = pair?;
                 let names = keys.iter().map(|key| key.name.as_str()).collect::<Vec<_>>();
                 let is_namesake = |key: &&str| key.rsplit('.').next().is_some_and(|end| end.eq_ignore_ascii_case(name));
                 let meant = names.iter().copied().find(is_namesake).or_else(|| nearest(pair.0, &names));
                 pair.0 = meant.filter(|meant| *meant != pair.0)?;
             }
-            "unknown-value" => {
+            "unknown_value" => {
                 let Type::Enum(values) = keys.iter().find(|key| key.pointer == pointer)?.field.value else {
                     return None;
                 };
                 let pair = pair?;
                 pair.1 = nearest(pair.1, values)?;
             }
-            "missing-field" => {
+            "missing_field" => {
                 let is_below = |key: &Key| key.pointer.strip_prefix(pointer).is_some_and(|rest| rest.starts_with('/'));
                 let is_required = |key: &Key| matches!(key.field.presence, Presence::Required);
                 let count = missing.len();
@@ -121,7 +121,7 @@ mod tests {
     fn encoder_option_in_the_wrong_object_is_corrected() {
         let kind = spec_arguments::describe("ffmpeg").expect("a built-in kind");
         let pointer = "#/spec/video/bitrate".into();
-        let code = "unknown-field".into();
+        let code = "unknown_field".into();
         let errors = [FieldError { pointer, code, detail: String::new() }];
         assert_eq!(corrected(&kind, &["video.bitrate=200k".into()], &errors).expect("a correction"), ["bitrate=200k"]);
     }

@@ -66,7 +66,7 @@ impl Source for ExportFile<'_> {
 pub fn failure(path: &Path, error: &io::Error) -> Failure {
     let path = path.display();
     match error.kind() {
-        io::ErrorKind::Unsupported => Failure::new(OTHER, "unsupported-format", format!("{path}: {error}")),
+        io::ErrorKind::Unsupported => Failure::new(OTHER, "unsupported_format", format!("{path}: {error}")),
         io::ErrorKind::InvalidData => Failure::new(VERIFICATION, "unverified", format!("{path}: {error}")),
         _ => Failure::new(OTHER, "unreadable", format!("failed to read {path}: {error}")),
     }

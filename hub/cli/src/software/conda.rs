@@ -104,7 +104,7 @@ pub async fn find(given: &[String], architecture: &str, format: Format) -> Resul
         output::note(format, &format!("resolving the pip packages of {path}"));
         let scratch = folder.insert(private_folder()?).path();
         let wheels = wheels(path, &lines, &urls, architecture, scratch).await.map_err(|error| {
-            Failure::new(USAGE, "environment-failed", format!("cannot resolve the pip packages of {path}: {error:#}"))
+            Failure::new(USAGE, "environment_failed", format!("cannot resolve the pip packages of {path}: {error:#}"))
         })?;
         for wheel in wheels {
             let name = wheel.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -201,7 +201,7 @@ async fn solve(given: &[String], architecture: &str) -> Result<Vec<String>, Fail
     let failed = |why: &str| {
         Failure::new(
             USAGE,
-            "environment-failed",
+            "environment_failed",
             format!("micromamba cannot resolve {}: {}", given.join(", "), why.trim()),
         )
     };

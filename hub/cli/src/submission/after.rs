@@ -83,7 +83,7 @@ fn is_unsuccessful(state: JobState) -> bool {
 }
 
 fn dependency_failed(job: &str, state: JobState) -> Failure {
-    Failure::new(USAGE, "dependency-failed", format!("a dependency has to succeed, but {job} {}", state.outcome()))
+    Failure::new(USAGE, "dependency_failed", format!("a dependency has to succeed, but {job} {}", state.outcome()))
 }
 
 /// Splits `JOB=FOLDER`, and drops what a shell's completion adds around the folder.

@@ -128,7 +128,7 @@ impl Submit {
                 vec![format!("for example: forge submit {} {}", kind.name, words.join(" "))]
             }
             // The hub writes a missing field as JSON.
-            None if problem.errors.iter().any(|error| error.code == "missing-field") => Vec::new(),
+            None if problem.errors.iter().any(|error| error.code == "missing_field") => Vec::new(),
             None => problem.fixes_for_cli(),
         };
         [fixes, vec![format!("for all fields, run `forge submit {} --help`", kind.name)]].concat()

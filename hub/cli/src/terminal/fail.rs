@@ -207,7 +207,7 @@ impl From<Error> for Failure {
             Error::Unavailable(failed) => return unavailable(&failed),
             Error::ConnectionLost(_) => (UNAVAILABLE, "connection-lost"),
             Error::InvalidResponse(_) => (OTHER, "invalid-response"),
-            Error::DigestMismatch(_) => (OTHER, "digest-mismatch"),
+            Error::DigestMismatch(_) => (OTHER, "digest_mismatch"),
             Error::File { .. } => (OTHER, "file"),
             Error::Config(_) => (USAGE, "usage"),
         };

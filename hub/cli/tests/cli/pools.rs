@@ -102,7 +102,7 @@ fn machine_that_is_never_listed_is_explained_and_cancelled() {
 fn job_that_outlasts_its_machine_says_so() {
     let (home, _running) = start(&LOCAL.replace("cat >", r#"sed "s/--ephemeral/& --time-limit=20s/" >"#));
     home.run(&["run", "--detach", "--", "sleep", "600"]).with(0);
-    home.wait_for(&["job", "show", "last"], "the reason", |job| job["waiting_reason"]["code"] == "outlasts-agents");
+    home.wait_for(&["job", "show", "last"], "the reason", |job| job["waiting_reason"]["code"] == "outlasts_agents");
 }
 
 #[test]

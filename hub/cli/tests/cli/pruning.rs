@@ -44,7 +44,7 @@ fn pruned_log_is_exported_first_and_still_verifies() {
         serde_json::from_str::<Value>(&output.stdout).expect("a report")["error"]["code"].clone()
     };
     assert_eq!(fault(&[&files[0], &rest]), "chain", "a file is missing in between");
-    assert_eq!(fault(&[&files[0], "--head", &text(&whole["head"])]), "head-missing");
+    assert_eq!(fault(&[&files[0], "--head", &text(&whole["head"])]), "head_missing");
 
     let journal = home.run(&["ledger", "journal", "-"]).with(0).stdout;
     let postings = journal.lines().filter(|line| line.contains("project:p4:available"));

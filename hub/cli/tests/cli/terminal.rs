@@ -21,7 +21,7 @@ fn failure_is_stated_once_with_a_fix() {
 
     let shown = home.run(&["submit", "null", "shards=1000", "sleep_us=100000", "--deadline", "1s", "--wait"]).with(3);
     let late = last();
-    assert_eq!(shown.stdout.matches("deadline-exceeded").count(), 1, "{}", shown.stdout);
+    assert_eq!(shown.stdout.matches("deadline_exceeded").count(), 1, "{}", shown.stdout);
     assert!(shown.stdout.contains(&format!("forge job retry {late} --deadline 2s")), "{}", shown.stdout);
     home.run(&["job", "result", &late]).with(7).and_error("did not finish within");
 
@@ -31,7 +31,7 @@ fn failure_is_stated_once_with_a_fix() {
     for part in ["2 tasks (0, 1): exited with code 9", "| 42 is bad", &format!("forge job retry {id} --failed")] {
         assert_eq!(shown.matches(part).count(), 1, "{part:?} in\n{shown}");
     }
-    assert!(!shown.contains("tasks-failed"), "{shown}");
+    assert!(!shown.contains("tasks_failed"), "{shown}");
 
     let events = home.run(&["log", "tail", "--no-follow", "--subject", &id, "-n", "100"]).with(0).stdout;
     assert!(events.contains("Job submitted (command) (by dev, with API key k") && !events.contains('{'), "{events}");

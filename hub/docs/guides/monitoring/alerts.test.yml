@@ -11,7 +11,7 @@ tests:
       - { series: 'up{job="forge",instance="n1"}', values: 1x60 }
       - { series: 'up{job="forge",instance="n2"}', values: 1x3 0x60 }
       - { series: 'up{job="others",instance="n9"}', values: 0x60 }
-      - { series: 'forge_queue_shards{job="forge",instance="n1",reason="waiting-for-credits"}', values: 8x60 }
+      - { series: 'forge_queue_shards{job="forge",instance="n1",reason="waiting_for_credits"}', values: 8x60 }
       - { series: 'forge_shards{job="forge",instance="n1",state="running"}', values: 0x60 }
     promql_expr_test:
       - { eval_time: 90s, expr: 'ALERTS{alertstate="firing"}' }
@@ -35,8 +35,8 @@ tests:
     input_series:
       - { series: 'forge_raft_has_leader{job="a",instance="n1"}', values: 1x100 }
       - { series: 'forge_raft_has_leader{job="b",instance="n1"}', values: 1x3 0x100 }
-      - { series: 'forge_queue_shards{job="a",reason="no-free-cpu"}', values: 9x100 }
-      - { series: 'forge_queue_shards{job="b",reason="no-agents"}', values: 0x3 5x100 }
+      - { series: 'forge_queue_shards{job="a",reason="no_free_cpu"}', values: 9x100 }
+      - { series: 'forge_queue_shards{job="b",reason="no_agents"}', values: 0x3 5x100 }
       - { series: 'forge_shards{job="a",state="running"}', values: 3x100 }
       - { series: 'forge_shards{job="b",state="running"}', values: 3x3 0x100 }
       - { series: 'forge_agents{job="a",state="ready"}', values: 50x100 }
@@ -146,7 +146,7 @@ tests:
     interval: 30s
     input_series:
       - *led
-      - { series: 'forge_queue_shards{instance="n1",reason="no-matching-agent"}', values: 0x4 20x40 }
+      - { series: 'forge_queue_shards{instance="n1",reason="no_matching_agent"}', values: 0x4 20x40 }
       - { series: 'forge_queue_shards{instance="n1",reason="paused"}', values: 7x60 }
       - { series: 'forge_shards{instance="n1",state="running"}', values: 3x4 0x40 }
     promql_expr_test:

@@ -120,7 +120,7 @@ groups:
 
       - alert: ForgeQueueStuck
         expr: >-
-          max by (job) (sum without (reason) (forge_queue_shards{reason!~"paused|next-in-line|waiting-for-credits"})) > 0
+          max by (job) (sum without (reason) (forge_queue_shards{reason!~"paused|next_in_line|waiting_for_credits"})) > 0
           and max by (job) (forge_shards{state="running"}) == 0
         for: 5m
         labels: { severity: page }

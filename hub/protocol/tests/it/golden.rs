@@ -86,7 +86,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         ("enrol", AgentToHub::Enrol { secret: Secret([6; 32]) }),
         ("already_running", AgentToHub::AlreadyRunning),
         ("result", AgentToHub::Result { digest: Digest::of(b"xyz"), bytes: b"xyz".to_vec() }),
-        ("failed", AgentToHub::Failed { code: "bad-payload".into(), detail: "cut short".into() }),
+        ("failed", AgentToHub::Failed { code: "bad_payload".into(), detail: "cut short".into() }),
         (
             "checkpoint",
             AgentToHub::Checkpoint(Checkpoint {

@@ -22,13 +22,13 @@ POLL_SECONDS = 10.0
 QUIET_BUILD_SECONDS = 5.0
 #: Reasons for waiting that do not go away unless somebody acts.
 _STUCK = (
-    "waiting-for-credits",
-    "waiting-for-machines",
-    "no-agents",
-    "no-matching-agent",
-    "all-agents-lost",
-    "all-agents-draining",
-    "outlasts-agents",
+    "waiting_for_credits",
+    "waiting_for_machines",
+    "no_agents",
+    "no_matching_agent",
+    "all_agents_lost",
+    "all_agents_draining",
+    "outlasts_agents",
     "paused",
 )
 
@@ -151,10 +151,10 @@ class Watch:
         """Return what to say next to the bar about a job. Without a bar, log once why the job is stuck."""
         reason, tasks = status.get("waiting_reason"), status.get("tasks")
         is_long = time.monotonic() - self._started >= QUIET_BUILD_SECONDS
-        notable = (*_STUCK, "building-software") if is_long else _STUCK
+        notable = (*_STUCK, "building_software") if is_long else _STUCK
         if reason and reason["code"] in notable and not self.bar.enabled:
             # A pool's error arrives later, under the same code.
-            news = reason["text"] if reason["code"] == "waiting-for-machines" else reason["code"]
+            news = reason["text"] if reason["code"] == "waiting_for_machines" else reason["code"]
             if news not in self._reported:
                 self._reported.add(news)
                 _log.warning("Job %s is waiting: %s", self.job_id, plain(reason["text"]))

@@ -196,7 +196,7 @@ def _put(
             put(node, {"Forge-Join": str(PARTS)}, 0, 0)
         except ForgeError as error:
             # Parts need room of their own, and the node may have discarded one.
-            if error.code not in ("digest-mismatch", "quota-exceeded"):
+            if error.code not in ("digest_mismatch", "quota_exceeded"):
                 raise
             split = False
             attempt(node)
@@ -260,7 +260,7 @@ def _get(transport: Transport, path: str, digest: str, file: BinaryIO) -> None:
     file.truncate(0)
     # The hub verifies and repairs what it serves itself.
     if not (transport.avoid_store() or is_resumed) or _try_get(transport, path, file) != digest:
-        raise ForgeError(f"checksum mismatch in the download of {digest}", "digest-mismatch")
+        raise ForgeError(f"checksum mismatch in the download of {digest}", "digest_mismatch")
 
 
 def _try_get(transport: Transport, path: str, file: BinaryIO) -> str:

@@ -61,11 +61,11 @@ def _find(patterns: Paths) -> dict[str, Path]:
             for source in _walk(match, (), private):
                 if found.setdefault(path := source.relative_to(base).as_posix(), source) != source:
                     raise InvalidRequestError(
-                        f"the inputs {found[path]} and {source} would both be `{path}`", "path-collision"
+                        f"the inputs {found[path]} and {source} would both be `{path}`", "path_collision"
                     )
                 if len(found) > FILES_MAX:
                     fix = "put small files into an archive"
-                    raise InvalidRequestError(f"`inputs` has more than {FILES_MAX:,} files", "too-many-inputs", [fix])
+                    raise InvalidRequestError(f"`inputs` has more than {FILES_MAX:,} files", "too_many_inputs", [fix])
     private.report(named)
     # A folder looks empty if it has left out all that it has.
     filled = {folder.as_posix() for path in found for folder in PurePath(path).parents}
@@ -165,7 +165,7 @@ class Inputs:
         for path, source in self._shared.items():
             if self._is_output(f"{path}/") and source.is_file():
                 fix = "inputs are read-only; leave it out of them, or have each call write new files"
-                raise InvalidRequestError(f"`{path}` is both an input and an output", "path-collision", [fix])
+                raise InvalidRequestError(f"`{path}` is both an input and an output", "path_collision", [fix])
         self.warns = warns
 
     def keep(self, transport: Transport, manifest_digest: str) -> list[dict[str, Any]]:

@@ -53,7 +53,7 @@ def save(
         elif skips_hidden and path.startswith(".") and not path.startswith("../"):
             protected.add(f"`{path.partition('/')[0]}` (hidden); to save it, choose an empty folder")
         elif by_path.setdefault(os.path.normcase(path), {**entry, "path": path})["digest"] != entry["digest"]:
-            raise ConflictError(f"two different outputs would be saved as `{path}`", "path-collision")
+            raise ConflictError(f"two different outputs would be saved as `{path}`", "path_collision")
     for part in sorted(protected)[:NAMED_MAX]:
         warn(f"not saving {part}")
     groups: dict[object, list[Entry]] = {}
@@ -104,9 +104,9 @@ def _prepare(folder: Path, name: str) -> Path:
     """Create the folders of an output. Only the outermost may be a link, such as the user's own to a larger disk."""
     path = Path(name)
     if ".." in path.parts or path.anchor or (os.name == "nt" and ":" in name):
-        raise ForgeError(f"cannot save the output `{name}` under that name", "unsafe-path")
+        raise ForgeError(f"cannot save the output `{name}` under that name", "unsafe_path")
     if any((folder / parent).is_symlink() for parent in path.parents[:-2]):
-        raise ForgeError(f"cannot save the output `{name}`, because one of its folders is a link", "unsafe-path")
+        raise ForgeError(f"cannot save the output `{name}`, because one of its folders is a link", "unsafe_path")
     (folder / path).parent.mkdir(parents=True, exist_ok=True)
     return folder / path
 

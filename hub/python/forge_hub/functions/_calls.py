@@ -255,7 +255,7 @@ class Sender:
             items = [self.pack(function, args, {}, f"item {number}") for number, args in enumerate(calls)]
         if len(items) > ITEMS_MAX:
             fix = "do more work in each call, or use an executor's `map` with `buffersize=`"
-            raise InvalidRequestError(f"a map is limited to {ITEMS_MAX:,} items", "too-many-items", [fix])
+            raise InvalidRequestError(f"a map is limited to {ITEMS_MAX:,} items", "too_many_items", [fix])
         return items
 
     def environment(self) -> dict[str, Any]:
@@ -374,7 +374,7 @@ class Sender:
         try:
             return attempt()
         except ForgeError as error:
-            if error.code != "blob-missing":
+            if error.code != "blob_missing":
                 raise
         # A file has just been deleted with the last job that used it.
         self.forget_uploads()

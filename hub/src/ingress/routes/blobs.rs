@@ -112,7 +112,7 @@ pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {
         let detail = format!("the range exceeds the blob's size of {bytes} bytes");
         return Err(Problem::fields(vec![forge_projections::FieldFault {
             pointer: "/range".into(),
-            code: "out-of-range".into(),
+            code: "out_of_range".into(),
             detail,
             fix: Some(format!("end the range at or before byte {}", bytes.saturating_sub(1))),
         }])

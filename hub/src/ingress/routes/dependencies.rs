@@ -197,7 +197,7 @@ impl Resolver<'_> {
             }
             Some(state) if state.is_final() => {
                 let remedy = Remedy::ReplaceDependency(id, None);
-                return reject("dependency-failed", format!("{id} {}", state.outcome()), remedy);
+                return reject("dependency_failed", format!("{id} {}", state.outcome()), remedy);
             }
             Some(_) => {
                 let detail = format!("{id} has not finished, and a spec's files are validated when it is submitted");
@@ -205,7 +205,7 @@ impl Resolver<'_> {
             }
             None => {}
         }
-        reject("unknown-job", format!("job {id} does not exist in this project"), Remedy::FindJob)
+        reject("unknown_job", format!("job {id} does not exist in this project"), Remedy::FindJob)
     }
 
     /// Returns the blob that is exactly this file. The output of a task is copied to an upload.

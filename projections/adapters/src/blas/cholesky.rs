@@ -45,7 +45,7 @@ impl CholeskyStage {
     /// Plans the stage that follows `done`, with the spec's `tile`.
     ///
     /// # Errors
-    /// `too-many-tiles` or `tile-too-large`.
+    /// `too_many_tiles` or `tile_too_large`.
     pub fn next(
         a: MatrixView,
         dtype: Dtype,

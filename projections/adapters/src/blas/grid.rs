@@ -43,7 +43,7 @@ impl Grid {
     /// Tiles the output, choosing a tile size unless the spec sets one.
     ///
     /// # Errors
-    /// `too-many-tiles` or `tile-too-large`.
+    /// `too_many_tiles` or `tile_too_large`.
     pub fn new(spec: &Spec, product: Product, cpus: u32) -> Result<Grid, Fault> {
         let [count, rows, cols] = product.shape();
         let entries = target_entries(&product, cpus);

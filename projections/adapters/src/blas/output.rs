@@ -17,7 +17,7 @@ const SUSPECT_BANDS_MAX: usize = 16;
 /// Checks the array that the tiles of `grid` form.
 ///
 /// # Errors
-/// `wrong-output`, with the tiles of some bands that have a wrong row, or if a blob cannot be read.
+/// `wrong_output`, with the tiles of some bands that have a wrong row, or if a blob cannot be read.
 pub fn check(grid: &Grid, output: MatrixView, blobs: &dyn Blobs) -> Result<Findings, Fault> {
     let [matrices, rows, cols] = grid.product.shape().map(|end| 0..end);
     let mut is_wrong = vec![false; grid.band_lengths().count()];

@@ -113,7 +113,7 @@ impl Builder {
     /// Starts a track.
     ///
     /// # Errors
-    /// Fails with `duplicate-track`, or like [`Builder::resume`].
+    /// Fails with `duplicate_track`, or like [`Builder::resume`].
     pub fn start(&mut self, line: u64, id: &str) -> Result<(), Fault> {
         if self.resume(line, id)? {
             return Ok(());
@@ -126,7 +126,7 @@ impl Builder {
     /// Starts a track, or continues the one with this ID. Returns whether it is new.
     ///
     /// # Errors
-    /// Fails with `bad-line` if the ID is empty, or with `too-many-tracks`.
+    /// Fails with `bad_line` if the ID is empty, or with `too_many_tracks`.
     pub fn resume(&mut self, line: u64, id: &str) -> Result<bool, Fault> {
         if id.is_empty() {
             return Err(fault(line, FailureCode::BadLine, "missing track ID"));
@@ -143,7 +143,7 @@ impl Builder {
     /// Starts a track whose ID may be empty, and need not be unique.
     ///
     /// # Errors
-    /// Fails with `too-many-tracks`.
+    /// Fails with `too_many_tracks`.
     pub fn start_labelled(&mut self, line: u64, id: &str) -> Result<(), Fault> {
         if self.storms.len() == TRACKS_MAX {
             return Err(fault(
@@ -173,7 +173,7 @@ impl Builder {
     /// Adds a node to the current track. The fields are those of [`Node`] after `dt_h`.
     ///
     /// # Errors
-    /// Fails with `not-ascending` or `too-many-nodes`.
+    /// Fails with `not_ascending` or `too_many_nodes`.
     ///
     /// # Panics
     /// Panics if no track has been started.
@@ -203,7 +203,7 @@ impl Builder {
 
     /// Returns the tracks in file order, each with the line on which it starts. An unusable storm is a single calm node.
     ///
-    /// An item fails with `too-many-nodes`, or with `out-of-range` if a step is too long.
+    /// An item fails with `too_many_nodes`, or with `out_of_range` if a step is too long.
     pub fn tracks(&mut self) -> impl Iterator<Item = Result<Track, Fault>> + '_ {
         self.records.sort_unstable_by_key(|record| (record.storm, record.seconds, record.line));
         let mut rest = &self.records[..];

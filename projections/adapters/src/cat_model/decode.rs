@@ -37,7 +37,7 @@ impl Decoder {
     /// Decodes a chunk and normalizes line endings to LF.
     ///
     /// # Errors
-    /// Fails with `not-text` if the file is in a known binary format.
+    /// Fails with `not_text` if the file is in a known binary format.
     pub fn decode(&mut self, mut chunk: &[u8]) -> Result<Vec<u8>, Fault> {
         let encoding = match self.encoding {
             Some(encoding) => encoding,

@@ -41,7 +41,7 @@ impl Header {
     /// the new names loses that name.
     ///
     /// # Errors
-    /// Fails with `missing-column` or `duplicate-column`.
+    /// Fails with `missing_column` or `duplicate_column`.
     pub fn renamed<'a>(mut self, pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Header, Fault> {
         let original = self.clone();
         for (new, old) in pairs {
@@ -91,7 +91,7 @@ impl Header {
     /// Checks that a row has no more fields than the header.
     ///
     /// # Errors
-    /// Fails with `bad-line` if it does.
+    /// Fails with `bad_line` if it does.
     pub fn fits(&self, row: &Row<'_>) -> Result<(), Fault> {
         match row.fields().iter().rposition(|field| !field.is_empty()) {
             Some(last) if last >= self.names.len() => {
@@ -105,7 +105,7 @@ impl Header {
     /// Returns the index of the first of `names` that is a column, preferring a renamed one.
     ///
     /// # Errors
-    /// Fails with `duplicate-column` if that name appears twice. Duplicates among unused columns are fine.
+    /// Fails with `duplicate_column` if that name appears twice. Duplicates among unused columns are fine.
     pub fn find(&self, names: &[&str]) -> Result<Option<usize>, Fault> {
         let renamed = self.renamed.iter().copied().find(|at| names.contains(&&*self.names[*at]));
         let found =
@@ -121,7 +121,7 @@ impl Header {
     /// Like [`Header::find`], for a required column.
     ///
     /// # Errors
-    /// Fails with `missing-column` or `duplicate-column`.
+    /// Fails with `missing_column` or `duplicate_column`.
     pub fn require(&self, names: &[&str]) -> Result<usize, Fault> {
         self.find(names)?.ok_or_else(|| self.missing(names))
     }

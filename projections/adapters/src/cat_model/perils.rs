@@ -30,7 +30,7 @@ impl Scope {
     /// including all perils.
     ///
     /// # Errors
-    /// Fails with `unknown-peril`, because a guess would drop or invent a location or its terms.
+    /// Fails with `unknown_peril`, because a guess would drop or invent a location or its terms.
     pub fn read(header: &Header, row: &Row<'_>, columns: [Option<usize>; 2]) -> Result<Scope, Fault> {
         let [is_covered, has_terms] = columns.map(|at| at.map_or(Ok(true), |at| includes_wind(header, row, at)));
         Ok(match (is_covered?, has_terms?) {

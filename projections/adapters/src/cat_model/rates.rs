@@ -30,7 +30,7 @@ impl Rates {
     /// Loads the rates if they are in a blob.
     ///
     /// # Errors
-    /// Fails if the blob cannot be read, or with `npy-shape` or `out-of-range`.
+    /// Fails if the blob cannot be read, or with `npy_shape` or `out_of_range`.
     pub fn loaded(self, blobs: &dyn Blobs) -> Result<Rates, Fault> {
         let Rates::Blob(digest) = self else { return Ok(self) };
         let header = Header::of_blob(blobs, &digest)?;

@@ -115,7 +115,7 @@ impl Reader {
     /// of them.
     ///
     /// # Errors
-    /// Fails with `not-ascending` if the rows are so shuffled that most tracks are fragments of storms.
+    /// Fails with `not_ascending` if the rows are so shuffled that most tracks are fragments of storms.
     fn file_count(&mut self) -> Result<usize, Fault> {
         self.starts.sort_unstable_by_key(|start| (start.id, start.step));
         let copies = self.starts.chunk_by(|a, b| (a.id, a.step) == (b.id, b.step)).map(<[_]>::len).max().unwrap_or(1);

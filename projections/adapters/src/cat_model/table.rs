@@ -274,7 +274,7 @@ impl Row<'_> {
     /// Parses `text`, which comes from this row, as a finite number.
     ///
     /// # Errors
-    /// Fails with `bad-number` or `not-finite`.
+    /// Fails with `bad_number` or `not_finite`.
     pub fn number(&self, name: &str, text: &str) -> Result<f64, Fault> {
         let shown = || crate::faults::excerpt(text);
         let bad =
@@ -303,7 +303,7 @@ impl Row<'_> {
     /// Returns `None` if the field is empty, a word such as `NaN`, or an out-of-range sentinel such as -999.
     ///
     /// # Errors
-    /// Fails with `bad-number`, `not-finite` or `out-of-range`.
+    /// Fails with `bad_number`, `not_finite` or `out_of_range`.
     pub fn optional(&self, name: &str, at: usize, min: f64, max: f64) -> Result<Option<f64>, Fault> {
         let text = self.field(at);
         if is_missing(text) {
@@ -319,7 +319,7 @@ impl Row<'_> {
     /// Checks that `value` is in `min..=max`.
     ///
     /// # Errors
-    /// Fails with `out-of-range` if it is not.
+    /// Fails with `out_of_range` if it is not.
     pub fn within(&self, name: &str, value: f64, min: f64, max: f64) -> Result<f64, Fault> {
         if (min..=max).contains(&value) {
             return Ok(value);

@@ -90,7 +90,7 @@ pub struct Columns {
 
 impl Columns {
     /// # Errors
-    /// Fails with `missing-column` or `duplicate-column`.
+    /// Fails with `missing_column` or `duplicate_column`.
     pub fn new(header: &Header) -> Result<Columns, Fault> {
         let mut levels = Vec::new();
         for (suffix, value) in LEVELS {
@@ -123,7 +123,7 @@ impl Columns {
     /// Returns a location's total value, or `None` if it has none, and fills `steps` unless it has no terms.
     ///
     /// # Errors
-    /// Fails with `bad-number`, `not-finite` or `out-of-range`.
+    /// Fails with `bad_number`, `not_finite` or `out_of_range`.
     pub fn read(
         &self,
         header: &Header,

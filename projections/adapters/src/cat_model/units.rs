@@ -68,7 +68,7 @@ impl Quantity {
     /// Returns the columns that are named after one of `bases`, in that order, such as `vmax` or `vmax_10min_ms`.
     ///
     /// # Errors
-    /// Fails with `duplicate-column`.
+    /// Fails with `duplicate_column`.
     pub fn columns(&'static self, header: &Header, bases: &[&'static str]) -> Result<Vec<Column>, Fault> {
         let mut found = Vec::new();
         for base in bases {
@@ -101,7 +101,7 @@ impl Column {
     /// Takes the unit from a row of units, as in IBTrACS.
     ///
     /// # Errors
-    /// Fails with `unknown-unit`.
+    /// Fails with `unknown_unit`.
     pub fn read_unit(&mut self, row: &Row<'_>) -> Result<(), Fault> {
         let text = row.field(self.at);
         if !text.is_empty() {

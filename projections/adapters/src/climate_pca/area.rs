@@ -110,7 +110,7 @@ pub fn array_on(
 /// Returns the area of each point in canonical order, from the stored values of a NetCDF variable.
 ///
 /// # Errors
-/// `bad-area` if the variable is not on the grid, or its values are not areas.
+/// `bad_area` if the variable is not on the grid, or its values are not areas.
 pub fn of_source(grid: &Grid, source: &Source, slab: &[u8]) -> Result<Vec<f64>, SpecFault> {
     let name = &source.member.variable;
     let samples = source.member.samples;
@@ -182,7 +182,7 @@ fn spread(grid: &Grid, axes: &[usize], values: &[f64]) -> Result<Vec<f64>, SpecF
 /// Checks that values are areas or missing.
 ///
 /// # Errors
-/// `bad-area` if one is out of range, or none is positive.
+/// `bad_area` if one is out of range, or none is positive.
 pub fn check(areas: &[f64]) -> Result<(), SpecFault> {
     if let Some(invalid) = areas.iter().find(|area| !area.is_nan() && !(0.0..=AREA_MAX).contains(*area)) {
         let detail = format!("an area is {invalid:?}; it must be between 0 and {AREA_MAX:e}");

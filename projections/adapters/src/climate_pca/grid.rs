@@ -151,7 +151,7 @@ impl Grid {
     /// Checks that another file's grid has the same points in canonical order.
     ///
     /// # Errors
-    /// `shape-differs`, `lat-differs`, `lon-differs` or `coordinate-differs`.
+    /// `shape_differs`, `lat_differs`, `lon_differs` or `coordinate_differs`.
     pub fn check_matches(&self, other: &Grid) -> Result<(), SpecFault> {
         if self == other {
             return Ok(());

@@ -18,7 +18,7 @@ const RESIDUAL_MAX: f64 = 1e-2;
 /// Returns the warnings about a solution.
 ///
 /// # Errors
-/// `rank-deficient` if there is no variance, `not-converged`, or any warning if the spec is `strict`.
+/// `rank_deficient` if there is no variance, `not_converged`, or any warning if the spec is `strict`.
 pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
     let size = catalog.size;
     let solution = Solution::open(blobs, solution, catalog.size)?;

@@ -66,7 +66,7 @@ fn irregularities(members: &Members, files: &[Member], times: &Times) -> Vec<Str
 /// Returns the group of each sample and the number of groups. Anomalies are taken from the mean of the group.
 ///
 /// # Errors
-/// `no-time` if the seasonal cycle is to be removed from a file without dates.
+/// `no_time` if the seasonal cycle is to be removed from a file without dates.
 pub fn groups(
     spec: &Spec,
     members: &Members,
@@ -113,7 +113,7 @@ pub fn groups(
 /// fit of the means and the trend (Frisch-Waugh-Lovell theorem).
 ///
 /// # Errors
-/// `no-time` if the times do not determine a trend.
+/// `no_time` if the times do not determine a trend.
 pub fn trend_times(
     size: Size,
     members: &Members,

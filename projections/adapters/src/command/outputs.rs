@@ -65,7 +65,7 @@ impl Outputs {
     /// Returns the entries.
     ///
     /// # Errors
-    /// Any error from `blobs`, or `bad-tree`.
+    /// Any error from `blobs`, or `bad_tree`.
     pub fn load(self, blobs: &dyn Blobs) -> Result<Vec<TreeEntry>, Fault> {
         let (digest, count) = match self {
             Outputs::Inline(entries) => return Ok(entries),

@@ -140,7 +140,7 @@ pub(super) fn listed_inputs(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<Di
 /// whose blobs the job must already hold.
 ///
 /// # Errors
-/// The first fault in the spec's files or in `more`, such as `path-collision` or `too-many-inputs`, or any from `blobs`.
+/// The first fault in the spec's files or in `more`, such as `path_collision` or `too_many_inputs`, or any from `blobs`.
 pub fn plan(spec: &[u8], more: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Plan, Fault> {
     let spec: Spec = parse_checked(spec);
     let checked = Checked::read(&spec, more, blobs).map_err(|mut faults| {

@@ -87,7 +87,7 @@ impl Program {
     /// Reads the program of a [`Payload`].
     ///
     /// # Errors
-    /// Any error from `blobs`, or `bad-payload`.
+    /// Any error from `blobs`, or `bad_payload`.
     pub fn load(program: &Slice, blobs: &dyn Blobs) -> Result<Program, Fault> {
         let invalid =
             || Fault::new(FailureCode::BadPayload, format!("blob {} does not contain a program", program.digest));
@@ -137,7 +137,7 @@ impl Program {
     /// table.
     ///
     /// # Errors
-    /// Any error from `blobs`, or `arguments-too-long`, `globs-too-long` or `unsafe-path` for some parameters.
+    /// Any error from `blobs`, or `arguments_too_long`, `globs_too_long` or `unsafe_path` for some parameters.
     pub fn invocation(&self, position: u32, task: u32, blobs: &dyn Blobs) -> Result<Invocation, Fault> {
         let spec = self.spec();
         let values = self.tasks.placeholders(task, self.tasks.values(position, blobs)?);

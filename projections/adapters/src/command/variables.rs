@@ -23,7 +23,7 @@ pub struct Variables {
 /// Puts the real values into `env`, if they are in a blob.
 ///
 /// # Errors
-/// Any error from `blobs`, or `bad-payload`.
+/// Any error from `blobs`, or `bad_payload`.
 pub fn reveal(env: &mut BTreeMap<String, String>, values: Option<Digest>, blobs: &dyn Blobs) -> Result<(), Fault> {
     let Some(digest) = values else { return Ok(()) };
     let stored: Option<Variables> = encoding::decode(&blobs.whole(&digest, INLINE_BYTES_MAX as u64)?);

@@ -396,10 +396,10 @@ mod tests {
     fn invalid_integer_suggests_the_nearest_valid_one() {
         let integers = list(Type::Integer(1..=1000), 0..=9);
         let expected = [
-            "/2 wrong-type use 100",
-            "/3 out-of-range the nearest allowed value is 1000",
-            "/4 out-of-range the nearest allowed value is 1",
-            "/5 wrong-type use an integer",
+            "/2 wrong_type use 100",
+            "/3 out_of_range the nearest allowed value is 1000",
+            "/4 out_of_range the nearest allowed value is 1",
+            "/5 wrong_type use an integer",
         ];
         assert_eq!(faults(&integers, json!([5, 1e2, 99.5, 1e30, -0.5, "5"])), expected);
     }
@@ -409,9 +409,9 @@ mod tests {
         let limits = Type::Object(vec![optional("credits", Type::String, "")]);
         let body = Type::Object(vec![required("kind", Type::Enum(&["null"]), ""), optional("limits", limits, "")]);
         let expected = [
-            "/knid unknown-field did you mean `kind`?",
-            "/kind missing-field add \"kind\": \"null\"",
-            "/limits/a~1b~0c unknown-field remove it",
+            "/knid unknown_field did you mean `kind`?",
+            "/kind missing_field add \"kind\": \"null\"",
+            "/limits/a~1b~0c unknown_field remove it",
         ];
         assert_eq!(faults(&body, json!({"knid": "null", "limits": {"a/b~c": 1}})), expected);
     }

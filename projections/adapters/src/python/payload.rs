@@ -46,7 +46,7 @@ impl Payload {
     /// Reads the job's spec. Do that once per job.
     ///
     /// # Errors
-    /// Any error from `blobs`, or `bad-payload`.
+    /// Any error from `blobs`, or `bad_payload`.
     pub fn load_spec(&self, blobs: &dyn Blobs) -> Result<Spec, Fault> {
         let spec = match &self.inline_spec {
             Some(spec) => serde_json::from_slice(spec),
@@ -62,7 +62,7 @@ impl Payload {
     /// reads only their part of the index.
     ///
     /// # Errors
-    /// Any error from `blobs`, or `bad-items`.
+    /// Any error from `blobs`, or `bad_items`.
     pub fn calls(&self, spec: &Spec, count: u32, blobs: &dyn Blobs) -> Result<Vec<Call>, Fault> {
         let batch = self.task..self.task.saturating_add(count).min(self.items);
         let pickles = items::ranges(&spec.items, batch.clone(), self.items, blobs)?;

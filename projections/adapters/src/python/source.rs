@@ -42,7 +42,7 @@ impl Source {
     /// Fills `buffer`, starting at offset `first`.
     ///
     /// # Errors
-    /// Any error from `blobs`, or `blob-unreadable` if there are too few bytes.
+    /// Any error from `blobs`, or `blob_unreadable` if there are too few bytes.
     pub fn read(&self, first: u64, buffer: &mut [u8], blobs: &dyn Blobs) -> Result<(), Fault> {
         match self {
             Source::Blob(digest) => blobs.read(digest, first, buffer),

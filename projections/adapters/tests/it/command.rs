@@ -111,7 +111,7 @@ fn task_gets_only_the_unshared_files_that_it_names() {
     assert_eq!(paths(job.run(0).0.shared_inputs()), ["sim.py"]);
 
     let with = |path| command::plan(&job.spec, vec![vec![input(path, true).entry]], &job.blobs);
-    assert_eq!(with("b").map_err(|fault| fault.code.name()), Err("path-collision"));
+    assert_eq!(with("b").map_err(|fault| fault.code.name()), Err("path_collision"));
     let job = Job { plan: with("j7/out").expect("no collision"), ..job };
     assert_eq!(paths(job.run(0).0.shared_inputs()), ["j7/out", "sim.py"]);
 }
@@ -127,7 +127,7 @@ fn task_gets_only_its_own_files_of_a_job_that_the_task_inputs_name() {
     let fault = plan(["a.bam header", "mates/a/2 mates/b/2", "ref.fa"]).expect_err("a missing file");
     assert!(fault.detail.starts_with("value 2 of `s`: \"b.bam\" is not"), "{}", fault.detail);
     let twice = plan(["a.bam b.bam header", "mates/a/2 mates/b/2", "a.bam"]);
-    assert_eq!(twice.map_err(|fault| fault.code.name()), Err("path-collision"));
+    assert_eq!(twice.map_err(|fault| fault.code.name()), Err("path_collision"));
 
     let plan = plan(["b.bam a.bam log header", "mates/a/2 mates/b/2 log", "ref.fa"]).expect("all files exist");
     let job = Job { spec, plan, ..job };
@@ -141,7 +141,7 @@ fn small_spec_cannot_have_millions_of_paths_looked_up() {
     let empty = command::Axis::Values { name: "e".into(), values: vec![String::new()] };
     let each = vec![empty, command::Axis::Range { name: "n".into(), from: 1, to: 100_000, step: 1 }];
     let spec = Spec { argv: vec!["wc".into()], each, task_inputs: vec!["{e}{n}".into(); 32], ..Spec::default() };
-    assert_eq!(command::validate(&spec, &[], &[]).map_err(|faults| faults[0].code.name()), Err("too-many-inputs"));
+    assert_eq!(command::validate(&spec, &[], &[]).map_err(|faults| faults[0].code.name()), Err("too_many_inputs"));
 }
 
 #[test]
@@ -258,14 +258,14 @@ fn hostile_results_are_rejected() {
 fn globs_of_a_task_have_a_total_length() {
     let outputs = (0..5).map(|at| format!("{at:0200}/*.png")).collect();
     let spec = Spec { argv: vec!["true".into()], outputs, ..Spec::default() };
-    assert_eq!(command::validate(&spec, &[], &[]).expect_err("long globs")[0].code.name(), "globs-too-long");
+    assert_eq!(command::validate(&spec, &[], &[]).expect_err("long globs")[0].code.name(), "globs_too_long");
 
     // Only the second task's value makes them too long.
     let long = vec!["x".repeat(200); 3].join("/");
     let each = json!([{"name": "f", "values": ["a", long]}]);
     let spec = json!({"argv": ["true"], "each": each, "outputs": ["{f}/*.png", "{f}/*.csv"]});
     let job = Job::plan(spec, MemoryBlobs::default());
-    assert_eq!(job.run(0).0.invocation(1, 1, &job.blobs).map_err(|fault| fault.code.name()), Err("globs-too-long"));
+    assert_eq!(job.run(0).0.invocation(1, 1, &job.blobs).map_err(|fault| fault.code.name()), Err("globs_too_long"));
     let result = TaskResult {
         outputs: Outputs::Inline(vec![output(&format!("{long}/a.png"), Slice::default())]),
         ..TaskResult::default()

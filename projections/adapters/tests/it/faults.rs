@@ -122,12 +122,12 @@ fn seed_may_be_a_decimal_string() {
 
 #[test]
 fn misspelled_words_get_a_suggestion() {
-    assert_eq!(fault("european", "/params/option", json!("cal"), "unknown-value"), "did you mean `call`?");
-    assert_eq!(fault("asian", "/params/averaging", json!("geometrical"), "unknown-value"), "did you mean `geometric`?");
-    assert_eq!(fault("european", "/outputs", json!(["men"]), "unknown-value"), "did you mean `mean`?");
-    assert_eq!(fault("european", "/sample", json!(5), "unknown-field"), "did you mean `samples`?");
-    assert_eq!(fault("european", "/params/volatlity", json!(5), "unknown-field"), "did you mean `volatility`?");
-    assert_eq!(fault("european", "/model", json!("europaen"), "unknown-model"), "did you mean `european`?");
+    assert_eq!(fault("european", "/params/option", json!("cal"), "unknown_value"), "did you mean `call`?");
+    assert_eq!(fault("asian", "/params/averaging", json!("geometrical"), "unknown_value"), "did you mean `geometric`?");
+    assert_eq!(fault("european", "/outputs", json!(["men"]), "unknown_value"), "did you mean `mean`?");
+    assert_eq!(fault("european", "/sample", json!(5), "unknown_field"), "did you mean `samples`?");
+    assert_eq!(fault("european", "/params/volatlity", json!(5), "unknown_field"), "did you mean `volatility`?");
+    assert_eq!(fault("european", "/model", json!("europaen"), "unknown_model"), "did you mean `european`?");
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn specs_up_to_the_size_limit_are_accepted() {
 #[test]
 fn missing_fields_are_named_with_an_example() {
     for at in ["/model", "/params", "/params/strike", "/params/option"] {
-        let fix = fault("european", at, json!("REMOVE"), "missing-field");
+        let fix = fault("european", at, json!("REMOVE"), "missing_field");
         assert!(fix.starts_with("add \""), "{fix}");
     }
 }
@@ -161,7 +161,7 @@ fn outputs_need_their_parameters() {
     spec["outputs"] = json!(["hist", "quantiles"]);
     let faults = check(&spec, None).expect_err("edges and quantiles are missing");
     let found: Vec<(&str, &str)> = faults.iter().map(|f| (&*f.pointer, f.code.name())).collect();
-    assert_eq!(found, [("/spec/hist", "missing-field"), ("/spec/quantiles", "missing-field")]);
+    assert_eq!(found, [("/spec/hist", "missing_field"), ("/spec/quantiles", "missing_field")]);
 }
 
 #[test]

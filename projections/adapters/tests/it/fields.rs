@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 /// Codes of faults in a value itself, as opposed to its relation to other fields.
 const VALUE_FAULTS: [&str; 7] =
-    ["out-of-range", "wrong-type", "unknown-value", "unknown-model", "unknown-field", "too-large-inline", "bad-digest"];
+    ["out_of_range", "wrong_type", "unknown_value", "unknown_model", "unknown_field", "too_large_inline", "bad_digest"];
 
 /// Checks specs of one kind.
 struct Checker {
@@ -86,7 +86,7 @@ impl Checker {
     /// Checks that the fault for an unknown field lists exactly the described ones.
     fn names(&self, example: &Value, object: &str, fields: &[Field]) {
         let faults = self.faults(&self.with(example, object, "qqqqqqqqqqqq", Some(json!(1))));
-        let unknown = faults.iter().find(|fault| fault.code.name() == "unknown-field");
+        let unknown = faults.iter().find(|fault| fault.code.name() == "unknown_field");
         let unknown = unknown.unwrap_or_else(|| panic!("{}{object} accepts unknown fields: {faults:?}", self.kind));
         let listed = unknown.detail.split_once("expected one of ");
         let mut known: Vec<&str> = listed.map_or(vec![], |(_, list)| list.split(", ").collect());
@@ -100,7 +100,7 @@ impl Checker {
         let without = self.with(example, object, field.name, None);
         let at = format!("/spec{object}/{}", field.name);
         let faults = self.faults(&without);
-        let is_missing = faults.iter().any(|fault| fault.code.name() == "missing-field" && fault.pointer == at);
+        let is_missing = faults.iter().any(|fault| fault.code.name() == "missing_field" && fault.pointer == at);
         let context =
             format!("{}{object}/{}: {:?}, faults without it: {faults:?}", self.kind, field.name, field.presence);
         match &field.presence {

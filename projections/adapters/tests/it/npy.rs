@@ -88,25 +88,25 @@ fn python_2_big_endian_and_integer_headers_are_read() {
 #[test]
 fn invalid_files_have_specific_codes() {
     let with = |descr: &str, shape: &str| format!("{{'descr': {descr}, 'fortran_order': False, 'shape': {shape}, }}\n");
-    assert_eq!(fault(&with("'|O'", "(1,)"), 8), "npy-object");
-    assert_eq!(fault(&with("[('a', '<f8')]", "(1,)"), 8), "npy-structured");
-    assert_eq!(fault(&with("'|V8'", "(1,)"), 8), "npy-structured");
-    assert_eq!(fault(&with("'<c8'", "(1,)"), 8), "npy-dtype");
-    assert_eq!(fault(&with("'<f2'", "(1,)"), 2), "npy-dtype");
-    assert_eq!(fault(&with("'<M8[ns]'", "(1,)"), 8), "npy-dtype");
-    assert_eq!(fault(&with("'<f8'", "(2,)"), 8), "npy-length");
-    assert_eq!(fault(&with("'<f8'", "(1,)"), 9), "npy-length");
-    assert_eq!(fault(&with("'<f8'", "(4294967296, 4294967296)"), 0), "npy-shape-overflow");
-    assert_eq!(fault(&with("'<f8'", "(4294967296, 0, 4294967296)"), 0), "npy-shape-overflow");
+    assert_eq!(fault(&with("'|O'", "(1,)"), 8), "npy_object");
+    assert_eq!(fault(&with("[('a', '<f8')]", "(1,)"), 8), "npy_structured");
+    assert_eq!(fault(&with("'|V8'", "(1,)"), 8), "npy_structured");
+    assert_eq!(fault(&with("'<c8'", "(1,)"), 8), "npy_dtype");
+    assert_eq!(fault(&with("'<f2'", "(1,)"), 2), "npy_dtype");
+    assert_eq!(fault(&with("'<M8[ns]'", "(1,)"), 8), "npy_dtype");
+    assert_eq!(fault(&with("'<f8'", "(2,)"), 8), "npy_length");
+    assert_eq!(fault(&with("'<f8'", "(1,)"), 9), "npy_length");
+    assert_eq!(fault(&with("'<f8'", "(4294967296, 4294967296)"), 0), "npy_shape_overflow");
+    assert_eq!(fault(&with("'<f8'", "(4294967296, 0, 4294967296)"), 0), "npy_shape_overflow");
     for shape in ["3", "(-1,)", "(1 2,)", "(1,,2)", "(1.0,)", "(1"] {
-        assert_eq!(fault(&with("'<f8'", shape), 8), "npy-header", "{shape}");
+        assert_eq!(fault(&with("'<f8'", shape), 8), "npy_header", "{shape}");
     }
-    assert_eq!(fault("{'descr': '<f8', 'fortran_order': False}", 8), "npy-header");
-    assert_eq!(fault("{'descr': '<f8', 'descr': '<f8', 'shape': (1,)}", 8), "npy-header");
-    assert_eq!(fault("{'descr': '<f8', 'fortran_order': 0, 'shape': (1,)}", 8), "npy-header");
-    assert_eq!(fault(&(with("'<f8'", "(1,)") + "x"), 8), "npy-header");
-    assert_eq!(fault("{", 0), "npy-header");
-    assert_eq!(fault("", 0), "npy-header");
+    assert_eq!(fault("{'descr': '<f8', 'fortran_order': False}", 8), "npy_header");
+    assert_eq!(fault("{'descr': '<f8', 'descr': '<f8', 'shape': (1,)}", 8), "npy_header");
+    assert_eq!(fault("{'descr': '<f8', 'fortran_order': 0, 'shape': (1,)}", 8), "npy_header");
+    assert_eq!(fault(&(with("'<f8'", "(1,)") + "x"), 8), "npy_header");
+    assert_eq!(fault("{", 0), "npy_header");
+    assert_eq!(fault("", 0), "npy_header");
 }
 
 #[test]
@@ -116,20 +116,20 @@ fn truncated_files_are_rejected() {
     for cut in 0..bytes.len() {
         let code = Header::of_slice(&bytes[..cut]).expect_err("truncated file").code.name();
         let expected = match cut {
-            0 => "not-npy",
-            1..128 => "npy-truncated",
-            _ => "npy-length",
+            0 => "not_npy",
+            1..128 => "npy_truncated",
+            _ => "npy_length",
         };
         assert_eq!(code, expected, "{cut}");
     }
-    assert_eq!(Header::of_slice(b"PK\x03\x04").map_err(|f| f.code.name()), Err("not-npy"));
-    assert_eq!(Header::of_slice(b"\x93NUMPY\x04\x00\x00\x00").map_err(|f| f.code.name()), Err("npy-version"));
+    assert_eq!(Header::of_slice(b"PK\x03\x04").map_err(|f| f.code.name()), Err("not_npy"));
+    assert_eq!(Header::of_slice(b"\x93NUMPY\x04\x00\x00\x00").map_err(|f| f.code.name()), Err("npy_version"));
     let long = [&b"\x93NUMPY"[..], &[2, 0], &70_000u32.to_le_bytes()].concat();
-    assert_eq!(Header::of_slice(&long).map_err(|f| f.code.name()), Err("npy-header-too-long"));
+    assert_eq!(Header::of_slice(&long).map_err(|f| f.code.name()), Err("npy_header_too_long"));
 }
 
 #[test]
 fn fault_points_at_its_field() {
     let fault = Header::of_slice(b"").expect_err("it is empty").at("/spec/A");
-    assert_eq!((&*fault.pointer, fault.code.name(), fault.fix.is_some()), ("/spec/A", "not-npy", true));
+    assert_eq!((&*fault.pointer, fault.code.name(), fault.fix.is_some()), ("/spec/A", "not_npy", true));
 }

@@ -74,7 +74,7 @@ fn batches_cover_every_item_once_and_in_order() {
         let beyond = job.payload(count);
         let fault =
             beyond.calls(&beyond.load_spec(&job.blobs).expect("a spec"), 1, &job.blobs).expect_err("no such task");
-        assert_eq!(fault.code.name(), "bad-items");
+        assert_eq!(fault.code.name(), "bad_items");
     }
 }
 

@@ -64,7 +64,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     let adapter = adapters.adapter(&e.kind, e.adapter_version).ok_or_else(|| {
         Rejection::invalid(
             "/kind",
-            "unknown-kind",
+            "unknown_kind",
             format!("the leader does not support version {} of kind `{}`", e.adapter_version, e.kind),
         )
     })?;
@@ -94,7 +94,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
 
 fn check_spec(adapter: &dyn Adapter, spec: &[u8], inputs: &[Digest], shard_cells: Option<u64>) -> Admitted {
     ensure(spec.len() <= INLINE_BYTES_MAX, || {
-        Rejection::invalid("/spec", "too-large-inline", "the spec exceeds 64 KiB")
+        Rejection::invalid("/spec", "too_large_inline", "the spec exceeds 64 KiB")
     })?;
     let parsed = serde_json::from_slice(spec)
         .map_err(|_| Rejection::invalid("/spec", "invalid-request", "the spec is not valid JSON"))?;
@@ -176,7 +176,7 @@ fn check_inputs(e: &JobSubmitted, exists: impl Fn(&Digest) -> bool) -> Admitted 
             "/spec{}",
             pointer_to(&serde_json::from_slice(&e.spec).unwrap_or_default(), &digest.to_string()).unwrap_or_default()
         ),
-        code: "blob-missing".into(),
+        code: "blob_missing".into(),
         detail: format!("blob {digest} does not exist in this project"),
         fix: None,
     };
@@ -230,7 +230,7 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
     Err(Rejection::Invalid(alloc::vec![FieldFault {
         pointer: if matches!(e.verify, Some(Verify::Quorum { .. })) { "/verify/copies" } else { "/verify/assurance" }
             .into(),
-        code: "out-of-range".into(),
+        code: "out_of_range".into(),
         detail: format!(
             "this verification needs matching agents from {needed} providers, but those connected are from {}",
             providers.len()
@@ -406,7 +406,7 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
     let mut sample = job.submitted.recheck.iter().flat_map(|recheck| &recheck.tasks);
     ensure(sample.all(|(task, _)| *task <= last), || Rejection::internal("a recheck's plan must include its sample"))?;
     ensure(e.plan_body.len() <= INLINE_BYTES_MAX, || {
-        Rejection::invalid("/spec", "too-large-inline", "the plan exceeds 64 KiB")
+        Rejection::invalid("/spec", "too_large_inline", "the plan exceeds 64 KiB")
     })
 }
 

@@ -35,10 +35,10 @@ pub fn check_dependency(world: &World, project: ProjectId, position: usize, depe
     };
     match job.map(|job| job.state) {
         None if dependency.is_met && world.jobs.may_be_retired(id) => Ok(()),
-        None => reject("unknown-job", format!("job {id} does not exist in this project"), Remedy::FindJob),
+        None => reject("unknown_job", format!("job {id} does not exist in this project"), Remedy::FindJob),
         Some(state @ (JobState::Failed | JobState::Cancelled)) if !dependency.accepts_failure => {
             let remedy = Remedy::ReplaceDependency(id, dependency.folder.clone());
-            reject("dependency-failed", format!("dependency {id} {}", state.outcome()), remedy)
+            reject("dependency_failed", format!("dependency {id} {}", state.outcome()), remedy)
         }
         Some(_) => Ok(()),
     }
@@ -54,7 +54,7 @@ pub fn admit(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted
     // There is always room for one, so that any job can be retried.
     ensure(e.after.len() <= 1 || bytes <= INLINE_BYTES_MAX, || {
         let detail = "the dependencies are too large next to the rest of the job; use fewer, or shorter folders";
-        Rejection::invalid("/after", "too-large-inline", detail)
+        Rejection::invalid("/after", "too_large_inline", detail)
     })?;
     let mut seen = BTreeSet::new();
     for (position, dependency) in e.after.iter().enumerate() {

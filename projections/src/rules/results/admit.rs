@@ -17,7 +17,7 @@ pub fn check_inline(inline: Option<&[u8]>, digest: &Digest, bytes: u64) -> Admit
     let too_large = || {
         Rejection::invalid(
             "",
-            "too-large-inline",
+            "too_large_inline",
             "a result must be inline and at most 64 KiB; store larger data in blobs",
         )
     };

@@ -95,7 +95,7 @@ fn stage(world: &World, by: RequestOrigin, e: &TasksAdded, adapter: &dyn TaskAda
     let spec = checked.map_err(|faults| Rejection::Invalid(faults.into_iter().map(Into::into).collect()))?.spec;
     ensure(spec.len().max(e.spec_patch.len()) + e.plan_body.len() <= INLINE_BYTES_MAX, || {
         let detail = "the spec and its plan exceed 64 KiB; add fewer tasks at a time";
-        Rejection::invalid("/spec", "too-large-inline", detail)
+        Rejection::invalid("/spec", "too_large_inline", detail)
     })?;
 
     // An addition may need further software, as when an executor's calls begin to use packages.

@@ -106,5 +106,5 @@ fn invalid_checkpoint_is_rejected_and_detected_by_replay() {
     e.checks.bits = 0;
     hub.batch(vec![fact]).expect("the leader should trust the node's validation");
     let report = verify(&hub.archive(), &ADAPTERS, Options { recheck: true, ..Options::default() });
-    assert_eq!(report.fault.expect("replay should rerun validation").code.name(), "result-differs");
+    assert_eq!(report.fault.expect("replay should rerun validation").code.name(), "result_differs");
 }

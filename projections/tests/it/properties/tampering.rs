@@ -105,7 +105,7 @@ fn log_with_a_missing_decision_is_rejected() {
             forged[at].decisions.remove(decision);
             let report = verify(&rebuild_archive(forged), &ADAPTERS, Options::default());
             let fault = report.fault.expect("the missing decision should be detected");
-            assert_eq!((fault.code.name(), fault.batch), ("decision-differs", at as u64 + 1));
+            assert_eq!((fault.code.name(), fault.batch), ("decision_differs", at as u64 + 1));
             assert_eq!(fault.last_good_index.0 + 1, batches[at].first().0);
             forged_count += 1;
         }
@@ -140,7 +140,7 @@ fn forged_fact_is_rejected() {
     forged.facts.push(Fact { origin: None, event: extra.into() });
     let report = verify(&rebuild_archive(vec![forged]), &ADAPTERS, Options::default());
     let fault = report.fault.expect("issuing credits should require an API key");
-    assert_eq!((fault.code.name(), fault.index), ("fact-rejected", EventIndex(batch.last().0 + 1)));
+    assert_eq!((fault.code.name(), fault.index), ("fact_rejected", EventIndex(batch.last().0 + 1)));
 }
 
 #[test]

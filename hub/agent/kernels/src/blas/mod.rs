@@ -17,7 +17,7 @@ use forge_adapters::encoding::{decode, encode};
 /// Runs a shard.
 ///
 /// # Errors
-/// `not-positive-definite` or `pivot-out-of-range` if a Cholesky factorization fails, [`Stop::BadPayload`], or any
+/// `not_positive_definite` or `pivot_out_of_range` if a Cholesky factorization fails, [`Stop::BadPayload`], or any
 /// [`Stop`] from the host.
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let (index, tile) = match decode(payload).ok_or(Stop::BadPayload)? {

@@ -86,7 +86,7 @@ pub struct Portfolio {
 
 impl Portfolio {
     /// # Errors
-    /// Fails if the host does, or with `blob-unreadable` if the blob does not match its description.
+    /// Fails if the host does, or with `blob_unreadable` if the blob does not match its description.
     pub fn read(exposure: &ExposureBlob, host: &mut dyn Host) -> Result<Portfolio, Stop> {
         let points = exposure.points as usize;
         let step_count = exposure.steps as usize;

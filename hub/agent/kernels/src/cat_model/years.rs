@@ -18,7 +18,7 @@ const BATCH: u64 = 1024;
 /// Runs a shard.
 ///
 /// # Errors
-/// Fails if the host does, or with `blob-unreadable` if the events do not match the payload.
+/// Fails if the host does, or with `blob_unreadable` if the events do not match the payload.
 pub fn run(
     events: &Digest,
     count: u64,

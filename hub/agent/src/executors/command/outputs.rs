@@ -52,7 +52,7 @@ impl Found {
 /// Returns what matches `patterns`, sorted by path, and what is wrong with that, if anything.
 ///
 /// # Errors
-/// `scratch-unreadable` for an error that the task cannot have caused.
+/// `scratch_unreadable` for an error that the task cannot have caused.
 pub fn collect(
     workspace: &Workspace,
     patterns: &[Pattern],
@@ -104,7 +104,7 @@ fn missing(workspace: &Workspace, pattern: &Pattern) -> Result<Outcome, Fault> {
 /// Prepares the outputs for their upload, and returns the workspace unless they still need it.
 ///
 /// # Errors
-/// `scratch-unreadable`.
+/// `scratch_unreadable`.
 pub fn open(outputs: Vec<Found>, workspace: Workspace) -> Result<(Vec<OutputFile>, Option<Workspace>), Fault> {
     let folder = Arc::new(Mutex::new(workspace));
     let is_kept = outputs.len() > OPEN_MAX;

@@ -72,7 +72,7 @@ impl Sandboxes {
     }
 
     /// # Errors
-    /// `network-not-allowed`.
+    /// `network_not_allowed`.
     pub fn check_network(&self, is_wanted: bool) -> Result<(), Stop> {
         if is_wanted && !self.allows_network {
             return Err(Stop::failed(FailureCode::NetworkNotAllowed, "this agent does not allow the network"));
@@ -81,7 +81,7 @@ impl Sandboxes {
     }
 
     /// # Errors
-    /// `agent-disk-full` if that may be why a task has failed.
+    /// `agent_disk_full` if that may be why a task has failed.
     pub fn check_disk(&self, outcome: &Outcome) -> Result<(), Stop> {
         if !outcome.is_success() && *outcome != Outcome::OutOfDisk && disk::is_full(&self.scratch) {
             return Err(disk::full_fault("the task may have failed because of that").into());
@@ -98,7 +98,7 @@ impl Sandboxes {
     /// Finds a job's volumes, and installs its software unless that has been done.
     ///
     /// # Errors
-    /// `volume-not-provided`, or see [`Environments::get`].
+    /// `volume_not_provided`, or see [`Environments::get`].
     pub fn provide(&self, options: &TaskOptions, host: &mut dyn Host) -> Result<Provided, Stop> {
         let attempt = super::attempt_of(host)?;
         let project = attempt.placement().project;

@@ -220,7 +220,7 @@ impl Environments {
     /// them takes over.
     ///
     /// # Errors
-    /// Fails with `environment-failed`, with another code if the cause lies in this machine, or if `host` cancels.
+    /// Fails with `environment_failed`, with another code if the cause lies in this machine, or if `host` cancels.
     /// A task that has given up its CPU meanwhile is handed back.
     pub(super) fn get(
         &self,

@@ -41,7 +41,7 @@ pub struct SourceVideo {
 /// Encodes some of the segments and returns a list of [`EncodedSegment`].
 ///
 /// # Errors
-/// Fails with `encode-failed` or `output-too-large`.
+/// Fails with `encode_failed` or `output_too_large`.
 pub fn run(
     spec: &Spec,
     outline: &Outline,
@@ -63,7 +63,7 @@ pub fn run(
 /// Measures some of the segments for a two-pass encode, and returns a list of [`TrialSizes`].
 ///
 /// # Errors
-/// Fails with `encode-failed`.
+/// Fails with `encode_failed`.
 pub fn analyse(
     spec: &Spec,
     outline: &Outline,

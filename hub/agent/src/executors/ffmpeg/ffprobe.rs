@@ -176,7 +176,7 @@ impl Written {
     /// Lists the packets of one stream without decoding them.
     ///
     /// # Errors
-    /// Fails with `output-mismatch` if the file cannot be read.
+    /// Fails with `output_mismatch` if the file cannot be read.
     pub fn read(file: &str, stream: usize, scratch: &Scratch, host: &mut dyn Host) -> Result<Written, Stop> {
         let args = format!(
             "-v error -select_streams {stream} -show_entries packet=pts,size,flags:stream=extradata_hash \

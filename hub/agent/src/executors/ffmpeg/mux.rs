@@ -24,7 +24,7 @@ const ROUNDED_TIMESCALE_MIN: u32 = 300_000;
 /// Writes, checks and uploads the output, and returns a [`MuxResult`].
 ///
 /// # Errors
-/// Fails with `mux-failed`, `output-mismatch`, `output-too-large` or, in a `strict` job, `audio-unreadable`.
+/// Fails with `mux_failed`, `output_mismatch`, `output_too_large` or, in a `strict` job, `audio_unreadable`.
 pub fn run(
     spec: &Spec,
     outline: &Outline,

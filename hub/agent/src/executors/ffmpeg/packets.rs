@@ -95,7 +95,7 @@ impl Listing {
     /// Lists the packets of [`INPUT`].
     ///
     /// # Errors
-    /// Fails with `input-unreadable` or `too-many-frames`.
+    /// Fails with `input_unreadable` or `too_many_frames`.
     pub fn read(streams: &[Stream], demuxer: &str, scratch: &Scratch, host: &mut dyn Host) -> Result<Listing, Stop> {
         let entries = "packet=stream_index,pts,dts,duration,size,pos,flags";
         let args = format!("-v warning -show_entries {entries} -of csv=p=0 {}", tool::input(INPUT, demuxer));

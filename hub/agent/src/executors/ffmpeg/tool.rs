@@ -69,7 +69,7 @@ pub fn is_self_contained(demuxer: &str) -> bool {
 /// Returns the self-contained demuxers of the installed ffmpeg, separated by commas.
 ///
 /// # Errors
-/// Fails with `ffmpeg-missing`, or see [`ffmpeg`].
+/// Fails with `ffmpeg_missing`, or see [`ffmpeg`].
 pub fn demuxers(scratch: &Scratch, host: &mut dyn Host) -> Result<String, Stop> {
     let build = super::installed::build()?;
     if let Some(names) = build.demuxers.get() {
@@ -105,7 +105,7 @@ pub fn muxer(container: Container, timescale: u32) -> String {
 /// Uploads a scratch file.
 ///
 /// # Errors
-/// Fails with `output-too-large`, or if the upload does.
+/// Fails with `output_too_large`, or if the upload does.
 pub fn upload(name: &str, scratch: &Scratch, host: &dyn Host) -> Result<BlobRef, Stop> {
     let bytes = scratch.bytes(name)?;
     if bytes > OUTPUT_BYTES_MAX {

@@ -33,7 +33,7 @@ impl Wanted<'_> {
 /// Removes the streams that the spec drops, and those that are empty or unknown to ffmpeg.
 ///
 /// # Errors
-/// Fails with `no-such-track`, or with `audio-unreadable` in a `strict` job.
+/// Fails with `no_such_track`, or with `audio_unreadable` in a `strict` job.
 pub fn retain_usable(
     streams: &mut Vec<Stream>,
     spec: &Spec,
@@ -73,7 +73,7 @@ pub fn retain_usable(
 /// Lists the streams of the output in order. `video` is the one to encode.
 ///
 /// # Errors
-/// Fails with `unsupported-input` if there are too many, or with `audio-unreadable` in a `strict` job.
+/// Fails with `unsupported_input` if there are too many, or with `audio_unreadable` in a `strict` job.
 pub fn wanted<'a>(
     streams: &'a [Stream],
     video: &Stream,
@@ -154,7 +154,7 @@ pub type TryMux<'a> = &'a mut dyn FnMut(&[Track]) -> Result<Result<(), ToolError
 /// Returns the tracks that ffmpeg accepts. The last call of `try_mux` has exactly those.
 ///
 /// # Errors
-/// Fails with `unsupported-codec` if it rejects a track that the spec names, or with `mux-failed`.
+/// Fails with `unsupported_codec` if it rejects a track that the spec names, or with `mux_failed`.
 pub fn negotiate(
     wanted: &[Wanted<'_>],
     spec: &Spec,

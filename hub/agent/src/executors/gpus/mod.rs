@@ -82,7 +82,7 @@ impl Inventory {
     /// Returns the devices that the hub has chosen for a task.
     ///
     /// # Errors
-    /// `gpu-unavailable` if the agent has lost one of them since.
+    /// `gpu_unavailable` if the agent has lost one of them since.
     pub(crate) fn assigned(&self, chosen: GpuSet, reserved: Resources) -> Result<Assigned, Stop> {
         let offered = lock(&self.offered);
         let gpus = Vec::from_iter(chosen.numbers().filter_map(|number| offered.get(number).cloned()));

@@ -31,7 +31,7 @@ impl<'a> Records<'a> {
     }
 
     /// # Errors
-    /// `agent-disk-full` or `scratch-unwritable`.
+    /// `agent_disk_full` or `scratch_unwritable`.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), Fault> {
         self.memory.extend_from_slice(bytes);
         if self.memory.len() > MEMORY_BYTES_MAX { self.spill().map_err(unwritable) } else { Ok(()) }

@@ -75,7 +75,7 @@ impl Finished {
     /// Reads the logs and files of a [small](Finished::is_small) task into memory.
     ///
     /// # Errors
-    /// `scratch-unreadable`.
+    /// `scratch_unreadable`.
     pub fn into_member(mut self) -> Result<Member, Fault> {
         let mut pieces = self.pieces();
         let bytes = concatenate(pieces.iter_mut()).collect::<Result<Vec<_>, _>>()?.concat();

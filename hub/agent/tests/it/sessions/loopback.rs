@@ -393,7 +393,7 @@ async fn shard_that_waits_behind_a_long_one_is_handed_back_if_it_may_be() {
     let (_send, mut patient) = session.open(sleeping(2, 1, false)).await;
     let (_send, mut recv) = session.open(sleeping(3, 1, true)).await;
     let answer = read(&mut recv, &mut Assembler::new()).await;
-    assert!(matches!(&answer, AgentToHub::Failed { code, .. } if code == "not-started-in-time"), "{answer:?}");
+    assert!(matches!(&answer, AgentToHub::Failed { code, .. } if code == "not_started_in_time"), "{answer:?}");
     long.reset(CloseCode::Cancelled.number().into()).expect("the stream is open");
     result_of(&mut patient, &mut Assembler::new()).await;
     agent.stop();
@@ -406,7 +406,7 @@ async fn unsupported_shards_are_reported() {
     let folder = folder();
     let agent = hub.agent(&folder, plain(&folder)).await;
     let session = hub.session(&Log::default()).await;
-    for (kind, payload, expected) in [("nonsense", vec![], "unknown-kind"), ("monte_carlo", vec![1], "bad-payload")] {
+    for (kind, payload, expected) in [("nonsense", vec![], "unknown_kind"), ("monte_carlo", vec![1], "bad_payload")] {
         let (mut send, mut recv) = session.open(assign(kind, 1, payload)).await;
         match read(&mut recv, &mut Assembler::new()).await {
             AgentToHub::Failed { code, .. } => assert_eq!(code, expected),

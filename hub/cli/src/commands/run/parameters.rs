@@ -113,7 +113,7 @@ impl Parameters {
 
     pub fn parse_input(&self, text: &str) -> Result<TaskInput, Failure> {
         TaskInput::parse(text, self.grid().names()).map_err(|Unknown { detail, fix }| {
-            Failure::new(USAGE, "unknown-placeholder", format!("`--input {text}`: {detail}"))
+            Failure::new(USAGE, "unknown_placeholder", format!("`--input {text}`: {detail}"))
                 .with_fix(if self.axes.is_empty() { ADD_EACH } else { &fix })
         })
     }

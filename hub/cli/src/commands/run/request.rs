@@ -190,7 +190,7 @@ fn default_name(command: &[String]) -> Option<String> {
 fn rejected(options: &RunOptions, faults: Vec<FieldFault>) -> Failure {
     let lines = join(&faults, "\n  ", |fault| format!("{}: {}", option_at(options, &fault.pointer), fault.detail));
     let failure = Failure::new(USAGE, faults.first().map_or("usage", |fault| &fault.code), lines);
-    let lacks_each = options.each.is_empty() && faults.iter().any(|fault| fault.code == "unknown-placeholder");
+    let lacks_each = options.each.is_empty() && faults.iter().any(|fault| fault.code == "unknown_placeholder");
     let mut fixes = Vec::from_iter(lacks_each.then(|| ADD_EACH.to_owned()));
     fixes.extend(faults.into_iter().filter_map(|fault| fault.fix));
     fixes.dedup();
@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn rejection_names_the_option() {
         for (line, expected) in [
-            ("--each rate=1,2 -- echo {rat}", "unknown-placeholder: the command: "),
+            ("--each rate=1,2 -- echo {rat}", "unknown_placeholder: the command: "),
             ("--each a=1 --each a=2 -- true", "`--each a=2`: "),
             ("--output ../x -- true", "`--output`: "),
             ("--output json -- true", "names a file"),

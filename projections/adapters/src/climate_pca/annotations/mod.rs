@@ -207,7 +207,7 @@ impl Annotations {
     /// Adds the annotations of later files. `grid` is that of the first file, and `later_grid` must match it.
     ///
     /// # Errors
-    /// `coordinate-differs` if the files label their points differently.
+    /// `coordinate_differs` if the files label their points differently.
     pub fn append(&mut self, grid: &Grid, later: &Annotations, later_grid: &Grid) -> Result<(), SpecFault> {
         for (reason, name) in &later.omissions.0 {
             self.omissions.add(*reason, name);

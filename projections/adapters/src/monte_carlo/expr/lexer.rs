@@ -86,7 +86,7 @@ impl<'a> Lexer<'a> {
         Ok((Token::Number(number), start))
     }
 
-    /// Returns a `bad-expression` error at byte offset `at`.
+    /// Returns a `bad_expression` error at byte offset `at`.
     pub fn fault(&self, at: usize, detail: String, fix: &str) -> ExprFault {
         self.fault_of(FailureCode::BadExpression, at, detail, fix)
     }

@@ -67,7 +67,7 @@ pub enum Names<'a> {
 pub struct ExprFault {
     /// One-based character position in the expression.
     pub position: usize,
-    /// `bad-expression`, `unknown-name` or `expression-too-large`.
+    /// `bad_expression`, `unknown_name` or `expression_too_large`.
     pub code: FailureCode,
     pub detail: String,
     /// A suggested fix. May be empty.

@@ -34,44 +34,44 @@ fn specs(of: &mut Variations<'_>) {
     of.fields(
         "missing, mistyped or unknown fields",
         [
-            ("/tracks", json!("blake3:00"), "", "bad-digest"),
-            ("/tracks", json!(7), "", "wrong-type"),
-            ("/exposure", json!(null), "", "missing-field"),
-            ("/exposure", json!(format!("{}", Digest::of(b"not uploaded"))), "", "blob-missing"),
-            ("/tracks_format", json!("netcdf"), "", "unknown-value"),
-            ("/members", json!(-1), "", "out-of-range"),
-            ("/members", json!(2_000_000), "", "out-of-range"),
-            ("/perturb/max_shift", json!(1), "", "unknown-field"),
-            ("/perturb/autocorr_dspeed", json!(1.5), "", "out-of-range"),
-            ("/perturb/max_ddirection", json!(-0.1), "", "out-of-range"),
-            ("/dt_h", json!(-1), "", "out-of-range"),
-            ("/wind", json!("H09"), "", "unknown-value"),
-            ("/wind_threshold", json!(-1), "", "out-of-range"),
-            ("/sed", json!(1), "", "unknown-field"),
+            ("/tracks", json!("blake3:00"), "", "bad_digest"),
+            ("/tracks", json!(7), "", "wrong_type"),
+            ("/exposure", json!(null), "", "missing_field"),
+            ("/exposure", json!(format!("{}", Digest::of(b"not uploaded"))), "", "blob_missing"),
+            ("/tracks_format", json!("netcdf"), "", "unknown_value"),
+            ("/members", json!(-1), "", "out_of_range"),
+            ("/members", json!(2_000_000), "", "out_of_range"),
+            ("/perturb/max_shift", json!(1), "", "unknown_field"),
+            ("/perturb/autocorr_dspeed", json!(1.5), "", "out_of_range"),
+            ("/perturb/max_ddirection", json!(-0.1), "", "out_of_range"),
+            ("/dt_h", json!(-1), "", "out_of_range"),
+            ("/wind", json!("H09"), "", "unknown_value"),
+            ("/wind_threshold", json!(-1), "", "out_of_range"),
+            ("/sed", json!(1), "", "unknown_field"),
         ],
     );
-    of.shard_cells(0, "out-of-range");
+    of.shard_cells(0, "out_of_range");
     of.fields(
         "invalid vulnerability curves",
         [
-            ("/vulnerability/v_half", json!(20), "", "out-of-range"),
-            ("/vulnerability/kind", json!("step"), "", "unknown-value"),
-            ("/vulnerability", table(json!([0, 10]), json!([0])), "/mdr", "length-mismatch"),
-            ("/vulnerability", table(json!([]), json!([])), "/mdr", "length-mismatch"),
-            ("/vulnerability", table(json!([0, 10, 10]), json!([0, 0, 1])), "/v/2", "not-ascending"),
-            ("/vulnerability", table(json!([0, 10]), json!([0, 1.1])), "/mdr/1", "out-of-range"),
+            ("/vulnerability/v_half", json!(20), "", "out_of_range"),
+            ("/vulnerability/kind", json!("step"), "", "unknown_value"),
+            ("/vulnerability", table(json!([0, 10]), json!([0])), "/mdr", "length_mismatch"),
+            ("/vulnerability", table(json!([]), json!([])), "/mdr", "length_mismatch"),
+            ("/vulnerability", table(json!([0, 10, 10]), json!([0, 0, 1])), "/v/2", "not_ascending"),
+            ("/vulnerability", table(json!([0, 10]), json!([0, 1.1])), "/mdr/1", "out_of_range"),
         ],
     );
     of.fields(
         "invalid years and return periods",
         [
-            ("/years", json!(0), "", "out-of-range"),
+            ("/years", json!(0), "", "out_of_range"),
             ("/rates", json!([1]), "", "conflict"),
-            ("/years_simulated", json!(0), "", "out-of-range"),
-            ("/return_periods", json!([50, 10]), "/1", "not-ascending"),
-            ("/return_periods", json!([10, 10]), "/1", "not-ascending"),
-            ("/return_periods", json!([0.5]), "/0", "out-of-range"),
-            ("/return_periods", json!(["10"]), "/0", "wrong-type"),
+            ("/years_simulated", json!(0), "", "out_of_range"),
+            ("/return_periods", json!([50, 10]), "/1", "not_ascending"),
+            ("/return_periods", json!([10, 10]), "/1", "not_ascending"),
+            ("/return_periods", json!([0.5]), "/0", "out_of_range"),
+            ("/return_periods", json!(["10"]), "/0", "wrong_type"),
         ],
     );
 }
@@ -81,48 +81,48 @@ fn frequencies(cases: &mut Cases, good: &Value) {
     let mut of = cases.of(KIND, &rated);
     of.fields(
         "rates that do not match the tracks",
-        [("/rates", json!([1, 1]), "", "length-mismatch"), ("/rates", json!([-1]), "/0", "out-of-range")],
+        [("/rates", json!([1, 1]), "", "length_mismatch"), ("/rates", json!([-1]), "/0", "out_of_range")],
     );
     let often = with(&with(&rated, "/rates", json!([900])), "/years_simulated", json!(10));
-    of.spec("total rate above the simulation limit", often, "/rates", "out-of-range");
+    of.spec("total rate above the simulation limit", often, "/rates", "out_of_range");
     let five = (0..5).fold(String::new(), |rows, i| format!("{rows}{i},0,0,20,-70,60,980,1010,\n"));
     let many = with(&with(good, "/tracks", storms(cases, &five)), "/members", json!(1_000_000));
     let nothing = with(&with(good, "/members", json!(0)), "/include_original", json!(false));
     let long = storms(cases, "a,0,0,20,-70,60,980,1010,\na,1,9000,21,-71,60,980,1010,\n");
     let long = with(&with(good, "/tracks", long), "/dt_h", json!(0.01));
     let mut of = cases.of(KIND, good);
-    of.spec("too many events", many, "/members", "out-of-range");
-    of.spec("no events", nothing, "/members", "out-of-range");
-    of.spec("too many nodes after resampling", long, "/dt_h", "out-of-range");
+    of.spec("too many events", many, "/members", "out_of_range");
+    of.spec("no events", nothing, "/members", "out_of_range");
+    of.spec("too many nodes after resampling", long, "/dt_h", "out_of_range");
 }
 
 fn tracks_alone(cases: &mut Cases, good: &Value) {
     let rows = [
-        ("no track", "", "no-tracks"),
-        ("neither pressure nor wind", "a,0,0,20,-70,,-999,1010,\n", "missing-pressure"),
-        ("neither pressure nor wind", "a,0,0,20,-70,-99,nan,1010,\n", "missing-pressure"),
-        ("no position", "a,0,0,NaN,-70,60,980,1010,\n", "missing-position"),
-        ("no position", "a,0,0,20,,60,980,1010,\n", "missing-position"),
-        ("NaN", "a,0,0,20,inf,60,980,1010,\n", "not-finite"),
-        ("numbers out of range", "a,0,0,20,-70,60,98,1010,\n", "out-of-range"),
-        ("numbers out of range", "a,0,0,91,-70,60,980,1010,\n", "out-of-range"),
-        ("lon beyond 0..360 and +-180", "a,0,0,20,361,60,980,1010,\n", "out-of-range"),
-        ("lon beyond 0..360 and +-180", "a,0,0,20,-181,60,980,1010,\n", "out-of-range"),
-        ("negative values", "a,0,0,20,-70,-60,980,1010,\n", "out-of-range"),
-        ("negative values", "a,0,0,20,-70,60,980,1010,-5\n", "out-of-range"),
-        ("negative values", "a,0,0,20,-70,60,980,1010,\na,1,-6,21,-71,60,980,1010,\n", "out-of-range"),
-        ("malformed rows", "a,0,0,20,7W,60,980,1010,\n", "bad-number"),
-        ("malformed rows", "a,x,0,20,-70,60,980,1010,\n", "bad-number"),
-        ("malformed rows", "a,0,0,20,-70,60,980,1010,9,1\n", "bad-line"),
-        ("malformed rows", ",0,0,20,-70,60,980,1010,\n", "bad-line"),
-        ("nodes out of order", "a,0,0,20,-70,60,980,1010,\na,2,6,21,-71,60,980,1010,\n", "not-ascending"),
-        ("nodes out of order", "a,0,0,20,-70,60,980,1010,\na,0,6,21,-71,60,980,1010,\n", "not-ascending"),
-        ("duplicate times", "a,0,0,20,-70,60,980,1010,\na,1,0,21,-71,60,980,1010,\n", "not-ascending"),
-        ("duplicate times", "a,0,0,20,-70,60,980,1010,\na,1,1e-9,21,-71,60,980,1010,\n", "not-ascending"),
+        ("no track", "", "no_tracks"),
+        ("neither pressure nor wind", "a,0,0,20,-70,,-999,1010,\n", "missing_pressure"),
+        ("neither pressure nor wind", "a,0,0,20,-70,-99,nan,1010,\n", "missing_pressure"),
+        ("no position", "a,0,0,NaN,-70,60,980,1010,\n", "missing_position"),
+        ("no position", "a,0,0,20,,60,980,1010,\n", "missing_position"),
+        ("NaN", "a,0,0,20,inf,60,980,1010,\n", "not_finite"),
+        ("numbers out of range", "a,0,0,20,-70,60,98,1010,\n", "out_of_range"),
+        ("numbers out of range", "a,0,0,91,-70,60,980,1010,\n", "out_of_range"),
+        ("lon beyond 0..360 and +-180", "a,0,0,20,361,60,980,1010,\n", "out_of_range"),
+        ("lon beyond 0..360 and +-180", "a,0,0,20,-181,60,980,1010,\n", "out_of_range"),
+        ("negative values", "a,0,0,20,-70,-60,980,1010,\n", "out_of_range"),
+        ("negative values", "a,0,0,20,-70,60,980,1010,-5\n", "out_of_range"),
+        ("negative values", "a,0,0,20,-70,60,980,1010,\na,1,-6,21,-71,60,980,1010,\n", "out_of_range"),
+        ("malformed rows", "a,0,0,20,7W,60,980,1010,\n", "bad_number"),
+        ("malformed rows", "a,x,0,20,-70,60,980,1010,\n", "bad_number"),
+        ("malformed rows", "a,0,0,20,-70,60,980,1010,9,1\n", "bad_line"),
+        ("malformed rows", ",0,0,20,-70,60,980,1010,\n", "bad_line"),
+        ("nodes out of order", "a,0,0,20,-70,60,980,1010,\na,2,6,21,-71,60,980,1010,\n", "not_ascending"),
+        ("nodes out of order", "a,0,0,20,-70,60,980,1010,\na,0,6,21,-71,60,980,1010,\n", "not_ascending"),
+        ("duplicate times", "a,0,0,20,-70,60,980,1010,\na,1,0,21,-71,60,980,1010,\n", "not_ascending"),
+        ("duplicate times", "a,0,0,20,-70,60,980,1010,\na,1,1e-9,21,-71,60,980,1010,\n", "not_ascending"),
         (
             "duplicated ids",
             "a,0,0,20,-70,60,980,1010,\nb,0,0,20,-70,60,980,1010,\na,0,0,20,-70,60,980,1010,\n",
-            "duplicate-track",
+            "duplicate_track",
         ),
     ];
     for (what, rows, code) in rows {
@@ -132,11 +132,11 @@ fn tracks_alone(cases: &mut Cases, good: &Value) {
     let columns = cases.keep(b"track,node\n");
     let still = storms(cases, "a,0,0,20,-70,,980,1010,\na,1,6,20,-71,,980,1010,\n");
     let mut of = cases.of(KIND, good);
-    of.fields("wrong columns", [("/tracks", columns, "", "missing-column")]);
+    of.fields("wrong columns", [("/tracks", columns, "", "missing_column")]);
     of.accepted("vmax missing but pressure present", "/tracks", still.clone());
     for wind in ["H80", "ER11"] {
         let spec = with(&with(good, "/tracks", still.clone()), "/wind", json!(wind));
-        of.spec("vmax missing", with(&spec, "/strict", json!(true)), "/tracks", "missing-wind");
+        of.spec("vmax missing", with(&spec, "/strict", json!(true)), "/tracks", "missing_wind");
     }
     for (what, rows) in [
         ("one-node track (no wind)", "a,0,0,15.2,179,90,950,1010,\n"),
@@ -161,24 +161,24 @@ fn best_tracks(cases: &mut Cases, good: &Value) {
     const STORM: &str = "AL041992,             ANDREW,      1,\n";
     const NODE: &str = "19920824, 0900, L, HU, 25.5N,  80.3W, 145,  922,";
     for (format, text, code) in [
-        ("hurdat2", String::from("nothing\n"), "bad-header"),
-        ("hurdat2", format!("{NODE}\n"), "bad-header"),
-        ("hurdat2", String::from(STORM), "row-count-mismatch"),
-        ("hurdat2", format!("{STORM}{}\n", NODE.replace("0824", "0832")), "bad-time"),
-        ("hurdat2", format!("{STORM}{}\n", NODE.replace("25.5N", "25.5")), "bad-number"),
-        ("hurdat2", format!("{STORM}{}\n", NODE.replace("922", "-999").replace("145", "-99")), "missing-pressure"),
-        ("hurdat2", format!("{STORM}19920824, 0900\n"), "bad-line"),
-        ("hurdat2", format!("{STORM}{NODE}\n{STORM}{NODE}\n"), "duplicate-track"),
-        ("ibtracs", String::from("sid,lat,lon\n"), "missing-column"),
-        ("ibtracs", String::from("sid,iso_time,lat,lon\n"), "missing-column"),
-        ("ibtracs", String::from("sid,iso_time,lat,lon,pcen,penv\na,1992,1,2,980,1010\n"), "bad-time"),
-        ("ibtracs", String::from("sid,iso_time,lat,lon,pcen,penv\na,1992-08-24,1,2,,1010\n"), "missing-pressure"),
-        ("ibtracs", String::from("sid,iso_time,lat,lon,pcen,penv\na,1992-08-24,1,2,980,1010,7\n"), "bad-line"),
-        ("auto", String::from("sid,iso_time,lat,lon,usa_wind\n,,degrees_north,,beaufort\n"), "unknown-unit"),
-        ("auto", String::from("0,8,0,0,9,25,280,950,50,30,3,0,100\n"), "out-of-range"),
-        ("auto", String::from("year,month,tc_number,time_step,basin,lon,lat,pressure,wind,rmw\n"), "missing-column"),
-        ("storm", [2, 1, 0].map(|step| format!("0,8,0,{step},1,25,280,950,50,30\n")).concat(), "not-ascending"),
-        ("storm", String::from("0,8,0,0,1,25,280\n"), "bad-line"),
+        ("hurdat2", String::from("nothing\n"), "bad_header"),
+        ("hurdat2", format!("{NODE}\n"), "bad_header"),
+        ("hurdat2", String::from(STORM), "row_count_mismatch"),
+        ("hurdat2", format!("{STORM}{}\n", NODE.replace("0824", "0832")), "bad_time"),
+        ("hurdat2", format!("{STORM}{}\n", NODE.replace("25.5N", "25.5")), "bad_number"),
+        ("hurdat2", format!("{STORM}{}\n", NODE.replace("922", "-999").replace("145", "-99")), "missing_pressure"),
+        ("hurdat2", format!("{STORM}19920824, 0900\n"), "bad_line"),
+        ("hurdat2", format!("{STORM}{NODE}\n{STORM}{NODE}\n"), "duplicate_track"),
+        ("ibtracs", String::from("sid,lat,lon\n"), "missing_column"),
+        ("ibtracs", String::from("sid,iso_time,lat,lon\n"), "missing_column"),
+        ("ibtracs", String::from("sid,iso_time,lat,lon,pcen,penv\na,1992,1,2,980,1010\n"), "bad_time"),
+        ("ibtracs", String::from("sid,iso_time,lat,lon,pcen,penv\na,1992-08-24,1,2,,1010\n"), "missing_pressure"),
+        ("ibtracs", String::from("sid,iso_time,lat,lon,pcen,penv\na,1992-08-24,1,2,980,1010,7\n"), "bad_line"),
+        ("auto", String::from("sid,iso_time,lat,lon,usa_wind\n,,degrees_north,,beaufort\n"), "unknown_unit"),
+        ("auto", String::from("0,8,0,0,9,25,280,950,50,30,3,0,100\n"), "out_of_range"),
+        ("auto", String::from("year,month,tc_number,time_step,basin,lon,lat,pressure,wind,rmw\n"), "missing_column"),
+        ("storm", [2, 1, 0].map(|step| format!("0,8,0,{step},1,25,280,950,50,30\n")).concat(), "not_ascending"),
+        ("storm", String::from("0,8,0,0,1,25,280\n"), "bad_line"),
     ] {
         let tracks = cases.keep(text.as_bytes());
         let spec = with(&with(good, "/tracks", tracks), "/tracks_format", json!(format));
@@ -188,27 +188,27 @@ fn best_tracks(cases: &mut Cases, good: &Value) {
 
 fn exposures(cases: &mut Cases, good: &Value) {
     for (what, text, code) in [
-        ("no exposure", "", "no-points"),
-        ("no exposure", "lat,lon,value\n", "no-points"),
-        ("wrong columns", "lat,lon\n1,2\n", "missing-column"),
-        ("malformed rows", "lat,lon,value\n1,2,3,4\n", "bad-line"),
-        ("wrong columns", "lat,lon,value,Value\n1,2,3,4\n", "duplicate-column"),
-        ("a value missing", "lat,lon,value\n1,2\n", "missing-value"),
-        ("malformed rows", "lat,lon,value\n1,2,x\n", "bad-number"),
-        ("negative values", "lat,lon,value\n1,2,-5\n", "out-of-range"),
-        ("NaN", "lat,lon,value\n1,2,nan\n", "missing-value"),
-        ("NaN", "lat,lon,value\n1,2,1e999\n", "not-finite"),
-        ("NaN", "lat,lon,value\nNaN,2,5\n", "missing-value"),
-        ("numbers out of range", "lat,lon,value\n90.5,2,5\n", "out-of-range"),
-        ("numbers out of range", "lat,lon,value\n1,400,5\n", "out-of-range"),
-        ("numbers out of range", "lat,lon,value\n1,2,1e300\n", "out-of-range"),
-        ("unknown perils", "lat,lon,value,LocDed6All,LocPeril\n1,2,5,1,WCT\n", "unknown-peril"),
-        ("unknown perils", "lat,lon,value,LocPerilsCovered\n1,2,5,QEQ;wind\n", "unknown-peril"),
-        ("no exposure", "lat,lon,value,LocPerilsCovered\n1,2,5,QEQ\n", "other-peril"),
-        ("invalid terms", "lat,lon,value,deductible\n1,2,5,-1\n", "out-of-range"),
-        ("invalid terms", "lat,lon,value,deductible\n1,2,5,2%\n", "bad-number"),
-        ("invalid terms", "Latitude,Longitude,BuildingTIV,LocDed6All,LocDedType6All\n1,2,5,2,2\n", "out-of-range"),
-        ("invalid terms", "Latitude,Longitude,BuildingTIV,LocDed6All,LocDedType6All\n1,2,5,0.1,3\n", "out-of-range"),
+        ("no exposure", "", "no_points"),
+        ("no exposure", "lat,lon,value\n", "no_points"),
+        ("wrong columns", "lat,lon\n1,2\n", "missing_column"),
+        ("malformed rows", "lat,lon,value\n1,2,3,4\n", "bad_line"),
+        ("wrong columns", "lat,lon,value,Value\n1,2,3,4\n", "duplicate_column"),
+        ("a value missing", "lat,lon,value\n1,2\n", "missing_value"),
+        ("malformed rows", "lat,lon,value\n1,2,x\n", "bad_number"),
+        ("negative values", "lat,lon,value\n1,2,-5\n", "out_of_range"),
+        ("NaN", "lat,lon,value\n1,2,nan\n", "missing_value"),
+        ("NaN", "lat,lon,value\n1,2,1e999\n", "not_finite"),
+        ("NaN", "lat,lon,value\nNaN,2,5\n", "missing_value"),
+        ("numbers out of range", "lat,lon,value\n90.5,2,5\n", "out_of_range"),
+        ("numbers out of range", "lat,lon,value\n1,400,5\n", "out_of_range"),
+        ("numbers out of range", "lat,lon,value\n1,2,1e300\n", "out_of_range"),
+        ("unknown perils", "lat,lon,value,LocDed6All,LocPeril\n1,2,5,1,WCT\n", "unknown_peril"),
+        ("unknown perils", "lat,lon,value,LocPerilsCovered\n1,2,5,QEQ;wind\n", "unknown_peril"),
+        ("no exposure", "lat,lon,value,LocPerilsCovered\n1,2,5,QEQ\n", "other_peril"),
+        ("invalid terms", "lat,lon,value,deductible\n1,2,5,-1\n", "out_of_range"),
+        ("invalid terms", "lat,lon,value,deductible\n1,2,5,2%\n", "bad_number"),
+        ("invalid terms", "Latitude,Longitude,BuildingTIV,LocDed6All,LocDedType6All\n1,2,5,2,2\n", "out_of_range"),
+        ("invalid terms", "Latitude,Longitude,BuildingTIV,LocDed6All,LocDedType6All\n1,2,5,0.1,3\n", "out_of_range"),
     ] {
         let exposure = cases.keep(text.as_bytes());
         cases.of(KIND, good).fields(what, [("/exposure", exposure, "", code)]);

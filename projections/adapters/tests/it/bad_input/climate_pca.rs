@@ -33,42 +33,42 @@ pub fn add(cases: &mut Cases) {
 fn specs(cases: &mut Cases, good: &Value) {
     let member = good["members"][0].clone();
     let mut of = cases.of(KIND, good);
-    of.fields("missing fields", [("/members", json!(null), "", "missing-field")]);
+    of.fields("missing fields", [("/members", json!(null), "", "missing_field")]);
     of.fields(
         "mistyped or unknown fields and values",
         [
-            ("/weights", json!("cos_lap"), "", "unknown-value"),
-            ("/layout", json!("zarr"), "", "unknown-value"),
-            ("/center", json!("each"), "", "unknown-value"),
-            ("/mask", json!("zero"), "", "unknown-value"),
-            ("/manifest", member.clone(), "", "not-applicable"),
-            ("/lat", json!("from_file"), "", "no-latitude"),
-            ("/lat", json!(null), "", "no-latitude"),
-            ("/deseasonalize", json!("monthly"), "", "no-time"),
-            ("/lat", json!("blake3:12"), "", "bad-digest"),
-            ("/members", json!([]), "", "out-of-range"),
-            ("/members", json!(vec![member; 513]), "", "out-of-range"),
-            ("/members", json!("blake3:12"), "", "wrong-type"),
-            ("/members", json!(["sst.nc"]), "/0", "bad-digest"),
-            ("/members", json!([7]), "/0", "wrong-type"),
-            ("/modes", json!(0), "", "out-of-range"),
-            ("/modes", json!(257), "", "out-of-range"),
-            ("/modes", json!(1.5), "", "wrong-type"),
-            ("/ddof", json!(-1), "", "out-of-range"),
-            ("/outputs", json!(["eof"]), "/0", "unknown-value"),
+            ("/weights", json!("cos_lap"), "", "unknown_value"),
+            ("/layout", json!("zarr"), "", "unknown_value"),
+            ("/center", json!("each"), "", "unknown_value"),
+            ("/mask", json!("zero"), "", "unknown_value"),
+            ("/manifest", member.clone(), "", "not_applicable"),
+            ("/lat", json!("from_file"), "", "no_latitude"),
+            ("/lat", json!(null), "", "no_latitude"),
+            ("/deseasonalize", json!("monthly"), "", "no_time"),
+            ("/lat", json!("blake3:12"), "", "bad_digest"),
+            ("/members", json!([]), "", "out_of_range"),
+            ("/members", json!(vec![member; 513]), "", "out_of_range"),
+            ("/members", json!("blake3:12"), "", "wrong_type"),
+            ("/members", json!(["sst.nc"]), "/0", "bad_digest"),
+            ("/members", json!([7]), "/0", "wrong_type"),
+            ("/modes", json!(0), "", "out_of_range"),
+            ("/modes", json!(257), "", "out_of_range"),
+            ("/modes", json!(1.5), "", "wrong_type"),
+            ("/ddof", json!(-1), "", "out_of_range"),
+            ("/outputs", json!(["eof"]), "/0", "unknown_value"),
             ("/outputs", json!(["eofs", "eofs"]), "/1", "duplicate"),
-            ("/outputs", json!("eofs"), "", "wrong-type"),
-            ("/strict", json!("yes"), "", "wrong-type"),
-            ("/mode", json!(3), "", "unknown-field"),
+            ("/outputs", json!("eofs"), "", "wrong_type"),
+            ("/strict", json!("yes"), "", "wrong_type"),
+            ("/mode", json!(3), "", "unknown_field"),
         ],
     );
-    of.shard_cells(0, "out-of-range");
+    of.shard_cells(0, "out_of_range");
     let netcdf = with(&with(good, "/layout", json!("netcdf")), "/lat", json!("from_file"));
-    of.spec("empty variable name", with(&netcdf, "/var", json!("")), "/var", "out-of-range");
+    of.spec("empty variable name", with(&netcdf, "/var", json!("")), "/var", "out_of_range");
     for (text, at, code) in [
-        ("sst.nc\n".into(), "/manifest", "bad-manifest"),
-        ("\n".into(), "/manifest", "out-of-range"),
-        (format!("{} sst.nc", Digest::of(b"not uploaded")), "/manifest", "blob-missing"),
+        ("sst.nc\n".into(), "/manifest", "bad_manifest"),
+        ("\n".into(), "/manifest", "out_of_range"),
+        (format!("{} sst.nc", Digest::of(b"not uploaded")), "/manifest", "blob_missing"),
     ] {
         let spec = json!({"manifest": of.keep(String::as_bytes(&text))});
         of.spec("invalid manifest", spec, at, code);
@@ -77,25 +77,25 @@ fn specs(cases: &mut Cases, good: &Value) {
 
 fn arrays(cases: &mut Cases, good: &Value) {
     let missing = json!([format!("{}", Digest::of(b"not uploaded"))]);
-    cases.of(KIND, good).fields("missing blob", [("/members", missing, "/0", "blob-missing")]);
+    cases.of(KIND, good).fields("missing blob", [("/members", missing, "/0", "blob_missing")]);
     let whole = npy(&[8, 4, 5], &field(8, 4, 5, 1));
     let rows = [
-        ("not an array", b"PK\x03\x04 and so on".to_vec(), "not-npy"),
-        ("truncated array", whole[..900].to_vec(), "npy-length"),
-        ("wrong rank", npy(&[160], &field(8, 4, 5, 1)), "wrong-rank"),
-        ("wrong rank", npy(&[8, 2, 2, 1, 5], &field(8, 4, 5, 1)), "wrong-rank"),
-        ("empty axis", npy(&[8, 0, 5], &[]), "wrong-rank"),
+        ("not an array", b"PK\x03\x04 and so on".to_vec(), "not_npy"),
+        ("truncated array", whole[..900].to_vec(), "npy_length"),
+        ("wrong rank", npy(&[160], &field(8, 4, 5, 1)), "wrong_rank"),
+        ("wrong rank", npy(&[8, 2, 2, 1, 5], &field(8, 4, 5, 1)), "wrong_rank"),
+        ("empty axis", npy(&[8, 0, 5], &[]), "wrong_rank"),
     ];
     for (what, bytes, code) in rows {
         let member = cases.keep(&bytes);
         cases.of(KIND, good).fields(what, [("/members", json!([member]), "/0", code)]);
     }
     let rows = [
-        ("latitudes do not match the grid", npy(&[5], &latitudes(5)), "lat-length"),
-        ("latitudes do not match the grid", npy(&[5, 4], &[0.0; 20]), "lat-length"),
-        ("invalid latitudes", npy(&[4], &[0.0, 1.0, 90.01, 2.0]), "lat-out-of-range"),
-        ("invalid latitudes", npy(&[4], &[0.0, f64::NAN, 1.0, 2.0]), "lat-out-of-range"),
-        ("invalid latitudes", b"hello".to_vec(), "not-npy"),
+        ("latitudes do not match the grid", npy(&[5], &latitudes(5)), "lat_length"),
+        ("latitudes do not match the grid", npy(&[5, 4], &[0.0; 20]), "lat_length"),
+        ("invalid latitudes", npy(&[4], &[0.0, 1.0, 90.01, 2.0]), "lat_out_of_range"),
+        ("invalid latitudes", npy(&[4], &[0.0, f64::NAN, 1.0, 2.0]), "lat_out_of_range"),
+        ("invalid latitudes", b"hello".to_vec(), "not_npy"),
     ];
     for (what, bytes, code) in rows {
         let lat = cases.keep(&bytes);
@@ -104,8 +104,8 @@ fn arrays(cases: &mut Cases, good: &Value) {
     let first = good["members"][0].clone();
     let hole = masked(field(8, 4, 5, 2), 4, 5, f64::NAN);
     let rows = [
-        ("members with different shapes", npy(&[8, 4, 6], &field(8, 4, 6, 2)), "shape-differs"),
-        ("members with different shapes", npy(&[8, 20], &field(8, 4, 5, 2)), "shape-differs"),
+        ("members with different shapes", npy(&[8, 4, 6], &field(8, 4, 6, 2)), "shape_differs"),
+        ("members with different shapes", npy(&[8, 20], &field(8, 4, 5, 2)), "shape_differs"),
     ];
     for (what, bytes, code) in rows {
         let second = cases.keep(&bytes);
@@ -124,25 +124,25 @@ fn numbers(cases: &mut Cases, good: &Value) {
     let three = members(cases, 3);
     let five = members(cases, 5);
     let mut of = cases.of(KIND, good);
-    of.fields("one sample", [("/members", one, "", "too-few-samples")]);
-    of.spec(what, with(good, "/members", three), "/modes", "out-of-range");
+    of.fields("one sample", [("/members", one, "", "too_few_samples")]);
+    of.spec(what, with(good, "/members", three), "/modes", "out_of_range");
     let free = with(&with(good, "/members", five), "/ddof", json!(5));
-    of.spec("no degrees of freedom", free, "/ddof", "out-of-range");
+    of.spec("no degrees of freedom", free, "/ddof", "out_of_range");
     let pair: Vec<Value> = [1, 2].map(|seed| kept(cases, &[2, 4, 5], &field(2, 4, 5, seed))).to_vec();
     let mut each = with(good, "/members", json!(pair));
     cases.of(KIND, &each).accepted("two-sample members with a grand mean", "/center", json!("grand"));
     each["center"] = json!("member");
-    cases.of(KIND, good).spec(what, each, "/modes", "out-of-range");
+    cases.of(KIND, good).spec(what, each, "/modes", "out_of_range");
 }
 
 fn files(cases: &mut Cases, good: &Value, whole: &[u8]) {
     let rows = [
-        ("CDF-5 without a header", b"CDF\x05\0\0\0\0".to_vec(), "netcdf-truncated"),
-        ("not NetCDF", b"GRIB".to_vec(), "not-netcdf"),
-        ("not NetCDF", b"CD".to_vec(), "not-netcdf"),
-        ("not NetCDF", npy(&[8, 4, 5], &field(8, 4, 5, 1)), "not-netcdf"),
-        ("truncated header", whole[..100].to_vec(), "netcdf-truncated"),
-        ("truncated data", whole[..whole.len() - 9].to_vec(), "netcdf-truncated"),
+        ("CDF-5 without a header", b"CDF\x05\0\0\0\0".to_vec(), "netcdf_truncated"),
+        ("not NetCDF", b"GRIB".to_vec(), "not_netcdf"),
+        ("not NetCDF", b"CD".to_vec(), "not_netcdf"),
+        ("not NetCDF", npy(&[8, 4, 5], &field(8, 4, 5, 1)), "not_netcdf"),
+        ("truncated header", whole[..100].to_vec(), "netcdf_truncated"),
+        ("truncated data", whole[..whole.len() - 9].to_vec(), "netcdf_truncated"),
     ];
     for (what, bytes, code) in rows {
         let member = cases.keep(&bytes);
@@ -151,7 +151,7 @@ fn files(cases: &mut Cases, good: &Value, whole: &[u8]) {
     let south = Variable::new("lat", &[1], FLOAT, vec![-60.0, -20.0, 20.0, 60.0]).text("units", "degrees_north");
     let south = cases.keep(&netcdf(false, GRID, 0, &[south, variable(&[0, 1, 2], FLOAT)]));
     let both = json!([good["members"][0], south]);
-    cases.of(KIND, good).fields("latitudes that differ", [("/members", both, "/1", "lat-differs")]);
+    cases.of(KIND, good).fields("latitudes that differ", [("/members", both, "/1", "lat_differs")]);
     let exact = Variable::new("latitude", &[1], DOUBLE, latitudes(4));
     let exact = cases.keep(&netcdf(false, GRID, 0, &[exact, variable(&[0, 1, 2], FLOAT)]));
     let both = json!([good["members"][0], exact]);
@@ -164,17 +164,17 @@ fn variables(cases: &mut Cases, good: &Value) {
     let beyond = Variable::new("lat", &[1], FLOAT, vec![0.0, 30.0, 60.0, 95.0]).text("units", "degrees_north");
     let words = variable(&[0, 1, 2], SHORT).text("scale_factor", "0.01");
     let rows = [
-        ("unknown variable", vec![north(), other], "/var", "unknown-variable"),
-        ("unknown variable", vec![north()], "/var", "unknown-variable"),
-        ("wrong rank", vec![north(), variable(&[0, 3], FLOAT)], "/members/0", "wrong-rank"),
-        ("wrong rank", vec![north(), variable(&[], FLOAT)], "/members/0", "wrong-rank"),
-        ("a single map", vec![north(), variable(&[1, 2], FLOAT)], "/members", "too-few-samples"),
-        ("wrong rank", vec![north(), variable(&[0, 1, 2, 1, 2], FLOAT)], "/members/0", "wrong-rank"),
-        ("character variable", vec![north(), variable(&[0, 1, 2], CHAR)], "/members/0", "not-numeric"),
-        ("no latitudes", vec![variable(&[0, 1, 2], FLOAT)], "/lat", "no-latitude"),
-        ("non-numeric scale_factor", vec![north(), words], "/members/0", "bad-packing"),
-        ("infinite scale_factor", vec![north(), infinite], "/members/0", "bad-packing"),
-        ("invalid latitudes", vec![beyond, variable(&[0, 1, 2], FLOAT)], "/lat", "lat-out-of-range"),
+        ("unknown variable", vec![north(), other], "/var", "unknown_variable"),
+        ("unknown variable", vec![north()], "/var", "unknown_variable"),
+        ("wrong rank", vec![north(), variable(&[0, 3], FLOAT)], "/members/0", "wrong_rank"),
+        ("wrong rank", vec![north(), variable(&[], FLOAT)], "/members/0", "wrong_rank"),
+        ("a single map", vec![north(), variable(&[1, 2], FLOAT)], "/members", "too_few_samples"),
+        ("wrong rank", vec![north(), variable(&[0, 1, 2, 1, 2], FLOAT)], "/members/0", "wrong_rank"),
+        ("character variable", vec![north(), variable(&[0, 1, 2], CHAR)], "/members/0", "not_numeric"),
+        ("no latitudes", vec![variable(&[0, 1, 2], FLOAT)], "/lat", "no_latitude"),
+        ("non-numeric scale_factor", vec![north(), words], "/members/0", "bad_packing"),
+        ("infinite scale_factor", vec![north(), infinite], "/members/0", "bad_packing"),
+        ("invalid latitudes", vec![beyond, variable(&[0, 1, 2], FLOAT)], "/lat", "lat_out_of_range"),
     ];
     for (what, variables, at, code) in rows {
         let member = cases.keep(&netcdf(false, GRID, 0, &variables));
@@ -185,13 +185,13 @@ fn variables(cases: &mut Cases, good: &Value) {
     cases.of(KIND, good).accepted("unrepresentable valid_min", "/members", json!([member]));
     let strict = with(good, "/strict", json!(true));
     let what = "unrepresentable valid_min, in a strict job";
-    cases.of(KIND, &strict).fields(what, [("/members", json!([member]), "", "strict-warning")]);
+    cases.of(KIND, &strict).fields(what, [("/members", json!([member]), "", "strict_warning")]);
     let two = [variable(&[0, 1, 2], FLOAT), Variable::new("ice", &[0, 1, 2], FLOAT, field(8, 4, 5, 1))];
     let spec = json!({"members": [cases.keep(&netcdf(false, GRID, 0, &two))]});
-    cases.of(KIND, good).spec("several fields", spec, "/var", "unknown-variable");
+    cases.of(KIND, good).spec("several fields", spec, "/var", "unknown_variable");
     let ensemble = netcdf(false, &[("time", 8), ("member", 4), ("x", 5)], 0, &two[..1]);
     let spec = json!({"members": [cases.keep(&ensemble)]});
-    cases.of(KIND, good).spec("an ensemble in one file", spec, "/members/0", "wrong-rank");
+    cases.of(KIND, good).spec("an ensemble in one file", spec, "/members/0", "wrong_rank");
     let mut values = field(8, 4, 5, 1);
     values.iter_mut().skip(3).step_by(20).for_each(|x| *x = 1e20);
     let filled = Variable::new("t", &[0, 1, 2], FLOAT, values).number("missing_value", DOUBLE, 1e20);

@@ -13,53 +13,53 @@ pub fn add(cases: &mut Cases) {
     of.fields(
         "invalid command",
         [
-            ("/argv", json!([]), "", "out-of-range"),
-            ("/argv", json!([""]), "/0", "missing-field"),
-            ("/argv", json!(["echo", "a\0"]), "/1", "out-of-range"),
-            ("/argv", json!(["echo", "{m}"]), "/1", "unknown-placeholder"),
-            ("/env", json!({"A": "{n.base}"}), "/A", "unknown-placeholder"),
-            ("/env", json!({"FORGE_TASK": "7"}), "/FORGE_TASK", "out-of-range"),
-            ("/time_limit", json!("31d"), "", "out-of-range"),
-            ("/task_inputs", json!(["{m}"]), "/0", "unknown-placeholder"),
-            ("/task_inputs", json!(["{n}"]), "/0", "input-missing"),
+            ("/argv", json!([]), "", "out_of_range"),
+            ("/argv", json!([""]), "/0", "missing_field"),
+            ("/argv", json!(["echo", "a\0"]), "/1", "out_of_range"),
+            ("/argv", json!(["echo", "{m}"]), "/1", "unknown_placeholder"),
+            ("/env", json!({"A": "{n.base}"}), "/A", "unknown_placeholder"),
+            ("/env", json!({"FORGE_TASK": "7"}), "/FORGE_TASK", "out_of_range"),
+            ("/time_limit", json!("31d"), "", "out_of_range"),
+            ("/task_inputs", json!(["{m}"]), "/0", "unknown_placeholder"),
+            ("/task_inputs", json!(["{n}"]), "/0", "input_missing"),
         ],
     );
     of.fields(
         "invalid axis",
         [
-            ("/each", json!([{"name": "n"}]), "/0", "bad-axis"),
-            ("/each", json!([range("n", 0)]), "/0", "bad-range"),
-            ("/each", json!([{"name": "n", "from": 0.5, "to": 2}]), "/0", "bad-range"),
-            ("/each", json!([range("2n", 3)]), "/0/name", "out-of-range"),
-            ("/each", json!([range("n", 3), range("n", 3)]), "/1", "duplicate-parameter"),
-            ("/each", json!([range("n", 10_000), range("m", 1001)]), "", "too-many-tasks"),
+            ("/each", json!([{"name": "n"}]), "/0", "bad_axis"),
+            ("/each", json!([range("n", 0)]), "/0", "bad_range"),
+            ("/each", json!([{"name": "n", "from": 0.5, "to": 2}]), "/0", "bad_range"),
+            ("/each", json!([range("2n", 3)]), "/0/name", "out_of_range"),
+            ("/each", json!([range("n", 3), range("n", 3)]), "/1", "duplicate_parameter"),
+            ("/each", json!([range("n", 10_000), range("m", 1001)]), "", "too_many_tasks"),
         ],
     );
     of.fields(
         "output outside the task's folder",
         [
-            ("/outputs", json!(["/etc/passwd"]), "/0", "unsafe-path"),
-            ("/outputs", json!(["a", "a/../../{n}"]), "/1", "unsafe-path"),
+            ("/outputs", json!(["/etc/passwd"]), "/0", "unsafe_path"),
+            ("/outputs", json!(["a", "a/../../{n}"]), "/1", "unsafe_path"),
         ],
     );
     let escaping = json!({"argv": ["true"], "each": [{"name": "f", "values": ["a", ".."]}], "outputs": ["{f}/x"]});
-    of.spec("a later value leaves the folder", escaping, "/outputs/0", "unsafe-path");
-    of.shard_cells(2, "not-applicable");
+    of.spec("a later value leaves the folder", escaping, "/outputs/0", "unsafe_path");
+    of.shard_cells(2, "not_applicable");
 
     for (csv, code) in
-        [(&b"n,m\n1,2\n3\n"[..], "ragged-table"), (b"n,n\n1,2\n", "duplicate-parameter"), (b"n\n", "empty-table")]
+        [(&b"n,m\n1,2\n3\n"[..], "ragged_table"), (b"n,n\n1,2\n", "duplicate_parameter"), (b"n\n", "empty_table")]
     {
         let each = json!([{"table": of.keep(csv)}]);
         of.fields("invalid table", [("/each", each, "/0/table", code)]);
     }
     let absent = json!({"path": "a", "digest": format!("blake3:{}", "7".repeat(64)), "bytes": 1});
     for (files, code) in [
-        (json!({"a": script}), "bad-manifest"),
-        (json!([file("../a")]), "unsafe-path"),
-        (json!([file("a"), file("a")]), "path-collision"),
-        (json!([file("a/b"), file("a")]), "path-collision"),
-        (json!([{"path": "a", "digest": script, "offset": 1, "bytes": 8}]), "out-of-range"),
-        (json!([absent]), "blob-missing"),
+        (json!({"a": script}), "bad_manifest"),
+        (json!([file("../a")]), "unsafe_path"),
+        (json!([file("a"), file("a")]), "path_collision"),
+        (json!([file("a/b"), file("a")]), "path_collision"),
+        (json!([{"path": "a", "digest": script, "offset": 1, "bytes": 8}]), "out_of_range"),
+        (json!([absent]), "blob_missing"),
     ] {
         let inputs = manifest(of.cases, files);
         of.fields("invalid manifest", [("/inputs", inputs, "", code)]);

@@ -41,7 +41,7 @@ impl Interpreter {
     /// Finds the interpreter of a `version` such as `3.11` in an image or a conda environment.
     ///
     /// # Errors
-    /// `environment-failed`.
+    /// `environment_failed`.
     pub fn within(software: Arc<Installed>, version: &str) -> Result<Interpreter, Stop> {
         let prefix = software.prefix();
         let search_path = software.variables.get("PATH").map_or("", String::as_str);
@@ -74,7 +74,7 @@ impl Interpreters {
     /// Returns the interpreter of a `version` such as `3.11`: with `packages`, in an environment that has only those.
     ///
     /// # Errors
-    /// Fails with `python-not-found`, `environment-failed` or `agent-disk-full`, or if `host` cancels.
+    /// Fails with `python_not_found`, `environment_failed` or `agent_disk_full`, or if `host` cancels.
     pub fn get(
         &self,
         project: ProjectId,
