@@ -113,7 +113,7 @@ impl FaultInjector {
                 self.cluster.start(leader).await;
             }
             Fault::RulesBug { for_ms } => {
-                // Without an open job of the kind, the bug would only reject submissions.
+                // Without an unfinished job of the kind, the bug would only reject submissions.
                 let is_trigger = |job: &Job| job.ended.is_none() && job.submitted.kind == BrokenKind::KIND;
                 while !self.oracle.read(|world| world.jobs.iter().any(|(_, job)| is_trigger(job))) {
                     tokio::time::sleep(Duration::from_millis(50)).await;

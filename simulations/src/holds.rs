@@ -9,8 +9,8 @@ pub(crate) struct Holds {
     uploads: BTreeSet<Digest>,
     /// The blobs that were uploaded implicitly, and how many of those uploads still wait for their job.
     implicit: BTreeMap<Digest, u32>,
-    /// The inputs of each open job and what it has written, and whether it has named them as outputs.
-    open: BTreeMap<(JobId, Digest), bool>,
+    /// The inputs of each unfinished job and what it has written, and whether it has named them as outputs.
+    unfinished: BTreeMap<(JobId, Digest), bool>,
     /// The outputs of the jobs that have succeeded, and the implicit uploads of all that have ended.
     outputs: BTreeSet<(JobId, Digest)>,
     /// The jobs with tasks, which keep what they have written however they end.
@@ -23,7 +23,7 @@ impl Holds {
             Event::BlobRecorded(e) => {
                 self.sizes.insert(e.digest, e.bytes);
                 match e.job {
-                    Some(job) => *self.open.entry((job, e.digest)).or_default() |= e.name.is_some(),
+                    Some(job) => *self.unfinished.entry((job, e.digest)).or_default() |= e.name.is_some(),
                     None if e.is_implicit => *self.implicit.entry(e.digest).or_default() += 1,
                     None => drop(self.uploads.insert(e.digest)),
                 }
@@ -37,12 +37,12 @@ impl Holds {
                 for digest in &e.inputs {
                     self.implicit.entry(*digest).and_modify(|waiting| *waiting = waiting.saturating_sub(1));
                 }
-                self.open.extend(e.inputs.iter().map(|digest| ((JobId::from_event(index), *digest), false)));
+                self.unfinished.extend(e.inputs.iter().map(|digest| ((JobId::from_event(index), *digest), false)));
             }
             Event::JobSucceeded(JobSucceeded { job, .. })
             | Event::JobFailed(JobFailed { job, .. })
             | Event::JobCancelled(JobCancelled { job, .. }) => {
-                for (hold, is_output) in self.open.extract_if(.., |(holder, _), _| holder == job) {
+                for (hold, is_output) in self.unfinished.extract_if(.., |(holder, _), _| holder == job) {
                     if (is_output && matches!(event, Event::JobSucceeded(_)))
                         || self.implicit.contains_key(&hold.1)
                         || self.with_tasks.contains(job)
@@ -60,13 +60,13 @@ impl Holds {
         }
     }
 
-    pub fn of_open_jobs(&self) -> impl Iterator<Item = (JobId, Digest)> {
-        self.open.keys().copied()
+    pub fn of_unfinished_jobs(&self) -> impl Iterator<Item = (JobId, Digest)> {
+        self.unfinished.keys().copied()
     }
 
     /// Returns the size of every blob that is held, which is 0 if it was never recorded.
     pub fn sizes(&self) -> BTreeMap<Digest, u64> {
-        let held = self.open.keys().chain(&self.outputs).map(|(_, digest)| digest).chain(&self.uploads);
+        let held = self.unfinished.keys().chain(&self.outputs).map(|(_, digest)| digest).chain(&self.uploads);
         let unclaimed = self.implicit.iter().filter(|(_, waiting)| **waiting > 0).map(|(digest, _)| digest);
         held.chain(unclaimed).map(|digest| (*digest, self.sizes.get(digest).copied().unwrap_or(0))).collect()
     }

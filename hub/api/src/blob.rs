@@ -103,7 +103,7 @@ pub struct Blob {
     pub media_type: String,
     /// Whether a client uploaded the blob explicitly. If not, it is deleted with the last of its jobs.
     pub uploaded: bool,
-    /// Up to 10 of the jobs that hold the blob: open jobs that use it, and finished ones whose output or implicit upload it is.
+    /// Up to 10 of the jobs that hold the blob: unfinished jobs that use it, and finished ones whose output or implicit upload it is.
     pub jobs: Vec<String>,
     /// When the blob was last stored, or a job that used it finished.
     pub last_used_at: String,

@@ -149,7 +149,7 @@ impl Survey<'_> {
         let mut reasons = Explainer(world).waiting_reasons();
         let mut sets: BTreeMap<_, Vec<(JobId, &Job)>> = BTreeMap::new();
         for id in world.jobs.of_project_from(self.project, JobId(0)) {
-            let Some(job) = world.jobs.open(id) else { continue };
+            let Some(job) = world.jobs.unfinished(id) else { continue };
             let owner = world.tenants.user_of(job.by.key);
             // An open job without tasks has nothing that waits.
             let reason = reasons.of(id, job).filter(|reason| *reason != Reason::AwaitingTasks);

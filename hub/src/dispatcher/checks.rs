@@ -38,7 +38,7 @@ pub async fn run(
     let checked = budget.run_for_job(Lane { project: Some(project), class: Class::Check }, id, work);
     let outcome = tokio::select! { biased;
         outcome = checked => outcome,
-        () = hub.eventually(|world| world.jobs.open(job).is_none()) => {
+        () = hub.eventually(|world| world.jobs.unfinished(job).is_none()) => {
             return Err(Fault::new(FailureCode::JobEnded, "the job has ended"));
         }
     };
@@ -64,7 +64,7 @@ async fn fail_job(hub: &Hub, job: JobId) -> bool {
     if hub.barrier().await.is_err() {
         return false;
     }
-    let Some(running) = hub.read(|world| Some(world.jobs.open(job)?.running)) else { return true };
+    let Some(running) = hub.read(|world| Some(world.jobs.unfinished(job)?.running)) else { return true };
     let (effect, try_number) =
         running.map_or((EffectId::Check { job }, 1), |running| (running.effect, running.try_number));
     let failed = EffectFailed { effect, try_number, failure: EffectFailure::Crashed };

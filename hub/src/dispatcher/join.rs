@@ -97,7 +97,7 @@ async fn commit_join(hub: &Hub, hello: &Hello) -> Result<EventIndex, CloseCode> 
         .chain(hello.unacknowledged.iter().map(|(lease, _)| *lease))
         .filter(|_| is_same_incarnation);
     let held = hub.read(|world| {
-        held.filter(|lease| world.jobs.open(lease.job).is_some_and(|job| job.has_tasks()))
+        held.filter(|lease| world.jobs.unfinished(lease.job).is_some_and(|job| job.has_tasks()))
             .take(LISTED_ATTEMPTS_MAX)
             .collect()
     });

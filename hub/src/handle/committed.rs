@@ -210,7 +210,7 @@ pub fn decode(state: &mut dyn Read) -> io::Result<World> {
     let mut scratch = vec![0; STRING_BYTES_MAX];
     let malformed = |error| io::Error::new(io::ErrorKind::InvalidData, format!("cannot decode the state: {error}"));
     let (world, _): (World, _) = postcard::from_io((BufReader::new(state), &mut scratch)).map_err(malformed)?;
-    world.check_open_jobs(&Registry).map_err(|error| io::Error::other(error.to_string()))?;
+    world.check_unfinished_jobs(&Registry).map_err(|error| io::Error::other(error.to_string()))?;
     Ok(world)
 }
 

@@ -23,7 +23,7 @@ pub struct Containment {
 /// Where a trial panicked.
 #[derive(Clone, Copy, Debug)]
 pub struct Suspects {
-    /// The open job that the rules worked on last.
+    /// The unfinished job that the rules worked on last.
     pub job: Option<JobId>,
     /// The position of the request, or `None` if the panic needed no request.
     pub request: Option<usize>,

@@ -41,7 +41,7 @@ pub struct RulesFaulted {
     pub node: NodeId,
     /// The panic's message.
     pub message: String,
-    /// The open jobs that trigger the bug. They fail in this batch.
+    /// The unfinished jobs that trigger the bug. They fail in this batch.
     pub jobs: Vec<JobId>,
     /// The steps that are skipped for a while, because failing jobs does not avoid the bug.
     pub steps: Vec<Step>,

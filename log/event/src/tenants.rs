@@ -65,7 +65,7 @@ pub struct ProjectRetentionSet {
     pub period: Option<DurationMs>,
 }
 
-/// Allows a provider's agents to run a project's own programs, or withdraws that consent, also from open jobs.
+/// Allows a provider's agents to run a project's own programs, or withdraws that consent, also from unfinished jobs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ProjectConsentSet {
     pub project: ProjectId,
@@ -167,7 +167,7 @@ pub struct BlobRecorded {
     pub project: ProjectId,
     pub digest: Digest,
     pub bytes: u64,
-    /// The open job that wrote the blob and holds it, or `None` for a client's upload.
+    /// The unfinished job that wrote the blob and holds it, or `None` for a client's upload.
     pub job: Option<JobId>,
     /// The agent that uploaded the blob, and the lease on a shard of `job` under which it did so.
     pub uploader: Option<(AgentId, LeaseId)>,

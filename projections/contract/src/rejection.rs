@@ -94,7 +94,7 @@ pub enum Rejection {
     /// A fact that the hub itself produced is inconsistent with the state.
     #[error("{detail}")]
     Internal { detail: String },
-    /// The project has too many open jobs. The request may succeed once some have finished.
+    /// The project has too many unfinished jobs. The request may succeed once some have finished.
     #[error("{detail}")]
     TooManyJobs { detail: String },
 }

@@ -31,7 +31,7 @@ pub struct PartialShard {
     pub checkpoint: Option<Checkpoint>,
 }
 
-/// The partial shards of all open jobs. Most jobs have none.
+/// The partial shards of all unfinished jobs. Most jobs have none.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct PartialShards {
     shards: CowMap<(JobId, ShardIndex), PartialShard>,

@@ -56,7 +56,7 @@ struct StageResults {
     reserved_bytes: u64,
 }
 
-/// The accumulators of all funded stages of open jobs.
+/// The accumulators of all funded stages of unfinished jobs.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Accumulators {
     stages: CowMap<StageId, StageResults>,
@@ -107,7 +107,7 @@ fn partitioning(free_bytes: u64, shard_count: u64, accumulator_bytes: u64) -> (u
 }
 
 impl Accumulators {
-    /// Returns the accumulators of a funded, valid stage of an open job.
+    /// Returns the accumulators of a funded, valid stage of an unfinished job.
     pub fn of_stage(&self, job: JobId, stage: u16) -> Option<StageAccumulators> {
         let shared = self.stages.get(&(job, stage))?.shared.clone();
         let partitions = self.partitions.of((job, stage)).map(|(_, partition)| partition.accumulator.clone()).collect();
@@ -263,7 +263,7 @@ impl Accumulators {
     }
 
     fn stage_mut(&mut self, id: StageId) -> &mut StageResults {
-        self.stages.get_mut(&id).expect("a funded stage of an open job has accumulators")
+        self.stages.get_mut(&id).expect("a funded stage of an unfinished job has accumulators")
     }
 }
 

@@ -151,7 +151,7 @@ impl Explainer<'_> {
     fn why_idle(&self, id: AgentId, sees_agents: bool) -> Why {
         let workers = self.scheduler.workers();
         let required = |job: JobId| {
-            let work = self.scheduler.work(job).expect("a pending job is open");
+            let work = self.scheduler.work(job).expect("a pending job is unfinished");
             work.demand(&self.jobs[job], work.next_shard().expect("a pending job has a next shard"))
         };
         let worker = &workers[id];

@@ -79,7 +79,7 @@ impl Explainer<'_> {
             let since = job.running.map(|r| r.started);
             return Why::new(Reason::Reducing, since, "All results are in; the result document is being built");
         }
-        self.why_open(id, job, sees_agents)
+        self.why_unfinished(id, job, sees_agents)
     }
 
     /// Says that a retry is waiting for the last checkpoints of the job that it resumes, if it is.
@@ -200,11 +200,11 @@ impl Explainer<'_> {
     }
 
     /// Explains an admitted, unfinished job, usually by the reason why its first pending shard is waiting.
-    fn why_open(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
+    fn why_unfinished(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
         if let Some(why) = self.why_building(id, job, false) {
             return why;
         }
-        let work = self.scheduler.work(id).expect("an admitted, open job has work");
+        let work = self.scheduler.work(id).expect("an admitted, unfinished job has work");
         let leased = job.running_count();
         let unit = unit_of(job);
         let in_phase = |phase| self.scheduler.attempts().of_job(id).filter(|(_, seen)| seen.phase == phase).count();

@@ -47,7 +47,7 @@ impl ProjectLoad {
         }
         let is_new = job.hold.is_none() && job.awaited.is_empty();
         ProjectLoad {
-            open_count: 1,
+            unfinished_count: 1,
             unplanned_count: (is_new && job.stages.is_empty()).into(),
             dependency_count: job.submitted.after.len() as u64,
             remaining_count: job.shard_count - job.accepted_count,
@@ -64,7 +64,7 @@ impl ProjectLoad {
             ($($field:ident),*) => { *self = ProjectLoad { $($field: self.$field - old.$field + new.$field),* } };
         }
         each!(
-            open_count,
+            unfinished_count,
             unplanned_count,
             dependency_count,
             remaining_count,
@@ -105,7 +105,7 @@ impl Jobs {
         let id = JobId::from_event(now.index);
         let policy = adapter.policy(&e.spec);
         let dependencies = e.after.iter().map(|dependency| dependency.job);
-        let awaited: Arc<[JobId]> = dependencies.filter(|job| self.open(*job).is_some()).collect();
+        let awaited: Arc<[JobId]> = dependencies.filter(|job| self.unfinished(*job).is_some()).collect();
         let job = Job {
             needs_listing: !awaited.is_empty() && adapter.manifest(&e.spec).is_some(),
             awaited,

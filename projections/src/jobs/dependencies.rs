@@ -1,4 +1,4 @@
-//! Which open jobs depend on which other jobs.
+//! Which unfinished jobs depend on which other jobs.
 
 use super::JobState;
 use crate::collections::CowMap;
@@ -15,19 +15,19 @@ pub(crate) struct Unmet {
     pub ended: EventIndex,
 }
 
-/// The dependencies of open jobs. A job can depend only on earlier ones, so there are no cycles.
+/// The dependencies of unfinished jobs. A job can depend only on earlier ones, so there are no cycles.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Dependencies {
-    /// Each dependency, which may have finished or retired, with the open jobs that name it.
+    /// Each dependency, which may have finished or retired, with the unfinished jobs that name it.
     dependents: CowMap<(JobId, JobId), ()>,
-    /// Open jobs that have to fail, each with the first of its dependencies that did not succeed.
+    /// Unfinished jobs that have to fail, each with the first of its dependencies that did not succeed.
     unmet: CowMap<JobId, Unmet>,
 }
 
 impl_root!(Dependencies { dependents, unmet });
 
 impl Dependencies {
-    /// Returns the open jobs that depend on a job, oldest first.
+    /// Returns the unfinished jobs that depend on a job, oldest first.
     pub fn dependents(&self, id: JobId) -> impl Iterator<Item = JobId> {
         self.dependents.of(id).map(|(dependent, ())| *dependent)
     }

@@ -108,7 +108,7 @@ pub struct JobResult {
     pub unchecked_agents: Arc<[AgentId]>,
 }
 
-/// A job, open or finished.
+/// A job, finished or not.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Job {
     /// The submission, with the client's later changes applied.
@@ -128,9 +128,9 @@ pub struct Job {
     pub ended: Option<EventIndex>,
     pub ended_at: Option<Timestamp>,
     pub state: JobState,
-    /// The event that paused the job, while it is open and paused.
+    /// The event that paused the job, while it is unfinished and paused.
     pub paused: Option<EventIndex>,
-    /// An open job's unmet dependencies, in the order of `submitted.after`. It is not planned while there are any.
+    /// An unfinished job's unmet dependencies, in the order of `submitted.after`. It is not planned while there are any.
     pub awaited: Arc<[JobId]>,
     /// Whether [`EffectId::List`] has yet to read the job's manifest.
     pub needs_listing: bool,
@@ -251,7 +251,7 @@ impl Job {
     ///
     /// # Errors
     /// [`Rejection::InvalidTransition`] if the job has finished.
-    pub fn require_open(&self, action: &str) -> Result<(), Rejection> {
+    pub fn require_unfinished(&self, action: &str) -> Result<(), Rejection> {
         let Some(ended) = self.ended else { return Ok(()) };
         let reason = alloc::format!("it already finished at index {ended} ({})", self.state.name());
         Err(Rejection::invalid_transition(action, reason))
@@ -260,7 +260,7 @@ impl Job {
     /// # Errors
     /// If no tasks can be added to the job now, for example because it has finished.
     pub fn require_room_for_tasks(&self) -> Result<(), Rejection> {
-        self.require_open("add tasks")?;
+        self.require_unfinished("add tasks")?;
         let reason = match self {
             _ if !self.accepts_tasks() => "the job was not submitted as open, or has been closed",
             Job { hold: None, .. } => "the job has not started yet",
@@ -280,7 +280,7 @@ impl Job {
         }
     }
 
-    /// Returns whether the job is open and some of its dependencies are not met yet.
+    /// Returns whether the job is unfinished and some of its dependencies are not met yet.
     pub fn is_awaiting_dependencies(&self) -> bool {
         !self.awaited.is_empty()
     }
@@ -440,16 +440,16 @@ impl Job {
         self.submitted.limits.get(JobLimit::IdleTimeout).map(DurationMs)
     }
 
-    /// Returns the adapter of a job that is open.
+    /// Returns the adapter of a job that is unfinished.
     ///
     /// # Panics
-    /// If this build lacks it, which [`World::check_open_jobs`](crate::World::check_open_jobs) and
+    /// If this build lacks it, which [`World::check_unfinished_jobs`](crate::World::check_unfinished_jobs) and
     /// [`World::fold`](crate::World::fold) rule out for those jobs. Any other may outlive its adapter.
     pub(crate) fn adapter<'a>(&self, adapters: &'a dyn Adapters) -> &'a dyn Adapter {
-        adapters.adapter(&self.submitted.kind, self.submitted.adapter_version).expect("every open job has an adapter")
+        adapters.adapter(&self.submitted.kind, self.submitted.adapter_version).expect("every unfinished job has an adapter")
     }
 
-    /// Binds a stage of an open job to its adapter.
+    /// Binds a stage of an unfinished job to its adapter.
     pub(crate) fn bind<'a>(&'a self, stage: u16, adapters: &'a dyn Adapters) -> BoundStage<'a> {
         BoundStage {
             adapter: self.adapter(adapters).reducer().expect("only reduced kinds have accumulators"),

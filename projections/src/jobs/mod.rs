@@ -34,13 +34,13 @@ const RETIRE_AFTER: DurationMs = DurationMs(600_000);
 /// While more jobs than this are waiting to retire, the oldest ones retire early.
 pub const SETTLED_JOBS_MAX: u64 = 4096;
 
-/// Totals over a project's open jobs.
+/// Totals over a project's unfinished jobs.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct ProjectLoad {
-    pub open_count: u64,
+    pub unfinished_count: u64,
     /// Jobs that have no plan yet, except those that are waiting for their dependencies.
     pub unplanned_count: u64,
-    /// The number of dependencies of the project's open jobs, including dependencies that have succeeded.
+    /// The number of dependencies of the project's unfinished jobs, including dependencies that have succeeded.
     pub dependency_count: u64,
     /// Planned shards without an accepted result.
     pub remaining_count: u64,
@@ -72,13 +72,13 @@ pub struct Jobs {
     fundable: CowMap<ProjectId, ()>,
     /// Projects that cannot fund their first unfunded job now, but whose daily limit resets at midnight.
     awaiting_midnight: CowMap<ProjectId, ()>,
-    /// The deadlines of open jobs in elapsed time, and as dates.
+    /// The deadlines of unfinished jobs in elapsed time, and as dates.
     deadlines: CowMap<(Elapsed, JobId), ()>,
     deadline_dates: CowMap<(Timestamp, JobId), ()>,
     dependencies: Dependencies,
     /// Finished jobs that no event can change any more, by the time at which they ended.
     settled: CowMap<(Timestamp, JobId), ()>,
-    /// Open jobs that have to fail because tasks failed, each with the event that finished the deciding task.
+    /// Unfinished jobs that have to fail because tasks failed, each with the event that finished the deciding task.
     with_failed_tasks: CowMap<JobId, EventIndex>,
     /// The number of tasks that have ever finished.
     row_count: u64,
@@ -106,7 +106,7 @@ impl Jobs {
     }
 
     /// Returns a job unless it has finished.
-    pub fn open(&self, id: JobId) -> Option<&Job> {
+    pub fn unfinished(&self, id: JobId) -> Option<&Job> {
         self.get(id).filter(|job| job.ended.is_none())
     }
 
@@ -189,7 +189,7 @@ impl Jobs {
 
     /// Returns the effect that has to be started for a job and its try number, or `None` if none is due.
     pub fn effect_due(&self, id: JobId, cluster: &Cluster) -> Option<(EffectId, u8)> {
-        let job = self.open(id).filter(|job| job.state != JobState::Verifying)?;
+        let job = self.unfinished(id).filter(|job| job.state != JobState::Verifying)?;
         let effect = if job.needs_listing {
             EffectId::List { job: id }
         } else if job.is_awaiting_dependencies() {
@@ -236,7 +236,7 @@ impl Jobs {
         self.with_failed_tasks.get(&id).copied()
     }
 
-    /// Returns the open job that misses its deadline next, and when.
+    /// Returns the unfinished job that misses its deadline next, and when.
     ///
     /// A deadline runs on elapsed time. That leaves out a long downtime, so the confirmed date can reach it first.
     pub(crate) fn next_deadline(&self, timeline: &Timeline) -> Option<(Timestamp, JobId)> {

@@ -88,13 +88,13 @@ pub struct Ledger {
     balances: CowMap<Account, i128>,
     /// The escrow of each project's jobs, summed.
     escrow: CowMap<ProjectId, u128>,
-    /// The estimated shard costs of each planned stage of an open job.
+    /// The estimated shard costs of each planned stage of an unfinished job.
     shard_costs: CowMap<(JobId, u16), ShardCosts>,
-    /// For each finished stage of an open job, the job's cost when the next stage was funded.
+    /// For each finished stage of an unfinished job, the job's cost when the next stage was funded.
     costs_so_far: CowMap<(JobId, u16), CostSoFar>,
     /// The part of a job's escrow that is left for the spot checks that its client ordered.
     spot_check_funds: CowMap<JobId, Credits>,
-    /// For each open job with discarded stages, what it paid for them and has not got back. Its next stages cost that
+    /// For each unfinished job with discarded stages, what it paid for them and has not got back. Its next stages cost that
     /// much less.
     prepaid: CowMap<JobId, Credits>,
     /// The hub's share of each project's payments for signed results, plus what agents have forfeited or shared, less
@@ -151,7 +151,7 @@ impl Ledger {
         Credits(self.balance(Account::ProjectAvailable(project)).max(0).unsigned_abs())
     }
 
-    /// Returns the credits that are reserved for a project's open jobs.
+    /// Returns the credits that are reserved for a project's unfinished jobs.
     pub fn escrow(&self, project: ProjectId) -> Credits {
         Credits(self.escrow.get(&project).copied().unwrap_or(0))
     }
@@ -183,7 +183,7 @@ impl Ledger {
         Rate { num: u64::try_from(each).expect("the rate is below one that the budget cannot afford"), den: 1 }
     }
 
-    /// Returns what an open job has paid towards its next stages, or `None` if none of its stages was discarded.
+    /// Returns what an unfinished job has paid towards its next stages, or `None` if none of its stages was discarded.
     pub(crate) fn prepaid(&self, id: JobId) -> Option<Credits> {
         self.prepaid.get(&id).copied()
     }
@@ -265,7 +265,7 @@ impl Ledger {
         Price::of(self.prices.get(&job.prices)?, &job.submitted.kind)
     }
 
-    /// Returns the charge for the results of an open job's current stage, without spot checks.
+    /// Returns the charge for the results of an unfinished job's current stage, without spot checks.
     pub(crate) fn stage_charge(&self, id: JobId, job: &Job) -> Option<Credits> {
         let costs = self.shard_costs.get(&(id, job.stages.len().checked_sub(1)? as u16))?;
         Some(Credits(self.price_of(job)?.of_stage(costs)))

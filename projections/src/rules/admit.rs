@@ -79,7 +79,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
 
         Event::JobSubmitted(e) => jobs::admit::submitted(world, by, e, adapters),
         Event::JobChanged(e) => jobs::admit::changed(world, by, e, at),
-        Event::JobCancelRequested(e) => jobs::admit::open_job(world, by, e.job, "cancel the job").map(drop),
+        Event::JobCancelRequested(e) => jobs::admit::unfinished_job(world, by, e.job, "cancel the job").map(drop),
         Event::EffectStarted(e) => jobs::admit::effect_started(world, e),
         Event::EffectFailed(e) => jobs::admit::effect_failed(world, e),
         Event::JobInputsListed(e) => super::blobs::admit_listed(world, e),

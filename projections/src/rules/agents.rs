@@ -1,6 +1,6 @@
 //! Agents arriving, leaving and being forgotten.
 //!
-//! Invariant: an agent is forgotten only once no open job, lease, unsigned result or holdback refers to it, so the rules
+//! Invariant: an agent is forgotten only once no unfinished job, lease, unsigned result or holdback refers to it, so the rules
 //! may index every agent that they find there. A finished job can outlive its agents, and needs only the verdicts
 //! against them, which are kept.
 
@@ -76,7 +76,7 @@ pub(super) fn restart_absence(world: &mut World, id: AgentId) {
             _ => ABSENCE_MAX,
         };
         let until = world.cluster.deadline(world.at.after(absence_max));
-        world.scheduler.open_job_known_to(id).map_or(Kept::Until(until), Kept::ForJob)
+        world.scheduler.unfinished_job_known_to(id).map_or(Kept::Until(until), Kept::ForJob)
     });
     world.agents.absences_mut().set(id, kept);
 }

@@ -15,17 +15,17 @@ use forge_event::{
 pub(super) const SALVAGE_TIME: DurationMs = DurationMs(3_600_000);
 
 impl World {
-    /// Returns whether an agent may read the blobs of a lease: it holds the lease, and the job is open.
+    /// Returns whether an agent may read the blobs of a lease: it holds the lease, and the job is unfinished.
     pub fn has_blob_access(&self, agent: AgentId, lease: LeaseId) -> bool {
         self.scheduler.leases().holds(agent, lease)
-            && self.jobs.open(lease.job).is_some()
+            && self.jobs.unfinished(lease.job).is_some()
             && !self.verification.trust().is_removed(agent)
     }
 
     /// Returns the `shard.assigned` event of a lease under which an agent may upload. For the logs of an interrupted
     /// task, that outlasts the lease.
     pub fn upload_grant(&self, agent: AgentId, lease: LeaseId) -> Option<EventIndex> {
-        let live = self.scheduler.leases().find(agent, lease).filter(|_| self.jobs.open(lease.job).is_some());
+        let live = self.scheduler.leases().find(agent, lease).filter(|_| self.jobs.unfinished(lease.job).is_some());
         let interrupted = || {
             self.scheduler
                 .attempts()
@@ -87,7 +87,7 @@ pub(super) fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) ->
                 .jobs
                 .get(id)
                 .is_some_and(|job| job.project() == e.project && (job.ended.is_none() || e.uploader.is_some())),
-            || reject(format!("{id} is not an open job of this project")),
+            || reject(format!("{id} is not an unfinished job of this project")),
         )?;
     }
     let Some((agent, lease)) = e.uploader else { return Ok(()) };
@@ -113,7 +113,7 @@ pub(super) fn admit_claim(world: &World, by: Option<&RequestOrigin>, e: &BlobsCl
 }
 
 pub(super) fn admit_listed(world: &World, e: &JobInputsListed) -> Admitted {
-    let job = world.jobs.open(e.job).ok_or(Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 }))?;
+    let job = world.jobs.unfinished(e.job).ok_or(Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 }))?;
     ensure(e.digests.len() <= LISTED_INPUTS_MAX, || Rejection::internal("too many inputs in one event"))?;
     ensure(!e.is_complete || job.needs_listing, || Rejection::EffectNotCurrent(EffectId::List { job: e.job }))?;
     let missing = e.digests.iter().find(|digest| world.tenants.blobs().get(job.project(), digest).is_none());

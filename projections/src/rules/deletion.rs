@@ -81,10 +81,10 @@ pub(super) fn admit_blob(world: &World, by: Option<&RequestOrigin>, e: &BlobDele
 
 /// Says which jobs hold a blob, and what releases it.
 fn describe_holders(world: &World, mut holders: impl Iterator<Item = JobId>) -> Vec<String> {
-    let (open, finished): (Vec<JobId>, Vec<JobId>) =
-        holders.by_ref().take(HOLDERS_NAMED_MAX).partition(|job| world.jobs.open(*job).is_some());
+    let (unfinished, finished): (Vec<JobId>, Vec<JobId>) =
+        holders.by_ref().take(HOLDERS_NAMED_MAX).partition(|job| world.jobs.unfinished(*job).is_some());
     let list = |jobs: &[JobId]| jobs.iter().map(JobId::to_string).collect::<Vec<_>>().join(", ");
-    let used = match &open[..] {
+    let used = match &unfinished[..] {
         [] => None,
         [job] => Some(format!("job {job} is using it; wait for the job or cancel it")),
         jobs => Some(format!("jobs {} are using it; wait for them or cancel them", list(jobs))),
@@ -105,8 +105,8 @@ pub(super) fn admit_project(world: &World, e: &ProjectDeleted, at: Timestamp) ->
     if let Some((id, _)) = keys.find(|(_, key)| key.has(Scope::ClusterAdmin)) {
         return reject(format!("its API key {id} has the `cluster:admin` scope; revoke that key first"));
     }
-    if let count @ 1.. = world.jobs.load(e.project).open_count {
-        return reject(format!("it has open jobs ({count}); wait for them or cancel them"));
+    if let count @ 1.. = world.jobs.load(e.project).unfinished_count {
+        return reject(format!("it has unfinished jobs ({count}); wait for them or cancel them"));
     }
     // Voiding a payment would put credits back into the closed account.
     if world.ledger.has_unsigned_payments(e.project) {

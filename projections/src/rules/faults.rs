@@ -13,8 +13,8 @@ pub(super) fn admit(world: &World, e: &RulesFaulted) -> Admitted {
         && e.jobs.len() <= RulesFaulted::JOBS_MAX
         && e.steps.len() <= Step::ALL.len();
     ensure(is_bounded, || Rejection::internal("the record of the fault is too large"))?;
-    let are_open = e.jobs.iter().all(|job| world.jobs.open(*job).is_some());
-    ensure(are_open, || Rejection::internal("only open jobs can be blamed for a fault"))
+    let are_unfinished = e.jobs.iter().all(|job| world.jobs.unfinished(*job).is_some());
+    ensure(are_unfinished, || Rejection::internal("only unfinished jobs can be blamed for a fault"))
 }
 
 pub(super) fn faulted(world: &mut World, e: &RulesFaulted) {

@@ -140,7 +140,7 @@ pub(super) fn top_up_due(d: &mut Decider<'_>) {
         && !d.is_full()
     {
         d.working_on(job);
-        let amount = Escrow::of(d.world, job).expect("only open jobs are topped up").advance();
+        let amount = Escrow::of(d.world, job).expect("only unfinished jobs are topped up").advance();
         hold(d, job, amount);
         let running = d
             .world
@@ -159,7 +159,7 @@ pub(super) fn top_up_due(d: &mut Decider<'_>) {
 
 /// Stops prefetching a job's tasks, and counts those that are in the way, because an agent has handed some back.
 pub(super) fn handed_back(world: &mut World, id: JobId, agent: AgentId) {
-    if world.jobs.open(id).is_some() {
+    if world.jobs.unfinished(id).is_some() {
         world.jobs.time_tasks(id, |known| known.assume_long());
         world.scheduler.refresh_queue(id, &world.jobs[id]);
     }

@@ -32,7 +32,7 @@ mod verification;
 
 pub use deletion::undeletable;
 pub use jobs::admit::{
-    OPEN_JOBS_MIN, REMAINING_SHARDS_MAX, check_changes, check_inputs_exist, check_project_limits, check_verifiable,
+    UNFINISHED_JOBS_MIN, REMAINING_SHARDS_MAX, check_changes, check_inputs_exist, check_project_limits, check_verifiable,
 };
 pub use jobs::dependencies::check_dependency;
 pub(crate) use jobs::escrow::Escrow;
@@ -112,13 +112,13 @@ impl<'a> RecordedBatch<'a> {
 }
 
 impl World {
-    /// Checks that this build can run all open jobs. Call it on a state that was loaded from a snapshot.
+    /// Checks that this build can run all unfinished jobs. Call it on a state that was loaded from a snapshot.
     ///
     /// # Errors
-    /// If an open job needs an adapter version that this build lacks.  Finished jobs need none.
-    pub fn check_open_jobs(&self, adapters: &dyn Adapters) -> Result<(), Incompatible> {
-        let mut open = self.jobs.iter().filter(|(_, job)| job.ended.is_none());
-        open.try_for_each(|(id, job)| require_adapter(id, &job.submitted, adapters))
+    /// If an unfinished job needs an adapter version that this build lacks.  Finished jobs need none.
+    pub fn check_unfinished_jobs(&self, adapters: &dyn Adapters) -> Result<(), Incompatible> {
+        let mut unfinished = self.jobs.iter().filter(|(_, job)| job.ended.is_none());
+        unfinished.try_for_each(|(id, job)| require_adapter(id, &job.submitted, adapters))
     }
 
     /// Folds a batch from the log: its facts, then its decisions as recorded.

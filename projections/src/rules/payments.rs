@@ -33,7 +33,7 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
         Event::CreditReserved(e) => funding::funded(world, e, adapters),
         Event::CreditAccrued(e) => mark_paid(world, e),
         Event::CreditVoided(e) => void_results(world, e),
-        Event::CreditReleased(e) if world.jobs.open(e.job).is_some_and(|job| job.has_tasks()) => {
+        Event::CreditReleased(e) if world.jobs.unfinished(e.job).is_some_and(|job| job.has_tasks()) => {
             world.jobs.adjust_hold(e.job, -e.amount.0.cast_signed());
             unspend(world, e.job, e.amount);
         }
@@ -167,7 +167,7 @@ fn void_results(world: &mut World, e: &CreditVoided) {
                 let (position, outcome) =
                     found.map(|(at, result)| (at, result.outcome)).expect("only unsigned results are voided");
                 let ended = world.jobs[e.job].ended;
-                assert!(ended.is_some() || outcome != Outcome::Accepted, "an open job's shard must be requeued first");
+                assert!(ended.is_some() || outcome != Outcome::Accepted, "an unfinished job's shard must be requeued first");
                 let received = world.aggregation.chains_mut().void(*agent, position);
                 ended.unwrap_or(received)
             });

@@ -27,7 +27,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
     }
 }
 
-/// Cancels the open jobs of removed users, as many as fit into the batch.
+/// Cancels the unfinished jobs of removed users, as many as fit into the batch.
 pub(super) fn cancel_orphans(d: &mut Decider<'_>) {
     while let Some(job) = d.world.tenants.users().first_orphan()
         && !d.is_full()

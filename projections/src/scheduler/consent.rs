@@ -1,7 +1,7 @@
 //! Consent: a task runs a project's own program, so both the agent's owner and the project have to agree.
 //!
 //! The owner's side is part of the agent's class. The project's side is looked up in every search, so that a change
-//! applies to open jobs at once.
+//! applies to unfinished jobs at once.
 
 use super::{AgentClass, Scheduler, Workers};
 use crate::cluster::Deadline;

@@ -62,7 +62,7 @@ impl Scheduler {
     ) -> bool {
         let count = e.shards.count();
         let first = e.shards.0[0].first;
-        let work = self.work.get_mut(&e.job).expect("only shards of open jobs are assigned");
+        let work = self.work.get_mut(&e.job).expect("only shards of unfinished jobs are assigned");
         let is_first = e.role == Role::Work && work.wait(first).is_none();
         let reserved = self.workers[e.agent].reservation_for(&work.demand(job, first));
         work.last_attempt = work.last_attempt.max(e.attempt);
@@ -283,7 +283,7 @@ impl Scheduler {
         let mut losers = Vec::new();
         if released.is_work {
             // None of these transitions affects the queue.
-            let work = self.work.get_mut(&e.job).expect("only results of open jobs are accepted");
+            let work = self.work.get_mut(&e.job).expect("only results of unfinished jobs are accepted");
             for run in &e.shards.0 {
                 for shard in work.recorded(*run) {
                     let lost = work.end_race(job, shard, e.attempt).into_iter();
@@ -357,7 +357,7 @@ impl Scheduler {
         let mut orphaned = Runs::default();
         for shard in end.shards.iter().filter(|_| job.ended.is_none()) {
             let lease = LeaseId { job: end.job, shard, attempt: end.attempt };
-            let work = self.work.get_mut(&end.job).expect("the job is open and admitted");
+            let work = self.work.get_mut(&end.job).expect("the job is unfinished and admitted");
             match work.drop_out(job, shard, end.attempt) {
                 None => orphaned.push(shard),
                 Some(_) if work.is_paused => {}

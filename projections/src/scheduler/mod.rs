@@ -86,12 +86,12 @@ pub struct Scheduler {
 impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, workers, speculation, locality, timing, exclusions, attempts; search_limit });
 
 impl Scheduler {
-    /// Returns the work of an open, admitted job.
+    /// Returns the work of an unfinished, admitted job.
     pub fn work(&self, id: JobId) -> Option<&JobWork> {
         self.work.get(&id)
     }
 
-    /// Returns the work of all open, admitted jobs, oldest first.
+    /// Returns the work of all unfinished, admitted jobs, oldest first.
     pub fn all_work(&self) -> impl Iterator<Item = (JobId, &JobWork)> {
         self.work.iter().map(|(id, work)| (*id, work))
     }
@@ -160,7 +160,7 @@ impl Scheduler {
         self.rerunning.first_key().copied()
     }
 
-    /// Returns whether any admitted job is open.
+    /// Returns whether any admitted job is unfinished.
     pub fn has_jobs(&self) -> bool {
         !self.work.is_empty()
     }
@@ -180,8 +180,8 @@ impl Scheduler {
         &mut self.workers
     }
 
-    /// Returns an open job that an agent may have worked on. If there is none, no open job refers to the agent.
-    pub(crate) fn open_job_known_to(&self, agent: AgentId) -> Option<JobId> {
+    /// Returns an unfinished job that an agent may have worked on. If there is none, no unfinished job refers to the agent.
+    pub(crate) fn unfinished_job_known_to(&self, agent: AgentId) -> Option<JobId> {
         let (oldest, newest) = self.workers[agent].jobs?;
         self.work.floor(&newest).map(|(job, _)| *job).filter(|job| *job >= oldest)
     }
@@ -203,7 +203,7 @@ impl Scheduler {
 
     /// Changes the states of a job's shards, and keeps the queue and the timers in step.
     pub(crate) fn update<T>(&mut self, id: JobId, job: &Job, change: impl FnOnce(&mut JobWork) -> T) -> T {
-        let work = self.work.get_mut(&id).expect("the job is open and admitted");
+        let work = self.work.get_mut(&id).expect("the job is unfinished and admitted");
 
         let old_backoff_end = work.next_backoff_end();
         let outcome = change(work);
@@ -225,12 +225,12 @@ impl Scheduler {
 
     /// Gives a job new work. The job gains no advantage from having been idle.
     fn arrive(&mut self, id: JobId, job: &Job, change: impl FnOnce(&mut JobWork)) {
-        change(self.work.get_mut(&id).expect("the job is open and admitted"));
+        change(self.work.get_mut(&id).expect("the job is unfinished and admitted"));
         self.list_parts(id, job, true);
     }
 
     fn list_parts(&mut self, id: JobId, job: &Job, is_arrival: bool) {
-        let work = self.work.get(&id).expect("the job is open and admitted");
+        let work = self.work.get(&id).expect("the job is unfinished and admitted");
         let describe = |(part, first)| (part, work.demand(job, first), work.smallest(part));
         let parts: Vec<_> = work.parts().filter(|_| !work.is_paused).map(describe).collect();
         self.queue.set_parts(id, &parts, is_arrival);
@@ -303,7 +303,7 @@ impl Scheduler {
         }
         let now = cluster.timeline().now().elapsed;
         let was_queued = self.queue.shapes_of(id).next().is_some();
-        let work = self.work.get_mut(&id).expect("the job is open and admitted");
+        let work = self.work.get_mut(&id).expect("the job is unfinished and admitted");
         // An escrow is routinely topped up in the batch in which it runs low. Such a job has not been idle, so it keeps
         // the share that it is owed.
         let is_arrival = work.starved_at != Some(now);

@@ -31,7 +31,7 @@ pub(super) struct Locality {
     holders: CowMap<(Digest, AgentId), ()>,
     /// The shared inputs of each agent, with those that were used recently in the second half.
     cached: CowMap<AgentId, Vec<Digest>>,
-    /// The number of each open job's shards that went to each region.
+    /// The number of each unfinished job's shards that went to each region.
     by_region: CowMap<(JobId, u32), u64>,
 }
 

@@ -4,7 +4,7 @@
 //!
 //! * An upload holds it until it is deleted. An *implicit* upload holds it only until a job uses it, and each job that
 //!   does holds it until the job is deleted.
-//! * An open job holds its inputs and everything that it writes. Until its manifest has been read, any blob may be one of
+//! * An unfinished job holds its inputs and everything that it writes. Until its manifest has been read, any blob may be one of
 //!   its inputs, so those that lose their last holder are *spared* until then.
 //! * A job that succeeded holds its outputs until the job is deleted.
 //! * So does a job with tasks, however it ended. Its outputs are all that it wrote.
@@ -112,9 +112,9 @@ pub struct Blobs {
     /// Those of them that are only implicit.
     unclaimed: CowMap<(Timestamp, (ProjectId, Digest)), ()>,
     of_tasks: TaskBlobs,
-    /// The blobs that each open job holds here for its additions, oldest first.
+    /// The blobs that each unfinished job holds here for its additions, oldest first.
     added: CowMap<JobId, VecDeque<Digest>>,
-    /// Open jobs that do not hold all the files in their manifest yet.
+    /// Unfinished jobs that do not hold all the files in their manifest yet.
     unlisted: CowMap<(ProjectId, JobId), ()>,
     /// The spared blobs, each with the newest of the jobs that may need it.
     spared: CowMap<(ProjectId, Digest), JobId>,
@@ -340,7 +340,7 @@ impl Blobs {
         }
     }
 
-    /// Has an open job hold blobs that the project has.
+    /// Has an unfinished job hold blobs that the project has.
     pub(crate) fn hold_inputs(&mut self, project: ProjectId, job: JobId, digests: &[Digest]) {
         for digest in digests {
             self.add_holder(project, *digest, job, false);

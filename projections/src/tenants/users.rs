@@ -96,7 +96,7 @@ pub struct Users {
     users: CowMap<UserId, User>,
     /// The users who have not been removed, by [`name_key`].
     names: CowMap<(ProjectId, Digest), UserId>,
-    /// The open jobs of removed users, each with the `user.removed` event.
+    /// The unfinished jobs of removed users, each with the `user.removed` event.
     orphans: CowMap<JobId, EventIndex>,
     keys: CowMap<KeyId, Key>,
     user_keys: CowMap<(UserId, KeyId), ()>,
@@ -154,7 +154,7 @@ impl Users {
         Some(self.get(key.user?)?.role)
     }
 
-    /// Returns the oldest open job whose owner has been removed.
+    /// Returns the oldest unfinished job whose owner has been removed.
     pub(crate) fn first_orphan(&self) -> Option<JobId> {
         self.orphans.first_key().copied()
     }

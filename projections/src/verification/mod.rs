@@ -193,7 +193,7 @@ impl Verification {
         self.jobs.insert(id, checks);
     }
 
-    /// Drops everything about an agent that no open job refers to, except a verdict against it.
+    /// Drops everything about an agent that no unfinished job refers to, except a verdict against it.
     pub(crate) fn forget_agent(&mut self, id: AgentId) {
         self.trust.forget_agent(id);
         self.spot_checks.forget_agent(id);

@@ -1,4 +1,4 @@
-//! Recalls: results that were taken out of an open job because an agent that contributed to them was discredited.
+//! Recalls: results that were taken out of an unfinished job because an agent that contributed to them was discredited.
 //!
 //! Recalled shards of finished stages are rerun alongside the current stage. Most of a dishonest agent's results are
 //! correct, so the stage usually adds up to the same bytes as before and the job carries on. Otherwise the later stages
@@ -43,7 +43,7 @@ impl Recall {
     }
 }
 
-/// The recalls of all open jobs. Most jobs have none.
+/// The recalls of all unfinished jobs. Most jobs have none.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Recalls {
     recalls: CowMap<JobId, Recall>,

@@ -102,7 +102,7 @@ impl SpotCheck {
     }
 }
 
-/// The samplers and open spot checks of all open jobs.
+/// The samplers and open spot checks of all unfinished jobs.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct SpotChecks {
     samplers: CowMap<(JobId, AgentId), Sampler>,

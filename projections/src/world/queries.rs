@@ -230,7 +230,7 @@ impl World {
         used
     }
 
-    /// Returns a shard's stage and its remaining cells, if its job is open and it can be resumed from a checkpoint.
+    /// Returns a shard's stage and its remaining cells, if its job is unfinished and it can be resumed from a checkpoint.
     pub(crate) fn remaining_cells<'w>(
         &'w self,
         id: JobId,
@@ -239,7 +239,7 @@ impl World {
     ) -> Option<(BoundStage<'w>, Range<u64>)> {
         let job = self
             .jobs
-            .open(id)
+            .unfinished(id)
             .filter(|job| u64::from(shard) < job.shard_count && job.adapter(adapters).reducer().is_some())?;
         let stage = job.bind(job.stage_number_of(shard), adapters);
         let cells = stage.adapter.resumable_cells(stage.spec, &stage.stage.plan_body, stage.stage.local(shard))?;

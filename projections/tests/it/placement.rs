@@ -274,7 +274,7 @@ fn thousands_of_jobs_with_one_deadline_fail_over_several_batches() {
     let before = hub.leader.head.batches;
     hub.advance(1_000, |_| ());
     assert!(hub.leader.head.batches > before + 1, "one batch should not fail all jobs");
-    assert_eq!(hub.leader.jobs.load(project).open_count, 0);
+    assert_eq!(hub.leader.jobs.load(project).unfinished_count, 0);
 }
 
 #[test]

@@ -96,7 +96,7 @@ impl Template {
         Ok(Template { document: accumulator.finish().context("the only shard is done")?, submitted, plan })
     }
 
-    /// Returns the facts that take every open job one step further, and submit and plan `new_count` more.
+    /// Returns the facts that take every unfinished job one step further, and submit and plan `new_count` more.
     fn next_batch(&self, world: &World, (agent, identity): (AgentId, &Identity), new_count: usize) -> Vec<Fact> {
         let mut facts = Vec::<Fact>::new();
         let chain = &world.aggregation.chains()[agent];

@@ -67,7 +67,7 @@ pub struct Cluster {
     due: BTreeSet<(Timestamp, AgentId)>,
     /// Agents with unsigned results.
     unsigned: BTreeSet<AgentId>,
-    open: BTreeSet<JobId>,
+    unfinished: BTreeSet<JobId>,
     pub jobs: BTreeMap<JobId, JobTimes>,
     /// Accepted results per project, excluding voided ones.
     pub accepted: BTreeMap<ProjectId, u64>,
@@ -87,7 +87,7 @@ impl Cluster {
             workers: BTreeMap::new(),
             due: BTreeSet::new(),
             unsigned: BTreeSet::new(),
-            open: BTreeSet::new(),
+            unfinished: BTreeSet::new(),
             jobs: BTreeMap::new(),
             accepted: BTreeMap::new(),
             attempts_started: 0,
@@ -140,7 +140,7 @@ impl Cluster {
 
     fn start(&mut self, job: JobId) -> JobId {
         self.jobs.insert(job, JobTimes { submitted: self.now, started: None, ended: None });
-        self.open.insert(job);
+        self.unfinished.insert(job);
         self.hub.run_effect(job);
         job
     }
@@ -152,14 +152,14 @@ impl Cluster {
     pub fn run_until(&mut self, is_done: impl Fn(&Cluster) -> bool) {
         let end = self.now.after(DurationMs(86_400_000));
         while !is_done(self) {
-            assert!(self.now < end, "jobs stalled: {:?}", self.open);
+            assert!(self.now < end, "jobs stalled: {:?}", self.unfinished);
             self.tick();
         }
     }
 
     /// Advances time until all jobs have succeeded.
     pub fn run(&mut self) {
-        self.run_until(|cluster| cluster.open.is_empty());
+        self.run_until(|cluster| cluster.unfinished.is_empty());
     }
 
     pub fn now(&self) -> Timestamp {
@@ -180,7 +180,7 @@ impl Cluster {
             self.begin_next(agent, at);
         }
         self.hub.batch(self.now, facts);
-        self.open.iter().for_each(|job| self.hub.run_effect(*job));
+        self.unfinished.iter().for_each(|job| self.hub.run_effect(*job));
         loop {
             let decisions = self.hub.take_decisions();
             if decisions.is_empty() {
@@ -233,7 +233,7 @@ impl Cluster {
                 *self.accepted.entry(project).or_default() -= e.shards.count();
             }
             Event::JobSucceeded(e) => {
-                self.open.remove(&e.job);
+                self.unfinished.remove(&e.job);
                 self.jobs.entry(e.job).and_modify(|times| times.ended = Some(self.now));
             }
             _ => {}

@@ -224,7 +224,7 @@ impl<F: Adapters> StateOnly<F> {
         let adapter = self.adapters.adapter(kind, *adapter_version).expect("the job was admitted with this adapter");
         let plan = &job.stages[usize::from(stage)].plan_body;
         let accumulators =
-            self.world.aggregation.accumulators().of_stage(id, stage).expect("an open job keeps its results");
+            self.world.aggregation.accumulators().of_stage(id, stage).expect("an unfinished job keeps its results");
         accumulators
             .merged(|bytes| adapter.reducer()?.decode_accumulator(spec, plan, bytes))
             .expect("accumulators can be decoded")

@@ -47,7 +47,7 @@ impl Invariant for AdditionsLeaveTheState {
 impl AdditionsLeaveTheState {
     fn check_state(&self, world: &World) -> Result<(), String> {
         for (id, additions) in &self.additions {
-            let Some(job) = world.jobs.open(*id) else { continue };
+            let Some(job) = world.jobs.unfinished(*id) else { continue };
             let ends = &self.outcomes.jobs[id].ends;
             let is_unfinished = |tasks: &Run| (tasks.first..=tasks.last).any(|task| !ends.contains_key(&task));
             let expected = Vec::from_iter(additions.iter().copied().filter(is_unfinished));

@@ -36,7 +36,7 @@ mod one_outcome_per_task;
 pub mod only_changed_tasks_run;
 mod only_unlimited_projects_overdraw;
 mod only_unstarted_tasks_move;
-mod open_jobs_keep_their_blobs;
+mod unfinished_jobs_keep_their_blobs;
 mod pay_within_cpu_time;
 mod preemptions_are_bounded;
 mod projection_matches_log;
@@ -170,7 +170,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(resources_within_capacity::ResourcesWithinCapacity::default()),
         Box::new(long_shards_run_once::LongShardsRunOnce::default()),
         Box::new(quota_matches_blobs::QuotaMatchesBlobs::default()),
-        Box::new(open_jobs_keep_their_blobs::OpenJobsKeepTheirBlobs::default()),
+        Box::new(unfinished_jobs_keep_their_blobs::UnfinishedJobsKeepTheirBlobs::default()),
         Box::new(files_match_blobs::FilesMatchBlobs::default()),
         Box::new(files_read_back::FilesReadBack),
         Box::new(jobs_stay_until_deleted::JobsStayUntilDeleted::default()),

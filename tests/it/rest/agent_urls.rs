@@ -63,7 +63,7 @@ async fn urls_work_by_range_and_end_with_the_lease() {
     assert_eq!(download(&node, &access, &[("range", "bytes=130-137")]).await.is(206).bytes, input[130..138]);
     attempt.failed("out-of-luck", "").await;
     assert_denied(&node, &access).await;
-    // The job is still open, and the same agent gets the shard again.
+    // The job is still unfinished, and the same agent gets the shard again.
     let retry = agent.attempt().await;
     download(&node, retry.assign.blobs.as_ref().expect("the job has inputs"), &[]).await.is(200);
     assert_denied(&node, &access).await;

@@ -89,7 +89,7 @@ async fn deleted_job_takes_only_its_own_files_and_leaves_the_ledger_intact() {
 }
 
 #[tokio::test]
-async fn open_job_holds_the_files_in_its_manifest() {
+async fn unfinished_job_holds_the_files_in_its_manifest() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let listed = upload(&client, npy_matrix(6, 5, |i, j| (i * i + j * i) as f64)).await;

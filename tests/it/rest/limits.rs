@@ -88,7 +88,7 @@ async fn requests_are_rate_limited_per_key() {
 async fn project_over_its_accumulator_quota_is_throttled_alone() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
-    // Without agents, the accumulators of open jobs add up.
+    // Without agents, the accumulators of unfinished jobs add up.
     let quota = json!({"accumulator_bytes": 200_000});
     client.send(Method::PUT, &format!("/v1/projects/{PROJECT}/quota"), &[], Some(quota)).await.is(200);
     for _ in 0..3 {

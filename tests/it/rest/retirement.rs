@@ -50,7 +50,7 @@ async fn retired_jobs_read_the_same_on_every_node_and_after_a_restart() {
     let open = Job::submit(&client, waiting.clone()).await;
     let cancelled = Job::submit(&client, waiting).await;
     client.post(&format!("/v1/jobs/{}/cancel", cancelled.id), json!({})).await.is(200);
-    until("the open job is queued", async || {
+    until("the unfinished job is queued", async || {
         (client.get(&format!("/v1/jobs/{}", open.id)).await.text("state") == "queued").then_some(())
     })
     .await;

@@ -146,7 +146,7 @@ async fn backlog_holds_up_only_the_submissions_of_its_owner() {
     job["spec"]["shards"] = json!(10_000);
     let is_refused = async || {
         let responses = futures::future::join_all([(); 10].map(|()| ben.post("/v1/jobs", job.clone()))).await;
-        responses.iter().any(|one| one.status == 429 && one.text("detail").contains("open jobs")).then_some(())
+        responses.iter().any(|one| one.status == 429 && one.text("detail").contains("unfinished jobs")).then_some(())
     };
     until("the project has too many jobs", is_refused).await;
     cluster.client().post("/v1/jobs", job).await.is(201);

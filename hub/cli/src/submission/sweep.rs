@@ -22,7 +22,7 @@ use std::time::Duration;
 
 /// How much of the jobs' name becomes part of their group's.
 const NAME_CHARS_MAX: usize = 32;
-/// How long a submission is retried. A large sweep has to wait until the project may have more open jobs.
+/// How long a submission is retried. A large sweep has to wait until the project may have more unfinished jobs.
 const RETRY_FOR: Duration = Duration::from_secs(600);
 
 /// A job that the hub has validated, and that has not been submitted yet.

@@ -19,9 +19,9 @@ impl<C: Connection> Session<'_, C> {
         }
         self.cached_at = Instant::now() + Duration::from_millis(CACHED_INTERVAL_MS_MIN);
         if let Some(project) = self.dispatcher.blobs.project_granted(&write_query, self.agent) {
-            // The answer must not depend on what an open job has written, which would reveal a spot check.
+            // The answer must not depend on what an unfinished job has written, which would reveal a spot check.
             self.hub.read(|world| {
-                let is_over = |job: JobId| job.0 <= world.head.events && world.jobs.open(job).is_none();
+                let is_over = |job: JobId| job.0 <= world.head.events && world.jobs.unfinished(job).is_none();
                 blobs.retain(|(job, digest)| is_over(*job) && world.tenants.blobs().visible(project, digest).is_none());
                 // The blobs of a job's tasks are deleted together, so no output has to be looked up on disk.
                 let of_tasks = world.tenants.blobs().of_tasks();

@@ -23,7 +23,7 @@ pub async fn allow(request: ApiRequest, Path((id, provider)): Path<(String, Stri
 
 /// Stops a provider's agents from running the project's commands.
 ///
-/// This applies to open jobs too: the tasks that those agents hold are stopped and requeued.
+/// This applies to unfinished jobs too: the tasks that those agents hold are stopped and requeued.
 #[utoipa::path(delete, path = "/v1/projects/{id}/providers/{provider}", operation_id = "disallowProvider", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name"), ("provider" = String, Path, description = "Provider ID or name")),
     responses((status = 200, body = Project)), security(("key" = ["set-policy"])))]

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The number of intervals between two probes of a working store, with and without open jobs. Stores charge by request.
+/// The number of intervals between two probes of a working store, with and without unfinished jobs. Stores charge by request.
 const PROBE_INTERVALS_BUSY: u32 = 5;
 const PROBE_INTERVALS_IDLE: u32 = 30;
 

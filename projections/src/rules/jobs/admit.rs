@@ -25,11 +25,11 @@ use forge_event::{
     JobReduced, JobSubmitted, ProjectId, RequestOrigin, Run, StagePlanned, Timestamp, UserId, Verify, limits,
 };
 
-/// The number of open jobs that every project may have. It may have more while fewer than this are waiting for a plan.
-pub const OPEN_JOBS_MIN: u64 = 100;
-/// The number of open jobs that every user may have, whatever their colleagues have submitted.
-const USER_OPEN_JOBS_MIN: usize = 20;
-/// Beyond [`OPEN_JOBS_MIN`] jobs, a project may submit only while fewer shards than this remain. The limit is on their
+/// The number of unfinished jobs that every project may have. It may have more while fewer than this are waiting for a plan.
+pub const UNFINISHED_JOBS_MIN: u64 = 100;
+/// The number of unfinished jobs that every user may have, whatever their colleagues have submitted.
+const USER_UNFINISHED_JOBS_MIN: usize = 20;
+/// Beyond [`UNFINISHED_JOBS_MIN`] jobs, a project may submit only while fewer shards than this remain. The limit is on their
 /// number rather than their length, because the number determines the hub's own load.
 pub const REMAINING_SHARDS_MAX: u64 = 200_000;
 /// Maximum number of stages of a job, not counting discarded ones.
@@ -254,17 +254,17 @@ pub fn check_project_limits(
 ) -> Admitted {
     let project = world.tenants.require(id)?;
     let load = world.jobs.load(id);
-    let ProjectLoad { open_count, unplanned_count, remaining_count, .. } = load;
+    let ProjectLoad { unfinished_count, unplanned_count, remaining_count, .. } = load;
     let name = &project.name;
     let too_many = |detail| Err(Rejection::TooManyJobs { detail });
     let over_quota = |detail| Err(Rejection::QuotaExceeded { detail });
-    let is_backlogged = unplanned_count >= OPEN_JOBS_MIN || remaining_count >= REMAINING_SHARDS_MAX;
+    let is_backlogged = unplanned_count >= UNFINISHED_JOBS_MIN || remaining_count >= REMAINING_SHARDS_MAX;
     let newest = world.jobs.of_project_before(id, JobId(u64::MAX)).map(|job| &world.jobs[job]);
     let mut own = newest.filter(|job| job.ended.is_none() && world.tenants.user_of(job.by.key) == user);
-    if open_count >= OPEN_JOBS_MIN && is_backlogged && own.nth(USER_OPEN_JOBS_MIN - 1).is_some() {
+    if unfinished_count >= UNFINISHED_JOBS_MIN && is_backlogged && own.nth(USER_UNFINISHED_JOBS_MIN - 1).is_some() {
         return too_many(format!(
-            "project `{name}` has {open_count} open jobs, with {remaining_count} shards remaining and {unplanned_count} jobs \
-             not yet planned; retry when some have finished"
+            "project `{name}` has {unfinished_count} unfinished jobs, with {remaining_count} shards remaining and \
+             {unplanned_count} jobs not yet planned; retry when some have finished"
         ));
     }
     if let Some(limit) =
@@ -297,8 +297,8 @@ pub fn check_project_limits(
     Ok(())
 }
 
-/// Returns the job that a client wants to act on, if it is open. `action` describes the request in the error.
-pub fn open_job<'w>(
+/// Returns the job that a client wants to act on, if it is unfinished. `action` describes the request in the error.
+pub fn unfinished_job<'w>(
     world: &'w World,
     by: Option<&RequestOrigin>,
     id: JobId,
@@ -306,7 +306,7 @@ pub fn open_job<'w>(
 ) -> Result<&'w Job, Rejection> {
     let job = world.jobs.get(id).filter(|job| world.tenants.require_access(by, job.project()).is_ok());
     let job = job.ok_or_else(|| Rejection::not_found(id))?;
-    job.require_open(action).map(|()| job)
+    job.require_unfinished(action).map(|()| job)
 }
 
 /// Checks a change to a job. The project and the labels of a retired job cannot be checked here. The node that proposes
@@ -332,7 +332,7 @@ pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Ti
 /// If a value is invalid, or if the job has finished and more than its name and labels would change.
 pub fn check_changes(job: &Job, changes: &[JobChange], at: Timestamp) -> Admitted {
     for change in changes.iter().filter(|change| !change.is_descriptive()) {
-        job.require_open("change the job")?;
+        job.require_unfinished("change the job")?;
         match change {
             JobChange::TimeLimit(limit) => tasks::time_limit::check(job, *limit)?,
             JobChange::Priority(priority) => check_priority(*priority)?,
@@ -385,7 +385,7 @@ pub fn effect_failed(world: &World, e: &EffectFailed) -> Admitted {
     };
     ensure(is_bounded, || Rejection::internal("the diagnostic is too long"))?;
     match e.effect {
-        EffectId::Check { job } => world.jobs.open(job).map(drop).ok_or(Rejection::EffectNotCurrent(e.effect)),
+        EffectId::Check { job } => world.jobs.unfinished(job).map(drop).ok_or(Rejection::EffectNotCurrent(e.effect)),
         _ => running_effect(world, e.effect, e.try_number).map(drop),
     }
 }

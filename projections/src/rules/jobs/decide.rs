@@ -14,7 +14,7 @@ use forge_event::{
 pub fn successes(d: &mut Decider<'_>) {
     for id in core::mem::take(&mut d.world.batch.reduced) {
         d.working_on(id);
-        let Some((job, result)) = d.world.jobs.open(id).and_then(|job| Some((job, job.result.as_ref()?))) else {
+        let Some((job, result)) = d.world.jobs.unfinished(id).and_then(|job| Some((job, job.result.as_ref()?))) else {
             continue;
         };
         // There was no room to check again everything that a discredited agent had confirmed.
@@ -36,7 +36,7 @@ pub fn successes(d: &mut Decider<'_>) {
 pub fn cancellations(d: &mut Decider<'_>) {
     while let Some((_, JobCancelRequested { job, reason })) = d.world.batch.cancel_requests.front().cloned() {
         d.working_on(job);
-        if d.world.jobs.open(job).is_some() {
+        if d.world.jobs.unfinished(job).is_some() {
             d.emit(JobCancelled { job, reason });
             release_escrow(d, job);
         }
@@ -74,7 +74,7 @@ pub fn fail_unless_misled(d: &mut Decider<'_>, job: JobId, failure: Failure) {
 
 /// Fails a job unless it has already finished.
 pub fn fail(d: &mut Decider<'_>, job: JobId, failure: Failure) {
-    if d.world.jobs.open(job).is_some() {
+    if d.world.jobs.unfinished(job).is_some() {
         d.emit(JobFailed { job, failure: failure.into() });
         release_escrow(d, job);
     }
@@ -84,7 +84,7 @@ pub fn fail(d: &mut Decider<'_>, job: JobId, failure: Failure) {
 pub fn admissions(d: &mut Decider<'_>) {
     for id in core::mem::take(&mut d.world.batch.planned) {
         d.working_on(id);
-        let Some(job) = d.world.jobs.open(id) else { continue };
+        let Some(job) = d.world.jobs.unfinished(id) else { continue };
         if let Some(failure) = too_large_task(d.world, job, job.current_stage().1) {
             fail(d, id, failure);
             continue;

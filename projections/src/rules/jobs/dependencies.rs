@@ -14,7 +14,7 @@ use forge_contract::limits::is_dependency_folder;
 use forge_event::limits::{DEPENDENCIES_MAX, INLINE_BYTES_MAX};
 use forge_event::{Dependency, Failure, JobSubmitted, ProjectId};
 
-/// Maximum number of dependencies of a project's open jobs together. It also bounds the number of jobs that are
+/// Maximum number of dependencies of a project's unfinished jobs together. It also bounds the number of jobs that are
 /// waiting, and so the cost of the event that ends a dependency.
 const PROJECT_DEPENDENCIES_MAX: u64 = 4096;
 /// An upper bound on the encoded size of a dependency without its folder.
@@ -78,7 +78,7 @@ pub fn admit(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted
     let count = world.jobs.load(e.project).dependency_count;
     ensure(count + e.after.len() as u64 <= PROJECT_DEPENDENCIES_MAX, || Rejection::TooManyJobs {
         detail: format!(
-            "the open jobs of project {} already have {count} dependencies, and the limit is \
+            "the unfinished jobs of project {} already have {count} dependencies, and the limit is \
              {PROJECT_DEPENDENCIES_MAX}; retry when some have finished",
             e.project
         ),

@@ -18,7 +18,7 @@ const ADVANCE_MS: (u128, u128) = (30_000, 1_000);
 /// Within those bounds, a top-up takes this fraction of what is left, so that all of a project's jobs run out together.
 const HEADROOM_DIVISOR: u128 = 4;
 
-/// The escrow of one open, planned and metered job. All amounts are in micro-credits.
+/// The escrow of one unfinished, planned and metered job. All amounts are in micro-credits.
 pub(crate) struct Escrow<'w> {
     world: &'w World,
     job: &'w Job,
@@ -30,9 +30,9 @@ pub(crate) struct Escrow<'w> {
 }
 
 impl<'w> Escrow<'w> {
-    /// Returns `None` unless the job is open, and is metered, and has a plan and a price.
+    /// Returns `None` unless the job is unfinished, and is metered, and has a plan and a price.
     pub fn of(world: &'w World, id: JobId) -> Option<Escrow<'w>> {
-        let job = world.jobs.open(id)?;
+        let job = world.jobs.unfinished(id)?;
         let times = job.tasks()?.times;
         let price = world.ledger.price_of(job)?;
         let meter = world.scheduler.attempts().meter(id);

@@ -6,7 +6,7 @@ use crate::jobs::Job;
 use crate::world::World;
 use forge_event::{CreditReserved, CreditLimit, Credits, Expense, Failure, JobId, ProjectId};
 
-/// Returns the price of an open job's current stage, including the spot checks that its client pays for.
+/// Returns the price of an unfinished job's current stage, including the spot checks that its client pays for.
 ///
 /// Returns `None` if the job has no plan or no price.
 pub(crate) fn stage_price(world: &World, id: JobId) -> Option<Credits> {

@@ -112,7 +112,7 @@ fn could_end_pause(world: &World, pool: &Pool, now: Elapsed) -> bool {
     world.agents.losses().paused_for(now) >= PAUSE_MAX
         && world.agents.connected_count() == 0
         && stuck.take(SHAPES_SEEN_MAX).any(|grant| {
-            let job = world.jobs.open(grant.job).filter(|job| job.paused.is_none());
+            let job = world.jobs.unfinished(grant.job).filter(|job| job.paused.is_none());
             job.is_some_and(|job| !world.samples_for(pool, &job.demand(grant.shards.0[0].first)).is_empty())
         })
 }
@@ -120,7 +120,7 @@ fn could_end_pause(world: &World, pool: &Pool, now: Elapsed) -> bool {
 /// Returns whether a job waits for a spot check that a pool's machine could carry out, and no connected agent can.
 fn could_confirm(world: &World, pool: &Pool) -> bool {
     let checks = world.verification.spot_checks();
-    let jobs = checks.jobs().filter(|id| world.jobs.open(*id).is_some_and(|job| job.paused.is_none()));
+    let jobs = checks.jobs().filter(|id| world.jobs.unfinished(*id).is_some_and(|job| job.paused.is_none()));
     let mut suitable = jobs.take(ITEMS_SEEN_MAX / JOB_CHECKS_SEEN_MAX).filter_map(|job| {
         checks.of_job(job).take(JOB_CHECKS_SEEN_MAX).find(|(shard, check)| {
             check.is_required
@@ -171,7 +171,7 @@ impl Count<'_> {
     fn add_part(&mut self, id: JobId, part: Part, samples: &[Cow<'_, Sample>], room: &Room) {
         let world = self.world;
         let job = &world.jobs[id];
-        let work = world.scheduler.work(id).expect("a queued job is open");
+        let work = world.scheduler.work(id).expect("a queued job is unfinished");
         for (first, count) in alike_shards(job, work, part, room).take(self.items_left) {
             self.items_left -= 1;
             let demand = work.demand(job, first);

@@ -142,7 +142,7 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
         }
     }
 
-    results.retain(|result| world.jobs.open(result.lease.job).is_some());
+    results.retain(|result| world.jobs.unfinished(result.lease.job).is_some());
     let of = |outcome| {
         let results = results.iter().filter(move |result| result.outcome == outcome);
         results.map(move |&UnsignedResult { lease, digest, received, ref inline, .. }| {

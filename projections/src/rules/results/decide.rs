@@ -42,7 +42,7 @@ fn judge(
     adapters: &dyn Adapters,
 ) -> Result<Class, ResultRejection> {
     let lease = result.lease;
-    world.jobs.open(lease.job).ok_or(ResultRejection::Closed)?;
+    world.jobs.unfinished(lease.job).ok_or(ResultRejection::Closed)?;
     let is_done = || world.scheduler.work(lease.job).is_some_and(|work| work.is_accepted(lease.shard));
     match world.scheduler.leases().find(agent, lease).map(|grant| grant.role.is_work()) {
         // With a lease, this means that another agent won the race earlier in this batch.
@@ -84,7 +84,7 @@ pub fn void_unsigned(d: &mut Decider<'_>) {
         }
         for ((job, attempt, is_requeued), accruals) in groups {
             d.working_on(job);
-            if is_requeued && d.world.jobs.open(job).is_some() {
+            if is_requeued && d.world.jobs.unfinished(job).is_some() {
                 let shards = Runs::ascending(accruals.keys().copied());
                 requeue(d, ShardRequeued { job, shards, reason: RequeueReason::Voided, attempt }, agent, None);
             }

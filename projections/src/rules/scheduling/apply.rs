@@ -163,7 +163,7 @@ fn may_hand_back(world: &World, e: &ShardReportedFailed) -> bool {
     world.jobs[e.job].has_tasks() && !e.shards.iter().any(|task| is_at_limit(task) || has_started(task))
 }
 
-/// Changes the history of a shard of an open job.
+/// Changes the history of a shard of an unfinished job.
 pub fn amend_history<T>(world: &mut World, id: JobId, shard: ShardIndex, change: impl FnOnce(&mut History) -> T) -> T {
     let job = &world.jobs[id];
     world.scheduler.update(id, job, |work| work.amend(job, shard, change))

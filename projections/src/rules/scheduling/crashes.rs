@@ -16,7 +16,7 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
     for &lease @ LeaseId { job, shard, attempt } in &e.crashed {
         world.working_on(job);
         let setbacks = &world.scheduler.history(job, shard).setbacks;
-        let is_live = world.scheduler.leases().holds(agent, lease) && world.jobs.open(job).is_some();
+        let is_live = world.scheduler.leases().holds(agent, lease) && world.jobs.unfinished(job).is_some();
         let was_revoked = setbacks.lost.contains(&(agent, attempt));
         let ran_alone = e.crashed.len() == 1 && (is_live || was_revoked);
         let is_guilty = ran_alone && setbacks.is_suspect() && witnesses(world, job, shard)(agent);

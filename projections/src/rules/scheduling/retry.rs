@@ -32,7 +32,7 @@ const OVERSIZED_RESULT: [FailureCode; 2] = [FailureCode::HubMemoryExceeded, Fail
 /// Requeues the shards of all leases that ended without a result, unless their job has finished.
 pub fn requeue_ended_leases(d: &mut Decider<'_>) {
     while let Some(ended) = d.world.batch.ended_leases.front().cloned() {
-        match d.world.jobs.open(ended.requeue.job) {
+        match d.world.jobs.unfinished(ended.requeue.job) {
             Some(_) => requeue(d, ended.requeue, ended.agent, ended.reported),
             None => drop(d.world.batch.ended_leases.pop_front()),
         }
@@ -139,7 +139,7 @@ pub fn failed_by(world: &World, job: JobId, shard: ShardIndex) -> &[AgentId] {
 
 /// Returns the connected agents that can be given a shard, now or later.
 pub fn candidates(world: &World, job: JobId, shard: ShardIndex) -> impl Iterator<Item = AgentId> {
-    let demand = world.scheduler.work(job).expect("the job is open and admitted").demand(&world.jobs[job], shard);
+    let demand = world.scheduler.work(job).expect("the job is unfinished and admitted").demand(&world.jobs[job], shard);
     candidates_for(world, demand)
 }
 

@@ -22,7 +22,7 @@ pub fn lost_races(d: &mut Decider<'_>) {
     while let Some(first) = d.world.batch.lost_races.front().copied() {
         let agent = first.agent;
         let LeaseId { job, attempt, .. } = first.lease;
-        if d.world.jobs.open(job).is_none() {
+        if d.world.jobs.unfinished(job).is_none() {
             // All of the job's leases are about to be revoked anyway.
             d.world.batch.lost_races.pop_front();
             continue;
@@ -61,7 +61,7 @@ pub fn leases_of_finished_jobs(d: &mut Decider<'_>) {
     });
 }
 
-/// Stops one attempt at a task of an open job, pays for the time that it has run, and requeues the task.
+/// Stops one attempt at a task of an unfinished job, pays for the time that it has run, and requeues the task.
 pub fn stop(d: &mut Decider<'_>, agent: AgentId, LeaseId { job, shard, attempt }: LeaseId, reason: RevokeReason) {
     d.emit(LeaseRevoked { job, agent, shards: Runs::one(shard), attempt, reason });
     metering::cover_unpaid(d);

@@ -170,7 +170,7 @@ fn offer_untouched(
 ) -> Offer {
     let world = &*d.world;
     let job = &world.jobs[id];
-    let work = world.scheduler.work(id).expect("a queued job is open");
+    let work = world.scheduler.work(id).expect("a queued job is unfinished");
     let (_, from) = lane.start_of(id, Part::Untouched);
     let Some(mut run) = work.untouched().first_fitting(from, &lane.room) else { return Offer::Nothing };
     if job.submitted.recheck.is_some() {
@@ -207,7 +207,7 @@ fn offer_untouched(
 fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max: u64) -> Offer {
     let world = &*d.world;
     let job = &world.jobs[id];
-    let work = world.scheduler.work(id).expect("a queued job is open");
+    let work = world.scheduler.work(id).expect("a queued job is unfinished");
     let from = lane.start_of(id, part);
     let mut retries = work.retries(part, from, &lane.room).peekable();
     let Some(&(ready_at, first)) = retries.peek() else { return Offer::Nothing };
@@ -250,7 +250,7 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
 /// Returns a test of whether a queued shard's history allows an agent to have its next attempt.
 fn may_retry(d: &Decider<'_>, id: JobId, shard: ShardIndex, demand: &Demand) -> impl Fn(AgentId) -> bool {
     let world = &*d.world;
-    let work = world.scheduler.work(id).expect("a queued job is open");
+    let work = world.scheduler.work(id).expect("a queued job is unfinished");
     let setbacks = &work.history(shard).setbacks;
     let avoids_until = work.wait(shard).expect("the shard is queued").avoids_until;
     let is_witness = crashes::witnesses(world, id, shard);

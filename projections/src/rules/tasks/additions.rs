@@ -7,7 +7,7 @@ use crate::adapter::{Adapters, TaskAdapter};
 use crate::jobs::{AddedStage, Addition, AdditionSummary, Job, Stage, patched_spec};
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::blobs;
-use crate::rules::jobs::admit::open_job;
+use crate::rules::jobs::admit::unfinished_job;
 use crate::rules::jobs::obstacle::{check_schedulable, too_large_task};
 use crate::world::{RetiredChange, World};
 use alloc::format;
@@ -25,7 +25,7 @@ const UNFINISHED_BYTES_MAX: usize = 16 << 20;
 const PARAMETERS_MAX: usize = 256;
 
 pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters: &dyn Adapters) -> Admitted {
-    let job = open_job(world, by, e.job, ACTION)?;
+    let job = unfinished_job(world, by, e.job, ACTION)?;
     ensure(u64::from(e.first) == job.shard_count, || Rejection::NotNextTask { first: e.first, next: job.shard_count })?;
     job.require_room_for_tasks()?;
     check_limits(job, e)?;

@@ -38,7 +38,7 @@ pub fn abandon(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
 /// The first tasks are those with the lowest numbers. The first to finish could be a few bad rows among long tasks that are running well.
 fn cannot_start(world: &World, id: JobId) -> bool {
     let job = &world.jobs[id];
-    let work = world.scheduler.work(id).expect("only tasks of open jobs are abandoned");
+    let work = world.scheduler.work(id).expect("only tasks of unfinished jobs are abandoned");
     job.tasks().is_some_and(|tasks| tasks.policy.max_failures.is_none())
         && job.task_times().is_empty()
         && job.task_counts().succeeded == 0

@@ -7,7 +7,7 @@ use super::rows;
 use crate::jobs::Progress;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::decide::Decider;
-use crate::rules::jobs::admit::open_job;
+use crate::rules::jobs::admit::unfinished_job;
 use crate::rules::jobs::apply::advance;
 use crate::rules::scheduling::revoke;
 use crate::scheduler::ShardState;
@@ -24,7 +24,7 @@ const PIECES_MAX: usize = 16_384;
 
 pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksCancelRequested) -> Admitted {
     const ACTION: &str = "cancel the tasks";
-    let job = open_job(world, by, e.job, ACTION)?;
+    let job = unfinished_job(world, by, e.job, ACTION)?;
     let work = world.scheduler.work(e.job).filter(|_| job.has_tasks());
     let work = work.ok_or_else(|| {
         Rejection::invalid_transition(ACTION, "the job has no queued or running tasks; cancel the whole job")
@@ -55,7 +55,7 @@ pub fn cancel_requested(d: &mut Decider<'_>) {
     for job in jobs {
         d.working_on(job);
         for (agent, lease) in stoppable(d.world, job) {
-            if !d.is_full() && d.world.jobs.open(job).is_some() {
+            if !d.is_full() && d.world.jobs.unfinished(job).is_some() {
                 revoke::stop(d, agent, lease, RevokeReason::Cancelled);
             }
         }

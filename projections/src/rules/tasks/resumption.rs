@@ -19,7 +19,7 @@ const ANNOUNCEMENT_TIME: DurationMs = DurationMs(10_000);
 impl World {
     /// Returns the job that a retry resumes, if a connected agent may yet deliver a checkpoint of that job.
     pub fn awaited_checkpoints(&self, retry: JobId, now: Timestamp) -> Option<JobId> {
-        let job = self.jobs.open(retry).filter(|job| job.stages.is_empty() && job.awaited.is_empty())?;
+        let job = self.jobs.unfinished(retry).filter(|job| job.stages.is_empty() && job.awaited.is_empty())?;
         let earlier = job.resumed_dependency()?;
         let is_awaited = |attempt: &Interrupted| {
             let agent = self.agents.get(attempt.record.agent).filter(|agent| agent.session.is_some());
@@ -52,7 +52,7 @@ pub fn saving(world: &mut World, e: &AttemptSaving) {
 
 pub fn admit_part(world: &World, e: &TasksResumed) -> Admitted {
     let stale = || Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 });
-    let job = world.jobs.open(e.job).filter(|job| job.stages.is_empty() && job.awaited.is_empty()).ok_or_else(stale)?;
+    let job = world.jobs.unfinished(e.job).filter(|job| job.stages.is_empty() && job.awaited.is_empty()).ok_or_else(stale)?;
     let recorded = &job.reused.checkpoints;
     ensure(recorded.last().zip(e.checkpoints.first()).is_none_or(|(last, next)| last.task < next.task), stale)?;
     let is_ascending = e.checkpoints.is_sorted_by(|a, b| a.task < b.task);

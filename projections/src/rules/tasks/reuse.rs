@@ -19,7 +19,7 @@ pub fn admit(e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
 
 pub fn admit_part(world: &World, e: &TasksReused) -> Admitted {
     let stale = || Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 });
-    let job = world.jobs.open(e.job).filter(|job| job.stages.is_empty() && job.awaited.is_empty()).ok_or_else(stale)?;
+    let job = world.jobs.unfinished(e.job).filter(|job| job.stages.is_empty() && job.awaited.is_empty()).ok_or_else(stale)?;
     let recorded = &job.reused.tasks.0;
     let is_new = recorded.last().zip(e.ranges.first()).is_none_or(|(run, range)| run.last < range.tasks.first);
     ensure(is_new, stale)?;
@@ -31,7 +31,7 @@ pub fn admit_part(world: &World, e: &TasksReused) -> Admitted {
     })
 }
 
-/// The dependency cannot be deleted while the job is open, so it still has all the rows and blobs that the ranges name.
+/// The dependency cannot be deleted while the job is unfinished, so it still has all the rows and blobs that the ranges name.
 pub fn apply_part(world: &mut World, e: &TasksReused) {
     let (earlier, _) = world.jobs[e.job].reused_dependency().expect("admitted with this dependency");
     for range in &e.ranges {

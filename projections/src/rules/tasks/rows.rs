@@ -253,7 +253,7 @@ pub fn requeue_reruns(d: &mut Decider<'_>) {
     while let Some(job) = d.world.scheduler.first_rerunning_job()
         && !d.is_full()
     {
-        let work = d.world.scheduler.work(job).expect("only open jobs have tasks to run again");
+        let work = d.world.scheduler.work(job).expect("only unfinished jobs have tasks to run again");
         let (_, first) = work.reruns().next().expect("the job has a task to run again");
         let alike =
             work.reruns().take(RERUNS_PER_BATCH_MAX).map_while(|(task, rerun)| (rerun == first).then_some(task));

@@ -2,7 +2,7 @@
 //!
 //! In the order in which they act: [`sampling`] chooses results, [`spot_checks`] opens and closes checks, [`assign`] finds
 //! agents for them, [`verdicts`] compares the answers, [`trust`] promotes and demotes agents, and [`recall`] takes a
-//! discredited agent's results out of open jobs. [`outsiders`] says who can confirm a result, and [`doubts`] traces a
+//! discredited agent's results out of unfinished jobs. [`outsiders`] says who can confirm a result, and [`doubts`] traces a
 //! failure to the results that may have caused it.
 
 pub(super) mod assign;

@@ -21,10 +21,10 @@ pub fn is_outsider(world: &World, witness: AgentId, agent: AgentId) -> bool {
     witness != agent && (world.agents[witness].anchor || world.agents[witness].provider != world.agents[agent].provider)
 }
 
-/// Returns what an agent needs to reproduce the result of a shard of an open job.
+/// Returns what an agent needs to reproduce the result of a shard of an unfinished job.
 pub fn demand_of_check(world: &World, id: JobId, shard: ShardIndex) -> Cow<'_, Demand> {
     let job = &world.jobs[id];
-    let mut demand = world.scheduler.work(id).expect("the job is open and admitted").demand(job, shard);
+    let mut demand = world.scheduler.work(id).expect("the job is unfinished and admitted").demand(job, shard);
     if !job.builds().is_empty() {
         demand.to_mut().required.software.extend_from_slice(job.builds());
     }

@@ -1,4 +1,4 @@
-//! Taking a discredited agent's results out of open jobs, and repairing the stages that were planned from them.
+//! Taking a discredited agent's results out of unfinished jobs, and repairing the stages that were planned from them.
 
 use super::spot_checks;
 use crate::adapter::Adapters;
@@ -20,7 +20,7 @@ use forge_event::{
 /// Maximum number of runs of recalled shards that one event requeues.
 const REQUEUED_RUNS_MAX: usize = 1024;
 
-/// Recalls what an agent has contributed to all open jobs: its results, and its confirmations of other results.
+/// Recalls what an agent has contributed to all unfinished jobs: its results, and its confirmations of other results.
 pub fn recall_everything(world: &mut World, agent: AgentId, adapters: &dyn Adapters) {
     spot_checks::recheck_witnessed(world, agent);
     for job in world.scheduler.all_work().map(|(job, _)| job).collect::<Vec<_>>() {
@@ -34,7 +34,7 @@ pub fn recall_everything(world: &mut World, agent: AgentId, adapters: &dyn Adapt
 /// Unsigned results are not affected. A removed agent can no longer sign them, so they are voided as usual.
 pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &dyn Adapters) {
     world.working_on(id);
-    let job = world.jobs.open(id).filter(|job| job.result.is_none() && job.hold.is_some() && job.is_verifiable());
+    let job = world.jobs.unfinished(id).filter(|job| job.result.is_none() && job.hold.is_some() && job.is_verifiable());
     let Some(job) = job else { return };
     let stages: Vec<u16> = job.valid_stages().map(|(number, _)| number).collect();
     for grant in world.scheduler.leases().of(agent).iter().filter(|grant| grant.job == id) {
@@ -62,7 +62,7 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
 
 /// Reconstructs which shards of a stage have folded results, for a stage whose single accumulator does not record them.
 fn folded_shards(world: &World, id: JobId, stage: Run) -> ShardSet {
-    let mut folded = world.scheduler.work(id).expect("the job is open and admitted").done().within(stage);
+    let mut folded = world.scheduler.work(id).expect("the job is unfinished and admitted").done().within(stage);
     let unsigned = world.aggregation.chains().awaiting_signature(id).map(|result| one(result.lease.shard));
     for run in unsigned.chain(world.verification.recalls().of_job(id).into_iter().flat_map(|recall| recall.unqueued()))
     {
@@ -94,7 +94,7 @@ fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
         return;
     }
     // Shards of which only the first cells were dropped are still pending or running.
-    let work = world.scheduler.work(id).expect("the job is open and admitted");
+    let work = world.scheduler.work(id).expect("the job is unfinished and admitted");
     for shard in
         world.aggregation.partial_shards().resumed(id).filter(|shard| dropped.contains(*shard)).collect::<Vec<_>>()
     {
@@ -113,7 +113,7 @@ fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
 }
 
 fn mark_recalled(world: &mut World, id: JobId, shards: &Runs) {
-    let last_attempt = world.scheduler.work(id).expect("the job is open and admitted").last_attempt;
+    let last_attempt = world.scheduler.work(id).expect("the job is unfinished and admitted").last_attempt;
     world.verification.recalls_mut().add(id, shards, last_attempt, world.batch.index);
     spot_checks::forget(world, id, shards);
 }

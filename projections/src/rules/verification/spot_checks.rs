@@ -147,7 +147,7 @@ pub fn is_awaiting_checks(world: &World, id: JobId) -> bool {
 
 /// Finishes a job's stage if all of its results are folded and none is waiting to be checked or compared.
 pub fn try_finish_stage(world: &mut World, id: JobId) {
-    if !world.jobs.open(id).is_some_and(|job| job.is_complete()) {
+    if !world.jobs.unfinished(id).is_some_and(|job| job.is_complete()) {
         return;
     }
     let last_sample = world.verification.spot_checks_mut().flush_samplers(id, world.batch.random());

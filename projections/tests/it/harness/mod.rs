@@ -353,7 +353,7 @@ impl Hub {
             .aggregation
             .accumulators()
             .of_stage(job, stage)
-            .expect("an open job should have an accumulator for each stage");
+            .expect("an unfinished job should have an accumulator for each stage");
         accumulator.merged(|bytes| ADAPTERS.decode_accumulator(&[], &[], bytes)).expect("the accumulator should decode")
     }
 

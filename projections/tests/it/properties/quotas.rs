@@ -9,7 +9,7 @@ use forge_event::{
 use forge_projections::Rejection;
 use forge_projections::explain::Explainer;
 use forge_projections::explain::Reason;
-use forge_projections::rules::{OPEN_JOBS_MIN, REMAINING_SHARDS_MAX};
+use forge_projections::rules::{UNFINISHED_JOBS_MIN, REMAINING_SHARDS_MAX};
 
 /// Returns a hub with a project, a submitted job of `shards` shards, and an agent that has not joined yet.
 fn with_job(shards: u64) -> (Hub, ProjectId, JobId, AgentId) {
@@ -221,14 +221,14 @@ fn job_over_the_accumulator_budget_is_rejected_at_submission() {
 }
 
 #[test]
-fn submission_is_rejected_while_too_many_jobs_are_open() {
+fn submission_is_rejected_while_too_many_jobs_are_unfinished() {
     let (mut hub, project, first, agent) = with_job(REMAINING_SHARDS_MAX);
     hub.issue(project, 1_000_000_000_000);
     let submit = |hub: &mut Hub, project, count: u64| {
         let facts = (0..count).map(|_| hub.api_fact(Hub::submission(project, 1))).collect();
         hub.batch(facts)
     };
-    submit(&mut hub, project, OPEN_JOBS_MIN - 1).unwrap();
+    submit(&mut hub, project, UNFINISHED_JOBS_MIN - 1).unwrap();
     assert!(
         matches!(submit(&mut hub, project, 1), Err(Rejection::TooManyJobs { .. })),
         "unplanned jobs should count against the limit"

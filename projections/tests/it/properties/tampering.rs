@@ -82,8 +82,8 @@ fn jobs_of_a_superseded_adapter_version_are_reported_without_a_panic() {
         if errors.is_empty() {
             errors.extend(upgraded.fold(RecordedBatch::new(&batch, &frame), &Upgraded).err());
         }
-        let has_open_job = old.jobs.iter().any(|(_, job)| job.ended.is_none());
-        assert_eq!(old.check_open_jobs(&Upgraded).is_err(), has_open_job, "snapshot at index {}", old.head.events);
+        let has_unfinished_job = old.jobs.iter().any(|(_, job)| job.ended.is_none());
+        assert_eq!(old.check_unfinished_jobs(&Upgraded).is_err(), has_unfinished_job, "snapshot at index {}", old.head.events);
     }
     assert!(matches!(errors[..], [Incompatible::Adapter { version: 1, .. }]), "{errors:?}");
 

@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use forge_event::{
     Capabilities, Credits, CreditIssued, DurationMs, JobSubmitted, ProjectCreated, ProjectId, Requirements, Verify,
 };
-use forge_projections::rules::{OPEN_JOBS_MIN, REMAINING_SHARDS_MAX};
+use forge_projections::rules::{UNFINISHED_JOBS_MIN, REMAINING_SHARDS_MAX};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ fn busy_cluster(agent_count: usize, request_count: usize) -> Result<Hub> {
     })?;
     let shard_count = SHARD_COUNT / request_count as u64;
     // This keeps each project within its limit of unfinished jobs.
-    let jobs_per_project = OPEN_JOBS_MIN.max(REMAINING_SHARDS_MAX / shard_count) as usize;
+    let jobs_per_project = UNFINISHED_JOBS_MIN.max(REMAINING_SHARDS_MAX / shard_count) as usize;
     let mut project = ProjectId::default();
     for number in 0..request_count {
         if number.is_multiple_of(jobs_per_project) {

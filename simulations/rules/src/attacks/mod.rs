@@ -150,7 +150,7 @@ struct Simulation {
     due: BTreeSet<(Timestamp, AgentId)>,
     /// Agents with unsigned results.
     unsigned: BTreeSet<AgentId>,
-    open_jobs: BTreeSet<JobId>,
+    unfinished_jobs: BTreeSet<JobId>,
     submitted_shards: u64,
     adversary: Adversary,
     rng: SimRng,
@@ -180,7 +180,7 @@ impl Simulation {
             workers: BTreeMap::new(),
             due: BTreeSet::new(),
             unsigned: BTreeSet::new(),
-            open_jobs: BTreeSet::new(),
+            unfinished_jobs: BTreeSet::new(),
             submitted_shards: 0,
             adversary: Adversary::new(&scenario),
             rng: SimRng::of(scenario.seed, "jobs and agents"),
@@ -223,7 +223,7 @@ impl Simulation {
 
     fn is_done(&self) -> bool {
         self.submitted_shards >= self.scenario.agents as u64 * self.scenario.shards_per_agent
-            && self.open_jobs.is_empty()
+            && self.unfinished_jobs.is_empty()
     }
 
     /// Submits jobs until there is enough queued work for all agents.
@@ -241,7 +241,7 @@ impl Simulation {
                 (self.scenario.rare_agents > 0 && size <= SMALL_JOB).then(|| RARE_CLASS.into());
             let job = JobId::from_event(self.hub.request(submitted.into()));
             self.hub.run_effect(job);
-            self.open_jobs.insert(job);
+            self.unfinished_jobs.insert(job);
             self.submitted_shards += size;
         }
     }
@@ -251,7 +251,7 @@ impl Simulation {
         let mut facts = self.signatures();
         facts.extend(self.responses());
         self.hub.batch(self.now, facts);
-        self.open_jobs.iter().for_each(|job| self.hub.run_effect(*job));
+        self.unfinished_jobs.iter().for_each(|job| self.hub.run_effect(*job));
         loop {
             let decisions = self.hub.take_decisions();
             if decisions.is_empty() {
@@ -364,7 +364,7 @@ impl Simulation {
                 self.enrol(1, if self.scenario.returning { kind } else { Kind::Honest }, false);
             }
             Event::JobSucceeded(e) => {
-                self.open_jobs.remove(&e.job);
+                self.unfinished_jobs.remove(&e.job);
                 let job = self.hub.world.jobs.get(e.job).expect("job just succeeded");
                 let document = job.result.as_ref().and_then(|result| result.document.as_deref());
                 self.outcome.wrong += marked::read_count(document.expect("small documents are in the state"));
@@ -374,7 +374,7 @@ impl Simulation {
                 self.outcome.reported_wrong_max += limit * job.shard_count as f64;
             }
             Event::JobFailed(e) => {
-                self.open_jobs.remove(&e.job);
+                self.unfinished_jobs.remove(&e.job);
                 self.outcome.failed_jobs += 1;
             }
             _ => {}
@@ -391,7 +391,7 @@ impl Simulation {
         });
         self.outcome.honest_distrusted = distrusted.count() as u64;
         self.outcome.honest = honest.count() as u64;
-        self.outcome.stalled_jobs = self.open_jobs.len() as u64;
+        self.outcome.stalled_jobs = self.unfinished_jobs.len() as u64;
         Outcome { rederived: self.hub.replay(), ..self.outcome }
     }
 }

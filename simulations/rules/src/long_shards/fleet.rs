@@ -71,7 +71,7 @@ pub struct Fleet {
     verify: Verify,
     pub jobs: BTreeMap<JobId, JobRecord>,
     /// The jobs that have neither succeeded nor failed.
-    pub open: BTreeSet<JobId>,
+    pub unfinished: BTreeSet<JobId>,
     /// The job whose shards stallers claim to be working on for ever. They run all others, to keep their trust level.
     pub victim: Option<JobId>,
     pub renewal_count: u64,
@@ -91,7 +91,7 @@ impl Fleet {
             agents: BTreeMap::new(),
             verify,
             jobs: BTreeMap::new(),
-            open: BTreeSet::new(),
+            unfinished: BTreeSet::new(),
             victim: None,
             renewal_count: 0,
             queue_wait_max: DurationMs(0),
@@ -143,7 +143,7 @@ impl Fleet {
         let succeeded = None;
         let record = JobRecord { shards, submitted: self.now, started, succeeded, run_count: 0, result_count: 0 };
         self.jobs.insert(job, record);
-        self.open.insert(job);
+        self.unfinished.insert(job);
         self.hub.run_effect(job);
         job
     }
@@ -204,7 +204,7 @@ impl Fleet {
         let facts: Vec<Fact> = ids.iter().flat_map(|id| self.messages(*id)).collect();
         if !facts.is_empty() || self.hub.world.next_decision_time().is_some_and(|at| at <= self.now) {
             self.hub.batch(self.now, facts);
-            self.open.iter().for_each(|job| self.hub.run_effect(*job));
+            self.unfinished.iter().for_each(|job| self.hub.run_effect(*job));
             ids.iter().for_each(|id| self.adopt_leases(*id));
         }
         let decisions = self.hub.take_decisions();
@@ -278,10 +278,10 @@ impl Fleet {
                 self.job_mut(e.job).result_count -= e.results.iter().map(|paid| paid.shards.count()).sum::<u64>();
             }
             Event::JobSucceeded(e) => {
-                self.open.remove(&e.job);
+                self.unfinished.remove(&e.job);
                 self.job_mut(e.job).succeeded = Some(self.now);
             }
-            Event::JobFailed(e) => drop(self.open.remove(&e.job)),
+            Event::JobFailed(e) => drop(self.unfinished.remove(&e.job)),
             _ => {}
         }
     }

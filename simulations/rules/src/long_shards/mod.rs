@@ -74,8 +74,8 @@ pub fn run_mixed(seed: u64, verify: Verify) -> Mixed {
     let mut disconnect_count = 0;
     let mut short_job_at = began;
     let mut is_first_result = true;
-    while !fleet.open.is_empty() && seconds(fleet.now.since(began)) < 8 * SIX_HOURS_S {
-        let mut is_due = |every_s| fleet.open.contains(&long) && rng.below(every_s) == 0;
+    while !fleet.unfinished.is_empty() && seconds(fleet.now.since(began)) < 8 * SIX_HOURS_S {
+        let mut is_due = |every_s| fleet.unfinished.contains(&long) && rng.below(every_s) == 0;
         let short_job = is_due(SHORT_JOB_EVERY_S);
         let leader_kill = is_due(LEADER_KILL_EVERY_S);
         let disconnect = is_due(DISCONNECT_EVERY_S);

@@ -49,7 +49,7 @@ pub fn assert_outlasting_tasks_wait(world: &World, engine: &Engine, job: JobId, 
     assert_eq!(engine.machines.len(), 0, "machines run for tasks that cannot finish");
     let of_tasks = (0..task_count as ShardIndex).map(|shard| Explainer(world).shard(ShardId { job, shard }, true));
     for explanation in of_tasks.chain([Explainer(world).job(job, true)]) {
-        let explanation = explanation.expect("the job is open");
+        let explanation = explanation.expect("the job is unfinished");
         assert_eq!(explanation.reason, Reason::OutlastsAgents, "{}: {}", explanation.subject, explanation.headline);
     }
 }

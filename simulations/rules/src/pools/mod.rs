@@ -172,7 +172,7 @@ struct Simulation {
     hub: Hub,
     engines: Vec<Engine>,
     /// The jobs of the workload that have unfinished tasks.
-    open: BTreeMap<JobId, Arrival>,
+    unfinished: BTreeMap<JobId, Arrival>,
     now_s: u64,
     rng: SimRng,
 }
@@ -182,7 +182,7 @@ impl Simulation {
         let mut hub = StateOnly::with_log(seed, &Registry);
         let mut rng = SimRng::of(seed, "engines");
         let engines = sites.iter().map(|site| Engine::new(&mut hub, *site, rng.fork())).collect();
-        Simulation { hub, engines, open: BTreeMap::new(), now_s: 0, rng }
+        Simulation { hub, engines, unfinished: BTreeMap::new(), now_s: 0, rng }
     }
 
     fn submit(&mut self, job: JobSubmitted) -> JobId {
@@ -194,7 +194,7 @@ impl Simulation {
     /// Submits a job whose tasks take these times.
     fn arrive(&mut self, tasks_s: Vec<u64>) -> JobId {
         let id = self.submit(job(tasks_s.len()));
-        self.open.insert(id, Arrival { at_s: self.now_s, tasks_s });
+        self.unfinished.insert(id, Arrival { at_s: self.now_s, tasks_s });
         id
     }
 
@@ -205,7 +205,7 @@ impl Simulation {
     fn advance(&mut self, seconds: u64) {
         self.now_s += seconds;
         self.hub.batch(Timestamp(START_MS + self.now_s * 1000), Vec::new());
-        let task_s = |lease: LeaseId| self.open[&lease.job].tasks_s[lease.shard as usize];
+        let task_s = |lease: LeaseId| self.unfinished[&lease.job].tasks_s[lease.shard as usize];
         for engine in &mut self.engines {
             engine.tick(&mut self.hub, self.now_s, &task_s);
         }
@@ -216,16 +216,16 @@ impl Simulation {
     fn finish(mut self, mut arrivals: Vec<Arrival>, capped_permille: u32) -> Figures {
         arrivals.reverse();
         let mut spans = Vec::new();
-        while !arrivals.is_empty() || !self.open.is_empty() {
-            assert!(self.now_s < DAY_S, "jobs {:?} are stuck", self.open.keys());
+        while !arrivals.is_empty() || !self.unfinished.is_empty() {
+            assert!(self.now_s < DAY_S, "jobs {:?} are stuck", self.unfinished.keys());
             while let Some(arrival) = arrivals.pop_if(|arrival| arrival.at_s <= self.now_s) {
                 let mut job = job(arrival.tasks_s.len());
                 job.limits.set(JobLimit::MaxConcurrency, self.rng.chance(capped_permille).then_some(5));
                 let id = self.submit(job);
-                self.open.insert(id, arrival);
+                self.unfinished.insert(id, arrival);
             }
             self.advance(1);
-            self.open.retain(|id, arrival| {
+            self.unfinished.retain(|id, arrival| {
                 let is_done = self.hub.world.jobs[*id].accepted_count == arrival.tasks_s.len() as u64;
                 spans.extend(is_done.then_some((arrival.at_s, self.now_s)));
                 !is_done

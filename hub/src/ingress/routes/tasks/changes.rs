@@ -28,7 +28,7 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     let (view, job) = started(&request, &id).await?;
     let tasks = std::collections::BTreeSet::from_iter(CancelTasksRequest::read(&body).map_err(Problem::fields)?.tasks);
     if request.earlier_commit(&body)?.is_none() {
-        view.find(|world| Ok(request.job(world, &id)?.1.require_open("cancel the tasks")?))?;
+        view.find(|world| Ok(request.job(world, &id)?.1.require_unfinished("cancel the tasks")?))?;
     }
     let committed = request.commit(&body, TasksCancelRequested { job, tasks: Runs::ascending(tasks) }).await?;
     let shown = view.find(|world| Ok(view.job(job, request.job(world, &id)?.1, world)))?;
@@ -43,7 +43,7 @@ pub(super) async fn started(request: &ApiRequest, id: &str) -> Result<(View, Job
     let view = request.wait_for_consistency().await?.with_job(id)?;
     let job = view.find(|world| Ok(request.job(world, id)?.0))?;
     let is_planned =
-        |world: &World| world.jobs.open(job).is_none_or(|job| !job.stages.is_empty() || job.is_awaiting_dependencies());
+        |world: &World| world.jobs.unfinished(job).is_none_or(|job| !job.stages.is_empty() || job.is_awaiting_dependencies());
     LongPoll { timeout: START_TIMEOUT, since: None }.until(request, is_planned).await;
     Ok((view, job))
 }

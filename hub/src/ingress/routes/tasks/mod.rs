@@ -76,7 +76,7 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
     let view = request.wait_for_consistency().await?.with_job(&id)?;
     if let Some(wait) = wait {
         let job = view.find(|world| request.job(world, &id).map(|(job, _)| job))?;
-        wait.until(&request, |world| world.jobs.open(job).is_none()).await;
+        wait.until(&request, |world| world.jobs.unfinished(job).is_none()).await;
         request.recheck_key()?;
     }
     let (view, table) = TaskTable::in_view(&request, view, &id)?;

@@ -1,4 +1,4 @@
-//! What an open job was given or has written is never deleted, and no job or shard fails for lack of a blob.
+//! What an unfinished job was given or has written is never deleted, and no job or shard fails for lack of a blob.
 
 use super::{Invariant, Observation, ensure};
 use crate::holds::Holds;
@@ -15,11 +15,11 @@ const HUB_FAILURES: [FailureCode; 5] = [
 ];
 
 #[derive(Default)]
-pub struct OpenJobsKeepTheirBlobs(Holds);
+pub struct UnfinishedJobsKeepTheirBlobs(Holds);
 
-impl Invariant for OpenJobsKeepTheirBlobs {
+impl Invariant for UnfinishedJobsKeepTheirBlobs {
     fn name(&self) -> &'static str {
-        "open_jobs_keep_their_blobs"
+        "unfinished_jobs_keep_their_blobs"
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
@@ -30,12 +30,12 @@ impl Invariant for OpenJobsKeepTheirBlobs {
             let is_valid = match event {
                 Event::JobFailed(e) => !HUB_FAILURES.contains(&e.failure.code()),
                 Event::ShardReportedFailed(e) => !HUB_FAILURES.contains(&e.code),
-                Event::BlobDeleted(e) => self.0.of_open_jobs().all(|(_, digest)| digest != e.digest),
+                Event::BlobDeleted(e) => self.0.of_unfinished_jobs().all(|(_, digest)| digest != e.digest),
                 _ => true,
             };
             outcome = outcome.and(ensure(is_valid, || format!("event {index} is {event:?}")));
         }
-        let lost = self.0.of_open_jobs().find(|(_, digest)| world.tenants.blobs().get(PROJECT, digest).is_none());
-        outcome.and(lost.map_or(Ok(()), |(job, digest)| Err(format!("open job {job} has lost blob {digest}"))))
+        let lost = self.0.of_unfinished_jobs().find(|(_, digest)| world.tenants.blobs().get(PROJECT, digest).is_none());
+        outcome.and(lost.map_or(Ok(()), |(job, digest)| Err(format!("unfinished job {job} has lost blob {digest}"))))
     }
 }
