@@ -34,15 +34,6 @@ named! {
     }
 }
 
-/// Duration of each phase of an attempt. Null if unknown or still in progress.
-#[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
-pub struct AttemptSeconds {
-    /// Time spent waiting for an agent.
-    pub queue: Option<f64>,
-    /// Time from assignment to completion, including transfers.
-    pub run: Option<f64>,
-}
-
 /// One attempt to compute a shard or to run a task. A task that was taken back before it started has had no attempt.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Attempt {
@@ -54,11 +45,11 @@ pub struct Attempt {
     pub role: Role,
     pub agent: String,
     /// When the shard was queued; null for speculative attempts, copies and spot checks.
-    pub queued: Option<String>,
+    pub queued_at: Option<String>,
     /// When the attempt was assigned.
-    pub started: String,
+    pub started_at: String,
     /// Null while the attempt is running.
-    pub finished: Option<String>,
+    pub finished_at: Option<String>,
     /// Null while the attempt is running.
     pub outcome: Option<AttemptOutcome>,
     /// Whether the program failed or the agent lost the work, as opposed to a success or a planned stop.
@@ -73,7 +64,10 @@ pub struct Attempt {
     pub log: Option<String>,
     /// Whether a task's stdout or stderr was stored. Read them from `/v1/jobs/{id}/tasks/{n}/log` with `of_attempt`.
     pub has_logs: bool,
-    pub seconds: AttemptSeconds,
+    /// Time spent waiting for an agent. Null if the attempt was never queued.
+    pub queue_ms: Option<u64>,
+    /// Time from assignment to completion, including transfers. Null while the attempt runs.
+    pub run_ms: Option<u64>,
     pub assigned_index: u64,
 }
 

@@ -4,11 +4,11 @@ use forge_event::named;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Quantiles of an estimated time, in seconds.
+/// Quantiles of the estimated duration of a shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct SecondsEstimate {
-    pub p50: f64,
-    pub p95: f64,
+pub struct ShardDuration {
+    pub p50_ms: f64,
+    pub p95_ms: f64,
 }
 
 /// Quantiles of an estimated time, as duration strings.
@@ -38,8 +38,8 @@ named! {
 pub struct PlannedShards {
     pub count: u64,
     /// Time to compute one shard on one CPU.
-    pub est_seconds: SecondsEstimate,
-    pub est_basis: EstimateBasis,
+    pub duration: ShardDuration,
+    pub duration_basis: EstimateBasis,
 }
 
 /// Redundant work for verification, as a fraction of the job's own work.

@@ -79,9 +79,9 @@ pub struct UserUsage {
     /// Jobs that are waiting and have no running task or shard.
     pub waiting_jobs: u64,
     /// CPU time of all the user's jobs, including running and deleted ones. For built-in kinds, it is estimated.
-    pub cpu_seconds: f64,
-    /// The part of `cpu_seconds` whose attempts are running, or ended in the last 30 days (UTC).
-    pub cpu_seconds_30d: f64,
+    pub cpu_ms: f64,
+    /// The part of `cpu_ms` whose attempts are running, or ended in the last 30 days (UTC).
+    pub recent_cpu_ms: f64,
     /// Size of the project's files that this user, or one of their jobs, was the first to store.
     pub storage_bytes: u64,
 }
@@ -161,9 +161,9 @@ impl ProjectUsage {
     }
 }
 
-/// Formats CPU-seconds as hours, with one decimal place below 100.
-pub fn cpu_hours(seconds: f64) -> String {
-    match seconds / 3600.0 {
+/// Formats CPU time as hours, with one decimal place below 100.
+pub fn cpu_hours(cpu_ms: f64) -> String {
+    match cpu_ms / 3_600_000.0 {
         ..=0.0 => "0".into(),
         hours if hours < 0.1 => "<0.1".into(),
         hours if hours < 100.0 => format!("{hours:.1}"),

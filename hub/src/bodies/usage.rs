@@ -25,7 +25,7 @@ pub fn usage(world: &World, project: ProjectId, caller: Option<UserId>, agents: 
     survey.add_agents(agents);
     survey.add_jobs();
     let mut users = Vec::from_iter(survey.users.into_values());
-    users.sort_by(|a, b| b.in_use.cpus.cmp(&a.in_use.cpus).then(b.cpu_seconds_30d.total_cmp(&a.cpu_seconds_30d)));
+    users.sort_by(|a, b| b.in_use.cpus.cmp(&a.in_use.cpus).then(b.recent_cpu_ms.total_cmp(&a.recent_cpu_ms)));
     users.truncate(USERS_MAX);
     ProjectUsage { users, ..survey.body }
 }
@@ -102,8 +102,8 @@ impl Survey<'_> {
         }
         for (owner, time) in world.ledger.cpu_usage(self.project) {
             let user = self.user(owner);
-            user.cpu_seconds += time.total_ns() as f64 / 1e9;
-            user.cpu_seconds_30d += time.recent_ns(world.at) as f64 / 1e9;
+            user.cpu_ms += time.total_ns() as f64 / 1e6;
+            user.recent_cpu_ms += time.recent_ns(world.at) as f64 / 1e6;
         }
         for (owner, bytes) in world.tenants.blobs().bytes_by_user(self.project) {
             self.user(owner).storage_bytes = bytes;
@@ -154,12 +154,12 @@ impl Survey<'_> {
             // An open job without tasks has nothing that waits.
             let reason = reasons.of(id, job).filter(|reason| *reason != Reason::AwaitingTasks);
             let is_running = job.running_count() > 0;
-            let running_seconds = world.running_cpu_ms(id) as f64 / 1e3;
+            let running_ms = world.running_cpu_ms(id) as f64;
             let user = self.user(owner);
             user.running_jobs += u64::from(is_running);
             user.waiting_jobs += u64::from(reason.is_some() && !is_running);
-            user.cpu_seconds += running_seconds;
-            user.cpu_seconds_30d += running_seconds;
+            user.cpu_ms += running_ms;
+            user.recent_cpu_ms += running_ms;
             if let Some(reason) = reason {
                 let demand = job.stages.last().map(|stage| &stage.demand);
                 sets.entry((owner, reason, demand)).or_default().push((id, job));

@@ -81,6 +81,7 @@ pub struct Capabilities {
     pub kinds: Vec<String>,
     pub commands: CommandConsent,
     /// How much longer the agent will run, counted from the start of its session, if it has a time limit.
+    #[serde(rename = "time_left_ms")]
     pub time_left: Option<crate::DurationMs>,
     /// Whether the agent's identity ends with its process, so that it cannot return after a restart.
     pub is_ephemeral: bool,

@@ -25,8 +25,10 @@ pub struct PoolSpec {
     pub region: Option<String>,
     pub kinds: Vec<String>,
     pub commands: CommandConsent,
+    #[serde(rename = "time_limit_ms")]
     pub time_limit: Option<DurationMs>,
     /// How long the pool's agents wait for work before they leave.
+    #[serde(rename = "idle_timeout_ms")]
     pub idle_timeout: DurationMs,
 }
 

@@ -62,7 +62,7 @@ async fn plan_of_a_command_states_its_rate_and_no_maximum_but_the_clients() {
     let plan = client.post("/v1/plans", request.clone()).await.is(200).json();
     let metered = json!({"per_second": "0.020000", "per_attempt_max": "2.200000"});
     assert_eq!(plan["credits"], json!({"low": "0.000000", "high": null, "metered": metered}));
-    assert_eq!((&plan["shards"]["est_basis"], &plan["eta"]), (&json!("time_limit"), &Value::Null));
+    assert_eq!((&plan["shards"]["duration_basis"], &plan["eta"]), (&json!("time_limit"), &Value::Null));
 
     request["limits"] = json!({"max_credits": "5"});
     assert_eq!(client.post("/v1/plans", request.clone()).await.is(200).json()["credits"]["high"], "5.000000");

@@ -11,9 +11,9 @@ async fn plan_reports_cost_eta_and_rejected_agents() {
     assert_eq!((&without_agents["eta"], &without_agents["rejected_agents"]), (&Value::Null, &json!([])));
     let agents = cluster.start_agents(2, 2).await;
     let plan = client.post("/v1/plans", null_job(8, 500_000)).await.is(200).json();
-    let p50 = &plan["shards"]["est_seconds"]["p50"];
-    let p95 = &plan["shards"]["est_seconds"]["p95"];
-    assert!(p50.as_f64() >= Some(0.5) && p95.as_f64() >= p50.as_f64(), "{plan}");
+    let p50 = &plan["shards"]["duration"]["p50_ms"];
+    let p95 = &plan["shards"]["duration"]["p95_ms"];
+    assert!(p50.as_f64() >= Some(500.0) && p95.as_f64() >= p50.as_f64(), "{plan}");
     assert_eq!(plan["replication"], json!({"floor": 0.0, "expected_overhead": 0.08}));
     // Eight shards on four CPUs take two waves of half a second each.
     for percentile in ["p50", "p95"] {
@@ -34,7 +34,7 @@ async fn plan_reports_cost_eta_and_rejected_agents() {
     let redacted = json!({"agent": null, "code": "gpu"});
     assert_eq!(gpu["rejected_agents"], json!([redacted, redacted]), "agent IDs must be hidden from clients");
     // A finished job has metadata, and its timing improves later estimates.
-    assert_eq!(plan["shards"]["est_basis"], "model");
+    assert_eq!(plan["shards"]["duration_basis"], "model");
     let job = Job::submit(&client, null_job(8, 100_000)).await;
     let if_charged =
         |project: Value| project["accumulators"]["charged_bytes"].as_u64().filter(|bytes| *bytes > 0).map(|_| project);
@@ -47,9 +47,9 @@ async fn plan_reports_cost_eta_and_rejected_agents() {
     let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json();
     assert_eq!(shown["metadata"], json!({"payload_bytes": 0, "shards": 8, "sleep_us": 100_000}));
     let plan = client.post("/v1/plans", null_job(8, 500_000)).await.is(200).json();
-    assert_eq!(plan["shards"]["est_basis"], "measured");
-    let p50 = plan["shards"]["est_seconds"]["p50"].as_f64();
-    assert!(p50 > Some(0.25) && p50 < Some(30.0), "{plan}");
+    assert_eq!(plan["shards"]["duration_basis"], "measured");
+    let p50 = plan["shards"]["duration"]["p50_ms"].as_f64();
+    assert!(p50 > Some(250.0) && p50 < Some(30_000.0), "{plan}");
     let agent = client.get(&format!("/v1/agents/{}", agents[0])).await.is(200).json();
     let rate = &agent["rates"][0];
     assert_eq!((rate["kind"].as_str(), &rate["class"]), (Some("null"), &agent["class"]), "{agent}");
@@ -80,12 +80,11 @@ async fn completed_shard_retains_its_attempts() {
         let last = attempts.last().expect("a completed shard was attempted");
         assert_eq!((shard["state"].as_str(), &shard["agent"]), (Some("completed"), &last["agent"]), "{shard}");
         assert_eq!((last["outcome"].as_str(), last["n"].as_u64()), (Some("accepted"), Some(attempts.len() as u64)));
-        assert!(["started", "finished"].iter().all(|f| last[f].is_string()), "{last}");
-        let seconds = &last["seconds"];
-        assert!(seconds["run"].as_f64() >= Some(0.0), "{last}");
+        assert!(["started_at", "finished_at"].iter().all(|f| last[f].is_string()), "{last}");
+        assert!(last["run_ms"].is_u64(), "{last}");
         // A speculative attempt starts while another attempt is running, so it is never queued.
         let was_queued = last["role"] != "speculative";
-        assert_eq!((last["queued"].is_string(), seconds["queue"].is_number()), (was_queued, was_queued), "{last}");
+        assert_eq!((last["queued_at"].is_string(), last["queue_ms"].is_number()), (was_queued, was_queued), "{last}");
     }
     // The dead agent's shards were reassigned. Both attempts are listed in order.
     // The speculative attempt may finish before the dead agent is marked lost.

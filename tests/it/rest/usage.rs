@@ -98,12 +98,12 @@ async fn deleting_a_job_frees_its_owners_storage_and_keeps_their_cpu_time() {
     again.expect("a response").is(200);
     let job = Job::submit(&ben, command("seq 100000", 1)).await.finished(&ben).await;
     let before = own_row(&ben).await;
-    assert!(before["storage_bytes"].as_u64() > Some(0) && before["cpu_seconds"].as_f64() > Some(0.0), "{before}");
+    assert!(before["storage_bytes"].as_u64() > Some(0) && before["cpu_ms"].as_f64() > Some(0.0), "{before}");
 
     let path = format!("/v1/jobs/{}", job["id"].as_str().expect("an ID"));
     until("the job is deleted", async || (ben.delete(&path).await.status == 204).then_some(())).await;
     let after = own_row(&ben).await;
-    assert_eq!(json!([after["storage_bytes"], after["cpu_seconds"]]), json!([0, before["cpu_seconds"]]));
+    assert_eq!(json!([after["storage_bytes"], after["cpu_ms"]]), json!([0, before["cpu_ms"]]));
     let hers = own_row(&anna).await;
-    assert_eq!(json!([hers["storage_bytes"], hers["cpu_seconds"]]), json!([6, 0.0]));
+    assert_eq!(json!([hers["storage_bytes"], hers["cpu_ms"]]), json!([6, 0.0]));
 }

@@ -17,8 +17,8 @@ const EXPORTED: &[Column<UserUsage>] = &[
     output::column("gpus", |user| user.in_use.gpus.to_string()),
     field!("running_jobs", running_jobs),
     field!("waiting_jobs", waiting_jobs),
-    field!("cpu_seconds_30d", cpu_seconds_30d),
-    field!("cpu_seconds", cpu_seconds),
+    field!("recent_cpu_ms", recent_cpu_ms),
+    field!("cpu_ms", cpu_ms),
     field!("storage_bytes", storage_bytes),
 ];
 
@@ -69,7 +69,7 @@ pub fn users(usage: &ProjectUsage, users: &[UserUsage]) -> Vec<String> {
     };
     let rows = users.iter().map(|user| {
         let mut row = row(format!("{}{}", user.name, if user.removed { " (removed)" } else { "" }), user.in_use);
-        row.extend([cpu_hours(user.cpu_seconds_30d), cpu_hours(user.cpu_seconds), bytes(user.storage_bytes)]);
+        row.extend([cpu_hours(user.recent_cpu_ms), cpu_hours(user.cpu_ms), bytes(user.storage_bytes)]);
         row
     });
     let other_work = (usage.other_work.cpus > 0).then(|| row("(other work)".into(), usage.other_work));

@@ -403,7 +403,7 @@ fn estimate(plan: &Plan) -> Markup {
         .add(if is_metered { "Tasks" } else { "Shards" }, grouped(plan.shards.count))
         .add(
             if is_metered { "Time limit" } else { "Time per shard" },
-            span((plan.shards.est_seconds.p50 * 1000.0) as u64),
+            span(plan.shards.duration.p50_ms as u64),
         )
         .add("Eligible agents", format!("{} ({} idle)", plan.capacity.matching_agents, plan.capacity.idle));
     html! {

@@ -84,13 +84,13 @@ fn row(session: &Session, shard: &Shard, attempt: &Attempt) -> Markup {
                 @if let Some(detail) = &attempt.detail { small { (sentence(detail)) } }
                 @if attempt.has_logs { small { (log("stdout")) " " (log("stderr")) } }
             }
-            td { (session.clock.seconds(&attempt.started)) }
-            td class="num hide-sm" { (format_seconds(attempt.seconds.queue)) }
-            td class="num" { (format_seconds(attempt.seconds.run)) }
+            td { (session.clock.seconds(&attempt.started_at)) }
+            td class="num hide-sm" { (format_ms(attempt.queue_ms)) }
+            td class="num" { (format_ms(attempt.run_ms)) }
         }
     }
 }
 
-pub fn format_seconds(seconds: Option<f64>) -> String {
-    seconds.map_or(MISSING.into(), |seconds| span((seconds * 1000.0) as u64))
+pub fn format_ms(ms: Option<u64>) -> String {
+    ms.map_or(MISSING.into(), span)
 }

@@ -1,6 +1,6 @@
 //! The shard list of a job, filtered by state.
 
-use super::shard::format_seconds;
+use super::shard::format_ms;
 use crate::api::with_query;
 use crate::components::{
     MISSING, empty_state, id_link, label, link, name_of, page_header, pagination, percent_bar, status, table,
@@ -80,7 +80,7 @@ fn row(session: &Session, list_path: &str, shard: &Shard) -> Markup {
             td { @if let Some(agent) = &shard.agent { (id_link(session, agent)) } @else { (MISSING) } }
             td class="num hide-sm" { (shard.attempts.len()) }
             td class="num hide-sm" { (shard.failed_attempts) }
-            td class="num" { (format_seconds(shard.attempts.last().and_then(|attempt| attempt.seconds.run))) }
+            td class="num" { (format_ms(shard.attempts.last().and_then(|attempt| attempt.run_ms))) }
         }
     }
 }

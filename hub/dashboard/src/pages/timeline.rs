@@ -1,6 +1,6 @@
 //! The timeline of a job: which agent ran which attempts, and when.
 
-use super::shard::format_seconds;
+use super::shard::format_ms;
 use crate::charts::{Stretch, lane};
 use crate::components::{Properties, id_link, label, unit_of};
 use crate::session::Session;
@@ -34,8 +34,8 @@ pub async fn section(session: &Session, job: &Job) -> Result<Option<Markup>, Pro
 
 fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
     let attempts: Vec<&Attempt> = shards.iter().flat_map(|shard| &shard.attempts).collect();
-    let end_ms = |attempt: &&Attempt| attempt.finished.as_deref().map_or(session.clock.now.0, epoch_ms);
-    let start = attempts.iter().map(|attempt| epoch_ms(&attempt.started)).min()?;
+    let end_ms = |attempt: &&Attempt| attempt.finished_at.as_deref().map_or(session.clock.now.0, epoch_ms);
+    let start = attempts.iter().map(|attempt| epoch_ms(&attempt.started_at)).min()?;
     let period = start..attempts.iter().map(end_ms).max()?.max(start + 1);
     let mut by_agent: BTreeMap<&str, Vec<&Attempt>> = BTreeMap::new();
     for attempt in &attempts {
@@ -46,7 +46,7 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
     let mut agents: Vec<_> = by_agent.into_iter().collect();
     agents.sort_by_key(|(_, attempts)| Reverse((failed_count(attempts) > 0, attempts.len())));
     let stats = Properties::new()
-        .add(format!("{} latency (p50)", label(unit_of(job))), format_seconds(median_seconds(&attempts)))
+        .add(format!("{} latency (p50)", label(unit_of(job))), format_ms(median_ms(&attempts)))
         .add("Agents", agents.len())
         .add("Failed attempts", failed_count(&attempts));
     let time = |ms: u64| session.clock.seconds(&Timestamp(ms).to_string());
@@ -83,7 +83,7 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
                                 th scope="row" { @if let Some(host) = hosts.get(agent) { (host) " " } (id_link(session, agent)) }
                                 td class="wide" { (lane(&segments)) }
                                 td class="num" { (grouped(attempts.len() as u64)) }
-                                td class="num hide-sm" { (format_seconds(median_seconds(attempts))) }
+                                td class="num hide-sm" { (format_ms(median_ms(attempts))) }
                                 td class="num hide-sm" { (failed_count(attempts)) }
                             }
                         }
@@ -102,8 +102,8 @@ fn segment(attempt: &Attempt, period_ms: &Range<u64>) -> Stretch {
         None => "f active",
         Some(_) => "f",
     };
-    let start = epoch_ms(&attempt.started);
-    let end = attempt.finished.as_deref().map_or(period_ms.end, epoch_ms);
+    let start = epoch_ms(&attempt.started_at);
+    let end = attempt.finished_at.as_deref().map_or(period_ms.end, epoch_ms);
     Stretch { name: format!("{}, {}", attempt.id, attempt.status()), class, start: position(start), end: position(end) }
 }
 
@@ -116,9 +116,9 @@ fn failed_count(attempts: &[&Attempt]) -> usize {
 }
 
 /// Returns the median run time of the accepted attempts.
-fn median_seconds(attempts: &[&Attempt]) -> Option<f64> {
+fn median_ms(attempts: &[&Attempt]) -> Option<u64> {
     let accepted = attempts.iter().filter(|attempt| attempt.outcome == Some(AttemptOutcome::Accepted));
-    let mut times: Vec<f64> = accepted.filter_map(|attempt| attempt.seconds.run).collect();
-    times.sort_by(f64::total_cmp);
+    let mut times: Vec<u64> = accepted.filter_map(|attempt| attempt.run_ms).collect();
+    times.sort_unstable();
     times.get(times.len() / 2).copied()
 }

@@ -179,8 +179,8 @@ pub fn users(usage: &ProjectUsage, rows_max: Option<usize>) -> Markup {
                 }
                 td class="hide-sm" { @if counts.is_empty() { (MISSING) } @else { (counts.join(", ")) } }
                 @for measure in &measures { td class="num hide-md" { (measure.show(user.in_use)) } }
-                td class="num" { (cpu_hours(user.cpu_seconds_30d)) }
-                @if is_full { td class="num hide-sm" { (cpu_hours(user.cpu_seconds)) } }
+                td class="num" { (cpu_hours(user.recent_cpu_ms)) }
+                @if is_full { td class="num hide-sm" { (cpu_hours(user.cpu_ms)) } }
                 td class="num" { (bytes(user.storage_bytes)) }
             }
         }

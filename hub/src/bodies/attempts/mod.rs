@@ -4,7 +4,7 @@
 //! taken back unstarted.
 
 use forge_adapters::command::TaskResult;
-use forge_api::attempt::{Attempt, AttemptOutcome, AttemptSeconds};
+use forge_api::attempt::{Attempt, AttemptOutcome};
 use forge_api::task::{TaskFailure, one_line};
 use forge_event::{
     AgentId, AttemptNumber, Blame, Ending, Event, EventIndex, FailureCode, JobId, RequeueReason, ResultAccepted,
@@ -233,25 +233,22 @@ impl Lease {
     /// Returns the lease as users see it, or `None` if it does not count as an attempt.
     fn attempt(&self, shard: ShardId) -> Option<Attempt> {
         let outcome = self.reason.map_or(Some(AttemptOutcome::Accepted), outcome_of)?;
-        let seconds = |from: Timestamp, to: Timestamp| to.since(from).0 as f64 / 1000.0;
         Some(Attempt {
             id: format!("{shard}.{}", self.number),
             n: self.number,
             role: self.role,
             agent: self.agent.to_string(),
-            queued: self.queued_at.map(|at| at.to_string()),
-            started: self.started_at.to_string(),
-            finished: self.ended_at.map(|at| at.to_string()),
+            queued_at: self.queued_at.map(|at| at.to_string()),
+            started_at: self.started_at.to_string(),
+            finished_at: self.ended_at.map(|at| at.to_string()),
             outcome: self.ended_at.and(Some(outcome)),
             failed: self.reason.is_some_and(|reason| reason.is_failure() || reason.ending().blame == Blame::Program),
             detail: self.reason.map(|reason| self.detail(reason.ending())),
             code: self.code.map(|code| code.to_string()),
             log: self.log.clone(),
             has_logs: self.has_logs,
-            seconds: AttemptSeconds {
-                queue: self.queued_at.map(|at| seconds(at, self.started_at)),
-                run: self.ended_at.map(|at| seconds(self.started_at, at)),
-            },
+            queue_ms: self.queued_at.map(|at| self.started_at.since(at).0),
+run_ms: self.ended_at.map(|at| at.since(self.started_at).0),
             assigned_index: self.assigned.0,
         })
     }

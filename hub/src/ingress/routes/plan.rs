@@ -10,7 +10,7 @@ use crate::storage::blobs::View;
 use axum::body::Body;
 use forge_api::plan::{
     Capacity, DurationEstimate, EstimateBasis, MeteredPrice, Mismatch, Plan, PlannedCredits, PlannedShards,
-    RejectedAgent, Replication, SecondsEstimate,
+    RejectedAgent, Replication, ShardDuration,
 };
 use forge_api::remedy::Suggestion;
 use forge_api::submit::{JobRequest, Submission};
@@ -135,7 +135,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let capacities = matching.iter().map(|id| world.scheduler.workers()[*id].capacity);
     let concurrency = capacities.map(|capacity| capacity.count_of(demand.resources())).fold(0, u32::saturating_add);
     let measured = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &demand, units);
-    let (shard_ns, est_basis) = match (metering, measured) {
+    let (shard_ns, duration_basis) = match (metering, measured) {
         (Some(metering), _) => (metering.time_limit.0.saturating_mul(1_000_000), EstimateBasis::TimeLimit),
         (None, Some(ns)) => (ns, EstimateBasis::Measured),
         (None, None) => (units, EstimateBasis::Model),
@@ -162,7 +162,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let checks = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
     let mut warnings =
         if matching.is_empty() { no_agent_warnings(world, &demand, metering.is_some()) } else { Vec::new() };
-    if est_basis == EstimateBasis::Model && !matching.is_empty() {
+    if duration_basis == EstimateBasis::Model && !matching.is_empty() {
         let warning = "no timings for this job kind yet; estimates assume a fast, idle machine";
         warnings.push(warning.into());
     }
@@ -179,8 +179,8 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
         kind: fact.kind.clone(),
         shards: PlannedShards {
             count: plan.shard_count,
-            est_seconds: seconds(shard_ns, if metering.is_some() { 1 } else { P95_FACTOR }),
-            est_basis,
+            duration: shard_duration(shard_ns, if metering.is_some() { 1 } else { P95_FACTOR }),
+            duration_basis,
         },
         replication: Replication {
             floor: f64::from(ordered_checks_percent(fact.verify)) / 100.0,
@@ -233,8 +233,8 @@ fn credit_warnings(world: &World, fact: &JobSubmitted, cost: u128) -> Vec<String
     warnings
 }
 
-fn seconds(ns: u64, p95_factor: u64) -> SecondsEstimate {
-    SecondsEstimate { p50: ns as f64 / 1e9, p95: ns.saturating_mul(p95_factor) as f64 / 1e9 }
+fn shard_duration(ns: u64, p95_factor: u64) -> ShardDuration {
+    ShardDuration { p50_ms: ns as f64 / 1e6, p95_ms: ns.saturating_mul(p95_factor) as f64 / 1e6 }
 }
 
 /// Estimates the time from submission to result, assuming `concurrency` shards at a time. `shards` includes spot checks.

@@ -241,7 +241,7 @@ const SHARDS: &[Column<Shard>] = &[
     field!("HOST", host),
     column("ATTEMPTS", |shard| shard.attempts.len().to_string()),
     field!("FAILED", failed_attempts),
-    wide(column("STARTED", |shard| text(&shard.attempts.last().map(|attempt| &attempt.started)))),
+    wide(column("STARTED", |shard| text(&shard.attempts.last().map(|attempt| &attempt.started_at)))),
 ];
 
 pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {

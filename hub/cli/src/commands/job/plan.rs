@@ -12,8 +12,8 @@ use forge_client::Request;
 const COLUMNS: &[Column<Plan>] = &[
     field!("plan", digest),
     column("shards", |plan| {
-        let bound = if plan.shards.est_basis == EstimateBasis::TimeLimit { "at most" } else { "about" };
-        format!("{}, {bound} {} each", plan.shards.count, span((plan.shards.est_seconds.p50 * 1e3) as u64))
+        let bound = if plan.shards.duration_basis == EstimateBasis::TimeLimit { "at most" } else { "about" };
+        format!("{}, {bound} {} each", plan.shards.count, span(plan.shards.duration.p50_ms as u64))
     }),
     wide_if(column("cost", |plan| plan.credits.to_string()), |plan| plan.credits.unlimited),
     column("duration", estimated_duration),
@@ -28,7 +28,7 @@ fn estimated_duration(plan: &Plan) -> String {
     let Some(eta) = &plan.eta else { return String::new() };
     let [p50, p95] = [&eta.p50, &eta.p95].map(|text| duration(text).map_or(text.clone(), |time| about(time.0)));
     // The cost model ignores transfers and other jobs, so it only gives a lower bound.
-    if plan.shards.est_basis == EstimateBasis::Model {
+    if plan.shards.duration_basis == EstimateBasis::Model {
         format!("at least {p50}")
     } else {
         format!("about {p50} (p95: {p95})")

@@ -148,8 +148,8 @@ fn attempt_span(attempt: &Attempt, trace: &str, parent: &str, now: Timestamp) ->
     let mut span = json!({
         "traceId": trace, "spanId": id(&[trace, &attempt.id], 8), "parentSpanId": parent,
         "name": format!("shard {}", attempt.id), "kind": INTERNAL,
-        "startTimeUnixNano": nanoseconds(Some(&attempt.started), now),
-        "endTimeUnixNano": nanoseconds(attempt.finished.as_deref(), now),
+        "startTimeUnixNano": nanoseconds(Some(&attempt.started_at), now),
+        "endTimeUnixNano": nanoseconds(attempt.finished_at.as_deref(), now),
         "attributes": attributes(&[("forge.role", attempt.role.name()), ("forge.outcome", outcome)]),
     });
     if attempt.failed {
@@ -180,7 +180,7 @@ fn attributes(all: &[(&str, &str)]) -> Vec<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_api::attempt::{AttemptSeconds, Role};
+    use forge_api::attempt::{Role};
     use forge_api::shard::ShardState;
     use forge_event::{JobId, JobSubmitted};
 
@@ -197,17 +197,17 @@ mod tests {
             n,
             role: Role::Work,
             agent: format!("a{n}"),
-            queued: None,
+            queued_at: None,
 
-            started: format!("2026-12-20T12:00:0{n}Z"),
-            finished: Some("2026-12-20T12:00:06Z".into()),
+            started_at: format!("2026-12-20T12:00:0{n}Z"),
+            finished_at: Some("2026-12-20T12:00:06Z".into()),
             outcome: Some(outcome),
             failed: outcome == AttemptOutcome::Failed,
             detail: None,
             code: None,
             has_logs: false,
             log: None,
-            seconds: AttemptSeconds::default(),
+            queue_ms: None, run_ms: None,
             assigned_index: 6,
         };
         let attempts = vec![attempt(1, AttemptOutcome::Failed), attempt(2, AttemptOutcome::Accepted)];
