@@ -20,7 +20,7 @@ use absences::Absences;
 use alloc::string::String;
 use alloc::sync::Arc;
 use core::ops::Index;
-use forge_event::limits::{NAME_BYTES_MAX, CPUS_MAX, WORDS_MAX};
+use forge_event::limits::{CPUS_MAX, NAME_BYTES_MAX, WORDS_MAX};
 use forge_event::{
     AgentDrained, AgentEnrolled, AgentId, AgentJoined, Capabilities, CommandConsent, EnrolmentCreated, Epoch, Event,
     EventIndex, MachineEnded, MachineRequested, NodeId, ProviderCreated, ProviderId, Requirements, Timestamp, limits,
@@ -332,8 +332,7 @@ impl Agents {
                 agent.epoch = e.epoch;
                 let draining = agent.drain.is_some();
                 let is_shutting_down = false;
-                agent.session =
-                    Some(Session { node: e.node, cpus: e.cpus, draining, is_shutting_down, joined: index });
+                agent.session = Some(Session { node: e.node, cpus: e.cpus, draining, is_shutting_down, joined: index });
                 agent.lost = None;
                 agent.capabilities = e.capabilities.clone();
                 let is_anchor = agent.anchor;

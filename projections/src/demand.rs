@@ -101,8 +101,7 @@ impl Demand {
     pub fn has_shape_of(&self, other: &Demand) -> bool {
         fn key(demand: &Demand) -> impl PartialEq {
             let Demand { kind, required, sharing, excluded, consent } = demand;
-            let Requirements { cpu_class, gpu, regions, software, cpus: _, memory_bytes: _, disk_bytes: _ } =
-                required;
+            let Requirements { cpu_class, gpu, regions, software, cpus: _, memory_bytes: _, disk_bytes: _ } = required;
             (kind, sharing, excluded, consent, cpu_class, gpu, regions, software)
         }
         key(self) == key(other)

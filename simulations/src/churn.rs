@@ -13,7 +13,7 @@ use crate::report::Failure;
 use crate::rng::SimRng;
 use crate::setup;
 use crate::trace::Trace;
-use forge_event::{Credits, CreditIssued, Digest, EventIndex, Fact, NodeId, NodeRemoved};
+use forge_event::{CreditIssued, Credits, Digest, EventIndex, Fact, NodeId, NodeRemoved};
 use forge_log::{Log, Status};
 use forge_projections::Command;
 use forge_projections::genesis::PROJECT;

@@ -9,7 +9,7 @@ use crate::invariants::Observation;
 use crate::plan::NODES;
 use crate::setup;
 use crate::trace::Kind;
-use forge_event::{Credits, CreditIssued};
+use forge_event::{CreditIssued, Credits};
 use forge_log::Machine;
 use forge_projections::genesis::PROJECT;
 use std::time::Duration;

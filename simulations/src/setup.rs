@@ -10,7 +10,7 @@ use crate::rng::SimRng;
 use crate::trace::Trace;
 use forge_adapters::Registry;
 use forge_event::{
-    Addresses, AgentId, Credits, CreditIssued, Digest, DurationMs, EnrolmentCreated, Event, EventIndex, Fact,
+    Addresses, AgentId, CreditIssued, Credits, Digest, DurationMs, EnrolmentCreated, Event, EventIndex, Fact,
     NodeInvited, ProjectChanged, ProjectConsentSet, ProjectRetentionSet, ProviderCreated, ProviderId, Quota, QuotaSet,
     RetentionChanged, SearchesLimited, Timestamp,
 };

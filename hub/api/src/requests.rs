@@ -85,11 +85,20 @@ request! {
 
 pub fn quota(body: &Value, project: ProjectId) -> Validated<QuotaSet> {
     let request = QuotaRequest::read(body)?;
-    let QuotaRequest { shards, blob_bytes, blob_count, accumulator_bytes, uploads, submissions_per_minute, .. } = request;
+    let QuotaRequest { shards, blob_bytes, blob_count, accumulator_bytes, uploads, submissions_per_minute, .. } =
+        request;
     let credits = request.credits.as_deref().map(valid);
     let credits_per_day = request.credits_per_day.as_deref().map(valid);
-    let quota =
-        Quota { credits, shards, blob_bytes, blob_count, accumulator_bytes, uploads, credits_per_day, submissions_per_minute };
+    let quota = Quota {
+        credits,
+        shards,
+        blob_bytes,
+        blob_count,
+        accumulator_bytes,
+        uploads,
+        credits_per_day,
+        submissions_per_minute,
+    };
     Ok(QuotaSet { project, quota, replaces: None })
 }
 

@@ -64,8 +64,8 @@ pub fn last_end_ms(mut ends: Vec<u128>, running_count: u64, left_count: u64, sha
     // Queued shards start in waves, each on the CPU that is free first.
     let concurrency = ends.len() as u64;
     let last_queued = left_count.checked_sub(concurrency + 1);
-    let queue_end =
-        last_queued.map_or(0, |last| ends[(last % concurrency) as usize] + u128::from(last / concurrency + 1) * shard_ms);
+    let queue_end = last_queued
+        .map_or(0, |last| ends[(last % concurrency) as usize] + u128::from(last / concurrency + 1) * shard_ms);
     u64::try_from(queue_end.max(running_end)).ok()
 }
 

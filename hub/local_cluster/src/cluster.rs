@@ -323,8 +323,7 @@ impl LocalCluster {
         let mut started = Vec::new();
         for _ in 0..count {
             let is_anchor = self.agents.is_empty();
-            started
-                .push(self.start_agent(AgentOptions { cpus, is_anchor, is_dishonest: false, runs_commands }).await?);
+            started.push(self.start_agent(AgentOptions { cpus, is_anchor, is_dishonest: false, runs_commands }).await?);
         }
         Ok(started)
     }

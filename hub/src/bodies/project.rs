@@ -2,7 +2,7 @@
 
 use forge_api::blob::{Blob, JOBS_MAX};
 use forge_api::file::OCTET_STREAM;
-use forge_api::project::{Key, KeyState, Limits, Project, Quota, Used, AccumulatorMemory};
+use forge_api::project::{AccumulatorMemory, Key, KeyState, Limits, Project, Quota, Used};
 use forge_api::requests::QuotaRequest;
 use forge_api::retention::{ProjectRetention, show_period};
 use forge_api::text;

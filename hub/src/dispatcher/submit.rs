@@ -1,7 +1,7 @@
 //! Translates a session's submissions into commands, and their outcomes into replies.
 
 use crate::handle::Hub;
-use forge_event::{AgentStopping, AgentId, AgentLost, Epoch, Event, ResultsSigned};
+use forge_event::{AgentId, AgentLost, AgentStopping, Epoch, Event, ResultsSigned};
 use forge_projections::{Command, CommandError, Rejection};
 use forge_protocol::{LeaderReply, Submission};
 

@@ -6,7 +6,7 @@ mod memory;
 mod rule_faults;
 
 use forge_event::{
-    Addresses, AgentId, Capabilities, Checks, Credits, CreditIssued, Digest, DurationMs, EnrolmentCreated, Epoch,
+    Addresses, AgentId, Capabilities, Checks, CreditIssued, Credits, Digest, DurationMs, EnrolmentCreated, Epoch,
     Event, EventIndex, Fact, JobCancelRequested, JobId, JobSubmitted, KeyId, LeaseId, NodeId, ProjectId,
     ProviderCreated, ProviderId, RequestOrigin, ResultOutcome, ResultsSigned, codec,
 };

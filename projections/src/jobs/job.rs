@@ -446,7 +446,9 @@ impl Job {
     /// If this build lacks it, which [`World::check_unfinished_jobs`](crate::World::check_unfinished_jobs) and
     /// [`World::fold`](crate::World::fold) rule out for those jobs. Any other may outlive its adapter.
     pub(crate) fn adapter<'a>(&self, adapters: &'a dyn Adapters) -> &'a dyn Adapter {
-        adapters.adapter(&self.submitted.kind, self.submitted.adapter_version).expect("every unfinished job has an adapter")
+        adapters
+            .adapter(&self.submitted.kind, self.submitted.adapter_version)
+            .expect("every unfinished job has an adapter")
     }
 
     /// Binds a stage of an unfinished job to its adapter.

@@ -6,7 +6,7 @@ use crate::rejection::{Admitted, Rejection, check_name, ensure};
 use alloc::format;
 use forge_event::limits::NAME_BYTES_MAX;
 use forge_event::unit::{CREDITS_MAX, signed};
-use forge_event::{Credits, CreditRevoked, Event, PayoutRequested, PricesChanged, Rate, TransferId};
+use forge_event::{CreditRevoked, Credits, Event, PayoutRequested, PricesChanged, Rate, TransferId};
 
 impl Ledger {
     /// Checks a fact about prices, credits or payouts. The caller checks that its project or provider exists.

@@ -113,7 +113,8 @@ pub(super) fn admit_claim(world: &World, by: Option<&RequestOrigin>, e: &BlobsCl
 }
 
 pub(super) fn admit_listed(world: &World, e: &JobInputsListed) -> Admitted {
-    let job = world.jobs.unfinished(e.job).ok_or(Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 }))?;
+    let job =
+        world.jobs.unfinished(e.job).ok_or(Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 }))?;
     ensure(e.digests.len() <= LISTED_INPUTS_MAX, || Rejection::internal("too many inputs in one event"))?;
     ensure(!e.is_complete || job.needs_listing, || Rejection::EffectNotCurrent(EffectId::List { job: e.job }))?;
     let missing = e.digests.iter().find(|digest| world.tenants.blobs().get(job.project(), digest).is_none());

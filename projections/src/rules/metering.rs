@@ -14,8 +14,8 @@ use crate::world::{UnpaidResults, World};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, CreditReserved, CreditLimit, CreditReleased, Credits, DurationMs, Failure, JobId, LeaseId, PaidResults, Phase,
-    Purpose, Rate, Resources, RevokeReason,
+    AgentId, CreditLimit, CreditReleased, CreditReserved, Credits, DurationMs, Failure, JobId, LeaseId, PaidResults,
+    Phase, Purpose, Rate, Resources, RevokeReason,
 };
 
 /// Returns how long a live attempt can have run at most, and no more than `claimed`.

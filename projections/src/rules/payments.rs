@@ -167,7 +167,10 @@ fn void_results(world: &mut World, e: &CreditVoided) {
                 let (position, outcome) =
                     found.map(|(at, result)| (at, result.outcome)).expect("only unsigned results are voided");
                 let ended = world.jobs[e.job].ended;
-                assert!(ended.is_some() || outcome != Outcome::Accepted, "an unfinished job's shard must be requeued first");
+                assert!(
+                    ended.is_some() || outcome != Outcome::Accepted,
+                    "an unfinished job's shard must be requeued first"
+                );
                 let received = world.aggregation.chains_mut().void(*agent, position);
                 ended.unwrap_or(received)
             });

@@ -10,7 +10,7 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{
-    AgentId, Checks, CommandConsent, CreditReserved, CreditRefunded, CreditReleased, CreditVoided, Credits, Event,
+    AgentId, Checks, CommandConsent, CreditRefunded, CreditReleased, CreditReserved, CreditVoided, Credits, Event,
     EventIndex, JobId, JobSubmitted, LeaseId, MachineEnded, MachineRequested, PoolLost, ProjectId, ProviderId,
     ShardIndex,
 };

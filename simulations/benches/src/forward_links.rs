@@ -4,7 +4,7 @@
 
 use crate::cluster::BenchCluster;
 use anyhow::{Context, Result, anyhow};
-use forge_event::{Credits, CreditIssued, Digest, Fact, KeyId, NodeId, ProjectId, RequestOrigin, codec};
+use forge_event::{CreditIssued, Credits, Digest, Fact, KeyId, NodeId, ProjectId, RequestOrigin, codec};
 use forge_hub::cluster::peers::forwarder;
 use forge_hub::handle::Forwarder;
 use forge_hub::node::data_dir::IDENTITY_FILE;

@@ -10,11 +10,11 @@ use crate::report::{Common, rate, rounded};
 use anyhow::{Result, anyhow, bail};
 use forge_adapters::Registry;
 use forge_event::{
-    Addresses, AgentEnrolled, AgentId, AgentJoined, AttemptNumber, Capabilities, Checks, Clocks, Credits,
-    CreditIssued, Digest, DurationMs, EffectStarted, EnrolmentCreated, Event, EventIndex, Fact, FailureCode, JobId,
-    JobSubmitted, KeyId, NodeId, ProjectCreated, ProjectId, ProviderCreated, ProviderId, RequestOrigin, Requirements,
-    ResultReceived, ResultRun, ResultsSigned, Run, Runs, ShardReportedFailed, StagePlanned, TrustLevel,
-    TrustLevelRequested, codec, limits,
+    Addresses, AgentEnrolled, AgentId, AgentJoined, AttemptNumber, Capabilities, Checks, Clocks, CreditIssued, Credits,
+    Digest, DurationMs, EffectStarted, EnrolmentCreated, Event, EventIndex, Fact, FailureCode, JobId, JobSubmitted,
+    KeyId, NodeId, ProjectCreated, ProjectId, ProviderCreated, ProviderId, RequestOrigin, Requirements, ResultReceived,
+    ResultRun, ResultsSigned, Run, Runs, ShardReportedFailed, StagePlanned, TrustLevel, TrustLevelRequested, codec,
+    limits,
 };
 use forge_hub::Clock;
 use forge_projections::adapter::{JobProgress, NoBlobs, PlanHints};

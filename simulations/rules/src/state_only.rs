@@ -4,9 +4,9 @@ use crate::START_MS;
 use crate::rng::SimRng;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::{
-    Addresses, AgentEnrolled, AgentId, AgentJoined, AttemptNumber, Capabilities, Checks, Clocks, Credits,
-    CreditIssued, Digest, EffectId, EffectStarted, EnrolmentCreated, Epoch, Event, EventBatch, EventIndex, Fact, Head,
-    JobId, JobReduced, JobSubmitted, KeyCreated, KeyId, NodeId, ProjectCreated, ProjectId, ProviderCreated, ProviderId,
+    Addresses, AgentEnrolled, AgentId, AgentJoined, AttemptNumber, Capabilities, Checks, Clocks, CreditIssued, Credits,
+    Digest, EffectId, EffectStarted, EnrolmentCreated, Epoch, Event, EventBatch, EventIndex, Fact, Head, JobId,
+    JobReduced, JobSubmitted, KeyCreated, KeyId, NodeId, ProjectCreated, ProjectId, ProviderCreated, ProviderId,
     RequestOrigin, ResultReceived, ResultRun, ResultsSigned, Run, Runs, Scope, ShardIndex, StagePlanned, Timestamp,
     Verify, codec,
 };

@@ -72,15 +72,8 @@ impl SharedAgent {
             commands: CommandConsent { projects: vec![PROJECT.to_string()], ..CommandConsent::default() },
             ..Capabilities::default()
         };
-        let joined = AgentJoined {
-            agent,
-            node: NODE,
-            epoch: 1,
-            cpus,
-            capabilities,
-            crashed: Vec::new(),
-            held: Vec::new(),
-        };
+        let joined =
+            AgentJoined { agent, node: NODE, epoch: 1, cpus, capabilities, crashed: Vec::new(), held: Vec::new() };
         hub.accepted(joined.into());
         SharedAgent {
             now: hub.world.at,
@@ -185,9 +178,8 @@ impl SharedAgent {
 
     /// The invariant: no person is far ahead of another, and no job is far ahead of another job of the same person.
     fn assert_leads_are_bounded(&self) {
-        let total_ms = |person: &str| -> u64 {
-            self.jobs.values().filter(|job| job.person == person).map(|job| job.cpu_ms).sum()
-        };
+        let total_ms =
+            |person: &str| -> u64 { self.jobs.values().filter(|job| job.person == person).map(|job| job.cpu_ms).sum() };
         for one in self.jobs.values() {
             for other in self.jobs.values() {
                 let lead_ms = match one.person == other.person {

@@ -13,12 +13,12 @@ use crate::matrices::{self, Matrix};
 use crate::network::{Endpoint, Network};
 use crate::node::Cluster;
 use crate::oracle::Oracle;
-use crate::plan::{AGENT_MEMORY_BYTES, AGENT_CPUS_MAX, NODES, Plan};
+use crate::plan::{AGENT_CPUS_MAX, AGENT_MEMORY_BYTES, NODES, Plan};
 use crate::rng::SimRng;
 use crate::trace::{Kind, Trace};
 use forge_adapters::Registry;
 use forge_event::{
-    Assurance, Credits, CreditIssued, Event, EventIndex, Fact, JobCancelRequested, JobChange, JobChanged, JobGroup,
+    Assurance, CreditIssued, Credits, Event, EventIndex, Fact, JobCancelRequested, JobChange, JobChanged, JobGroup,
     JobId, JobLimit, JobSubmitted, KeyId, Limits, PricesChanged, RequestOrigin, UserId, Verify,
 };
 use forge_projections::adapter::Adapters;

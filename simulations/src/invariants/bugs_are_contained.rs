@@ -29,7 +29,9 @@ impl Invariant for BugsAreContained {
                     ensure(e.message == BrokenKind::MESSAGE, || format!("the rules panicked: {}", e.message))?;
                     ensure(e.steps.is_empty(), || format!("the bug of a job suspended {:?}", e.steps))?;
                     for job in &e.jobs {
-                        ensure(world.jobs.unfinished(*job).is_none(), || format!("{job} was blamed, but did not fail"))?;
+                        ensure(world.jobs.unfinished(*job).is_none(), || {
+                            format!("{job} was blamed, but did not fail")
+                        })?;
                     }
                 }
                 Event::JobFailed(e) if matches!(*e.failure, Failure::Internal(_)) => {

@@ -36,7 +36,6 @@ mod one_outcome_per_task;
 pub mod only_changed_tasks_run;
 mod only_unlimited_projects_overdraw;
 mod only_unstarted_tasks_move;
-mod unfinished_jobs_keep_their_blobs;
 mod pay_within_cpu_time;
 mod preemptions_are_bounded;
 mod projection_matches_log;
@@ -52,6 +51,7 @@ mod runnable_work_starts;
 pub mod secrets_are_provided;
 mod stopped_tasks_are_charged;
 mod time_limits_only_rise;
+mod unfinished_jobs_keep_their_blobs;
 mod users_keep_to_their_own;
 mod votes_are_kept;
 

@@ -66,7 +66,8 @@ impl ResourcesWithinCapacity {
                 self.jobs.insert(JobId::from_event(index), (needs, is_long));
             }
             Event::AgentJoined(e) => {
-                self.declared.insert(e.agent, Amount { cpus: e.cpus.into(), memory_bytes: e.capabilities.memory_bytes });
+                self.declared
+                    .insert(e.agent, Amount { cpus: e.cpus.into(), memory_bytes: e.capabilities.memory_bytes });
             }
             Event::ShardAssigned(e) => {
                 let (needs, is_long) = self.jobs[&e.job];

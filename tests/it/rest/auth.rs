@@ -134,8 +134,15 @@ async fn cluster_metrics_require_an_authorized_key() {
     assert!(open.is_subset(&all));
     let node_prefixes = ["process", "http", "forge_raft", "forge_log", "forge_disk", "forge_kv", "forge_blobs"];
     assert!(node_prefixes.iter().all(|start| open.iter().any(|name| name.starts_with(start))), "{open:?}");
-    let guarded =
-        ["forge_credits", "forge_spot_checks", "forge_job", "forge_shard", "forge_queue", "forge_agent", "forge_accumulator"];
+    let guarded = [
+        "forge_credits",
+        "forge_spot_checks",
+        "forge_job",
+        "forge_shard",
+        "forge_queue",
+        "forge_agent",
+        "forge_accumulator",
+    ];
     for start in guarded {
         assert!(all.iter().any(|name| name.starts_with(start)), "{start} is missing in {all:?}");
         assert!(!open.iter().any(|name| name.starts_with(start)), "{start} is exposed without a key: {open:?}");

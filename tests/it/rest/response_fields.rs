@@ -39,9 +39,14 @@ async fn plan_reports_cost_eta_and_rejected_agents() {
     let if_charged =
         |project: Value| project["accumulators"]["charged_bytes"].as_u64().filter(|bytes| *bytes > 0).map(|_| project);
     let project = format!("/v1/projects/{PROJECT}");
-    let project =
-        until("the project is charged for accumulators", async || if_charged(client.get(&project).await.is(200).json())).await;
-    assert!(project["accumulators"]["used_bytes"].as_u64() <= project["accumulators"]["charged_bytes"].as_u64(), "{project}");
+    let project = until("the project is charged for accumulators", async || {
+        if_charged(client.get(&project).await.is(200).json())
+    })
+    .await;
+    assert!(
+        project["accumulators"]["used_bytes"].as_u64() <= project["accumulators"]["charged_bytes"].as_u64(),
+        "{project}"
+    );
     assert_eq!(project["accumulators"]["budget_bytes"], 256 << 20);
     job.result(&client).await;
     let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json();

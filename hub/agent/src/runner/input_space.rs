@@ -41,8 +41,7 @@ impl InputSpace {
         if bytes <= bytes_max {
             return Ok(());
         }
-        let detail =
-            format!("the task's inputs need {bytes} bytes, but the agent has {bytes_max} bytes of disk space");
+        let detail = format!("the task's inputs need {bytes} bytes, but the agent has {bytes_max} bytes of disk space");
         Err(Stop::failed(FailureCode::InputsTooLarge, detail))
     }
 

@@ -149,8 +149,7 @@ impl Workspace {
         if !(isolation.has_namespaces() || denies_chmod(isolation) || is_public) {
             // A task can change these inputs, so they are measured and checked like its other files.
             workspace.profile.input_inodes.clear();
-            workspace.profile.limits.disk_bytes =
-                limits.disk_bytes.map(|bytes| bytes.saturating_add(input_bytes));
+            workspace.profile.limits.disk_bytes = limits.disk_bytes.map(|bytes| bytes.saturating_add(input_bytes));
         }
         workspace.profile.commands =
             Some(CommandProfile { has_network, is_installer, is_interactive, devices, inputs, mounts, image });

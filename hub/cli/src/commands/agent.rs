@@ -14,7 +14,7 @@ use forge_agent::{AgentConfig, DataDir, EnrolError, Registry, ReplaceKeyError, R
 use forge_api::agent::AgentStatus;
 use forge_client::{Body, parse_json};
 use forge_event::Gpus;
-use forge_event::limits::{NAME_BYTES_MAX, CPUS_MAX};
+use forge_event::limits::{CPUS_MAX, NAME_BYTES_MAX};
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -195,7 +195,9 @@ const PROJECT: &[Column<Project>] = &[
     wide_if(field!("RESERVED", escrow), |project| project.unlimited),
     column("QUOTA", |project| overrides(&project.quota_overrides)),
     field!("WEIGHT", weight),
-    column("MEMORY", |project| format!("{} / {}", bytes(project.accumulators.charged_bytes), bytes(project.accumulators.budget_bytes))),
+    column("MEMORY", |project| {
+        format!("{} / {}", bytes(project.accumulators.charged_bytes), bytes(project.accumulators.budget_bytes))
+    }),
     field!("PROVIDERS", allowed_provider_names),
     wide(column("MEMORY USED", |project| bytes(project.accumulators.used_bytes))),
 ];

@@ -401,10 +401,7 @@ fn estimate(plan: &Plan) -> Markup {
         .add_if_some("Cost", (!plan.credits.unlimited).then(|| plan.credits.to_string()))
         .add_if_some("ETA", (!is_metered).then(|| eta.unwrap_or(MISSING.into())))
         .add(if is_metered { "Tasks" } else { "Shards" }, grouped(plan.shards.count))
-        .add(
-            if is_metered { "Time limit" } else { "Time per shard" },
-            span(plan.shards.duration.p50_ms as u64),
-        )
+        .add(if is_metered { "Time limit" } else { "Time per shard" }, span(plan.shards.duration.p50_ms as u64))
         .add("Eligible agents", format!("{} ({} idle)", plan.capacity.matching_agents, plan.capacity.idle));
     html! {
         section #plan {

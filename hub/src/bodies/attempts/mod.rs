@@ -248,7 +248,7 @@ impl Lease {
             log: self.log.clone(),
             has_logs: self.has_logs,
             queue_ms: self.queued_at.map(|at| self.started_at.since(at).0),
-run_ms: self.ended_at.map(|at| at.since(self.started_at).0),
+            run_ms: self.ended_at.map(|at| at.since(self.started_at).0),
             assigned_index: self.assigned.0,
         })
     }

@@ -196,8 +196,16 @@ impl Counts {
             ("forge_accumulators", "Number of accumulators held for active jobs", accumulator_count),
             ("forge_accumulator_bytes", "Memory used by accumulators on this node", used_bytes),
             ("forge_accumulator_charged_bytes", "Memory reserved for accumulators by all projects", charged_bytes),
-            ("forge_accumulator_project_charged_bytes_max", "Largest reservation by a single project", charged_bytes_max),
-            ("forge_accumulator_project_budget_bytes", "Default per-project limit on reserved memory", ACCUMULATOR_BYTES_MAX),
+            (
+                "forge_accumulator_project_charged_bytes_max",
+                "Largest reservation by a single project",
+                charged_bytes_max,
+            ),
+            (
+                "forge_accumulator_project_budget_bytes",
+                "Default per-project limit on reserved memory",
+                ACCUMULATOR_BYTES_MAX,
+            ),
         ];
         for (name, help, value) in others {
             all.add(name, help, value as f64);

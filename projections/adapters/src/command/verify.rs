@@ -35,8 +35,9 @@ fn are_disjoint<'r>(slices: impl Iterator<Item = &'r Slice>) -> bool {
 
 /// Runs the checks that apply to the tasks of every kind and need no blobs.
 pub(crate) fn check_limits(result: &TaskResult, log_limit_bytes: u64) -> u32 {
-    let log_fits =
-        |log: &Log| log.kept.bytes <= log_limit_bytes && log.omitted_at <= log.kept.bytes && log.written_bytes() < u64::MAX;
+    let log_fits = |log: &Log| {
+        log.kept.bytes <= log_limit_bytes && log.omitted_at <= log.kept.bytes && log.written_bytes() < u64::MAX
+    };
     let name_fits = !result.outcome.clone().truncate();
     let paths_fit = match &result.outputs {
         Outputs::Inline(_) => true,

@@ -189,8 +189,10 @@ fn hostile_results_are_rejected() {
     let blobs = MemoryBlobs::default();
     let pack = Slice { digest: blobs.keep(&[0; 1000]), offset: 990, bytes: 10 };
     let each = json!([{"table": blobs.keep(b"f\na\nb\n")}]);
-    let job =
-        Job::plan(json!({"argv": ["true"], "each": each, "outputs": ["{f}.json", "out"], "log_limit_bytes": 10}), blobs);
+    let job = Job::plan(
+        json!({"argv": ["true"], "each": each, "outputs": ["{f}.json", "out"], "log_limit_bytes": 10}),
+        blobs,
+    );
     let log = |kept, omitted_at| Some(Log { kept, omitted_at, omitted_bytes: 7, digest: pack.digest });
     let tree = |entries| {
         let (outputs, blob) = Outputs::of(entries);

@@ -18,7 +18,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_contract::limits::QUORUM_COPIES_MAX;
 use forge_event::limits::{
-    INLINE_BYTES_MAX, INPUT_PATH_BYTES_MAX, JOB_SHARDS_MAX, LABELS_MAX, NAME_BYTES_MAX, CPUS_MAX, WORDS_MAX,
+    CPUS_MAX, INLINE_BYTES_MAX, INPUT_PATH_BYTES_MAX, JOB_SHARDS_MAX, LABELS_MAX, NAME_BYTES_MAX, WORDS_MAX,
 };
 use forge_event::{
     Diagnostic, Digest, EffectFailed, EffectFailure, EffectId, EffectStarted, JobChange, JobChanged, JobId, JobLimit,

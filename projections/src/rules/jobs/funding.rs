@@ -4,7 +4,7 @@ use super::escrow::Escrow;
 use crate::adapter::Adapters;
 use crate::jobs::Job;
 use crate::world::World;
-use forge_event::{CreditReserved, CreditLimit, Credits, Expense, Failure, JobId, ProjectId};
+use forge_event::{CreditLimit, CreditReserved, Credits, Expense, Failure, JobId, ProjectId};
 
 /// Returns the price of an unfinished job's current stage, including the spot checks that its client pays for.
 ///

@@ -19,7 +19,8 @@ pub fn admit(e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
 
 pub fn admit_part(world: &World, e: &TasksReused) -> Admitted {
     let stale = || Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 });
-    let job = world.jobs.unfinished(e.job).filter(|job| job.stages.is_empty() && job.awaited.is_empty()).ok_or_else(stale)?;
+    let job =
+        world.jobs.unfinished(e.job).filter(|job| job.stages.is_empty() && job.awaited.is_empty()).ok_or_else(stale)?;
     let recorded = &job.reused.tasks.0;
     let is_new = recorded.last().zip(e.ranges.first()).is_none_or(|(run, range)| run.last < range.tasks.first);
     ensure(is_new, stale)?;

@@ -17,7 +17,9 @@ use forge_event::{AgentId, EffectFailure, EffectId, Failure, JobId, ResultsDoubt
 /// Requests spot checks of the results that may have caused a failure, and returns whether the job waits for them.
 pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
     let world = &*d.world;
-    let Some(job) = world.jobs.unfinished(id).filter(|job| job.is_verifiable() && job.hold.is_some()) else { return false };
+    let Some(job) = world.jobs.unfinished(id).filter(|job| job.is_verifiable() && job.hold.is_some()) else {
+        return false;
+    };
     let (end, named) = match failure {
         Failure::Effect(_, EffectFailure::WrongOutput(suspects)) => (ShardIndex::MAX, Some(suspects)),
         // No result is to blame for the state of the blob store.

@@ -12,7 +12,7 @@ use fake::ADAPTERS;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::{
     Addresses, AgentEnrolled, AgentId, AgentJoined, AttemptNumber, Capabilities, Category, CheckpointReceived, Checks,
-    ClockRead, Clocks, Credits, CreditIssued, Digest, DurationMs, EffectId, EffectStarted, Elapsed, EnrolmentCreated,
+    ClockRead, Clocks, CreditIssued, Credits, Digest, DurationMs, EffectId, EffectStarted, Elapsed, EnrolmentCreated,
     Epoch, Event, EventBatch, EventIndex, Fact, Head, JobChange, JobChanged, JobId, JobInputsListed, JobReduced,
     JobSubmitted, KeyCreated, KeyId, LeaderStarted, LeaseId, NodeAdmitted, NodeId, PricesChanged, ProjectCreated,
     ProjectId, ProviderCreated, ProviderId, Rate, RequestOrigin, ResultReceived, ResultRun, ResultsSigned, Run, Runs,

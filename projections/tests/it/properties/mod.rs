@@ -17,7 +17,7 @@ use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS};
 use actions::{Action, actions};
 use forge_event::{
-    AgentStopping, AgentId, AgentLost, Assurance, AttemptNumber, Credits, CreditIssued, DurationMs, EffectFailed,
+    AgentId, AgentLost, AgentStopping, Assurance, AttemptNumber, CreditIssued, Credits, DurationMs, EffectFailed,
     EffectFailure, EffectId, EffectStarted, Fact, FailureCode, JobCancelRequested, JobChange, JobId, JobLimit,
     LeaderStarted, LeaseId, LostReason, NodeId, NodeLost, PayoutConfirmed, PayoutRequested, PayoutReturned,
     PricesChanged, ProjectId, ProviderId, Quota, QuotaSet, Rate, RetentionChanged, Runs, ShardIndex,

@@ -9,7 +9,7 @@ use forge_event::{
 use forge_projections::Rejection;
 use forge_projections::explain::Explainer;
 use forge_projections::explain::Reason;
-use forge_projections::rules::{UNFINISHED_JOBS_MIN, REMAINING_SHARDS_MAX};
+use forge_projections::rules::{REMAINING_SHARDS_MAX, UNFINISHED_JOBS_MIN};
 
 /// Returns a hub with a project, a submitted job of `shards` shards, and an agent that has not joined yet.
 fn with_job(shards: u64) -> (Hub, ProjectId, JobId, AgentId) {

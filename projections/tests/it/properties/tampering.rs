@@ -3,7 +3,7 @@
 use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS};
 use forge_event::{
-    BlobRecorded, Credits, CreditIssued, Digest, Event, EventBatch, EventIndex, Fact, Head, JobId, NodeId, ProjectId,
+    BlobRecorded, CreditIssued, Credits, Digest, Event, EventBatch, EventIndex, Fact, Head, JobId, NodeId, ProjectId,
     RulesVersion, Runs, archive, codec,
 };
 use forge_projections::adapter::Adapter;
@@ -83,7 +83,12 @@ fn jobs_of_a_superseded_adapter_version_are_reported_without_a_panic() {
             errors.extend(upgraded.fold(RecordedBatch::new(&batch, &frame), &Upgraded).err());
         }
         let has_unfinished_job = old.jobs.iter().any(|(_, job)| job.ended.is_none());
-        assert_eq!(old.check_unfinished_jobs(&Upgraded).is_err(), has_unfinished_job, "snapshot at index {}", old.head.events);
+        assert_eq!(
+            old.check_unfinished_jobs(&Upgraded).is_err(),
+            has_unfinished_job,
+            "snapshot at index {}",
+            old.head.events
+        );
     }
     assert!(matches!(errors[..], [Incompatible::Adapter { version: 1, .. }]), "{errors:?}");
 

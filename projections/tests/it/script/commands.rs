@@ -3,7 +3,7 @@
 use super::{Command, Runner, credits, milliseconds};
 use crate::harness::{Hub, fake};
 use forge_event::{
-    Addresses, AgentDrained, AgentStopping, AgentEnrolled, AgentId, AgentLink, AgentLost, AgentUndrained,
+    Addresses, AgentDrained, AgentEnrolled, AgentId, AgentLink, AgentLost, AgentStopping, AgentUndrained,
     AgentsObserved, Assurance, AttemptNumber, AttemptStatus, AttemptsObserved, Capabilities, ClusterRecovered,
     CommandConsent, CreditIssued, CreditRevoked, Dependency, Diagnostic, Digest, DurationMs, EffectFailed,
     EffectFailure, EnrolmentCreated, EnrolmentRevoked, Event, EventIndex, Fact, FailureCode, JobCancelRequested,

@@ -7,9 +7,9 @@ use super::{Hub, Schedule, fact_of, null_job};
 use crate::report::{Common, rounded};
 use anyhow::{Result, ensure};
 use forge_event::{
-    Capabilities, Credits, CreditIssued, DurationMs, JobSubmitted, ProjectCreated, ProjectId, Requirements, Verify,
+    Capabilities, CreditIssued, Credits, DurationMs, JobSubmitted, ProjectCreated, ProjectId, Requirements, Verify,
 };
-use forge_projections::rules::{UNFINISHED_JOBS_MIN, REMAINING_SHARDS_MAX};
+use forge_projections::rules::{REMAINING_SHARDS_MAX, UNFINISHED_JOBS_MIN};
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -233,21 +233,16 @@ impl Fleet {
         if !agent.is_connected && offline_until <= now {
             agent.is_connected = true;
             agent.epoch = epoch + 1;
-            let capabilities =
-                Capabilities { cpu_class: "avx2".into(), memory_bytes: MACHINE.memory_bytes, ..Capabilities::default() };
+            let capabilities = Capabilities {
+                cpu_class: "avx2".into(),
+                memory_bytes: MACHINE.memory_bytes,
+                ..Capabilities::default()
+            };
             let epoch = agent.epoch;
             let cpus = MACHINE.cpus;
             return vec![
-                AgentJoined {
-                    agent: id,
-                    node: NODE,
-                    epoch,
-                    cpus,
-                    capabilities,
-                    crashed: Vec::new(),
-                    held: Vec::new(),
-                }
-                .into(),
+                AgentJoined { agent: id, node: NODE, epoch, cpus, capabilities, crashed: Vec::new(), held: Vec::new() }
+                    .into(),
             ];
         }
         if !agent.is_connected {

@@ -180,7 +180,7 @@ fn attributes(all: &[(&str, &str)]) -> Vec<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_api::attempt::{Role};
+    use forge_api::attempt::Role;
     use forge_api::shard::ShardState;
     use forge_event::{JobId, JobSubmitted};
 
@@ -207,7 +207,8 @@ mod tests {
             code: None,
             has_logs: false,
             log: None,
-            queue_ms: None, run_ms: None,
+            queue_ms: None,
+            run_ms: None,
             assigned_index: 6,
         };
         let attempts = vec![attempt(1, AttemptOutcome::Failed), attempt(2, AttemptOutcome::Accepted)];

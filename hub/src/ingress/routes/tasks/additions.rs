@@ -57,7 +57,8 @@ pub async fn add(request: ApiRequest, Path(id): Path<String>, body: Body) -> Api
     // Another request may have taken the number meanwhile, and that may have been a copy of this one. The leader also
     // rejects on account of facts that it has not committed yet, so the answer has to wait for those.
     if rejected.0.more.contains_key("next_task") {
-        let is_taken = |world: &World| world.jobs.unfinished(job).is_none_or(|job| job.shard_count > u64::from(added.first));
+        let is_taken =
+            |world: &World| world.jobs.unfinished(job).is_none_or(|job| job.shard_count > u64::from(added.first));
         let wait = LongPoll { timeout: RIVAL_TIMEOUT, since: None };
         if !wait.until(&request, is_taken).await {
             return Err(Problem::new(Code::OutcomeUnknown, "a concurrent addition has not been committed yet").into());

@@ -42,8 +42,9 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 pub(super) async fn started(request: &ApiRequest, id: &str) -> Result<(View, JobId), ApiError> {
     let view = request.wait_for_consistency().await?.with_job(id)?;
     let job = view.find(|world| Ok(request.job(world, id)?.0))?;
-    let is_planned =
-        |world: &World| world.jobs.unfinished(job).is_none_or(|job| !job.stages.is_empty() || job.is_awaiting_dependencies());
+    let is_planned = |world: &World| {
+        world.jobs.unfinished(job).is_none_or(|job| !job.stages.is_empty() || job.is_awaiting_dependencies())
+    };
     LongPoll { timeout: START_TIMEOUT, since: None }.until(request, is_planned).await;
     Ok((view, job))
 }

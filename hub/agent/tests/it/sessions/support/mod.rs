@@ -8,7 +8,7 @@ pub mod memory;
 
 use forge_agent::Fleet;
 use forge_event::{
-    Addresses, AgentId, Credits, CreditIssued, Digest, DurationMs, EnrolmentCreated, Event, Fact, JobId, JobSubmitted,
+    Addresses, AgentId, CreditIssued, Credits, Digest, DurationMs, EnrolmentCreated, Event, Fact, JobId, JobSubmitted,
     KeyId, NodeId, ProjectId, ProviderCreated, ProviderId, RequestOrigin,
 };
 use forge_hub::cluster::genesis;
