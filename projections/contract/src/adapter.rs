@@ -296,12 +296,12 @@ pub trait Adapter: Sync + Send + Debug {
         ExecutionPolicy::PURE
     }
 
-    /// Returns what combines the results of the shards into one. Each kind has either that or [`Adapter::tasks`].
+    /// Returns the reducer that combines the shards' results. Each kind has either a reducer or [`Adapter::tasks`].
     fn reducer(&self) -> Option<&dyn Reducer> {
         None
     }
 
-    /// Returns what turns the results into rows, if each shard is a task.
+    /// Returns the task adapter, which turns results into table rows, if each shard is a task.
     fn tasks(&self) -> Option<&dyn TaskAdapter> {
         None
     }

@@ -85,7 +85,7 @@ pub enum Rejection {
     /// The effect has been restarted or completed, or its job has finished.
     #[error("effect {0} is not current")]
     EffectNotCurrent(EffectId),
-    /// The space that is left is kept for deletions.
+    /// The hub's disk is almost full, and the remaining space is reserved for deletions.
     #[error("the hub's disk is full; see `forge blob usage`, and delete jobs or free other space")]
     DiskFull,
     /// The change would lose the quorum.

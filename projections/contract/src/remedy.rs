@@ -29,15 +29,16 @@ pub enum Remedy {
     RaiseShardQuota(String, u64),
     /// Make this change to the job's requirements, so that this many more agents meet them.
     Relax(String, u64),
-    /// Connect an agent that passes the filter of this name, by offering this kind or these requirements.
+    /// Connect an agent that passes the named scheduling filter. The other fields are the job kind or the requirements
+    /// that the agent must offer.
     AddAgent(String, Option<String>, Box<Requirements>),
     InviteAgent,
     ReleaseAgent,
     Undrain(AgentId),
-    /// Start an agent that accepts this project's commands.
-    /// This and the other remedies for consent have the names of the project and the provider.
+    /// Start an agent that accepts commands from the named project. All remedies for consent identify projects and
+    /// providers by name.
     AllowCommands(String),
-    /// The same, with access to the network.
+    /// Start an agent that accepts commands from the named project, and gives them network access.
     AllowNetwork(String),
     ProvideSecret(String),
     ProvideVolume(String),

@@ -63,9 +63,9 @@ named! {
         Active = "active",
         /// The engine has reported an error, or the last start has failed. The pool keeps trying.
         Failing = "failing",
-        /// The pool's loop has not polled for five minutes.
+        /// The process that runs the pool has not polled for five minutes.
         Offline = "offline",
-        /// The pool's loop was stopped.
+        /// The process that runs the pool was stopped.
         Stopped = "stopped",
     }
 }

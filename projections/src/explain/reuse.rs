@@ -7,7 +7,8 @@ use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_event::ShardIndex;
 
-/// Returns a few lines about a job or one of its tasks, or none unless it reuses an earlier job.
+/// Returns lines that explain what a job, or one of its tasks, has reused from an earlier job. Empty if the job reuses
+/// none.
 pub fn describe(job: &Job, task: Option<ShardIndex>) -> Vec<String> {
     let Some((earlier, _)) = job.reused_dependency().filter(|_| job.shard_count > 0) else { return Vec::new() };
     let mut changes = job.reused.changes.iter();

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct Reused {
     pub tasks: Runs,
     pub changes: Vec<ChangedTasks>,
-    /// The checkpoints from which other tasks start, sorted by task.
+    /// The checkpoints from which the tasks that are not reused start, sorted by task.
     pub checkpoints: Vec<TaskCheckpoint>,
     /// See [`TasksResumed::undelivered_count`](forge_event::TasksResumed::undelivered_count).
     pub undelivered_count: u32,

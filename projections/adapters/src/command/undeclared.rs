@@ -1,6 +1,7 @@
 //! The files that a command has written, but that match none of its outputs.
 //!
-//! They are discarded, and its result names them. Only a task that has failed keeps a few small ones, such as its own log.
+//! They are discarded, and the task's result names them. Only a task that has failed keeps a few small ones, such as
+//! its own log.
 
 use super::{PATH_BYTES_MAX, TreeEntry, check_path};
 use crate::encoding;
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of undeclared files that a failed task keeps.
 pub const KEPT_FILES_MAX: usize = 16;
-/// Maximum size of each of them, and of all together.
+/// Maximum size of each undeclared file that a failed task keeps, and (below) of all of them together.
 const KEPT_FILE_BYTES_MAX: u64 = 1_000_000;
 const KEPT_BYTES_MAX: u64 = 4_000_000;
 /// Maximum number of [`Discarded::names`]. Together, they are no longer than one path may be.
@@ -21,10 +22,10 @@ const NAMES_MAX: usize = 8;
 /// What a task has written and not kept.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Discarded {
-    /// Paths of files or, with a final slash, of folders that have such files.
+    /// The paths of the discarded files or, with a final slash, of folders that contain discarded files.
     #[serde(deserialize_with = "encoding::at_most::<_, _, NAMES_MAX>")]
     pub names: Vec<String>,
-    /// The number of further files and folders.
+    /// The number of discarded files and folders that are not listed in `names`.
     pub unnamed_count: u32,
 }
 

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 pub const HIDDEN: &str = "<hidden>";
 
-/// The contents of the blob.
+/// The contents of the private blob that holds a job's environment variables.
 #[derive(Serialize, Deserialize)]
 pub struct Variables {
-    /// Keeps those who see the blob's digest from testing guesses against it.
+    /// Prevents anyone who sees the blob's digest from checking guesses of the values against it.
     pub salt: Digest,
     pub env: BTreeMap<String, String>,
 }

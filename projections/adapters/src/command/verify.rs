@@ -26,7 +26,8 @@ pub(crate) fn unless(holds: bool, bit: u32) -> u32 {
     if holds { 0 } else { bit }
 }
 
-/// Overlapping slices would make a client download far more than was uploaded and counted against the quota.
+/// Returns whether no two slices overlap. Overlapping slices would make a client download far more than was uploaded
+/// and counted against the quota.
 fn are_disjoint<'r>(slices: impl Iterator<Item = &'r Slice>) -> bool {
     let mut slices = Vec::from_iter(slices);
     slices.sort_unstable_by_key(|slice| (slice.digest, slice.offset));
@@ -67,7 +68,8 @@ fn check_tree(entries: &[TreeEntry]) -> u32 {
     unless(entries.is_sorted_by_key(TreeEntry::path) && tree::check(entries, |entry| entry).is_ok(), CHECK_PATH)
 }
 
-/// Runs the checks that need no blobs. The task's patterns depend on its parameters, which may be in one.
+/// Runs the checks that need no blobs. Output patterns are checked later, because they depend on the task's parameters,
+/// which may be in a blob.
 pub(super) fn check_result(plan: &[u8], result: &[u8]) -> u32 {
     let Some(result) = TaskResult::decode(result) else { return CHECK_DECODE };
     let bits = check_limits(&result, PlanHead::of(plan).log_limit_bytes)

@@ -14,47 +14,48 @@ use forge_contract::adapter::{ShardCosts, UploadLimit};
 use forge_event::{Resources, ShardIndex};
 
 const MIB: u64 = 1 << 20;
-/// An ffmpeg process without any frames, plus the agent's buffers.
+/// Memory for an ffmpeg process without any frames, plus the agent's buffers.
 const BASE_MEMORY_BYTES: u64 = 128 * MIB;
-/// Logs, progress reports and container headers.
+/// Disk space for logs, progress reports and container headers.
 const BASE_FILE_BYTES: u64 = 64 * MIB;
-/// H.264 and HEVC allow 16 reference frames. As many again cover motion vectors, queues and rotation.
+/// The number of frames that a decoder holds. H.264 and HEVC allow 16 reference frames; another 16 cover motion
+/// vectors, queues and rotation.
 const DECODER_FRAMES: u64 = 32;
-/// What an encoder that allocates frames on demand holds during the trial.
+/// The number of frames that an encoder which allocates on demand holds during the probe's trial encode.
 const TRIAL_FRAMES: u64 = 32;
-/// A packet's entry in the sample table of a demuxer or a muxer.
+/// Size of a packet's entry in the sample table of a demuxer or a muxer.
 const PACKET_BYTES: u64 = 64;
-/// A frame's entries in the index and in the lists that are derived from it.
+/// Size of a frame's entries in the index and in the lists that are derived from it.
 const FRAME_ENTRY_BYTES: u64 = 128;
-/// A frame's headers, which for a keyframe may include the encoder's settings.
+/// Size of a frame's headers, which for a keyframe may include the encoder's settings.
 const FRAME_HEADER_BYTES: u64 = 4096;
-/// The packets that ffmpeg buffers when it opens a file, and one audio encoder.
+/// Memory for the packets that ffmpeg buffers when it opens a file, and one audio encoder.
 const INPUT_BYTES: u64 = 16 * MIB;
-/// Codecs pad frames to whole blocks and add a border.
+/// Pixels added to a frame's width and height, because codecs pad frames to whole blocks and add a border.
 const PADDING: u64 = 64;
 /// A source that does not declare its frame size is taken to be 1080p up to this size, and 4K above.
 const SMALL_SOURCE_BYTES: u64 = 16 * MIB;
 /// The pixel format assumed before the probe.
 const ASSUMED_FORMAT: &str = "yuv420p10le";
 
-/// Starting ffmpeg or ffprobe.
+/// Time to start ffmpeg or ffprobe.
 const PROCESS_NS: u64 = 200_000_000;
-/// The probe's processes and its trial.
+/// Time for the probe stage's processes and its trial encode.
 const PROBE_NS: u64 = 2_000_000_000;
-/// Transferring a byte, and demuxing or muxing it.
+/// Time to transfer a byte, and to demux or mux it.
 const BYTE_NS: u64 = 8;
-/// Demuxing, muxing or listing a packet, however small.
+/// Fixed time to demux, mux or list a packet, however small.
 const PACKET_NS: u64 = 10_000;
-/// Passing a frame through decoder, filters and encoder, however small.
+/// Fixed time to pass a frame through decoder, filters and encoder, however small.
 const FRAME_NS: u64 = 100_000;
-/// Setting up an encoder and encoding a keyframe, in frames. Measured at 720p: up to 2 for x264 and VP9, 3 for x265 and
-/// 6 for SVT-AV1.
+/// Time to set up an encoder and encode a keyframe, as a multiple of the time per frame. Measured at 720p: up to 2 for
+/// x264 and VP9, 3 for x265 and 6 for SVT-AV1.
 const START_FRAMES: u64 = 4;
 const DECODE_PIXEL_NS: u64 = 4;
 const DEINTERLACE_PIXEL_NS: u64 = 3;
-/// Opening a segment's file, which decodes its first frame.
+/// Time to open a segment's file, which decodes its first frame.
 const OPEN_NS: u64 = 20_000_000;
-/// Decoding and encoding one audio sample of one channel.
+/// Time to decode and encode one audio sample of one channel.
 const LOSSY_SAMPLE_NS: u64 = 200;
 const LOSSLESS_SAMPLE_NS: u64 = 15;
 
@@ -156,8 +157,8 @@ pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
             return segments.chunks(*group_len as usize).map(|group| total(group.iter().map(segment))).collect();
         }
         Stage::Mux { summary, .. } => {
-            // The segments come in and go out again. Their agents could pad them, so they are taken to be as large as
-            // the source. Each other track is a pass over the source.
+            // The segments are downloaded, and uploaded again as the output. Agents could pad them to raise the price,
+            // so they are assumed to be as large as the source. Each other track is a pass over the source.
             let bytes = 3 * summary.source_bytes + summary.source_bytes / 8 * summary.track_count;
             let copying = bytes * BYTE_NS + 2 * summary.packet_count * PACKET_NS + summary.segment_count * OPEN_NS;
             summary.audio_ns.saturating_add(copying + 2 * PROCESS_NS)
@@ -190,9 +191,9 @@ fn encoder_frames(video: &Video) -> u64 {
     match video.codec {
         VideoCodec::X264 | VideoCodec::X265 if is_slow => 360,
         VideoCodec::X264 | VideoCodec::X265 | VideoCodec::Vp9 => 200,
-        // It was measured only on short, small videos, hence the wider margin.
+        // SVT-AV1 was measured only on short, small videos, hence the wider margin.
         VideoCodec::SvtAv1 => 300,
-        // It sets aside 148 bytes per pixel for a packet.
+        // FFV1 sets aside 148 bytes per pixel for a packet.
         VideoCodec::Ffv1 => 140,
     }
 }

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 /// The first pass encodes each segment at these constant rate factors, in percent of the codec's highest.
 pub const TRIAL_CRF_PERCENTS: [u64; 3] = [100, 55, 15];
-/// Encoders count in kbit/s.
+/// The lowest bitrate, in bits per second. Encoders take whole kbit/s.
 pub const BITRATE_MIN: u32 = 2_000;
 pub const BITRATE_MAX: u32 = 2_000_000_000;
 
@@ -69,12 +69,12 @@ impl Buffer {
     }
 }
 
-/// Returns the size of so much video at a bitrate.
+/// Returns the size in bytes of `duration_us` of video at `bitrate` bits per second.
 pub fn bytes_at(bitrate: u32, duration_us: u64) -> u64 {
     (u128::from(bitrate) * u128::from(duration_us) / 8_000_000) as u64
 }
 
-/// Returns the bitrate of so much video of this size, within the limits of the encoders.
+/// Returns the bitrate at which `duration_us` of video takes `bytes`, clamped to the range that encoders accept.
 pub fn bitrate_of(bytes: u64, duration_us: u64) -> u32 {
     (u128::from(bytes) * 8_000_000 / u128::from(duration_us)).clamp(BITRATE_MIN.into(), BITRATE_MAX.into()) as u32
 }

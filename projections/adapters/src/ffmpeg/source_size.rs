@@ -76,7 +76,7 @@ fn mp4_frames(input: &Digest, bytes: u64, blobs: &dyn Blobs) -> Result<Vec<(u32,
     let Some(moov) = named(0..bytes, b"moov")?.next() else { return Ok(frames) };
     for trak in named(moov, b"trak")? {
         if let Some(tkhd) = named(trak, b"tkhd")?.find(|body| body.end - body.start >= 8) {
-            // It ends with the width and the height in 16.16 fixed point.
+            // The `tkhd` box ends with the width and the height in 16.16 fixed point.
             let mut size = [0; 8];
             blobs.read(input, tkhd.end - 8, &mut size)?;
             frames.push((u16::from_be_bytes([size[0], size[1]]).into(), u16::from_be_bytes([size[4], size[5]]).into()));

@@ -59,7 +59,7 @@ pub struct Args {
     /// Bits per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub maxrate: Option<u32>,
-    /// Bits. After validation, it is set if `maxrate` is.
+    /// The rate control buffer's size in bits. After validation, it is set if `maxrate` is.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bufsize: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -156,7 +156,7 @@ impl Spec {
             Container::Webm if !is_royalty_free => {
                 Some("use `video.codec=libvpx-vp9`, `video.codec=libsvtav1` or `container=mkv`")
             }
-            // The trial must not be left to find this out, because SVT-AV1 hangs if the muxer fails.
+            // Reject this combination before the trial encode, because SVT-AV1 hangs if the muxer fails.
             Container::Mov if is_royalty_free => Some("use `container=mp4` or `container=mkv`"),
             _ => None,
         };
@@ -184,7 +184,8 @@ impl Spec {
     }
 }
 
-/// Fills in the two defaults that depend on each other. The codec also selects the fields of `video.args`.
+/// Fills in the default codec and container, which depend on each other. The codec also selects the fields of
+/// `video.args`.
 fn with_codec_and_container(spec: &Value) -> Value {
     let mut spec = spec.clone();
     if spec.is_object() && (spec["video"].is_null() || spec["video"].is_object()) {

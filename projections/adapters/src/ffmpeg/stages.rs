@@ -58,7 +58,7 @@ pub struct Segment {
     pub position: usize,
     /// Number of source frames.
     pub frame_count: u32,
-    /// Its own target in the second of two passes, in bits per second.
+    /// The segment's target bitrate in the second of two passes, in bits per second.
     pub bitrate: Option<u32>,
 }
 

@@ -100,7 +100,7 @@ pub fn factor(covariance: &[f64], count: usize) -> Result<Vec<f64>, usize> {
         let pivot = rest(&l, j, j);
         let positive = pivot > share * variance;
         let is_zero = (-share * variance..=share * variance).contains(&pivot);
-        // NaN is neither.
+        // A NaN pivot is neither positive nor zero, so it is rejected here.
         if !positive && !is_zero {
             return Err(j);
         }

@@ -41,7 +41,7 @@ pub struct Heston {
     /// In years.
     pub maturity: f64,
     pub option: Right,
-    /// Never 0 after validation.
+    /// The number of time steps. Never 0 after validation.
     #[serde(default)]
     pub steps: u32,
     /// Initial variance. All variances are annualized.
@@ -95,7 +95,7 @@ pub enum Monitoring {
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Barrier {
     pub level: f64,
-    /// Whether it is hit from below.
+    /// Whether the barrier is hit from below.
     pub up: bool,
     pub knock_in: bool,
     pub monitoring: Monitoring,

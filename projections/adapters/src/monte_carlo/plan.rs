@@ -205,7 +205,7 @@ fn sketch_bytes_max(model: &Model, cells: u64) -> u64 {
         counts += longer;
         left -= longer * price;
     }
-    // Clustered values have few of these buckets, but a fine sketch, whose key deltas take up to six bytes.
+    // Clustered values have few coarse buckets, but also have a fine sketch, whose key deltas take up to six bytes.
     let clustered = cells.min(fine_sketch::BUCKETS_MAX as u64 + fine_sketch::SPAN) * (6 + number_bytes(cells));
     32 + clustered.max(gaps + counts)
 }

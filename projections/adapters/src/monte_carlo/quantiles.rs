@@ -17,7 +17,7 @@ pub fn quantiles(spec: &Spec, summary: &Summary) -> Vec<Quantile> {
     let highest = Side::new(buckets.iter().rev().copied());
     let exact = [0, 1].map(|tail| Side::new(summary.tails[tail].iter().map(|kept| (SIGNS[tail] * kept.value(), 1))));
     let in_tail = |q: f64| plan::place_in_tail(q, count).and_then(|(tail, rank)| Some((tail, exact[tail].at(rank)?)));
-    // By rank, a sketched quantile lies between the exact ones of the two tails, and so must its value.
+    // A quantile estimated from the sketch must lie between the exact quantiles of the lower and the upper tail.
     let of_tail = |tail| spec.quantiles().iter().filter_map(|q| in_tail(*q)).filter(move |found| found.0 == tail);
     let floor = of_tail(0).map(|(_, value)| value).max_by(f64::total_cmp).unwrap_or(f64::NEG_INFINITY);
     let ceiling = of_tail(1).map(|(_, value)| value).min_by(f64::total_cmp).unwrap_or(f64::INFINITY);
@@ -64,7 +64,7 @@ struct Side(Vec<Run>);
 /// Samples of equal value.
 struct Run {
     value: f64,
-    /// The count and the sum of all samples before these.
+    /// The count and the sum of all samples before this run.
     start: u64,
     sum_before: f64,
     end: u64,

@@ -35,7 +35,8 @@ impl FloatBits {
     }
 }
 
-/// Encoded with postcard in field order. `min` and `max` include infinities and ignore NaN, unless all values are NaN.
+/// Statistics of a set of samples, encoded with postcard in field order. `min` and `max` include infinities and ignore
+/// NaN, unless all values are NaN.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
     pub format: u8,
@@ -46,7 +47,7 @@ pub struct Summary {
     pub negative_infinite: u64,
     /// Exact sum of the finite values.
     pub sum: CanonicalSum,
-    /// Exact sum of their squares.
+    /// Exact sum of the squares of the finite values.
     pub squares: CanonicalSum,
     pub min: FloatBits,
     pub max: FloatBits,

@@ -146,7 +146,7 @@ pub fn describe() -> Kind {
         summary: "Calls a Python function once for each item, on warm workers in a sandbox. `hub.map` and `hub.submit` of the `forge_hub` package build this spec.",
         fields: own.into_iter().chain(TaskOptions::fields()).collect(),
         variants: vec![],
-        // `abs` of -3.
+        // The example calls `abs(-3)`.
         example: json!({
             "python": "3.12",
             "function": {"base64": "Y2J1aWx0aW5zCmFicwou"},

@@ -58,7 +58,7 @@ struct PlanBody {
     is_spec_stored: bool,
     inputs: Inputs,
     has_outputs: bool,
-    /// The number of its first task within the job.
+    /// The number of the plan's first task within the job.
     first: u32,
     /// See [`Payload::arguments`].
     arguments: Vec<Digest>,
@@ -137,7 +137,7 @@ impl Adapter for Python {
                 "make them part of it",
             );
         }
-        // The hub copies the values of each.
+        // Reject duplicates, because the hub copies the values of every job that is listed.
         if read.as_ref().is_some_and(|read| BTreeSet::from_iter(&read.argument_jobs).len() < read.argument_jobs.len()) {
             faults.add(
                 "/spec/argument_jobs",

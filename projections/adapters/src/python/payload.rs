@@ -19,7 +19,7 @@ pub struct Payload {
     pub items: u32,
     /// The digest of the canonical spec. It is the same for all tasks of a job, so it can be the key of a cache.
     pub spec: Digest,
-    /// The spec itself, unless the job is so large that it is the blob with that digest.
+    /// The spec itself, or `None` if the job is so large that the spec is stored as the blob `spec`.
     pub inline_spec: Option<Vec<u8>>,
     /// For each of [`Spec::argument_jobs`], the blob with the records of its calls.
     pub arguments: Vec<Digest>,
@@ -58,8 +58,8 @@ impl Payload {
         Ok(spec)
     }
 
-    /// Returns the calls of a batch of `count` tasks that starts with this one, of which there is at least one. It
-    /// reads only their part of the index.
+    /// Returns the calls of a batch of `count` tasks, starting with this task. There is at least one call. Only the
+    /// batch's part of the item index is read.
     ///
     /// # Errors
     /// Any error from `blobs`, or `bad_items`.

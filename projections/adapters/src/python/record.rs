@@ -23,7 +23,7 @@ pub enum Status {
     Discarded = 3,
 }
 
-/// Returns what precedes contents of this many bytes.
+/// Returns the header of a record whose contents are `bytes` long.
 pub fn header(status: Status, bytes: u64) -> [u8; HEADER_BYTES] {
     let mut header = [status as u8; HEADER_BYTES];
     header[1..].copy_from_slice(&bytes.to_le_bytes());

@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 pub struct Spec {
     /// The interpreter's version, such as `3.11`.
     pub python: String,
-    /// Each one passes [`is_requirement`](super::is_requirement). `None` means the agent's interpreter as it is.
+    /// The packages to install. Each one passes [`is_requirement`](super::is_requirement). `None` means the agent's
+    /// interpreter as it is.
     pub packages: Option<Vec<String>>,
     /// A JSON array of [`InputFile`]s.
     pub modules: Option<Digest>,
@@ -38,7 +39,7 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub env_values: Option<Digest>,
     pub seed: u64,
-    /// Its time limit applies to each call.
+    /// How the tasks run. The time limit applies to each call.
     #[serde(flatten)]
     pub options: TaskOptions,
 }

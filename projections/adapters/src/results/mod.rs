@@ -75,7 +75,7 @@ pub struct ResultFormat {
     /// All fields, including `kind` and `format`.
     pub fields: fn() -> Vec<Field>,
     pub summary: fn(&[u8]) -> serde_json::Result<Summary>,
-    /// Those of [`Document::numbers`] that are finite.
+    /// Returns the finite figures among a document's [`Document::numbers`].
     pub numbers: fn(&[u8]) -> serde_json::Result<Numbers>,
     pub report: fn(&[u8], &Value, &Metadata) -> serde_json::Result<Report>,
 }

@@ -188,7 +188,7 @@ pub struct TimeSeries {
 pub struct Raster {
     /// Elements per slice.
     pub slice_len: usize,
-    /// From top to bottom.
+    /// The element offset of each pixel row, from top to bottom.
     pub rows: Vec<usize>,
     pub columns: Vec<usize>,
     /// West, south, east and north edge in degrees, if the image is a map in equirectangular projection.

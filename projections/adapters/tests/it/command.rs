@@ -262,7 +262,7 @@ fn globs_of_a_task_have_a_total_length() {
     let spec = Spec { argv: vec!["true".into()], outputs, ..Spec::default() };
     assert_eq!(command::validate(&spec, &[], &[]).expect_err("long globs")[0].code.name(), "globs_too_long");
 
-    // Only the second task's value makes them too long.
+    // Only the second task's value makes the globs too long.
     let long = vec!["x".repeat(200); 3].join("/");
     let each = json!([{"name": "f", "values": ["a", long]}]);
     let spec = json!({"argv": ["true"], "each": each, "outputs": ["{f}/*.png", "{f}/*.csv"]});

@@ -12,7 +12,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-/// How one attempt happened to go.
+/// The incidental details of an attempt, which must not affect the result document.
 #[derive(Clone, Copy, Debug)]
 struct Circumstances {
     /// Determines the measurements, the times, stderr and the packing.

@@ -105,7 +105,7 @@ impl Checker {
             format!("{}{object}/{}: {:?}, faults without it: {faults:?}", self.kind, field.name, field.presence);
         match &field.presence {
             Presence::Required => assert!(is_missing, "required field can be omitted: {context}"),
-            // Whether it is needed depends on other fields.
+            // Whether an optional field is needed depends on other fields.
             Presence::Optional => {}
             Presence::Default(default) => {
                 assert!(!is_missing, "field with a default is required: {context}");

@@ -9,7 +9,7 @@ pub struct Fault {
     pub code: FailureCode,
     /// What was found. The log may record it, so the fix belongs in [`super::Adapter::advice`].
     pub detail: String,
-    /// The shards of the first stage of which at least one has a wrong result, if that is the fault.
+    /// If the output failed its final check: the first-stage shards of which at least one has a wrong result.
     pub suspects: Runs,
 }
 

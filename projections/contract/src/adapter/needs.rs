@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// The columns that replace a job's own settings, and the sizes of the inputs.
+/// Per-task resource requirements, which override the job's own, and the sizes of the tasks' inputs.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TaskNeeds {
     pub cpus: Option<Column>,
@@ -16,14 +16,15 @@ pub struct TaskNeeds {
 /// What an agent has to download before it can start a shard.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Inputs {
-    /// What all shards read, with its size in bytes: the largest files, and then all others as one.
+    /// The files that all shards read, with their sizes in bytes. The largest are listed individually, and the rest as
+    /// one entry.
     shared: Vec<(Digest, u64)>,
-    /// The sizes of a shard's own files in KiB, which add up.
+    /// The sizes in KiB of the files that only one shard reads. A shard's total is the sum over all columns.
     own_kib: Vec<Column>,
 }
 
 impl Inputs {
-    /// Maximum number of shared files that are followed separately.
+    /// Maximum number of shared files that are tracked separately.
     const SHARED_MAX: usize = 3;
 
     pub fn new(shared: impl IntoIterator<Item = (Digest, u64)>, own_kib: Vec<Column>) -> Inputs {
@@ -41,7 +42,7 @@ impl Inputs {
         &self.shared
     }
 
-    /// Returns the size of the files that only this task reads. It counts from 0 within its plan.
+    /// Returns the size of the files that only this task reads. `task` counts from 0 within its plan.
     pub fn own_bytes(&self, task: ShardIndex) -> u64 {
         self.own_kib.iter().map(|column| u64::from(column.of(task)) << 10).sum()
     }
@@ -52,7 +53,7 @@ impl TaskNeeds {
         self.cpus.iter().chain(&self.memory_mib).chain(&self.time_limit_s)
     }
 
-    /// Returns how many consecutive tasks, starting with this one, are known to need the same.
+    /// Returns how many consecutive tasks, starting with this one, are known to need the same resources.
     pub fn alike_count(&self, task: ShardIndex) -> u64 {
         self.columns().map(|column| column.run_of(task).1).min().unwrap_or(u64::MAX)
     }

@@ -8,11 +8,12 @@ use serde::{Deserialize, Serialize};
 /// When two honest agents return identical bytes for a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reproducibility {
-    /// Always.
+    /// All agents return identical bytes.
     BitExact,
-    /// If they have the same builds of the policy's `software`. The hub pins each job to one set of builds.
+    /// Agents return identical bytes if they have the same builds of the policy's `software`. The hub pins each job to
+    /// one set of builds.
     SameBuild,
-    /// Never reliably, so one result says nothing about another.
+    /// Results may differ between any two runs, so they cannot be compared.
     Never,
 }
 

@@ -10,13 +10,13 @@ use forge_event::{FailureCode, ShardIndex};
 /// How much a job relies on each result of a stage, which decides how those are verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub enum Reliance {
-    /// It is one term of a sum. A sample is checked.
+    /// Each result is one term of a sum. A sample of the results is spot-checked.
     #[default]
     Summed,
-    /// Later work reads it. A sample is checked, and the rest if that work fails.
+    /// Later work reads each result. A sample is spot-checked, and the rest are checked if that work fails.
     Read,
-    /// The size or the price of later stages follows from it, or it is its stage's only result. Each comes from an
-    /// anchor, or is confirmed by another provider.
+    /// The result determines the size or the price of later stages, or is its stage's only result. It must come from an
+    /// anchor (an agent that the operator trusts), or be confirmed by another provider.
     Decisive,
 }
 
@@ -71,8 +71,8 @@ pub trait Reducer: Adapter {
         self.accumulator_bytes_expected(spec)
     }
 
-    /// Returns the same bound for the first stage, from the spec alone. A job that would not fit is rejected at
-    /// submission.
+    /// Returns an upper bound on the size of the first stage's accumulator, from the spec alone. A job that would not
+    /// fit is rejected at submission.
     fn accumulator_bytes_expected(&self, _spec: &[u8]) -> u64 {
         64 * 1024
     }

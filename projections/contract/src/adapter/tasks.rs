@@ -72,14 +72,14 @@ pub struct Parameter {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TaskVerdict {
     Succeeded,
-    /// It failed in a way that another run might not.
+    /// The program failed in a way that another run might not.
     Failed,
     OutOfMemory,
-    /// The hub refused to store its outputs, and would do so again.
+    /// The hub refused to store the task's outputs, and would do so again.
     Refused,
-    /// Its agent was shutting down.
+    /// The task's agent was shutting down.
     Preempted,
-    /// It saved its state in this blob, and wants to go on.
+    /// The program saved its state in this blob, and asked to be started again.
     Checkpointed(Digest),
 }
 
@@ -89,14 +89,15 @@ pub struct TaskOutcome {
     /// At least 1.
     pub count: u32,
     pub verdict: TaskVerdict,
-    /// The blob in which the program has saved its state. One that has failed at its time limit can have one too.
+    /// The blob in which the program has saved its state. A task that failed at its time limit can also have a
+    /// checkpoint.
     pub checkpoint: Option<Digest>,
-    /// How long they ran in all, according to their agent.
+    /// The total run time of these tasks, according to their agent.
     pub duration: DurationMs,
     pub cpu_time: DurationMs,
     /// 0 if it was not sampled.
     pub peak_memory_bytes: u64,
-    /// Their part of the result.
+    /// The part of the attempt's encoded result that belongs to these tasks.
     pub result: Arc<[u8]>,
 }
 

@@ -35,7 +35,7 @@ pub struct Exported {
     pub subject: Option<String>,
     pub project: Option<ProjectId>,
     pub key: Option<KeyId>,
-    /// The ID and the name of that key's user.
+    /// The ID and the name of the user whose API key caused the event.
     pub user: Option<(UserId, String)>,
     /// Sequence number within the project; `None` without a project or unless the event was replayed.
     pub seq: Option<u64>,

@@ -34,7 +34,8 @@ pub enum Account {
 }
 
 impl Account {
-    /// Returns whether the balance may be negative, which that of a project can become only while it is unlimited.
+    /// Returns whether the balance may be negative. A project's balance can become negative only while the project is
+    /// unlimited.
     pub fn may_be_negative(self) -> bool {
         !matches!(self, Account::JobEscrow(_) | Account::ProviderHeld(_) | Account::ProviderPayable(_))
     }

@@ -106,7 +106,7 @@ pub fn admitted(world: &mut World, e: &JobAdmitted) {
     let (_, stage) = job.current_stage();
     world.scheduler.queue_first_stage(e.job, job, stage.shards, world.batch.index);
     world.batch.because(stage.planned);
-    // All of its tasks may have been reused.
+    // All of the job's tasks may have been reused, in which case the job is already complete.
     world.jobs.conclude_tasks(e.job, world.batch.index);
 }
 

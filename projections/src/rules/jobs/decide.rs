@@ -17,7 +17,8 @@ pub fn successes(d: &mut Decider<'_>) {
         let Some((job, result)) = d.world.jobs.unfinished(id).and_then(|job| Some((job, job.result.as_ref()?))) else {
             continue;
         };
-        // There was no room to check again everything that a discredited agent had confirmed.
+        // A job that requires every result to be confirmed fails if some confirmations by a discredited agent could not
+        // be repeated.
         if job.is_critical() && d.world.verification.of_job(id).missed_count > 0 {
             fail(d, id, Failure::Unconfirmed);
             continue;
@@ -40,7 +41,8 @@ pub fn cancellations(d: &mut Decider<'_>) {
             d.emit(JobCancelled { job, reason });
             release_escrow(d, job);
         }
-        // Only now, because applying `job.cancelled` looks up its cause here.
+        // Remove the request only after the decision, because applying `job.cancelled` looks up its cause in this
+        // queue.
         d.world.batch.cancel_requests.pop_front();
     }
 }

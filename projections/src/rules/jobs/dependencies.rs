@@ -50,8 +50,7 @@ pub fn admit(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted
         Rejection::internal("too many dependencies, or an invalid folder")
     })?;
     let bytes = e.spec.len() + e.after.len() * DEPENDENCY_BYTES + folders().map(str::len).sum::<usize>();
-    // The event has to fit into a batch.
-    // There is always room for one, so that any job can be retried.
+    // The event has to fit into a batch. A single dependency is always allowed, so that any job can be retried.
     ensure(e.after.len() <= 1 || bytes <= INLINE_BYTES_MAX, || {
         let detail = "the dependencies are too large next to the rest of the job; use fewer, or shorter folders";
         Rejection::invalid("/after", "too_large_inline", detail)

@@ -10,12 +10,12 @@ use crate::scheduler::Meter;
 use crate::world::World;
 use forge_event::{CreditLimit, Credits, DurationMs, Expense, Failure, JobId};
 
-/// An agent reports on a task within this time, which its deposit therefore covers.
+/// An agent reports on a task within this time, so the task's deposit has to cover only this much run time.
 pub const UNOBSERVED_TIME_MAX: DurationMs = DurationMs(3_000);
-/// How far ahead of its running tasks an escrow is topped up. When credits are scarce, that shrinks to the second
-/// value.
+/// How much future run time a top-up of the escrow pays for: the usual amount, and the minimum when credits are scarce.
 const ADVANCE_MS: (u128, u128) = (30_000, 1_000);
-/// Within those bounds, a top-up takes this fraction of what is left, so that all of a project's jobs run out together.
+/// Within the bounds of `ADVANCE_MS`, a top-up takes the remaining credits divided by this, so that all of a project's
+/// jobs run out together.
 const HEADROOM_DIVISOR: u128 = 4;
 
 /// The escrow of one unfinished, planned and metered job. All amounts are in micro-credits.
@@ -24,7 +24,7 @@ pub(crate) struct Escrow<'w> {
     job: &'w Job,
     price: Price,
     meter: Meter,
-    /// The deposit.
+    /// The deposit that each task needs in order to start.
     per_task: u128,
     balance: u128,
 }
@@ -52,24 +52,24 @@ impl<'w> Escrow<'w> {
         })
     }
 
-    /// Returns what `count` tasks need on top of the running ones.
+    /// Returns the balance that the escrow needs for the running tasks plus `count` more.
     fn needed_for(&self, count: u64) -> u128 {
         let unobserved_count = self.job.running_count().saturating_sub(self.meter.count.unsigned_abs());
         self.price.of_cpu_ms(self.meter.cpu_ms(self.meter.read_at))
             + self.per_task * u128::from(unobserved_count + count)
     }
 
-    /// Returns what has to be added before `count` more tasks can start.
+    /// Returns the micro-credits that must be added to the escrow before `count` more tasks can start.
     pub fn shortfall(&self, count: u64) -> u128 {
         self.needed_for(count).saturating_sub(self.balance)
     }
 
-    /// Returns what the job's hold has to be before one more task can start.
+    /// Returns the total credits that must be reserved for the job before one more task can start.
     pub fn hold_for_one(&self) -> Credits {
         Credits(self.job.hold.map_or(0, |hold| hold.amount.0) + self.shortfall(1))
     }
 
-    /// Returns what can still be added, and the limit that decides that.
+    /// Returns how many more micro-credits the escrow can receive, and which limit sets that maximum.
     fn headroom(&self) -> (u128, CreditLimit) {
         let world = self.world;
         let id = self.job.project();
@@ -94,15 +94,14 @@ impl<'w> Escrow<'w> {
         count.and_then(|count| u64::try_from(count).ok()).unwrap_or(u64::MAX)
     }
 
-    /// Returns what to add for `count` more tasks, as far as the limits allow.
+    /// Returns the credits to add to the escrow for `count` more tasks, as far as the limits allow.
     ///
-    /// It is rounded up, so that short tasks live on the surplus instead of each needing an event to replace what it
-    /// took.
+    /// The amount is rounded up, so that short tasks are paid from the surplus instead of each needing a top-up event.
     pub fn top_up(&self, count: u64) -> Credits {
         Credits(self.shortfall(count).next_multiple_of(self.step().max(1)).min(self.headroom().0))
     }
 
-    /// Returns what to add for one more task.
+    /// Returns the credits to add to the escrow for one more task.
     ///
     /// # Errors
     /// If a limit does not allow it.
@@ -131,13 +130,14 @@ impl<'w> Escrow<'w> {
         Some(Deadline(now.0 + ms.min(u32::MAX.into()) as u64))
     }
 
-    /// Returns what to add, as far as the limits allow, to pay `unpaid` and for all running tasks up to now.
+    /// Returns the credits to add to the escrow, as far as the limits allow, to pay `unpaid` and for all running tasks
+    /// up to now.
     pub fn arrears(&self, unpaid: u128) -> Credits {
         let owed = unpaid + self.price.of_cpu_ms(self.meter.cpu_ms(self.world.cluster.deadline(self.world.at)));
         Credits(owed.saturating_sub(self.balance).min(self.headroom().0))
     }
 
-    /// Returns what to add for the running tasks to go on, as far as the limits allow.
+    /// Returns the credits to add to the escrow so that the running tasks can continue, as far as the limits allow.
     pub fn advance(&self) -> Credits {
         let headroom = self.headroom().0;
         let ahead = (headroom / HEADROOM_DIVISOR)
@@ -145,7 +145,8 @@ impl<'w> Escrow<'w> {
         Credits((self.arrears(0).0 + ahead).min(headroom))
     }
 
-    /// Returns what the job can give back while it starts no tasks: nothing until it holds several times what it needs.
+    /// Returns the credits that a job which is starting no tasks can give back, or `None` unless it holds several times
+    /// what it needs.
     pub fn surplus(&self) -> Option<Credits> {
         let margin = self.step() + self.price_of_running(ADVANCE_MS.0);
         let spare = self.balance.saturating_sub(self.needed_for(0));

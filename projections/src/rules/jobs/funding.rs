@@ -85,7 +85,7 @@ fn check_accumulator_quota(world: &World, job: &Job) -> Result<(), Failure> {
 /// Call it whenever the project's credits or quota change, or another job becomes the first to wait.
 pub fn refresh(world: &mut World, project: ProjectId) {
     let can_fund = world.jobs.first_unfunded(project).map(|job| reservation(world, job).is_ok());
-    // It may have been waiting for what other jobs would give back.
+    // Re-evaluate a job that has run out of credits, since it may have been waiting for other jobs to return theirs.
     world.batch.metered.extend(world.jobs.first_unfunded(project).filter(|job| world.jobs[*job].is_starved()));
     let has_daily_limit = || world.tenants[project].quota.credits_per_day.is_some();
     world.jobs.set_fundable(project, can_fund == Some(true), can_fund == Some(false) && has_daily_limit());

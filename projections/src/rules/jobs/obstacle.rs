@@ -19,13 +19,14 @@ const VOLUMES_LISTED_MAX: usize = 16;
 /// Maximum number of software versions or GPU models that a message lists.
 const ALTERNATIVES_LISTED_MAX: usize = 8;
 
-/// What keeps some agents from running a job: the first condition that those who come closest fail.
+/// Why a set of agents cannot run a job: the first condition that the closest matches fail.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Obstacle {
     /// A clause that says what is missing.
     pub detail: String,
     pub remedies: Vec<Remedy>,
-    /// If what is missing is a GPU or a version of some software: what those agents have instead, as a list in words.
+    /// If what is missing is a GPU or a version of some software: what the closest agents have instead, as a list in
+    /// words.
     pub alternatives: Option<String>,
 }
 
@@ -166,7 +167,7 @@ fn could_run(world: &World, demand: &Demand) -> bool {
     world.scheduler.workers().any_meets(demand) || world.pools_for(demand).next().is_some()
 }
 
-/// Says what keeps the pools that run a project's tasks from running these, if the project has any.
+/// Explains why the pools that serve the project cannot meet `demand`, if the project has any.
 fn obstacle_of_pools(world: &World, demand: &Demand) -> Option<String> {
     let project = demand.consent.as_ref()?.project;
     let pools = world.agents.pools().iter().filter(|(_, pool)| pool.is_live() && world.is_pool_of(pool, project));

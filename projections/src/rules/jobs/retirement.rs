@@ -31,7 +31,8 @@ pub fn retire_deleted(d: &mut Decider<'_>) {
     }
 }
 
-/// Retires the settled jobs that are due. Those that do not fit into this batch still are, so they wake the leader again.
+/// Retires the settled jobs that are due. Jobs that do not fit into this batch remain due, which wakes the leader
+/// again.
 pub fn retire_due(d: &mut Decider<'_>) {
     for _ in 0..RETIRED_JOBS_MAX {
         match d.world.jobs.next_retirement() {
