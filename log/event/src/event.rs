@@ -1,6 +1,6 @@
 //! The list of event types.
 
-use crate::*;
+use crate::{JobId, Permission};
 use alloc::boxed::Box;
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +15,8 @@ pub enum Category {
 
 /// Boxes rare, large events to keep [`Event`] small.
 macro_rules! stored {
-    ($variant:ident) => { $variant };
-    ($variant:ident boxed) => { Box<$variant> };
+    ($variant:ident) => { crate::$variant };
+    ($variant:ident boxed) => { Box<crate::$variant> };
 }
 
 /// Each row is `Type Category(Permission) "name" boxed (job)`. The permission is what a request needs to cause the
@@ -55,7 +55,7 @@ macro_rules! events {
                 }
             }
 
-            /// The event's `job` field, if it has one. Effect events carry their job in the [`EffectId`] instead.
+            /// The event's `job` field, if it has one. Effect events carry their job in the `EffectId` instead.
             pub fn job(&self) -> Option<JobId> {
                 match self {
                     $(Event::$variant(_e) => None$(.or(Some(_e.$job)))?,)*
@@ -63,8 +63,8 @@ macro_rules! events {
             }
         }
 
-        $(impl From<$variant> for Event {
-            fn from(event: $variant) -> Event {
+        $(impl From<crate::$variant> for Event {
+            fn from(event: crate::$variant) -> Event {
                 Event::$variant(event.into())
             }
         })*

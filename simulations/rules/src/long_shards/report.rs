@@ -1,7 +1,8 @@
 //! Prints the figures of all scenarios as Markdown tables.
 
-use super::*;
+use super::{Mixed, SIX_HOURS_S, SPOT_CHECKS, Stall, Wait, run_mixed, run_staller, run_whole_machine};
 use crate::run_on_threads;
+use forge_event::Verify;
 
 const MODES: [(Verify, &str); 2] = [(Verify::None, "none"), (SPOT_CHECKS, "50%")];
 

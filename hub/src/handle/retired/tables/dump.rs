@@ -2,10 +2,18 @@
 //!
 //! Exporting checks every record against its checksum, its key and its index entries. Importing rebuilds the indexes.
 
-use super::super::guarded;
-use super::{ATTEMPTS, attempt_key, *};
-use forge_projections::EndedAttempt;
-use redb::{Key, ReadTransaction, Value};
+use super::super::{Position, guarded};
+use super::{
+    ADDITIONS, ATTEMPTS, BLOBS, BY_CLASS, BY_END, BY_SEQUENCE, GARBAGE, JOBS, POSITION, ROWS, SOURCES, Tables, USERS,
+    VERSION, addition_key, attempt_key, begin, commit, corrupt, decode, encode, end_key, failure, parse, payload,
+    position_in,
+};
+use forge_event::codec::{FRAME_HEADER_BYTES, frame};
+use forge_projections::jobs::Addition;
+use forge_projections::{EndedAttempt, RetiredJob, TaskBlob, TaskRow};
+use redb::{Database, Key, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, Value};
+use serde::de::DeserializeOwned;
+use std::io::{self, Read, Write};
 
 /// Receives each piece of damage, and returns an error unless the dump should go on without what is damaged.
 pub type OnDamage<'a> = &'a mut dyn FnMut(io::Error) -> io::Result<()>;
