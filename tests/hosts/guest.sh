@@ -33,7 +33,7 @@ check_host() {
     expect 'a task that exceeds its memory fails' $code '^123$'
     expect 'the agent and its other task survive' "$(ps -o pid= -p "$1,$task" | wc -l)" '^2$'
     limits=$(cd "/sys/fs/cgroup$(cut -d : -f 3 "/proc/$task/cgroup")" && grep -s . {cpu,memory,pids}.max || true)
-    forge job cancel "$neighbour" > /dev/null 2>&1
+    forge cancel "$neighbour" > /dev/null 2>&1
 }
 
 # check_limits FILE…: the kernel enforced these limits on a task of check_host.
@@ -120,7 +120,7 @@ END
     forge pool uninstall site
     expect 'the pool has stopped' "$(forge pool list)" stopped
     expect 'a busy machine outlives the service' "$(pgrep -fx 'sleep 3300')" "^$task$"
-    forge job cancel "$job" > /dev/null
+    forge cancel "$job" > /dev/null
     within 180 sh -c '! pgrep -f "agent run --[e]phemeral"'
 }
 
@@ -137,7 +137,7 @@ back_at_work() {
     within 300 both_tasks_run
     echo "ok both services are back at work"
     expect 'the agent has kept its identity' "$(as anna forge agents -o id)" '^a[0-9]+$'
-    for user in root anna; do as $user forge job cancel long > /dev/null; done
+    for user in root anna; do as $user forge cancel long > /dev/null; done
 }
 
 uninstall_services() {

@@ -76,7 +76,7 @@ code=0
 run --memory 32MiB -- python3 -c 'import time; held = b"x" * (300 << 20); time.sleep(60)' 2> /dev/null || code=$?
 expect 'a task that exceeds its memory fails' $code '^123$'
 expect 'the other task survives' "$(pgrep -fx 'sleep 3400')" "^$task$"
-forge job cancel "$neighbour" > /dev/null
+forge cancel "$neighbour" > /dev/null
 
 # The image has the client too.
 in_pod sh -c "$(forge invite ben)" > /dev/null

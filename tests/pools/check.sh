@@ -116,7 +116,7 @@ scenario_mistake() {
     mapfile -t at < <(start_times)
     echo "seconds between starts: $((at[1] - at[0])), $((at[2] - at[1])), $((at[3] - at[2]))"
     ((at[1] - at[0] >= 4 && at[2] - at[1] >= 9 && at[3] - at[2] >= 19))
-    forge job cancel last > /dev/null
+    forge cancel last > /dev/null
     stop_pool
     within 120 is_empty
 }

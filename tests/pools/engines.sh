@@ -50,7 +50,7 @@ END
         forge run --detach -o id --gpu 1 -- true > /dev/null
         within 120 is_explained 'Insufficient nvidia.com/gpu'
         stop_pool
-        forge job cancel last > /dev/null
+        forge cancel last > /dev/null
         within 120 has_no_objects
     }
 }

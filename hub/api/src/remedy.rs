@@ -156,7 +156,7 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
             ]
         }
         Failure::Unconfirmed | Failure::Effect(_, EffectFailure::WrongOutput(_)) => vec![
-            row!("see what the agents reported", "forge job logs {id}"),
+            row!("see what the agents reported", "forge logs {id}"),
             retry("connect an anchor that can run the job, so that it can settle disputes, then retry"),
         ],
         Failure::Internal(fault) => vec![
@@ -185,7 +185,7 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
         }
         Failure::Attempts { last: Some(last), .. } if !of_code(last.code).is_empty() => of_code(last.code),
         Failure::Attempts { .. } | Failure::TooManyRecalls => vec![
-            row!("see why the attempts failed", "forge job logs {id}"),
+            row!("see why the attempts failed", "forge logs {id}"),
             retry("check that the agents are healthy, then retry"),
         ],
         Failure::Tasks { .. } => vec![
@@ -335,7 +335,7 @@ impl From<Remedy> for Suggestion {
                     folder.map_or(String::new(), |folder| format!(", then --after JOB={}", shell_word(&folder)));
                 row!("retry {id}, and use the new job", "forge job retry {id}{folder}", "hub.job('{id}').retry()")
             }
-            FindJob => row!("look up the job's ID", "forge job list", "hub.jobs()"),
+            FindJob => row!("look up the job's ID", "forge jobs", "hub.jobs()"),
             UploadBlob => row!("upload the file first", "forge blob put FILE"),
             AllowWait => {
                 row!(

@@ -31,7 +31,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Returns the help for a job kind if the command line, without its help flag, submits or plans a job of that kind.
 fn help_of_kind() -> Option<String> {
     let cli = Cli::try_parse_from(std::env::args_os().filter(|word| word != "--help" && word != "-h")).ok()?;
-    let (TopLevel::Submit(request) | TopLevel::Job(Verb::Submit(request) | Verb::Plan(request))) = cli.command else {
+    let (TopLevel::Submit(request) | TopLevel::Job(Verb::Plan(request))) = cli.command else {
         return None;
     };
     Some(kind_help::text(&spec_arguments::describe(&request.kind?)?, &request.pairs))

@@ -70,7 +70,7 @@ class Forge:
 
     def check(self, options: Options) -> None:
         """Fail if the hub cannot be reached at the start, when a wrong URL is likelier than an outage."""
-        problem = self._try_once(["job", "list", "--limit=1", *options.hub])
+        problem = self._try_once(["jobs", "--limit=1", *options.hub])
         if problem.get("retryable"):
             raise CommandError(problem)
 
@@ -100,7 +100,7 @@ class Forge:
 
     def finish(self, job_id: str, options: Options, folder: Path | None) -> tuple[dict[str, Any], str | None]:
         """Wait for a job, relay its output and save its files. Return its task's row, and why it has failed."""
-        logs = ["job", "logs", job_id, "--task=0", "--follow", *options.hub]
+        logs = ["logs", job_id, "--task=0", "--follow", *options.hub]
         has_relayed = False
         job = self._wait(job_id, options, FOLLOW_AFTER_SECONDS)
         while not job.get("ended_at"):
@@ -121,13 +121,13 @@ class Forge:
 
     def cancel(self, job_id: str, options: Options) -> None:
         try:
-            problem = self._try_once(["job", "cancel", job_id, "--yes", *options.hub], CANCEL_SECONDS)
+            problem = self._try_once(["cancel", job_id, "--yes", *options.hub], CANCEL_SECONDS)
             # A conflict means that the job has just finished.
             is_over = not problem or problem.get("status") == 409
         except subprocess.TimeoutExpired:
             is_over = False
         if not is_over:
-            logger.warning(f"{job_id} may still be running; cancel it with `forge job cancel {job_id}`")
+            logger.warning(f"{job_id} may still be running; cancel it with `forge cancel {job_id}`")
 
     def interrupt(self) -> None:
         """End the running commands, and have all further ones fail, except `cancel`."""

@@ -172,7 +172,7 @@ def test_advice_leads_to_the_checkpoint_of_a_task_that_ran_out_of_time(lab):
     advice = lab.sh(f"{line} -- sh a.sh", 124).split("go on from the checkpoint: ")[1].splitlines()[0]
     for earlier in ("sim", "last"):
         assert "start over" in lab.sh(f"{line} --reuse {earlier} --dry-run -- sh a.sh 2>&1")
-    assert lab.sh(f"{advice} --wait >&2; forge job logs last --raw") == "resumed\n"
+    assert lab.sh(f"{advice} --wait >&2; forge logs last --raw") == "resumed\n"
 
 
 def test_recheck_compares_the_values_of_batched_calls(hub):
@@ -197,6 +197,6 @@ def test_recheck_never_becomes_an_ordinary_job(lab):
                 again()
     for option in ("--after", "--after-any", "--reuse"):
         assert "is a recheck" in lab.sh(f"forge run {option} {failed.id} --each n=1 -- true", 7)
-    for verb in ("show", "result", "explain", "recheck", "show -o json", "result -o json"):
-        shown = lab.sh(f"forge job {verb} {failed.id} 2>&1 || true")
+    for command in ("job show", "job result", "explain", "job recheck", "job show -o json", "job result -o json"):
+        shown = lab.sh(f"forge {command} {failed.id} 2>&1 || true")
         assert not any(text in shown for text in ("job retry", ".retry(", "--retries")), shown

@@ -53,11 +53,15 @@ pub enum TopLevel {
     Run(run::RunOptions),
     /// Copy an image or conda packages to the hub, and print an exact record of them
     Resolve(crate::software::Resolve),
-    /// Submit a job (alias for `job submit`)
+    /// Run a built-in kind of job: Monte Carlo, BLAS, video, climate PCA or storm losses
     Submit(job::Submit),
-    /// List jobs (alias for `job list`)
+    /// List jobs, newest first, with one row for each group
     Jobs(job::List),
-    /// Follow a job's progress (alias for `job watch`)
+    /// Show what a job's tasks have printed, or the errors of its failed attempts
+    Logs(job::logs::Logs),
+    /// Cancel jobs, or some of the tasks of a job
+    Cancel(job::cancel::Cancel),
+    /// Follow a job's progress until it finishes
     Watch(job::IdArgument),
     /// Explain why a job, task, shard or agent is waiting, or why a job failed
     Explain {
@@ -73,7 +77,7 @@ Without a terminal, it prints one snapshot.")]
     Top,
     /// Open the dashboard in a browser
     Dashboard(dashboard::Options),
-    /// Submit, inspect and manage jobs
+    /// Show a job or its result, and wait for, retry, change, pause or delete it
     #[command(subcommand)]
     Job(job::Verb),
     /// Inspect, export and verify the event log

@@ -99,8 +99,7 @@ mod tests {
 
     #[test]
     fn unknown_output_format_is_a_usage_error() {
-        let error =
-            command().try_get_matches_from(["forge", "job", "list", "-o", "xml"]).expect_err("format is rejected");
+        let error = command().try_get_matches_from(["forge", "jobs", "-o", "xml"]).expect_err("format is rejected");
         assert!(error.use_stderr());
         assert_eq!(error.exit_code(), 2);
     }

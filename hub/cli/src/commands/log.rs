@@ -104,7 +104,7 @@ pub enum Verb {
     },
     /// Serve an export as a read-only hub, with the dashboard and the REST API
     #[command(
-        after_help = "Examples:\n  forge log serve all.forge                    prints a one-time dashboard link\n  forge job list --url http://127.0.0.1:7480 --key KEY"
+        after_help = "Examples:\n  forge log serve all.forge                    prints a one-time dashboard link\n  forge jobs --url http://127.0.0.1:7480 --key KEY"
     )]
     Serve {
         /// Path to an export from `forge log export`

@@ -148,7 +148,7 @@ pub async fn watch(session: &Session, id: &str) -> CommandResult {
 fn detached(session: &Session, id: &str) -> Failure {
     if !session.global.output.is_json() {
         output::err(&format!(
-            "detached from {id}; reattach with `forge watch {id}`, or cancel it with `forge job cancel {id}`"
+            "detached from {id}; reattach with `forge watch {id}`, or cancel it with `forge cancel {id}`"
         ));
     }
     Failure::silent(INTERRUPTED)

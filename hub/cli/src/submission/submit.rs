@@ -18,19 +18,19 @@ use std::time::Duration;
 
 #[derive(Args)]
 #[command(after_help = "Examples:
-  forge job submit monte_carlo model=pi samples=1e8 --wait
-  forge job submit monte_carlo model=european spot=100 strike=105 rate=0.05 \\
+  forge submit monte_carlo model=pi samples=1e8 --wait
+  forge submit monte_carlo model=european spot=100 strike=105 rate=0.05 \\
       volatility=0.2 maturity=1 option=call samples=1e7
-  forge job submit blas A=@a.npy B=@b.npy           uploads both files
-  forge job submit climate_pca 'members=@sst/*.nc'  uploads all matching files
-  forge job submit null shards=1000 --priority 9 --label team=ocean
-  forge job submit --spec job.json
-  forge job submit blas A=j12:C.npy B=@b.npy        reads an output file of job j12
+  forge submit blas A=@a.npy B=@b.npy           uploads both files
+  forge submit climate_pca 'members=@sst/*.nc'  uploads all matching files
+  forge submit null shards=1000 --priority 9 --label team=ocean
+  forge submit --spec job.json
+  forge submit blas A=j12:C.npy B=@b.npy        reads an output file of job j12
 
 A sweep submits one job for each combination of values, and prints the results as one table:
-  forge job submit monte_carlo model=pi --each samples=1e6,1e7,1e8 --each seed=1..5 --wait
-  forge job submit monte_carlo model=european samples=1e7 --each params.csv --wait -o csv
-  forge job submit ffmpeg --each 'input=@videos/*.mov' --save out/
+  forge submit monte_carlo model=pi --each samples=1e6,1e7,1e8 --each seed=1..5 --wait
+  forge submit monte_carlo model=european samples=1e7 --each params.csv --wait -o csv
+  forge submit ffmpeg --each 'input=@videos/*.mov' --save out/
 
 For the fields of a kind, run `forge submit KIND --help`.")]
 pub struct Submit {

@@ -161,6 +161,6 @@ fn incomplete(session: &Session, failure: Failure, id: &str, members: &[Member],
     );
     let key = session.client.idempotency_key();
     let resume = format!("submit the rest with: {}", retry_command(key));
-    let others = format!("list its jobs with `forge jobs --group {id}`, or cancel them with `forge job cancel {id}`");
+    let others = format!("list its jobs with `forge jobs --group {id}`, or cancel them with `forge cancel {id}`");
     failure.with_context(&context).with_fix(others).with_retry_command(key, resume)
 }

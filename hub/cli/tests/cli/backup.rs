@@ -101,7 +101,7 @@ fn backup_taken_under_load_is_restored_on_new_addresses() {
     let _agent = run_agent(&["--hub", &address]);
     assert_eq!(finish(), digest);
     home.wait_for(&["job", "show", &load], "more results", |job| done(job) > before);
-    home.json(&["job", "cancel", &load]);
+    home.json(&["cancel", &load]);
     home.run(&["agent", "run", "--data", &home.path("late"), "--hub", &address]).with(6).and_error("backup");
     home.run(&["blob", "get", &blob, &home.path("output")]).with(0);
     assert_eq!(fs::read_to_string(home.path("output")).expect("the download"), "kept");

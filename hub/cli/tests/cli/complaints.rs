@@ -194,7 +194,7 @@ fn grandchild_in_its_own_session_dies_with_its_job_and_with_its_agent() {
         until("the grandchild runs", || processes_with(&seconds) > 0);
         job
     };
-    lab.home.run(&["job", "cancel", &start()]).with(0);
+    lab.home.run(&["cancel", &start()]).with(0);
     until("the cancel has killed the grandchild", || processes_with(&seconds) == 0);
     start();
     assert_eq!(agent.stop_with("-KILL"), None);
@@ -206,17 +206,17 @@ fn print_is_visible_while_its_task_runs_and_an_endless_printer_is_truncated() {
     let lab = Lab::start();
     let _agent = lab.agent("agent");
     let job = lab.detach("--each word=apple,pear", "echo ripe {word}; sleep 1000");
-    let mut logs = lab.home.start(&["job", "logs", &job, "--follow"]);
+    let mut logs = lab.home.start(&["logs", &job, "--follow"]);
     let lines: BTreeSet<String> = (&mut logs.stdout).lines().take(2).map(|line| line.expect("a line")).collect();
     for (task, (line, word)) in lines.iter().zip(["apple", "pear"]).enumerate() {
         let prefix = line.strip_suffix(&format!("ripe {word}"));
         assert!(prefix.is_some_and(|prefix| prefix.contains(&task.to_string())), "{lines:?}");
     }
-    lab.home.run(&["job", "cancel", &job]).with(0);
+    lab.home.run(&["cancel", &job]).with(0);
 
     lab.run("--each n=0..0", "echo first; yes | head -c 5000000; echo last").with(0);
     assert_eq!(lab.rows("last")[0]["stdout_bytes"], 5_000_011);
-    let log = lab.home.run(&["job", "logs", "last", "--task", "0"]).with(0).and_error("omitted").stdout;
+    let log = lab.home.run(&["logs", "last", "--task", "0"]).with(0).and_error("omitted").stdout;
     assert!(log.starts_with("first\n") && log.ends_with("last\n") && log.len() <= 1 << 20, "{} bytes", log.len());
 }
 

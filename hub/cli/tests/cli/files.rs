@@ -68,7 +68,7 @@ fn task_has_as_many_outputs_as_it_needs() {
 fn stdout_is_complete_as_an_output_and_never_silently_cut_as_a_log() {
     let (home, _dev) = start(&[]);
     forge(&home, "run --each n=1,2 -- seq 500000", "").with(0);
-    forge(&home, "job logs last --raw", "").with(1).and_error("--stdout FILE");
+    forge(&home, "logs last --raw", "").with(1).and_error("--stdout FILE");
     forge(&home, "run --each n=1,2 --stdout sam/{n} --save . -- seq {n} 500000", "").with(0);
     shell(&home, "seq 500000 | cmp - sam/1; seq 2 500000 | cmp - sam/2");
 }
@@ -80,7 +80,7 @@ fn inputs_leave_the_hub_and_the_agent_with_their_last_job() {
     let copies = || shell(&home, "grep -rls 'patient 4711' ../dev || true");
     assert!(copies().contains("a1/blobs"), "{}", copies());
     home.run(&["job", "delete", jobs[0].trim()]).with(0);
-    assert_eq!(forge(&home, "job logs last --raw", "").with(0).stdout, "patient 4711");
+    assert_eq!(forge(&home, "logs last --raw", "").with(0).stdout, "patient 4711");
     let blob = Digest::of(b"patient 4711").to_string();
     forge(&home, &format!("blob get {blob} copy"), "").with(0);
     home.run(&["job", "delete", jobs[1].trim()]).with(0);

@@ -21,7 +21,7 @@ fn job_is_found_by_its_command_and_its_files() {
         assert_eq!([found(filter, text), found("--search", text), found(other, text)], [&*id, &*id, ""], "{text}");
     }
     // An unset shell variable must not select every job.
-    home.run(&["job", "cancel", "--file", ""]).with(2);
+    home.run(&["cancel", "--file", ""]).with(2);
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn group_is_one_row_and_is_addressed_by_its_name() {
     assert_eq!([line_count(&["jobs"]), line_count(&["jobs", "--expand"])], [2, 3]);
     assert_eq!(home.run(&["jobs", "--state", "succeeded", "-o", "id"]).with(0).stdout, done);
 
-    let row = home.run(&["job", "cancel", "flow.1"]).with(0).stdout;
+    let row = home.run(&["cancel", "flow.1"]).with(0).stdout;
     assert!(row.contains("2 jobs: 1 succeeded, 1 cancelled"), "{row}");
     home.run(&["job", "result", "flow.1", "--save", &home.path("out")]).with(0);
     let saved = std::fs::read_to_string(home.path(&format!("out/{}/a.txt", done.trim())));

@@ -40,7 +40,7 @@ fn column(home: &Home, pointer: &str) -> Value {
 }
 
 fn await_log(home: &Home, id: &str, text: &str) {
-    home.wait_for(&["job", "logs", id], text, |lines| lines.to_string().contains(text));
+    home.wait_for(&["logs", id], text, |lines| lines.to_string().contains(text));
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn task_that_exits_with_0_when_its_agent_is_stopped_runs_again() {
     let _agent = start_agent(&[]);
     forge(&home, "job wait last", "").with(0);
     assert_eq!(
-        home.run(&["job", "logs", &format!("{job}.0.1")]).with(0).and_error("shutting down").stdout,
+        home.run(&["logs", &format!("{job}.0.1")]).with(0).and_error("shutting down").stdout,
         "started\nstopping\n"
     );
 }
@@ -132,13 +132,13 @@ fn cancelled_task_leaves_its_log_and_the_others_go_on() {
     let job = submit(&home, "--each s=600,600,0 --max-concurrency 1", script);
     home.wait_for(&["job", "result", &job], "a phase", |tasks| tasks["data"][0]["phase"] == "running");
     assert_eq!(column(&home, "/state"), json!(["running", "queued", "queued"]));
-    forge(&home, "job cancel last --task 0,1", "").with(0);
+    forge(&home, "cancel last --task 0,1", "").with(0);
     forge(&home, "job wait last", "").with(4);
     assert_eq!(column(&home, "/state"), json!(["cancelled", "cancelled", "succeeded"]));
     await_log(&home, &job, "cleaning up");
 
     let jobs = ["a", "a", "b"].map(|run| submit(&home, &format!("--each s=600 --label run={run}"), script));
-    forge(&home, "job cancel --label run=a", "").with(0);
+    forge(&home, "cancel --label run=a", "").with(0);
     assert_eq!(jobs.map(|job| home.json(&["job", "show", &job])["state"] == "cancelled"), [true, true, false]);
 }
 

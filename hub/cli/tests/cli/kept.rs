@@ -63,7 +63,7 @@ fn checkpoint_outlasts_failures_and_the_job_that_saved_it() {
     let script = "cat state && exit 1; echo $FORGE_JOB > state; echo $FORGE_TASK > other; exit 85";
     let run = forge(&home, "run -o id --each n=1,2 --checkpoint state --checkpoint other", script).with(3);
     let first = run.and_error("--checkpoints --save").stdout;
-    let printed = || forge(&home, "job logs last --task 1", "").stdout;
+    let printed = || forge(&home, "logs last --task 1", "").stdout;
     forge(&home, "job retry last --wait", "").with(3);
     assert_eq!(printed(), first);
 
@@ -84,11 +84,11 @@ fn retry_resumes_from_what_a_task_saved_when_it_was_stopped() {
     let script = "cat state && exit; trap 'sleep 1; echo late > state; exit 85' TERM; echo ready; sleep 60 & wait";
     let retry = || {
         forge(&home, "job retry last --time-limit 10s --wait", "").with(0);
-        forge(&home, "job logs last --task 0", "").stdout
+        forge(&home, "logs last --task 0", "").stdout
     };
     forge(&home, "run --detach --checkpoint state", script).with(0);
-    home.wait_for(&["job", "logs", "last"], "the program", |lines| lines.to_string().contains("ready"));
-    forge(&home, "job cancel last", "").with(0);
+    home.wait_for(&["logs", "last"], "the program", |lines| lines.to_string().contains("ready"));
+    forge(&home, "cancel last", "").with(0);
     assert_eq!(retry(), "late\n");
 
     forge(&home, "run --checkpoint state --time-limit 2s", script).with(124);

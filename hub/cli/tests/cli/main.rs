@@ -167,12 +167,12 @@ fn each_outcome_has_its_exit_code() {
     };
     home.run(&["submit", "null", "shards=3", "--name", "quick", "--wait"]).with(0);
     home.run(&["job", "show", "quick"]).with(0);
-    home.run(&["job", "list", "-o", "xml"]).with(2);
+    home.run(&["jobs", "-o", "xml"]).with(2);
     let failed = submit(&["shards=3", "--max-credits", "0.000001"]);
     home.run(&["job", "wait", &failed]).with(3);
     let endless = submit(&["shards=1000000", "sleep_us=100000"]);
     home.run(&["job", "wait", &endless, "--timeout", "1ms"]).with(124);
-    for follower in [&["job", "events", &endless, "--follow"][..], &["job", "watch", &endless], &["log", "tail"]] {
+    for follower in [&["job", "events", &endless, "--follow"][..], &["watch", &endless], &["log", "tail"]] {
         let mut follows = home.start(&[follower, &["-o", "json"]].concat());
         assert!(follows.line()["index"].is_u64(), "the first line of {follower:?}");
         assert_eq!(follows.stop_with("-INT"), Some(130), "exit code of {follower:?} after Ctrl-C");
@@ -181,10 +181,10 @@ fn each_outcome_has_its_exit_code() {
     // Without a terminal, `top` prints a single snapshot.
     let snapshot = home.run(&["top"]).with(0).stdout;
     assert!(snapshot.contains(&endless) && snapshot.contains("of 1 agent busy"), "{snapshot}");
-    let interrupted = interrupt_at_prompt(home.command(&["job", "cancel", &endless]));
+    let interrupted = interrupt_at_prompt(home.command(&["cancel", &endless]));
     assert_eq!(interrupted, Some(130), "exit code after Ctrl-C at the prompt");
     home.run(&["job", "result", &endless]).with(7);
-    home.run(&["job", "cancel", &endless]).with(0);
+    home.run(&["cancel", &endless]).with(0);
     home.run(&["job", "wait", &endless]).with(4);
     // Several jobs are printed as one table, and a failed job determines the exit code.
     home.run(&["job", "wait", "--name", "qui*", "--since", "1h"]).with(0);
@@ -193,8 +193,8 @@ fn each_outcome_has_its_exit_code() {
     let names: Vec<&str> = table.lines().skip(1).filter_map(|line| line.split(',').nth(3)).collect();
     assert_eq!(names, ["succeeded", "failed", "cancelled"], "{table}");
     home.run(&["job", "show", "j999999"]).with(5);
-    home.run(&["job", "list", "--key", "fk_dev_k1_nonsense"]).with(6);
-    home.run(&["job", "list", "--url", "http://127.0.0.1:1"]).with(8);
+    home.run(&["jobs", "--key", "fk_dev_k1_nonsense"]).with(6);
+    home.run(&["jobs", "--url", "http://127.0.0.1:1"]).with(8);
     for noun in ["agents", "project", "provider"] {
         home.run(&[noun, "show", "last"]).with(0);
     }

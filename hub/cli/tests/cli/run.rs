@@ -43,9 +43,9 @@ fn script_runs_over_a_csv_in_one_command() {
     let run = forge(&home, line, "").with(3).and_error("task 2: exited with code 7").and_error("| too big");
     assert!(run.stdout.contains("\n1,2,\"b, c\",succeeded,,0,,4,"), "{}", run.stdout);
     assert_eq!(fs::read_to_string(home.path("project/saved/n-2/out")).expect("a saved file"), "2\n");
-    let logs = forge(&home, "job logs last --failed --follow", "").with(0).stdout;
+    let logs = forge(&home, "logs last --failed --follow", "").with(0).stdout;
     assert!(logs.starts_with("[2 n=3 note=d stderr] too big\n"), "{logs}");
-    let raw = forge(&home, "job logs last --raw", "").with(0).and_error("too big\n").and_error("task 2: failed");
+    let raw = forge(&home, "logs last --raw", "").with(0).and_error("too big\n").and_error("task 2: failed");
     assert_eq!(raw.stdout, "{\"twice\": 2}\n{\"twice\": 4}\n");
     assert_eq!(forge(&home, "job result last --failed -o id", "").with(0).stdout, "2\n");
     assert_eq!(home.json(&["job", "result", "last"])["data"][0]["fields"], json!({"twice": 2}));
@@ -67,9 +67,9 @@ fn retry_replaces_and_adds_inputs_and_keeps_the_successful_rows() {
     }
     let retry = forge(&home, "job retry last --failed --input sim.sh b.in unit --wait", "").with(0);
     retry.and_error("replacing 2 input files, and adding `unit`").and_error("(1 reused)");
-    let logs = forge(&home, "job logs last", "").with(0).stdout;
+    let logs = forge(&home, "logs last", "").with(0).stdout;
     assert_eq!(logs, "[0 f=a.in] 1\n[1 f=b.in] 2\n[1 f=b.in] m\n[2 f=c.in] 3\n[2 f=c.in] m\n");
-    assert_eq!(forge(&home, "job logs last --raw", "").with(0).stdout, "1\n2\nm\n3\nm\n");
+    assert_eq!(forge(&home, "logs last --raw", "").with(0).stdout, "1\n2\nm\n3\nm\n");
 }
 
 #[test]

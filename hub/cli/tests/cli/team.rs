@@ -63,7 +63,7 @@ fn colleague_joins_with_one_line_and_names_mean_their_own_jobs() {
     for home in [&anna, &ben] {
         sh(home, "forge run --name sim --open -- true").with(0);
     }
-    sh(&anna, "forge job cancel sim; forge job cancel --name sim").with(0);
+    sh(&anna, "forge cancel sim; forge cancel --name sim").with(0);
     assert_eq!(hub.stop_with("-TERM"), Some(0));
     let (_hub, ready) = daemon(&anna, "forge hub start -o json");
     assert_eq!(ready.get("agent_command"), None);
@@ -109,8 +109,8 @@ fn removals_name_what_they_end_and_never_guess() {
     let christina = Home::new();
     let _daemons = start(&anna, "");
     sh(&christina, &anna.run(&["invite", "christina"]).with(0).stdout).with(0);
-    sh(&christina, "forge run --name tmp-keep --open -- true; forge job cancel --name tmp").with(0);
-    sh(&christina, "! forge job cancel tmp").with(0).and_error("did you mean `tmp-keep`?");
+    sh(&christina, "forge run --name tmp-keep --open -- true; forge cancel --name tmp").with(0);
+    sh(&christina, "! forge cancel tmp").with(0).and_error("did you mean `tmp-keep`?");
     sh(&anna, "! forge key revoke chris").with(0).and_error("did you mean `christina`?");
     sh(&anna, "! forge user remove anna").with(0).and_error("last administrator");
     sh(&anna, "forge user remove christina --dry-run").with(0).and_error("tmp-keep");
@@ -193,7 +193,7 @@ fn each_step_of_a_pipeline_gets_only_the_files_of_its_sample() {
     assert_eq!(gathered, "a1 a1.idx a2 a.bed b1 b1.idx b.bed\n");
     sh(&home, "forge run --each align: -- true").with(2).and_error("--after-any");
     for each in ["align: --input align:{id}.bam", "'f=@align:*.bam'"] {
-        let line = format!("forge run --after-any align --each {each} -- ls >&2; forge job logs last --raw");
+        let line = format!("forge run --after-any align --each {each} -- ls >&2; forge logs last --raw");
         assert_eq!(sh(&home, &line).with(0).stdout, "a.bam\nb.bam\n", "{each}");
     }
     sh(&home, "forge run --after-any align --each id=a,c --input align:{id}.bam -- ls").with(3).and_error("\"c.bam\"");

@@ -209,7 +209,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
             (pagination(jobs.data.len(), total, "job", next_url))
         }
     };
-    let command = format!("forge job list{}", cli_options(params.options(&period)));
+    let command = format!("forge jobs{}", cli_options(params.options(&period)));
     let is_live = params.page.is_empty();
     Ok(layout::page(&session, Page { title: "Jobs", tab: "/jobs", command: &command, is_live, main }))
 }

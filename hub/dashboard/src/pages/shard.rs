@@ -56,7 +56,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
         }
         @if let Some(explanation) = &explanation { (explanation::section(explanation)) }
     };
-    let command = format!("forge job logs {}", shard.id);
+    let command = format!("forge logs {}", shard.id);
     let is_live = !job.state.is_final();
     Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
 }

@@ -139,7 +139,7 @@ groups:
         annotations:
           summary: More than 20% of the jobs that finished in the last 30 minutes failed.
           action: >-
-            List them with `forge job list --state failed` and find the cause with `forge explain JOB`.
+            List them with `forge jobs --state failed` and find the cause with `forge explain JOB`.
             If `forge_shards_requeued_total` is rising with reason `failed`, check the agents' logs.
 
       - alert: ForgeWrongResults

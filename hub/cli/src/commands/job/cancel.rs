@@ -1,4 +1,4 @@
-//! `forge job cancel`: jobs by name or by filter, and single tasks.
+//! `forge cancel`: jobs by name or by filter, and single tasks.
 
 use super::filters::Filters;
 use crate::jobs::{group, job_output};
@@ -21,10 +21,10 @@ const REQUESTS_MAX: usize = 8;
 
 #[derive(Args)]
 #[command(after_help = "Examples:
-  forge job cancel last
-  forge job cancel j1842.17            one task; the others go on
-  forge job cancel last --task 3,17
-  forge job cancel --label run=7       your active jobs that have this label")]
+  forge cancel last
+  forge cancel j1842.17            one task; the others go on
+  forge cancel last --task 3,17
+  forge cancel --label run=7       your active jobs that have this label")]
 pub struct Cancel {
     /// Job, task or group IDs, names, or `last`
     #[arg(required_unless_present = "Filters", conflicts_with = "Filters")]

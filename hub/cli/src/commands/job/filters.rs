@@ -1,4 +1,4 @@
-//! Filter options shared by `forge job list`, `wait`, `cancel` and `summary`.
+//! Filter options shared by `forge jobs`, `wait`, `cancel` and `summary`.
 
 use crate::arguments::time::time;
 use crate::session::ids;

@@ -1,9 +1,10 @@
-//! `forge job logs`: what the tasks of a command have printed, or the error output of another kind's failed attempts.
+//! `forge logs`: what the tasks of a command have printed, or the error output of another kind's failed attempts.
 
 use crate::jobs::tasks::logs::{self, Selection};
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, field, join};
+use clap::Args;
 use forge_api::event::{EventData, LogEntry};
 use forge_api::job::Job;
 use forge_api::shard::Shard;
@@ -12,6 +13,30 @@ use forge_client::Request;
 use forge_event::{LeaseId, ShardId};
 use serde::Serialize;
 use serde_json::json;
+
+#[derive(Args)]
+#[command(after_help = "Examples:
+  forge logs last --follow    all tasks as they run, with the task before each line
+  forge logs last --failed    only the tasks that have failed
+  forge logs last --task 17   the stdout and stderr of one task, unchanged
+  forge logs last --raw       those of all tasks, unchanged and in order, like `parallel -k`
+  forge logs j1842.17.2       those of attempt 2 of task 17, and why it ended")]
+pub struct Logs {
+    /// Job ID, name or `last`, with .N for one of its tasks or shards; or an attempt ID
+    id: String,
+    /// Show only this task, without prefixes
+    #[arg(long, value_name = "N", conflicts_with = "failed")]
+    task: Option<u32>,
+    /// Keep printing until the job finishes
+    #[arg(short, long)]
+    follow: bool,
+    /// Show only the tasks that have failed
+    #[arg(long)]
+    failed: bool,
+    /// Print the tasks in order without prefixes, with their stdout on stdout and their stderr on stderr
+    #[arg(long, conflicts_with = "follow")]
+    raw: bool,
+}
 
 #[derive(Serialize)]
 struct AttemptLog {
@@ -22,7 +47,14 @@ struct AttemptLog {
 
 const COLUMNS: &[Column<AttemptLog>] = &[field!("ID", id), field!("AGENT", agent), field!("LOG", log)];
 
-pub async fn run(session: &Session, id: &str, selection: Selection) -> CommandResult {
+pub async fn run(session: &Session, Logs { id, task, follow, failed, raw }: Logs) -> CommandResult {
+    if follow {
+        session.stay_with_job();
+    }
+    print(session, &id, Selection { task, attempt: None, follow, failed_only: failed, raw }).await
+}
+
+async fn print(session: &Session, id: &str, selection: Selection) -> CommandResult {
     let format = session.global.output;
     if let Ok(LeaseId { job, shard, attempt }) = id.parse() {
         let known: Job = session.client.json(Request::get(format!("/v1/jobs/{job}"))).await?;

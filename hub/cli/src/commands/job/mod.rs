@@ -1,9 +1,9 @@
-//! `forge job …`
+//! `forge submit`, `jobs`, `watch`, `logs` and `cancel`, and the verbs of `forge job …`
 
-mod cancel;
+pub mod cancel;
 mod change;
 mod filters;
-mod logs;
+pub mod logs;
 mod plan;
 mod plot;
 mod recheck;
@@ -12,8 +12,7 @@ mod trace;
 
 pub use crate::submission::submit::Submit;
 
-use crate::jobs::tasks::logs::Selection;
-use crate::jobs::{diagnosis, explain, group, job_output, results, save, tasks, wait_all, watch};
+use crate::jobs::{diagnosis, group, job_output, results, save, tasks, wait_all, watch};
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, exit_of_state};
 use crate::terminal::output::{self, Column, Format, column, field, join, text, wide, wide_if, with_symbol};
@@ -31,14 +30,8 @@ use std::time::Duration;
 pub enum Verb {
     /// Preview a job's shards, cost and duration without submitting it
     Plan(Submit),
-    /// Submit a job
-    Submit(Submit),
-    /// List jobs, newest first, with one row for each group
-    List(List),
     /// Show a job or a group
     Show(IdArgument),
-    /// Follow a job's progress until it finishes; Ctrl-C detaches without cancelling it
-    Watch(IdArgument),
     /// Wait for jobs to finish (exit code: 0 all succeeded, 3 any failed, 4 any cancelled, 124 timed out)
     #[command(after_help = "Examples:
   forge job wait last --timeout 90s
@@ -92,29 +85,6 @@ pub enum Verb {
         #[arg(long)]
         follow: bool,
     },
-    /// Show what a job's tasks have printed, or the error output of a built-in kind's failed attempts
-    #[command(after_help = "Examples:
-  forge job logs last --follow    all tasks as they run, with the task before each line
-  forge job logs last --failed    only the tasks that have failed
-  forge job logs last --task 17   the stdout and stderr of one task, unchanged
-  forge job logs last --raw       those of all tasks, unchanged and in order, like `parallel -k`
-  forge job logs j1842.17.2       those of attempt 2 of task 17, and why it ended")]
-    Logs {
-        /// Job, shard or attempt ID
-        id: String,
-        /// Show only this task, without prefixes
-        #[arg(long, value_name = "N", conflicts_with = "failed")]
-        task: Option<u32>,
-        /// Keep printing until the job finishes
-        #[arg(short, long)]
-        follow: bool,
-        /// Show only the tasks that have failed
-        #[arg(long)]
-        failed: bool,
-        /// Print the tasks in order without prefixes, with their stdout on stdout and their stderr on stderr
-        #[arg(long, conflicts_with = "follow")]
-        raw: bool,
-    },
     /// Export a job as an OpenTelemetry trace
     #[command(after_help = "Examples:
   forge job trace last > trace.json
@@ -139,10 +109,6 @@ pub enum Verb {
         #[arg(long, default_value_t = 50)]
         limit: usize,
     },
-    /// Explain why a job, task or shard is waiting, or why a job failed
-    Explain(IdArgument),
-    /// Cancel jobs, or some of the tasks of a job
-    Cancel(cancel::Cancel),
     /// Close an open job, which then ends with its last task
     Close(IdArgument),
     /// Change the name or labels of any job, or the priority or limits of an active one
@@ -182,7 +148,7 @@ pub enum Verb {
     #[command(after_help = "Examples:
   forge job delete j1842
   forge job delete last --inputs
-  forge job list --state failed --until 30d --all -o id | xargs -r forge job delete")]
+  forge jobs --state failed --until 30d --all -o id | xargs -r forge job delete")]
     Delete {
         /// Job or group IDs, names, or `last`
         #[arg(required = true)]
@@ -197,11 +163,11 @@ pub enum Verb {
 
 #[derive(Args)]
 #[command(after_help = "Examples:
-  forge job list --state running
-  forge job list --since yesterday --until today
-  forge job list --owner anna --command bwa --file sample7.fq
-  forge job list --label team=ocean --since 2d
-  forge job list --name strike --all -o csv > results.csv")]
+  forge jobs --state running
+  forge jobs --since yesterday --until today
+  forge jobs --owner anna --command bwa --file sample7.fq
+  forge jobs --label team=ocean --since 2d
+  forge jobs --name strike --all -o csv > results.csv")]
 pub struct List {
     #[command(flatten)]
     filters: Filters,
@@ -248,7 +214,6 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
     if let Verb::Wait { .. }
     | Verb::Result { save: Some(_), .. }
     | Verb::Events { follow: true, .. }
-    | Verb::Logs { follow: true, .. }
     | Verb::Trace { id: None, .. } = verb
     {
         session.stay_with_job();
@@ -275,10 +240,7 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
         Verb::Resume { id } if ids::is_group(&id) => group::transition(session, &id, "resume", None).await,
 
         Verb::Plan(request) => plan::run(session, request).await,
-        Verb::Submit(request) => submit(session, request).await,
-        Verb::List(options) => list(session, options).await,
         Verb::Show(argument) => show(session, &argument.id).await,
-        Verb::Watch(argument) => watch(session, &argument.id).await,
         Verb::Wait { ids, filters, timeout } => {
             session.client.set_timeout(timeout);
             wait(session, &ids, &filters).await
@@ -286,9 +248,6 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
         Verb::Result { id, save, failed, .. } => result(session, &id, save, failed).await,
         Verb::Plot { id, file } => plot::run(session, &id, &file).await,
         Verb::Events { id, r#type, follow } => events(session, &id, r#type, follow).await,
-        Verb::Logs { id, task, follow, failed, raw } => {
-            logs::run(session, &id, Selection { task, attempt: None, follow, failed_only: failed, raw }).await
-        }
         Verb::Trace { id, to } => match (id, to) {
             (Some(id), to) => trace::run(session, &id, to.as_deref()).await,
             (None, to) => trace::follow(session, &to.unwrap_or_default()).await,
@@ -297,8 +256,6 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
             let id = ids::JOB.find(&session.client, &id).await?;
             session.print_list(&path(&format!("/v1/jobs/{id}/shards"), &[("state", state)]), limit, SHARDS).await
         }
-        Verb::Explain(argument) => explain::run(session, &argument.id).await,
-        Verb::Cancel(options) => cancel::run(session, options).await,
         Verb::Close(argument) => transition(session, &argument.id, "close", None).await,
         Verb::Set { id, changes } => change::set(session, &id, &changes).await,
         Verb::Pause { id, reason } => transition(session, &id, "pause", reason).await,
@@ -346,7 +303,7 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
     code.ok_or_else(|| watch::timed_out(id))
 }
 
-async fn list(session: &Session, List { filters, limit, all, expand }: List) -> CommandResult {
+pub async fn list(session: &Session, List { filters, limit, all, expand }: List) -> CommandResult {
     let limit = if all { usize::MAX } else { limit };
     // A script that deletes the failed jobs must not be handed their whole groups.
     let collapses = session.global.output.is_table() && !expand && !filters.is_search();

@@ -81,7 +81,7 @@ pub async fn run(session: &Session, options: &Recheck) -> CommandResult {
         output::hint(format, &format!("get the second run's files with `forge job result {id} --save DIR`"));
     }
     if has(RecheckVerdict::Failed) {
-        output::hint(format, &format!("see why tasks failed with `forge job logs {id} --failed`"));
+        output::hint(format, &format!("see why tasks failed with `forge logs {id} --failed`"));
     }
     if has(RecheckVerdict::Different) || has(RecheckVerdict::Failed) {
         return Ok(VERIFICATION);

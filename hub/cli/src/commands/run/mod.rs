@@ -80,7 +80,7 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
                 &format!("add tasks with `forge run --job {id} …`, and then run `forge job close {id}`"),
             );
         }
-        output::hint(format, &format!("follow it with `forge watch {id}` or `forge job logs {id} --follow`"));
+        output::hint(format, &format!("follow it with `forge watch {id}` or `forge logs {id} --follow`"));
         return Ok(0);
     }
     match format {

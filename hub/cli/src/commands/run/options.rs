@@ -35,7 +35,7 @@ To take --cpus, --memory or --time-limit from a column, write '{NAME}'.
 {all-args}{after-help}
 ";
 
-const AFTER_HELP: &str = "Afterwards, see `forge job logs last` and `forge job retry last --failed`.
+const AFTER_HELP: &str = "Afterwards, see `forge logs last` and `forge job retry last --failed`.
 Without --each, Ctrl-C cancels the job, and the exit code is the program's, or 123 (out of memory),
 124 (time limit), 125 (forge failed) or 127 (could not start). With --each, Ctrl-C detaches.";
 

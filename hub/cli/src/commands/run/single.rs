@@ -74,9 +74,7 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
     let exit = match done {
         Err(failure) if [INTERRUPTED, TERMINATED, BROKEN_PIPE].contains(&failure.exit) => failure.exit,
         Err(failure) if failure.is_retryable() => {
-            return Err(
-                failure.with_fix(format!("the job goes on; reattach with `forge job logs {id} --task 0 --follow`"))
-            );
+            return Err(failure.with_fix(format!("the job goes on; reattach with `forge logs {id} --task 0 --follow`")));
         }
         done => return done,
     };
@@ -92,7 +90,7 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
         Ok(_) if exit != BROKEN_PIPE => output::note(session.global.output, &format!("cancelled {id}")),
         // A conflict means that the job has just finished.
         Err(failure) if failure.exit != crate::terminal::fail::CONFLICT => {
-            output::warn(&format!("{id} may still be running; cancel it with `forge job cancel {id}`"));
+            output::warn(&format!("{id} may still be running; cancel it with `forge cancel {id}`"));
         }
         _ => {}
     }

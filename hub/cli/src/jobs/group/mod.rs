@@ -65,7 +65,7 @@ pub async fn wait(session: &Session, id: &str, save_to: Option<&Path>) -> Comman
     let Some(group) = group.transpose()? else {
         if !format.is_json() {
             output::err(&format!(
-                "detached from {id}; reattach with `forge job wait {id}`, or cancel it with `forge job cancel {id}`"
+                "detached from {id}; reattach with `forge job wait {id}`, or cancel it with `forge cancel {id}`"
             ));
         }
         return Err(Failure::silent(INTERRUPTED));

@@ -81,7 +81,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
         failures.push(format!("and {} more; see `forge job result {id} --failed`", tasks.failed - shown));
     }
     if examples.iter().any(|task| task.stdout_bytes.max(task.stderr_bytes) > Some(0)) {
-        help.push(format!("read their output: forge job logs {id} --failed"));
+        help.push(format!("read their output: forge logs {id} --failed"));
     }
     help.extend(examples.iter().find_map(|task| losses::kept_files(id, task)));
     if let Some(example) = examples.first() {

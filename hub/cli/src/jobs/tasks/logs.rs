@@ -1,4 +1,4 @@
-//! `forge job logs` for a command job: what its tasks have printed.
+//! `forge logs` for a command job: what its tasks have printed.
 
 use super::log_reader::{LogReader, Part, text};
 use super::rows::{JsonList, Pages};

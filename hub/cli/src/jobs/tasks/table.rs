@@ -69,10 +69,10 @@ pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<()
         output::warn(&format!("some fields of {rows} have no column; `forge job result {id} -o json` has them all"));
     }
     if has_stdout && job.kind == forge_adapters::python::KIND {
-        output::hint(format, &format!("see what the function has printed with `forge job logs {id}`"));
+        output::hint(format, &format!("see what the function has printed with `forge logs {id}`"));
     } else if has_stdout && fields.is_empty() {
         let columns = "to get columns, make its last line a JSON object";
-        output::hint(format, &format!("see the program's output with `forge job logs {id}`; {columns}"));
+        output::hint(format, &format!("see the program's output with `forge logs {id}`; {columns}"));
     }
     Ok(())
 }

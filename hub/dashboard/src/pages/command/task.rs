@@ -72,7 +72,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
     };
     let is_live = matches!(task.state, TaskState::Queued | TaskState::Running);
     let title = format!("Task {number} of {}", name_of(&job));
-    let command = format!("forge job logs {id} --task {number}{}", if is_live { " --follow" } else { "" });
+    let command = format!("forge logs {id} --task {number}{}", if is_live { " --follow" } else { "" });
     Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
 }
 
