@@ -22,4 +22,4 @@ forge job result "$id"
 forge job result "$id" --save matrix_product > /dev/null
 mv matrix_product/C.npy product.npy
 echo product.npy
-forge job plot "$id" matrix_product.svg
+forge job result "$id" --plot matrix_product.svg

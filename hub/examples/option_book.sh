@@ -15,4 +15,4 @@ price "put, strike 95" european strike=95 option=put
 price "Asian call, monthly" asian strike=100 option=call steps=12 averaging=arithmetic
 price "up-and-out call at 140" barrier strike=100 option=call steps=52 barrier=140 direction=up knock=out
 forge job wait --label "$book"
-forge job plot last option_book.svg
+forge job result last --plot option_book.svg

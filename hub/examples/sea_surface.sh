@@ -13,4 +13,4 @@ fi
 id=$(forge submit climate_pca members=@sst_ndjfm_anom.nc modes=4 -o id)
 forge job wait "$id" > /dev/null
 forge job result "$id"
-forge job plot "$id" sea_surface.svg
+forge job result "$id" --plot sea_surface.svg

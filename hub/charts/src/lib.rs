@@ -1,4 +1,4 @@
-//! SVG charts and heatmaps, shared by the dashboard and `forge job plot`.
+//! SVG charts and heatmaps, shared by the dashboard and `forge job result --plot`.
 //!
 //! # Examples
 //! ```

@@ -19,7 +19,6 @@ use clap::{FromArgMatches, Parser};
 use commands::agent::Verb as AgentVerb;
 use commands::args::{Cli, TopLevel};
 use commands::help;
-use commands::job::Verb;
 use commands::local::HubVerb;
 use session::contexts;
 use std::process::ExitCode;
@@ -28,10 +27,10 @@ use terminal::{diagnostics, fail, output, stdio};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Returns the help for a job kind if the command line, without its help flag, submits or plans a job of that kind.
+/// Returns the help for a job kind if the command line, without its help flag, submits a job of that kind.
 fn help_of_kind() -> Option<String> {
     let cli = Cli::try_parse_from(std::env::args_os().filter(|word| word != "--help" && word != "-h")).ok()?;
-    let (TopLevel::Submit(request) | TopLevel::Job(Verb::Plan(request))) = cli.command else {
+    let TopLevel::Submit(request) = cli.command else {
         return None;
     };
     Some(kind_help::text(&spec_arguments::describe(&request.kind?)?, &request.pairs))

@@ -35,7 +35,13 @@ def test_every_way_to_read_a_recalled_result_warns(tmp_path: Path, monkeypatch: 
         start_agent("honest", "--anchor")
         hub.kinds.monte_carlo("expr", expression="z0", samples=100_000, shard_cells=1000).wait()
         wait_until(lambda: hub.job(spoilt.id).status()["result"].get("recalled_index"))
-        for verb in ("result {}", "result {} -o json", "result {} -o csv", "result {} --save out", "plot {} a.svg"):
+        for verb in (
+            "result {}",
+            "result {} -o json",
+            "result {} -o csv",
+            "result {} --save out",
+            "result {} --plot a.svg",
+        ):
             assert lab.sh(f"forge job {verb.format(spoilt.id)} 2>&1").count("was recalled") == 1, verb
         with pytest.warns(ForgeWarning, match="was recalled"):
             hub.job(spoilt.id).result()

@@ -64,7 +64,9 @@ pub fn run(cli: Cli) -> CommandResult {
         TopLevel::Pool(pool::Verb::Run(options)) => pool::run(&global, &options),
         TopLevel::Pool(pool::Verb::Install(options)) => pool::install(&global, &options),
         TopLevel::Pool(pool::Verb::Uninstall { name }) => service::uninstall_pool(global.output, &name),
-        TopLevel::Job(job::Verb::RunLocal(options)) => local::block(job::reproduce::run(options))?,
+        TopLevel::Job(job::Verb::Reproduce(job::reproduce::Reproduce { run: Some(options), .. })) => {
+            local::block(job::reproduce::run(options))?
+        }
         TopLevel::Doctor(options) => doctor::run(&global, options),
         TopLevel::Completions { shell } => {
             let mut script = Vec::new();

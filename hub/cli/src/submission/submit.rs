@@ -59,6 +59,9 @@ pub struct Submit {
     /// Submit only if the plan's digest starts with this prefix (at least 4 hex digits)
     #[arg(long, value_name = "DIGEST")]
     pub expect_plan: Option<String>,
+    /// Show the job's shards, cost and duration, and submit nothing
+    #[arg(long)]
+    pub dry_run: bool,
     /// Wait for the job to finish
     #[arg(long)]
     pub wait: bool,

@@ -87,7 +87,7 @@ async fn validate(session: &Session, request: &Submit) -> Result<Vec<Member>, Fa
     members.map(check).buffered(REQUESTS_MAX).try_collect().await
 }
 
-/// `forge job plan --each`
+/// `forge submit --dry-run --each`
 pub async fn plan(session: &Session, request: &Submit) -> CommandResult {
     let members = validate(session, request).await?;
     output::list(session.global.output, &BTreeMap::from([("data", &members)]), &members, PLANS);

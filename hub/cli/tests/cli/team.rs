@@ -87,9 +87,9 @@ fn team_sees_its_machines_and_no_credits_or_trust_levels() {
     let others = [
         "jobs",
         "job show last",
-        "job summary",
+        "jobs --summary",
         "explain last",
-        "job plan monte_carlo model=pi samples=1000",
+        "submit --dry-run monte_carlo model=pi samples=1000",
         "submit monte_carlo model=pi samples=1000 --each seed=1,2 --wait",
         "project show default",
         "project quota default",

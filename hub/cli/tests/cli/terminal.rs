@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn help_of_a_kind_lists_its_fields_without_a_hub() {
     let home = Home::new();
-    for command in [&["submit", "ffmpeg", "--help"][..], &["job", "plan", "-h", "ffmpeg"]] {
+    for command in [&["submit", "ffmpeg", "--help"][..], &["submit", "--dry-run", "-h", "ffmpeg"]] {
         let help = home.run(command).with(0).stdout;
         assert!(help.contains("  input=@FILE") && help.contains("forge submit ffmpeg input=@FILE"), "{help}");
     }

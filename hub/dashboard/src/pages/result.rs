@@ -185,8 +185,10 @@ async fn read_array<T: Send + 'static>(
 ) -> Result<T, Problem> {
     let file = array.file;
     if file.bytes > ARRAY_BYTES_MAX {
-        let detail =
-            format!("the array exceeds the preview limit of {} MiB; use forge job plot", ARRAY_BYTES_MAX >> 20);
+        let detail = format!(
+            "the array exceeds the preview limit of {} MiB; use forge job result --plot",
+            ARRAY_BYTES_MAX >> 20
+        );
         return Err(Problem::new(Code::PayloadTooLarge, detail));
     }
     let permit = session.api.array_permit().await?;

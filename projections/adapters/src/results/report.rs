@@ -66,7 +66,7 @@ pub struct Report {
     pub caption: String,
     /// Labels in sentence case, with formatted values.
     pub statistics: Vec<(String, String)>,
-    /// `forge job plot` draws the first section that is a chart, a set of heatmaps or a set of time series.
+    /// `forge job result --plot` draws the first section that is a chart, a set of heatmaps or a set of time series.
     pub sections: Vec<Section>,
     pub warnings: Vec<String>,
     pub files: Vec<OutputFile>,

@@ -1,4 +1,4 @@
-//! Filter options shared by `forge jobs`, `wait`, `cancel` and `summary`.
+//! Filter options shared by `forge jobs`, `forge cancel` and `forge job wait`.
 
 use crate::arguments::time::time;
 use crate::session::ids;

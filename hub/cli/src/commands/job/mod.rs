@@ -2,6 +2,7 @@
 
 pub mod cancel;
 mod change;
+mod events;
 mod filters;
 pub mod logs;
 mod plan;
@@ -28,8 +29,6 @@ use std::time::Duration;
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// Preview a job's shards, cost and duration without submitting it
-    Plan(Submit),
     /// Show a job or a group
     Show(IdArgument),
     /// Wait for jobs to finish (exit code: 0 all succeeded, 3 any failed, 4 any cancelled, 124 timed out)
@@ -65,39 +64,12 @@ pub enum Verb {
         /// Save the last checkpoint of each task instead of its outputs
         #[arg(long, requires = "save", conflicts_with = "failed")]
         checkpoints: bool,
+        /// Draw a built-in kind's result in this SVG file: a histogram, loss curve, map or heatmap
+        #[arg(long, value_name = "FILE", conflicts_with_all = ["save", "failed", "checkpoints"])]
+        plot: Option<PathBuf>,
     },
-    /// Plot a job's result as SVG: a histogram, loss curve, map or heatmap
-    #[command(after_help = "Examples:\n  forge job plot last values.svg")]
-    Plot {
-        /// Job ID, name, or `last`
-        id: String,
-        /// Destination path, ending in .svg
-        file: PathBuf,
-    },
-    /// List a job's events
-    Events {
-        /// Job ID, name, or `last`
-        id: String,
-        /// Filter by event type (comma-separated); a trailing `*` matches any suffix
-        #[arg(long)]
-        r#type: Option<String>,
-        /// Keep printing new events until the job finishes
-        #[arg(long)]
-        follow: bool,
-    },
-    /// Export a job as an OpenTelemetry trace
-    #[command(after_help = "Examples:
-  forge job trace last > trace.json
-  forge job trace last --to http://localhost:4318
-  forge job trace --to http://localhost:4318       export every job as it finishes, until Ctrl-C")]
-    Trace {
-        /// Job ID, name, or `last`
-        #[arg(required_unless_present = "to")]
-        id: Option<String>,
-        /// Send the trace to this OTLP/HTTP collector instead of printing it
-        #[arg(long, value_name = "URL")]
-        to: Option<String>,
-    },
+    /// List a job's events, or export them as an OpenTelemetry trace
+    Events(events::Events),
     /// List a job's shards
     Shards {
         /// Job ID, name, or `last`
@@ -142,8 +114,6 @@ pub enum Verb {
     Recheck(recheck::Recheck),
     /// Put one task into a local folder, with its inputs, command, seed and software
     Reproduce(reproduce::Reproduce),
-    /// Run the task in a folder from `forge job reproduce`, as its run.sh does
-    RunLocal(reproduce::RunLocal),
     /// Delete finished jobs with their results and output files
     #[command(after_help = "Examples:
   forge job delete j1842
@@ -157,8 +127,6 @@ pub enum Verb {
         #[arg(long)]
         inputs: bool,
     },
-    /// Show job counts by state and kind, and their total cost
-    Summary(Filters),
 }
 
 #[derive(Args)]
@@ -180,6 +148,9 @@ pub struct List {
     /// Show each job of a group, as searches and formats other than tables always do
     #[arg(long)]
     expand: bool,
+    /// Show only the number of matching jobs by state and kind, and their total cost
+    #[arg(long, conflicts_with_all = ["limit", "expand"])]
+    summary: bool,
 }
 
 #[derive(Args)]
@@ -211,11 +182,7 @@ const SHARDS: &[Column<Shard>] = &[
 ];
 
 pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
-    if let Verb::Wait { .. }
-    | Verb::Result { save: Some(_), .. }
-    | Verb::Events { follow: true, .. }
-    | Verb::Trace { id: None, .. } = verb
-    {
+    if let Verb::Wait { .. } | Verb::Result { save: Some(_), .. } = verb {
         session.stay_with_job();
     }
     let jobs_or_groups = match &mut verb {
@@ -230,6 +197,7 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
     }
     match verb {
         Verb::Show(IdArgument { id }) if ids::is_group(&id) => group::show(session, &id, None).await,
+        Verb::Result { id, plot: Some(file), .. } => plot::run(session, &id, &file).await,
         Verb::Result { id, save: Some(folder), checkpoints: true, .. } => {
             tasks::checkpoints::save(session, &*get(session, &id).await?, &folder).await
         }
@@ -239,19 +207,13 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
         Verb::Pause { id, reason } if ids::is_group(&id) => group::transition(session, &id, "pause", reason).await,
         Verb::Resume { id } if ids::is_group(&id) => group::transition(session, &id, "resume", None).await,
 
-        Verb::Plan(request) => plan::run(session, request).await,
         Verb::Show(argument) => show(session, &argument.id).await,
         Verb::Wait { ids, filters, timeout } => {
             session.client.set_timeout(timeout);
             wait(session, &ids, &filters).await
         }
         Verb::Result { id, save, failed, .. } => result(session, &id, save, failed).await,
-        Verb::Plot { id, file } => plot::run(session, &id, &file).await,
-        Verb::Events { id, r#type, follow } => events(session, &id, r#type, follow).await,
-        Verb::Trace { id, to } => match (id, to) {
-            (Some(id), to) => trace::run(session, &id, to.as_deref()).await,
-            (None, to) => trace::follow(session, &to.unwrap_or_default()).await,
-        },
+        Verb::Events(options) => events::run(session, options).await,
         Verb::Shards { id, state, limit } => {
             let id = ids::JOB.find(&session.client, &id).await?;
             session.print_list(&path(&format!("/v1/jobs/{id}/shards"), &[("state", state)]), limit, SHARDS).await
@@ -263,13 +225,14 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
         Verb::Retry(options) => change::retry(session, &options).await,
         Verb::Recheck(options) => recheck::run(session, &options).await,
         Verb::Reproduce(options) => reproduce::write(session, &options).await,
-        Verb::RunLocal(_) => unreachable!("handled without a client"),
         Verb::Delete { ids, inputs } => super::deletion::jobs(session, &ids, inputs).await,
-        Verb::Summary(filters) => session.print(Request::get(filters.apply("/v1/jobs/summary")?), SUMMARY).await,
     }
 }
 
 pub async fn submit(session: &Session, request: Submit) -> CommandResult {
+    if request.dry_run {
+        return plan::run(session, request).await;
+    }
     let format = session.global.output;
     session.client.set_timeout(request.timeout.filter(|_| request.should_wait()));
     if !request.each.is_empty() {
@@ -303,7 +266,10 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
     code.ok_or_else(|| watch::timed_out(id))
 }
 
-pub async fn list(session: &Session, List { filters, limit, all, expand }: List) -> CommandResult {
+pub async fn list(session: &Session, List { filters, limit, all, expand, summary }: List) -> CommandResult {
+    if summary {
+        return session.print(Request::get(filters.apply("/v1/jobs/summary")?), SUMMARY).await;
+    }
     let limit = if all { usize::MAX } else { limit };
     // A script that deletes the failed jobs must not be handed their whole groups.
     let collapses = session.global.output.is_table() && !expand && !filters.is_search();
@@ -426,16 +392,6 @@ async fn print_result(session: &Session, id: &str) -> Result<(), Failure> {
         );
     }
     Ok(())
-}
-
-async fn events(session: &Session, id: &str, types: Option<String>, follow: bool) -> CommandResult {
-    let id = ids::JOB.find(&session.client, id).await?;
-    let events = path(&format!("/v1/jobs/{id}/events"), &[("type", types)]);
-    if !follow {
-        return session.print_list(&events, usize::MAX, watch::EVENT_COLUMNS).await;
-    }
-    let path = path(&events, &[("until", Some("terminal".into()))]);
-    watch::events(session, &path, &mut |event| watch::print_event(session.global.output, event)).await
 }
 
 /// Applies `action`, which is `close`, `pause` or `resume`.

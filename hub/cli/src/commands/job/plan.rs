@@ -1,4 +1,4 @@
-//! `forge job plan`
+//! `forge submit --dry-run`
 
 use crate::session::Session;
 use crate::submission::submit::Submit;

@@ -1,4 +1,4 @@
-//! `forge job plot`: draws a job's result as an SVG file.
+//! `forge job result --plot`: draws a job's result as an SVG file.
 
 use crate::jobs::results;
 use crate::session::{Session, ids};

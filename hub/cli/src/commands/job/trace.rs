@@ -1,4 +1,4 @@
-//! `forge job trace`: exports jobs as OpenTelemetry traces.
+//! `forge job events --trace`: exports jobs as OpenTelemetry traces.
 //!
 //! Spans are derived from the event log on demand, so any past job can be traced and tracing adds no overhead.
 
@@ -46,8 +46,9 @@ pub async fn follow(session: &Session, collector: &str) -> CommandResult {
     let path = path("/v1/events", &[("after", Some(head.to_string())), ("type", types)]);
     let (finished, mut jobs) = mpsc::channel(QUEUE_MAX);
     let mut sending = None;
-    let report_unsent =
-        |id: &str| output::err(&format!("failed to export {id}; retry with `forge job trace {id} --to {collector}`"));
+    let report_unsent = |id: &str| {
+        output::err(&format!("failed to export {id}; retry with `forge job events {id} --trace-to {collector}`"))
+    };
     let mut add = |event: &Body<LogEntry>| {
         let id = event.subject.clone().unwrap_or_default();
         if finished.try_send(id.clone()).is_err() {

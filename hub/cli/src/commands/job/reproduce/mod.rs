@@ -1,4 +1,4 @@
-//! `forge job reproduce` puts one task into a folder, and `forge job run-local` runs it from there, without a hub.
+//! `forge job reproduce` puts one task into a folder, and with `--run` runs it from there, without a hub.
 //!
 //! The task may be a colleague's, so all of it is untrusted. Writing the folder runs nothing, the task names only what is
 //! below [`INPUTS`], and `run.sh` contains none of its text.
@@ -45,13 +45,17 @@ const SOFTWARE: &str = "software";
   bug/run.sh -- python3 -m pdb sim.py     run a debugger or a shell in its place")]
 pub struct Reproduce {
     /// The task, such as j1842.17 or last.17; a job with one task needs no number
-    task: String,
+    #[arg(required_unless_present = "run", conflicts_with = "RunLocal")]
+    task: Option<String>,
     /// A new or empty folder [default: the task's ID]
     folder: Option<PathBuf>,
+    #[command(flatten, next_help_heading = "Running the task")]
+    pub run: Option<RunLocal>,
 }
 
 pub async fn write(session: &Session, options: &Reproduce) -> CommandResult {
-    let id = find_task(session, &options.task).await?;
+    let name = options.task.as_deref().expect("clap requires a task unless `--run` is given");
+    let id = find_task(session, name).await?;
     let folder = options.folder.clone().unwrap_or_else(|| id.to_string().into());
     if folder.symlink_metadata().is_ok() && !folder.read_dir().is_ok_and(|mut entries| entries.next().is_none()) {
         let detail = format!("{} exists, and is not an empty folder", folder.display());
@@ -119,7 +123,7 @@ fn write_scripts(folder: &Path, task: &TaskInvocation) -> anyhow::Result<()> {
 # Runs the `spec` of task.json in a sandbox, on a copy of `inputs`, and replaces `outputs`. See `./run.sh --help`.
 forge={}
 [ -x "$forge" ] || forge=forge
-exec "$forge" job run-local "$(dirname "$0")" "$@"
+exec "$forge" job reproduce --run "$(dirname "$0")" "$@"
 "#,
         shell_word(&program.to_string_lossy())
     );

@@ -35,7 +35,8 @@ const RUNNER: &str = ".runner";
 
 #[derive(Args)]
 pub struct RunLocal {
-    /// A folder from `forge job reproduce`
+    /// Run the task that is already in this folder, as its run.sh does; needs no hub
+    #[arg(id = "run", long = "run", value_name = "DIR", required = false)]
     folder: PathBuf,
     /// Set a variable, such as one whose value only the job's owner can see
     #[arg(long, value_name = "NAME=VALUE")]
