@@ -29,6 +29,5 @@ lat,lon,value
 T
 id=$(forge submit cat_model tracks=@andrew.csv exposure=@towns.csv members=99 \
     years=30 years_simulated=50000 return_periods=50,100,200,500,1000,2000 seed=1992 -o id)
-forge job wait "$id" > /dev/null
 forge job result "$id"
 forge job result "$id" --plot hurricane.svg

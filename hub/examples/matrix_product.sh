@@ -17,7 +17,6 @@ save(sys.argv[2], 200, 240, lambda i, j: (i * j) % 5 - 2.0)
 P
 fi
 id=$(forge submit blas "A=@$a" "B=@$b" -o id)
-forge job wait "$id" > /dev/null
 forge job result "$id"
 forge job result "$id" --save matrix_product > /dev/null
 mv matrix_product/C.npy product.npy

@@ -8,7 +8,7 @@ price() { # NAME MODEL key=value…
     shift 2
     # shellcheck disable=SC2086 # word splitting of $market is intended
     forge submit monte_carlo "model=$model" $market "$@" samples=2e6 seed=42 outputs=mean,stderr,hist \
-        hist.edges=0,2,4,6,8,10,12,14,16,18,20,22,24,26,28,30,32,34,36,38,40 --name "$name" --label "$book" -o id > /dev/null
+        hist.edges=0,2,4,6,8,10,12,14,16,18,20,22,24,26,28,30,32,34,36,38,40 --name "$name" --label "$book" --detach > /dev/null
 }
 price "call, strike 100" european strike=100 option=call
 price "put, strike 95" european strike=95 option=put

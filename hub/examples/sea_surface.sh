@@ -11,6 +11,5 @@ with zipfile.ZipFile(glob.glob("eofs-2.0.0*.whl")[0]) as wheel:
 P
 fi
 id=$(forge submit climate_pca members=@sst_ndjfm_anom.nc modes=4 -o id)
-forge job wait "$id" > /dev/null
 forge job result "$id"
 forge job result "$id" --plot sea_surface.svg

@@ -8,7 +8,6 @@ if [ -z "$video" ]; then
         -c:v libx264 -bf 2 -g 48 -c:a aac -shortest "$video"
 fi
 id=$(forge submit ffmpeg "input=@$video" video.codec=ffv1 video.cell_frames=48 container=mov -o id)
-forge job wait "$id" > /dev/null
 forge job result "$id"
 forge job result "$id" --save transcode > /dev/null
 mv transcode/*.mov transcoded.mov

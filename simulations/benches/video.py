@@ -34,9 +34,7 @@ def ffmpeg(line):
 
 def transcode(*fields):
     """Returns the finished job and its result."""
-    job = forge(
-        "submit", "ffmpeg", "input=@source.mp4", *fields, "--wait", "-o", "id"
-    ).split()[0]
+    job = forge("submit", "ffmpeg", "input=@source.mp4", *fields, "-o", "id").split()[0]
     return [
         json.loads(forge("job", verb, job, "-o", "json")) for verb in ("show", "result")
     ]

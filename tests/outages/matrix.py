@@ -175,7 +175,9 @@ class Cell:
         release()
         time.sleep(SETTLE_SECONDS)
         with self.report.checking("the date of a new job"):
-            job = json.loads(self.cluster.forge("submit null shards=1 -o json"))
+            job = json.loads(
+                self.cluster.forge("submit null shards=1 --detach -o json")
+            )
             created = datetime.fromisoformat(job["created_at"].replace("Z", "+00:00"))
             assert abs(created.timestamp() - seconds - time.time()) < 60, (
                 f"{created} ignores the step"

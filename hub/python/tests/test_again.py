@@ -77,7 +77,6 @@ def test_task_that_a_retry_has_kept_has_its_own_inputs(lab):
     assert "forge job reproduce" in lab.sh("forge run --each n=0,3 --input a.sh --output out -- sh a.sh {n}", 3)
     lab.sh("forge job reproduce last.1 failed; failed/run.sh", 3)
     retry = lab.sh("echo 'echo new > out' > a.sh; forge job retry last --failed --input a.sh -o id").strip()
-    lab.sh(f"forge job wait {retry}")
     assert reproduce(lab, retry, 0) == "old\n"
     report = json.loads(lab.sh(f"forge job recheck {retry} --allow-side-effects -o json"))
     assert [(task["task"], task["verdict"]) for task in report["tasks"]] == [(1, "identical")]
@@ -172,7 +171,7 @@ def test_advice_leads_to_the_checkpoint_of_a_task_that_ran_out_of_time(lab):
     advice = lab.sh(f"{line} -- sh a.sh", 124).split("go on from the checkpoint: ")[1].splitlines()[0]
     for earlier in ("sim", "last"):
         assert "start over" in lab.sh(f"{line} --reuse {earlier} --dry-run -- sh a.sh 2>&1")
-    assert lab.sh(f"{advice} --wait >&2; forge logs last --raw") == "resumed\n"
+    assert lab.sh(f"{advice} >&2; forge logs last --raw") == "resumed\n"
 
 
 def test_recheck_compares_the_values_of_batched_calls(hub):

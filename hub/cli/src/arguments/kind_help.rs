@@ -34,7 +34,7 @@ pub fn text(kind: &Kind, pairs: &[String]) -> String {
     }
     let example = variant.map_or(&kind.example, |variant| &variant.example);
     sections.push(format!("Example:\n  {}", spec_arguments::example(kind.name, example)));
-    sections.push("For options such as --wait and --priority, run `forge submit --help`.".into());
+    sections.push("For options such as --detach and --priority, run `forge submit --help`.".into());
     sections.join("\n\n") + "\n"
 }
 

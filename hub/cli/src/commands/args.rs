@@ -11,7 +11,7 @@ use clap::{Parser, Subcommand};
   forge dev                                             start a local hub with agents
   forge hub start                                       start a hub for your team
   forge run --each i=1..9 -- echo {i}                   run your own program for each value
-  forge submit monte_carlo model=pi samples=1e8 --wait  submit a job and wait for its result
+  forge submit monte_carlo model=pi samples=1e8  submit a job and wait for its result
   forge explain last                                    explain why the latest job is waiting
   forge dashboard                                       open the dashboard in a browser
   forge job show j5 --at 18311                          show a job as of event 18311

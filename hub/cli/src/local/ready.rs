@@ -51,7 +51,7 @@ impl Ready {
         if let Some(link) = &self.dashboard {
             output::err(&format!("  ✓ dashboard  {link} (works once; later, run `forge dashboard`)"));
         }
-        output::err(" Next:  forge submit monte_carlo model=pi samples=1e8 --wait");
+        output::err(" Next:  forge submit monte_carlo model=pi samples=1e8");
         output::err("        forge run --each n=1..3 -- echo {n}");
     }
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 #[derive(Args)]
 #[command(after_help = "Examples:
-  forge submit monte_carlo model=pi samples=1e8 --wait
+  forge submit monte_carlo model=pi samples=1e8
   forge submit monte_carlo model=european spot=100 strike=105 rate=0.05 \\
       volatility=0.2 maturity=1 option=call samples=1e7
   forge submit blas A=@a.npy B=@b.npy           uploads both files
@@ -28,8 +28,8 @@ use std::time::Duration;
   forge submit blas A=j12:C.npy B=@b.npy        reads an output file of job j12
 
 A sweep submits one job for each combination of values, and prints the results as one table:
-  forge submit monte_carlo model=pi --each samples=1e6,1e7,1e8 --each seed=1..5 --wait
-  forge submit monte_carlo model=european samples=1e7 --each params.csv --wait -o csv
+  forge submit monte_carlo model=pi --each samples=1e6,1e7,1e8 --each seed=1..5
+  forge submit monte_carlo model=european samples=1e7 --each params.csv -o csv
   forge submit ffmpeg --each 'input=@videos/*.mov' --save out/
 
 For the fields of a kind, run `forge submit KIND --help`.")]
@@ -62,13 +62,13 @@ pub struct Submit {
     /// Show the job's shards, cost and duration, and submit nothing
     #[arg(long)]
     pub dry_run: bool,
-    /// Wait for the job to finish
-    #[arg(long)]
-    pub wait: bool,
-    /// Wait, and save the result and the output files to this directory
+    /// Submit the job and return at once
+    #[arg(long, conflicts_with_all = ["save", "timeout"])]
+    pub detach: bool,
+    /// Save the result and the output files to this directory
     #[arg(long, value_name = "DIR")]
     pub save: Option<PathBuf>,
-    /// With --wait, give up after this duration; the job keeps running
+    /// Stop waiting after this duration; the job keeps running
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub timeout: Option<Duration>,
 }
@@ -106,7 +106,7 @@ impl Submit {
     }
 
     pub fn should_wait(&self) -> bool {
-        self.wait || self.save.is_some()
+        !self.detach
     }
 
     /// Rewrites the hub's suggestions for a rejected submission, except with `-o json` or a spec file.

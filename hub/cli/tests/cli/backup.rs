@@ -66,7 +66,7 @@ fn backup_taken_under_load_is_restored_on_new_addresses() {
     let provider = text(&home.json(&["provider", "create", "owner"])["id"]);
     home.enrol_agent("agent", &provider);
     let blob = home.put("input", "kept");
-    let submit = |spec: &[&str]| text(&home.json(&[&["submit"], spec, &["--allow-wait"]].concat())["id"]);
+    let submit = |spec: &[&str]| text(&home.json(&[&["submit", "--detach"], spec, &["--allow-wait"]].concat())["id"]);
     let open = submit(&["monte_carlo", "model=pi", "samples=20000", "seed=7"]);
     home.json(&["job", "pause", &open]);
     let load = submit(&["null", "shards=100000", "sleep_us=50000"]);

@@ -164,7 +164,7 @@ fn stuck_task_fails_alone_and_is_rerun_into_one_complete_table() {
     assert_eq!((first.len(), failed.len()), (1000, 1), "{failed:?}");
     assert_eq!((&failed[0]["params"]["n"], &failed[0]["cause"]), (&json!("500"), &json!("timeout")));
 
-    lab.home.run(&["job", "retry", "last", "--failed", "--time-limit", "5m", "--wait"]).with(0);
+    lab.home.run(&["job", "retry", "last", "--failed", "--time-limit", "5m"]).with(0);
     let second = lab.rows("last");
     assert_complete(&second, 1000);
     let rerun = (0..1000).filter(|n| first[*n]["finished_at"] != second[*n]["finished_at"]);

@@ -38,8 +38,8 @@ fn secrets_and_variables_reach_only_their_tasks() {
     let id = job["id"].as_str().expect("an ID");
     let key = colleague["key"].as_str().expect("a key");
     assert_eq!(home.json(&["--key", key, "job", "show", id])["request"]["spec"]["env"]["OWN"], "<hidden>");
-    home.run(&["--key", key, "job", "retry", id]).and_error("known only to the owner");
-    home.run(&["job", "retry", id]);
+    home.run(&["--key", key, "job", "retry", id, "--detach"]).and_error("known only to the owner");
+    home.run(&["job", "retry", id, "--detach"]);
     assert_ne!(home.json(&["job", "show", "last"])["id"], id);
 
     home.run(&["log", "export", &log]).with(0);

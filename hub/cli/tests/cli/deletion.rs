@@ -26,7 +26,7 @@ fn deleting_inputs_includes_the_files_in_a_manifest() {
     let other = put("other", b"unrelated");
     let manifest = put("manifest", format!("{listed} sst.npy\n").as_bytes());
     let spec = format!("manifest={manifest}");
-    home.run(&["submit", "climate_pca", &spec, "layout=npy", "weights=none", "modes=1"]).with(0);
+    home.run(&["submit", "--detach", "climate_pca", &spec, "layout=npy", "weights=none", "modes=1"]).with(0);
     home.run(&["cancel", "last"]).with(0);
     home.run(&["job", "delete", "last", "--inputs"]).with(0);
     for (digest, code) in [(listed, 5), (manifest, 5), (other, 0)] {

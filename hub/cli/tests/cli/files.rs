@@ -161,7 +161,7 @@ fn files_keep_their_names() {
     for name in ["draft.npy", "Föhn 1.npy"] {
         std::fs::write(home.path(name), [&header[..], &2f64.to_le_bytes()].concat()).expect("the file is written");
         let input = format!("A=@{}", home.path(name));
-        home.run(&["submit", "blas", "op=syrk", "dtype=f64", &input, "--wait"]).with(0);
+        home.run(&["submit", "blas", "op=syrk", "dtype=f64", &input]).with(0);
         let shown = home.run(&["job", "show", "last"]).with(0).stdout;
         assert!(shown.contains(&format!("A: {name} (")), "{shown}");
     }

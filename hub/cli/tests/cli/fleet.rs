@@ -54,7 +54,7 @@ fn one_token_starts_agents_until_it_is_revoked() {
 
     let hangup = Command::new("kill").args(["-HUP", &agent.child.id().to_string()]).status().expect("kill runs");
     assert!(hangup.success(), "kill failed: {hangup}");
-    home.run(&["submit", "null", "shards=3", "--wait"]).with(0);
+    home.run(&["submit", "null", "shards=3"]).with(0);
     assert_eq!(home.json(&["agents", "drain", "node17", "--reason", "new disk"])["id"], id);
     assert_eq!(agent.stop_with("-TERM"), Some(0));
     let mut lines = String::new();

@@ -64,17 +64,17 @@ fn checkpoint_outlasts_failures_and_the_job_that_saved_it() {
     let run = forge(&home, "run -o id --each n=1,2 --checkpoint state --checkpoint other", script).with(3);
     let first = run.and_error("--checkpoints --save").stdout;
     let printed = || forge(&home, "logs last --task 1", "").stdout;
-    forge(&home, "job retry last --wait", "").with(3);
+    forge(&home, "job retry last", "").with(3);
     assert_eq!(printed(), first);
 
     forge(&home, &format!("job delete {}", first.trim()), "").with(0);
-    forge(&home, "job retry last --failed --wait", "").with(3);
+    forge(&home, "job retry last --failed", "").with(3);
     assert_eq!(printed(), first);
     assert!(forge(&home, "job show last", "").stdout.contains("task 1: saved at"));
     forge(&home, "job result last --checkpoints --save out", "").with(0);
     assert_eq!([read(&home, "out/n-2/state"), read(&home, "out/n-2/other")], [&first, "1\n"]);
 
-    let afresh = forge(&home, "job retry last --from-start --wait -o id", "").with(3).stdout;
+    let afresh = forge(&home, "job retry last --from-start -o id", "").with(3).stdout;
     assert_eq!(printed(), afresh);
 }
 
@@ -83,7 +83,7 @@ fn retry_resumes_from_what_a_task_saved_when_it_was_stopped() {
     let (home, _dev) = start(&[]);
     let script = "cat state && exit; trap 'sleep 1; echo late > state; exit 85' TERM; echo ready; sleep 60 & wait";
     let retry = || {
-        forge(&home, "job retry last --time-limit 10s --wait", "").with(0);
+        forge(&home, "job retry last --time-limit 10s", "").with(0);
         forge(&home, "logs last --task 0", "").stdout
     };
     forge(&home, "run --detach --checkpoint state", script).with(0);
@@ -101,6 +101,6 @@ fn result_that_resumed_with_other_inputs_is_not_reused() {
     let script = "[ -e state ] || { cat model > state; exit 85; }; cat state; grep -q new model";
     forge(&home, "run --input model --checkpoint state", script).with(1);
     std::fs::write(home.path("project/model"), "new\n").expect("a file");
-    forge(&home, "job retry last --input model --wait", "").with(0).and_error("`--from-start`");
+    forge(&home, "job retry last --input model", "").with(0).and_error("`--from-start`");
     assert_eq!(forge(&home, "run --reuse last --input model --checkpoint state", script).with(0).stdout, "new\n");
 }

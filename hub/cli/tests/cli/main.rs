@@ -162,10 +162,10 @@ fn each_outcome_has_its_exit_code() {
     let ready = dev.line();
     assert_eq!((&ready["ready"], &ready["context"]), (&true.into(), &"dev".into()));
     let submit = |arguments: &[&str]| {
-        let job = home.json(&[&["submit", "null"], arguments].concat());
+        let job = home.json(&[&["submit", "--detach", "null"], arguments].concat());
         job["id"].as_str().expect("a job has an id").to_owned()
     };
-    home.run(&["submit", "null", "shards=3", "--name", "quick", "--wait"]).with(0);
+    home.run(&["submit", "null", "shards=3", "--name", "quick"]).with(0);
     home.run(&["job", "show", "quick"]).with(0);
     home.run(&["jobs", "-o", "xml"]).with(2);
     let failed = submit(&["shards=3", "--max-credits", "0.000001"]);
@@ -257,12 +257,12 @@ fn last_resolves_to_the_latest_job_of_the_api_key() {
     let data = home.path("dev");
     let mut dev = home.start(&["dev", "--agents", "1", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"]);
     let project = dev.line()["project"].as_str().expect("a dev hub has a project").to_owned();
-    let mine = home.json(&["submit", "null", "shards=1"])["id"].clone();
+    let mine = home.json(&["submit", "--detach", "null", "shards=1"])["id"].clone();
     let key = ["key", "create", "colleague", "--project", &project, "--scope", "jobs:read,jobs:write"];
     let key = home.json(&key)["key"].as_str().expect("a new key is shown").to_owned();
     // The colleague has no job yet.
     home.run(&["job", "show", "last", "--key", &key]).with(5);
-    let theirs = home.json(&["submit", "null", "shards=1", "--key", &key])["id"].clone();
+    let theirs = home.json(&["submit", "--detach", "null", "shards=1", "--key", &key])["id"].clone();
     assert_eq!(home.json(&["job", "show", "last"])["id"], mine);
     assert_eq!(home.json(&["job", "show", "last", "--key", &key])["id"], theirs);
     let token = home.run(&["agents", "invite", "--provider", "last", "-o", "id"]).with(0).stdout;
@@ -466,7 +466,7 @@ fn log_output_covers_job_lifecycle_but_not_shards() {
     let arguments = ["--verbose", "dev", "--agents", "1", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"];
     let mut dev = home.start_with_log(&arguments, file.into());
     dev.line();
-    let done = home.json(&["submit", "null", "shards=40", "--name", "forty", "--wait"]);
+    let done = home.json(&["submit", "null", "shards=40", "--name", "forty"]);
     let job = done["id"].as_str().expect("a job has an id");
     let lines = || std::fs::read_to_string(&log).expect("the log can be read");
     let deadline = Instant::now() + WAIT;

@@ -54,7 +54,7 @@ fn script_runs_over_a_csv_in_one_command() {
     std::os::unix::fs::symlink(home.path(""), home.path("project/trap/n-1")).expect("a link");
     forge(&home, "job result last --save trap", "").with(1).and_error("symbolic link");
     assert!(Path::new(&home.path("project/trap/n-2/out")).exists() && !Path::new(&home.path("out")).exists());
-    forge(&home, "job retry last --failed --memory 2GiB --wait", "").with(3).and_error("(2 reused), 1 failed");
+    forge(&home, "job retry last --failed --memory 2GiB", "").with(3).and_error("(2 reused), 1 failed");
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn retry_replaces_and_adds_inputs_and_keeps_the_successful_rows() {
     for (name, contents) in [("sim.sh", "cat *.in unit"), ("b.in", "2\n"), ("unit", "m\n")] {
         fs::write(home.path(&format!("project/{name}")), contents).expect("a file");
     }
-    let retry = forge(&home, "job retry last --failed --input sim.sh b.in unit --wait", "").with(0);
+    let retry = forge(&home, "job retry last --failed --input sim.sh b.in unit", "").with(0);
     retry.and_error("replacing 2 input files, and adding `unit`").and_error("(1 reused)");
     let logs = forge(&home, "logs last", "").with(0).stdout;
     assert_eq!(logs, "[0 f=a.in] 1\n[1 f=b.in] 2\n[1 f=b.in] m\n[2 f=c.in] 3\n[2 f=c.in] m\n");

@@ -35,7 +35,8 @@ fn outputs_pass_between_commands_and_built_in_kinds() {
     ]);
     home.run(&["job", "wait", &second]).with(0);
 
-    let square = id_of(&["submit", "blas", "op=syrk", "dtype=f64", &format!("A={first}:a.npy"), "-o", "id"]);
+    let square =
+        id_of(&["submit", "--detach", "blas", "op=syrk", "dtype=f64", &format!("A={first}:a.npy"), "-o", "id"]);
     let script = format!("test -s in/result.json && test -s {second}/b.npy && tail -c 8 in/C.npy | od -A n -t f8");
     let last = ["run", "--after", &format!("{square}=in"), "--after", &second, "--", "sh", "-c", &script];
     assert_eq!(home.run(&last).with(0).stdout.trim(), "9");
@@ -49,17 +50,18 @@ fn sweep_is_validated_resumed_retried_saved_and_deleted_as_a_group() {
     assert_eq!(home.json(&["jobs"])["data"], serde_json::json!([]), "an invalid sweep must submit nothing");
 
     // The jobs cannot afford to start. Repeating the command with its key submits none of them again.
-    let submit = ["submit", "null", "--each", "shards=1..3", "--max-credits", "0", "--idempotency-key", "once"];
+    let submit =
+        ["submit", "--detach", "null", "--each", "shards=1..3", "--max-credits", "0", "--idempotency-key", "once"];
     let sweep = home.json(&submit);
     let id = sweep["id"].as_str().expect("a sweep has an ID");
     assert_eq!(home.json(&submit)["rows"], sweep["rows"]);
     home.run(&["job", "wait", id]).with(3);
 
-    let retry = ["job", "retry", id, "--max-credits", "none", "--wait", "-o", "csv"];
+    let retry = ["job", "retry", id, "--max-credits", "none", "-o", "csv"];
     let table = home.run(&retry).with(0).stdout;
     let cells: Vec<String> = table.lines().map(|line| line.split(',').collect::<Vec<_>>()[1..4].join(" ")).collect();
     assert_eq!(cells, ["shards state result.shards", "1 succeeded 1", "2 succeeded 2", "3 succeeded 3"]);
-    home.run(&["submit", "null", "shards=1", "--after", id, "--wait"]).with(0);
+    home.run(&["submit", "null", "shards=1", "--after", id]).with(0);
 
     home.run(&["job", "result", id, "--save", &home.path("out")]).with(0);
     assert_eq!(std::fs::read_to_string(home.path(&format!("out/{id}.csv"))).expect("the table"), table);

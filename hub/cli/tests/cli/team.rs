@@ -90,7 +90,7 @@ fn team_sees_its_machines_and_no_credits_or_trust_levels() {
         "jobs --summary",
         "explain last",
         "submit --dry-run monte_carlo model=pi samples=1000",
-        "submit monte_carlo model=pi samples=1000 --each seed=1,2 --wait",
+        "submit monte_carlo model=pi samples=1000 --each seed=1,2",
         "project show default",
         "project quota default",
     ];

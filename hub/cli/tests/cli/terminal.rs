@@ -19,7 +19,7 @@ fn failure_is_stated_once_with_a_fix() {
     dev.line();
     let last = || home.run(&["job", "show", "last", "-o", "id"]).with(0).stdout.trim().to_owned();
 
-    let shown = home.run(&["submit", "null", "shards=1000", "sleep_us=100000", "--deadline", "1s", "--wait"]).with(3);
+    let shown = home.run(&["submit", "null", "shards=1000", "sleep_us=100000", "--deadline", "1s"]).with(3);
     let late = last();
     assert_eq!(shown.stdout.matches("deadline_exceeded").count(), 1, "{}", shown.stdout);
     assert!(shown.stdout.contains(&format!("forge job retry {late} --deadline 2s")), "{}", shown.stdout);

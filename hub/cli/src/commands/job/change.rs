@@ -34,9 +34,9 @@ pub async fn set(session: &Session, id: &str, changes: &Changes) -> CommandResul
 
 #[derive(Args)]
 #[command(after_help = "Examples:
-  forge job retry last --wait
+  forge job retry last
   forge job retry j1842 --deadline 4h                   `none` removes a limit
-  forge job retry last --failed --memory 8GiB --wait    only the tasks that did not succeed
+  forge job retry last --failed --memory 8GiB           only the tasks that did not succeed
   forge job retry last --failed --input sim.py          the same, after fixing a bug in sim.py")]
 pub struct Retry {
     /// Job or group ID, name, or `last`
@@ -51,13 +51,13 @@ pub struct Retry {
     after: After,
     #[command(flatten)]
     changes: Flags<RetryRequest>,
-    /// Wait for the new job to finish
+    /// Submit the job and return at once
     #[arg(long)]
-    wait: bool,
+    detach: bool,
 }
 
 pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
-    let Retry { id, failed, inputs, after, changes, wait } = options;
+    let Retry { id, failed, inputs, after, changes, detach } = options;
     let mut body = changes.given.clone();
     if let Some(after) = after.resolve(&session.client).await? {
         body["after"] = to_json(&after);
@@ -69,7 +69,7 @@ pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
             let failure = Failure::usage(format!("`--input` needs a command job, but {id} is a group"));
             return Err(failure.with_fix(format!("retry one of the jobs in `forge jobs --group {id}`")));
         }
-        return group::retry(session, &id, &body, *failed, *wait).await;
+        return group::retry(session, &id, &body, *failed, !*detach).await;
     }
     if *failed {
         body["failed_only"] = true.into();
@@ -77,7 +77,7 @@ pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
     if !inputs.is_empty() {
         body["inputs"] = run::update_inputs(session, &id, inputs).await?.to_string().into();
     }
-    if *wait {
+    if !*detach {
         session.stay_with_job();
     }
     let job: Body<Job> = session.client.json(Request::post(format!("/v1/jobs/{id}/retry"), &body)).await?;
@@ -86,7 +86,7 @@ pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
             format!("tasks resume from their checkpoints in {}, if any; `--from-start` ignores those", resumed.job);
         output::note(session.global.output, &note);
     }
-    if *wait {
+    if !*detach {
         output::hint(session.global.output, &format!("submitted {}", job.id));
         return watch::finish(session, &job.id).await;
     }

@@ -234,7 +234,7 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
         return plan::run(session, request).await;
     }
     let format = session.global.output;
-    session.client.set_timeout(request.timeout.filter(|_| request.should_wait()));
+    session.client.set_timeout(request.timeout);
     if !request.each.is_empty() {
         return crate::submission::sweep::submit(session, &request).await;
     }
@@ -245,7 +245,8 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
     let job = session.client.json(Request::post("/v1/jobs", &body)).await;
     let job: Body<Job> = job.map_err(|failure| request.with_fixes(failure.into(), format))?;
     let id = &job.id;
-    if !request.should_wait() {
+    // Nothing would close an open job while this command waits.
+    if !request.should_wait() || (job.open && request.save.is_none()) {
         job_output::print(session, &job);
         output::hint(format, &format!("follow its progress with `forge watch {id}`"));
         return Ok(0);

@@ -96,7 +96,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
         help.extend(explain::remedies(job));
     } else if job.state.is_final() && tasks.failed + tasks.cancelled > 0 {
         let retry = Suggestion::retry("run what did not succeed", id, true, groups.iter().filter_map(raised).collect());
-        help.push(retry.for_cli() + " --wait");
+        help.push(retry.for_cli());
         if groups.iter().any(is_programs_own) {
             help.push(match command_output::python_spec(job) {
                 Some(_) => "that calls the same code; after a change, submit it again from Python".into(),
