@@ -78,7 +78,7 @@ pub fn run(cli: Cli) -> CommandResult {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime
                 .map_err(|e| Failure::new(OTHER, "runtime", format!("failed to start the async runtime: {e}")))?;
-            // It goes on to cancel its job after Ctrl-C.
+            // After Ctrl-C, a single run still completes its submission, so that it can name the job.
             let is_single_run = matches!(&remote, TopLevel::Run(options) if options.is_single());
             runtime.block_on(async {
                 tokio::select! { biased;

@@ -145,7 +145,7 @@ pub async fn watch(session: &Session, id: &str) -> CommandResult {
 }
 
 /// Handles Ctrl-C while following a job.
-fn detached(session: &Session, id: &str) -> Failure {
+pub fn detached(session: &Session, id: &str) -> Failure {
     if !session.global.output.is_json() {
         output::err(&format!(
             "detached from {id}; reattach with `forge watch {id}`, or cancel it with `forge cancel {id}`"

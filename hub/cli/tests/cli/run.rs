@@ -85,7 +85,7 @@ fn single_command_behaves_like_a_local_one() {
 
     let mut endless = home.start(&["run", "--", "sh", "-c", "echo 1; sleep 600"]);
     assert_eq!(endless.line(), 1, "output arrives while the task runs");
-    assert_eq!(endless.stop_with("-INT"), Some(130));
+    assert_eq!(endless.stop_with("-TERM"), Some(143));
     assert_eq!(home.json(&["job", "show", "last"])["state"], "cancelled");
 
     fs::write(home.path("stdin"), "piped").expect("a file");

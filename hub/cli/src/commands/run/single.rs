@@ -5,6 +5,7 @@ use super::inputs::Inputs;
 use crate::jobs::command_output;
 use crate::jobs::save::Save;
 use crate::jobs::tasks::{self, LogReader};
+use crate::jobs::watch;
 use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, NOT_STARTED, OUT_OF_MEMORY, RUN_FAILED, TIMED_OUT};
 use crate::terminal::output::{self, Format};
@@ -42,7 +43,8 @@ const EXPLAIN_OUTAGE_AFTER: Duration = Duration::from_secs(8);
 const BROKEN_PIPE: u8 = 141;
 const TERMINATED: u8 = 143;
 
-/// Submits the job and relays its task. Whatever would have killed a local program cancels the job.
+/// Submits the job and relays its task. Ctrl-C detaches, as in every command. SIGTERM and a closed stdout cancel the
+/// job, because they come from programs such as `timeout` and `head`, which will not attach again.
 pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Option<Save>) -> CommandResult {
     let mut interrupt = signal(SignalKind::interrupt()).context("handling signals")?;
     let mut terminate = signal(SignalKind::terminate()).context("handling signals")?;
@@ -56,7 +58,7 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
         session.client.set_patience(Patience::Limited);
         Failure::silent(exit)
     };
-    // After a signal, the submission still gets its usual time, so that there is a job to cancel.
+    // After a signal, the submission still gets its usual time, so that there is a job to name or to cancel.
     let mut submission = std::pin::pin!(session.client.submit(body));
     let (id, done) = tokio::select! {
         biased;
@@ -72,7 +74,8 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
         }
     };
     let exit = match done {
-        Err(failure) if [INTERRUPTED, TERMINATED, BROKEN_PIPE].contains(&failure.exit) => failure.exit,
+        Err(failure) if failure.exit == INTERRUPTED => return Err(watch::detached(session, &id)),
+        Err(failure) if [TERMINATED, BROKEN_PIPE].contains(&failure.exit) => failure.exit,
         Err(failure) if failure.is_retryable() => {
             return Err(failure.with_fix(format!("the job goes on; reattach with `forge logs {id} --task 0 --follow`")));
         }
