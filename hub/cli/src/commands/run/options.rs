@@ -2,7 +2,6 @@
 
 use crate::arguments::flags::Flags;
 use crate::submission::after::After;
-use crate::terminal::output::Format;
 use clap::{ArgAction, Args};
 use forge_adapters::command::TaskOptions;
 use forge_api::submit::JobRequest;
@@ -76,18 +75,6 @@ pub struct RunOptions {
     /// Show the first commands and the inputs, and submit nothing
     #[arg(long)]
     pub dry_run: bool,
-    /// Format of the table
-    // This replaces the global option, whose long name is taken.
-    #[arg(
-        id = "output",
-        short = 'o',
-        long = "format",
-        value_name = "FORMAT",
-        global = true,
-        value_enum,
-        default_value_t
-    )]
-    _format: Format,
     /// Print help
     // The long form would take several screens.
     #[arg(short, long, action = ArgAction::HelpShort)]

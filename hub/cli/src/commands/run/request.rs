@@ -84,7 +84,7 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
 fn check_options(options: &RunOptions) -> Result<(), Failure> {
     if let Some(format) = options.outputs.iter().find(|output| Format::from_str(output, false).is_ok()) {
         let fix = format!("use `-o {format}` for the format of the table, or `--output ./{format}` for such a file");
-        return Err(Failure::usage("in `forge run`, `--output` names a file that the program writes").with_fix(fix));
+        return Err(Failure::usage("`--output` names a file that the program writes").with_fix(fix));
     }
     let readers = options.each.iter().filter(|each| *each == "-" || each.ends_with("=-")).count();
     match readers + usize::from(options.stdin) {
