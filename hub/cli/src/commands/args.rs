@@ -7,15 +7,6 @@ use clap::{Parser, Subcommand};
 /// Run large computations across many machines, with reproducible, verifiable results
 #[derive(Parser)]
 #[command(name = "forge", version, arg_required_else_help = true)]
-#[command(after_help = "Examples:
-  forge dev                                             start a local hub with agents
-  forge hub start                                       start a hub for your team
-  forge run --each i=1..9 -- echo {i}                   run your own program for each value
-  forge submit monte_carlo model=pi samples=1e8  submit a job and wait for its result
-  forge explain last                                    explain why the latest job is waiting
-  forge dashboard                                       open the dashboard in a browser
-  forge job show j5 --at 18311                          show a job as of event 18311
-  forge log export all.forge && forge log verify all.forge")]
 pub struct Cli {
     #[command(flatten)]
     pub global: Global,
@@ -68,7 +59,7 @@ pub enum TopLevel {
         /// Job ID, name or `last`, with .N for one of its tasks or shards; or an agent ID
         id: String,
     },
-    /// Show what is free, who is using the rest, what waits, and each user's CPU-hours and storage
+    /// Show free CPUs and memory, who is using the rest, and each user's CPU-hours
     #[command(after_help = "Examples:\n  forge usage\n  forge usage -o csv    one row for each user")]
     Usage,
     /// Show a live view of jobs and agents

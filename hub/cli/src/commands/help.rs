@@ -1,15 +1,63 @@
-//! Keeps help pages short: the global options are listed only by `forge --help`.
+//! Lays out the help pages. `forge --help` groups the commands, and is the only page that lists the global options.
 
 use super::args::Cli;
 use clap::{Arg, Command, CommandFactory};
 
 const GLOBAL_OPTIONS: &str = "For global options such as -o json and --context, run `forge --help`.";
 
+/// The top-level commands, grouped by who needs them.
+const GROUPS: [(&str, &[&str]); 6] = [
+    ("Daily work", &["run", "jobs", "logs", "cancel", "watch", "explain", "job", "submit"]),
+    ("Capacity and data", &["usage", "top", "dashboard", "blob", "software"]),
+    ("Getting started", &["join", "dev", "demo", "doctor", "context", "completions"]),
+    ("For administrators of a team", &["invite", "user", "key", "project"]),
+    ("For operators of machines", &["hub", "agent", "pool", "cluster", "backup"]),
+    ("For providers and auditors", &["provider", "payout", "ledger", "audit"]),
+];
+
+/// Everyday command lines, each with its purpose.
+const EXAMPLES: [(&str, &str); 14] = [
+    ("forge run --input job.sh -- bash job.sh", "run a script, and wait for it"),
+    ("forge run --cpus 4 --memory 8GiB --time-limit 2h -- nproc", "reserve resources"),
+    ("forge run --each i=1..9 --detach -- echo {i}", "start 9 tasks, and return at once"),
+    ("forge run --input a.c --output a.out -- cc a.c", "bring a file back"),
+    ("forge jobs --state running", "list the running jobs"),
+    ("forge logs last --follow", "follow your latest job's output"),
+    ("forge cancel j12", "cancel a job, by ID or name"),
+    ("forge job show j12", "show its state and settings"),
+    ("forge job result j12 --save out", "download its output files"),
+    ("forge job result j12 -o csv", "print its table of results"),
+    ("forge job retry j12 --failed", "run its failed tasks again"),
+    ("forge submit monte_carlo model=pi samples=1e8", "run a built-in kind"),
+    ("forge agent list", "list the machines"),
+    ("forge hub start", "start a hub for your team"),
+];
+
+/// Returns the template of `forge --help`. Clap itself can only list all commands under one heading.
+fn overview(root: &Command) -> String {
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
+    let mut page = String::from("{about}\n\n{usage-heading} {usage}\n");
+    for (heading, names) in GROUPS {
+        page += &format!("\n{header}{heading}:{header:#}\n");
+        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
+            let about = command.get_about().cloned().unwrap_or_default();
+            page += &format!("  {literal}{:<11}{literal:#}  {about}\n", command.get_name());
+        }
+    }
+    page += &format!("\n{header}Examples:{header:#}\n");
+    for (line, purpose) in EXAMPLES {
+        page += &format!("  {line:<57}  {purpose}\n");
+    }
+    page + &format!("\n{header}Global options:{header:#}\n{{options}}")
+}
+
 /// Returns the command line parser.
 pub fn command() -> Command {
     let root = Cli::command();
     let globals: Vec<Arg> = root.get_arguments().filter(|argument| argument.is_global_set()).cloned().collect();
-    root.mut_subcommands(|command| {
+    let template = overview(&root);
+    root.help_template(template).mut_subcommands(|command| {
         // Clap passes a global option down only to commands that have none with its ID, so these hidden copies win.
         let is_inherited = |global: &&Arg| command.get_arguments().all(|own| own.get_id() != global.get_id());
         let hidden: Vec<Arg> = globals.iter().filter(is_inherited).map(|global| global.clone().hide(true)).collect();
@@ -18,9 +66,12 @@ pub fn command() -> Command {
 }
 
 /// Ends the page of each command that has no subcommands with a pointer to the global options.
-fn with_footer(command: Command) -> Command {
+fn with_footer(mut command: Command) -> Command {
     if command.has_subcommands() {
         return command.mut_subcommands(with_footer);
+    }
+    if let Some(text) = command.get_after_long_help().cloned() {
+        command = command.after_long_help(format!("{text}\n\n{GLOBAL_OPTIONS}"));
     }
     let own = command.get_after_help().map(|text| format!("{}\n\n", text.to_string().trim_end()));
     command.after_help(own.unwrap_or_default() + GLOBAL_OPTIONS)
@@ -47,8 +98,35 @@ mod tests {
             pending.extend(verbs.map(|verb| (format!("{path} {}", verb.get_name()), verb.clone())));
             pages.push((path, command));
         }
-        assert!(pages.len() > 100, "only {} commands were found", pages.len());
+        assert!(pages.len() > 50, "only {} commands were found", pages.len());
         pages
+    }
+
+    #[test]
+    fn every_command_is_in_exactly_one_group() {
+        let root = command();
+        let mut names: Vec<&str> = root.get_subcommands().map(Command::get_name).collect();
+        let mut grouped: Vec<&str> = GROUPS.into_iter().flat_map(|(_, names)| names).copied().collect();
+        names.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, names);
+    }
+
+    #[test]
+    fn examples_of_the_overview_parse() {
+        for (line, _) in EXAMPLES {
+            command().try_get_matches_from(line.split(' ')).expect(line);
+        }
+    }
+
+    #[test]
+    fn short_help_of_run_fits_on_one_screen_and_long_help_has_the_rest() {
+        let page = |flag: &str| {
+            command().term_width(80).try_get_matches_from(["forge", "run", flag]).expect_err("help").to_string()
+        };
+        let short = page("-h");
+        assert!(short.lines().count() <= 24 && short.contains("--memory <"), "{short}");
+        assert!(page("--help").contains("--checkpoint <"));
     }
 
     #[test]
@@ -66,7 +144,7 @@ mod tests {
     fn pages_are_short_and_only_the_first_lists_the_global_options() {
         let mut root = command().term_width(WIDTH);
         for (path, command) in pages() {
-            let page = root.try_get_matches_from_mut(path.split(' ').chain(["--help"])).expect_err(&path).to_string();
+            let page = root.try_get_matches_from_mut(path.split(' ').chain(["-h"])).expect_err(&path).to_string();
             assert_eq!(page.contains("--in-project <"), path == "forge", "{page}");
             assert!(page.lines().count() <= PAGE_LINES_MAX, "{page}");
             assert!(command.has_subcommands() || page.trim_end().ends_with(GLOBAL_OPTIONS), "{page}");

@@ -2,7 +2,7 @@
 
 use crate::arguments::flags::Flags;
 use crate::submission::after::After;
-use clap::{ArgAction, Args};
+use clap::{Arg, Args};
 use forge_adapters::command::TaskOptions;
 use forge_api::submit::JobRequest;
 use std::path::PathBuf;
@@ -10,11 +10,27 @@ use std::path::PathBuf;
 const TASK: &str = "The tasks";
 const JOB: &str = "The job";
 
-const HELP: &str = "{about}
+/// The flags that `-h` shows, each with a description that fits on one line of an 80-column terminal.
+const COMMON_FLAGS: [(&str, &str); 11] = [
+    ("each", "One task per value or row: i=1..9, FILE.csv"),
+    ("input", "Files or folders that the program reads"),
+    ("output", "A file that it writes and you want to keep"),
+    ("save", "Download the outputs to this folder"),
+    ("image", "Container image to run in"),
+    ("conda", "Conda packages, or an environment file"),
+    ("detach", "Submit the job and return at once"),
+    ("time-limit", "Per task, e.g. 2h or 02:00:00 [default: 1h]"),
+    ("cpus", "CPUs per task [default: 1]"),
+    ("gpu", "GPUs per task, e.g. 1 or a100:2"),
+    ("memory", "Memory per task [default: 1GiB]"),
+];
 
-{usage-heading} {usage}
+const SHORT_HELP: &str = "Examples:
+  forge run --cpus 4 --memory 8GiB --input job.sh -- bash job.sh
+  forge run --each params.csv --input sim.py -- python3 sim.py --rate {rate}
+  forge run --each 'f=@*.tif' --output '{f.stem}.txt' --save out -- ocr {f}";
 
-Examples:
+const LONG_HELP: &str = "Examples:
   One task per row of a CSV file that has a column `rate`, and a table of the results:
     forge run --each params.csv --input sim.py -- python3 sim.py --rate {rate}
   A grid of 300 tasks, with the table as CSV:
@@ -24,23 +40,31 @@ Examples:
   Once, like a local command, with its output, files and exit code:
     forge run --input src --output app --cpus 8 -- cc -o app src/main.c
 
-A task sees only its inputs, and its own or the agent's software. If its last line of stdout is a JSON
-object, such as {\"price\": 7.13}, its fields become columns of the table. COMMAND and --output can use {NAME},
-{NAME.stem}, {NAME.name}, {NAME.dir}, {task} and {seed}. For pipes and redirections, name a shell and pass
-values as its arguments, which keeps spaces intact: sh -c 'sort \"$1\" | uniq' sh {NAME}
-By default, a task has 1 CPU, 1 GiB of memory and no network. Without --each, logs keep 256 MiB.
-To take --cpus, --memory or --time-limit from a column, write '{NAME}'.
+A task sees only its inputs, and its own or the agent's software. By default, it has 1 CPU, 1 GiB of memory and no \
+network. If its last line of stdout is a JSON object, such as {\"price\": 7.13}, its fields become columns of the table.
 
-{all-args}{after-help}
-";
+COMMAND and --output can use {NAME}, {NAME.stem}, {NAME.name}, {NAME.dir}, {task} and {seed}. To take --cpus, --memory \
+or --time-limit from a column, write '{NAME}'. For pipes and redirections, name a shell and pass values as its \
+arguments, which keeps spaces intact: sh -c 'sort \"$1\" | uniq' sh {NAME}
 
-const AFTER_HELP: &str = "Afterwards, see `forge logs last` and `forge job retry last --failed`.
-Without --each, Ctrl-C cancels the job, and the exit code is the program's, or 123 (out of memory),
-124 (time limit), 125 (forge failed) or 127 (could not start). With --each, Ctrl-C detaches.";
+Without --each, logs keep 256 MiB, and the exit code is the program's, or 123 (out of memory), 124 (time limit), \
+125 (forge failed) or 127 (could not start).
+
+Ctrl-C leaves the job running. Afterwards, see `forge logs last`, `forge cancel last` and \
+`forge job retry last --failed`.";
+
+/// Lists a common flag first and briefly in `-h`, and leaves any other flag to `--help`.
+fn with_short_help(argument: Arg) -> Arg {
+    let Some((_, summary)) = COMMON_FLAGS.into_iter().find(|(name, _)| argument.get_long() == Some(*name)) else {
+        return argument.hide_short_help(true);
+    };
+    let description = argument.get_help().cloned().unwrap_or_default();
+    argument.help(summary).long_help(description).help_heading(None::<&'static str>)
+}
 
 #[derive(Args)]
-#[command(help_template = HELP, after_help = AFTER_HELP, disable_help_flag = true, arg_required_else_help = true)]
-#[command(override_usage = "forge run [OPTIONS] -- COMMAND [ARGUMENT]...")]
+#[command(after_help = SHORT_HELP, after_long_help = LONG_HELP, mut_args(with_short_help))]
+#[command(arg_required_else_help = true, override_usage = "forge run [OPTIONS] -- COMMAND [ARGUMENT]...")]
 pub struct RunOptions {
     /// Run one task for each row or value: FILE.csv, NAME=A,B,C, NAME=1..100[..STEP], 'NAME=@[JOB:]FILES', NAME=- (lines of
     /// stdin) or JOB: (its tasks); repeat for a grid
@@ -75,10 +99,6 @@ pub struct RunOptions {
     /// Show the first commands and the inputs, and submit nothing
     #[arg(long)]
     pub dry_run: bool,
-    /// Print help
-    // The long form would take several screens.
-    #[arg(short, long, action = ArgAction::HelpShort)]
-    help: Option<bool>,
 
     #[command(flatten, next_help_heading = TASK)]
     pub task: Flags<TaskOptions>,
