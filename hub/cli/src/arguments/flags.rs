@@ -115,6 +115,8 @@ impl Flag {
         argument = match (&field.value, name.as_str()) {
             (Type::Boolean, _) => argument.action(ArgAction::Set).num_args(0).default_missing_value("true"),
             (Type::Map(_) | Type::List(..), _) => argument.action(ArgAction::Append),
+            // Slurm's spellings of these flags work too.
+            (_, "time-limit") => argument.alias("time"),
             (_, "memory") => argument.alias("mem"),
             (_, "gpu") => argument.alias("gpus"),
             _ => argument,
@@ -147,7 +149,7 @@ impl Flag {
             Type::Integer(_) => text.parse::<u64>()?.into(),
             // The hub accepts only one unit, so `1h30m` becomes `90m`.
             _ if self.field.is_duration() && duration::parse(text).is_err() => {
-                duration::show(DurationMs(humantime::parse_duration(text)?.as_millis().try_into()?)).into()
+                duration::show(DurationMs(super::time::duration(text)?.as_millis().try_into()?)).into()
             }
             _ => text.into(),
         })

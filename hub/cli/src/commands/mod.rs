@@ -24,6 +24,7 @@ mod pool_list;
 pub mod project;
 pub mod provider;
 mod prune;
+pub mod redirects;
 mod revoke_token;
 pub mod run;
 mod service;

@@ -52,7 +52,7 @@ pub struct Lifecycle {
 }
 
 pub fn duration(text: &str) -> Result<Duration, &'static str> {
-    let duration = humantime::parse_duration(text).ok().filter(|duration| !duration.is_zero());
+    let duration = crate::arguments::time::duration(text).ok().filter(|duration| !duration.is_zero());
     duration.ok_or("expected a positive duration with a unit, such as 90s, 15m or 3h55m")
 }
 

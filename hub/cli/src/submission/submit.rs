@@ -6,14 +6,14 @@ use crate::arguments::flags::Flags;
 use crate::arguments::{corrections, spec_arguments};
 use crate::session::Session;
 use crate::terminal::fail::Failure;
-use crate::terminal::output::{Format, to_json};
+use crate::terminal::output::{Format, shell_word, to_json};
 use anyhow::Context as _;
 use clap::Args;
 use forge_api::Problem;
 use forge_api::submit::{JobRequest, VerifyRequest};
 use serde_json::{Value, json};
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 #[derive(Args)]
@@ -35,6 +35,7 @@ A sweep submits one job for each combination of values, and prints the results a
 For the fields of a kind, run `forge submit KIND --help`.")]
 pub struct Submit {
     /// Job kind: monte_carlo, blas, ffmpeg, climate_pca, cat_model or null
+    #[arg(value_parser = parse_kind)]
     pub kind: Option<String>,
     /// Spec fields, e.g. samples=1e8 or params.spot=100; @FILE uploads a file, and in a list so do @DIRECTORY and @PATTERN; JOB:FILE is an output of an earlier job
     #[arg(value_name = "KEY=VALUE")]
@@ -69,7 +70,7 @@ pub struct Submit {
     #[arg(long, value_name = "DIR")]
     pub save: Option<PathBuf>,
     /// Stop waiting after this duration; the job keeps running
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::arguments::time::duration)]
     pub timeout: Option<Duration>,
 }
 
@@ -125,7 +126,7 @@ impl Submit {
         let (axes, tables): (Vec<String>, Vec<String>) = self.each.iter().cloned().partition(|axis| axis.contains('='));
         let fixes = match corrections::corrected(&kind, &[&axes[..], &self.pairs[..]].concat(), &problem.errors) {
             Some(mut words) => {
-                let tables = tables.iter().map(|table| crate::terminal::output::shell_word(table).into_owned());
+                let tables = tables.iter().map(|table| shell_word(table).into_owned());
                 let each: Vec<String> = words.drain(..axes.len()).chain(tables).collect();
                 words.extend(each.iter().map(|axis| format!("--each {axis}")));
                 vec![format!("for example: forge submit {} {}", kind.name, words.join(" "))]
@@ -177,6 +178,26 @@ fn verify(text: &str) -> Result<VerifyRequest, Failure> {
         ["quorum", copies, agree] => VerifyRequest::Quorum { copies: number(copies)?, agree: Some(number(agree)?) },
         _ => return Err(invalid()),
     })
+}
+
+/// Rejects a script in place of a kind, as `sbatch` would take it. The hub judges all other names.
+fn parse_kind(text: &str) -> Result<String, String> {
+    let path = Path::new(text);
+    let is_file = path.is_file() || (text.contains(['.', '/']) && !text.contains('='));
+    if !is_file || spec_arguments::describe(text).is_some() {
+        return Ok(text.to_owned());
+    }
+    let file = shell_word(text);
+    let interpreter = match path.extension().and_then(|extension| extension.to_str()) {
+        Some("json") => return Err(format!("to submit the request in a file, use `forge submit --spec {file}`")),
+        Some("py") => "python3",
+        Some("R") => "Rscript",
+        _ => "bash",
+    };
+    Err(format!(
+        "expected a built-in kind; run a script with `forge run --input {file} -- {interpreter} {file}`, and replace \
+         any #SBATCH lines with options such as --cpus, --memory and --time-limit"
+    ))
 }
 
 fn read_json(path: &PathBuf) -> Result<Value, Failure> {

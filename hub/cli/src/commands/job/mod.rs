@@ -44,7 +44,7 @@ pub enum Verb {
         #[command(flatten)]
         filters: Filters,
         /// Give up after this duration, e.g. 90s; the jobs keep running
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = crate::arguments::time::duration)]
         timeout: Option<Duration>,
     },
     /// Show a job's result, or the table of its tasks so far; `-o json` prints the exact values
