@@ -218,7 +218,7 @@ impl AddTasksRequest {
         let mut inherited: Map<String, Value> = serde_json::from_slice(&job.spec).unwrap_or_default();
         let options = TaskOptions::fields();
         inherited.retain(|name, _| {
-            ["batch_size", "deterministic", "unnumbered", "seed", "cpus_from", "memory_from", "time_limit_from"]
+            ["batch_size", "speculate", "unnumbered", "seed", "cpus_from", "memory_from", "time_limit_from"]
                 .contains(&name.as_str())
                 || options.iter().any(|option| option.name == name)
         });

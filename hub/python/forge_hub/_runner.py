@@ -178,7 +178,7 @@ class Runner:
         optional_outputs: Paths = (),
         stdout: PathLike | None = None,
         checkpoint: Paths = (),
-        deterministic: bool = False,
+        speculate: bool = False,
         reuse: Job[Any] | str | None = None,
         assume_unchanged: bool = False,
         unnumbered: bool = False,
@@ -210,7 +210,7 @@ class Runner:
             An output file that receives all of stdout, in place of the log.
         checkpoint : path or iterable of paths
             Where the program saves its state. After exit code 85, it is started again with that, on any agent.
-        deterministic : bool
+        speculate : bool
             The program has no side effects, so a slow task may also be started on a second agent.
         reuse : Job or str, optional
             An earlier job. Only the tasks whose command, inputs, image or conda packages differ from its own are run.
@@ -239,7 +239,7 @@ class Runner:
         if reuse:
             flags.append(f"--reuse={reuse.id if isinstance(reuse, Job) else reuse}")
         switches = {
-            "--deterministic": deterministic,
+            "--speculate": speculate,
             "--unnumbered": unnumbered,
             "--assume-unchanged": assume_unchanged,
         }

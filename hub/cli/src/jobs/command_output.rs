@@ -61,7 +61,7 @@ pub fn options(job: &Job, spec: &Spec) -> Vec<String> {
     let options = options.iter().map(|(name, value)| format!("--{name} {}", shell_word(value)));
     let options = options.chain(flags::show(&TaskOptions::fields(), &to_json(&spec.options)));
     options
-        .chain(spec.deterministic.then(|| "--deterministic".into()))
+        .chain(spec.speculate.then(|| "--speculate".into()))
         .chain(spec.unnumbered.then(|| "--unnumbered".into()))
         .collect()
 }

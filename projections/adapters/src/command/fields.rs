@@ -142,7 +142,7 @@ pub fn describe() -> Kind {
         with_default("env", environment(), json!({}), "Environment variables. Values may contain placeholders."),
         environment_values(),
         with_default(
-            "deterministic",
+            "speculate",
             Type::Boolean,
             false,
             "The program has no side effects and always gives the same result, so a slow task may also be started on a second agent.",

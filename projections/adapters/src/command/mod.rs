@@ -135,10 +135,7 @@ impl Adapter for Command {
 
     fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
         let spec: Spec = parse_checked(spec);
-        ExecutionPolicy {
-            allows_speculation: spec.deterministic && spec.checkpoint.is_empty(),
-            ..spec.options.policy(1)
-        }
+        ExecutionPolicy { allows_speculation: spec.speculate && spec.checkpoint.is_empty(), ..spec.options.policy(1) }
     }
 
     fn is_permanent(&self, code: FailureCode) -> bool {

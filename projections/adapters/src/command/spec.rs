@@ -31,7 +31,7 @@ pub struct Spec {
     /// See [`variables`](super::variables).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub env_values: Option<Digest>,
-    pub deterministic: bool,
+    pub speculate: bool,
     pub unnumbered: bool,
     pub seed: u64,
     #[serde(flatten)]

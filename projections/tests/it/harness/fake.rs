@@ -26,7 +26,7 @@ pub static TASKS: Fake = Fake { version: 5 };
 
 /// The options of a job with tasks, in canonical order. `limit` is in seconds, 60 by default, and the last three are 0 or 1.
 pub const TASK_OPTIONS: [&str; 9] =
-    ["limit", "retries", "max_failures", "max_memory_gib", "batch", "network", "deterministic", "secret", "mixed"];
+    ["limit", "retries", "max_failures", "max_memory_gib", "batch", "network", "speculate", "secret", "mixed"];
 
 /// Returns the spec of a job with tasks.
 pub fn task_spec(shards: u64, option: impl Fn(&str) -> Option<u64>) -> Vec<u8> {
@@ -133,7 +133,7 @@ impl Adapter for Fake {
             };
             return ExecutionPolicy {
                 reproducibility: Reproducibility::Never,
-                allows_speculation: spec["deterministic"] == 1,
+                allows_speculation: spec["speculate"] == 1,
                 software: Vec::new(),
                 tasks: Some(tasks),
             };

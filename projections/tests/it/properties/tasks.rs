@@ -17,7 +17,7 @@ pub fn convert(job: &mut JobSubmitted, shards: u64, options: u8) {
         "retries" => bit(0).then_some(2),
         "max_failures" => (bit(1) && bit(2)).then_some(2),
         "max_memory_gib" => bit(3).then_some(16),
-        "deterministic" => bit(4).then_some(1),
+        "speculate" => bit(4).then_some(1),
         _ => None,
     });
     job.adapter_version = fake::TASKS.version;

@@ -114,9 +114,9 @@ pub struct RunOptions {
     /// Derive each task's {seed} from this number [default: 0]
     #[arg(long, value_name = "N", help_heading = TASK)]
     pub seed: Option<u64>,
-    /// The program has no side effects, so a slow task may run twice
+    /// Start a slow task on a second agent too; only for programs without side effects
     #[arg(long, help_heading = TASK)]
-    pub deterministic: bool,
+    pub speculate: bool,
     /// Set no FORGE_TASK or FORGE_SEED, so --reuse covers moved rows
     #[arg(long, conflicts_with = "add_to", help_heading = TASK)]
     pub unnumbered: bool,
@@ -130,7 +130,7 @@ pub struct RunOptions {
     pub job: Flags<JobRequest>,
 
     /// Add the tasks to this open job, whose options they inherit, and return at once
-    #[arg(long = "job", id = "add_to", value_name = "JOB", help_heading = JOB, conflicts_with_all = ["save", "after", "deterministic"])]
+    #[arg(long = "job", id = "add_to", value_name = "JOB", help_heading = JOB, conflicts_with_all = ["save", "after", "speculate"])]
     pub add_to: Option<String>,
     /// The program and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND", hide = true)]

@@ -108,7 +108,7 @@ fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Fa
     let names = TaskOptions::fields()
         .into_iter()
         .map(|field| field.name)
-        .chain(["deterministic", "unnumbered"])
+        .chain(["speculate", "unnumbered"])
         .chain(options.seed.is_none().then_some("seed"));
     for name in names.filter(|name| options.task.given[name].is_null() || column(&options.task.given[name]).is_some()) {
         forge_api::change::merge(spec, &json!({name: null}));
@@ -146,7 +146,7 @@ fn spec(options: &RunOptions, parameters: &Parameters, job: &mut Value) -> Resul
         time_limit_from: take_column(Some(&mut task), "time_limit"),
         env_values: None,
         env: options.env.iter().map(|text| variable(text)).collect::<Result<_, _>>()?,
-        deterministic: options.deterministic,
+        speculate: options.speculate,
         unnumbered: options.unnumbered,
         seed: options.seed.unwrap_or_default(),
         options: TaskOptions::read(&task).map_err(|faults| rejected(options, faults))?,

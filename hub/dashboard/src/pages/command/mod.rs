@@ -199,7 +199,7 @@ impl<'j> Command<'j> {
             .add_if_some("checkpoint", lines(spec.checkpoint.clone()))
             .add_if_some("stdout", spec.stdout.as_deref())
             .add_if_some("env", lines(spec.env.iter().map(|(name, value)| format!("{name}={value}")).collect()))
-            .add_if_some("deterministic", self.python.is_none().then(|| readable::value(&spec.deterministic.into())))
+            .add_if_some("speculate", self.python.is_none().then(|| readable::value(&spec.speculate.into())))
             .add_if_some("unnumbered", spec.unnumbered.then(|| readable::value(&true.into())))
             .add("seed", spec.seed)
     }
