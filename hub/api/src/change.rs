@@ -289,12 +289,12 @@ mod tests {
     #[test]
     fn unchanged_values_are_ignored() {
         let body = json!({"priority": 7, "name": "call", "labels": {"draft": null, "team": "ocean", "year": "2026"},
-            "limits": {"deadline": "300s", "max_attempts": 2}});
+            "limits": {"deadline": "300s", "agent_retries": 1}});
         let expected = [
             JobChange::Label("draft".into(), None),
             JobChange::Label("year".into(), Some("2026".into())),
             JobChange::Priority(7),
-            JobChange::Limit(JobLimit::MaxAttempts, Some(2)),
+            JobChange::Limit(JobLimit::AgentRetries, Some(1)),
         ];
         assert_eq!(read(&body, &job()).expect("valid"), expected);
         assert!(expected.windows(2).all(|pair| pair[0].order() < pair[1].order()));

@@ -96,7 +96,7 @@ fn full_submission_round_trips() {
         "kind": "null", "name": "call", "spec": {"shards": 1}, "shard_cells": null,
         "requirements": {"cpu_class": "avx2", "gpu": null, "memory_bytes": 0, "regions": ["us", "eu", "eu"], "software": []},
         "verify": {"mode": "adaptive", "assurance": "standard"},
-        "limits": {"max_credits": "25.000000", "deadline": "300s", "max_attempts": 5},
+        "limits": {"max_credits": "25.000000", "deadline": "300s", "agent_retries": 4},
         "priority": 9, "labels": {"team": "ocean", "area": "north"}, "expect_plan": "blake3:41c7", "allow_wait": true
     }));
     let submission = submission.expect("valid");

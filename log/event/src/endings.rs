@@ -121,8 +121,8 @@ named! {
         Memory = "max_memory_bytes",
         /// The task's time limit.
         TimeLimit = "time_limit",
-        /// The job's `max_attempts`.
-        Attempts = "max_attempts",
+        /// The job's `agent_retries`.
+        Attempts = "agent_retries",
         FullDisks = "full disks",
         Preemptions = "preemptions",
         HandBacks = "hand_backs",

@@ -13,7 +13,7 @@ named! {
     pub enum JobLimit {
         MaxCredits = "max_credits",
         Deadline = "deadline",
-        MaxAttempts = "max_attempts",
+        AgentRetries = "agent_retries",
         MaxConcurrency = "max_concurrency",
         IdleTimeout = "idle_timeout",
     }
@@ -34,7 +34,7 @@ impl JobLimit {
         match self {
             JobLimit::MaxCredits => (MicroCredits, "Spending limit; completed work is still charged."),
             JobLimit::Deadline => (Milliseconds, "Fail if not finished this long after submission."),
-            JobLimit::MaxAttempts => (Count(1..=100), "Attempts per shard or task when agents fail, by default 5."),
+            JobLimit::AgentRetries => (Count(0..=99), "Retries per shard or task when agents fail, by default 4."),
             JobLimit::MaxConcurrency => (Count(1..=1_000_000), "Run at most this many tasks or shards at a time."),
             JobLimit::IdleTimeout => (Milliseconds, "Close an open job that is idle for this long."),
         }

@@ -324,7 +324,7 @@ pub(crate) fn submission(kind: &str, spec: &Value, shard_cells: Option<u64>) -> 
         adapter_version: adapter.version(),
         spec: checked.spec,
         shard_cells,
-        limits: Limits(vec![(JobLimit::MaxAttempts, 50)]),
+        limits: Limits(vec![(JobLimit::AgentRetries, 49)]),
         allow_wait: true,
         inputs: checked.inputs,
         ..JobSubmitted::default()

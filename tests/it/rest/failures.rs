@@ -13,7 +13,7 @@ async fn tool_output_appears_in_the_error_the_explanation_and_the_attempt_log() 
     let (_, dir) = cluster.enrol(&token).await;
     let agent = ManualAgent::connect(Path::new(&dir), 1).await;
     let mut body = null_job(1, 0);
-    body["limits"] = json!({"max_attempts": 1});
+    body["limits"] = json!({"agent_retries": 0});
     let job = Job::submit(&client, body).await;
     let stderr = "\u{1b}[31min.mp4: moov atom not found\u{7}\r\nInvalid data found";
     agent.attempt().await.failed("tool-failed", stderr).await;

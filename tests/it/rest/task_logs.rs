@@ -81,7 +81,7 @@ async fn log_that_exceeds_the_quota_fails_its_task_and_says_why() {
     let mut body = shell("seq 1 10000");
     let quota = Some(json!({"blob_bytes": 10_000}));
     client.send(Method::PUT, &format!("/v1/projects/{PROJECT}/quota"), &[], quota).await.is(200);
-    body["limits"] = json!({"max_attempts": 1});
+    body["limits"] = json!({"agent_retries": 0});
     let job = Job::submit(&client, body).await;
     assert_eq!(job.finished(&client).await["error"]["code"], "tasks_failed");
     let task = client.get(&format!("/v1/jobs/{}/tasks/0", job.id)).await.is(200);

@@ -54,7 +54,7 @@ fn checkpointing_program_outlives_its_agents() {
         "(n=$(cat saved/n || echo 0); trap 'echo $n > saved/n; exit 85' TERM; \
          while [ $n -lt {steps} ]; do sleep 1 && echo $((n += 1)); done); exit $?"
     );
-    submit(&home, "--allow-wait --max-attempts 1 --checkpoint saved/n --stdout steps", &script);
+    submit(&home, "--allow-wait --agent-retries 0 --checkpoint saved/n --stdout steps", &script);
     let mut agent_count = 0;
     while column(&home, "/finished_at")[0].is_null() {
         let lifetime = format!("{}s", lifetime_s + growth_s * agent_count);
@@ -84,7 +84,7 @@ fn task_that_exits_with_0_when_its_agent_is_stopped_runs_again() {
     let agent = start_agent(&["--drain-timeout", "6s"]);
     let job = submit(
         &home,
-        "--allow-wait --max-attempts 1",
+        "--allow-wait --agent-retries 0",
         "trap 'echo stopping; exit 0' TERM; echo started; [ $FORGE_ATTEMPT = 2 ] || sleep 600",
     );
     await_log(&home, &job, "started");

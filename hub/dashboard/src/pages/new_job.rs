@@ -419,7 +419,7 @@ mod tests {
     #[test]
     fn cloned_job_keeps_settings_that_the_form_does_not_show() {
         let base = json!({"kind": "null", "spec": {}, "name": "original", "requirements": {"regions": ["eu"]},
-            "limits": {"max_credits": "5", "max_attempts": 2}});
+            "limits": {"max_credits": "5", "agent_retries": 1}});
         let fields = [
             ("base", &*base.to_string()),
             ("/shards", "3"),
@@ -432,7 +432,7 @@ mod tests {
         .map(|(name, value)| (name.into(), value.into()));
         let expected = json!({"kind": "null", "spec": {"shards": 3}, "labels": {"team": "ocean"},
             "requirements": {"regions": ["eu"], "cpus": 2, "memory_bytes": 1536 << 20},
-            "limits": {"deadline": "2h", "max_attempts": 2}, "after": [{"job": "j7"}, {"job": "j9", "folder": "fits"}]});
+            "limits": {"deadline": "2h", "agent_retries": 1}, "after": [{"job": "j7"}, {"job": "j9", "folder": "fits"}]});
         assert_eq!(parse(&Form(fields.into())), serde_json::from_value(expected).expect("valid request"));
     }
 }

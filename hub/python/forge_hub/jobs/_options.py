@@ -51,8 +51,8 @@ class JobOptions(TypedDict, total=False):
         Spending limit.
     deadline : float, str or timedelta
         Fail if the job has not finished this long after its submission, in seconds or like ``"2h"``.
-    max_attempts : int
-        Attempts per task when agents fail.
+    agent_retries : int
+        Retries per task when agents fail.
     max_concurrency : int
         Run at most this many tasks at a time.
     allow_wait : bool
@@ -79,7 +79,7 @@ class JobOptions(TypedDict, total=False):
     software: str | Sequence[str] | None
     max_credits: int | float | str | Decimal | None
     deadline: Duration | None
-    max_attempts: int | None
+    agent_retries: int | None
     max_concurrency: int | None
     allow_wait: bool | None
     after: HasId | str | Sequence[HasId | str] | None
@@ -246,7 +246,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "max_credits": ("limits.max_credits", lambda credits: credits if isinstance(credits, str) else f"{credits:.6f}"),
     "deadline": ("limits.deadline", _duration),
     "idle_timeout": ("limits.idle_timeout", _duration),
-    "max_attempts": ("limits.max_attempts", _same),
+    "agent_retries": ("limits.agent_retries", _same),
     "max_concurrency": ("limits.max_concurrency", _same),
     "open": ("open", _same),
     "allow_wait": ("allow_wait", _same),

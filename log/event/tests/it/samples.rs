@@ -65,7 +65,7 @@ fn submitted() -> JobSubmitted {
         limits: Limits(vec![
             (JobLimit::MaxCredits, 25_000_000),
             (JobLimit::Deadline, 300_000),
-            (JobLimit::MaxAttempts, 5),
+            (JobLimit::AgentRetries, 5),
         ]),
         priority: 5,
         allow_wait: true,
@@ -411,7 +411,7 @@ pub fn events() -> Vec<Event> {
                 JobChange::Priority(7),
                 JobChange::Limit(JobLimit::MaxCredits, Some(12_500_000)),
                 JobChange::Limit(JobLimit::Deadline, None),
-                JobChange::Limit(JobLimit::MaxAttempts, Some(3)),
+                JobChange::Limit(JobLimit::AgentRetries, Some(3)),
                 JobChange::TimeLimit(DurationMs(7_200_000)),
                 JobChange::Paused(true),
             ],

@@ -18,8 +18,8 @@ use forge_event::{
     RequeueReason, Runs, ShardIndex, ShardRequeued, ShardResumed, ShardSkipped,
 };
 
-/// The default of `limits.max_attempts`.
-const ATTEMPTS_MAX: u16 = 5;
+/// The default of `limits.agent_retries`.
+const AGENT_RETRIES_DEFAULT: u16 = 4;
 /// A job fails when a shard reaches this attempt number for any reason. Higher numbers are left for spot checks.
 pub const LAST_ATTEMPT: AttemptNumber = AttemptNumber::MAX / 2;
 /// The number of attempts after which a permanent error fails the job, so that a single agent cannot fail it.
@@ -73,8 +73,8 @@ fn is_exhausted(world: &World, e: &ShardRequeued, shard: ShardIndex, is_permanen
         limit @ AttemptLimit::FullDisks => history.has_reached(limit) && is_widely_tried(world, e.job, shard),
         limit @ AttemptLimit::Attempts => {
             let count = history.count(limit);
-            let own_limit = job.submitted.limits.get::<u16>(JobLimit::MaxAttempts);
-            let is_at_limit = count >= own_limit.unwrap_or(ATTEMPTS_MAX);
+            let own_limit = job.submitted.limits.get::<u16>(JobLimit::AgentRetries);
+            let is_at_limit = count > own_limit.unwrap_or(AGENT_RETRIES_DEFAULT);
             let is_hopeless = is_permanent && count >= PERMANENT_ATTEMPTS;
             // Whether a client's program can start depends on the machine, so one agent's failure says little.
             let depends_on_agent =

@@ -87,7 +87,7 @@ impl Driver {
                 job.verify = modes[usize::from(priority) % modes.len()];
                 job.priority = priority;
                 job.allow_wait = wait;
-                job.limits.set(JobLimit::MaxAttempts, attempts.map(u128::from));
+                job.limits.set(JobLimit::AgentRetries, attempts.map(|count| u128::from(count.saturating_sub(1))));
                 job.limits.set(JobLimit::Deadline, deadline.map(|ms| 1 + u128::from(ms)));
                 job.requirements.cpu_class = (class % 3 == 0).then(|| "avx512".into());
                 job.requirements.gpu =
@@ -209,7 +209,7 @@ impl Driver {
                     0 => JobChange::Priority(value % 10),
                     1 => JobChange::Limit(JobLimit::Deadline, (value > 50).then_some(number * 300)),
                     2 => JobChange::Limit(JobLimit::MaxCredits, (value > 50).then_some(number * 200_000)),
-                    3 => JobChange::Limit(JobLimit::MaxAttempts, (value > 50).then_some(1 + number % 4)),
+                    3 => JobChange::Limit(JobLimit::AgentRetries, (value > 50).then_some(number % 4)),
                     4 => JobChange::Label("run".into(), (value > 50).then(|| value.to_string())),
                     _ => JobChange::Paused(value % 2 == 0),
                 };

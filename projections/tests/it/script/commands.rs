@@ -401,7 +401,7 @@ fn limits(command: &Command<'_>) -> Limits {
     let mut limits = Limits::default();
     limits.set(JobLimit::MaxCredits, command.options.get("max").map(|max| credits(max).0));
     limits.set(JobLimit::Deadline, command.options.get("deadline").map(|time| milliseconds(time).into()));
-    limits.set(JobLimit::MaxAttempts, command.options.get("attempts").map(|count| count.parse().unwrap()));
+    limits.set(JobLimit::AgentRetries, command.options.get("agent_retries").map(|count| count.parse().unwrap()));
     limits.set(JobLimit::MaxConcurrency, command.options.get("concurrency").map(|count| count.parse().unwrap()));
     limits
 }
