@@ -1,5 +1,6 @@
 //! Repository-wide lint rules, run as tests. A failing test prints each violation as `file:line: message`.
 
+mod conventions;
 mod cycles;
 mod graph;
 mod planted;

@@ -139,3 +139,15 @@ fn readme_lists_the_values_of_every_enum() {
         assert!(include_str!("../../README.md").contains(&line), "log/event/README.md is missing: {line}");
     }
 }
+
+#[test]
+fn event_types_differ_in_more_than_number_or_tense() {
+    let mut by_stem = BTreeMap::new();
+    for event in samples::events() {
+        let name = event.name();
+        assert!(name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'_' | b'.')), "{name} is not in snake case");
+        let (subject, verb) = name.split_once('.').expect("a type is a subject and a verb");
+        let stem = format!("{}.{}", subject.trim_end_matches('s'), verb.trim_end_matches("ing").trim_end_matches("ed"));
+        assert_eq!(by_stem.insert(stem, name), None, "{name} has a near twin");
+    }
+}
