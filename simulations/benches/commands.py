@@ -38,15 +38,7 @@ with LocalCluster(worker_config=WorkerConfig(cores=2)) as cluster:
 
 
 def report(**figures):
-    print(
-        json.dumps(
-            {
-                name: round(value, 3) if isinstance(value, float) else value
-                for name, value in figures.items()
-            }
-        ),
-        flush=True,
-    )
+    print(json.dumps({name: round(value, 3) if isinstance(value, float) else value for name, value in figures.items()}), flush=True)
 
 
 def measure(arguments, stdin=""):
@@ -68,12 +60,8 @@ def overhead():
             output, _, cpu_s = measure([sys.executable, "-c", HYPERQUEUE])
             runs["hyperqueue"] = float(output.split()[-1]), cpu_s
         before = [cpu_seconds(pid) for pid in processes]
-        table, wall_s, client_s = measure(
-            [FORGE, "run", "--each", f"n=1..{TASKS}", "-o", "csv", "--", "/bin/true"]
-        )
-        hub_s, agent_s = (
-            cpu_seconds(pid) - start for pid, start in zip(processes, before)
-        )
+        table, wall_s, client_s = measure([FORGE, "run", "--each", f"n=1..{TASKS}", "-o", "csv", "--", "/bin/true"])
+        hub_s, agent_s = (cpu_seconds(pid) - start for pid, start in zip(processes, before))
     assert table.count(",succeeded,") == TASKS, table[:1000]
     runs["forge"] = wall_s, hub_s + agent_s + client_s
     for tool in ("xargs", "parallel", "hyperqueue", "forge"):
@@ -81,20 +69,8 @@ def overhead():
             report(bench="overhead", tool=tool, skipped=True)
             continue
         wall_s, cpu_s = runs[tool]
-        parts = (
-            dict(hub_s=hub_s, agent_s=agent_s, client_s=client_s)
-            if tool == "forge"
-            else {}
-        )
-        report(
-            bench="overhead",
-            tool=tool,
-            tasks=TASKS,
-            wall_s=wall_s,
-            cpu_s=cpu_s,
-            cpu_of_xargs=cpu_s / runs["xargs"][1],
-            **parts,
-        )
+        parts = dict(hub_s=hub_s, agent_s=agent_s, client_s=client_s) if tool == "forge" else {}
+        report(bench="overhead", tool=tool, tasks=TASKS, wall_s=wall_s, cpu_s=cpu_s, cpu_of_xargs=cpu_s / runs["xargs"][1], **parts)
 
 
 def logs():
@@ -102,69 +78,33 @@ def logs():
     # The pause is no multiple of a polling interval, so lines are printed at every phase of it.
     script = f"for _ in $(seq {LOG_LINES}); do date +%s.%N; sleep 0.37; done"
     with cluster():
-        job = forge(
-            "run", "--each", "n=1..2", "--detach", "-o", "id", "--", "sh", "-c", script
-        )
-        with subprocess.Popen(
-            [FORGE, "logs", job, "--follow"], stdout=subprocess.PIPE, text=True
-        ) as follower:
-            latencies = [
-                time.time() - float(line.split()[-1]) for line in follower.stdout
-            ]
-    assert follower.returncode == 0 and len(latencies) == 2 * LOG_LINES, (
-        follower.returncode,
-        latencies,
-    )
-    report(
-        bench="logs",
-        lines=len(latencies),
-        median_s=statistics.median(latencies),
-        max_s=max(latencies),
-    )
-    assert max(latencies) <= LOG_LATENCY_S_MAX, (
-        f"a line took more than {LOG_LATENCY_S_MAX} s to appear"
-    )
+        job = forge("run", "--each", "n=1..2", "--detach", "-o", "id", "--", "sh", "-c", script)
+        with subprocess.Popen([FORGE, "logs", job, "--follow"], stdout=subprocess.PIPE, text=True) as follower:
+            latencies = [time.time() - float(line.split()[-1]) for line in follower.stdout]
+    assert follower.returncode == 0 and len(latencies) == 2 * LOG_LINES, (follower.returncode, latencies)
+    report(bench="logs", lines=len(latencies), median_s=statistics.median(latencies), max_s=max(latencies))
+    assert max(latencies) <= LOG_LATENCY_S_MAX, f"a line took more than {LOG_LATENCY_S_MAX} s to appear"
 
 
 def anonymous_mib(pid):
     with open(f"/proc/{pid}/status") as file:
-        return next(
-            int(line.split()[1]) / 1024 for line in file if line.startswith("RssAnon:")
-        )
+        return next(int(line.split()[1]) / 1024 for line in file if line.startswith("RssAnon:"))
 
 
 def scale():
     with cluster() as (hub, _):
         started = time.monotonic()
-        job = forge(
-            "run",
-            "--each",
-            f"n=1..{SCALE_TASKS}",
-            "--detach",
-            "-o",
-            "id",
-            "--",
-            "/bin/echo",
-            '{"n":{n}}',
-        )
+        job = forge("run", "--each", f"n=1..{SCALE_TASKS}", "--detach", "-o", "id", "--", "/bin/echo", '{"n":{n}}')
         submit_s, memory = time.monotonic() - started, {}
         for mark in range(TASKS, 10 * TASKS + 1, TASKS):
-            while (shown := json.loads(forge("job", "show", job, "-o", "json")))[
-                "progress"
-            ]["completed"] < mark:
+            while (shown := json.loads(forge("job", "show", job, "-o", "json")))["progress"]["completed"] < mark:
                 assert shown["state"] not in ("failed", "cancelled"), shown
                 time.sleep(0.2)
             memory[mark] = round(anonymous_mib(hub), 1)
         forge("cancel", job)
         table, paging_s, _ = measure([FORGE, "job", "result", job, "-o", "csv"])
     assert table.count("\n") == SCALE_TASKS + 1, table[:1000]
-    report(
-        bench="scale",
-        tasks=SCALE_TASKS,
-        submit_s=submit_s,
-        hub_mib_after_tasks=memory,
-        paging_s=paging_s,
-    )
+    report(bench="scale", tasks=SCALE_TASKS, submit_s=submit_s, hub_mib_after_tasks=memory, paging_s=paging_s)
 
 
 for bench in (overhead, logs, scale):

@@ -29,10 +29,7 @@ rng = np.random.default_rng(1)
 
 
 def timed(function):
-    used = lambda: sum(
-        sum(resource.getrusage(who)[:2])
-        for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)
-    )
+    used = lambda: sum(sum(resource.getrusage(who)[:2]) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
     before = used()
     value = function()
     return value, used() - before
@@ -67,9 +64,7 @@ def gemm():
     for name in "AB":
         np.save(name, rng.standard_normal((4096, 4096)))
     tool = lambda: np.save("C", np.load("A.npy") @ np.load("B.npy"))
-    check = lambda result, _: np.allclose(
-        np.load(fetch(result["C"], "got.npy")), np.load("C.npy"), atol=1e-9
-    )
+    check = lambda result, _: np.allclose(np.load(fetch(result["C"], "got.npy")), np.load("C.npy"), atol=1e-9)
     return "blas op=gemm dtype=f64 A=@A.npy B=@B.npy", tool, check
 
 
@@ -77,18 +72,13 @@ def pca():
     import netCDF4
 
     steps, rows, columns = 960, 181, 360
-    patterns, series = (
-        rng.standard_normal((5, rows * columns), dtype="f4"),
-        (rng.standard_normal((steps, 5)) * [8, 5, 3, 2, 1]).astype("f4"),
-    )
+    patterns, series = rng.standard_normal((5, rows * columns), dtype="f4"), (rng.standard_normal((steps, 5)) * [8, 5, 3, 2, 1]).astype("f4")
     with netCDF4.Dataset("field.nc", "w") as file:
         for name, length in (("time", steps), ("lat", rows), ("lon", columns)):
             file.createDimension(name, length)
         file.createVariable("lat", "f8", ("lat",))[:] = np.linspace(90, -90, rows)
         noise = rng.standard_normal((steps, rows * columns), dtype="f4")
-        file.createVariable(
-            "t", "f4", ("time", "lat", "lon"), chunksizes=(240, 91, 180)
-        )[:] = (series @ patterns + noise + 288).reshape(-1, rows, columns)
+        file.createVariable("t", "f4", ("time", "lat", "lon"), chunksizes=(240, 91, 180))[:] = (series @ patterns + noise + 288).reshape(-1, rows, columns)
 
     def tool():
         with netCDF4.Dataset("field.nc") as file:
@@ -102,33 +92,15 @@ def pca():
         return values[-1] / (steps - 1)
 
     spec = "climate_pca members=@field.nc layout=netcdf var=t lat=from_file weights=sqrt_cos_lat modes=5 mask=fill outputs=eigenvalues,eofs,pcs"
-    return (
-        spec,
-        tool,
-        lambda result, first: math.isclose(
-            result["eigenvalues"][0]["value"], first, rel_tol=1e-6
-        ),
-    )
+    return spec, tool, lambda result, first: math.isclose(result["eigenvalues"][0]["value"], first, rel_tol=1e-6)
 
 
 def video():
-    ffmpeg = lambda arguments: subprocess.run(
-        f"ffmpeg -nostdin -v error -y {arguments}".split(), check=True
-    )
-    ffmpeg(
-        "-f lavfi -i testsrc2=s=1280x720:r=25:d=20 -f lavfi -i sine=d=20 -c:v libx264 -preset ultrafast -g 50 -c:a aac in.mp4"
-    )
-    tool = lambda: ffmpeg(
-        "-i in.mp4 -c:v libx264 -preset veryfast -crf 23 -threads 1 -c:a aac out.mp4"
-    )
-    check = lambda result, _: (
-        0.5 < result["output"]["bytes"] / os.path.getsize("out.mp4") < 1.5
-    )
-    return (
-        "ffmpeg input=@in.mp4 video.codec=libx264 video.args.preset=veryfast container=mp4",
-        tool,
-        check,
-    )
+    ffmpeg = lambda arguments: subprocess.run(f"ffmpeg -nostdin -v error -y {arguments}".split(), check=True)
+    ffmpeg("-f lavfi -i testsrc2=s=1280x720:r=25:d=20 -f lavfi -i sine=d=20 -c:v libx264 -preset ultrafast -g 50 -c:a aac in.mp4")
+    tool = lambda: ffmpeg("-i in.mp4 -c:v libx264 -preset veryfast -crf 23 -threads 1 -c:a aac out.mp4")
+    check = lambda result, _: 0.5 < result["output"]["bytes"] / os.path.getsize("out.mp4") < 1.5
+    return "ffmpeg input=@in.mp4 video.codec=libx264 video.args.preset=veryfast container=mp4", tool, check
 
 
 names = set(sys.argv[1:]) - {"--no-anchor"}
@@ -145,21 +117,7 @@ for workload in (european, gemm, pca, video):
         assert check(result, expected), result
         # Include the cleanup after the job.
         time.sleep(0.5)
-        hub_s, *agents_s = (
-            cpu_seconds(pid) - start for pid, start in zip(processes, before)
-        )
+        hub_s, *agents_s = (cpu_seconds(pid) - start for pid, start in zip(processes, before))
         agent_s = sum(agents_s)
-    figures = dict(
-        tool_s=tool_s,
-        hub_s=hub_s,
-        agent_s=agent_s,
-        total_ratio=(hub_s + agent_s) / tool_s,
-        hub_ratio=hub_s / tool_s,
-    )
-    print(
-        json.dumps(
-            {"workload": workload.__name__}
-            | {name: round(value, 3) for name, value in figures.items()}
-        ),
-        flush=True,
-    )
+    figures = dict(tool_s=tool_s, hub_s=hub_s, agent_s=agent_s, total_ratio=(hub_s + agent_s) / tool_s, hub_ratio=hub_s / tool_s)
+    print(json.dumps({"workload": workload.__name__} | {name: round(value, 3) for name, value in figures.items()}), flush=True)

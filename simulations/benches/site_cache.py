@@ -14,20 +14,10 @@ import shutil
 import time
 from pathlib import Path
 
-RECIPE = (
-    Path(__file__).resolve().parents[2] / "hub/packaging/site-cache.conf"
-).read_text()
+RECIPE = (Path(__file__).resolve().parents[2] / "hub/packaging/site-cache.conf").read_text()
 
 import nginx
-from wan import (
-    ENV,
-    MB,
-    Host,
-    random_file,
-    start_agent,
-    start_hub,
-    within,
-)  # changes directory
+from wan import ENV, MB, Host, random_file, start_agent, start_hub, within  # changes directory
 
 MBITS = 50
 RTT_MS = 40
@@ -41,17 +31,7 @@ url = f"https://{site.ip}:8443"
 
 
 def status(path):
-    return site.run(
-        "curl",
-        "-s",
-        "--cacert",
-        nginx.CERTIFICATE,
-        "-o",
-        os.devnull,
-        "-w",
-        "%{http_code}",
-        url + path,
-    ).stdout
+    return site.run("curl", "-s", "--cacert", nginx.CERTIFICATE, "-o", os.devnull, "-w", "%{http_code}", url + path).stdout
 
 
 def start_cache():
@@ -65,19 +45,7 @@ def sha256(file):
 
 
 def submit(agent, file):
-    done = hub.forge(
-        "run",
-        "--region",
-        agent.name,
-        "--input",
-        file,
-        "--detach",
-        "-o",
-        "id",
-        "--",
-        "sha256sum",
-        file,
-    )
+    done = hub.forge("run", "--region", agent.name, "--input", file, "--detach", "-o", "id", "--", "sha256sum", file)
     assert done.ok, done.said
     return done.stdout.strip()
 
@@ -94,12 +62,7 @@ def draw(case, file, readers, crossings_max, meanwhile=lambda: None):
         assert done.ok and expected in hub.forge("logs", job).stdout, (case, done.said)
     size = os.path.getsize(file)
     crossings = (hub.delivered_bytes - before) / size
-    figures = dict(
-        case=case,
-        mb=size // MB,
-        crossings=round(crossings, 2),
-        seconds=round(time.monotonic() - started),
-    )
+    figures = dict(case=case, mb=size // MB, crossings=round(crossings, 2), seconds=round(time.monotonic() - started))
     print(json.dumps({"bench": "site cache"} | figures), flush=True)
     assert crossings <= crossings_max, figures
 
@@ -115,33 +78,19 @@ def corrupt_largest(paths):
 
 
 start_hub(hub)
-recipe = RECIPE.replace("hub.example.org:", f"{hub.ip}:").replace(
-    "hub.example.org", "localhost"
-)
+recipe = RECIPE.replace("hub.example.org:", f"{hub.ip}:").replace("hub.example.org", "localhost")
 recipe = recipe.replace("access_log off;", "")
 command = nginx.prepare(recipe.replace("/var/cache/forge", "cache"), site.ip)
 shutil.copy(ENV["FORGE_CA"], "nginx/forge-ca.pem")
 cache = start_cache()
 for agent in agents:
-    assert start_agent(
-        agent,
-        "--region",
-        agent.name,
-        "--hub",
-        url,
-        env={"SSL_CERT_FILE": os.path.abspath(nginx.CERTIFICATE)},
-    )
+    assert start_agent(agent, "--region", agent.name, "--hub", url, env={"SSL_CERT_FILE": os.path.abspath(nginx.CERTIFICATE)})
 
 random_file("large", 200 * MB)
 draw("four agents", "large", agents, 1.2)
 
-signed = re.findall(
-    r'"GET (/v1/blobs/[^/ ]+) HTTP/1.1" 206 \d{6}', Path("nginx/access.log").read_text()
-)[-1]
-for case, path in (
-    ("an ended lease", signed),
-    ("no signature", signed.partition("&sig=")[0]),
-):
+signed = re.findall(r'"GET (/v1/blobs/[^/ ]+) HTTP/1.1" 206 \d{6}', Path("nginx/access.log").read_text())[-1]
+for case, path in ("an ended lease", signed), ("no signature", signed.partition("&sig=")[0]):
     assert status(path) in ("401", "403"), (case, status(path))
 
 random_file("rotten", 10 * MB)
@@ -156,14 +105,9 @@ for number in range(4):
     random_file(f"pack/{number}", 100_000)
 others = entries()
 for agent in agents[:2]:
-    done = hub.forge(
-        "run", "--region", agent.name, "--each", "f=@pack/*", "--", "sha256sum", "{f}"
-    )
+    done = hub.forge("run", "--region", agent.name, "--each", "f=@pack/*", "--", "sha256sum", "{f}")
     logs = hub.forge("logs", "last").stdout
-    assert done.ok and all(sha256(file) in logs for file in Path("pack").iterdir()), (
-        done.said,
-        logs,
-    )
+    assert done.ok and all(sha256(file) in logs for file in Path("pack").iterdir()), (done.said, logs)
     corrupt_largest(entries() - others)
 
 # The cache fetches with the URL of the first task, which the hub stops honouring.
@@ -171,13 +115,7 @@ random_file("abandoned", 50 * MB)
 start = hub.delivered_bytes
 first = submit(agents[0], "abandoned")
 assert within(60, lambda: hub.delivered_bytes > start + MB)
-draw(
-    "first reader cancelled",
-    "abandoned",
-    agents[1:],
-    1.5,
-    lambda: hub.forge("cancel", first),
-)
+draw("first reader cancelled", "abandoned", agents[1:], 1.5, lambda: hub.forge("cancel", first))
 
 cache.terminate()
 cache.wait()

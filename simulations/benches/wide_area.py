@@ -15,37 +15,16 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-HURRICANE = (
-    Path(__file__).resolve().parents[2] / "hub/examples/hurricane.sh"
-).read_text()
+HURRICANE = (Path(__file__).resolve().parents[2] / "hub/examples/hurricane.sh").read_text()
 
-from wan import (
-    ENV,
-    FORGE,
-    MB,
-    Host,
-    apart,
-    healthy,
-    random_file,
-    start_agent,
-    start_hub,
-    within,
-)  # changes directory
+from wan import ENV, FORGE, MB, Host, apart, healthy, random_file, start_agent, start_hub, within  # changes directory
 
 RTT_MS = 150
 MINUTES = float(os.environ.get("MINUTES", 10))
 
 
 def report(**figures):
-    print(
-        json.dumps(
-            {
-                name: round(value, 2) if isinstance(value, float) else value
-                for name, value in figures.items()
-            }
-        ),
-        flush=True,
-    )
+    print(json.dumps({name: round(value, 2) if isinstance(value, float) else value for name, value in figures.items()}), flush=True)
 
 
 def seconds(done):
@@ -70,30 +49,10 @@ def tasks():
             for task in range(count):
                 random_file(f"in{count}/{task}", size)
             script = f'cp "$0" out; exec sleep {task_s}'
-            run = hub.forge(
-                "run",
-                "--each",
-                f"f=@in{count}/*",
-                "--output",
-                "out",
-                "--",
-                "sh",
-                "-c",
-                script,
-                "{f}",
-                timeout=600,
-            )
+            run = hub.forge("run", "--each", f"f=@in{count}/*", "--output", "out", "--", "sh", "-c", script, "{f}", timeout=600)
             walls.append(seconds(run))
         near, far, lossy = walls
-        report(
-            bench="tasks",
-            count=count,
-            task_s=task_s,
-            bytes=size,
-            near_s=near,
-            far_share=near / far,
-            lossy_share=near / lossy,
-        )
+        report(bench="tasks", count=count, task_s=task_s, bytes=size, near_s=near, far_share=near / far, lossy_share=near / lossy)
     stop(hub, agent)
 
 
@@ -101,36 +60,18 @@ def transfer():
     """Compares `forge blob put` and `get` with curl on one HTTP/1.1 connection."""
     hub, client = Host("transfer-hub"), Host("transfer-client", rtt=RTT_MS)
     start_hub(hub)
-    curl = (
-        "curl",
-        "-sSf",
-        "--http1.1",
-        "--cacert",
-        ENV["FORGE_CA"],
-        "-H",
-        f"Authorization: Bearer {ENV['FORGE_KEY']}",
-    )
+    curl = "curl", "-sSf", "--http1.1", "--cacert", ENV["FORGE_CA"], "-H", f"Authorization: Bearer {ENV['FORGE_KEY']}"
     blobs = f"{ENV['FORGE_URL']}/v1/blobs"
     for size, mbits, client.loss in (100, None, 0), (100, 50, 0), (5, 50, 0.01):
         client.up = client.down = mbits
         random_file("ours", size * MB), random_file("theirs", size * MB)
         put = client.forge("blob", "put", "ours", "-o", "json")
         up, digest = seconds(put), json.loads(put.stdout)["digest"]
-        curl_up = seconds(
-            client.run(*curl, "-H", "Expect:", "-X", "POST", "-T", "theirs", blobs)
-        )
+        curl_up = seconds(client.run(*curl, "-H", "Expect:", "-X", "POST", "-T", "theirs", blobs))
         down = seconds(client.forge("blob", "get", digest, f"copy-{mbits}-{size}"))
         curl_down = seconds(client.run(*curl, "-o", "theirs", f"{blobs}/{digest}"))
         ratios = dict(up_of_curl=up / curl_up, down_of_curl=down / curl_down)
-        report(
-            bench="transfer",
-            mb=size,
-            mbits=mbits,
-            loss=client.loss,
-            up_s=up,
-            down_s=down,
-            **ratios,
-        )
+        report(bench="transfer", mb=size, mbits=mbits, loss=client.loss, up_s=up, down_s=down, **ratios)
     stop(hub)
 
 
@@ -148,22 +89,11 @@ def traffic():
 
     for number in range(160):
         random_file(f"scans/{number}", 100_000)
-    folder = (
-        sent_mb("--each", "scan=@scans/*", script="cksum scans/* && sleep 0.2") / 16
-    )
-    sent_mb(
-        "--region",
-        "west",
-        "--output",
-        "part",
-        script=f"head -c {20 * MB} /dev/urandom > part",
-    )
+    folder = sent_mb("--each", "scan=@scans/*", script="cksum scans/* && sleep 0.2") / 16
+    sent_mb("--region", "west", "--output", "part", script=f"head -c {20 * MB} /dev/urandom > part")
     # The output has to outlast the agent's next question about deleted blobs.
     time.sleep(15)
-    output = (
-        sent_mb("--region", "west", "--after", "last=in", script="tar c in | cksum")
-        / 20
-    )
+    output = sent_mb("--region", "west", "--after", "last=in", script="tar c in | cksum") / 20
     report(bench="traffic", folder_crossings=folder, own_output_crossings=output)
     assert folder < 1.5 and output < 0.1, (folder, output)
     stop(hub, *agents)
@@ -171,32 +101,15 @@ def traffic():
 
 def round_trips():
     """Divides the wall time of a small `forge run` by the delay. In the first run, the agent has no HTTPS connection yet."""
-    hub, agent, client = (
-        Host("trips-hub"),
-        Host("trips-agent", rtt=RTT_MS),
-        Host("trips-client", rtt=RTT_MS),
-    )
+    hub, agent, client = Host("trips-hub"), Host("trips-agent", rtt=RTT_MS), Host("trips-client", rtt=RTT_MS)
     start_hub(hub)
     assert start_agent(agent)
     counts = []
     for _ in range(6):
         random_file("small", 1000)
-        run = client.forge(
-            "run",
-            "--input",
-            "small",
-            "--output",
-            "copy",
-            "--",
-            "sh",
-            "-c",
-            "cp small copy; echo copied",
-        )
+        run = client.forge("run", "--input", "small", "--output", "copy", "--", "sh", "-c", "cp small copy; echo copied")
         counts.append(seconds(run) * 1000 / RTT_MS)
-        assert (
-            run.stdout == "copied\n"
-            and Path("copy").read_bytes() == Path("small").read_bytes()
-        )
+        assert run.stdout == "copied\n" and Path("copy").read_bytes() == Path("small").read_bytes()
     report(bench="round trips", first=counts[0], median=statistics.median(counts[1:]))
     stop(hub, agent)
 
@@ -212,20 +125,10 @@ def built_in_jobs(host):
         for name, length in ("time", 120), ("lat", 46), ("lon", 90):
             file.createDimension(name, length)
         file.createVariable("lat", "f8", ("lat",))[:] = np.linspace(90, -90, 46)
-        field = (
-            rng.standard_normal((120, 3))
-            * [8, 4, 2]
-            @ rng.standard_normal((3, 46 * 90))
-        )
-        file.createVariable("t", "f4", ("time", "lat", "lon"))[:] = field.reshape(
-            120, 46, 90
-        )
+        field = rng.standard_normal((120, 3)) * [8, 4, 2] @ rng.standard_normal((3, 46 * 90))
+        file.createVariable("t", "f4", ("time", "lat", "lon"))[:] = field.reshape(120, 46, 90)
     seconds(host.sh(HURRICANE.partition("id=$(")[0]))
-    seconds(
-        host.sh(
-            "ffmpeg -v error -f lavfi -i testsrc2=s=320x240:r=25:d=20 -c:v libx264 -g 50 in.mp4"
-        )
-    )
+    seconds(host.sh("ffmpeg -v error -f lavfi -i testsrc2=s=320x240:r=25:d=20 -c:v libx264 -g 50 in.mp4"))
     return [
         "monte_carlo model=pi samples=1e8 seed=1",
         "blas op=gemm dtype=f64 A=@A.npy B=@A.npy",
@@ -258,10 +161,7 @@ def regions():
     start_hub(*nodes)
     assert start_agent(direct, cpus=2) and start_agent(tunnelled, cpus=2)
     ENV["FORGE_URL"] = ",".join(f"https://{node.ip}:7400" for node in nodes)
-    term, end = (
-        client.json("cluster", "status")["term"],
-        time.monotonic() + 60 * MINUTES,
-    )
+    term, end = client.json("cluster", "status")["term"], time.monotonic() + 60 * MINUTES
 
     def repeat(action):
         results = [action()]
@@ -277,34 +177,15 @@ def regions():
         return seconds(client.forge("project", "credits", "default", "1"))
 
     with ThreadPoolExecutor() as pool:
-        uploads, writes = (
-            pool.submit(repeat, upload),
-            pool.submit(repeat, lambda: time.sleep(1) or write()),
-        )
+        uploads, writes = pool.submit(repeat, upload), pool.submit(repeat, lambda: time.sleep(1) or write())
         rounds = repeat(lambda: {job: digest_of(client, job) for job in expected})
-    elections, agents = (
-        client.json("cluster", "status")["term"] - term,
-        client.json("agents", "list")["data"],
-    )
+    elections, agents = client.json("cluster", "status")["term"] - term, client.json("agents", "list")["data"]
     report(
-        bench="regions",
-        minutes=MINUTES,
-        elections=elections,
-        jobs=5 * len(rounds),
-        uploads=len(uploads.result()),
-        upload_median_s=statistics.median(uploads.result()),
-        write_median_s=statistics.median(writes.result()),
-        write_max_s=max(writes.result()),
-        agents=[
-            {name: agent[name] for name in ("node", "tunnelled", "accepted")}
-            for agent in agents
-        ],
+        bench="regions", minutes=MINUTES, elections=elections, jobs=5 * len(rounds), uploads=len(uploads.result()),
+        upload_median_s=statistics.median(uploads.result()), write_median_s=statistics.median(writes.result()),
+        write_max_s=max(writes.result()), agents=[{name: agent[name] for name in ("node", "tunnelled", "accepted")} for agent in agents],
     )
-    assert elections == 0 and all(digests == expected for digests in rounds), (
-        elections,
-        expected,
-        rounds,
-    )
+    assert elections == 0 and all(digests == expected for digests in rounds), (elections, expected, rounds)
     assert any(agent["tunnelled"] and agent["accepted"] for agent in agents), agents
 
     gaps = []
@@ -312,9 +193,7 @@ def regions():
         leader = nodes[int(client.json("cluster", "status")["leader"][1:]) - 1]
         stop(leader)
         gaps.append(round(write(), 2))
-        leader.process = leader.start(
-            leader.name, FORGE, "hub", "run", "--data", leader.name
-        )
+        leader.process = leader.start(leader.name, FORGE, "hub", "run", "--data", leader.name)
         assert within(180, lambda: healthy(client) == 3, 1)
     report(bench="failover", write_after_kill_s=gaps)
 

@@ -24,42 +24,23 @@ class Person:
         home = directory / name
         (home / "bin").mkdir(parents=True)
         (home / "bin" / "forge").symlink_to(pathlib.Path(forge).resolve())
-        variables = {
-            "PATH": f"{home}/bin:{os.defpath}",
-            "USER": name,
-            "FORGE_CONFIG_DIR": str(home / "config"),
-        }
-        self.options = {
-            "shell": True,
-            "cwd": home,
-            "env": variables,
-            "text": True,
-            "stdin": subprocess.DEVNULL,
-        }
+        variables = {"PATH": f"{home}/bin:{os.defpath}", "USER": name, "FORGE_CONFIG_DIR": str(home / "config")}
+        self.options = {"shell": True, "cwd": home, "env": variables, "text": True, "stdin": subprocess.DEVNULL}
 
     def run(self, line):
-        done = subprocess.run(
-            line, capture_output=True, timeout=COMMAND_S, **self.options
-        )
+        done = subprocess.run(line, capture_output=True, timeout=COMMAND_S, **self.options)
         assert done.returncode == 0, f"{line}: {done.stderr}"
         return done.stdout.strip()
 
     def start(self, line):
         """Starts a daemon, and returns the JSON line that it prints when it is ready."""
-        process = subprocess.Popen(
-            f"exec env {line} -o json",
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-            **self.options,
-        )
+        process = subprocess.Popen(f"exec env {line} -o json", stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, **self.options)
         self.cleanup.enter_context(process)
         self.cleanup.callback(process.kill)
         return json.loads(process.stdout.readline())
 
     def submit(self, name, options):
-        return self.run(
-            f"forge run --detach -o id --name {name} {options} -- sleep 600"
-        )
+        return self.run(f"forge run --detach -o id --name {name} {options} -- sleep 600")
 
     def open_dashboard(self, page, monitor):
         url = self.start("forge dashboard --no-open")["url"]
@@ -71,20 +52,10 @@ class Person:
 def first_page(page, hub, monitor, screenshots):
     """Checks that the first page says what is free, who is using the rest, and why the member's job is waiting."""
     with ExitStack() as cleanup:
-        anna, ben, chris = (
-            Person(name, hub.forge, hub.directory, cleanup)
-            for name in ("anna", "ben", "chris")
-        )
-        agent = anna.start("forge hub start --listen 127.0.0.1:0 --data hub")[
-            "agent_command"
-        ]
-        for host, offer in [
-            ("node1", "--cpus 16 --memory 64GiB --gpu none"),
-            ("gpu-box", "--cpus 8 --memory 32GiB --gpu a100:2:80GiB"),
-        ]:
-            anna.start(
-                f"{agent} --sandbox auto --hostname {host} --data {host} {offer}"
-            )
+        anna, ben, chris = (Person(name, hub.forge, hub.directory, cleanup) for name in ("anna", "ben", "chris"))
+        agent = anna.start("forge hub start --listen 127.0.0.1:0 --data hub")["agent_command"]
+        for host, offer in [("node1", "--cpus 16 --memory 64GiB --gpu none"), ("gpu-box", "--cpus 8 --memory 32GiB --gpu a100:2:80GiB")]:
+            anna.start(f"{agent} --sandbox auto --hostname {host} --data {host} {offer}")
         ben.run(anna.run("forge invite ben"))
         chris.run(anna.run("forge invite chris"))
         ben.run("forge run --name warm-up --each n=1,2 -- seq 1000")
@@ -101,32 +72,17 @@ def first_page(page, hub, monitor, screenshots):
             "#free-cpus li:has-text('anna')": "anna 12",
             "#free-cpus li:has-text('chris')": "chris 6",
             "#machines tr:has-text('node1')": re.compile("anna.*4 of 16"),
-            "#waiting tbody": re.compile(
-                r"alignment.*ben \(you\).*matching agent is busy.*needs 10 CPUs"
-            ),
+            "#waiting tbody": re.compile(r"alignment.*ben \(you\).*matching agent is busy.*needs 10 CPUs"),
         }
         for selector, text in answers.items():
             expect(page.locator(selector)).to_contain_text(text)
             expect(page.locator(selector)).to_be_in_viewport()
 
         machine = page.get_by_role("link", name="node1").get_attribute("href")
-        paths = [
-            "/",
-            "/usage",
-            "/agents",
-            machine,
-            "/jobs",
-            f"/jobs/{job}",
-            "/jobs/new",
-        ]
+        paths = ["/", "/usage", "/agents", machine, "/jobs", f"/jobs/{job}", "/jobs/new"]
         for path in paths:
             visit(page, path)
-            inspect(
-                page,
-                monitor,
-                "member" + re.sub(r"[\W\d]+", "-", path).rstrip("-"),
-                screenshots,
-            )
+            inspect(page, monitor, "member" + re.sub(r"[\W\d]+", "-", path).rstrip("-"), screenshots)
 
         visit(page, "/agents")
         expect(page.locator(f"#agents a[href='{machine}']")).to_be_visible()

@@ -46,16 +46,10 @@ class Cell:
     def run(self, fault, node_count):
         cluster = self.cluster
         settings = store.SETTINGS if fault == "store-away" else ""
-        cluster.start(
-            node_count, settings, disk="768m" if fault == "full-disk" else None
-        )
+        cluster.start(node_count, settings, disk="768m" if fault == "full-disk" else None)
         cluster.forge("project retention default 2d")
-        cluster.forge(
-            "run --name finished --memory 64MiB --stdout zeros --save finished -- head -c 4M /dev/zero"
-        )
-        cluster.forge(
-            "run --name unwanted --detach --allow-wait --region nowhere -- true"
-        )
+        cluster.forge("run --name finished --memory 64MiB --stdout zeros --save finished -- head -c 4M /dev/zero")
+        cluster.forge("run --name unwanted --detach --allow-wait --region nowhere -- true")
         workload = Workload(cluster, self.report)
         # Starting the clients is what takes CPU time, so concurrent cells take turns.
         with open(__file__) as lock:
@@ -89,9 +83,7 @@ class Cell:
             announce("down")
             sleep_until(end - NEW_COMMAND_SECONDS_MAX)
             with self.report.checking("a new command"):
-                cluster.forge(
-                    "jobs", seconds=NEW_COMMAND_SECONDS_MAX, code=EXIT_UNAVAILABLE
-                )
+                cluster.forge("jobs", seconds=NEW_COMMAND_SECONDS_MAX, code=EXIT_UNAVAILABLE)
             sleep_until(end)
         # A client may take a silent hub for a quiet one, and may report the failover as an outage of its own.
         self.check_lines(0 if is_silent else 1, 2 if followers else 1)
@@ -99,15 +91,8 @@ class Cell:
     def check_lines(self, count_min, count_max):
         for client in ("running", "map", "executor"):
             with self.report.checking(f"the message of `{client}`"):
-                count = (
-                    Path(f"{client}.log")
-                    .read_text()
-                    .lower()
-                    .count("waiting for the hub: ")
-                )
-                assert count_min <= count <= count_max, (
-                    f"it reported the outage {count} times"
-                )
+                count = Path(f"{client}.log").read_text().lower().count("waiting for the hub: ")
+                assert count_min <= count <= count_max, f"it reported the outage {count} times"
 
     def change_leaders(self):
         """Interrupt the same planning and reduction again and again. A single node is elected by restarting it."""
@@ -129,12 +114,7 @@ class Cell:
             self.endure(cause="disk")
             with faults.stopped(self.cluster, "n1"):
                 outage.enter_context(faults.disk_full("n1", "second-filler"))
-            for line in (
-                "blob usage",
-                "cancel unwanted",
-                "job delete finished",
-                "project retention default 1d",
-            ):
+            for line in ("blob usage", "cancel unwanted", "job delete finished", "project retention default 1d"):
                 with self.report.checking("the way out"):
                     self.cluster.forge(f"{line} --yes", seconds=20)
 
@@ -157,31 +137,21 @@ class Cell:
         with self.report.checking("the cluster's status"):
             status = self.cluster.get("/v1/cluster")
             warnings = status.get("warnings", [])
-            assert cause in " ".join(warnings), (
-                f"no warning mentions the {cause}: {warnings}"
-            )
+            assert cause in " ".join(warnings), f"no warning mentions the {cause}: {warnings}"
             states = [member["state"] for member in status["members"]]
             assert "degraded" in states, states
         with self.report.checking("a job's status"):
-            reason = json.loads(self.cluster.forge("job show delivering -o json")).get(
-                "waiting_reason"
-            )
-            assert reason and cause in reason["text"], (
-                f"its reason does not mention the {cause}: {reason}"
-            )
+            reason = json.loads(self.cluster.forge("job show delivering -o json")).get("waiting_reason")
+            assert reason and cause in reason["text"], f"its reason does not mention the {cause}: {reason}"
 
     def step_clocks(self, seconds):
         faults.step_clocks(seconds)
         release()
         time.sleep(SETTLE_SECONDS)
         with self.report.checking("the date of a new job"):
-            job = json.loads(
-                self.cluster.forge("submit null shards=1 --detach -o json")
-            )
+            job = json.loads(self.cluster.forge("submit null shards=1 --detach -o json"))
             created = datetime.fromisoformat(job["created_at"].replace("Z", "+00:00"))
-            assert abs(created.timestamp() - seconds - time.time()) < 60, (
-                f"{created} ignores the step"
-            )
+            assert abs(created.timestamp() - seconds - time.time()) < 60, f"{created} ignores the step"
         with self.report.checking("retention"):
             self.cluster.forge("job show finished")
 
@@ -207,10 +177,7 @@ def run_cells(cells, job_count):
     processes = {}
     try:
         for cell in cells:
-            while (
-                sum(process.poll() is None for process in processes.values())
-                >= job_count
-            ):
+            while sum(process.poll() is None for process in processes.values()) >= job_count:
                 time.sleep(0.5)
             command = [*os.environ["ISOLATE"].split(), sys.executable, __file__, cell]
             processes[cell] = subprocess.Popen(command, start_new_session=True)
@@ -222,15 +189,8 @@ def run_cells(cells, job_count):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument(
-        "names",
-        nargs="*",
-        metavar="FAULT[:NODES]",
-        help=f"{', '.join(FAULTS)} (default: all)",
-    )
-    parser.add_argument(
-        "--jobs", type=int, default=3, help="how many cells run at once (default: 3)"
-    )
+    parser.add_argument("names", nargs="*", metavar="FAULT[:NODES]", help=f"{', '.join(FAULTS)} (default: all)")
+    parser.add_argument("--jobs", type=int, default=3, help="how many cells run at once (default: 3)")
     arguments = parser.parse_args()
     names = set(arguments.names or FAULTS)
     if unknown := names.difference(FAULTS, CELLS):
@@ -238,10 +198,7 @@ def main():
     cells = [cell for cell in CELLS if cell in names or cell.partition(":")[0] in names]
     if len(cells) == 1:
         fault, node_count = cells[0].split(":")
-        run(
-            cells[0],
-            lambda cluster, report: Cell(cluster, report).run(fault, int(node_count)),
-        )
+        run(cells[0], lambda cluster, report: Cell(cluster, report).run(fault, int(node_count)))
     elif failed := run_cells(cells, arguments.jobs):
         sys.exit(f"FAIL {' '.join(failed)}")
     else:
