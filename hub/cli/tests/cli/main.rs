@@ -286,9 +286,9 @@ fn unknown_outcome_prints_a_retry_command() {
             let _ = connection.and_then(|mut connection| std::io::Read::read(&mut connection, &mut [0; 4096]));
         }
     });
-    let output = home.run(&["submit", "null", "shards=1", "--url", &url, "--key", "fk_secret"]).with(8);
+    let output = home.run(&["submit", "null", "shards=1", "--detach", "--url", &url, "--key", "fk_secret"]).with(8);
     assert!(!output.stderr.contains("fk_secret"), "stderr contains the key: {}", output.stderr);
-    output.and_error(&format!("forge submit null shards=1 --url {url} --idempotency-key "));
+    output.and_error(&format!("forge submit null shards=1 --detach --url {url} --idempotency-key "));
 }
 
 #[test]

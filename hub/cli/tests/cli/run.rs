@@ -83,6 +83,12 @@ fn single_command_behaves_like_a_local_one() {
     forge(&home, "run --time-limit 1ms", "sleep 600").with(124);
     forge(&home, "run --output absent", "true").with(125).and_error("absent");
 
+    let mut detached = home.start(&["run", "--", "sh", "-c", "echo 1; sleep 600"]);
+    assert_eq!(detached.line(), 1);
+    assert_eq!(detached.stop_with("-INT"), Some(130));
+    assert_eq!(home.json(&["job", "show", "last"])["state"], "running");
+    home.run(&["cancel", "last"]).with(0);
+
     let mut endless = home.start(&["run", "--", "sh", "-c", "echo 1; sleep 600"]);
     assert_eq!(endless.line(), 1, "output arrives while the task runs");
     assert_eq!(endless.stop_with("-TERM"), Some(143));

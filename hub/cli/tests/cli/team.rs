@@ -263,7 +263,7 @@ fn reuse_runs_only_what_has_changed_and_says_why() {
     // The retry's first row is from the script that it has replaced.
     let run = "forge run --name fit --reuse fit --each n=0,1 --input fit.sh -- sh fit.sh {n}";
     sh(&home, &format!("echo 'exit $1' > fit.sh; {run}")).with(3);
-    sh(&home, &format!("echo true > fit.sh; forge job retry fit --failed --input fit.sh --wait; {run}")).with(0);
+    sh(&home, &format!("echo true > fit.sh; forge job retry fit --failed --input fit.sh; {run}")).with(0);
     assert_eq!(home.json(&["explain", "fit"])["reuse"][1], "task 0: the input `fit.sh` has changed");
 }
 
