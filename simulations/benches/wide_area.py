@@ -145,7 +145,7 @@ def digest_of(host, job):
 
 
 def regions():
-    hub, agent = Host("local-hub"), Host("local-agent")
+    hub, agent = Host("local_hub"), Host("local-agent")
     start_hub(hub)
     assert start_agent(agent, cpus=2)
     expected = {job: digest_of(hub, job) for job in built_in_jobs(hub)}

@@ -109,7 +109,7 @@ def auth(page, hub, monitor, screenshots):
     """Checks login links, the login form, and the 403 and 404 pages."""
     page.goto(hub.login_link)
     expect(page.get_by_role("navigation", name="Main")).to_be_visible()
-    for name, path in [("not-found", "/jobs/j1"), ("no-such-page", "/nothing")]:
+    for name, path in [("not_found", "/jobs/j1"), ("no-such-page", "/nothing")]:
         page.goto(hub.urls[0] + path)
         inspect(page, monitor, name, screenshots)
     page.context.clear_cookies()

@@ -35,6 +35,6 @@ assert [listed.id for listed in list_jobs.sync(client=client).data] == [job.id]
 assert {shard.state for shard in list_shards.sync(job.id, client=client).data} == {ShardState.COMPLETED}
 assert explain_job.sync(job.id, client=client).reason is Reason.JOB_FINISHED
 missing = get_job.sync("j999999", client=client)
-assert isinstance(missing, Problem) and missing.code == "not-found", missing
+assert isinstance(missing, Problem) and missing.code == "not_found", missing
 
 print(f"{job.id}: {result.mean.value:.4f} ± {result.stderr.value:.4f}")

@@ -287,7 +287,7 @@ impl Response {
         assert!(["title", "detail", "instance", "request_id"].iter().all(|f| body[f].is_string()), "{body}");
         assert_eq!(body["request_id"].as_str(), self.header("forge-request-id"), "{body}");
         assert!(body["retryable"].is_boolean() && body["log_index"].is_u64(), "{body}");
-        let unknown = matches!(self.status, 500 | 504) || code == "idempotency-in-flight";
+        let unknown = matches!(self.status, 500 | 504) || code == "idempotency_in_flight";
         assert_eq!(body["outcome"], if unknown { "unknown" } else { "not_applied" }, "{body}");
         assert_eq!(body["retryable"] == true, self.header("retry-after").is_some(), "{body}");
         code

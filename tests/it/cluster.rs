@@ -272,7 +272,7 @@ async fn cluster_tolerates_another_failure_after_replacing_a_node() {
     cluster.kill_node(&lost).await;
     let remaining = cluster.running_nodes();
     let risky = cluster.client_of(&remaining[0]).delete(&format!("/v1/cluster/members/{}", remaining[1])).await;
-    assert_eq!(risky.is(409).problem(), "quorum-at-risk", "removing a healthy node would lose the quorum");
+    assert_eq!(risky.is(409).problem(), "quorum_at_risk", "removing a healthy node would lose the quorum");
     cluster.client().delete(&format!("/v1/cluster/members/{lost}")).await.is(200);
     let new = cluster.add_node().await;
     assert_ne!(new, lost, "node IDs must not be reused");
@@ -305,10 +305,10 @@ async fn without_quorum_writes_fail_and_local_reads_succeed() {
     client.get("/v1/cluster?consistency=local").await.is(200);
     let (rejected, read) = tokio::join!(client.post("/v1/projects", json!({"name": "y"})), client.get("/v1/projects"));
     assert!(
-        matches!((rejected.status, rejected.problem().as_str()), (503, "no-leader") | (504, "outcome-unknown")),
+        matches!((rejected.status, rejected.problem().as_str()), (503, "no_leader") | (504, "outcome_unknown")),
         "a write without a majority got {rejected:?}"
     );
-    assert_eq!(read.is(503).problem(), "no-leader");
+    assert_eq!(read.is(503).problem(), "no_leader");
 }
 
 #[tokio::test]
@@ -328,7 +328,7 @@ async fn write_interrupted_by_quorum_loss_is_resolved_by_its_idempotency_key() {
         while let Some((at, response)) = in_flight.next().await {
             match response.status {
                 201 => {}
-                503 => assert_eq!(response.problem(), "no-leader"),
+                503 => assert_eq!(response.problem(), "no_leader"),
                 _ => return (at, response),
             }
         }
@@ -340,7 +340,7 @@ async fn write_interrupted_by_quorum_loss_is_resolved_by_its_idempotency_key() {
         }
     };
     let ((at, unknown), ()) = tokio::join!(writes, killed);
-    assert_eq!(unknown.clone().is(504).problem(), "outcome-unknown");
+    assert_eq!(unknown.clone().is(504).problem(), "outcome_unknown");
     assert_eq!(unknown.json()["outcome"], "unknown");
     for node in &others {
         cluster.start_node(node).await;

@@ -149,7 +149,7 @@ async fn failing_node_says_so_and_an_isolated_one_serves_nothing() {
         degraded["quorum"]["failure_tolerance"] == 0 && degraded["members"][2]["files"]["error"].is_string(),
         "{degraded}"
     );
-    assert_eq!(client.delete("/v1/cluster/members/n2").await.is(409).problem(), "quorum-at-risk");
+    assert_eq!(client.delete("/v1/cluster/members/n2").await.is(409).problem(), "quorum_at_risk");
     fs::remove_file(&incoming).expect("mend the disk");
     tolerates_one(&client).await;
 

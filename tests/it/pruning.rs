@@ -49,7 +49,7 @@ async fn pruned_history_is_gone_from_every_node_and_the_rest_is_intact() {
         client.post("/v1/log/pruning", json!({"first": first, "last": last, "head": head})).await
     };
     for (first, last, head) in [(2, last, &head), (1, last - 1, &head), (1, last, &other)] {
-        assert_eq!(prune(first, last, head).await.is(409).problem(), "invalid-transition", "{first} to {last}");
+        assert_eq!(prune(first, last, head).await.is(409).problem(), "invalid_transition", "{first} to {last}");
     }
     prune(1, last, &head).await.is(200);
     wait_until_pruned(&client, last).await;
@@ -75,7 +75,7 @@ async fn pruned_history_is_gone_from_every_node_and_the_rest_is_intact() {
             "/v1/ledger/statements?from=2020-01-01".into(),
         ] {
             let response = client.get(&path).await.is(410);
-            assert_eq!((response.problem(), &response.json()["pruned_index"]), ("history-pruned".into(), &json!(last)));
+            assert_eq!((response.problem(), &response.json()["pruned_index"]), ("history_pruned".into(), &json!(last)));
         }
         assert_eq!(client.get(&format!("/v1/state/digest?at={last}")).await.is(200).json(), state, "{node}");
         for path in ["/v1/events", "/v1/log"] {

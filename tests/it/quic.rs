@@ -23,7 +23,7 @@ async fn enrolment_token_is_single_use() {
     let (agent, _) = cluster.enrol(&token).await;
     assert_eq!(agent.expect("the token is unused").provider.to_string(), provider);
     let (rejected, dir) = cluster.enrol(&token).await;
-    assert_eq!(rejected.expect_err("the token was used").code(), Some("enrolment-spent"));
+    assert_eq!(rejected.expect_err("the token was used").code(), Some("enrolment_spent"));
     assert!(!dir.exists(), "a rejected enrolment left a data directory behind");
     let shown = cluster.client().get("/v1/agents").await.is(200).json();
     assert_eq!(shown["data"].as_array().map(Vec::len), Some(1));
@@ -36,7 +36,7 @@ async fn unknown_enrolment_token_is_rejected() {
     let real: Token = cluster.anchor_token(&provider).await.parse().expect("a token");
     let forged = Token { secret: Secret([7; 32]), ..real };
     let (rejected, _) = cluster.enrol(&forged.encode()).await;
-    assert_eq!(rejected.expect_err("the token is forged").code(), Some("token-unknown"));
+    assert_eq!(rejected.expect_err("the token is forged").code(), Some("token_unknown"));
     assert_eq!(cluster.client().get("/v1/agents").await.json()["data"], json!([]));
 }
 

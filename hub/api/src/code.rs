@@ -11,7 +11,7 @@ macro_rules! codes {
         impl Code {
             pub const ALL: &'static [Code] = &[$(Code::$variant,)*];
 
-            /// The kebab-case name used in `code` and in `/docs/errors/<code>`.
+            /// The snake_case name used in `code` and in `/docs/errors/<code>`.
             pub fn name(self) -> &'static str {
                 match self { $(Code::$variant => $name,)* }
             }
@@ -47,7 +47,7 @@ macro_rules! codes {
 }
 
 codes! {
-    InvalidRequest "invalid-request" 400 no "Malformed request"
+    InvalidRequest "invalid_request" 400 no "Malformed request"
         "The body is not valid JSON, or a query parameter or header is malformed. With status 422, a field has an invalid value, and `errors` identifies each such field by JSON pointer. Nothing was applied."
         "#/priority: expected an integer from 0 to 9";
     UnknownField "unknown_field" 422 no "Unknown field"
@@ -71,13 +71,13 @@ codes! {
     BadSignature "bad_signature" 403 no "Invalid signed URL"
         "A signed URL is valid for one method on one blob of one project, with a fixed size or range, until it expires. Request a new one with `POST /v1/blobs/sign`. An agent's URLs are valid while it holds the lease that they came with."
         "invalid signature";
-    OffsetMismatch "offset-mismatch" 409 no "Upload offset mismatch"
+    OffsetMismatch "offset_mismatch" 409 no "Upload offset mismatch"
         "A resumed upload must continue where the previous upload to this node stopped. `upload_offset` has that position, as does the response to a HEAD request for the same URL."
         "the upload is at byte 1048576; resume with Upload-Offset: 1048576, or restart from 0";
     UnsupportedCodec "unsupported_codec" 422 no "Codec not supported by the container"
         "The output container does not support one of the selected codecs. Choose a different container or codec."
         "#/spec/video/codec: webm does not support ffv1";
-    NotSupported "not-supported" 422 no "Not supported"
+    NotSupported "not_supported" 422 no "Not supported"
         "The request is well-formed, but this node cannot serve it. `detail` names the missing capability."
         "this node has no blob storage";
     TooLargeInline "too_large_inline" 422 no "Inline size limit exceeded"
@@ -89,67 +89,67 @@ codes! {
     Forbidden "forbidden" 403 no "Permission denied"
         "The API key is valid but lacks a scope, its user is not an administrator, or the object is someone else's. `detail` says which."
         "this API key may not submit a job: it needs the scope `jobs:write`";
-    EnrolmentSpent "enrolment-spent" 403 no "Enrolment token already used"
+    EnrolmentSpent "enrolment_spent" 403 no "Enrolment token already used"
         "The token has enrolled as many agents as it allows. Create a new one with `forge agents invite`, and add `--reusable` for a fleet."
         "the enrolment token has already been used; request a new one";
-    TokenUnknown "token-unknown" 403 no "Expired or unknown token"
+    TokenUnknown "token_unknown" 403 no "Expired or unknown token"
         "The token has expired, was revoked, or belongs to another cluster. Create a new one with `forge agents invite` or `forge cluster add`."
         "the token is expired, revoked or unknown; request a new one";
-    NotFound "not-found" 404 no "Not found"
+    NotFound "not_found" 404 no "Not found"
         "The object does not exist, or it belongs to a project that this key cannot access. The two cases are deliberately indistinguishable."
         "job j1842 not found";
-    NotYetCreated "not-yet-created" 404 no "Not yet created"
+    NotYetCreated "not_yet_created" 404 no "Not yet created"
         "The object was created after the point in time requested with `?at=`."
         "job j1842 not found as of event 1200; it was created later";
-    PointInTimeUnsupported "point-in-time-unsupported" 400 no "Point-in-time read not supported"
+    PointInTimeUnsupported "point_in_time_unsupported" 400 no "Point-in-time read not supported"
         "`?at=` works for any read that is derived from the log. It does not apply to writes, node health, recent activity, tasks, blob contents or exports."
         "this operation does not accept `at`";
-    MethodNotAllowed "method-not-allowed" 405 no "Method not allowed"
+    MethodNotAllowed "method_not_allowed" 405 no "Method not allowed"
         "The `Allow` header lists the methods that the resource supports."
         "/v1/plans supports only POST";
-    IdempotencyInFlight "idempotency-in-flight" 409 yes "Request already in progress"
+    IdempotencyInFlight "idempotency_in_flight" 409 yes "Request already in progress"
         "A request with this `Idempotency-Key` is still being processed, so its outcome is unknown. Retry with the same key after `Retry-After`."
         "a request with this Idempotency-Key is still in progress; try again";
-    PlanChanged "plan-changed" 409 no "Plan changed"
+    PlanChanged "plan_changed" 409 no "Plan changed"
         "The hub would now split the job differently from the plan in `expect_plan`. The response includes both digests. Request a new plan and review it."
         "expected plan blake3:41c7…, but the plan is now blake3:90aa…";
-    InvalidTransition "invalid-transition" 409 no "Invalid state transition"
+    InvalidTransition "invalid_transition" 409 no "Invalid state transition"
         "The object's current state does not allow this operation. `detail` names the state."
         "cancel: job already succeeded at index 1907";
-    NotFinished "not-finished" 409 no "Job not finished"
+    NotFinished "not_finished" 409 no "Job not finished"
         "Wait for the job to finish, for example with `GET /v1/jobs/{id}?wait=60s`, and then request the result again."
         "job j1842 is running";
-    NoResult "no-result" 409 no "Job has no result"
+    NoResult "no_result" 409 no "Job has no result"
         "The job failed or was cancelled. Its `error` field has the reason."
         "job j1842 was cancelled: wrong seed";
     QuotaExceeded "quota_exceeded" 409 no "Quota exceeded"
         "The request exceeds the project's available credits, one of its quotas (credits, blobs, accumulator memory or uploads), or the job's own `max_credits`. `detail` has the figures. Reduce the request, raise the limit with `forge project quota`, or add credits."
         "the job needs 21.000000 credits; the project has 9.750000 available";
-    QuorumAtRisk "quorum-at-risk" 409 no "Quorum at risk"
+    QuorumAtRisk "quorum_at_risk" 409 no "Quorum at risk"
         "Removing this node would leave the cluster without a majority of healthy voters. Restore or add another node first."
         "without n2, only 1 of 2 voters would be reachable; 2 are required";
-    HistoryArchived "history-archived" 410 no "History unavailable on this node"
+    HistoryArchived "history_archived" 410 no "History unavailable on this node"
         "This node does not have the log segments that contain the requested events. Try another node, or wait until this one has fetched them."
         "events before 65,712 are not on this node";
-    HistoryPruned "history-pruned" 410 no "History pruned"
+    HistoryPruned "history_pruned" 410 no "History pruned"
         "The operator has exported the oldest part of the log and deleted it from every node. `pruned_index` is the last event that is gone. Ask for a later point, or ask the operator for the export, which `forge log serve` can open."
         "the log has been pruned up to event 65540";
-    StaleEtag "stale-etag" 412 no "Stale ETag"
+    StaleEtag "stale_etag" 412 no "Stale ETag"
         "The object has changed since it was read, so `If-Match` no longer matches. Fetch it again before retrying."
         "the job is at j1842@1911, not j1842@1907";
-    PayloadTooLarge "payload-too-large" 413 no "Request body too large"
+    PayloadTooLarge "payload_too_large" 413 no "Request body too large"
         "JSON bodies are limited to 1 MiB; upload large inputs as blobs. Blobs are limited by the project's quota."
         "request body exceeds 1 MiB";
-    UnsupportedMediaType "unsupported-media-type" 415 no "Unsupported media type"
+    UnsupportedMediaType "unsupported_media_type" 415 no "Unsupported media type"
         "Request bodies must be JSON. Send `Content-Type: application/json`, or omit the body."
         "expected Content-Type application/json, got text/plain";
     Unschedulable "unschedulable" 422 no "Job cannot be scheduled"
         "No enrolled agent meets the job's requirements. Relax the requirements, enrol a suitable agent, or set `allow_wait`."
         "no agent class has gpu `h100`";
-    IdempotencyKeyReuse "idempotency-key-reuse" 422 no "Idempotency key reused"
+    IdempotencyKeyReuse "idempotency_key_reuse" 422 no "Idempotency key reused"
         "An `Idempotency-Key` is bound to one request for 24 hours. Use a new key for each distinct request."
         "this Idempotency-Key was used for a different request at index 1842";
-    RateLimited "rate-limited" 429 yes "Too many requests"
+    RateLimited "rate_limited" 429 yes "Too many requests"
         "The project has reached a rate or concurrency limit. Retry after `Retry-After`."
         "the project has reached its limit of 8 concurrent uploads per node";
     Overloaded "overloaded" 503 yes "Node overloaded"
@@ -158,22 +158,22 @@ codes! {
     Internal "internal" 500 yes "Internal error"
         "This is a bug or a failure in the hub. Search the node's log for the request ID. The request may have been applied, so retry it with the same `Idempotency-Key`."
         "internal error; search the node's log for the request ID";
-    NoLeader "no-leader" 503 yes "No leader"
+    NoLeader "no_leader" 503 yes "No leader"
         "An election is in progress, or a majority of the nodes is down. Nothing was applied. Retry on any node."
         "the cluster has no leader; try again";
-    ReplicaBehind "replica-behind" 503 yes "Replica behind"
+    ReplicaBehind "replica_behind" 503 yes "Replica behind"
         "This node has not yet reached the index in `Forge-Min-Index`. Retry, or try another node."
         "this node is at index 18,442, but the request requires 18,460";
     Draining "draining" 503 yes "Node shutting down"
         "The node is draining its connections. Nothing was applied. Try another node."
         "node n2 is draining";
-    StorageDegraded "storage-degraded" 503 yes "Storage degraded"
+    StorageDegraded "storage_degraded" 503 yes "Storage degraded"
         "The node's disk is full or failing, or the node is repairing a damaged file. Nothing was applied. Try again or use another node; `forge cluster status` shows the cause."
         "node n2 is low on disk space";
-    BlobStoreUnavailable "blob-store-unavailable" 503 yes "Blob store unavailable"
+    BlobStoreUnavailable "blob_store_unavailable" 503 yes "Blob store unavailable"
         "The object store is unreachable or denies access to this node or, in a cluster without an object store, a node that may have the blob is unreachable. See the node's log for the cause. Nothing was applied. An interrupted upload can be resumed from the offset that a HEAD request returns."
         "the object store is unreachable";
-    OutcomeUnknown "outcome-unknown" 504 yes "Outcome unknown"
+    OutcomeUnknown "outcome_unknown" 504 yes "Outcome unknown"
         "The leader was lost after the request was proposed, or the request timed out. Retry with the same `Idempotency-Key`, which guarantees that it is applied at most once."
         "the request may or may not have been applied; retry with the same Idempotency-Key";
 }
@@ -222,9 +222,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_is_kebab_case_and_documented() {
+    fn every_code_is_snake_case_and_documented() {
         for code in Code::ALL {
-            assert!(code.name().bytes().all(|b| b.is_ascii_lowercase() || b == b'-'), "{}", code.name());
+            assert!(code.name().bytes().all(|b| b.is_ascii_lowercase() || b == b'_'), "{}", code.name());
             assert_eq!(Code::named(code.name()), Some(*code));
             assert!(code.page().len() > 40 && !code.example().is_empty(), "{}", code.name());
             assert!(code.document().contains(code.example()));

@@ -120,26 +120,26 @@ fn field_errors_have_a_code_and_a_pointer() {
     };
     let named = |code: &str, pointer: &str| (code.to_string(), pointer.to_string());
     assert_eq!(fault_of(with("prioritty", json!(1))), named("unknown_field", "#/prioritty"));
-    assert_eq!(fault_of(with("priority", json!(10))), named("invalid-request", "#/priority"));
-    assert_eq!(fault_of(with("priority", json!(1.5))), named("invalid-request", "#/priority"));
+    assert_eq!(fault_of(with("priority", json!(10))), named("invalid_request", "#/priority"));
+    assert_eq!(fault_of(with("priority", json!(1.5))), named("invalid_request", "#/priority"));
     assert_eq!(fault_of(with("kind", json!("nul"))), named("unknown_kind", "#/kind"));
-    assert_eq!(fault_of(with("kind", json!(7))), named("invalid-request", "#/kind"));
-    assert_eq!(fault_of(with("spec", json!({}))), named("invalid-request", "#/spec/shards"));
-    assert_eq!(fault_of(with("shard_cells", json!(7))), named("invalid-request", "#/shard_cells"));
+    assert_eq!(fault_of(with("kind", json!(7))), named("invalid_request", "#/kind"));
+    assert_eq!(fault_of(with("spec", json!({}))), named("invalid_request", "#/spec/shards"));
+    assert_eq!(fault_of(with("shard_cells", json!(7))), named("invalid_request", "#/shard_cells"));
     assert_eq!(
         fault_of(with("verify", json!({"mode": "quorum", "copies": 3, "agree": 4}))),
-        named("invalid-request", "#/verify/agree")
+        named("invalid_request", "#/verify/agree")
     );
-    assert_eq!(fault_of(with("verify", json!({"mode": "redundant"}))), named("invalid-request", "#/verify/percent"));
+    assert_eq!(fault_of(with("verify", json!({"mode": "redundant"}))), named("invalid_request", "#/verify/percent"));
     assert_eq!(fault_of(with("limits", json!({"max_credit": "1"}))), named("unknown_field", "#/limits/max_credit"));
-    assert_eq!(fault_of(with("limits", json!({"deadline": "5"}))), named("invalid-request", "#/limits/deadline"));
-    assert_eq!(fault_of(with("labels", json!({"team": 5}))), named("invalid-request", "#/labels/team"));
+    assert_eq!(fault_of(with("limits", json!({"deadline": "5"}))), named("invalid_request", "#/limits/deadline"));
+    assert_eq!(fault_of(with("labels", json!({"team": 5}))), named("invalid_request", "#/labels/team"));
     assert_eq!(
         fault_of(with("requirements", json!({"regions": "eu"}))),
-        named("invalid-request", "#/requirements/regions")
+        named("invalid_request", "#/requirements/regions")
     );
-    assert_eq!(fault_of(json!({"spec": {"shards": 1}})), named("invalid-request", "#/kind"));
-    assert_eq!(fault_of(json!([])), named("invalid-request", "#"));
+    assert_eq!(fault_of(json!({"spec": {"shards": 1}})), named("invalid_request", "#/kind"));
+    assert_eq!(fault_of(json!([])), named("invalid_request", "#"));
 }
 
 fn golden(name: &str, value: &Value) {

@@ -358,11 +358,11 @@ impl EnrolRejection {
     /// The problem code shown by the CLI and the REST API.
     pub fn code(self) -> &'static str {
         match self {
-            EnrolRejection::Spent => "enrolment-spent",
-            EnrolRejection::Unknown => "token-unknown",
-            EnrolRejection::Unavailable => "no-leader",
+            EnrolRejection::Spent => "enrolment_spent",
+            EnrolRejection::Unknown => "token_unknown",
+            EnrolRejection::Unavailable => "no_leader",
             EnrolRejection::KeyInUse => "key-in-use",
-            EnrolRejection::Connected => "agent-connected",
+            EnrolRejection::Connected => "agent_connected",
             EnrolRejection::NotSigned => "key-not-signed",
             EnrolRejection::TooManyAgents => "quota_exceeded",
         }

@@ -171,7 +171,7 @@ class Client(Runner):
         if isinstance(job, BaseException):
             error = job.__cause__ if isinstance(job.__cause__, CallError) else job
             if not isinstance(error, JobError):
-                raise NotFoundError(f"this {type(job).__name__} does not come from a job", "not-found")
+                raise NotFoundError(f"this {type(job).__name__} does not come from a job", "not_found")
             if isinstance(error, CallError) and error._job:
                 # The handle of an executor stops working when that is aborted.
                 handle = self.job(error.job_id)
@@ -182,7 +182,7 @@ class Client(Runner):
             query = {} if job == "last" else {"name": job}
             found = next(self._transport.items("/v1/jobs", {**query, "owner": "self", "limit": 1}), None)
             if found is None:
-                raise NotFoundError(f"none of your jobs matches `{job}`", "not-found", ["`hub.jobs()` lists the jobs"])
+                raise NotFoundError(f"none of your jobs matches `{job}`", "not_found", ["`hub.jobs()` lists the jobs"])
             job = found["id"]
         status = self._transport.json("GET", f"/v1/jobs/{job}")
         attached = self._attach(status)

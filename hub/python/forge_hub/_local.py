@@ -106,9 +106,9 @@ class _Process:
         lines = self._log.read_text(errors="replace").splitlines()[-LOG_LINES_MAX:]
         with contextlib.suppress(IndexError, KeyError, TypeError, ValueError):
             problem = json.loads(lines[-1])
-            return ForgeError(f"the local hub {what}: {problem['detail']}", "local-hub", problem.get("fix") or ())
+            return ForgeError(f"the local hub {what}: {problem['detail']}", "local_hub", problem.get("fix") or ())
         log = "\n".join(["; its log ends with:", *lines]) if lines else ""
-        return ForgeError(f"the local hub {what}{log}", "local-hub")
+        return ForgeError(f"the local hub {what}{log}", "local_hub")
 
 
 def _disown_all() -> None:

@@ -156,7 +156,7 @@ _BY_STATUS: dict[int, type[ForgeError]] = {
     **dict.fromkeys((409, 412), ConflictError),
     **dict.fromkeys((429, 502, 503, 504), UnavailableError),
 }
-_TRANSIENT_CONFLICTS = ("idempotency-in-flight", "offset-mismatch")
+_TRANSIENT_CONFLICTS = ("idempotency_in_flight", "offset_mismatch")
 
 
 def hints(subject: Mapping[str, Any]) -> list[str]:

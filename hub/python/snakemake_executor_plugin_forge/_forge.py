@@ -92,7 +92,7 @@ class Forge:
         except (FileNotFoundError, ValueError):
             return None
         except CommandError as error:
-            if error.code == "not-found":
+            if error.code == "not_found":
                 return None
             raise
         # Another hub uses the same IDs.
@@ -147,7 +147,7 @@ class Forge:
                 self._run(["job", "wait", job_id, f"--timeout={seconds}s", *options.hub], file)
             except CommandError as error:
                 # The command also fails if the job that it has printed did not succeed.
-                if file.tell() == 0 and error.code != "wait-timed-out":
+                if file.tell() == 0 and error.code != "wait_timed_out":
                     raise
             file.seek(0)
             return json.loads(file.read() or "{}")

@@ -117,7 +117,7 @@ impl View {
         }
     }
 
-    /// Like [`View::read`], but reports `not-yet-created` for a resource that exists now and did not exist then.
+    /// Like [`View::read`], but reports `not_yet_created` for a resource that exists now and did not exist then.
     ///
     /// # Errors
     /// Any error from `query`.

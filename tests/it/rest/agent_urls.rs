@@ -85,10 +85,10 @@ async fn shard_limits_uploads_in_total_on_all_nodes() {
     let leased = lease(&mut cluster).await;
     let nodes: Vec<Client> = cluster.running_nodes().iter().map(|node| cluster.client_of(node)).collect();
     let too_large = upload(&nodes[0], &leased.access, &[1; TILE_BYTES + 1]).await;
-    assert_eq!(too_large.is(413).problem(), "payload-too-large");
+    assert_eq!(too_large.is(413).problem(), "payload_too_large");
     upload(&nodes[0], &leased.access, &[1; TILE_BYTES]).await.is(201);
     for node in &nodes {
-        assert_eq!(upload(node, &leased.access, &[2]).await.is(413).problem(), "payload-too-large");
+        assert_eq!(upload(node, &leased.access, &[2]).await.is(413).problem(), "payload_too_large");
         // An upload whose response was lost can be repeated anywhere.
         upload(node, &leased.access, &[1; TILE_BYTES]).await.is(201);
     }

@@ -108,14 +108,14 @@ async fn secret_is_shown_once_and_revocation_is_immediate() {
 async fn health_checks_and_docs_need_no_key() {
     let cluster = LocalCluster::start().await;
     let anonymous = cluster.client().with_key("");
-    for path in ["/livez", "/readyz", "/version", "/openapi.json", "/docs/errors", "/docs/errors/not-found"] {
+    for path in ["/livez", "/readyz", "/version", "/openapi.json", "/docs/errors", "/docs/errors/not_found"] {
         anonymous.get(path).await.is(200);
     }
     let metrics = anonymous.get("/metrics").await.is(200);
     let text = String::from_utf8_lossy(&metrics.bytes).into_owned();
     assert!(text.contains("http_server_request_duration_seconds") && text.trim_end().ends_with("# EOF"), "{text}");
     assert!(text.contains("forge_kv_blobs 0"), "{text}");
-    assert_eq!(anonymous.get("/nothing/here").await.is(404).problem(), "not-found");
+    assert_eq!(anonymous.get("/nothing/here").await.is(404).problem(), "not_found");
 }
 
 #[tokio::test]

@@ -85,7 +85,7 @@ async fn invalid_input_is_rejected_at_its_field_without_side_effects() {
     for literal in ["NaN", "Infinity", "1e999"] {
         let body = format!(r#"{{"kind": "blas", "spec": {{"op": "gemm", "dtype": "f64", "alpha": {literal}}}}}"#);
         let response = client.try_send(Method::POST, "/v1/jobs", &[], Some(body.into_bytes())).await;
-        assert_eq!(response.expect("a response").is(400).problem(), "invalid-request", "{literal}");
+        assert_eq!(response.expect("a response").is(400).problem(), "invalid_request", "{literal}");
     }
     // No events or blobs were created.
     let events = client.get(&format!("/v1/log?from={}", index + 1)).await.is(200).json();

@@ -61,7 +61,7 @@ async fn concurrent_uploads_share_the_quota() {
     until("the first half arrives", async || (bytes_on_disk(&cluster) == 100_000).then_some(())).await;
     let put =
         async || client.try_send(Method::PUT, &path_of(&second), &[], Some(second.clone())).await.expect("a response");
-    assert_eq!(put().await.is(429).problem(), "rate-limited");
+    assert_eq!(put().await.is(429).problem(), "rate_limited");
     finish.send(()).expect("the upload is waiting");
     assert_eq!(sending.await.expect("the sender does not panic"), 201);
     assert_eq!(put().await.is(409).problem(), "quota_exceeded");

@@ -100,7 +100,7 @@ async fn interrupted_upload_resumes_and_corrupt_bytes_are_discarded() {
     assert_eq!(client.send(HEAD, &path, &[], None).await.header("upload-offset"), Some("0"));
     let ahead = client.try_send(PUT, &path, &[("upload-offset", "7")], Some(blob[7..].to_vec())).await;
     let ahead = ahead.expect("a response").is(409);
-    assert_eq!((ahead.problem(), ahead.json()["upload_offset"].as_u64()), ("offset-mismatch".into(), Some(0)));
+    assert_eq!((ahead.problem(), ahead.json()["upload_offset"].as_u64()), ("offset_mismatch".into(), Some(0)));
     client.put_partially(&path, blob[..100_000].to_vec()).await;
     until("the upload resumes", async || {
         let rest = client.try_send(PUT, &path, &[("upload-offset", "100000")], Some(blob[100_000..].to_vec())).await;
@@ -127,7 +127,7 @@ async fn signed_url_allows_one_operation_and_rejects_tampering() {
     let long = send_signed(&client, PUT, &url, &[], Some([&blob[..], b"more"].concat())).await;
     assert_eq!(long.is(422).problem(), "digest_mismatch");
     let ahead = send_signed(&client, PUT, &url, &[("upload-offset", "7")], Some(blob.clone())).await.is(409);
-    assert_eq!((ahead.problem(), ahead.json()["upload_offset"].as_u64()), ("offset-mismatch".into(), Some(0)));
+    assert_eq!((ahead.problem(), ahead.json()["upload_offset"].as_u64()), ("offset_mismatch".into(), Some(0)));
     send_signed(&client, PUT, &url, &[], Some(blob.clone())).await.is(201);
     let put_only = send_signed(&client, Method::GET, &url, &[], None).await;
     assert_eq!(put_only.is(403).problem(), "bad_signature");
@@ -254,7 +254,7 @@ async fn blobs_are_scoped_to_a_project() {
     let exists = json!({"digests": [digest]});
     assert_eq!(client.post("/v1/blobs/exists", exists.clone()).await.is(200).json()["missing"], json!([]));
     assert_eq!(other.post("/v1/blobs/exists", exists).await.is(200).json()["missing"], json!([digest]));
-    assert_eq!(other.get(&format!("/v1/blobs/{digest}")).await.is(404).problem(), "not-found");
+    assert_eq!(other.get(&format!("/v1/blobs/{digest}")).await.is(404).problem(), "not_found");
     // Knowing the digest is not enough: another project must upload the bytes to gain access.
     let wrong = other.try_send(PUT, &format!("/v1/blobs/{digest}"), &[], Some(bytes(1000, 6))).await;
     assert_eq!(wrong.expect("a response").is(422).problem(), "digest_mismatch");

@@ -73,15 +73,15 @@ async fn malformed_requests_get_the_matching_4xx_status() {
         let response = client.try_send(Method::POST, "/v1/jobs", &headers, Some(body)).await;
         response.expect("a response")
     };
-    assert_eq!(send("application/json", b"{".to_vec()).await.is(400).problem(), "invalid-request");
-    assert_eq!(send("application/json", Vec::new()).await.is(400).problem(), "invalid-request");
+    assert_eq!(send("application/json", b"{".to_vec()).await.is(400).problem(), "invalid_request");
+    assert_eq!(send("application/json", Vec::new()).await.is(400).problem(), "invalid_request");
     let duplicate_key = br#"{"kind":"null","kind":"null","spec":{"shards":1}}"#.to_vec();
-    assert_eq!(send("application/json", duplicate_key).await.is(400).problem(), "invalid-request");
+    assert_eq!(send("application/json", duplicate_key).await.is(400).problem(), "invalid_request");
     // A client that is still sending receives the response rather than a broken pipe.
-    assert_eq!(send("application/json", vec![b'x'; 8 << 20]).await.is(413).problem(), "payload-too-large");
+    assert_eq!(send("application/json", vec![b'x'; 8 << 20]).await.is(413).problem(), "payload_too_large");
     let large = format!("{{\"kind\":\"{}\"}}", "x".repeat(1 << 20));
-    assert_eq!(send("application/json", large.into_bytes()).await.is(413).problem(), "payload-too-large");
-    assert_eq!(client.send(Method::PUT, "/v1/jobs", &[], None).await.is(405).problem(), "method-not-allowed");
+    assert_eq!(send("application/json", large.into_bytes()).await.is(413).problem(), "payload_too_large");
+    assert_eq!(client.send(Method::PUT, "/v1/jobs", &[], None).await.is(405).problem(), "method_not_allowed");
     let wrong_method = client.delete("/v1/jobs").await;
     assert!(
         wrong_method.header("allow").is_some_and(|a| a.contains("GET") && a.contains("POST")),
@@ -89,7 +89,7 @@ async fn malformed_requests_get_the_matching_4xx_status() {
         wrong_method.headers
     );
     for path in ["/v1/jobs?limit=0", "/v1/jobs?limit=501", "/v1/jobs?order=up", "/v1/jobs?consistency=maybe"] {
-        assert_eq!(client.get(path).await.is(400).problem(), "invalid-request", "{path}");
+        assert_eq!(client.get(path).await.is(400).problem(), "invalid_request", "{path}");
     }
 }
 
@@ -99,7 +99,7 @@ async fn error_codes_have_doc_pages_and_responses_have_common_headers() {
     let client = cluster.client();
     let list = client.get("/docs/errors").await.is(200);
     let text = String::from_utf8_lossy(&list.bytes).into_owned();
-    for code in ["quota_exceeded", "outcome-unknown", "enrolment-spent", "not-finished"] {
+    for code in ["quota_exceeded", "outcome_unknown", "enrolment_spent", "not_finished"] {
         assert!(text.contains(code), "{code} is missing in {text}");
         let page = client.get(&format!("/docs/errors/{code}")).await.is(200);
         assert!(String::from_utf8_lossy(&page.bytes).contains(code), "the page for {code} does not mention it");

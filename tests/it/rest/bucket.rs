@@ -43,12 +43,12 @@ async fn blobs_are_stored_in_s3() {
     store.kill().await;
     // The other node has neither blob in its cache.
     let unavailable = two.get(&path_of(&long)).await;
-    assert_eq!(unavailable.is(503).problem(), "blob-store-unavailable");
+    assert_eq!(unavailable.is(503).problem(), "blob_store_unavailable");
     let late = bytes(70_000, 9);
-    assert_eq!(try_put(&one, &late).await.is(503).problem(), "blob-store-unavailable");
+    assert_eq!(try_put(&one, &late).await.is(503).problem(), "blob_store_unavailable");
     assert_eq!(one.get(&path_of(&late)).await.status, 404);
     let rejected = two.post_once("/v1/jobs", "square", square.clone()).await;
-    assert_eq!(rejected.is(503).problem(), "blob-store-unavailable");
+    assert_eq!(rejected.is(503).problem(), "blob_store_unavailable");
     store.resume().await;
     assert!(two.get(&path_of(&long)).await.is(200).bytes == long, "the other node returned different bytes");
     try_put(&one, &late).await.is(201);

@@ -43,7 +43,7 @@ async fn unreachable_min_index_returns_replica_behind() {
     get_at_least(current, "/v1/jobs").await.is(200);
     get_at_least(current, "/v1/state/digest").await.is(200);
     let behind = get_at_least(current + 1_000_000, "/v1/jobs?consistency=local").await.is(503);
-    assert_eq!(behind.problem(), "replica-behind");
+    assert_eq!(behind.problem(), "replica_behind");
 }
 
 #[tokio::test]

@@ -42,7 +42,7 @@ async fn deleted_job_takes_only_its_own_files_and_leaves_the_ledger_intact() {
     let first = Job { id: first.is(201).text("id") };
     let first_path = format!("/v1/jobs/{}", first.id);
     for path in [&input_path, &first_path] {
-        assert_eq!(client.delete(path).await.is(409).problem(), "invalid-transition", "{path}");
+        assert_eq!(client.delete(path).await.is(409).problem(), "invalid_transition", "{path}");
     }
     let second = Job::submit(&client, square(&input)).await;
     let cancelled = Job::submit(&client, square(&input)).await;

@@ -34,7 +34,7 @@ async fn job_waits_for_its_dependency_and_reads_its_output_after_it_has_retired(
     assert_eq!((&waiting["state"], &waiting["waiting_for"]), (&json!("queued"), &json!([first])));
     assert_eq!(waiting["waiting_reason"]["code"], "waiting_for_dependencies");
     let output = format!("{first}:C.npy");
-    assert_eq!(rejection(&client, gram_matrix_of(&output)).await, "not-finished");
+    assert_eq!(rejection(&client, gram_matrix_of(&output)).await, "not_finished");
 
     cluster.start_agents(1, 1).await;
     second.result(&client).await;

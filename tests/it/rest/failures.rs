@@ -37,5 +37,5 @@ async fn tool_output_appears_in_the_error_the_explanation_and_the_attempt_log() 
     let path = format!("/v1/shards/{}.0", job.id);
     let other = cluster.project("other").await;
     let outsider = client.with_key(&cluster.key(&other, &["jobs:read"]).await);
-    assert_eq!(outsider.get(&path).await.is(404).problem(), "not-found");
+    assert_eq!(outsider.get(&path).await.is(404).problem(), "not_found");
 }

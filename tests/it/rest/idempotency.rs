@@ -34,9 +34,9 @@ async fn replay_ignores_field_order_but_not_field_values() {
     let swapped = client.try_send(reqwest::Method::POST, "/v1/projects", &headers, swapped).await;
     assert_eq!(swapped.expect("a response").is(201).text("id"), first.text("id"));
     let other = client.post_once("/v1/projects", "k", json!({"name": "y", "weight": 7})).await.is(422);
-    assert_eq!(other.problem(), "idempotency-key-reuse");
+    assert_eq!(other.problem(), "idempotency_key_reuse");
     let elsewhere = client.post_once("/v1/providers", "k", json!({"name": "x"})).await.is(422);
-    assert_eq!(elsewhere.problem(), "idempotency-key-reuse");
+    assert_eq!(elsewhere.problem(), "idempotency_key_reuse");
 }
 
 #[tokio::test]
@@ -57,7 +57,7 @@ async fn concurrent_requests_with_one_key_create_one_job() {
     for response in all {
         match response.status {
             201 => ids.push(response.text("id")),
-            _ => assert_eq!(response.is(409).problem(), "idempotency-in-flight"),
+            _ => assert_eq!(response.is(409).problem(), "idempotency_in_flight"),
         }
     }
     ids.sort();
@@ -91,7 +91,7 @@ async fn cancellation_is_replayed() {
     let again = client.post_once(&path, "stop", json!({"reason": "a"})).await.is(200);
     assert_eq!(again.header("idempotency-replayed"), Some("true"));
     let other = client.post_once(&path, "stop", json!({"reason": "b"})).await.is(422);
-    assert_eq!(other.problem(), "idempotency-key-reuse");
+    assert_eq!(other.problem(), "idempotency_key_reuse");
 }
 
 #[tokio::test]

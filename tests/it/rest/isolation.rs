@@ -59,7 +59,7 @@ async fn foreign_objects_and_missing_ones_look_the_same_on_every_route() {
         let unseen = outsider.send(method.clone(), missing_path, &[], body).await;
         // A key without the scope gets 403 for every ID; a key with it gets 404.
         assert!(
-            matches!((seen.status, seen.problem().as_str()), (404, "not-found") | (403, "forbidden")),
+            matches!((seen.status, seen.problem().as_str()), (404, "not_found") | (403, "forbidden")),
             "{method} {foreign_path}"
         );
         let at = |path: &str| path.split('/').nth(3).expect("an ID").to_owned();
@@ -112,7 +112,7 @@ async fn lists_events_and_ledger_are_scoped_to_the_project() {
     let accounts = ledger["data"].as_array().expect("a list").iter().filter_map(|a| a["account"].as_str());
     assert!(accounts.clone().all(|a| a == format!("project:{other}:available")), "{ledger}");
     assert_eq!(outsider.get("/v1/ledger/accounts?all=true").await.status, 403);
-    assert_eq!(outsider.get(&format!("/v1/events?subject={}", job.id)).await.is(404).problem(), "not-found");
+    assert_eq!(outsider.get(&format!("/v1/events?subject={}", job.id)).await.is(404).problem(), "not_found");
     for path in ["/v1/log", "/v1/log/1", "/v1/log/export", "/v1/state/digest", "/v1/cluster", "/v1/providers"] {
         assert_eq!(outsider.get(path).await.is(403).problem(), "forbidden", "{path}");
     }
@@ -120,10 +120,10 @@ async fn lists_events_and_ledger_are_scoped_to_the_project() {
     assert_eq!(keys["data"].as_array().map(Vec::len), Some(1), "a member sees only their own keys: {keys}");
     for path in ["/v1/jobs", "/v1/jobs/summary", "/v1/events", "/v1/ledger/accounts"] {
         let response = outsider.get(&format!("{path}?project={PROJECT}")).await;
-        assert_eq!(response.is(404).problem(), "not-found", "{path}");
+        assert_eq!(response.is(404).problem(), "not_found", "{path}");
     }
     let submitted = outsider.post(&format!("/v1/jobs?project={PROJECT}"), null_job(1, 0)).await;
-    assert_eq!(submitted.is(404).problem(), "not-found");
+    assert_eq!(submitted.is(404).problem(), "not_found");
 }
 
 #[tokio::test]

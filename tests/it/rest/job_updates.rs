@@ -38,7 +38,7 @@ async fn a_paused_job_starts_no_shard_until_it_is_resumed() {
     job.result(&client).await;
     for verb in ["pause", "resume"] {
         let late = client.post(&format!("{path}/{verb}"), json!({})).await.is(409);
-        assert_eq!(late.problem(), "invalid-transition");
+        assert_eq!(late.problem(), "invalid_transition");
     }
 }
 
@@ -67,7 +67,7 @@ async fn patch_updates_a_job() {
     let stale = [("if-match", "\"j1-0\"")];
     let path = format!("/v1/jobs/{}", job.id);
     let rejected = client.send(Method::PATCH, &path, &stale, Some(json!({"priority": 1}))).await.is(412);
-    assert_eq!(rejected.problem(), "stale-etag");
+    assert_eq!(rejected.problem(), "stale_etag");
     let again = client.post_once("/v1/jobs", "once", body).await.is(201);
     assert_eq!(again.bytes, submitted.bytes, "a replayed submission must return the original response");
 }
@@ -89,7 +89,7 @@ async fn failed_job_is_retried_with_new_limits() {
     let new = Job { id: new.text("id") };
     new.result(&client).await;
     let done = client.post(&format!("/v1/jobs/{}/retry", new.id), json!({})).await.is(409);
-    assert_eq!(done.problem(), "invalid-transition");
+    assert_eq!(done.problem(), "invalid_transition");
 }
 
 #[tokio::test]

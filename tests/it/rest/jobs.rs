@@ -36,7 +36,7 @@ async fn planning_commits_nothing_and_a_changed_plan_is_rejected() {
     let mut body = call_option_job(100_000, json!(500));
     body["expect_plan"] = json!("blake3:0000");
     let changed = client.post("/v1/jobs", body.clone()).await;
-    assert_eq!(changed.clone().is(409).problem(), "plan-changed");
+    assert_eq!(changed.clone().is(409).problem(), "plan_changed");
     assert_eq!((&changed.json()["actual"], &changed.json()["expected"]), (&plan["digest"], &json!("blake3:0000")));
     body["expect_plan"] = plan["digest"].clone();
     client.post("/v1/jobs", body).await.is(201);
@@ -82,7 +82,7 @@ async fn cancellation_takes_effect_before_the_response() {
     let client = cluster.client();
     let job = Job::submit(&client, null_job(100_000, 1000)).await;
     let path = format!("/v1/jobs/{}", job.id);
-    assert_eq!(client.get(&format!("{path}/result")).await.is(409).problem(), "not-finished");
+    assert_eq!(client.get(&format!("{path}/result")).await.is(409).problem(), "not_finished");
     cluster.start_agents(1, 2).await;
     until("a shard is completed", async || (job.completed(&client).await > 0).then_some(())).await;
     let cancelled = client.post(&format!("{path}/cancel"), json!({"reason": "enough"})).await.is(200);
@@ -90,13 +90,13 @@ async fn cancellation_takes_effect_before_the_response() {
     let events = client.get(&format!("{path}/events?type=job.cancelled")).await.is(200).json();
     assert_eq!(events["data"].as_array().map(Vec::len), Some(1));
     assert_eq!(client.post(&format!("{path}/cancel"), json!({})).await.is(200).text("state"), "cancelled");
-    assert_eq!(client.get(&format!("{path}/result")).await.is(409).problem(), "no-result");
+    assert_eq!(client.get(&format!("{path}/result")).await.is(409).problem(), "no_result");
     let escrow = client.get(&path).await.json()["credits"]["escrow"].clone();
     assert_eq!(escrow, "0.000000");
     let other = Job::submit(&client, null_job(1, 0)).await;
     other.finished(&client).await;
     let late = client.post(&format!("/v1/jobs/{}/cancel", other.id), json!({})).await.is(409);
-    assert_eq!(late.problem(), "invalid-transition");
+    assert_eq!(late.problem(), "invalid_transition");
 }
 
 #[tokio::test]
@@ -143,7 +143,7 @@ async fn project_quotas_are_enforced() {
         "credits_per_day": null, "submissions_per_minute": null});
     let changed = set(quota.clone(), &seen).await.is(200);
     assert_eq!((&changed.json()["quota"], &changed.json()["limits"]["uploads"]), (&quota, &json!(3)));
-    assert_eq!(set(json!({}), &seen).await.is(412).problem(), "stale-etag");
+    assert_eq!(set(json!({}), &seen).await.is(412).problem(), "stale_etag");
     let wrong = set(json!({"shards": -1, "upload": 1}), "*").await.is(422).json();
     let faults = wrong["errors"].as_array().expect("a list").iter().map(|fault| fault["pointer"].clone());
     assert_eq!(Value::from_iter(faults), json!(["#/upload", "#/shards"]), "{wrong}");
@@ -158,7 +158,7 @@ async fn project_quotas_are_enforced() {
     set(json!({"shards": 2, "uploads": 0}), "*").await.is(200);
     let digest = Digest::of(b"small").to_string();
     let rejected = client.try_send(Method::PUT, &format!("/v1/blobs/{digest}"), &[], Some(b"small".to_vec())).await;
-    assert_eq!(rejected.expect("a response").is(429).problem(), "rate-limited");
+    assert_eq!(rejected.expect("a response").is(429).problem(), "rate_limited");
     let job = Job::submit(&client, null_job(6, 50_000)).await;
     let reason = until("two shards are running", async || {
         let used = client.get(&path).await.is(200).json()["used"]["shards"].as_u64();
@@ -233,7 +233,7 @@ async fn cancellation_honours_if_match() {
     let path = format!("/v1/jobs/{id}/cancel");
     let stale = [("if-match", "\"j1-0\"")];
     let rejected = client.send(reqwest::Method::POST, &path, &stale, Some(json!({}))).await.is(412);
-    assert_eq!(rejected.problem(), "stale-etag");
+    assert_eq!(rejected.problem(), "stale_etag");
     // Without agents, the job does not change once it is queued.
     let etag = until("the job is queued", async || {
         let job = client.get(&format!("/v1/jobs/{id}")).await;

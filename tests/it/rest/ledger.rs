@@ -50,7 +50,7 @@ async fn accounts_of_other_projects_are_not_found() {
     for account in [format!("project:{PROJECT}:available"), "hub:fee".into(), "provider:v1:held".into(), "x".into()] {
         for path in ["accounts/ID/entries", "statements?account=ID"] {
             let seen = outsider.get(&format!("/v1/ledger/{}", path.replace("ID", &account))).await.is(404);
-            assert_eq!(seen.problem(), "not-found");
+            assert_eq!(seen.problem(), "not_found");
         }
     }
     assert_eq!(

@@ -50,7 +50,7 @@ async fn query_is_parsed_only_if_authenticated_and_short() {
     let many = format!("/v1/jobs?{}", names(1700));
     let anonymous = client.with_key("");
     assert_eq!(anonymous.get(&some).await.is(401).problem(), "unauthenticated");
-    assert_eq!(anonymous.get(&many).await.is(414).problem(), "invalid-request");
+    assert_eq!(anonymous.get(&many).await.is(414).problem(), "invalid_request");
     for start in ["/", "/docs/errors/"] {
         let not_found = anonymous.get(&format!("{start}{}", "a".repeat(3900))).await.is(404);
         assert!(not_found.bytes.len() < 1024, "the problem must truncate the path: {} bytes", not_found.bytes.len());
@@ -73,7 +73,7 @@ async fn requests_are_rate_limited_per_key() {
     let limited_response = limited_response.await.is(429);
     assert_eq!(
         (limited_response.problem(), limited_response.header("retry-after")),
-        ("rate-limited".into(), Some("1"))
+        ("rate_limited".into(), Some("1"))
     );
     assert!(
         limited_response.header("ratelimit").is_some_and(|left| left.contains("\"key\";r=0")),
@@ -95,7 +95,7 @@ async fn project_over_its_accumulator_quota_is_throttled_alone() {
         client.post("/v1/jobs", null_job(1000, 0)).await.is(201);
     }
     let rejected = client.post("/v1/jobs", null_job(1000, 0)).await.is(429);
-    assert_eq!((rejected.problem(), rejected.header("retry-after")), ("rate-limited".into(), Some("1")));
+    assert_eq!((rejected.problem(), rejected.header("retry-after")), ("rate_limited".into(), Some("1")));
     let other = client.with_key(&cluster.key(&cluster.project("other").await, &["jobs:write"]).await);
     other.post("/v1/jobs", null_job(1, 0)).await.is(201);
 }

@@ -44,7 +44,7 @@ async fn a_page_token_is_bound_to_its_list() {
         format!("/v1/jobs?limit=1&page_token={token}0"),
         "/v1/jobs?limit=1&page_token=00000000000000000000000000000001".to_owned(),
     ] {
-        assert_eq!(client.get(&path).await.is(400).problem(), "invalid-request", "{path}");
+        assert_eq!(client.get(&path).await.is(400).problem(), "invalid_request", "{path}");
     }
     let past_all = client.get(&format!("/v1/events?order=desc&after={}", u64::MAX)).await.is(200).json();
     assert_eq!(past_all["data"], json!([]));
@@ -154,7 +154,7 @@ async fn every_list_paginates_completely_in_both_orders() {
         ascending.reverse();
         assert_eq!(ascending, descending, "{path}");
         let other = client.get(&format!("{path}{}limit=501", if path.contains('?') { '&' } else { '?' })).await;
-        assert_eq!(other.is(400).problem(), "invalid-request", "{path}");
+        assert_eq!(other.is(400).problem(), "invalid_request", "{path}");
     }
 }
 
@@ -168,7 +168,7 @@ async fn unknown_filter_or_value_is_rejected_by_name() {
     let reads = paths.iter().filter(|(path, item)| path.starts_with("/v1/") && item["get"].is_object());
     for (path, _) in reads {
         let rejected = client.get(&format!("{}?stat=running", path.replace("{id}", &job))).await.is(400);
-        assert!(rejected.problem() == "invalid-request" && rejected.text("detail").starts_with("stat:"), "{path}");
+        assert!(rejected.problem() == "invalid_request" && rejected.text("detail").starts_with("stat:"), "{path}");
     }
     for (path, name, fix) in [
         ("/v1/jobs?state=runing", "runing", "did you mean `running`?"),

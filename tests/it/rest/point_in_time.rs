@@ -140,10 +140,10 @@ async fn at_accepts_a_timestamp() {
     client.post(&format!("{path}/cancel"), json!({})).await.is(200);
     let then = client.get(&at(&path, &created)).await.is(200);
     assert!(then.text("state") != "cancelled", "{}", then.json());
-    assert_eq!(client.get(&at(&path, "2020-01-01T00:00:00Z")).await.is(404).problem(), "not-found");
-    assert_eq!(client.get(&at(&path, "2120-01-01T00:00:00Z")).await.is(404).problem(), "not-found");
-    assert_eq!(client.get(&at(&path, "yesterday")).await.is(400).problem(), "invalid-request");
-    assert_eq!(client.get(&at(&path, then.index() + 1_000_000)).await.is(404).problem(), "not-found");
+    assert_eq!(client.get(&at(&path, "2020-01-01T00:00:00Z")).await.is(404).problem(), "not_found");
+    assert_eq!(client.get(&at(&path, "2120-01-01T00:00:00Z")).await.is(404).problem(), "not_found");
+    assert_eq!(client.get(&at(&path, "yesterday")).await.is(400).problem(), "invalid_request");
+    assert_eq!(client.get(&at(&path, then.index() + 1_000_000)).await.is(404).problem(), "not_found");
 
     let etag = then.header("etag").expect("an ETag").to_owned();
     let again = client.send(reqwest::Method::GET, &at(&path, &created), &[("if-none-match", &etag)], None).await;
@@ -160,11 +160,11 @@ async fn point_in_time_reads_enforce_current_permissions() {
     let job = Job::submit(&admin, null_job(1, 0)).await;
     let path = format!("/v1/jobs/{}", job.id);
     let after = admin.get(&path).await.is(200).index();
-    assert_eq!(admin.get(&at(&path, before)).await.is(404).problem(), "not-yet-created");
+    assert_eq!(admin.get(&at(&path, before)).await.is(404).problem(), "not_yet_created");
     for point in [before, after] {
         assert_eq!(
             outsider.get(&at(&path, point)).await.is(404).problem(),
-            "not-found",
+            "not_found",
             "the job belongs to another project"
         );
         assert_eq!(outsider.get(&at("/v1/jobs", point)).await.is(200).json()["data"], json!([]));
@@ -207,9 +207,9 @@ async fn routes_without_history_reject_at() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     for path in ["/v1/cluster", "/v1/activity", "/v1/log/export"] {
-        assert_eq!(client.get(&at(path, 3)).await.is(400).problem(), "point-in-time-unsupported", "{path}");
+        assert_eq!(client.get(&at(path, 3)).await.is(400).problem(), "point_in_time_unsupported", "{path}");
     }
-    assert_eq!(client.post("/v1/jobs?at=3", null_job(1, 0)).await.is(400).problem(), "point-in-time-unsupported");
+    assert_eq!(client.post("/v1/jobs?at=3", null_job(1, 0)).await.is(400).problem(), "point_in_time_unsupported");
     let job = Job::submit(&client, null_job(1, 0)).await;
     client.get(&format!("/v1/jobs/{}?at={}&wait=5s", job.id, &job.id[1..])).await.is(400);
 }

@@ -100,7 +100,7 @@ async fn completed_shard_retains_its_attempts() {
     assert_eq!((of(1, "agent"), of(1, "outcome")), (Some(replacement), Some("accepted".into())));
     let one = client.get(&format!("/v1/shards/{}", retried["id"].as_str().expect("an ID"))).await.is(200).json();
     assert_eq!(&one, retried, "a shard must look the same on its own as in the list");
-    assert_eq!(client.get(&format!("/v1/shards/{}.60", job.id)).await.is(404).problem(), "not-found");
+    assert_eq!(client.get(&format!("/v1/shards/{}.60", job.id)).await.is(404).problem(), "not_found");
 }
 
 #[tokio::test]

@@ -98,10 +98,10 @@ async fn retired_jobs_read_the_same_on_every_node_and_after_a_restart() {
     assert_eq!(client.get(&format!("/v1/jobs?limit=2&page_token={token}")).await.json()["data"][0]["id"], *id);
     let now = client.get("/v1/jobs").await.index();
     client.get(&format!("/v1/jobs/{id}/result?at={now}")).await.is(200);
-    assert_eq!(client.get(&format!("/v1/jobs/{id}?at={start}")).await.problem(), "not-yet-created");
+    assert_eq!(client.get(&format!("/v1/jobs/{id}?at={start}")).await.problem(), "not_yet_created");
     assert_eq!(client.post_once("/v1/jobs", "once", body).await.is(201).bytes, submitted.bytes);
     for verb in ["pause", "cancel", "retry"] {
-        assert_eq!(client.post(&format!("/v1/jobs/{id}/{verb}"), json!({})).await.problem(), "invalid-transition");
+        assert_eq!(client.post(&format!("/v1/jobs/{id}/{verb}"), json!({})).await.problem(), "invalid_transition");
     }
     client.post(&format!("/v1/jobs/{}/cancel", cancelled.id), json!({})).await.is(200);
     let outsider = cluster.project("other").await;

@@ -97,13 +97,13 @@ async fn finished_tasks_are_filtered_sorted_summarized_and_downloaded() {
     assert_eq!((&end.bytes[..], end.header("content-range")), (&b">2"[..], Some("bytes 7-8/9")));
     assert!(client.get(&format!("{tasks}/2/files/out%2Fempty")).await.is(200).bytes.is_empty());
     for missing in ["5", "-1", "2/files/out", "2/files/..%2F1%2Fout%2Fempty"] {
-        assert_eq!(client.get(&format!("{tasks}/{missing}")).await.is(404).problem(), "not-found");
+        assert_eq!(client.get(&format!("{tasks}/{missing}")).await.is(404).problem(), "not_found");
     }
     let without_scope = client.with_key(&cluster.key(PROJECT, &["blobs"]).await);
     assert_eq!(without_scope.get(&path).await.is(403).problem(), "forbidden");
     let other = cluster.project("other").await;
     let outsider = client.with_key(&cluster.key(&other, &["jobs:read"]).await);
-    assert_eq!(outsider.get(&path).await.is(404).problem(), "not-found");
+    assert_eq!(outsider.get(&path).await.is(404).problem(), "not_found");
 }
 
 #[tokio::test]
@@ -120,7 +120,7 @@ async fn unfinished_tasks_of_a_huge_job_are_paged_and_followed() {
         [&task["task"], &task["state"], &task["params"]],
         [&json!(9_999_999), &json!("queued"), &json!({"a": "y", "b": "5000000"})]
     );
-    assert_eq!(client.get(&format!("{tasks}?sort=b")).await.is(400).problem(), "invalid-request");
+    assert_eq!(client.get(&format!("{tasks}?sort=b")).await.is(400).problem(), "invalid_request");
     let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json();
     assert_eq!(shown["shard_resources"]["memory_bytes"], 1 << 30, "{shown}");
 
@@ -132,5 +132,5 @@ async fn unfinished_tasks_of_a_huge_job_are_paged_and_followed() {
     assert_eq!((page(&client, &resumed).await, &last().await["state"]), ((vec![], None), &json!("cancelled")));
 
     let other_kind = Job::submit(&client, json!({"kind": "null", "spec": {"shards": 1}, "allow_wait": true})).await;
-    assert_eq!(client.get(&format!("/v1/jobs/{}/tasks", other_kind.id)).await.is(404).problem(), "not-found");
+    assert_eq!(client.get(&format!("/v1/jobs/{}/tasks", other_kind.id)).await.is(404).problem(), "not_found");
 }

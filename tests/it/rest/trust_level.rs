@@ -42,7 +42,7 @@ async fn removed_agent_is_disconnected_and_cannot_reconnect() {
 
     let again = client.post_once(&path, "once", reason.clone()).await.is(200);
     assert_eq!(again.header("idempotency-replayed"), Some("true"));
-    assert_eq!(client.post(&path, reason).await.is(409).problem(), "invalid-transition");
+    assert_eq!(client.post(&path, reason).await.is(409).problem(), "invalid_transition");
     // The agent's owner can still query its status without an API key.
     let status: Value = serde_json::from_str(&Fleet::default().status(&dir).await.expect("a response")).expect("JSON");
     let trust_level = &status["trust_level_change"];
@@ -56,7 +56,7 @@ async fn operator_quarantines_and_releases_an_agent_with_a_reason() {
     let agent = cluster.start_agents(1, 2).await.remove(0);
     let client = cluster.client();
     let request = async |verb: &str, body: Value| client.post(&format!("/v1/agents/{agent}/{verb}"), body).await;
-    assert_eq!(request("release", json!({"reason": "r"})).await.is(409).problem(), "invalid-transition");
+    assert_eq!(request("release", json!({"reason": "r"})).await.is(409).problem(), "invalid_transition");
     assert_eq!(request("quarantine", json!({})).await.is(422).json()["errors"][0]["pointer"], "#/reason");
     let quarantined = request("quarantine", json!({"reason": "it was late"})).await.is(200).json();
     assert_eq!((&quarantined["trust_level"], &quarantined["lease_limit"]), (&json!("quarantined"), &json!(1)));
@@ -71,7 +71,7 @@ async fn operator_quarantines_and_releases_an_agent_with_a_reason() {
         "probation"
     );
     let unknown = client.post("/v1/agents/a999999/remove", json!({"reason": "r"})).await;
-    assert_eq!(unknown.is(404).problem(), "not-found");
+    assert_eq!(unknown.is(404).problem(), "not_found");
 }
 
 #[tokio::test]

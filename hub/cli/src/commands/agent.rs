@@ -133,7 +133,7 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
             let data = agent::enrolled_directory(data)?;
             let stored = block(forge_agent::Fleet::default().replace_key(&data))?.map_err(|error| match error {
                 ReplaceKeyError::Hub(error) => enrol_failure(error),
-                ReplaceKeyError::Running => Failure::new(CONFLICT, "agent-connected", error.to_string()),
+                ReplaceKeyError::Running => Failure::new(CONFLICT, "agent_connected", error.to_string()),
                 ReplaceKeyError::Rejected(rejection) => Failure::new(AUTH, rejection.code(), error.to_string()),
                 _ => Failure::from(anyhow::Error::from(error)),
             })?;
@@ -224,12 +224,12 @@ fn run_failure(error: RunError, data: &DataDir) -> Failure {
     let detail = error.to_string();
     match error {
         RunError::Enrol(error) => enrol_failure(error),
-        RunError::Stopped(Stopped::Unknown) => Failure::new(AUTH, "agent-unknown", detail)
+        RunError::Stopped(Stopped::Unknown) => Failure::new(AUTH, "agent_unknown", detail)
             .with_fix("run it with --token or --token-file to enrol it again"),
-        RunError::Stopped(Stopped::Removed(_)) if data.is_ephemeral() => Failure::new(AUTH, "agent-removed", detail),
-        RunError::Stopped(Stopped::Removed(_)) => Failure::new(AUTH, "agent-removed", detail)
+        RunError::Stopped(Stopped::Removed(_)) if data.is_ephemeral() => Failure::new(AUTH, "agent_removed", detail),
+        RunError::Stopped(Stopped::Removed(_)) => Failure::new(AUTH, "agent_removed", detail)
             .with_fix(format!("to join as a new agent, delete {} and use a valid token", data.key_file().display())),
-        RunError::Stopped(Stopped::Duplicate { .. }) => Failure::new(CONFLICT, "agent-duplicate", detail),
+        RunError::Stopped(Stopped::Duplicate { .. }) => Failure::new(CONFLICT, "agent_duplicate", detail),
         RunError::OtherCluster(_) => Failure::usage(detail),
         RunError::NeverConnected | RunError::Stopped(Stopped::CutOff(_)) => {
             Failure::new(UNAVAILABLE, "unreachable", detail)

@@ -153,7 +153,7 @@ pub async fn create(session: &Session, dir: &Path, keep: Option<NonZeroUsize>, l
         "the backup lacks {} that the cluster has lost, among them {first}",
         counted(lost.len() as u64, "blob")
     );
-    Err(Failure::new(VERIFICATION, "backup-incomplete", detail)
+    Err(Failure::new(VERIFICATION, "backup_incomplete", detail)
         .with_fix("upload the lost files again or delete them, then repeat this command"))
 }
 
@@ -181,7 +181,7 @@ async fn take(
         gone_before = gone;
     }
     let detail = format!("{ROUNDS_MAX} times in a row, files were deleted before they could be downloaded");
-    Err(Failure::new(UNAVAILABLE, "backup-failed", detail).with_fix("repeat this command; it keeps what it has"))
+    Err(Failure::new(UNAVAILABLE, "backup_failed", detail).with_fix("repeat this command; it keeps what it has"))
 }
 
 /// Downloads the objects that the directory lacks. Returns those that the cluster no longer has.
@@ -269,10 +269,10 @@ fn restore_failure(error: RestoreError, fix: &str) -> Failure {
         RestoreError::Backup(error) => error.into(),
         RestoreError::Init(InitError::Taken(_)) => Failure::usage(error.to_string()),
         RestoreError::Incomplete { .. } => {
-            Failure::new(VERIFICATION, "backup-incomplete", error.to_string()).with_fix(fix)
+            Failure::new(VERIFICATION, "backup_incomplete", error.to_string()).with_fix(fix)
         }
         RestoreError::StateDiffers(_) | RestoreError::History => {
-            Failure::new(VERIFICATION, "backup-corrupt", error.to_string())
+            Failure::new(VERIFICATION, "backup_corrupt", error.to_string())
         }
         other => anyhow::Error::from(other).into(),
     }
@@ -283,8 +283,8 @@ impl From<BackupError> for Failure {
         let (exit, code) = match &error {
             BackupError::NoBackup(_) => return Failure::not_found(error.to_string()),
             BackupError::Busy(_) | BackupError::OtherCluster { .. } => (CONFLICT, "backup-conflict"),
-            BackupError::Corrupt { .. } => (VERIFICATION, "backup-corrupt"),
-            BackupError::Node(_) | BackupError::Malformed => (UNAVAILABLE, "backup-failed"),
+            BackupError::Corrupt { .. } => (VERIFICATION, "backup_corrupt"),
+            BackupError::Node(_) | BackupError::Malformed => (UNAVAILABLE, "backup_failed"),
             BackupError::File { .. } => (OTHER, "file"),
         };
         Failure::new(exit, code, format!("{:#}", anyhow::Error::from(error)))

@@ -339,9 +339,9 @@ fn add_context(data: &Path, name: &str) -> Result<String, Failure> {
 pub(super) fn init_failure(error: anyhow::Error) -> Failure {
     let detail = format!("{error:#}");
     match error.downcast_ref::<InitError>() {
-        Some(InitError::Join(JoinError::Spent)) => Failure::new(AUTH, "enrolment-spent", detail),
-        Some(InitError::Join(JoinError::Unknown)) => Failure::new(AUTH, "token-unknown", detail),
-        Some(InitError::Join(JoinError::NoLeader)) => Failure::new(UNAVAILABLE, "no-leader", detail),
+        Some(InitError::Join(JoinError::Spent)) => Failure::new(AUTH, "enrolment_spent", detail),
+        Some(InitError::Join(JoinError::Unknown)) => Failure::new(AUTH, "token_unknown", detail),
+        Some(InitError::Join(JoinError::NoLeader)) => Failure::new(UNAVAILABLE, "no_leader", detail),
         Some(InitError::Join(JoinError::Link(_)) | InitError::Unreachable(_)) => {
             Failure::new(UNAVAILABLE, "unreachable", detail)
         }
@@ -354,5 +354,5 @@ pub(super) fn init_failure(error: anyhow::Error) -> Failure {
 
 fn recover_failure(error: RecoverError) -> Failure {
     let detail = format!("{:#}", anyhow::Error::new(error));
-    Failure::new(CONFLICT, "recovery-failed", detail)
+    Failure::new(CONFLICT, "recovery_failed", detail)
 }

@@ -77,7 +77,7 @@ async fn wait_until_pruned(session: &Session, before: Option<Timestamp>) -> Resu
             return Ok(status.into_inner());
         }
         if started.elapsed() > WAIT_MAX {
-            let failure = Failure::new(UNAVAILABLE, "pruning-pending", "the node has not finished pruning");
+            let failure = Failure::new(UNAVAILABLE, "pruning_pending", "the node has not finished pruning");
             return Err(failure.with_fix("it continues in the background; see the node's log for errors"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -35,7 +35,7 @@ pub async fn wait(session: &Session, mut jobs: Vec<Body<Job>>) -> CommandResult 
     if active > 0 {
         return Err(Failure::new(
             TIMED_OUT,
-            "wait-timed-out",
+            "wait_timed_out",
             format!("timed out with {active} of {total} still active"),
         ));
     }

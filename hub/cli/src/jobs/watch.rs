@@ -88,7 +88,7 @@ pub async fn finish(session: &Session, id: &str) -> CommandResult {
 }
 
 pub fn timed_out(id: &str) -> Failure {
-    Failure::new(TIMED_OUT, "wait-timed-out", format!("timed out waiting for {id}; the job is still active"))
+    Failure::new(TIMED_OUT, "wait_timed_out", format!("timed out waiting for {id}; the job is still active"))
 }
 
 /// Shows progress until a job finishes or the command times out, and returns the job's latest state.

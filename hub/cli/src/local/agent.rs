@@ -229,7 +229,7 @@ pub fn data_directory(chosen: Option<PathBuf>, is_ephemeral: bool, token: Option
 pub fn claim_failure(error: ClaimError) -> Failure {
     match error {
         ClaimError::Io { .. } => anyhow::Error::from(error).into(),
-        _ => Failure::new(CONFLICT, "data-directory-in-use", error.to_string()),
+        _ => Failure::new(CONFLICT, "data_directory_in_use", error.to_string()),
     }
 }
 

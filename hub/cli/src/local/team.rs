@@ -36,7 +36,7 @@ pub fn check_not_missing(data: &Path) -> Result<(), Failure> {
     let data = std::path::absolute(data).context("finding the data directory")?;
     let known = Contexts::load()?.contexts.into_iter().find(|(_, context)| context.hub_data.as_ref() == Some(&data));
     let Some((name, _)) = known else { return Ok(()) };
-    Err(Failure::new(UNAVAILABLE, "data-missing", format!("the hub that was in {} is missing", data.display()))
+    Err(Failure::new(UNAVAILABLE, "data_missing", format!("the hub that was in {} is missing", data.display()))
         .with_fix("if its disk is not mounted, mount it and run this command again")
         .with_fix(format!("to create a new hub there, first run `forge context remove {name}`")))
 }

@@ -38,7 +38,7 @@ fn failure(url: &str, error: impl Into<anyhow::Error>) -> Failure {
             "run `eval \"$(aws configure export-credentials --format env)\"`, or set AWS_SKIP_SIGNATURE=true for a public bucket"
         }
     };
-    Failure::new(OTHER, "bucket-failed", format!("{url}: {}", causes(&error.into()))).with_fix(fix)
+    Failure::new(OTHER, "bucket_failed", format!("{url}: {}", causes(&error.into()))).with_fix(fix)
 }
 
 /// Returns our defaults, overridden by variables such as `AWS_PROXY_URL`.

@@ -139,7 +139,7 @@ impl RemoteFile {
 }
 
 pub fn unreadable(name: &str, error: impl Into<anyhow::Error>) -> Failure {
-    Failure::new(OTHER, "download-failed", format!("cannot read {name}: {}", causes(&error.into())))
+    Failure::new(OTHER, "download_failed", format!("cannot read {name}: {}", causes(&error.into())))
 }
 
 /// Joins the causes of an error, except those that it quotes already.

@@ -206,7 +206,7 @@ impl From<Error> for Failure {
             Error::Problem(problem) => return problem.into(),
             Error::Unavailable(failed) => return unavailable(&failed),
             Error::ConnectionLost(_) => (UNAVAILABLE, "connection-lost"),
-            Error::InvalidResponse(_) => (OTHER, "invalid-response"),
+            Error::InvalidResponse(_) => (OTHER, "invalid_response"),
             Error::DigestMismatch(_) => (OTHER, "digest_mismatch"),
             Error::File { .. } => (OTHER, "file"),
             Error::Config(_) => (USAGE, "usage"),

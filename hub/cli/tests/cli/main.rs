@@ -206,7 +206,7 @@ fn each_outcome_has_its_exit_code() {
     home.run(&["submit", "blas", "op=syrk", "dtype=f64", "A=@missing.npy"]).with(1).and_error("missing.npy");
     let missing = home.run(&["job", "show", "j999999", "-o", "json"]).with(5);
     let problem: Value = serde_json::from_str(&missing.stderr).expect("stderr is a single problem document");
-    assert_eq!(problem["code"], "not-found", "{problem}");
+    assert_eq!(problem["code"], "not_found", "{problem}");
 
     let other = home.path("other");
     let another = ["dev", "--agents", "0", "--listen", "127.0.0.1:0", "--data", &other, "-o", "json"];
@@ -378,7 +378,7 @@ fn cluster_can_be_created_resized_and_recovered() {
     };
     let joined = token(&["cluster", "add"]);
     init(&directories[1], &["--join", &joined]).with(0);
-    init(&directories[2], &["--join", &joined]).with(6).and_error("enrolment-spent");
+    init(&directories[2], &["--join", &joined]).with(6).and_error("enrolment_spent");
     assert!(!Path::new(&directories[2]).exists(), "a rejected join must not leave a directory behind");
     let (second, _) = run(&directories[1]);
     home.wait_for(&["cluster", "status"], "n2 to follow", |body| member(body, "n2")["role"] == "follower");

@@ -455,7 +455,7 @@ class Pool:
         except NotFoundError:
             if self._find(feed.job.id):
                 raise
-        error = NotFoundError(f"job {feed.job.id} was deleted before the call's value was read", "not-found")
+        error = NotFoundError(f"job {feed.job.id} was deleted before the call's value was read", "not_found")
         with self._lock:
             return [Outcome(task, error, True) for task in feed.futures]
 

@@ -158,7 +158,7 @@ def _put(
         try:
             put(node, headers, length, 0)
         except ForgeError as error:
-            if error.code != "offset-mismatch":
+            if error.code != "offset_mismatch":
                 raise
             return offset if (offset := int(error.problem["upload_offset"])) < length else 0
         return None

@@ -42,7 +42,7 @@ def _matches(given: PathLike) -> list[str]:
     pattern = os.path.expanduser(given)
     if matches := [pattern] if os.path.exists(pattern) else sorted(glob.glob(pattern, recursive=True)):
         return matches
-    raise InvalidRequestError(f"no file matches the input `{pattern}`", "invalid-request")
+    raise InvalidRequestError(f"no file matches the input `{pattern}`", "invalid_request")
 
 
 def _find(patterns: Paths) -> dict[str, Path]:
@@ -54,7 +54,7 @@ def _find(patterns: Paths) -> dict[str, Path]:
         matches = [Path(os.path.abspath(match)) for match in _matches(pattern) if private.admits_match(match, pattern)]
         if not matches:
             detail = f"every match of the input `{pattern}` is private or listed in a `.forgeignore`"
-            raise InvalidRequestError(detail, "invalid-request", ["to send a file anyway, name it without wildcards"])
+            raise InvalidRequestError(detail, "invalid_request", ["to send a file anyway, name it without wildcards"])
         named.update(matches)
         for match in matches:
             base = Path.cwd() if match.is_relative_to(Path.cwd()) else match.parent
@@ -78,7 +78,7 @@ def _walk(path: Path, parents: tuple[Path, ...], private: InputFilter) -> Iterat
         yield path
     elif not path.is_dir() or path.resolve() in parents:
         raise InvalidRequestError(
-            f"the input {path} is a special file, or a broken or circular link", "invalid-request"
+            f"the input {path} is a special file, or a broken or circular link", "invalid_request"
         )
     elif entries := sorted(entry for entry in path.iterdir() if private.admits(entry, root)):
         inside = (*parents, path.resolve())

@@ -162,7 +162,7 @@ def _read_rules(file: Path) -> list[_Rule]:
     try:
         text = file.read_text(encoding="utf-8-sig") if os.path.exists(file) else ""
     except (OSError, UnicodeError) as error:
-        raise InvalidRequestError(f"cannot read {file}: {error}", "invalid-request") from error
+        raise InvalidRequestError(f"cannot read {file}: {error}", "invalid_request") from error
     return [_parse(line) for line in map(str.rstrip, text.splitlines()) if line and not line.startswith("#")]
 
 

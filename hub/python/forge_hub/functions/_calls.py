@@ -87,7 +87,7 @@ class Caller:
             self._options.setdefault("time_limit", HOST_TIME_LIMIT)
             if not self._options.setdefault("network", True):
                 raise InvalidRequestError(
-                    "`network=False` needs a sandbox", "invalid-request", ["use `local(isolate=True)`"]
+                    "`network=False` needs a sandbox", "invalid_request", ["use `local(isolate=True)`"]
                 )
 
     def _use_packages(self, packages: Any) -> None:

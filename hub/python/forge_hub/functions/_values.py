@@ -307,7 +307,7 @@ class PythonJob(TaskJob[T]):
         if owner_id != link.user_id:
             detail = f"job {self.id} belongs to {owner}, and unpickling its values could run any code as you"
             fix = f"if you trust {owner}, use `hub.job({self.id!r}, trust={owner!r})`"
-            raise AuthenticationError(detail, "untrusted-owner", [fix])
+            raise AuthenticationError(detail, "untrusted_owner", [fix])
 
 
 class _Seen:

@@ -290,7 +290,7 @@ def convert(options: Mapping[str, Any], allowed: Collection[str] = _FIELDS) -> d
         try:
             converted[name] = None if value is None else _FIELDS[name][1](value)
         except (TypeError, ValueError, OverflowError) as error:
-            raise InvalidRequestError(f"invalid {name}={value!r}: {error}", "invalid-request") from None
+            raise InvalidRequestError(f"invalid {name}={value!r}: {error}", "invalid_request") from None
     return {name: value for name, value in converted.items() if value is not None}
 
 

@@ -180,14 +180,14 @@ def _axes(each: Any) -> Iterator[str | dict[str, list[Any]]]:
         for number, row in enumerate(rows):
             if not isinstance(row, Mapping) or row.keys() != rows[0].keys():
                 fix = "pass dicts with the same keys, or name the parameter, as in each={'rate': [0.1, 0.2]}"
-                raise InvalidRequestError(f"invalid row {number} of `each`: {row!r}", "invalid-request", [fix])
+                raise InvalidRequestError(f"invalid row {number} of `each`: {row!r}", "invalid_request", [fix])
         yield {name: [row[name] for row in rows] for name in (rows[0] if rows else ())}
 
 
 def _table(columns: dict[str, list[Any]], path: Path) -> list[str]:
     """Write columns to a file, and return the flags that use it. A column of paths gives each task its own file."""
     if not any(columns.values()):
-        raise InvalidRequestError("`each` has no values, so the job would have no tasks", "invalid-request")
+        raise InvalidRequestError("`each` has no values, so the job would have no tasks", "invalid_request")
     files = [name for name, values in columns.items() if all(isinstance(value, os.PathLike) for value in values)]
     columns |= {name: [os.path.relpath(value) for value in columns[name]] for name in files}
     with path.open("w", encoding="utf-8", newline="") as file:
@@ -197,6 +197,6 @@ def _table(columns: dict[str, list[Any]], path: Path) -> list[str]:
             cells = ["" if cell is None else str(cell) for cell in row]
             # The hub would skip such a row, and the later ones would no longer match their tasks' numbers.
             if len(cells) > 1 and not any(cells):
-                raise InvalidRequestError(f"row {number} of `each` is empty", "invalid-request", ["remove it"])
+                raise InvalidRequestError(f"row {number} of `each` is empty", "invalid_request", ["remove it"])
             writer.writerow(cells)
     return [f"--each={path}", *(f"--input={{{name}}}" for name in files)]

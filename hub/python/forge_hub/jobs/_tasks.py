@@ -99,7 +99,7 @@ class Task:
     def read(self, path: str) -> bytes:
         """Return the contents of one of its output files, verified against its digest."""
         if path not in self.digests:
-            raise NotFoundError(f"task {self.task} has no output file `{path}`", "not-found")
+            raise NotFoundError(f"task {self.task} has no output file `{path}`", "not_found")
         url = f"{self._job._path}/tasks/{self.task}/files/{quote(path)}"
         return _blobs.read(self._job._transport, url, self.digests[path]).getvalue()
 

@@ -70,7 +70,7 @@ def require_complete(value: Any, field: str) -> None:
         for item in value:
             require_complete(item, field)
     elif (isinstance(value, float) and math.isnan(value)) or type(value).__name__ == "NAType":
-        raise InvalidRequestError(f"`{field}` has a missing or masked value", "invalid-request", ["fill or remove it"])
+        raise InvalidRequestError(f"`{field}` has a missing or masked value", "invalid_request", ["fill or remove it"])
 
 
 def npy(value: Any, field: str) -> list[Buffer]:
@@ -85,7 +85,7 @@ def npy(value: Any, field: str) -> list[Buffer]:
         array = numpy.asarray(value.astype("f8"), order="C")
     if array.dtype.kind not in "fiub":
         detail = f"`{field}` must be an array of real numbers, but this {type(value).__name__} has dtype {array.dtype}"
-        raise InvalidRequestError(detail, "invalid-request", ["convert it to a dense array of floats"])
+        raise InvalidRequestError(detail, "invalid_request", ["convert it to a dense array of floats"])
     header = io.BytesIO()
     numpy.lib.format.write_array_header_1_0(header, numpy.lib.format.header_data_from_array_1_0(array))
     return [header.getvalue(), array.reshape(-1).view(numpy.uint8).data]

@@ -24,7 +24,7 @@ def require_dim(field: Any, dim: Hashable) -> None:
     """Raise `InvalidRequestError` unless a DataArray has the dimension of the samples."""
     if dim not in field.dims:
         detail = f"the data has no dimension `{dim}`; its dimensions are {', '.join(map(str, field.dims))}"
-        raise InvalidRequestError(detail, "invalid-request", ["name the dimension of the samples with `dim=`"])
+        raise InvalidRequestError(detail, "invalid_request", ["name the dimension of the samples with `dim=`"])
 
 
 def portable(field: Any, dim: Hashable) -> Any:
@@ -36,7 +36,7 @@ def portable(field: Any, dim: Hashable) -> Any:
 
     require_dim(field, dim)
     if field.dtype.kind not in "fiub":
-        raise InvalidRequestError(f"the data must be real numbers, but has dtype {field.dtype}", "invalid-request")
+        raise InvalidRequestError(f"the data must be real numbers, but has dtype {field.dtype}", "invalid_request")
     field = field.transpose(dim, ...)
     coordinates = {}
     for name, coordinate in field.coords.items():
@@ -150,7 +150,7 @@ def eof_labels(members: Sequence[Any], dim: Hashable) -> Callable[[Any], Any]:
         detail = (
             f"the data has a dimension or coordinate `{min(clashes, default='mode')}`, and the result needs that name"
         )
-        raise InvalidRequestError(detail, "invalid-request", ["use rename()"])
+        raise InvalidRequestError(detail, "invalid_request", ["use rename()"])
     joined = joined.drop_vars(_RESULT_NAMES, errors="ignore")
 
     def label(result: Any) -> Any:

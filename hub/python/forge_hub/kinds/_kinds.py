@@ -190,13 +190,13 @@ def matmul(transport: Transport, a: Any, b: Any, fields: Mapping[str, Any]) -> B
     operations: dict[tuple[int, ...], str] = {(2, 2): "gemm", (2, 1): "gemv", (3, 3): "gemm_batched"}
     if ranks not in operations:
         fix = "multiply a matrix by a matrix or a vector, or two stacks of matrices"
-        raise InvalidRequestError(f"cannot multiply a {ranks[0]}-D by a {ranks[1]}-D array", "invalid-request", [fix])
+        raise InvalidRequestError(f"cannot multiply a {ranks[0]}-D by a {ranks[1]}-D array", "invalid_request", [fix])
     left, right = getattr(a, "shape", None), getattr(b, "shape", None)
     is_transposed = fields.get("transA") or fields.get("transB")
     if left and right and not is_transposed and left[-1] != right[-2:][0]:
         # The hub would find this only after the upload.
         detail = f"cannot multiply the shapes {left} and {right}: the inner dimensions differ"
-        raise InvalidRequestError(detail, "invalid-request")
+        raise InvalidRequestError(detail, "invalid_request")
     return BuiltinJob(transport, *submit(transport, "blas", {"op": operations[ranks], "A": a, "B": b, **fields}))
 
 

@@ -18,7 +18,7 @@ _SHOWN_MAX = 5
 
 def misaligned(detail: str, remedy: str) -> InvalidRequestError:
     """Return the error for labels that cannot be matched."""
-    return InvalidRequestError(detail, "invalid-request", [f"{remedy}, or pass NumPy arrays to match by position"])
+    return InvalidRequestError(detail, "invalid_request", [f"{remedy}, or pass NumPy arrays to match by position"])
 
 
 def of(value: Any) -> list[Any]:
@@ -115,7 +115,7 @@ def align(arguments: dict[str, Any], subscripts: Mapping[str, Sequence[Hashable]
         labels = of(value) or [None] * len(axes)
         if len(labels) != len(axes):
             detail = f"`{name}` must be {len(axes)}-D, but this {type(value).__name__} is {len(labels)}-D"
-            raise InvalidRequestError(detail, "invalid-request")
+            raise InvalidRequestError(detail, "invalid_request")
         for at, (axis, own) in enumerate(zip(axes, labels, strict=True)):
             place = f"the {('rows', 'columns')[at]} of `{name}`" if len(axes) == 2 else f"`{name}`"
             if own is None:

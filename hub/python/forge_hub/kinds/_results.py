@@ -157,7 +157,7 @@ class Video:
         if path.suffix[1:].lower() not in ("", self.container, _OTHER_EXTENSIONS.get(self.container)):
             detail = f"cannot save a video whose container is {self.container} with the extension `{path.suffix}`"
             fix = f"save it as `{path.stem}.{self.container}`, or submit the job with another `container`"
-            raise InvalidRequestError(detail, "invalid-request", [fix])
+            raise InvalidRequestError(detail, "invalid_request", [fix])
         digest = self.document["output"]["digest"]
         _blobs.save(self._transport, f"/v1/blobs/{digest}", digest, path)
         return path

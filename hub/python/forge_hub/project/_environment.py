@@ -135,7 +135,7 @@ def capture(
             try:
                 found = search.environment(names, inputs)
             except OSError as error:
-                raise InvalidRequestError(f"cannot ship a local module: {error}", "modules-unreadable") from error
+                raise InvalidRequestError(f"cannot ship a local module: {error}", "modules_unreadable") from error
             if known is None or known != found:
                 known = found
             watch = search.watch

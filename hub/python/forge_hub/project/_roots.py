@@ -117,7 +117,7 @@ def declared_dependencies(root: str, watch: Watch) -> list[str]:
     except (tomllib.TOMLDecodeError, AttributeError, TypeError) as error:
         fix = "correct it, or use `hub.options(packages=False)`"
         raise InvalidRequestError(
-            f"cannot read the dependencies in {path}: {error}", "invalid-request", [fix]
+            f"cannot read the dependencies in {path}: {error}", "invalid_request", [fix]
         ) from error
     # An editable install knows what a `setup.py` declares.
     found += [each.name for each in installed().by_name.values() if each.project == Path(root)]

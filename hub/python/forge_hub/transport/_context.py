@@ -71,5 +71,5 @@ def _saved(name: str | None) -> dict[str, Any]:
     contexts: dict[str, dict[str, Any]] = file.get("contexts", {})
     if name is not None and name not in contexts:
         fix = f"available contexts: {', '.join(contexts)}" if contexts else "pass `url=` and `key=` instead"
-        raise NotFoundError(f"context `{name}` not found", "not-found", [fix])
+        raise NotFoundError(f"context `{name}` not found", "not_found", [fix])
     return contexts.get(name or file.get("current", ""), {})

@@ -57,7 +57,7 @@ STORE_PAUSE_SECONDS = 600.0
 CONNECTIONS_MAX = 32
 PAGE_ITEMS_MAX = 500
 #: Errors that concern the node's own state, such as a partial upload, so that another node would not help.
-_SAME_NODE_CODES = ("rate-limited", "offset-mismatch")
+_SAME_NODE_CODES = ("rate_limited", "offset_mismatch")
 #: The paths at which a POST creates a job.
 _SUBMISSION_PATH = re.compile(r"/v1/jobs(/\w+/(retry|recheck))?")
 #: Keepalive probes detect a dead connection even while the response to a large upload may take hours.

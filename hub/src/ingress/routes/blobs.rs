@@ -47,7 +47,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 
 /// Deletes an uploaded blob.
 ///
-/// Fails with `invalid-transition` while an unfinished job uses the blob, or if it belongs to a job as an output or an implicit upload.
+/// Fails with `invalid_transition` while an unfinished job uses the blob, or if it belongs to a job as an output or an implicit upload.
 #[utoipa::path(delete, path = "/v1/blobs/{digest}", operation_id = "deleteBlob", tag = "blobs",
     params(("digest" = String, Path)), responses((status = 204, description = "The blob was deleted")),
     security(("key" = ["delete-blobs"])))]

@@ -201,7 +201,7 @@ impl Resolver<'_> {
             }
             Some(_) => {
                 let detail = format!("{id} has not finished, and a spec's files are validated when it is submitted");
-                return reject("not-finished", detail, Remedy::WaitFor(id));
+                return reject("not_finished", detail, Remedy::WaitFor(id));
             }
             None => {}
         }

@@ -39,7 +39,7 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 
 /// Deletes the jobs of a group, with their results and output files.
 ///
-/// One request deletes up to 1,000 jobs, so repeat it until it is `complete`. Fails with `invalid-transition`, and deletes
+/// One request deletes up to 1,000 jobs, so repeat it until it is `complete`. Fails with `invalid_transition`, and deletes
 /// nothing, while one of them is active or another job depends on it.
 #[utoipa::path(delete, path = "/v1/groups/{id}", operation_id = "deleteGroup", tag = "jobs", params(("id" = String, Path)),
     responses((status = 200, body = GroupChange)), security(("key" = ["change-jobs"])))]

@@ -67,7 +67,7 @@ pub async fn close(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
 
 /// Restarts the idle timeout of a job that is open for more tasks.
 ///
-/// Fails with `invalid-transition` once the job has been closed.
+/// Fails with `invalid_transition` once the job has been closed.
 #[utoipa::path(post, path = "/v1/jobs/{id}/keepalive", operation_id = "keepJobAlive", tag = "jobs", params(("id" = String, Path)),
     responses((status = 204, description = "The job is still open")), security(("key" = ["add-tasks"])))]
 pub async fn keep_alive(request: ApiRequest, Path(id): Path<String>) -> ApiResult {

@@ -15,7 +15,7 @@ pub(super) const SETTLE_TIMEOUT: DurationMs = DurationMs(5000);
 /// Deletes a finished job with its result and its output files.
 ///
 /// An output stays if it was also uploaded, or while another job holds it. The job's inputs and its ledger entries are
-/// kept. Fails with `invalid-transition` while the job is unfinished.
+/// kept. Fails with `invalid_transition` while the job is unfinished.
 #[utoipa::path(delete, path = "/v1/jobs/{id}", operation_id = "deleteJob", tag = "jobs", params(("id" = String, Path)),
     responses((status = 204, description = "The job was deleted")), security(("key" = ["change-jobs"])))]
 pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {

@@ -82,7 +82,7 @@ pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 
 /// Deletes a project with its jobs, blobs and API keys.
 ///
-/// Its available credits return to `equity:issued`. Fails with `invalid-transition` while it has unfinished jobs, or a live
+/// Its available credits return to `equity:issued`. Fails with `invalid_transition` while it has unfinished jobs, or a live
 /// key with `cluster:admin`.
 #[utoipa::path(delete, path = "/v1/projects/{id}", operation_id = "deleteProject", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name")), responses((status = 204, description = "The project was deleted")),

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 fn sample(with_cluster: bool) -> String {
     let metrics = Metrics::default();
     metrics.record_response("/v1/jobs", "GET", 200, Some(Duration::from_millis(2)));
-    metrics.record_error("not-found");
+    metrics.record_error("not_found");
     let state = RoleState::Leader { last_index_at_election: 1, since: Instant::now() };
     let peer = PeerStatus {
         node: NodeId(2),

@@ -97,7 +97,7 @@ fn check_spec(adapter: &dyn Adapter, spec: &[u8], inputs: &[Digest], shard_cells
         Rejection::invalid("/spec", "too_large_inline", "the spec exceeds 64 KiB")
     })?;
     let parsed = serde_json::from_slice(spec)
-        .map_err(|_| Rejection::invalid("/spec", "invalid-request", "the spec is not valid JSON"))?;
+        .map_err(|_| Rejection::invalid("/spec", "invalid_request", "the spec is not valid JSON"))?;
     let checked = adapter.check_spec(&parsed, shard_cells);
     let checked = checked.map_err(|faults| Rejection::Invalid(faults.into_iter().map(Into::into).collect()))?;
     ensure(checked.spec == spec && checked.inputs == inputs, || {

@@ -67,7 +67,7 @@ pub fn admit(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted
             let pointer = format!("/after/{position}/folder");
             Rejection::Invalid(alloc::vec![FieldFault {
                 pointer,
-                code: "not-supported".into(),
+                code: "not_supported".into(),
                 detail,
                 fix: Some(fix)
             }])

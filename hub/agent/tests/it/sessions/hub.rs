@@ -87,7 +87,7 @@ async fn used_token_works_only_for_the_same_key() {
     std::fs::remove_file(first.path().join("agent.toml")).expect("simulate a lost response");
     assert_eq!(hub.fleet.enrol(&token, first.path()).await.expect("enrol"), enrolled);
     let rejected = hub.fleet.enrol(&token, second.path()).await.expect_err("the token is spent");
-    assert_eq!(rejected.code(), Some("enrolment-spent"));
+    assert_eq!(rejected.code(), Some("enrolment_spent"));
     hub.stop().await;
 }
 

@@ -452,7 +452,7 @@ async fn used_token_is_rejected() {
     let data = folder.path().join("new");
     let fleet = Fleet::default();
     let (response, ()) = tokio::join!(fleet.enrol(&token, &data), rejection);
-    assert_eq!(response.expect_err("rejected").code(), Some("enrolment-spent"));
+    assert_eq!(response.expect_err("rejected").code(), Some("enrolment_spent"));
     assert!(!data.exists(), "a rejected enrolment left files behind");
 }
 

@@ -148,7 +148,7 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
     if code == 0 && relays.first().is_some_and(is_damaged) && !std::io::stdout().is_terminal() {
         let detail = format!("{id} succeeded, but its stdout was not relayed exactly");
         return Err(
-            Failure::new(RUN_FAILED, "incomplete-output", detail).with_fix("keep all of it with `--stdout FILE`")
+            Failure::new(RUN_FAILED, "incomplete_output", detail).with_fix("keep all of it with `--stdout FILE`")
         );
     }
     Ok(code)

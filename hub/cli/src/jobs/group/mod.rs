@@ -73,7 +73,7 @@ pub async fn wait(session: &Session, id: &str, save_to: Option<&Path>) -> Comman
     table::print(format, &group, &group);
     if let active @ 1.. = group.active_count() {
         let detail = format!("timed out with {active} of {} still active", counted(group.rows.len() as u64, "job"));
-        return Err(Failure::new(TIMED_OUT, "wait-timed-out", detail));
+        return Err(Failure::new(TIMED_OUT, "wait_timed_out", detail));
     }
     if let Some(directory) = save_to {
         let count = save::results::group(session, &group, directory).await?.len() as u64;

@@ -358,7 +358,7 @@ impl Save {
             true => "submit the job again to recreate its lost files".into(),
             false => format!("save to an empty folder with `forge job result {job} --save DIR`"),
         };
-        Err(Failure::new(OTHER, "not-saved", detail).with_fix(fix))
+        Err(Failure::new(OTHER, "not_saved", detail).with_fix(fix))
     }
 }
 

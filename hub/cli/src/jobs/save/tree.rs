@@ -53,7 +53,7 @@ impl Save {
     pub fn finish_tree(&self) -> Result<(), Failure> {
         match self.tally().skipped {
             0 => Ok(()),
-            count => Err(Failure::new(OTHER, "not-saved", format!("{} could not be saved", counted(count, "file")))),
+            count => Err(Failure::new(OTHER, "not_saved", format!("{} could not be saved", counted(count, "file")))),
         }
     }
 }

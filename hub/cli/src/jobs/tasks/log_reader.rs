@@ -77,7 +77,7 @@ impl LogReader {
     pub async fn next(&mut self, client: &Client) -> Result<Part, Failure> {
         let query = [("offset", Some(self.offset.to_string())), ("attempt", self.attempt.map(|n| n.to_string()))];
         let chunk: LogChunk = client.json(Request::get(path(&self.path, &query))).await?;
-        let malformed = || Failure::new(OTHER, "invalid-response", "invalid response from the hub: malformed log");
+        let malformed = || Failure::new(OTHER, "invalid_response", "invalid response from the hub: malformed log");
         let bytes = chunk.bytes().ok_or_else(malformed)?;
         // Without progress, asking again at once would be a busy loop.
         let has_more = chunk.has_more() && (!bytes.is_empty() || chunk.omitted_bytes > 0);

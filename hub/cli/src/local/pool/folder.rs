@@ -32,7 +32,7 @@ impl Folder {
             Ok(()) => {}
             Err(TryLockError::Error(error)) => tracing::warn!(%error, "cannot check that this pool runs only once"),
             Err(TryLockError::WouldBlock) => {
-                return Err(Failure::new(CONFLICT, "pool-running", "another process is running this pool")
+                return Err(Failure::new(CONFLICT, "pool_running", "another process is running this pool")
                     .with_fix("stop that one first, or add a second pool with `--name NAME`"));
             }
         }

@@ -90,14 +90,14 @@ impl Service {
             let status = property("StatusText=").filter(|status| !status.is_empty());
             let reason = output::join(status, "", |status| format!(": {status}"));
             if property("SubState=") != Some("running") {
-                return Err(Failure::new(OTHER, "service-failed", format!("{name} failed to start{reason}")));
+                return Err(Failure::new(OTHER, "service_failed", format!("{name} failed to start{reason}")));
             }
             if status == Some(systemd::READY) {
                 return Ok(());
             }
             if Instant::now() > deadline {
                 let detail = format!("{name} is installed and keeps trying, but is not ready yet{reason}");
-                return Err(Failure::new(UNAVAILABLE, "service-not-ready", detail));
+                return Err(Failure::new(UNAVAILABLE, "service_not_ready", detail));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -129,7 +129,7 @@ pub fn installed() -> Vec<(PathBuf, PathBuf)> {
 /// Fails without systemd, or if only an administrator may allow that.
 pub fn enable_linger() -> Result<(), Failure> {
     if !Path::new("/run/systemd/system").exists() {
-        return Err(Failure::new(OTHER, "no-systemd", "cannot install a service: this machine does not run systemd")
+        return Err(Failure::new(OTHER, "no_systemd", "cannot install a service: this machine does not run systemd")
             .with_fix(
                 "have its own service manager, or tmux, run `forge hub start`, `forge agent run` or `forge pool run`",
             ));
@@ -141,7 +141,7 @@ pub fn enable_linger() -> Result<(), Failure> {
     }
     run(Command::new("loginctl").args(["--no-ask-password", "enable-linger", &uid])).map_err(|error| {
         let user = std::env::var("USER").unwrap_or(uid);
-        Failure::new(OTHER, "no-linger", format!("a service would stop when you log out: {error:#}"))
+        Failure::new(OTHER, "no_linger", format!("a service would stop when you log out: {error:#}"))
             .with_fix(format!("have an administrator run `sudo loginctl enable-linger {user}`, and try again"))
     })?;
     Ok(())

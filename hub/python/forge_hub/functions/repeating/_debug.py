@@ -53,7 +53,7 @@ def _row(job: PythonJob[Any], task: int | None) -> Any:
         return job._transport.json("GET", f"{job._path}/tasks/{task}")
     for row in job._transport.items(f"{job._path}/tasks", {"state": "failed", "limit": 1}):
         return row
-    raise NotFoundError(f"no call of job {job.id} has failed", "not-found", ["name a call, as in `debug(0)`"])
+    raise NotFoundError(f"no call of job {job.id} has failed", "not_found", ["name a call, as in `debug(0)`"])
 
 
 def _run(spec: StoredSpec, item: Any, step: bool) -> Any:

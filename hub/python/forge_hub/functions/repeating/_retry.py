@@ -37,9 +37,9 @@ def retry(job: PythonJob[Any], function: Callable[..., Any] | None, options: Map
         job._transport.request("GET", job._path, wait=CLOSING_SECONDS)
     if job.status().get("open") and not job.done():
         fix = "shut down its executor, or call `close()` on the job; then retry it"
-        raise ConflictError(f"job {job.id} is still open for more calls", "invalid-transition", [fix])
+        raise ConflictError(f"job {job.id} is still open for more calls", "invalid_transition", [fix])
     if job.wait().state == "succeeded":
-        raise ConflictError(f"all calls of job {job.id} have succeeded", "invalid-transition")
+        raise ConflictError(f"all calls of job {job.id} have succeeded", "invalid_transition")
     with tempfile.TemporaryDirectory(prefix="forge-retry-") as folder:
         attempt = _Retry(job, StoredJob(job, Path(folder)), function, dict(options))
         try:
@@ -180,7 +180,7 @@ class _Retry:
         if self._is_mixed and name_of(self._corrected) not in names:
             detail = f"the calls that failed have several functions: {', '.join(sorted(names)):.200}"
             fix = "give the corrected function the name of the one that it replaces"
-            raise InvalidRequestError(detail, "invalid-request", [fix])
+            raise InvalidRequestError(detail, "invalid_request", [fix])
 
     def _replace(self, function: Any) -> Any:
         if self._corrected is not None and (not self._is_mixed or name_of(function) == name_of(self._corrected)):
