@@ -12,7 +12,7 @@ import sys
 DATA = pathlib.Path(__file__).parent.parent / "oracles" / "data"
 CLIENT = ["jobs:read", "jobs:write", "blobs", "ledger:read"]
 # Spot-checks every result.
-CHECKED = {"mode": "adaptive", "assurance": "critical"}
+CHECKED = {"mode": "critical"}
 # A parameter study in which one task exits with an error and one sleeps beyond its time limit.
 STUDY = """case {method}.{n} in newton.3) echo 'ValueError: <b>singular</b> matrix' >&2; exit 3;; secant.7) sleep 60;; esac
 echo 'fitting {method}'; echo {n} > fit.txt; m={method}; echo '{"loss": '$((${#m} * 100 / {n} - {task}))', "note": "ok"}'"""

@@ -41,7 +41,7 @@ request! {
         shard_cells: Option<u64> = optional(Type::Integer(1..=u64::MAX)),
         /// Constraints on the agents that may run the job.
         requirements: Option<RequirementsRequest> = optional(RequirementsRequest::describe()),
-        /// How results are verified. Defaults to adaptive verification with standard assurance.
+        /// How results are verified. Defaults to `standard`.
         verify: Option<VerifyRequest> = optional(VerifyRequest::describe()),
         /// Limits on cost, time and retries.
         limits: Option<BTreeMap<JobLimit, Value>> = optional(Type::Object(limit_fields())),
@@ -66,10 +66,11 @@ request! {
         /// Recompute nothing.
         None = "none"
         /// Spot-check results according to each agent's trust level.
-        Adaptive = "adaptive" {
-            /// Higher levels check more results.
-            assurance: Option<String> = with_default(Type::Enum(&["standard", "high", "critical"]), "standard"),
-        }
+        Standard = "standard"
+        /// Spot-check at least 20% of the results.
+        High = "high"
+        /// Have a second provider recompute every result.
+        Critical = "critical"
         /// Recompute a random sample of the results.
         Redundant = "redundant" {
             /// Percentage of results to recompute.
@@ -166,9 +167,9 @@ impl From<VerifyRequest> for Verify {
     fn from(request: VerifyRequest) -> Verify {
         match request {
             VerifyRequest::None => Verify::None,
-            VerifyRequest::Adaptive { assurance } => Verify::Adaptive {
-                assurance: serde_json::from_value(filled(assurance).into()).expect("the level passed validation"),
-            },
+            VerifyRequest::Standard => Verify::Standard,
+            VerifyRequest::High => Verify::High,
+            VerifyRequest::Critical => Verify::Critical,
             VerifyRequest::Redundant { percent } => Verify::Redundant { percent },
             VerifyRequest::Quorum { copies, agree } => Verify::Quorum { copies, agree: agree.unwrap_or(copies) },
         }

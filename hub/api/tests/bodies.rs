@@ -6,9 +6,7 @@ use forge_contract::adapter::{
     Accumulator, Adapter, Adapters, Blobs, CheckedSpec, Fault, JobProgress, Plan, PlanHints, Reducer, SpecFault,
 };
 use forge_contract::{FieldFault, Rejection};
-use forge_event::{
-    Assurance, Credits, FailureCode, JobId, KeyId, Limits, ProjectId, Scope, ShardIndex, Timestamp, Verify,
-};
+use forge_event::{Credits, FailureCode, JobId, KeyId, Limits, ProjectId, Scope, ShardIndex, Timestamp, Verify};
 use serde_json::{Value, json};
 
 /// An adapter whose spec is `{"shards": n}`.
@@ -95,7 +93,7 @@ fn full_submission_round_trips() {
     let submission = read(json!({
         "kind": "null", "name": "call", "spec": {"shards": 1}, "shard_cells": null,
         "requirements": {"cpu_class": "avx2", "gpu": null, "memory_bytes": 0, "regions": ["us", "eu", "eu"], "software": []},
-        "verify": {"mode": "adaptive", "assurance": "standard"},
+        "verify": {"mode": "standard"},
         "limits": {"max_credits": "25.000000", "deadline": "300s", "agent_retries": 4},
         "priority": 9, "labels": {"team": "ocean", "area": "north"}, "expect_plan": "blake3:41c7", "allow_wait": true
     }));
@@ -105,7 +103,7 @@ fn full_submission_round_trips() {
     assert_eq!(fact.limits.deadline_ms(), Some(300_000));
     assert_eq!(fact.limits.max_credits(), Some(Credits(25_000_000)));
     assert_eq!(fact.labels[0].0, "area");
-    assert_eq!(fact.verify, Some(Verify::Adaptive { assurance: Assurance::Standard }));
+    assert_eq!(fact.verify, Some(Verify::Standard));
     assert_eq!(submission.expect_plan.as_deref(), Some("41c7"));
     let again = read(submit::request_of(&fact).into()).expect("the echoed request is valid");
     assert_eq!(again.fact, fact);

@@ -36,20 +36,20 @@ impl Requirements {
     }
 }
 
-named! {
-    pub enum Assurance {
-        Standard = "standard",
-        High = "high",
-        Critical = "critical",
-    }
-}
-
 /// The verification mode that the client requested.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum Verify {
+    /// The job does not wait for spot checks.
     None,
-    Adaptive { assurance: Assurance },
+    /// Spot checks at the cluster's rate, and more often for agents that are not yet trusted.
+    Standard,
+    /// Like `Standard`, at a higher rate that the client pays for.
+    High,
+    /// A second provider recomputes every result.
+    Critical,
+    /// A fixed percentage of the results is recomputed.
     Redundant { percent: u8 },
+    /// `copies` providers compute each shard, and `agree` of their results must match.
     Quorum { copies: u8, agree: u8 },
 }
 

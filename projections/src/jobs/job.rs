@@ -11,9 +11,8 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, Assurance, Clocks, Credits, Digest, DurationMs, EffectId, Elapsed, EventIndex, Failure, JobChange, JobId,
-    JobLimit, JobSubmitted, KeyId, NodeId, ProjectId, RequestOrigin, Reuse, Run, ShardIndex, Timestamp, TransferId,
-    Verify,
+    AgentId, Clocks, Credits, Digest, DurationMs, EffectId, Elapsed, EventIndex, Failure, JobChange, JobId, JobLimit,
+    JobSubmitted, KeyId, NodeId, ProjectId, RequestOrigin, Reuse, Run, ShardIndex, Timestamp, TransferId, Verify,
 };
 use serde::{Deserialize, Serialize};
 
@@ -374,10 +373,7 @@ impl Job {
 
     /// Returns whether every result has to be confirmed, however long that takes.
     pub(crate) fn is_critical(&self) -> bool {
-        matches!(
-            self.submitted.verify,
-            Some(Verify::Quorum { .. } | Verify::Adaptive { assurance: Assurance::Critical })
-        )
+        matches!(self.submitted.verify, Some(Verify::Quorum { .. } | Verify::Critical))
     }
 
     /// Returns whether the job's next agent will determine its software builds, because nothing has been computed yet.

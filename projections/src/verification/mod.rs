@@ -19,9 +19,7 @@ use crate::agents::Agent;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::jobs::Job;
-use forge_event::{
-    AgentId, Assurance, EventIndex, JobId, TrustLevel, VerificationChanged, VerificationSetting, Verify,
-};
+use forge_event::{AgentId, EventIndex, JobId, TrustLevel, VerificationChanged, VerificationSetting, Verify};
 use serde::{Deserialize, Serialize};
 
 /// The spot check rate of a job with high assurance. It is part of the job's price, so it is not a setting.
@@ -35,9 +33,9 @@ const WATCHED_FOR: u32 = 40;
 /// verification budget pays for the standard ones.
 pub fn ordered_checks_percent(verify: Option<Verify>) -> u32 {
     match verify {
-        None | Some(Verify::None | Verify::Adaptive { assurance: Assurance::Standard }) => 0,
-        Some(Verify::Adaptive { assurance: Assurance::High }) => HIGH_PERCENT,
-        Some(Verify::Adaptive { assurance: Assurance::Critical }) => 100,
+        None | Some(Verify::None | Verify::Standard) => 0,
+        Some(Verify::High) => HIGH_PERCENT,
+        Some(Verify::Critical) => 100,
         Some(Verify::Redundant { percent }) => percent.into(),
         Some(Verify::Quorum { copies, .. }) => 100 * u32::from(copies - 1),
     }
@@ -53,7 +51,7 @@ pub fn quoted_checks_percent(verify: Option<Verify>, reliance: Reliance) -> u32 
 pub(crate) fn providers_needed(verify: Option<Verify>) -> Option<u8> {
     match verify? {
         Verify::Quorum { copies, .. } => Some(copies),
-        Verify::Adaptive { assurance: Assurance::Critical } => Some(2),
+        Verify::Critical => Some(2),
         _ => None,
     }
 }
@@ -112,9 +110,11 @@ impl Verification {
         let standard = self.setting(setting);
         let ordered = ordered_checks_percent(verify);
         match verify {
-            None | Some(Verify::Adaptive { assurance: Assurance::Standard }) => standard,
+            None | Some(Verify::Standard) => standard,
             // A client that pays for more checks gets more, even if the operator has raised the standard rate.
-            Some(Verify::Adaptive { .. }) => (ordered + standard.saturating_sub(setting.default_value())).min(100),
+            Some(Verify::High | Verify::Critical) => {
+                (ordered + standard.saturating_sub(setting.default_value())).min(100)
+            }
             Some(_) => ordered,
         }
     }
@@ -125,7 +125,7 @@ impl Verification {
         let reputation = &self.trust[id];
         let ordered = ordered_checks_percent(verify);
         let wanted = self.checks_percent(verify).min(100);
-        let is_adaptive = matches!(verify, None | Some(Verify::Adaptive { .. }));
+        let is_adaptive = matches!(verify, None | Some(Verify::Standard | Verify::High | Verify::Critical));
         // A provider's agents tend to be wrong together, and one that rarely lies can pass the few checks of quarantine.
         let is_watched =
             !agent.anchor && self.trust.strikes(agent.provider) > 0 && reputation.confirmed_in_row < WATCHED_FOR;

@@ -2,7 +2,7 @@
 
 use crate::jobs::Job;
 use alloc::string::String;
-use forge_event::{Assurance, Verify};
+use forge_event::Verify;
 use serde::{Deserialize, Serialize};
 
 /// Both counts are halved when they reach this many checks, so that old checks fade out.
@@ -63,16 +63,16 @@ impl JobChecks {
             return ("none", "1".into());
         }
         let assurance = match verify {
-            _ if self.missed_count > 0 => Assurance::Standard,
-            Some(Verify::Adaptive { assurance }) => assurance,
-            Some(Verify::Quorum { .. }) => Assurance::Critical,
-            None | Some(Verify::None | Verify::Redundant { .. }) => Assurance::Standard,
+            _ if self.missed_count > 0 => "standard",
+            Some(Verify::High) => "high",
+            Some(Verify::Critical | Verify::Quorum { .. }) => "critical",
+            None | Some(Verify::None | Verify::Standard | Verify::Redundant { .. }) => "standard",
         };
         let missed_ppm = (self.missed_count * 1_000_000).div_ceil((self.missed_count + self.confirmed_count).max(1));
         let bound = match self.recent.wrong_ppm_max() + missed_ppm {
             1_000_000.. => "1".into(),
             ppm => alloc::format!("0.{ppm:06}").trim_end_matches('0').into(),
         };
-        (assurance.name(), bound)
+        (assurance, bound)
     }
 }

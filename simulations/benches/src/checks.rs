@@ -35,7 +35,7 @@ pub async fn run(options: &Checks, dir: &Path) -> Result<Value> {
         let request = json!({"kind": "null", "spec": {"shards": options.shards}, "verify": verify});
         anyhow::Ok(cluster.run_job(request).await?.as_secs_f64())
     };
-    let standard = || json!({"mode": "adaptive", "assurance": "standard"});
+    let standard = || json!({"mode": "standard"});
     for _ in 0..WARM_UPS {
         seconds(standard()).await?;
     }

@@ -18,8 +18,8 @@ use crate::rng::SimRng;
 use crate::trace::{Kind, Trace};
 use forge_adapters::Registry;
 use forge_event::{
-    Assurance, CreditIssued, Credits, Event, EventIndex, Fact, JobCancelRequested, JobChange, JobChanged, JobGroup,
-    JobId, JobLimit, JobSubmitted, KeyId, Limits, PricesChanged, RequestOrigin, UserId, Verify,
+    CreditIssued, Credits, Event, EventIndex, Fact, JobCancelRequested, JobChange, JobChanged, JobGroup, JobId,
+    JobLimit, JobSubmitted, KeyId, Limits, PricesChanged, RequestOrigin, UserId, Verify,
 };
 use forge_projections::adapter::Adapters;
 use forge_projections::genesis::{ADMIN_KEY, PROJECT};
@@ -183,7 +183,7 @@ impl Client {
         job.group = number.is_multiple_of(2).then(|| JobGroup { owner, name: format!("group {}", self.number) });
         job.priority = rng.below(10) as u8;
         job.verify = match number % 8 {
-            3 => Some(Verify::Adaptive { assurance: Assurance::High }),
+            3 => Some(Verify::High),
             7 => Some(Verify::Redundant { percent: 50 }),
             _ => None,
         };

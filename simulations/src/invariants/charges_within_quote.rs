@@ -6,7 +6,7 @@
 use super::{Invariant, Observation, ensure};
 use crate::payments::Payments;
 use forge_adapters::Registry;
-use forge_event::{Assurance, Event, EventIndex, JobId, JobSubmitted, StagePlanned, StagesCompared, Verify};
+use forge_event::{Event, EventIndex, JobId, JobSubmitted, StagePlanned, StagesCompared, Verify};
 use forge_projections::adapter::{Adapters, Plan};
 use forge_projections::ledger::Price;
 use std::collections::BTreeMap;
@@ -33,9 +33,9 @@ impl Quote {
         let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
         // As documented in the job reference.
         let percent = match *verify {
-            None | Some(Verify::None | Verify::Adaptive { assurance: Assurance::Standard }) => 100,
-            Some(Verify::Adaptive { assurance: Assurance::High }) => 120,
-            Some(Verify::Adaptive { assurance: Assurance::Critical }) => 200,
+            None | Some(Verify::None | Verify::Standard) => 100,
+            Some(Verify::High) => 120,
+            Some(Verify::Critical) => 200,
             Some(Verify::Redundant { percent }) => 100 + u128::from(percent),
             Some(Verify::Quorum { copies, .. }) => 100 * u128::from(copies),
         };

@@ -65,7 +65,7 @@ async fn payout_is_requested_then_confirmed() {
     cluster.start_agents(2, 2).await;
     let client = cluster.client();
     let mut body = call_option_job(4_000, json!(200));
-    body["verify"] = json!({"mode": "adaptive", "assurance": "critical"});
+    body["verify"] = json!({"mode": "critical"});
     // Earnings are released once two later results have been confirmed, and spot checks are drawn at random.
     let mut seeds = 1..=20;
     let provider = loop {

@@ -65,7 +65,7 @@ async fn earn(cluster: &LocalCluster, provider: &str) {
     let operator = cluster.client();
     // Earnings are held until the anchor has confirmed later results.
     let mut job = call_option_job(40_000, json!(2_000));
-    job["verify"] = json!({"mode": "adaptive", "assurance": "critical"});
+    job["verify"] = json!({"mode": "critical"});
     let has_earned = async || {
         Job::submit(&operator, job.clone()).await.result(&operator).await;
         let payable = operator.get(&format!("/v1/providers/{provider}")).await.text("payable");

@@ -82,7 +82,7 @@ async fn only_operators_see_spot_checks() {
     let agent = start_agent(&enrol_untrusted(&mut cluster).await).await;
     let operator = cluster.client();
     let client = operator.with_key(&cluster.key(PROJECT, &["jobs:read"]).await);
-    let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "adaptive", "assurance": "high"}});
+    let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "high"}});
     let job = Job::submit(&operator, job).await;
     let events = format!("/v1/jobs/{}/events?type=spot_check.*", job.id);
     let selected =
@@ -156,9 +156,9 @@ async fn spot_check_rate_follows_the_setting() {
 async fn critical_job_requires_two_providers() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
-    let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "adaptive", "assurance": "critical"}});
+    let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "critical"}});
     let rejected = cluster.client().post("/v1/jobs", job.clone()).await.is(422);
-    assert_eq!(rejected.json()["errors"][0]["pointer"], "#/verify/assurance");
+    assert_eq!(rejected.json()["errors"][0]["pointer"], "#/verify/mode");
     cluster.start_agents(1, 1).await;
     cluster.client().post("/v1/jobs", job).await.is(201);
 }

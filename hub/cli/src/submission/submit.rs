@@ -169,10 +169,9 @@ fn verify(text: &str) -> Result<VerifyRequest, Failure> {
     let number = |text: &str| text.parse::<u8>().map_err(|_| invalid());
     Ok(match text.split(':').collect::<Vec<_>>()[..] {
         ["none"] => VerifyRequest::None,
-        ["adaptive"] => VerifyRequest::Adaptive { assurance: None },
-        [level @ ("standard" | "high" | "critical")] | ["adaptive", level] => {
-            VerifyRequest::Adaptive { assurance: Some(level.into()) }
-        }
+        ["standard"] => VerifyRequest::Standard,
+        ["high"] => VerifyRequest::High,
+        ["critical"] => VerifyRequest::Critical,
         ["redundant", percent] => VerifyRequest::Redundant { percent: number(percent)? },
         ["quorum", copies] => VerifyRequest::Quorum { copies: number(copies)?, agree: None },
         ["quorum", copies, agree] => VerifyRequest::Quorum { copies: number(copies)?, agree: Some(number(agree)?) },
@@ -241,13 +240,13 @@ mod tests {
         assert_eq!(body("forge submit null shards=1e3"), json!({"kind": "null", "spec": {"shards": 1000}}));
         let whole = body(
             "forge submit monte_carlo model=pi samples=1e6 seed=7 --name x --label team=ocean --priority 9 --deadline 300s \
-             --max-credits 25 --region eu --shard-cells 64 --verify adaptive:high --allow-wait",
+             --max-credits 25 --region eu --shard-cells 64 --verify high --allow-wait",
         );
         assert_eq!(
             whole,
             json!({"kind": "monte_carlo", "spec": {"model": "pi", "samples": 1_000_000, "seed": 7}, "name": "x", "priority": 9,
                 "shard_cells": 64, "allow_wait": true, "labels": {"team": "ocean"}, "limits": {"max_credits": "25", "deadline": "300s"},
-                "requirements": {"regions": ["eu"]}, "verify": {"mode": "adaptive", "assurance": "high"}})
+                "requirements": {"regions": ["eu"]}, "verify": {"mode": "high"}})
         );
     }
 

@@ -28,8 +28,8 @@ use serde_json::json;
 /// Options of the verification menu: the JSON value of `verify`, and its label.
 const VERIFY_OPTIONS: [(&str, &str); 5] = [
     ("null", "Standard spot checks"),
-    (r#"{"mode":"adaptive","assurance":"high"}"#, "High: recompute 20%"),
-    (r#"{"mode":"adaptive","assurance":"critical"}"#, "Critical: recompute all"),
+    (r#"{"mode":"high"}"#, "High: recompute 20%"),
+    (r#"{"mode":"critical"}"#, "Critical: recompute all"),
     (r#"{"mode":"quorum","copies":3,"agree":2}"#, "Quorum: 2 of 3 must agree"),
     (r#"{"mode":"none"}"#, "None"),
 ];

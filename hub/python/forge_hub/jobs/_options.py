@@ -219,9 +219,7 @@ def _after(jobs: Any, **fields: bool) -> list[dict[str, Any]]:
 
 
 def _verify(value: str | Mapping[str, Any]) -> Mapping[str, Any]:
-    if not isinstance(value, str):
-        return dict(value)
-    return {"mode": "none"} if value == "none" else {"mode": "adaptive", "assurance": value}
+    return {"mode": value} if isinstance(value, str) else dict(value)
 
 
 def _same(value: Any) -> Any:

@@ -6,8 +6,8 @@ use crate::samples;
 use forge_event::archive::{Header, Trailer, encode_header, encode_trailer};
 use forge_event::digest::hex;
 use forge_event::{
-    AgentId, Assurance, Category, Class, Digest, Event, EventBatch, JobId, JobLimit, LeaseId, LostReason, MachineEnd,
-    Part, Purpose, RequeueReason, ResultRejection, RevokeReason, Role, Scope, archive, codec, signing,
+    AgentId, Category, Class, Digest, Event, EventBatch, JobId, JobLimit, LeaseId, LostReason, MachineEnd, Part,
+    Purpose, RequeueReason, ResultRejection, RevokeReason, Role, Scope, archive, codec, signing,
 };
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 use std::collections::BTreeMap;
@@ -125,7 +125,6 @@ fn readme_lists_the_values_of_every_enum() {
         line("Scope", Scope::ALL, Scope::name),
         line("LostReason", LostReason::ALL, LostReason::name),
         line("MachineEnd", MachineEnd::ALL, MachineEnd::name),
-        line("Assurance", Assurance::ALL, Assurance::name),
         line("JobLimit", JobLimit::ALL, JobLimit::name),
         line("Role", Role::ALL, Role::name),
         line("RequeueReason", RequeueReason::ALL, RequeueReason::name),

@@ -4,8 +4,8 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use forge_event::{
-    Assurance, Credits, Dependency, JobChange, JobLimit, JobSubmitted, LimitUnit, Limits, Recheck, Requirements,
-    TaskCheckpoint, Verify,
+    Credits, Dependency, JobChange, JobLimit, JobSubmitted, LimitUnit, Limits, Recheck, Requirements, TaskCheckpoint,
+    Verify,
 };
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
@@ -89,7 +89,9 @@ pub(super) fn changes(changes: &[JobChange]) -> BTreeMap<String, Value> {
 #[serde(tag = "mode", rename_all = "snake_case")]
 pub enum VerifyMode {
     None,
-    Adaptive { assurance: Assurance },
+    Standard,
+    High,
+    Critical,
     Redundant { percent: u8 },
     Quorum { copies: u8, agree: u8 },
 }
@@ -98,7 +100,9 @@ impl From<Verify> for VerifyMode {
     fn from(verify: Verify) -> VerifyMode {
         match verify {
             Verify::None => VerifyMode::None,
-            Verify::Adaptive { assurance } => VerifyMode::Adaptive { assurance },
+            Verify::Standard => VerifyMode::Standard,
+            Verify::High => VerifyMode::High,
+            Verify::Critical => VerifyMode::Critical,
             Verify::Redundant { percent } => VerifyMode::Redundant { percent },
             Verify::Quorum { copies, agree } => VerifyMode::Quorum { copies, agree },
         }

@@ -213,7 +213,7 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
     ensure(is_reproducible || !matches!(e.verify, Some(Verify::Redundant { .. } | Verify::Quorum { .. })), || {
         Rejection::out_of_range(
             "/verify/mode",
-            "results of this kind can differ between honest agents; use mode `adaptive`",
+            "results of this kind can differ between honest agents; use `standard`, `high` or `critical`",
         )
     })?;
     let Some(needed) = providers_needed(e.verify) else { return Ok(()) };
@@ -228,8 +228,7 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
         }
     }
     Err(Rejection::Invalid(alloc::vec![FieldFault {
-        pointer: if matches!(e.verify, Some(Verify::Quorum { .. })) { "/verify/copies" } else { "/verify/assurance" }
-            .into(),
+        pointer: if matches!(e.verify, Some(Verify::Quorum { .. })) { "/verify/copies" } else { "/verify/mode" }.into(),
         code: "out_of_range".into(),
         detail: format!(
             "this verification needs matching agents from {needed} providers, but those connected are from {}",

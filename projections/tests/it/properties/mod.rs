@@ -17,11 +17,11 @@ use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS};
 use actions::{Action, actions};
 use forge_event::{
-    AgentId, AgentLost, AgentStopping, Assurance, AttemptNumber, CreditIssued, Credits, DurationMs, EffectFailed,
-    EffectFailure, EffectId, EffectStarted, Fact, FailureCode, JobCancelRequested, JobChange, JobId, JobLimit,
-    LeaderStarted, LeaseId, LostReason, NodeId, NodeLost, PayoutConfirmed, PayoutRequested, PayoutReturned,
-    PricesChanged, ProjectId, ProviderId, Quota, QuotaSet, Rate, RetentionChanged, Runs, ShardIndex,
-    ShardReportedFailed, Term, TrustLevel, TrustLevelRequested, Verify, codec,
+    AgentId, AgentLost, AgentStopping, AttemptNumber, CreditIssued, Credits, DurationMs, EffectFailed, EffectFailure,
+    EffectId, EffectStarted, Fact, FailureCode, JobCancelRequested, JobChange, JobId, JobLimit, LeaderStarted, LeaseId,
+    LostReason, NodeId, NodeLost, PayoutConfirmed, PayoutRequested, PayoutReturned, PricesChanged, ProjectId,
+    ProviderId, Quota, QuotaSet, Rate, RetentionChanged, Runs, ShardIndex, ShardReportedFailed, Term, TrustLevel,
+    TrustLevelRequested, Verify, codec,
 };
 use forge_projections::adapter::Reducer;
 use forge_projections::explain::Explainer;
@@ -75,12 +75,11 @@ impl Driver {
                     let end = job.spec.len() - 1;
                     job.spec.splice(end.., *b",\"resumable\":true}");
                 }
-                let adaptive = |assurance| Some(Verify::Adaptive { assurance });
                 let modes = [
                     None,
                     Some(Verify::None),
-                    adaptive(Assurance::High),
-                    adaptive(Assurance::Critical),
+                    Some(Verify::High),
+                    Some(Verify::Critical),
                     Some(Verify::Redundant { percent: 40 }),
                     Some(Verify::Quorum { copies: 2, agree: 2 }),
                 ];

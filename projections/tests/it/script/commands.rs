@@ -4,14 +4,14 @@ use super::{Command, Runner, credits, milliseconds};
 use crate::harness::{Hub, fake};
 use forge_event::{
     Addresses, AgentDrained, AgentEnrolled, AgentId, AgentLink, AgentLost, AgentStopping, AgentUndrained,
-    AgentsObserved, Assurance, AttemptNumber, AttemptStatus, AttemptsObserved, Capabilities, ClusterRecovered,
-    CommandConsent, CreditIssued, CreditRevoked, Dependency, Diagnostic, Digest, DurationMs, EffectFailed,
-    EffectFailure, EnrolmentCreated, EnrolmentRevoked, Event, EventIndex, Fact, FailureCode, JobCancelRequested,
-    JobChange, JobId, JobLimit, LeaderStarted, LeaseId, LeasesRenewed, Limits, LostReason, NodeAdmitted, NodeId,
-    NodeInvited, NodeLost, Observation, PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, ProjectChanged,
-    ProjectConsentSet, ProjectId, ProviderId, Recheck, RequestOrigin, Requirements, RetentionChanged, Reuse, Run, Runs,
-    ShardReportedFailed, TasksAdded, TasksCancelRequested, TrustLevel, TrustLevelRequested, VerificationChanged,
-    VerificationSetting, Verify,
+    AgentsObserved, AttemptNumber, AttemptStatus, AttemptsObserved, Capabilities, ClusterRecovered, CommandConsent,
+    CreditIssued, CreditRevoked, Dependency, Diagnostic, Digest, DurationMs, EffectFailed, EffectFailure,
+    EnrolmentCreated, EnrolmentRevoked, Event, EventIndex, Fact, FailureCode, JobCancelRequested, JobChange, JobId,
+    JobLimit, LeaderStarted, LeaseId, LeasesRenewed, Limits, LostReason, NodeAdmitted, NodeId, NodeInvited, NodeLost,
+    Observation, PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, ProjectChanged, ProjectConsentSet, ProjectId,
+    ProviderId, Recheck, RequestOrigin, Requirements, RetentionChanged, Reuse, Run, Runs, ShardReportedFailed,
+    TasksAdded, TasksCancelRequested, TrustLevel, TrustLevelRequested, VerificationChanged, VerificationSetting,
+    Verify,
 };
 use forge_projections::adapter::TaskVerdict;
 
@@ -342,7 +342,7 @@ impl Runner {
         job.allow_wait = command.has("wait");
         job.is_open = command.has("open");
         if command.has("critical") {
-            job.verify = Some(Verify::Adaptive { assurance: Assurance::Critical });
+            job.verify = Some(Verify::Critical);
         }
         let folder = command.text("folder");
         let accepts_failure = command.has("any");

@@ -1,6 +1,6 @@
 //! Verification against dishonest and unreliable agents. The `forge-rule-simulations` binary prints the full tables.
 
-use forge_event::{Assurance, Verify};
+use forge_event::Verify;
 use forge_rule_simulations::attacks::{Kind, Outcome, Scenario, run, run_with_duplication};
 
 fn small(bad: Kind, bad_percent: usize, attack_permille: u32) -> Scenario {
@@ -32,7 +32,7 @@ fn collusion_yields_fewer_wrong_results_than_with_ten_percent_duplication() {
 
 #[test]
 fn critical_assurance_stops_all_independent_wrong_results() {
-    let verify = Some(Verify::Adaptive { assurance: Assurance::Critical });
+    let verify = Some(Verify::Critical);
     let outcome = run(Scenario { verify, ..small(Kind::Independent, 20, 200) });
     assert_jobs_finish(&outcome, "critical jobs");
     assert_eq!(outcome.wrong, 0, "{outcome:?}");

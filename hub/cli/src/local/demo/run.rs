@@ -72,7 +72,7 @@ fn job(samples: u64, shard_cells: Option<u64>) -> Value {
         "outputs": ["mean", "variance", "stderr"],
     });
     // At this level, every result of a new agent is spot-checked.
-    let verify = json!({"mode": "adaptive", "assurance": "high"});
+    let verify = json!({"mode": "high"});
     json!({"kind": "monte_carlo", "name": "european call", "spec": spec, "shard_cells": shard_cells, "verify": verify})
 }
 
