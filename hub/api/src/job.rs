@@ -100,7 +100,6 @@ pub struct JobResult {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = 0.0013127)]
     pub standard_error: Option<f64>,
-    pub version: u32,
     pub bytes: u64,
     /// Assurance level of the verification: `standard`, `high`, `critical` or `none`.
     pub assurance: String,

@@ -236,7 +236,6 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
         summary: summary.as_ref().map(ToString::to_string),
         value: summary.as_ref().and_then(|summary| summary.value),
         standard_error: summary.and_then(|summary| summary.standard_error),
-        version: result.version,
         bytes: result.bytes,
         providers: Some(spot_checks.provider_count),
         skipped_checks: spot_checks.missed_count,

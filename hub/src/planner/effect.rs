@@ -62,7 +62,7 @@ async fn try_run(
         let context = Context { hub: &hub, meter, blobs: &blobs, store: &store, runtime: &runtime };
         match effect {
             EffectId::Plan { job, stage } => plan::run(context, job, stage, try_number),
-            EffectId::Reduce { job, version } => reduce::run(context, job, version, try_number),
+            EffectId::Reduce { job } => reduce::run(context, job, try_number),
             EffectId::List { .. } => unreachable!("a listing has ended by now"),
             EffectId::Check { .. } => unreachable!("result checks are never due"),
         }

@@ -10,7 +10,7 @@ use std::io;
 
 /// # Errors
 /// A failure that becomes the job's `error`.
-pub fn run(context: Context<'_>, job: JobId, version: u32, try_number: u8) -> Result<Fact, EffectFailure> {
+pub fn run(context: Context<'_>, job: JobId, try_number: u8) -> Result<Fact, EffectFailure> {
     let Published { digest, bytes, document, summary } = with_adapter(context, job, |adapter, past, blobs| {
         let document = match (
             adapter.reducer(),
@@ -22,8 +22,8 @@ pub fn run(context: Context<'_>, job: JobId, version: u32, try_number: u8) -> Re
         };
         Ok(publish(context.hub, job, adapter.kind(), document, blobs)?)
     })?;
-    tracing::debug!(effect = %EffectId::Reduce { job, version }, %digest, "reduction finished");
-    Ok(JobReduced { job, version, try_number, digest, bytes, document, summary }.into())
+    tracing::debug!(effect = %EffectId::Reduce { job }, %digest, "reduction finished");
+    Ok(JobReduced { job, try_number, digest, bytes, document, summary }.into())
 }
 
 fn document_of_tasks(

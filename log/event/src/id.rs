@@ -151,13 +151,13 @@ impl FromStr for ShardId {
     }
 }
 
-/// Work that is too slow to run while applying events, written `j1842:plan:0`, `j1842:reduce:1` or `j1842:check`.
+/// Work that is too slow to run while applying events, written `j1842:plan:0`, `j1842:reduce` or `j1842:check`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum EffectId {
     /// Split a job's stage into shards.
     Plan { job: JobId, stage: u16 },
     /// Build a job's result document.
-    Reduce { job: JobId, version: u32 },
+    Reduce { job: JobId },
     /// Check the blobs of a job's results. Any node does this as results arrive, so only a failure is recorded.
     Check { job: JobId },
     /// Read the manifest of a job that is waiting for its dependencies. Planning does that for any other job.
@@ -168,7 +168,7 @@ impl EffectId {
     pub fn job(self) -> JobId {
         match self {
             EffectId::Plan { job, .. }
-            | EffectId::Reduce { job, .. }
+            | EffectId::Reduce { job }
             | EffectId::Check { job }
             | EffectId::List { job } => job,
         }
@@ -179,7 +179,7 @@ impl fmt::Display for EffectId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             EffectId::Plan { job, stage } => write!(f, "{job}:plan:{stage}"),
-            EffectId::Reduce { job, version } => write!(f, "{job}:reduce:{version}"),
+            EffectId::Reduce { job } => write!(f, "{job}:reduce"),
             EffectId::Check { job } => write!(f, "{job}:check"),
             EffectId::List { job } => write!(f, "{job}:list"),
         }

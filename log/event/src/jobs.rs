@@ -265,7 +265,6 @@ pub struct StagePlanned {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobReduced {
     pub job: JobId,
-    pub version: u32,
     /// The `try_number` of the `effect.started` that produced this result.
     pub try_number: u8,
     pub digest: Digest,
@@ -279,7 +278,6 @@ pub struct JobReduced {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobSucceeded {
     pub job: JobId,
-    pub version: u32,
     pub digest: Digest,
     pub bytes: u64,
     /// Number of shards that passed only structural checks and were never recomputed.

@@ -434,9 +434,8 @@ impl Jobs {
     pub(crate) fn set_result(&mut self, e: &JobReduced, unchecked_agents: Arc<[AgentId]>, reduced: EventIndex) {
         self.end_effect(e.job);
         let [document, summary] = [&e.document, &e.summary].map(|bytes| bytes.as_deref().map(Into::into));
-        let JobReduced { version, digest, bytes, .. } = *e;
-        self.job_mut(e.job).result =
-            Some(JobResult { version, digest, bytes, document, summary, reduced, unchecked_agents });
+        let JobReduced { digest, bytes, .. } = *e;
+        self.job_mut(e.job).result = Some(JobResult { digest, bytes, document, summary, reduced, unchecked_agents });
     }
 
     /// Moves a job to a final state. `error` is `None` exactly if the job succeeded.

@@ -93,7 +93,6 @@ pub struct RunningEffect {
 /// A job's result document.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct JobResult {
-    pub version: u32,
     pub digest: Digest,
     pub bytes: u64,
     /// The inline document, or `None` if it is stored as a blob.

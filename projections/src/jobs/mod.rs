@@ -197,7 +197,7 @@ impl Jobs {
         } else if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
             EffectId::Plan { job: id, stage: job.stages.len() as u16 }
         } else if job.is_complete() && job.result.is_none() && !self.with_failed_tasks.contains(&id) {
-            EffectId::Reduce { job: id, version: 1 }
+            EffectId::Reduce { job: id }
         } else {
             return None;
         };

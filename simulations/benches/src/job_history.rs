@@ -105,8 +105,8 @@ impl Template {
             let digest = Digest::of(&self.document);
             let bytes = self.document.len() as u64;
             let document = Some(self.document.clone());
-            facts.push(started(EffectId::Reduce { job, version: 1 }));
-            facts.push(JobReduced { job, version: 1, try_number: 1, digest, bytes, document, summary: None }.into());
+            facts.push(started(EffectId::Reduce { job }));
+            facts.push(JobReduced { job, try_number: 1, digest, bytes, document, summary: None }.into());
         }
         if chain.unsigned_count() > 0 {
             let upto = chain.position();

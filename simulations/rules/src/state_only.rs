@@ -180,7 +180,7 @@ impl<F: Adapters> StateOnly<F> {
         let started = EffectStarted { effect, try_number, node: NODE };
         let outcome = match effect {
             EffectId::Plan { stage, .. } => self.plan(job, stage, try_number),
-            EffectId::Reduce { version, .. } => self.reduce(job, version, try_number),
+            EffectId::Reduce { .. } => self.reduce(job, try_number),
             EffectId::List { .. } => unreachable!("no simulated job has a manifest"),
             EffectId::Check { .. } => unreachable!("result checks are never due"),
         };
@@ -208,13 +208,13 @@ impl<F: Adapters> StateOnly<F> {
         StagePlanned { job: id, stage, try_number, shards, last, plan_body }.into()
     }
 
-    fn reduce(&self, job: JobId, version: u32, try_number: u8) -> Event {
+    fn reduce(&self, job: JobId, try_number: u8) -> Event {
         let stages = self.world.jobs.get(job).map_or(0, |job| job.stages.len()) as u16;
         let document = self.results(job, stages - 1).finish().expect("all shards are done");
         let digest = Digest::of(&document);
         let bytes = document.len() as u64;
         let document = Some(document);
-        JobReduced { job, version, try_number, digest, bytes, document, summary: None }.into()
+        JobReduced { job, try_number, digest, bytes, document, summary: None }.into()
     }
 
     /// Returns the merged results of a stage.

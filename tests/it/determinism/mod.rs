@@ -150,7 +150,7 @@ async fn results_of_every_kind_are_unaffected_by_crashes() {
         submitted.push((*name, Job::submit(&client, jobs[1].clone()).await));
     }
     for (name, job) in &submitted {
-        let reduction = format!("{}:reduce:1", job.id);
+        let reduction = format!("{}:reduce", job.id);
         until(&format!("{name} is reduced"), async || {
             three.paused_reductions(&leader).contains(&reduction).then_some(())
         })

@@ -14,13 +14,12 @@ use forge_projections::jobs::{JobResult, JobState};
 
 /// Returns the result document of a successful job.
 #[utoipa::path(get, path = "/v1/jobs/{id}/result", operation_id = "getJobResult", tag = "jobs",
-    params(("id" = String, Path), ("version" = Option<u32>, Query)),
+    params(("id" = String, Path)),
     responses((status = 200, description = "The canonical result document", content_type = "application/json"),
         (status = 304, description = "Not modified")), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let version = request.parse_parameter("version", str::parse::<u32>)?;
     let view = request.view().await?.with_job(&id)?;
-    let (index, JobResult { digest, bytes, document, .. }) = view.find(|w| result(w, &request, &id, version))?;
+    let (index, JobResult { digest, bytes, document, .. }) = view.find(|w| result(w, &request, &id))?;
     let body = match document {
         Some(inline) => Body::from(inline.to_vec()),
         None => Body::from_stream(request.rest.blobs.read(digest, None, bytes).await.map_err(blob_error)?),
@@ -35,7 +34,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Returns the log index of the read, and the result.
-fn result(world: &World, request: &ApiRequest, id: &str, version: Option<u32>) -> Result<(u64, JobResult), Problem> {
+fn result(world: &World, request: &ApiRequest, id: &str) -> Result<(u64, JobResult), Problem> {
     let (number, job) = request.job(world, id)?;
     let cause = job.error.as_ref().map(|failure| message::of_job(number, failure)).filter(|text| !text.is_empty());
     let cause = cause.map_or_else(String::new, |text| format!(": {text}"));
@@ -48,8 +47,5 @@ fn result(world: &World, request: &ApiRequest, id: &str, version: Option<u32>) -
         state => return Err(Problem::new(Code::NotFinished, format!("job {number} is {}", state.name()))),
     }
     let result = job.result.as_ref().ok_or_else(|| Problem::new(Code::Internal, Code::Internal.example()))?;
-    if version.is_some_and(|v| v != result.version) {
-        return Err(Problem::not_found(format!("version {} of the result of {number}", version.unwrap_or_default())));
-    }
     Ok((world.head.events, result.clone()))
 }

@@ -124,7 +124,6 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
         }
         ("from" | "to", _) if path.ends_with("/export") => numbers(1, u64::MAX),
         ("from" | "to" | "after" | "since", _) => numbers(0, u64::MAX),
-        ("version", _) => numbers(0, u32::MAX.into()),
         _ => return None,
     })
 }

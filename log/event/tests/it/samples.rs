@@ -222,7 +222,7 @@ pub fn events() -> Vec<Event> {
         .into(),
         EffectStarted { effect: EffectId::Plan { job, stage: 0 }, try_number: 1, node }.into(),
         EffectFailed {
-            effect: EffectId::Reduce { job, version: 1 },
+            effect: EffectId::Reduce { job },
             try_number: 2,
             failure: EffectFailure::Reported(Diagnostic {
                 code: FailureCode::NotPositiveDefinite,
@@ -233,20 +233,12 @@ pub fn events() -> Vec<Event> {
         received().into(),
         ResultsSigned { agent, upto: 307, head: [9; 32], signature: [[1; 32], [2; 32]] }.into(),
         ShardReportedFailed { job, agent, epoch: 4, attempt: 2, shards: runs(), code: FailureCode::OutOfMemory }.into(),
-        JobReduced {
-            job,
-            version: 1,
-            try_number: 1,
-            digest: digest(7),
-            bytes: 2,
-            document: Some(b"{}".to_vec()),
-            summary: None,
-        }
-        .into(),
+        JobReduced { job, try_number: 1, digest: digest(7), bytes: 2, document: Some(b"{}".to_vec()), summary: None }
+            .into(),
         CreditIssued { project: ProjectId(3), amount: Credits(1_000_000_000), reference: "invoice 7".into() }.into(),
         CreditRevoked { project: ProjectId(3), amount: Credits(900_000_000), reference: "typo".into() }.into(),
         JobAdmitted { job, reserved: Credits(12_500_000) }.into(),
-        JobSucceeded { job, version: 1, digest: digest(7), bytes: 2, structural: 100, evidence: digest(8) }.into(),
+        JobSucceeded { job, digest: digest(7), bytes: 2, structural: 100, evidence: digest(8) }.into(),
         JobFailed { job, failure: Failure::Tasks { failed: 2, unfinished: 1, total: 9 }.into() }.into(),
         JobCancelled { job, reason: None }.into(),
         JobRetired { job }.into(),

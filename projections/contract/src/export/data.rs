@@ -229,13 +229,13 @@ event_data! { |e, cx|
         code: String = e.failure.code().name().into(), detail: String = message::of_effect(e.effect, &e.failure),
     }
     JobReduced "job.reduced" {
-        effect: String = EffectId::Reduce { job: e.job, version: e.version }.to_string(),
-        try_number: u8, version: u32, digest: Digest, bytes: u64,
+        effect: String = EffectId::Reduce { job: e.job }.to_string(),
+        try_number: u8, digest: Digest, bytes: u64,
         document: Option<String> = e.document.as_deref().map(hex),
         summary: Option<String> = e.summary.as_deref().map(hex),
     }
     JobSucceeded "job.succeeded" {
-        version: u32, digest: Digest, bytes: u64,
+        digest: Digest, bytes: u64,
         assurance: String = cx.assurance().0.into(),
         error_bound: String = cx.assurance().1,
         verification: VerificationCounts = VerificationCounts {

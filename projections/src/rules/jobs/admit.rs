@@ -410,7 +410,7 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
 }
 
 pub fn reduced(world: &World, e: &JobReduced) -> Admitted {
-    let job = running_effect(world, EffectId::Reduce { job: e.job, version: e.version }, e.try_number)?;
+    let job = running_effect(world, EffectId::Reduce { job: e.job }, e.try_number)?;
     if e.document.is_some() {
         ensure(e.summary.is_none(), || Rejection::internal("an inline document has no separate summary"))?;
         return check_inline(e.document.as_deref(), &e.digest, e.bytes);

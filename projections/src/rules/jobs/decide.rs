@@ -25,11 +25,10 @@ pub fn successes(d: &mut Decider<'_>) {
         }
         let result_count = job.shard_count - job.skipped_count();
         let structural = result_count.saturating_sub(d.world.verification.of_job(id).confirmed_count);
-        let version = result.version;
         let digest = result.digest;
         let bytes = result.bytes;
         let evidence = job.evidence;
-        d.emit(JobSucceeded { job: id, version, digest, bytes, structural, evidence });
+        d.emit(JobSucceeded { job: id, digest, bytes, structural, evidence });
         release_escrow(d, id);
     }
 }

@@ -330,7 +330,7 @@ impl Hub {
             }
             EffectId::List { job } => JobInputsListed { job, digests: Vec::new(), is_complete: true }.into(),
             EffectId::Check { .. } => unreachable!("result checks are never due"),
-            EffectId::Reduce { job: id, version } => {
+            EffectId::Reduce { job: id } => {
                 let last = job.stages.len() as u16 - 1;
                 let document = match job.tasks() {
                     Some(_) => fake::TASKS.document(job.shard_count, &mut std::iter::empty()),
@@ -340,8 +340,7 @@ impl Hub {
                 };
                 let digest = Digest::of(&document);
                 let bytes = document.len() as u64;
-                JobReduced { job: id, version, try_number, digest, bytes, document: Some(document), summary: None }
-                    .into()
+                JobReduced { job: id, try_number, digest, bytes, document: Some(document), summary: None }.into()
             }
         }
     }
