@@ -212,16 +212,9 @@ pub struct Job {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>, example = json!({"kind": "null", "spec": {"shards": 3}, "priority": 5}))]
     pub request: Option<Map<String, Value>>,
-    /// Present only if the request used `wait`.
+    /// Whether `wait` elapsed before the job changed or finished. Absent unless the request used `wait`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub meta: Option<WaitOutcome>,
-}
-
-/// How a long poll ended.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct WaitOutcome {
-    /// True if `wait` elapsed before the job changed or finished.
-    pub timed_out: bool,
+    pub wait_timed_out: Option<bool>,
 }
 
 impl Job {
@@ -274,7 +267,7 @@ impl Job {
             metadata: None,
             inputs: Vec::new(),
             request: None,
-            meta: None,
+            wait_timed_out: None,
         }
     }
 }

@@ -213,14 +213,14 @@ async fn long_poll_returns_when_the_job_finishes_or_on_timeout() {
     let path = format!("/v1/jobs/{}", job.id);
     let timed_out = client.get(&format!("{path}?wait=1s&until=terminal")).await.is(200);
     assert_eq!(
-        (timed_out.json()["meta"]["timed_out"].as_bool(), timed_out.header("preference-applied")),
+        (timed_out.json()["wait_timed_out"].as_bool(), timed_out.header("preference-applied")),
         (Some(true), Some("wait=1"))
     );
     cluster.start_agents(1, 1).await;
     let headers = [("prefer", "wait=30")];
     let finished = client.send(Method::GET, &format!("{path}?until=terminal"), &headers, None).await.is(200);
     assert_eq!(
-        (finished.text("state").as_str(), finished.json()["meta"]["timed_out"].as_bool()),
+        (finished.text("state").as_str(), finished.json()["wait_timed_out"].as_bool()),
         ("succeeded", Some(false))
     );
 }

@@ -127,7 +127,7 @@ pub async fn poll_until_finished(
         };
         on_update(&job);
         if exit_of_state(job.state).is_some() || deadline.is_some_and(|d| Instant::now() >= d) {
-            return Ok(job.without_field("meta"));
+            return Ok(job.without_field("wait_timed_out"));
         }
     }
 }

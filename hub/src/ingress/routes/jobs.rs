@@ -11,7 +11,7 @@ use crate::ingress::view::View;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
-use forge_api::job::{Job, WaitOutcome};
+use forge_api::job::Job;
 use forge_api::submit::JobRequest;
 use forge_api::{Code, Problem};
 use forge_event::{Digest, EventIndex, JobId, JobSubmitted};
@@ -54,7 +54,7 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     let in_time = wait.until(&request, |w| w.jobs.has_ended(id)).await;
     let view = View::present(request.hub()).with_job(&id.to_string())?;
     let body = view.find(|w| Ok(w.jobs.get(id).map(|j| view.job(id, j, w))))?.unwrap_or(submitted);
-    let mut response = request.created(&committed, location, &with_meta(&body, in_time));
+    let mut response = request.created(&committed, location, &after_wait(&body, in_time));
     response::set_header(response.headers_mut(), response::PREFERENCE_APPLIED, &wait.applied());
     Ok(response)
 }
@@ -88,8 +88,8 @@ pub async fn submit_fact(
     Ok((committed, job))
 }
 
-fn with_meta(job: &Job, in_time: bool) -> Job {
-    Job { meta: Some(WaitOutcome { timed_out: !in_time }), ..job.clone() }
+fn after_wait(job: &Job, in_time: bool) -> Job {
+    Job { wait_timed_out: Some(!in_time), ..job.clone() }
 }
 
 /// Returns a job, optionally waiting for it to change or finish.
@@ -129,7 +129,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         submitted["spec"]["env"] = env;
     }
     let body = || match wait {
-        Some(_) => response::json(StatusCode::OK, &with_meta(&job, in_time)),
+        Some(_) => response::json(StatusCode::OK, &after_wait(&job, in_time)),
         None => response::json(StatusCode::OK, &job),
     };
     // The ETag follows the log, so that `If-Match` works on a running job. Its progress does not, so it is never "not
