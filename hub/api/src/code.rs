@@ -51,10 +51,10 @@ codes! {
         "The body is not valid JSON, or a query parameter or header is malformed. With status 422, a field has an invalid value, and `errors` identifies each such field by JSON pointer. Nothing was applied."
         "#/priority: expected an integer from 0 to 9";
     UnknownField "unknown_field" 422 no "Unknown field"
-        "Unknown fields are rejected so that a typo is never silently ignored. `errors` identifies the field and `fix` suggests the closest match. Nothing was applied."
+        "Unknown fields are rejected so that a typo is never silently ignored. `errors` identifies the field and `suggestions` has the closest match. Nothing was applied."
         "#/spec/sample: unknown field `sample`";
     UnknownKind "unknown_kind" 422 no "Unknown job kind"
-        "This hub does not support the job kind in `kind`. `fix` suggests the closest match."
+        "This hub does not support the job kind in `kind`. `suggestions` has the closest match."
         "#/kind: unknown job kind `monte_calro`";
     UnknownModel "unknown_model" 422 no "Unknown model"
         "The job kind does not support the model in `spec.model`."

@@ -35,7 +35,7 @@ pub struct Problem {
     pub status: u16,
     pub detail: String,
     pub errors: Vec<FieldError>,
-    pub fix: Vec<String>,
+    pub suggestions: Vec<Suggestion>,
     /// Extension members: request context added by the middleware (`instance`, `request_id`, `log_index`) and
     /// code-specific ones such as `first_index`.
     pub more: Box<Map<String, Value>>,
@@ -60,10 +60,7 @@ pub struct ProblemBody {
     /// `not_applied`, or `unknown` if the request may have been applied.
     pub outcome: String,
     pub errors: Vec<FieldError>,
-    /// Human-readable suggestions.
-    pub fix: Vec<String>,
-    /// If present, the steps of `fix` in the terms of each client.
-    #[serde(default)]
+    /// Steps that would make the request succeed.
     pub suggestions: Vec<Suggestion>,
 }
 
@@ -90,7 +87,7 @@ impl Problem {
             status: code.status(),
             detail: detail.into(),
             errors: Vec::new(),
-            fix: Vec::new(),
+            suggestions: Vec::new(),
             more: Box::default(),
         }
     }
@@ -122,27 +119,24 @@ impl Problem {
                 code: fault.code,
                 detail: fault.detail,
             });
-            problem.fix.extend(fault.fix);
+            problem.suggestions.extend(fault.fix.map(Suggestion::plain));
         }
         problem
     }
 
     pub fn with_fix(mut self, fix: impl Into<String>) -> Problem {
-        self.fix.push(fix.into());
+        self.suggestions.push(Suggestion::plain(fix));
         self
     }
 
     /// Sets the fixes to rows of the [table of remedies](crate::remedy).
     pub fn with_remedies(self, remedies: impl IntoIterator<Item: Into<Suggestion>>) -> Problem {
-        let steps: Vec<Suggestion> = remedies.into_iter().map(Into::into).collect();
-        Problem { fix: steps.iter().map(|step| step.change.clone()).collect(), ..self }
-            .with("suggestions", json!(steps))
+        Problem { suggestions: remedies.into_iter().map(Into::into).collect(), ..self }
     }
 
     /// Returns the fixes as the CLI shows them.
     pub fn fixes_for_cli(&self) -> Vec<String> {
-        let steps = self.more.get("suggestions").and_then(|steps| Vec::<Suggestion>::deserialize(steps).ok());
-        steps.map_or_else(|| self.fix.clone(), |steps| steps.iter().map(Suggestion::for_cli).collect())
+        self.suggestions.iter().map(Suggestion::for_cli).collect()
     }
 
     /// Adds an extension member.
@@ -173,7 +167,7 @@ impl Problem {
             "retryable": self.code.retryable(),
             "outcome": self.code.outcome(),
             "errors": self.errors,
-            "fix": self.fix,
+            "suggestions": self.suggestions,
         });
         if let Some(body) = body.as_object_mut() {
             for (name, value) in self.more.iter() {
@@ -191,7 +185,8 @@ impl Problem {
         let mut problem = Problem::new(code, text("detail").unwrap_or_default());
         problem.status = status;
         problem.errors = body.get("errors").and_then(|e| serde_json::from_value(e.clone()).ok()).unwrap_or_default();
-        problem.fix = body.get("fix").and_then(|e| serde_json::from_value(e.clone()).ok()).unwrap_or_default();
+        problem.suggestions =
+            body.get("suggestions").and_then(|e| serde_json::from_value(e.clone()).ok()).unwrap_or_default();
         if let Some(body) = body.as_object() {
             let own = problem.to_value();
             let more = body.iter().filter(|(k, v)| !v.is_null() && own.get(k.as_str()).is_none_or(Value::is_null));

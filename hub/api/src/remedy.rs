@@ -57,6 +57,11 @@ macro_rules! row {
 }
 
 impl Suggestion {
+    /// Returns a step that is the same in every client.
+    pub fn plain(change: impl Into<String>) -> Suggestion {
+        Suggestion { change: change.into(), ..Suggestion::default() }
+    }
+
     /// Returns the step as the CLI shows it.
     pub fn for_cli(&self) -> String {
         match (&self.command, self.additional_agents) {

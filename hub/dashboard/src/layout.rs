@@ -187,11 +187,11 @@ pub fn problem(problem: &Problem, theme: Option<&str>) -> Response {
                 (sentence(&problem.detail))
             }
         }
-        @if !problem.fix.is_empty() {
+        @if !problem.suggestions.is_empty() {
             h2 { "Suggestions" }
             ul {
-                @for fix in &problem.fix {
-                    li { (sentence(fix)) }
+                @for step in &problem.suggestions {
+                    li { (sentence(&step.change)) }
                 }
             }
         }

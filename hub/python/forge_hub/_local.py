@@ -16,7 +16,7 @@ from typing import Any
 
 from ._client import Client
 from .display import _display
-from .errors import ForgeError
+from .errors import ForgeError, hints
 from .project._host import Host
 from .transport import _program
 from .transport._context import Context
@@ -106,7 +106,7 @@ class _Process:
         lines = self._log.read_text(errors="replace").splitlines()[-LOG_LINES_MAX:]
         with contextlib.suppress(IndexError, KeyError, TypeError, ValueError):
             problem = json.loads(lines[-1])
-            return ForgeError(f"the local hub {what}: {problem['detail']}", "local_hub", problem.get("fix") or ())
+            return ForgeError(f"the local hub {what}: {problem['detail']}", "local_hub", hints(problem))
         log = "\n".join(["; its log ends with:", *lines]) if lines else ""
         return ForgeError(f"the local hub {what}{log}", "local_hub")
 

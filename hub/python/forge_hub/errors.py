@@ -172,6 +172,6 @@ def from_problem(status: int, problem: Mapping[str, Any]) -> ForgeError:
     others = [field for field in problem.get("errors") or () if field["detail"] not in detail]
     detail = "\n".join([detail, *(f"{field['pointer']}: {field['detail']}" for field in others)])
     kind = UnavailableError if code in _TRANSIENT_CONFLICTS else _BY_STATUS.get(status, ForgeError)
-    error = kind(detail, code, hints(problem) or problem.get("fix") or ())
+    error = kind(detail, code, hints(problem))
     error.problem = dict(problem)
     return error

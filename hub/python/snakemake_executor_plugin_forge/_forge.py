@@ -52,7 +52,9 @@ class Options:
 
 class CommandError(WorkflowError):
     def __init__(self, problem: dict[str, Any]) -> None:
-        super().__init__("; ".join([problem["detail"], *problem.get("fix", ())]))
+        steps = problem.get("suggestions", ())
+        hints = [step["change"] + (f": {step['command']}" if step["command"] else "") for step in steps]
+        super().__init__("; ".join([problem["detail"], *hints]))
         self.code = problem.get("code")
 
 

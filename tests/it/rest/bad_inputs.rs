@@ -30,7 +30,7 @@ fn mismatch(response: &Response, case: &Rejected) -> Option<String> {
         && errors[0]["pointer"] == format!("#{}", case.pointer)
         && errors[0]["code"] == case.code
         && is_non_empty(&errors[0]["detail"])
-        && body["fix"].as_array().is_some_and(|fix| fix.len() == 1 && fix.iter().all(is_non_empty));
+        && body["suggestions"].as_array().is_some_and(|steps| steps.len() == 1 && is_non_empty(&steps[0]["change"]));
     let Rejected { what, kind, pointer, code, .. } = case;
     (!is_expected).then(|| format!("{kind}, {what}: expected {pointer} {code}, got {} {body}", response.status))
 }

@@ -50,7 +50,7 @@ async fn spec_errors_have_pointers_and_spelling_suggestions() {
     let pointers: Vec<&str> =
         problem["errors"].as_array().expect("a list").iter().filter_map(|e| e["pointer"].as_str()).collect();
     assert!(pointers.contains(&"#/spec/sample") && pointers.contains(&"#/priority"), "expected both errors: {problem}");
-    assert!(problem["fix"].to_string().contains("samples"), "{problem}");
+    assert!(problem["suggestions"].to_string().contains("samples"), "{problem}");
     let misspelt = client.post("/v1/jobs", json!({"kind": "monte_calro", "spec": {}})).await.is(422);
     assert_eq!(misspelt.problem(), "unknown_kind");
     let mut wasm = call_option_job(1000, json!(null));

@@ -184,7 +184,7 @@ async fn unknown_filter_or_value_is_rejected_by_name() {
     ] {
         let rejected = client.get(path).await.is(400).json();
         let mentions = |field: &str, text: &str| rejected[field].to_string().contains(text);
-        assert!(mentions("detail", &format!("`{name}`")) && mentions("fix", fix), "{path}: {rejected}");
+        assert!(mentions("detail", &format!("`{name}`")) && mentions("suggestions", fix), "{path}: {rejected}");
     }
 }
 

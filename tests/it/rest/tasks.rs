@@ -59,7 +59,7 @@ async fn finished_tasks_are_filtered_sorted_summarized_and_downloaded() {
     finished.reverse();
     assert_eq!((listed(&client, &tasks, "sort=finished&order=desc").await, finished.len()), (finished, 5));
     let rejected = client.get(&format!("{tasks}?sort=params.sise")).await.is(400).json();
-    assert_eq!(rejected["fix"], json!(["did you mean `params.size`?"]));
+    assert_eq!(rejected["suggestions"][0]["change"], "did you mean `params.size`?");
 
     let task = client.get(&format!("{tasks}/2")).await.is(200).json();
     let of = |task: &Value, names: &[&str]| names.iter().map(|name| task[*name].clone()).collect::<Value>();

@@ -59,7 +59,7 @@ async fn inputs_that_can_never_fit_are_rejected_at_submission() {
         (&json!("#/spec/years_simulated"), &json!("hub_memory_exceeded")),
         "{problem}"
     );
-    assert!(problem["fix"][0].as_str().is_some_and(|fix| fix.contains("work memory")), "{problem}");
+    assert!(problem["suggestions"][0]["change"].as_str().is_some_and(|fix| fix.contains("work memory")), "{problem}");
 }
 
 /// Runs only with `FORGE_FULL=1`, because no smaller grid needs more memory than the smallest node has.

@@ -26,9 +26,10 @@ pub fn notice(kind: Kind, detail: &str) -> Option<String> {
     IS_JSON.load(Ordering::Relaxed).then(|| with_options(json!({"notice": kind, "detail": detail})).to_string())
 }
 
-/// Lists the options that a document's `detail` and `fix` quote, so that a wrapper can put its own syntax in their place.
+/// Lists the options that a document's `detail` and `suggestions` quote, so that a wrapper can use its own syntax.
 pub fn with_options(mut document: Value) -> Value {
-    let texts = document["fix"].as_array().into_iter().flatten().chain([&document["detail"]]);
+    let steps = document["suggestions"].as_array().into_iter().flatten();
+    let texts = steps.map(|step| &step["change"]).chain([&document["detail"]]);
     let quotes = texts.filter_map(Value::as_str).flat_map(|text| text.split('`').skip(1).step_by(2));
     let options: BTreeMap<String, Value> =
         quotes.filter_map(|quote| Some((format!("`{quote}`"), option(quote)?))).collect();
@@ -51,7 +52,8 @@ mod tests {
 
     #[test]
     fn only_quoted_options_are_listed() {
-        let document = json!({"detail": "`--input 'a b'` follows `--`", "fix": ["add `--network`, or `forge x --y`"]});
+        let step = json!({"change": "add `--network`, or `forge x --y`"});
+        let document = json!({"detail": "`--input 'a b'` follows `--`", "suggestions": [step]});
         let expected = json!({
             "`--input 'a b'`": {"name": "input", "value": "a b"},
             "`--network`": {"name": "network", "value": null},

@@ -6,6 +6,7 @@ use super::retry_command::retry_command;
 use super::systemd;
 use forge_api::job::JobState;
 use forge_api::remedy::Suggestion;
+use forge_api::remedy::Suggestion;
 use forge_api::{Code, Problem};
 use forge_client::{Error, FailedAttempts, Misconfiguration};
 use owo_colors::Style;
@@ -184,11 +185,17 @@ impl Failure {
             }),
         };
         document["outcome"] = if self.is_outcome_unknown { "unknown" } else { "not_applied" }.into();
-        document["fix"] = self.fixes.clone().into();
+        document["suggestions"] = self.fixes.iter().map(|fix| json!(self.suggestion(fix))).collect();
         if let Some(key) = &self.idempotency_key {
             document["idempotency_key"] = key.as_str().into();
         }
         diagnostics::with_options(document)
+    }
+
+    /// Returns a fix as a suggestion. A fix that came from the hub keeps its forms for other clients.
+    fn suggestion(&self, fix: &str) -> Suggestion {
+        let mut from_hub = self.problem.iter().flat_map(|problem| &problem.suggestions);
+        from_hub.find(|step| step.for_cli() == fix).cloned().unwrap_or_else(|| Suggestion::plain(fix))
     }
 }
 

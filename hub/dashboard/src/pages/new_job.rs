@@ -185,7 +185,8 @@ fn page(session: &Session, draft: &Draft) -> Response {
                         p { "It is safe to submit again: the job is created only once." }
                     } @else {
                         h2 { (problem.title()) }
-                        @for line in [&problem.detail].into_iter().chain(&problem.fix) { p { (sentence(line)) } }
+                        p { (sentence(&problem.detail)) }
+                        @for step in &problem.suggestions { p { (sentence(&step.change)) } }
                     }
                 }
             }

@@ -141,4 +141,5 @@ def _with_keywords(document: dict[str, Any]) -> dict[str, Any]:
             text = text.replace(quotation, f"`{keyword}={value}`")
         return text
 
-    return document | {"detail": translate(document["detail"]), "fix": list(map(translate, document.get("fix", ())))}
+    steps = [step | {"change": translate(step["change"])} for step in document.get("suggestions", ())]
+    return document | {"detail": translate(document["detail"]), "suggestions": steps}
