@@ -97,7 +97,7 @@ def scale():
         job = forge("run", "--each", f"n=1..{SCALE_TASKS}", "--detach", "-o", "id", "--", "/bin/echo", '{"n":{n}}')
         submit_s, memory = time.monotonic() - started, {}
         for mark in range(TASKS, 10 * TASKS + 1, TASKS):
-            while (shown := json.loads(forge("job", "show", job, "-o", "json")))["progress"]["completed"] < mark:
+            while (shown := json.loads(forge("job", "show", job, "-o", "json")))["progress"]["succeeded"] < mark:
                 assert shown["state"] not in ("failed", "cancelled"), shown
                 time.sleep(0.2)
             memory[mark] = round(anonymous_mib(hub), 1)

@@ -60,7 +60,7 @@ def pipeline(lab, name):
 
     def tasks_run():
         jobs = json.loads(lab.sh("forge jobs --limit 1000 -o json"))["data"]
-        return sum(job["tasks"]["succeeded"] - job["tasks"]["reused"] for job in jobs)
+        return sum(job["progress"]["succeeded"] - job["progress"]["reused"] for job in jobs)
 
     runs = {
         "local": "".join(f"{ALIGN}; {CALL};".format(s=sample) for sample in SAMPLES) + MERGE,

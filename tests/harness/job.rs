@@ -59,6 +59,6 @@ impl Job {
     /// Returns the number of completed shards.
     pub async fn completed(&self, client: &Client) -> u64 {
         let job = client.get(&format!("/v1/jobs/{}", self.id)).await.is(200).json();
-        job["progress"]["completed"].as_u64().expect("a shard count")
+        job["progress"]["succeeded"].as_u64().expect("a shard count")
     }
 }

@@ -40,7 +40,7 @@ async fn progress_reported_to_one_node_is_visible_on_all() {
     for node in cluster.running_nodes() {
         let client = cluster.client_of(&node);
         let progress = progress_from(&client, &job, 1).await;
-        assert_eq!((&progress["percent"], &progress["completed"]), (&json!(37), &json!(0)), "{node}: {progress}");
+        assert_eq!((&progress["percent"], &progress["succeeded"]), (&json!(37), &json!(0)), "{node}: {progress}");
         assert!(progress["remaining_ms"].is_u64(), "{node} has no ETA: {progress}");
         assert_eq!(client.get("/v1/jobs").await.is(200).json()["data"][0]["progress"], progress);
         let shards = client.get(&format!("{path}/shards")).await.is(200).json();

@@ -26,16 +26,21 @@ pub struct WaitingReason {
     pub since: String,
 }
 
-/// Shard counts across all stages planned so far.
+/// The number of a job's tasks in each state or, for a built-in kind, that of its shards.
 #[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Progress {
-    pub planned: u64,
+    /// Covers the stages planned so far, so it is 0 until the job has been planned.
+    pub total: u64,
     pub queued: u64,
     pub running: u64,
     /// Shards with an accepted result, or tasks that succeeded. `result.verification` says how many were spot-checked.
-    pub completed: u64,
+    pub succeeded: u64,
     /// Shards that exhausted their attempts, or tasks that failed.
     pub failed: u64,
+    /// Tasks or shards that were cancelled, or had not finished when the job ended.
+    pub cancelled: u64,
+    /// The number of `succeeded` tasks whose results were taken over from an earlier job.
+    pub reused: u64,
     /// Failed attempts, including those that were retried.
     pub failed_attempts: u64,
     /// All stages weigh equally, including those not planned yet, and running shards count as far as they have got.
@@ -168,9 +173,6 @@ pub struct Job {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed: Option<Resumption>,
     pub progress: Progress,
-    /// Present if the job runs the client's own program, except in the response to its submission.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tasks: Option<TaskProgress>,
     /// Whether tasks can still be added. Absent if not.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub open: bool,
@@ -218,6 +220,13 @@ pub struct Job {
 }
 
 impl Job {
+    /// Returns the task counts of a command or Python job, or `None` for a built-in kind, which has no tasks.
+    pub fn tasks(&self) -> Option<TaskProgress> {
+        let has_tasks = [forge_adapters::command::KIND, forge_adapters::python::KIND].contains(&self.kind.as_str());
+        let Progress { total, queued, running, succeeded, failed, cancelled, reused, .. } = self.progress;
+        has_tasks.then_some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused })
+    }
+
     /// Returns the group that this job stands for in a collapsed list.
     pub fn collapsed(&self) -> Option<(&Membership, &GroupSummary)> {
         let group = self.group.as_ref()?;
@@ -247,7 +256,6 @@ impl Job {
             waiting_for: Vec::new(),
             recheck_of: submitted.recheck.as_ref().map(|recheck| recheck.job.to_string()),
             progress: Progress::default(),
-            tasks: None,
             open: submitted.is_open,
             shard_resources: None,
             advice: Vec::new(),

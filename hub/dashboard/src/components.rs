@@ -66,7 +66,7 @@ pub fn job_summary(job: &Job) -> Markup {
             (sentence(&reason.text))
         } @else if !job.state.is_final() {
             (progress_bar(job))
-            @if let Some(tasks) = job.tasks.filter(|tasks| tasks.total > 0) {
+            @if let Some(tasks) = job.tasks().filter(|tasks| tasks.total > 0) {
                 (grouped(tasks.succeeded + tasks.failed)) " of " (counted(tasks.total, "task"))
                 @if tasks.failed > 0 { ", " (grouped(tasks.failed)) " failed" }
             } @else {
@@ -79,7 +79,7 @@ pub fn job_summary(job: &Job) -> Markup {
 
 /// Returns what users call the job's units of work: `task` or `shard`.
 pub fn unit_of(job: &Job) -> &'static str {
-    if job.tasks.is_some() { "task" } else { "shard" }
+    if job.tasks().is_some() { "task" } else { "shard" }
 }
 
 pub fn progress_bar(job: &Job) -> Markup {

@@ -150,7 +150,7 @@ def test_recheck_of_a_deterministic_job_reports_nothing(lab):
         recheck = hub.job(report["job"])
         assert [task.task for task in recheck.tasks()] == [task["task"] for task in report["tasks"]]
         progress = recheck.status()["progress"]
-        assert (progress["planned"], progress["completed"]) == (4, 4)
+        assert (progress["total"], progress["succeeded"]) == (4, 4)
 
 
 @pytest.mark.parametrize(

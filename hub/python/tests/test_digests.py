@@ -57,9 +57,9 @@ def test_commands_have_the_digest_of_their_bytes_across_agents_retries_and_reuse
     # On another hub and agent, with the word omitted from the log.
     assert reported(run(host, "ab", log_limit=100)) == expected("ab")
     retried = run(hub, "ab", failures=1).retry(retries=1)
-    assert (reported(retried), retried.status()["tasks"]["reused"]) == (expected("ab"), 1)
+    assert (reported(retried), retried.status()["progress"]["reused"]) == (expected("ab"), 1)
     moved = run(hub, "cba", reuse=first)
-    assert (reported(moved), moved.status()["tasks"]["reused"]) == (expected("cba"), 2)
+    assert (reported(moved), moved.status()["progress"]["reused"]) == (expected("cba"), 2)
 
 
 @pytest.mark.parametrize("size", [1, 300])

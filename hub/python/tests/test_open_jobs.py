@@ -38,7 +38,7 @@ def test_repeated_addition_is_recognized_even_after_the_job_has_ended(hub: Clien
             hub.request("POST", path, {**body, **change})
         assert conflict.value.problem["next_task"] == 2
     hub.request("POST", f"/v1/jobs/{job}/close", {})
-    assert hub.job(job).wait().status()["tasks"]["total"] == 2
+    assert hub.job(job).wait().status()["progress"]["total"] == 2
     assert hub.request("POST", path, body) == {"first": 1, "count": 1}
 
 
@@ -50,7 +50,7 @@ def test_identical_concurrent_additions_all_run(hub: Client) -> None:
         assert sorted(tasks.start for tasks in added) == list(range(1, 17))
         list(threads.map(lambda _: commands.add(["true"]), range(16)))
     assert calls.close().result() == [1] * 17
-    assert commands.close().wait().status()["tasks"]["succeeded"] == 17
+    assert commands.close().wait().status()["progress"]["succeeded"] == 17
 
 
 def test_added_commands_keep_their_programs_and_variables_when_those_leave_the_state(hub: Client) -> None:

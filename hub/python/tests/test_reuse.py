@@ -36,7 +36,7 @@ def test_added_commands_are_reused_under_other_numbers(hub: Client) -> None:
         earlier.add("echo {n}", each={"n": [n]})
     job = hub.run("echo {n}", each={"n": [3, 0, 1, 2]}, reuse=earlier.close().wait(), unnumbered=True).wait()
     hub.request("DELETE", f"/v1/jobs/{earlier.id}")
-    assert job.status()["tasks"]["reused"] == 3
+    assert job.status()["progress"]["reused"] == 3
     logs = [hub.request("GET", f"/v1/jobs/{job.id}/tasks/{task}/log")["data"] for task in range(4)]
     assert logs == ["3\n", "0\n", "1\n", "2\n"]
 
@@ -61,6 +61,6 @@ def test_reuse_with_a_volume_or_the_network_needs_the_users_word(host: Client) -
         )
 
     status = host.options(network=True).run("true", reuse=earlier, assume_unchanged=True).wait().status()
-    assert status["tasks"]["reused"] == 1
+    assert status["progress"]["reused"] == 1
     assert "data on the network" in status["after"][0]["not_compared"]
     assert status["request"]["after"][0]["assume_unchanged"]

@@ -63,7 +63,7 @@ def test_failure_is_explained_and_only_failed_tasks_are_retried(hub: forge_hub.C
     assert [(task.state, task.exit_code) for task in job.tasks()] == [("succeeded", 0), ("failed", 3), ("failed", 3)]
     with pytest.warns(forge_hub.ForgeWarning, match="incomplete|no files were saved"):
         job.save("partial")
-    assert job.retry(time_limit="5m", memory="300M").wait().status()["tasks"]["reused"] == 1
+    assert job.retry(time_limit="5m", memory="300M").wait().status()["progress"]["reused"] == 1
 
 
 def test_failure_quotes_stderr_without_terminal_escapes(hub: forge_hub.Client) -> None:

@@ -70,7 +70,7 @@ impl Subject {
                 let job = super::job(id, known, world, adapters, &RunningShards::new(), world.at);
                 let mut values = vec![
                     (DiffField::State, Value::Text(job.state.to_string())),
-                    (DiffField::ShardsDone, Value::Count(job.progress.completed)),
+                    (DiffField::ShardsDone, Value::Count(job.progress.succeeded)),
                     (DiffField::FailedAttempts, Value::Count(job.progress.failed_attempts)),
                     (DiffField::CreditsSpent, Value::Credits(i128::try_from(known.charged).unwrap_or(i128::MAX))),
                 ];

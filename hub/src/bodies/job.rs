@@ -40,7 +40,6 @@ pub fn job(
             .map(|earlier| Resumption::new(earlier, job.reused.checkpoints.len() as u32, job.reused.undelivered_count)),
         waiting_for: job.awaited.iter().map(ToString::to_string).collect(),
         progress: progress(id, job, world, adapters, running, now),
-        tasks: task_progress(job),
         open: job.accepts_tasks(),
         shard_resources: job.valid_stages().last().map(|(_, stage)| stage.demand.resources().into()),
         advice: reservation_advice(job).unwrap_or_default(),
@@ -116,6 +115,17 @@ pub fn task_progress(job: &JobRecord) -> Option<TaskProgress> {
     Some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused: job.reused_task_count() })
 }
 
+/// Counts the shards of a built-in job by the same states as tasks.
+fn shard_progress(job: &JobRecord) -> TaskProgress {
+    let total = job.shard_count - job.skipped_count();
+    let succeeded = job.accepted_count.min(job.shard_count).saturating_sub(job.skipped_count());
+    let failed = u64::from(matches!(job.error, Some(Failure::Attempts { .. } | Failure::TooManyRecalls)));
+    let queued = job.queued_count();
+    let running = job.running_count();
+    let cancelled = total.saturating_sub(succeeded + failed + queued + running);
+    TaskProgress { total, queued, running, succeeded, failed, cancelled, reused: 0 }
+}
+
 /// Suggests resource reservations for the next run, or returns `None` if the measurements are not representative.
 fn reservation_advice(job: &JobRecord) -> Option<Vec<Suggestion>> {
     let tasks = job.tasks().filter(|_| job.ended.is_some())?;
@@ -165,15 +175,16 @@ fn progress(
     running: &RunningShards,
     now: Timestamp,
 ) -> Progress {
-    let without_result = job.task_counts().failed + job.task_counts().cancelled + job.skipped_count();
-    let completed = job.accepted_count.min(job.shard_count).saturating_sub(without_result);
-    let failed = matches!(job.error, Some(Failure::Attempts { .. } | Failure::TooManyRecalls));
+    let TaskProgress { total, queued, running: running_count, succeeded, failed, cancelled, reused } =
+        task_progress(job).unwrap_or_else(|| shard_progress(job));
     Progress {
-        planned: job.shard_count - job.skipped_count(),
-        queued: job.queued_count(),
-        running: job.running_count(),
-        completed,
-        failed: u64::from(failed).max(job.task_counts().failed),
+        total,
+        queued,
+        running: running_count,
+        succeeded,
+        failed,
+        cancelled,
+        reused,
         failed_attempts: job.failed_attempt_count,
         percent: percent(id, job, world, adapters, running),
         remaining_ms: if job.has_tasks() {

@@ -89,7 +89,7 @@ async fn adapters_write_nothing_beyond_the_quota() {
     set_quota(&client, input_bytes + TILE_BYTES + TILE_BYTES / 2).await;
     let job = Job::submit(&client, job).await.finished(&client).await;
     assert_eq!(
-        (&job["error"]["code"], &job["progress"]["completed"]),
+        (&job["error"]["code"], &job["progress"]["succeeded"]),
         (&json!("blob_quota_exceeded"), &json!(1)),
         "{job}"
     );

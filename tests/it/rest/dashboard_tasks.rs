@@ -54,7 +54,7 @@ async fn command_is_tabulated_plotted_and_retried_without_trusting_its_output() 
     assert_eq!(retry.status, 303, "{}", retry.text);
     let retried = client.get(&format!("/v1{}?until=terminal&wait=60s", retry.location)).await.is(200).json();
     let settings = [&retried["request"]["spec"]["time_limit"], &retried["shard_resources"]["memory_bytes"]];
-    assert_eq!(json!([settings, retried["tasks"]["reused"]]), json!([["2h", 128 << 20], 2]));
+    assert_eq!(json!([settings, retried["progress"]["reused"]]), json!([["2h", 128 << 20], 2]));
 }
 
 #[tokio::test]

@@ -23,7 +23,7 @@ async fn a_paused_job_starts_no_shard_until_it_is_resumed() {
     assert_eq!(paused.text("state"), "paused");
     let done = until("the running shards are done", async || {
         let job = client.get(&path).await.json();
-        (job["progress"]["running"] == 0).then(|| job["progress"]["completed"].as_u64().expect("a number"))
+        (job["progress"]["running"] == 0).then(|| job["progress"]["succeeded"].as_u64().expect("a number"))
     })
     .await;
     assert!(done < 200, "the job finished before it was paused");

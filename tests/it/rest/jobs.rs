@@ -14,7 +14,7 @@ async fn submitted_job_produces_a_result() {
     assert_eq!(&job.result(&client).await[..], br#"{"kind":"null","format":1,"shards":500}"#);
     let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.json();
     assert_eq!(
-        (shown["progress"]["completed"].as_u64(), shown["progress"]["percent"].as_u64()),
+        (shown["progress"]["succeeded"].as_u64(), shown["progress"]["percent"].as_u64()),
         (Some(500), Some(100))
     );
     assert_eq!(shown["credits"]["escrow"], "0.000000");

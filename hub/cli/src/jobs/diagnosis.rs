@@ -10,7 +10,7 @@ use forge_client::Body;
 /// Asks the hub for what the job itself does not say. If that fails, the job's own error still stands.
 pub async fn of(session: &Session, job: &Job) -> Diagnosis {
     // Tasks cannot be read as of an earlier time.
-    if job.tasks.is_some() && session.global.at.is_none() {
+    if job.tasks().is_some() && session.global.at.is_none() {
         let (diagnosis, running) = tokio::join!(tasks::diagnose(session, job), tasks::running::lines(session, job));
         return Diagnosis { running: running.unwrap_or_default(), ..diagnosis.unwrap_or_default() };
     }

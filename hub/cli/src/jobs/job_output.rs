@@ -107,7 +107,7 @@ const DETAILS: &[Column<View>] = &[
     column("progress", |view| if view.job.state.is_final() { String::new() } else { percent(view) }),
     column("shards", |view| shards(&view.job)),
     column("tasks", |view| {
-        join(view.job.tasks.filter(|tasks| tasks.total > 0), "", |tasks| command_output::counts(&tasks))
+        join(view.job.tasks().filter(|tasks| tasks.total > 0), "", |tasks| command_output::counts(&tasks))
     }),
     column("running", |view| view.diagnosis.running.join("\n")),
     column("per shard", |view| resources(&view.job, false)),
@@ -116,7 +116,7 @@ const DETAILS: &[Column<View>] = &[
     wide_if(column("cost", |view| cost(&view.job)), |view| view.job.credits.unlimited),
     column("verification", |view| verification(&view.job)),
     column("digest", |view| join(view.result(), "", |result| result.digest.clone())),
-    column("digest of", |view| match view.result().and(view.job.tasks) {
+    column("digest of", |view| match view.result().and(view.job.tasks()) {
         Some(_) if view.job.kind == forge_adapters::python::KIND => "output files and return values".into(),
         Some(_) => "output files and stdout".into(),
         None => String::new(),
@@ -177,7 +177,7 @@ impl Row {
                 credits_spent: credits(&job.credits.spent),
                 created_at: job.created_at.clone(),
                 labels: labels(&view),
-                shards: format!("{}/{}", job.progress.completed, job.progress.planned),
+                shards: format!("{}/{}", job.progress.succeeded, job.progress.total),
                 view,
             },
         }
@@ -234,13 +234,13 @@ pub fn progress_line(job: &Job) -> String {
     // Whole seconds only, since tenths would flicker.
     let elapsed = span(ms_since(&job.created_at, now()) / 1000 * 1000).replace(".0 s", " s");
     let eta = join(eta(job), "", |eta| format!(", {eta}"));
-    if let Some(tasks) = job.tasks.filter(|tasks| tasks.total > 0) {
+    if let Some(tasks) = job.tasks().filter(|tasks| tasks.total > 0) {
         return format!("{}, elapsed {elapsed}{eta}", command_output::counts(&tasks));
     }
-    if job.progress.planned == 0 {
+    if job.progress.total == 0 {
         return format!("not started, elapsed {elapsed}");
     }
-    format!("{}/{} shards, elapsed {elapsed}{eta}", grouped(job.progress.completed), grouped(job.progress.planned))
+    format!("{}/{} shards, elapsed {elapsed}{eta}", grouped(job.progress.succeeded), grouped(job.progress.total))
 }
 
 fn project(view: &View) -> String {
@@ -260,7 +260,7 @@ fn eta(job: &Job) -> Option<String> {
 }
 
 fn elapsed(job: &Job, now: Timestamp) -> String {
-    if job.progress.planned == 0 {
+    if job.progress.total == 0 {
         return String::new();
     }
     let end = job.ended_at.as_ref().and_then(|at| time(at).ok()).unwrap_or(now);
@@ -269,10 +269,10 @@ fn elapsed(job: &Job, now: Timestamp) -> String {
 
 fn shards(job: &Job) -> String {
     let progress = &job.progress;
-    if progress.planned == 0 || job.tasks.is_some() {
+    if progress.total == 0 || job.tasks().is_some() {
         return String::new();
     }
-    let mut text = format!("{}/{} done", grouped(progress.completed), grouped(progress.planned));
+    let mut text = format!("{}/{} done", grouped(progress.succeeded), grouped(progress.total));
     if !job.state.is_final() && progress.running > 0 {
         text += &format!(", {} running", grouped(progress.running));
     }
@@ -286,7 +286,7 @@ fn shards(job: &Job) -> String {
 }
 
 fn resources(job: &Job, has_tasks: bool) -> String {
-    join(job.shard_resources.filter(|_| job.tasks.is_some() == has_tasks), "", |resources| resources.to_string())
+    join(job.shard_resources.filter(|_| job.tasks().is_some() == has_tasks), "", |resources| resources.to_string())
 }
 
 fn cost(job: &Job) -> String {
@@ -372,7 +372,7 @@ pub fn outcome(job: &Job) -> String {
         None => result.summary.clone(),
     });
     let error = job.error.as_ref().filter(|_| job.state != JobState::Cancelled).map(|error| error.code.clone());
-    let failed = job.tasks.filter(|tasks| tasks.failed > 0);
+    let failed = job.tasks().filter(|tasks| tasks.failed > 0);
     let failed = failed.map(|tasks| format!("{} of {} failed", grouped(tasks.failed), counted(tasks.total, "task")));
     let waiting = job.waiting_reason.as_ref().map(|reason| reason.code.to_string());
     summary.or(failed).or(error).or(waiting).or_else(|| eta(job)).unwrap_or_else(|| NONE.into())
@@ -382,7 +382,7 @@ fn verification(job: &Job) -> String {
     let wrong = job.wrong_results.filter(|count| *count > 0);
     let wrong = wrong.map(|count| format!("{} caught and discarded", counted(count, "wrong result")));
     // The tasks of a command are never computed twice.
-    let Some(result) = job.result.as_ref().filter(|_| job.tasks.is_none()) else { return wrong.unwrap_or_default() };
+    let Some(result) = job.result.as_ref().filter(|_| job.tasks().is_none()) else { return wrong.unwrap_or_default() };
     let checked = result.verification.spot_checked;
     let total = checked + result.verification.structural;
     let mut lines = vec![match checked {
@@ -418,7 +418,7 @@ mod tests {
         let at = |text| time(text).expect("valid timestamp");
         let mut job = Job::at_submission(JobId(5), &JobSubmitted::default(), at("2026-12-20T12:00:00Z"));
         job.state = JobState::Running;
-        job.progress = Progress { planned: 71, completed: 44, running: 4, remaining_ms: Some(8300), ..job.progress };
+        job.progress = Progress { total: 71, succeeded: 44, running: 4, remaining_ms: Some(8300), ..job.progress };
         let now = at("2026-12-20T12:00:12Z");
         assert_eq!(shards(&job), "44/71 done, 4 running");
         assert_eq!((elapsed(&job, now), outcome(&job)), ("12 s (ETA 9 s)".into(), "ETA 9 s".into()));

@@ -31,7 +31,7 @@ pub async fn report(client: &Client, id: &str, document: &[u8]) -> Result<(Repor
 
 /// Prints the warnings of a built-in kind's result to stderr, for output that has no place for them.
 pub async fn print_warnings(client: &Client, job: &Job) -> Result<(), Failure> {
-    if job.state != JobState::Succeeded || job.tasks.is_some() {
+    if job.state != JobState::Succeeded || job.tasks().is_some() {
         return Ok(());
     }
     let document = client.send(Request::get(format!("/v1/jobs/{}/result", job.id))).await?;

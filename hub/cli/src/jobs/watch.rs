@@ -80,7 +80,7 @@ pub async fn wait(session: &Session, id: &str) -> CommandResult {
 /// Waits for a job and prints it or, if it is a command, the table of its tasks.
 pub async fn finish(session: &Session, id: &str) -> CommandResult {
     let job = until_finished(session, id).await?;
-    if job.tasks.is_some() && session.global.output != Format::Id {
+    if job.tasks().is_some() && session.global.output != Format::Id {
         return tasks::finish(session, &job, None).await;
     }
     diagnosis::print(session, &job).await;

@@ -71,7 +71,7 @@ pub async fn check_can_succeed(client: &Client, id: &str) -> Result<(), Failure>
     if !is_unsuccessful(job.state) || job.recheck_of.is_some() {
         return Ok(());
     }
-    let failed = if job.tasks.is_some_and(|tasks| tasks.succeeded < tasks.total) { " --failed" } else { "" };
+    let failed = if job.tasks().is_some_and(|tasks| tasks.succeeded < tasks.total) { " --failed" } else { "" };
     Err(dependency_failed(id, job.state)
         .with_fix(format!("`forge job retry {id}{failed}` runs it again as a new job, and prints the new ID"))
         .with_fix(format!("then repeat this command with that ID in place of {id}"))

@@ -47,7 +47,7 @@ impl Home {
 }
 
 fn done(job: &Value) -> u64 {
-    job["progress"]["completed"].as_u64().expect("a shard count")
+    job["progress"]["succeeded"].as_u64().expect("a shard count")
 }
 
 /// Returns the path of a blob below `dir`, in a backup or in a node.

@@ -124,7 +124,7 @@ impl Lab {
     }
 
     fn done_count(&self, job: &str) -> u64 {
-        self.home.json(&["job", "show", job])["progress"]["completed"].as_u64().expect("a count")
+        self.home.json(&["job", "show", job])["progress"]["succeeded"].as_u64().expect("a count")
     }
 }
 

@@ -244,7 +244,7 @@ fn reuse_runs_only_what_has_changed_and_says_why() {
     assert_eq!(pipeline("a,b,c"), ("a".into(), "task 0: no earlier task has these parameters".into()));
     sh(&home, &format!("forge job delete --yes {earlier}")).with(0);
     assert_eq!(pipeline("c,a,b").0, "");
-    assert_eq!(home.json(&["job", "show", "merge"])["tasks"]["reused"], 1);
+    assert_eq!(home.json(&["job", "show", "merge"])["progress"]["reused"], 1);
     sh(&home, "forge job result align --save out; test -s out/b.bam; echo ': $FORGE_SEED' >> step.sh").with(0);
     assert_eq!(pipeline("a,b,c").0, "abc");
     assert_eq!(pipeline("a,c,b").0, "", "they cannot see their numbers");

@@ -14,7 +14,7 @@ const POINTS_MIN: usize = 3;
 /// Returns `None` if the job's kind has no running estimate, or if there are too few results to chart.
 pub async fn show(session: &Session, job: &Job) -> Result<Option<Markup>, Problem> {
     let has_estimate = forge_adapters::result_format(&job.kind).is_some_and(|format| format.has_running_estimate);
-    if !has_estimate || job.progress.completed < POINTS_MIN as u64 {
+    if !has_estimate || job.progress.succeeded < POINTS_MIN as u64 {
         return Ok(None);
     }
     let convergence = session.api.get_if_allowed::<Convergence>(format!("/v1/jobs/{}/convergence", job.id)).await?;

@@ -117,7 +117,7 @@ pub fn tree<'e>(entries: impl Iterator<Item = &'e FileEntry>, count: u64, url: i
 
 /// Renders the section that lists a job's input files, if it has any. The files of a manifest take its place.
 pub async fn inputs(session: &Session, job: &Job) -> Markup {
-    let is_manifest = |input: &InputFile| job.tasks.is_some() && matches!(&*input.field, "inputs" | "modules");
+    let is_manifest = |input: &InputFile| job.tasks().is_some() && matches!(&*input.field, "inputs" | "modules");
     let listed: Option<InputTree> = match job.inputs.iter().any(is_manifest) {
         true => session.api.get(format!("/v1/jobs/{}/inputs?first={LISTED_MAX}", job.id)).await.ok(),
         false => None,

@@ -50,7 +50,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         JobState::Succeeded | JobState::Cancelled => None,
         _ => session.api.get_if_allowed(format!("/v1/jobs/{id}/explain")).await?,
     };
-    let types = if job.tasks.is_some() || !session.shows_credits() {
+    let types = if job.tasks().is_some() || !session.shows_credits() {
         EVENT_TYPES.into()
     } else {
         format!("{EVENT_TYPES},{ESCROW_EVENT_TYPES}")
@@ -71,7 +71,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
     let error = job.error.as_ref().filter(|_| !command.as_ref().is_some_and(Command::explains_error));
     let scheduling = explanation.as_ref().filter(|_| !is_final).map(explanation::section).unwrap_or_default();
     // The reason why no task is running must not be hidden below their table.
-    let is_stalled = job.tasks.is_some_and(|tasks| tasks.queued > 0 && tasks.running == 0);
+    let is_stalled = job.tasks().is_some_and(|tasks| tasks.queued > 0 && tasks.running == 0);
     let details = html! {
         (status(job.state.name()))
         span class="id" { (job.id) }
@@ -94,7 +94,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
             (progress(&session, &job))
         }
         @if let Some(error) = error { (failure::section(&session, &job, error, explanation.as_ref())) }
-        @if !is_final || job.progress.planned == 0 { (dependencies) }
+        @if !is_final || job.progress.total == 0 { (dependencies) }
         @if job.result.as_ref().is_some_and(|result| result.recalled_index.is_some()) { (recall_notice()) }
         (result.header)
         @if is_stalled { (scheduling) }
@@ -104,7 +104,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
                 (result.sections)
                 @if let Some(convergence) = convergence { section #convergence { (convergence) } }
                 @if !is_stalled { (scheduling) }
-                @if is_final && job.progress.planned > 0 { (dependencies) }
+                @if is_final && job.progress.total > 0 { (dependencies) }
                 @if let Some(timeline) = timeline { (timeline) }
                 section #events {
                     div class="row between" {
@@ -203,7 +203,7 @@ fn progress(session: &Session, job: &Job) -> Markup {
         .add("Progress", format!("{}%", progress.percent))
         .add("ETA", progress.remaining_ms.map_or(MISSING.into(), about))
         .add("Elapsed", duration(session, job))
-        .add("Shards", format!("{} of {}", grouped(progress.completed), grouped(progress.planned)))
+        .add("Shards", format!("{} of {}", grouped(progress.succeeded), grouped(progress.total)))
         .add("Running", grouped(progress.running))
         .add("Failed attempts", grouped(progress.failed_attempts));
     html! { div #progress class="progress" { (stats.stats()) (progress_bar(job)) } }
@@ -281,7 +281,7 @@ fn verification(job: &Job) -> Markup {
     let result = job.result.as_ref();
     let non_zero = |count: u64| (count > 0).then(|| grouped(count));
     let rows = Properties::new()
-        .add("Completed shards", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.completed)))
+        .add("Completed shards", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.succeeded)))
         .add_if_some("Spot-checked", result.map(|result| grouped(result.verification.spot_checked)))
         .add_if_some("Wrong results caught", job.wrong_results.and_then(non_zero))
         .add_if_some(

@@ -35,7 +35,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
         (status(shard.state.name()))
         @if let Some(percent) = shard.percent { span { (percent) "% done" } }
         span { "Job " (link(&format!("/jobs/{id}"), name_of(&job))) }
-        @if job.tasks.is_none() {
+        @if job.tasks().is_none() {
             span { "Stage " (shard.stage + 1) }
         } @else if session.past.is_none() {
             (link(&format!("/jobs/{id}/tasks/{number}"), format!("Outcome and logs of task {number}")))

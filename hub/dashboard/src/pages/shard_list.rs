@@ -38,11 +38,11 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query
     let path = format!("/jobs/{id}/shards");
     let query = [("state", &*params.state), ("limit", PAGE_SIZE), ("page_token", &params.page)];
     let shards: page::Page<Shard> = session.api.get(with_query(&format!("/v1{path}"), query)).await?;
-    let total = params.state.is_empty().then_some(job.progress.planned);
+    let total = params.state.is_empty().then_some(job.progress.total);
     let next_url = |token: &str| with_query(&path, [("state", &*params.state), ("page", token)]);
     let details = html! {
         span { "Job " (link(&format!("/jobs/{id}"), name_of(&job))) }
-        @if job.tasks.is_some() {
+        @if job.tasks().is_some() {
             span { "Each shard is a task. These are the scheduler’s states; the job’s page has the outcomes." }
         }
     };

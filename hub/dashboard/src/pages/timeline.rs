@@ -22,7 +22,7 @@ const AGENTS_MAX: usize = 12;
 
 /// Renders the attempts of the job's latest shards by agent. Returns `None` if there are none, or too many events.
 pub async fn section(session: &Session, job: &Job) -> Result<Option<Markup>, Problem> {
-    if job.progress.planned == 0 || job.ended_index.unwrap_or(job.updated_index) - job.created_index > EVENTS_MAX {
+    if job.progress.total == 0 || job.ended_index.unwrap_or(job.updated_index) - job.created_index > EVENTS_MAX {
         return Ok(None);
     }
     // Most shards of a running job have not started yet.
@@ -56,9 +56,9 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
             (stats.stats())
             p class="muted legend" {
                 span class="key f" { "Work" } " "
-                @if job.tasks.is_none() { span class="key f-spot-check" { "Spot check" } " " }
+                @if job.tasks().is_none() { span class="key f-spot-check" { "Spot check" } " " }
                 span class="key f-bad" { "Failed" }
-                @if (shards.len() as u64) < job.progress.planned {
+                @if (shards.len() as u64) < job.progress.total {
                     " Showing the latest " (counted(shards.len() as u64, unit_of(job))) "."
                 }
                 @if agents.len() > AGENTS_MAX { " Showing " (AGENTS_MAX) " of " (agents.len()) " agents." }

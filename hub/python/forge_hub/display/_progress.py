@@ -149,7 +149,8 @@ class Watch:
 
     def note(self, status: Mapping[str, Any]) -> str:
         """Return what to say next to the bar about a job. Without a bar, log once why the job is stuck."""
-        reason, tasks = status.get("waiting_reason"), status.get("tasks")
+        reason = status.get("waiting_reason")
+        tasks = _task_counts(status)
         is_long = time.monotonic() - self._started >= QUIET_BUILD_SECONDS
         notable = (*_STUCK, "building_software") if is_long else _STUCK
         if reason and reason["code"] in notable and not self.bar.enabled:
@@ -165,9 +166,14 @@ class Watch:
 
     def show(self, status: Mapping[str, Any]) -> None:
         """Show the progress of a job, given its REST representation."""
-        if tasks := status.get("tasks"):
+        if tasks := _task_counts(status):
             self.bar.unit = "task"
             self.bar.show(tasks["succeeded"] + tasks["failed"], tasks["total"], self.note(status))
         else:
             self.bar.unit = "%"
             self.bar.show(status["progress"]["percent"], 100, self.note(status))
+
+
+def _task_counts(status: Mapping[str, Any]) -> Mapping[str, int] | None:
+    """Return the number of a job's tasks in each state, or None for a built-in kind, which has no tasks."""
+    return status["progress"] if status["kind"] in ("command", "python") else None

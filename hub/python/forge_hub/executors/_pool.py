@@ -478,7 +478,7 @@ def _identity(initializer: Packed) -> str:
 def _was_stopped(status: dict[str, Any], max_failures: int | None) -> bool:
     """Return whether a job was cancelled or hit a limit. A closed job also fails just because a call has raised."""
     if status["state"] == "failed" and status["error"]["code"] == "tasks_failed":
-        return max_failures is not None and status["tasks"]["failed"] >= max_failures
+        return max_failures is not None and status["progress"]["failed"] >= max_failures
     return status["state"] in ("failed", "cancelled")
 
 

@@ -56,7 +56,7 @@ class PythonJob(TaskJob[T]):
         self._is_single = SINGLE_CALL_LABEL.items() <= status["labels"].items()
         self._known_count: int | None = None
         #: The number of the next call to be added, unless another client has added some.
-        self._next_task: int = status["progress"]["planned"]
+        self._next_task: int = status["progress"]["total"]
         #: Whether this process has submitted the job, or has been told to trust its owner.
         self._is_trusted = False
         self._is_attached = True
@@ -381,7 +381,7 @@ class Reader:
             kept |= {outcome.item: outcome for outcome in outcomes}
         self._page_token, self.has_ended = token, not token
         watch.bar.unit = "call"
-        watch.bar.show(len(self._seen), job._known_count or job._status["progress"]["planned"], self._describe())
+        watch.bar.show(len(self._seen), job._known_count or job._status["progress"]["total"], self._describe())
         if job._output:
             watch.live.show(job._output.live_lines())
         return outcomes

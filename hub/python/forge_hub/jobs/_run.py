@@ -94,8 +94,8 @@ class CommandJob(TaskJob[TaskTable]):
         self._warn_of_discarded_files()
 
     def _has_own_success(self) -> bool:
-        tasks = self._status.get("tasks") or {}
-        return bool(tasks.get("succeeded", 0) > tasks.get("reused", 0))
+        progress = self._status["progress"]
+        return bool(progress["succeeded"] > progress["reused"])
 
     def _warn_of_lost_checkpoints(self) -> None:
         if "checkpoints" not in self._warned and (warning := self._status.get("resumed", {}).get("warning")):

@@ -196,7 +196,7 @@ class TaskJob(Job[T]):
 
     def _error(self) -> JobError:
         error = super()._error()
-        if not isinstance(error, JobFailedError) or not (self._status.get("tasks") or {}).get("failed"):
+        if not isinstance(error, JobFailedError) or not self._status["progress"]["failed"]:
             return error
         groups = self._transport.json("GET", f"{self._path}/tasks/summary")["failures"]
         lines = [error.detail]

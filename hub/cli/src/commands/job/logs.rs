@@ -60,7 +60,7 @@ async fn print(session: &Session, id: &str, selection: Selection) -> CommandResu
         let known: Job = session.client.json(Request::get(format!("/v1/jobs/{job}"))).await?;
         let history: Shard = session.client.json(Request::get(format!("/v1/shards/{job}.{shard}"))).await?;
         let found = history.attempts.into_iter().find(|found| found.n == attempt);
-        if known.tasks.is_some() {
+        if known.tasks().is_some() {
             // A task keeps its logs even if its history has been pruned, or belongs to the job that it was reused from.
             let task: Task = session.client.json(Request::get(format!("/v1/jobs/{job}/tasks/{shard}"))).await?;
             if found.is_none() && !(1..=task.attempt.unwrap_or(0)).contains(&attempt) {
@@ -87,7 +87,7 @@ async fn print(session: &Session, id: &str, selection: Selection) -> CommandResu
     let shard = id.parse::<ShardId>().ok();
     let job = shard.map_or(id.clone(), |shard| shard.job.to_string());
     let job: Job = session.client.json(Request::get(format!("/v1/jobs/{job}"))).await?;
-    if job.tasks.is_some() {
+    if job.tasks().is_some() {
         let task = shard.map(|shard| shard.shard).or(selection.task);
         return logs::run(session, &job, Selection { task, ..selection }).await;
     }

@@ -339,7 +339,7 @@ pub async fn watch(session: &Session, id: &str) -> CommandResult {
 async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only: bool) -> CommandResult {
     let job = get(session, id).await?;
     let id = job.id.clone();
-    if job.tasks.is_some() {
+    if job.tasks().is_some() {
         return tasks::result(session, &job, failed_only, save.as_deref()).await;
     } else if failed_only {
         return Err(Failure::usage(format!("`--failed` needs a job with tasks, but {id} is a `{}` job", job.kind)));

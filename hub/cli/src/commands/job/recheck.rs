@@ -47,7 +47,7 @@ pub async fn run(session: &Session, options: &Recheck) -> CommandResult {
     let format = session.global.output;
     let mut id = ids::JOB.find(&session.client, &options.id).await?;
     let named: Job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
-    if named.tasks.is_none() {
+    if named.tasks().is_none() {
         let detail = format!("only commands and Python calls can be rechecked, but {id} is a `{}` job", named.kind);
         return Err(Failure::usage(detail).with_fix("submit it with `--verify` to have other agents recompute it"));
     }

@@ -30,7 +30,7 @@ pub async fn run(session: &Session, name: &str, spec: &Value) -> CommandResult {
 /// Adds tasks after the job's last one, while other clients may be doing the same.
 async fn append(client: &Client, id: &str, spec: &Value) -> Result<AddedTasks, Error> {
     let job: Job = client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
-    let mut first = job.tasks.map_or(0, |tasks| tasks.total);
+    let mut first = job.tasks().map_or(0, |tasks| tasks.total);
     let mut conflict_count = 0;
     loop {
         let body = json!({"first": first, "nonce": client.idempotency_key(), "spec": spec});

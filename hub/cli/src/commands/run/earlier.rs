@@ -134,7 +134,7 @@ async fn previous_run(session: &Session, options: &RunOptions, name: &str) -> Re
     if let Some(newest) = runs.first().filter(|_| !options.checkpoint.is_empty()) {
         checkpoints::warn_if_passed_over(session, &newest.id).await?;
     }
-    let usable = runs.iter().find(|run| !run.state.is_final() || run.tasks.is_some_and(|tasks| tasks.succeeded > 0));
+    let usable = runs.iter().find(|run| !run.state.is_final() || run.tasks().is_some_and(|tasks| tasks.succeeded > 0));
     Ok(usable.map(|run| run.id.clone()))
 }
 
@@ -153,7 +153,7 @@ async fn succeeded_tasks(session: &Session, dependency: &DependencyRequest) -> R
     if dependency.accepts_failure.is_none() {
         check_can_succeed(&session.client, &dependency.job).await?;
     }
-    if let Some(tasks) = job.tasks.filter(|tasks| tasks.succeeded < tasks.total) {
+    if let Some(tasks) = job.tasks().filter(|tasks| tasks.succeeded < tasks.total) {
         warn(&format!(
             "leaving out {} of the {} tasks of {}, which did not succeed",
             tasks.total - tasks.succeeded,

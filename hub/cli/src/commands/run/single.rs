@@ -209,7 +209,7 @@ async fn relay_until_finished(session: &Session, id: &str, relays: &mut [Relay])
 
 /// Relays all that the task has printed so far. Cancel safe.
 async fn relay(session: &Session, job: &Job, relays: &mut [Relay]) -> Result<(), Failure> {
-    let mut has_more = job.tasks.is_some_and(|tasks| tasks.total > 0);
+    let mut has_more = job.tasks().is_some_and(|tasks| tasks.total > 0);
     while has_more {
         has_more = try_join_all(relays.iter_mut().map(|relay| relay.step(session, job.state.is_final())))
             .await?

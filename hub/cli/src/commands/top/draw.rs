@@ -122,8 +122,8 @@ fn job(job: &Job) -> [String; 6] {
     let bar = format!("{}{} {:>3}%", "█".repeat(full), "·".repeat(BAR as usize - full), progress.percent);
     let mut name = job.name.clone().unwrap_or_else(|| job.kind.clone());
     abbreviate(&mut name, NAME_CHARACTERS_MAX);
-    let finished = job.tasks.map_or(progress.completed, |tasks| tasks.succeeded + tasks.failed);
-    let done = format!("{}/{}", grouped(finished), grouped(progress.planned));
+    let finished = job.tasks().map_or(progress.succeeded, |tasks| tasks.succeeded + tasks.failed);
+    let done = format!("{}/{}", grouped(finished), grouped(progress.total));
     [job.id.clone(), name, state_with_symbol(job.state.name()), bar, done, job_output::outcome(job)]
 }
 
@@ -170,7 +170,7 @@ mod tests {
         let job = |id: u64| -> Job {
             let submitted = JobSubmitted { name: Some("call \u{1b}[2J".into()), ..JobSubmitted::default() };
             let job = Job::at_submission(JobId(id), &submitted, Timestamp(0));
-            let progress = Progress { planned: 71, queued: 20, completed: 44, percent: 62, ..Progress::default() };
+            let progress = Progress { total: 71, queued: 20, succeeded: 44, percent: 62, ..Progress::default() };
             Job { state: JobState::Running, progress: Progress { remaining_ms: Some(8300), ..progress }, ..job }
         };
         let running: Vec<Job> = (0..jobs).map(job).collect();

@@ -29,7 +29,7 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
         return Ok(());
     }
     let id = &job.id;
-    let tasks = job.tasks.unwrap_or_default();
+    let tasks = job.tasks().unwrap_or_default();
     let counts = if tasks.total > 0 { format!(": {}", command_output::counts(&tasks)) } else { String::new() };
     let state = match job.state {
         // The counts say so.
@@ -52,7 +52,7 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
 /// Groups a job's failed tasks by cause, each with the end of one task's stderr, and says what to do next.
 pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure> {
     let id = &job.id;
-    let tasks = job.tasks.unwrap_or_default();
+    let tasks = job.tasks().unwrap_or_default();
     let summary = losses::summary(session, job).await?;
     let warnings = Vec::from_iter(losses::undelivered(job).into_iter().chain(losses::discarded(&summary)));
     let groups = summary.failures;

@@ -54,7 +54,7 @@ pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandR
         None if selection.follow => printer.follow(state).await?,
         None => {
             // Without prefixes, nothing else shows that tasks are missing.
-            let is_complete = job.state.is_final() && job.tasks.is_none_or(|tasks| tasks.cancelled == 0);
+            let is_complete = job.state.is_final() && job.tasks().is_none_or(|tasks| tasks.cancelled == 0);
             if selection.raw && !is_complete {
                 output::warn(&format!("not all tasks of {} have finished, so the output is incomplete", job.id));
             }

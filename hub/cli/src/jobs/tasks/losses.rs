@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the summary of a job, or an empty one if it can have neither failures nor discarded files.
 pub async fn summary(session: &Session, job: &Job) -> Result<TaskSummary, Failure> {
-    let tasks = job.tasks.unwrap_or_default();
+    let tasks = job.tasks().unwrap_or_default();
     if tasks.failed > 0 || (tasks.succeeded > 0 && job.kind == command::KIND) {
         return rows::summary(&session.client, &job.id).await;
     }
@@ -57,7 +57,7 @@ pub async fn warn_early(session: &Session, id: &str, progress: Progress) -> Resu
             progress.warn(&warning);
             has_undelivered = true;
         }
-        let tasks = job.tasks.unwrap_or_default();
+        let tasks = job.tasks().unwrap_or_default();
         // A task that has failed may not have got as far as writing its results.
         let has_succeeded = tasks.succeeded > tasks.reused;
         if (has_succeeded || (tasks.failed > 0 && !has_failures))

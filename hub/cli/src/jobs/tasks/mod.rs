@@ -48,7 +48,7 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
 
 /// Says how many results a comparison with an earlier job has kept, and what it did and did not cover.
 pub fn note_reuse(format: Format, job: &Job) {
-    if let Some(tasks) = job.tasks.filter(|tasks| tasks.reused > 0)
+    if let Some(tasks) = job.tasks().filter(|tasks| tasks.reused > 0)
         && let Some(earlier) = job.after.iter().find(|dependency| !dependency.compared.is_empty())
     {
         let results = counted(tasks.reused, "result");
@@ -95,7 +95,7 @@ async fn conclude(session: &Session, job: &Job, save: &Save, reason_if_empty: &s
 /// Says why the tasks in a state have no files, supposing that they have none.
 fn why_no_files(job: &Job, state: TaskState) -> String {
     let id = &job.id;
-    let tasks = job.tasks.unwrap_or_default();
+    let tasks = job.tasks().unwrap_or_default();
     let count = if state == TaskState::Failed { tasks.failed } else { tasks.succeeded };
     if count == 0 && tasks.failed > 0 {
         format!("no task of {id} has succeeded; for the others, run `forge job result {id} --failed --save DIR`")
@@ -109,10 +109,10 @@ fn why_no_files(job: &Job, state: TaskState) -> String {
 }
 
 fn hint_at_outputs(format: Format, job: &Job) {
-    if has_outputs(job) && job.tasks.is_some_and(|tasks| tasks.succeeded > 0) {
+    if has_outputs(job) && job.tasks().is_some_and(|tasks| tasks.succeeded > 0) {
         output::hint(format, &format!("download the output files with `forge job result {} --save DIR`", job.id));
     }
-    if job.kind == forge_adapters::python::KIND && job.tasks.is_some_and(|tasks| tasks.succeeded > 0) {
+    if job.kind == forge_adapters::python::KIND && job.tasks().is_some_and(|tasks| tasks.succeeded > 0) {
         output::hint(
             format,
             &format!("get the values in Python with `forge_hub.Client().job(\"{}\").result()`", job.id),

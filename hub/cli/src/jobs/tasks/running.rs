@@ -16,7 +16,7 @@ const TASKS_MAX: usize = 5;
 /// Returns a line for each of the first few tasks that are running.
 pub async fn lines(session: &Session, job: &Job) -> Result<Vec<String>, Failure> {
     let id = &job.id;
-    let count = job.tasks.map_or(0, |tasks| tasks.running);
+    let count = job.tasks().map_or(0, |tasks| tasks.running);
     if count == 0 {
         return Ok(Vec::new());
     }

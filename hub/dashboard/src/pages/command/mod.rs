@@ -40,11 +40,11 @@ pub struct Command<'j> {
 impl<'j> Command<'j> {
     /// Returns `None` if the job is of another kind.
     pub async fn load(session: &Session, job: &'j Job) -> Option<Command<'j>> {
-        let spec = job.request.as_ref().filter(|_| job.tasks.is_some())?.get("spec")?;
+        let spec = job.request.as_ref().filter(|_| job.tasks().is_some())?.get("spec")?;
         let python = python::Spec::deserialize(spec).ok();
         let spec = python.as_ref().map(python::Spec::settings).or_else(|| Spec::deserialize(spec).ok())?;
         let summary: Result<TaskSummary, Problem> = session.api.get(format!("/v1/jobs/{}/tasks/summary", job.id)).await;
-        let counts = summary.as_ref().map_or(job.tasks?, |summary| summary.counts);
+        let counts = summary.as_ref().map_or(job.tasks()?, |summary| summary.counts);
         Some(Command { job, spec, python, counts, summary })
     }
 

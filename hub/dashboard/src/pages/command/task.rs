@@ -56,7 +56,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
         span { "Job " (link(&format!("/jobs/{id}#table"), name_of(&job))) }
         @if let Some(at) = &task.finished_at { span { "Finished " (session.clock.seconds(at)) } }
     };
-    let next = Some(number + 1).filter(|next| job.tasks.is_some_and(|tasks| u64::from(*next) < tasks.total));
+    let next = Some(number + 1).filter(|next| job.tasks().is_some_and(|tasks| u64::from(*next) < tasks.total));
     let neighbours = html! {
         @for (name, other) in [("Previous task", number.checked_sub(1)), ("Next task", next)] {
             // The tasks of a recheck are not consecutive.

@@ -60,10 +60,10 @@ class _Retry:
         self._corrected = function
         self._options = options
         self._first = CurrentCode(StoredSpec(stored, self._request["spec"], 0))
-        self._count = status["progress"]["planned"] or len(self._first.spec.tasks)
+        self._count = status["progress"]["total"] or len(self._first.spec.tasks)
         self.has_additions = self._count > len(self._first.spec.tasks)
         #: The tasks that run again, in ascending order.
-        self._tasks = self._find_tasks(stored, is_planned=status["progress"]["planned"] > 0)
+        self._tasks = self._find_tasks(stored, is_planned=status["progress"]["total"] > 0)
         #: Whether they call several functions, so that the corrected one replaces only its namesake.
         self._is_mixed = False
         self._caller = self._new_caller()
