@@ -38,7 +38,7 @@ fn details(data: EventData) -> Option<String> {
         ShardRequeued { shards, reason, .. } => format!("{} requeued: {}", shard_list(&shards), reason.name()),
         ShardAbandoned { shards, detail, .. } => format!("{} abandoned: {detail}", shard_list(&shards)),
         AgentExcluded { agent, .. } => format!("Agent {agent} excluded from the job after repeated failures"),
-        AgentReadmitted { agent } => format!("Agent {agent} readmitted to the job"),
+        AgentReadmitted { agent, .. } => format!("Agent {agent} readmitted to the job"),
         ResultsDoubted { shards, .. } => {
             format!("{} will be checked as a possible cause of a failure", shard_list(&shards))
         }
@@ -113,14 +113,14 @@ fn details(data: EventData) -> Option<String> {
         LeasesResumed { missing } => format!("Leases resumed without {missing} of the lost agents"),
         StorageChanged { fault: Some(fault) } => format!("Storage fault: {fault}"),
         StorageChanged { fault: None } => "Storage recovered".into(),
-        BlobsClaimed { digests } => format!("Blobs claimed for a new job: {}", digests.len()),
+        BlobsClaimed { digests, .. } => format!("Blobs claimed for a new job: {}", digests.len()),
         RulesFaulted { node, message, .. } => format!("Bug in the rules on {node}: {message}"),
         LogPruned { first, last, .. } => format!("Events {first} to {last} exported and pruned"),
         StateRooted { upto, .. } => format!("State digest recorded at event {upto}"),
-        ProjectConsentSet { provider, is_allowed: true } => format!("Provider {provider} allowed to run commands"),
+        ProjectConsentSet { provider, is_allowed: true, .. } => format!("Provider {provider} allowed to run commands"),
         ProjectConsentSet { provider, .. } => format!("Provider {provider} no longer allowed to run commands"),
         ProjectCreated { name, .. } => format!("Project “{name}” created"),
-        ProjectChanged { name, weight, unlimited } => {
+        ProjectChanged { name, weight, unlimited, .. } => {
             let limit = unlimited.map(|is_on| if is_on { "made unlimited" } else { "limited to its balance" });
             let changes = [
                 name.map(|name| format!("renamed to “{name}”")),
@@ -231,7 +231,9 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn described(name: &str, data: Value) -> String {
+    fn described(name: &str, mut data: Value) -> String {
+        data["project"] = "p4".into();
+        data["job"] = "j7".into();
         describe(&LogEntry { r#type: name.into(), data, ..LogEntry::default() })
     }
 

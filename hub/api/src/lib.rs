@@ -10,9 +10,10 @@
 //!
 //! let event: LogEntry = serde_json::from_str(
 //!     r#"{"index": 1907, "at": "2026-11-23T10:14:03.221Z", "type": "job.cancelled", "subject": "j1842",
-//!         "data": {"reason": "wrong seed"}}"#,
+//!         "data": {"job": "j1842", "reason": "wrong seed"}}"#,
 //! )?;
-//! assert_eq!(event.payload(), Some(EventData::JobCancelled { reason: Some("wrong seed".into()) }));
+//! let expected = EventData::JobCancelled { job: "j1842".into(), reason: Some("wrong seed".into()) };
+//! assert_eq!(event.payload(), Some(expected));
 //! # Ok::<(), serde_json::Error>(())
 //! ```
 

@@ -3,23 +3,107 @@
 use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS};
 use forge_api::event::LogEntry;
-use forge_event::{Digest, EventIndex, JobId, NodeId, RequestOrigin, Runs, codec};
-use forge_projections::export::{EventData, EventPlace, Exporter, render};
+use forge_event::{Digest, Event, EventIndex, JobId, NodeId, RequestOrigin, Runs, codec};
+use forge_projections::export::{EventData, EventPlace, Exported, Exporter, render};
 use forge_projections::{EventMetadata, RecordedBatch, World};
 use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 
 #[path = "../../../log/event/tests/it/samples.rs"]
 #[expect(dead_code, reason = "only the events are needed here")]
 mod samples;
 
+fn exported(event: &Event) -> Exported {
+    let place = EventPlace { index: EventIndex(1842), ..EventPlace::default() };
+    render(place, None, event, Some(&EventMetadata::default()), &World::default())
+}
+
 #[test]
 fn data_of_every_event_round_trips_through_json() {
     for event in samples::events() {
-        let place = EventPlace { index: EventIndex(1842), ..EventPlace::default() };
-        let data = render(place, None, &event, Some(&EventMetadata::default()), &World::default()).data;
+        let data = exported(&event).data;
         let json = data.to_json();
         assert_eq!(EventData::from_json(event.name(), &json), Some(data), "{}: {json}", event.name());
     }
+}
+
+#[test]
+fn data_lacks_only_the_fields_that_the_specification_lists() {
+    let readme = include_str!("../../../log/event/README.md");
+    let (_, table) = readme.split_once("Fields that `data` lacks").expect("the table of exceptions");
+    let mut documented = BTreeSet::new();
+    for row in table.lines().skip(2).take_while(|line| line.starts_with('|')) {
+        let cells: Vec<&str> = row.split('|').map(str::trim).collect();
+        documented.extend(cells[2].split(", ").map(|field| format!("{} {field}", cells[1])));
+    }
+    let mut lacking = BTreeSet::new();
+    for event in samples::events() {
+        let data = exported(&event).data.to_json();
+        let stored: BTreeMap<String, BTreeMap<String, Value>> =
+            serde_json::from_str(&serde_json::to_string(&event).unwrap()).expect("a variant with its fields");
+        let fields = stored.values().flat_map(BTreeMap::keys).filter(|field| data.get(field.as_str()).is_none());
+        lacking.extend(fields.map(|field| format!("{} `{field}`", event.name())));
+    }
+    assert_eq!(lacking, documented);
+}
+
+#[test]
+fn every_event_of_a_job_names_it_in_its_data() {
+    for event in samples::events() {
+        let Exported { subject, data, .. } = exported(&event);
+        let data = data.to_json();
+        let of_effect = data["effect"].as_str().and_then(|effect| effect.split(':').next());
+        if let Some(job) = subject.as_deref().filter(|id| id.starts_with('j')).or(of_effect) {
+            assert_eq!(data["job"], job, "{}", event.name());
+        }
+    }
+}
+
+/// Whether `hub/docs/reference/stability.md` promises to keep the `data` of this event type.
+fn is_stable(name: &str) -> bool {
+    ["credit", "payout.", "prices."].iter().any(|prefix| name.starts_with(prefix))
+        || matches!(name, "project.deleted" | "job.submitted" | "job.succeeded" | "job.failed" | "job.cancelled")
+}
+
+/// Adds the path and the JSON type of every value within `value`, such as `data.entries[].amount: string`.
+fn add_shape(path: &str, value: &Value, shape: &mut BTreeSet<String>) {
+    let kind = match value {
+        Value::Object(fields) => {
+            fields.iter().for_each(|(name, field)| add_shape(&format!("{path}.{name}"), field, shape));
+            "object"
+        }
+        Value::Array(items) => {
+            items.iter().for_each(|item| add_shape(&format!("{path}[]"), item, shape));
+            "array"
+        }
+        Value::Null => "null",
+        Value::Bool(_) => "boolean",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+    };
+    shape.insert(format!("{path}: {kind}\n"));
+}
+
+#[test]
+fn stable_part_of_the_export_matches_its_snapshot() {
+    let mut shape = BTreeSet::new();
+    let (_, mut lines) = history();
+    add_shape("trailer", &lines.pop().expect("a trailer"), &mut shape);
+    lines.extend(samples::events().iter().map(|event| json!(LogEntry::for_auditor(&exported(event)))));
+    for mut line in lines {
+        let data = std::mem::replace(&mut line["data"], json!({}));
+        add_shape("envelope", &line, &mut shape);
+        if let Some(name) = line["type"].as_str().filter(|name| is_stable(name)) {
+            add_shape(&format!("{name} data"), &data, &mut shape);
+        }
+    }
+    let current = String::from_iter(shape);
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/stable-export.txt");
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        std::fs::write(path, &current).expect("write the snapshot");
+    }
+    let known = std::fs::read_to_string(path).unwrap_or_default();
+    assert!(current == known, "the stable export changed; rerun with UPDATE_GOLDEN=1 and review the diff");
 }
 
 /// Builds and exports a history with credit transfers, identical results, a signature and an idempotent request.
@@ -69,7 +153,7 @@ fn indices_batches_and_sequences_have_no_gaps() {
     assert_eq!(trailer["last"], hub.leader.head.events);
     assert_eq!(trailer["batches"], hub.leader.head.batches);
     assert_eq!(trailer["head"], hub.leader.head.digest.to_string());
-    let mut sequences = std::collections::BTreeMap::<String, u64>::new();
+    let mut sequences = BTreeMap::<String, u64>::new();
     for (n, line) in events.iter().enumerate() {
         assert_eq!(line["index"], n as u64 + 1);
         let ends_batch = events.get(n + 1).is_none_or(|next| next["batch"] != line["batch"]);

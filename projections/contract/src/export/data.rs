@@ -1,21 +1,21 @@
 //! The `data` field of each event type: one table that defines the type, its construction and its JSON form.
 //!
-//! The table is an allowlist: a field of an event stays private unless its row names it.
+//! The table is an allowlist: a field of an event stays private unless its row names it. A test requires that
+//! `log/event/README.md` lists every field that is left out.
 
+use super::convert::Export;
 use super::request::{VerifyMode, canonical_request, changes, dependency};
 use crate::{digest_of, message};
-use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::iter::repeat_n;
 use forge_event::digest::hex;
 use forge_event::{
-    AbandonReason, Addresses, AgentId, AgentLink, AttemptNumber, AttemptStatus, Capabilities, Checks, Class, Credits,
-    Digest, EffectId, Epoch, Event, EventIndex, JobId, KeyId, LostReason, MachineEnd, NodeId, PaidResults, Part,
-    PoolSpec, PostReason, ProjectId, ProviderId, Purpose, Rate, RequeueReason, ResultReceived, ResultRejection,
-    ResultRun, ReusedRange, RevokeReason, Role, Run, Runs, Scope, ShardId, ShardIndex, Term, Timestamp, TransferId,
-    TrustLevel, TrustReason, UserId, UserRole, VerificationSetting,
+    AbandonReason, Addresses, AgentLink, AttemptNumber, AttemptStatus, Capabilities, Checks, Class, Credits, Digest,
+    EffectId, Epoch, Event, EventIndex, JobId, LostReason, MachineEnd, Part, PoolSpec, PostReason, Purpose, Rate,
+    RequeueReason, ResultReceived, ResultRejection, ResultRun, ReusedRange, RevokeReason, Role, Run, Runs, Scope,
+    ShardId, ShardIndex, Term, TransferId, TrustLevel, TrustReason, UserRole, VerificationSetting,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -126,10 +126,10 @@ event_data! { |e, cx|
 
     ProjectCreated "project.created" { name: String, quota: Option<String>, weight: u16 }
     ProjectChanged "project.changed" {
-        name: Option<String>, weight: Option<u16>, unlimited: Option<bool> = e.is_unlimited,
+        project: String, name: Option<String>, weight: Option<u16>, unlimited: Option<bool> = e.is_unlimited,
     }
     QuotaSet "quota.set" {
-        credits: Option<String> = e.quota.credits.export(),
+        project: String, credits: Option<String> = e.quota.credits.export(),
         shards: Option<u64> = e.quota.shards,
         blob_bytes: Option<u64> = e.quota.blob_bytes,
         blob_count: Option<u64> = e.quota.blob_count,
@@ -139,9 +139,11 @@ event_data! { |e, cx|
         submissions_per_minute: Option<u32> = e.quota.submissions_per_minute,
         replaces: Option<EventIndex>,
     }
-    ProjectRetentionSet "project.retention_set" { period_ms: Option<u64> = e.period.map(|period| period.0) }
-    ProjectConsentSet "project.consent_set" { provider: String, is_allowed: bool }
-    ProjectDeleted "project.deleted" { balance: String, entries: Vec<LedgerPosting> = cx.entries() }
+    ProjectRetentionSet "project.retention_set" {
+        project: String, period_ms: Option<u64> = e.period.map(|period| period.0),
+    }
+    ProjectConsentSet "project.consent_set" { project: String, provider: String, is_allowed: bool }
+    ProjectDeleted "project.deleted" { project: String, balance: String, entries: Vec<LedgerPosting> = cx.entries() }
     KeyCreated "key.created" {
         label: String, scopes: Vec<Scope>, project: Option<String>, provider: Option<String>,
         expires_at: Option<String>, digest: Digest, user: Option<String>, role: UserRole, is_invitation: bool,
@@ -152,10 +154,11 @@ event_data! { |e, cx|
     InvitationAccepted "invitation.accepted" { key: String }
     // The uploader is omitted, because it would show clients which attempts are spot checks.
     BlobRecorded "blob.recorded" {
+        project: String,
         digest: Digest, bytes: u64, job: Option<String>, name: Option<String>, media_type: Option<String>,
     }
-    BlobsClaimed "blobs.claimed" { digests: Vec<Digest> }
-    BlobDeleted "blob.deleted" { digest: Digest }
+    BlobsClaimed "blobs.claimed" { project: String, digests: Vec<Digest> }
+    BlobDeleted "blob.deleted" { project: String, digest: Digest }
 
     ProviderCreated "provider.created" { name: String }
     EnrolmentCreated "enrolment.created" {
@@ -165,18 +168,18 @@ event_data! { |e, cx|
     EnrolmentRevoked "enrolment.revoked" { enrolment: EventIndex }
     EnrolmentForgotten "enrolment.forgotten" { enrolment: EventIndex }
     AgentEnrolled "agent.enrolled" { provider: String, anchor: bool, public_key: String, enrolment: EventIndex }
-    AgentKeyReplaced "agent.key_replaced" { replaces: String, public_key: String, signature: String }
+    AgentKeyReplaced "agent.key_replaced" { agent: String, replaces: String, public_key: String, signature: String }
     AgentJoined "agent.joined" {
-        node: String, epoch: Epoch, cpus: u32, capabilities: Capabilities,
+        agent: String, node: String, epoch: Epoch, cpus: u32, capabilities: Capabilities,
         crashed: Vec<String> = e.crashed.iter().map(ToString::to_string).collect(),
         held: Vec<String> = e.held.iter().map(ToString::to_string).collect(),
     }
-    AgentStopping "agent.stopping" { epoch: Epoch }
+    AgentStopping "agent.stopping" { agent: String, epoch: Epoch }
     AgentDrained "agent.drained" { agent: String, reason: Option<String> }
     AgentUndrained "agent.undrained" { agent: String }
     AgentForgotten "agent.forgotten" { agent: String }
     ProviderSuspended "provider.suspended" { provider: String }
-    AgentLost "agent.lost" { epoch: Epoch, reason: LostReason }
+    AgentLost "agent.lost" { agent: String, epoch: Epoch, reason: LostReason }
     AgentsObserved "agents.observed" {
         node: String,
         agents: Vec<(String, AgentLink, u16)> =
@@ -194,7 +197,7 @@ event_data! { |e, cx|
     MachineEnded "machine.ended" { pool: EventIndex, machine: EventIndex, reason: MachineEnd }
 
     JobSubmitted "job.submitted" {
-        kind: String, name: Option<String>,
+        job: String = JobId::from_event(cx.index).to_string(), project: String, kind: String, name: Option<String>,
         group: Option<String> = e.group.as_ref().map(|group| group.name.clone()),
         labels: BTreeMap<String, String> = e.labels.iter().cloned().collect(),
         spec: Digest = Digest::of(&e.spec),
@@ -208,34 +211,38 @@ event_data! { |e, cx|
         body: String = hex(canonical_request(e).as_bytes()),
         adapter_version: u16,
     }
-    JobDeleted "job.deleted" { ended_at: String }
-    JobInputsListed "job.inputs_listed" { digests: Vec<Digest>, is_complete: bool }
-    JobCancelRequested "job.cancel_requested" { reason: Option<String> }
-    JobChanged "job.changed" { changes: BTreeMap<String, Value> = changes(&e.changes), reason: Option<String> }
+    JobDeleted "job.deleted" { project: String, job: String, ended_at: String }
+    JobInputsListed "job.inputs_listed" { job: String, digests: Vec<Digest>, is_complete: bool }
+    JobCancelRequested "job.cancel_requested" { job: String, reason: Option<String> }
+    JobChanged "job.changed" {
+        project: String, job: String, changes: BTreeMap<String, Value> = changes(&e.changes), reason: Option<String>,
+    }
     JobAdmitted "job.admitted" {
-        hold: Option<String> = cx.hold.export(),
+        job: String, hold: Option<String> = cx.hold.export(),
         reserved: String,
     }
     StagePlanned "stage.planned" {
-        stage: u16,
+        job: String, stage: u16,
         effect: String = EffectId::Plan { job: e.job, stage: e.stage }.to_string(),
         try_number: u8, shards: Run, last: bool,
         plan: Digest = Digest::of(&e.plan_body),
         plan_body: String = hex(&e.plan_body),
     }
-    EffectStarted "effect.started" { effect: String, try_number: u8, node: String }
+    EffectStarted "effect.started" {
+        job: String = e.effect.job().to_string(), effect: String, try_number: u8, node: String,
+    }
     EffectFailed "effect.failed" {
-        effect: String, try_number: u8,
+        job: String = e.effect.job().to_string(), effect: String, try_number: u8,
         code: String = e.failure.code().name().into(), detail: String = message::of_effect(e.effect, &e.failure),
     }
     JobReduced "job.reduced" {
-        effect: String = EffectId::Reduce { job: e.job }.to_string(),
+        job: String, effect: String = EffectId::Reduce { job: e.job }.to_string(),
         try_number: u8, digest: Digest, bytes: u64,
         document: Option<String> = e.document.as_deref().map(hex),
         summary: Option<String> = e.summary.as_deref().map(hex),
     }
     JobSucceeded "job.succeeded" {
-        digest: Digest, bytes: u64,
+        job: String, digest: Digest, bytes: u64,
         assurance: String = cx.assurance().0.into(),
         error_bound: String = cx.assurance().1,
         verification: VerificationCounts = VerificationCounts {
@@ -245,9 +252,9 @@ event_data! { |e, cx|
         evidence: Digest,
     }
     JobFailed "job.failed" {
-        code: String = e.failure.code().name().into(), detail: String = message::of_job(e.job, &e.failure),
+        job: String, code: String = e.failure.code().name().into(), detail: String = message::of_job(e.job, &e.failure),
     }
-    JobCancelled "job.cancelled" { reason: Option<String> }
+    JobCancelled "job.cancelled" { job: String, reason: Option<String> }
     JobRetired "job.retired" { job: String }
     SearchesLimited "searches.limited" { limit: u16, }
     RetentionChanged "retention.changed" {
@@ -255,77 +262,87 @@ event_data! { |e, cx|
         period_changed: bool = e.period.is_some(),
         period_ms: Option<u64> = e.period.flatten().map(|period| period.0),
     }
-    StagesCompared "stages.compared" { changed: Option<u16> }
+    StagesCompared "stages.compared" { job: String, changed: Option<u16> }
 
     ShardAssigned "shard.assigned" {
+        job: String,
         agent: String, epoch: Epoch, shards: Runs, attempt: AttemptNumber, role: Role, deadline: String, batch_size: u32,
     }
-    ShardResumed "shard.resumed" { agent: String, attempt: AttemptNumber, shard: ShardIndex, from: u64 }
-    ShardRequeued "shard.requeued" { shards: Runs, reason: RequeueReason, attempt: AttemptNumber }
+    ShardResumed "shard.resumed" { job: String, agent: String, attempt: AttemptNumber, shard: ShardIndex, from: u64 }
+    ShardRequeued "shard.requeued" { job: String, shards: Runs, reason: RequeueReason, attempt: AttemptNumber }
     ShardAbandoned "shard.abandoned" {
+        job: String,
         agent: String, shards: Runs, code: String = e.cause.code().name().into(), detail: String = message::of_task(&e.cause),
     }
-    AgentExcluded "job.agent_excluded" { agent: String, until: String }
-    AgentReadmitted "job.agent_readmitted" { agent: String }
-    ShardSkipped "shard.skipped" { shards: Runs }
-    ResultsDoubted "results.doubted" { shards: Runs }
+    AgentExcluded "job.agent_excluded" { job: String, agent: String, until: String }
+    AgentReadmitted "job.agent_readmitted" { job: String, agent: String }
+    ShardSkipped "shard.skipped" { job: String, shards: Runs }
+    ResultsDoubted "results.doubted" { job: String, shards: Runs }
     ShardReportedFailed "shard.reported_failed" {
+        job: String,
         agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, code: String = e.code.name().into(),
     }
     AttemptLogged "attempt.logged" {
-        agent: String, epoch: Epoch, attempt: AttemptNumber, shard: ShardIndex, text: String,
+        job: String, agent: String, epoch: Epoch, attempt: AttemptNumber, shard: ShardIndex, text: String,
     }
     TasksAdded "tasks.added" {
-        first: ShardIndex, count: u32,
+        job: String, inputs: Vec<Digest>, first: ShardIndex, count: u32,
         spec_patch: Value = serde_json::from_slice(&e.spec_patch).unwrap_or_default(),
         plan_body: String = hex(&e.plan_body),
     }
-    TasksCancelRequested "tasks.cancel_requested" { tasks: Runs }
+    TasksCancelRequested "tasks.cancel_requested" { job: String, tasks: Runs }
     TasksReused "tasks.reused" {
-        tasks: Runs = reused_tasks(e),
+        job: String, tasks: Runs = reused_tasks(e),
         ranges: Vec<Value> = e.ranges.iter().map(reused_range).collect(),
         changes: Vec<String> = e.changes.iter().map(message::of_changed_tasks).collect(),
     }
-    TasksCancelled "tasks.cancelled" { tasks: Runs }
-    AttemptsObserved "attempts.observed" { epoch: Epoch, attempts: Vec<Value> = e.attempts.iter().map(attempt_status).collect() }
-    AttemptSalvaged "attempt.salvaged" {
-        agent: String, shard: ShardIndex, attempt: AttemptNumber, result: String = hex(&e.result),
+    TasksCancelled "tasks.cancelled" { job: String, tasks: Runs }
+    AttemptsObserved "attempts.observed" {
+        agent: String, epoch: Epoch, attempts: Vec<Value> = e.attempts.iter().map(attempt_status).collect(),
     }
-    AttemptSaving "attempt.saving" { agent: String, shard: ShardIndex, attempt: AttemptNumber }
+    AttemptSalvaged "attempt.salvaged" {
+        job: String, agent: String, shard: ShardIndex, attempt: AttemptNumber, result: String = hex(&e.result),
+    }
+    AttemptSaving "attempt.saving" { job: String, agent: String, shard: ShardIndex, attempt: AttemptNumber }
     TasksResumed "tasks.resumed" {
+        job: String,
         checkpoints: Vec<Value> = e.checkpoints.iter().map(super::request::checkpoint).collect(), undelivered_count: u32,
     }
-    LeasesRenewed "leases.renewed" { epoch: Epoch, grants: Vec<EventIndex> }
-    LeaseExpired "lease.expired" { agent: String, shards: Runs, attempt: AttemptNumber }
-    LeaseRevoked "lease.revoked" { agent: String, shards: Runs, attempt: AttemptNumber, reason: RevokeReason }
+    LeasesRenewed "leases.renewed" { agent: String, epoch: Epoch, grants: Vec<EventIndex> }
+    LeaseExpired "lease.expired" { job: String, agent: String, shards: Runs, attempt: AttemptNumber }
+    LeaseRevoked "lease.revoked" {
+        job: String, agent: String, shards: Runs, attempt: AttemptNumber, reason: RevokeReason,
+    }
     CheckpointReceived "checkpoint.received" {
-        agent: String, epoch: Epoch, attempt: AttemptNumber, shard: ShardIndex, cells: u64, digest: Digest,
+        job: String, agent: String, epoch: Epoch, attempt: AttemptNumber, shard: ShardIndex, cells: u64, digest: Digest,
         checks: Checks, inline: String = hex(&e.inline), signature: String,
     }
     ResultReceived "result.received" {
-        agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, position: u64,
+        job: String, agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, position: u64,
         digests: Vec<Digest> = per_result(e, |run| run.digest),
         checks: Checks,
         bytes: u64 = e.results.iter().map(|run| run.bytes.saturating_mul(u64::from(run.count))).sum(),
         inline: Vec<Option<String>> = per_result(e, |run| run.inline.as_deref().map(hex)),
     }
-    ResultAccepted "result.accepted" { agent: String, attempt: AttemptNumber, shards: Runs, class: Class }
-    ResultRejected "result.rejected" { agent: String, attempt: AttemptNumber, shards: Runs, code: ResultRejection }
-    ResultsSigned "results.signed" { upto: u64, head: String, signature: String }
+    ResultAccepted "result.accepted" { job: String, agent: String, attempt: AttemptNumber, shards: Runs, class: Class }
+    ResultRejected "result.rejected" {
+        job: String, agent: String, attempt: AttemptNumber, shards: Runs, code: ResultRejection,
+    }
+    ResultsSigned "results.signed" { agent: String, upto: u64, head: String, signature: String }
 
     VerificationChanged "verification.changed" {
         settings: BTreeMap<VerificationSetting, u32> = e.settings.iter().copied().collect(),
     }
-    SpotCheckChosen "spot_check.chosen" { agent: String, attempt: AttemptNumber, shards: Runs }
-    SpotCheckAbandoned "spot_check.abandoned" { shards: Runs, reason: AbandonReason }
-    ShardVerified "shard.verified" { shards: Runs, attempt: AttemptNumber, evidence: Vec<EventIndex> }
-    TrustLevelRequested "agent.trust_level_requested" { to: TrustLevel, reason: String }
+    SpotCheckChosen "spot_check.chosen" { job: String, agent: String, attempt: AttemptNumber, shards: Runs }
+    SpotCheckAbandoned "spot_check.abandoned" { job: String, shards: Runs, reason: AbandonReason }
+    ShardVerified "shard.verified" { job: String, shards: Runs, attempt: AttemptNumber, evidence: Vec<EventIndex> }
+    TrustLevelRequested "agent.trust_level_requested" { agent: String, to: TrustLevel, reason: String }
     AgentProvenWrong "agent.proven_wrong" {
-        job: String, shard: ShardIndex, result: EventIndex, against: Vec<EventIndex>, strike: u32,
+        agent: String, job: String, shard: ShardIndex, result: EventIndex, against: Vec<EventIndex>, strike: u32,
     }
-    AgentQuarantined "agent.quarantined" { reason: TrustReason }
-    AgentReleased "agent.released" { to: TrustLevel, reason: TrustReason }
-    AgentRemoved "agent.removed" { reason: TrustReason }
+    AgentQuarantined "agent.quarantined" { agent: String, reason: TrustReason }
+    AgentReleased "agent.released" { agent: String, to: TrustLevel, reason: TrustReason }
+    AgentRemoved "agent.removed" { agent: String, reason: TrustReason }
 
     PricesChanged "prices.changed" {
         version: u32,
@@ -334,9 +351,14 @@ event_data! { |e, cx|
             e.prices.iter().cloned().collect(),
         payout: Rate, fee: Rate, verification: Rate,
             }
-    CreditIssued "credit.issued" { amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries() }
-    CreditRevoked "credit.revoked" { amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries() }
+    CreditIssued "credit.issued" {
+        project: String, amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries(),
+    }
+    CreditRevoked "credit.revoked" {
+        project: String, amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries(),
+    }
     CreditReserved "credit.reserved" {
+        project: String,
         transfer: String = cx.transfer(), job: String, amount: String, entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditAccrued "credit.accrued" {
@@ -347,33 +369,35 @@ event_data! { |e, cx|
         prices: u32, entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditVoided "credit.voided" {
-        transfer: String = cx.transfer(), of: String, job: String, results: Vec<PaidShards>,
+        project: String, transfer: String = cx.transfer(), of: String, job: String, results: Vec<PaidShards>,
         entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditReleased "credit.released" {
-        transfer: String = cx.transfer(), of: String, job: String, amount: String,
+        project: String, transfer: String = cx.transfer(), of: String, job: String, amount: String,
         entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditRefunded "credit.refunded" {
+        project: String,
         transfer: String = cx.transfer(), job: String, amount: String, entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditPosted "credit.posted" {
+        provider: String,
         transfer: String = cx.transfer(), agent: String, amount: String, entries: Vec<LedgerPosting> = cx.entries(),
         reason: PostReason,
     }
     CreditForfeited "credit.forfeited" {
-        transfer: String = cx.transfer(), agent: String, project: String, amount: String,
+        provider: String, transfer: String = cx.transfer(), agent: String, project: String, amount: String,
         entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditShared "credit.shared" {
-        transfer: String = cx.transfer(), job: String, agent: String, amount: String,
+        provider: String, transfer: String = cx.transfer(), job: String, agent: String, amount: String,
         entries: Vec<LedgerPosting> = cx.entries(),
     }
-    PayoutRequested "payout.requested" { amount: String }
+    PayoutRequested "payout.requested" { provider: String, amount: String }
     PayoutConfirmed "payout.confirmed" {
-        payout: String, amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries(),
+        provider: String, payout: String, amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries(),
     }
-    PayoutReturned "payout.returned" { payout: String, reason: String }
+    PayoutReturned "payout.returned" { provider: String, payout: String, reason: String }
 }
 
 impl EventData {
@@ -422,58 +446,6 @@ impl EventData {
 /// The log run-length encodes identical results; an export lists each one.
 fn per_result<T: Clone>(event: &ResultReceived, value: impl Fn(&ResultRun) -> T) -> Vec<T> {
     event.results.iter().flat_map(|run| repeat_n(value(run), run.count as usize)).collect()
-}
-
-/// Converts a field of an event to its exported type.
-trait Export<T> {
-    fn export(&self) -> T;
-}
-
-macro_rules! export {
-    ($method:ident: $($source:ty => $target:ty),*) => {
-        $(impl Export<$target> for $source {
-            fn export(&self) -> $target {
-                self.$method()
-            }
-        })*
-    };
-    (unchanged $($type:ty)*) => { export!(to_owned: $($type => $type),*); };
-    (string $($type:ty)*) => { export!(to_string: $($type => String),*); };
-}
-
-export!(string AgentId JobId KeyId UserId NodeId ProjectId ProviderId TransferId EffectId Timestamp Credits);
-export!(unchanged bool u8 u16 u32 u64 String Digest EventIndex Run Runs Rate Addresses Capabilities Checks);
-export!(unchanged Scope UserRole Role Class Purpose TrustLevel TrustReason ResultRejection PostReason);
-export!(unchanged LostReason RequeueReason RevokeReason AbandonReason PoolSpec MachineEnd);
-
-impl Export<String> for [u8; 32] {
-    fn export(&self) -> String {
-        hex(self)
-    }
-}
-
-impl Export<String> for [[u8; 32]; 2] {
-    fn export(&self) -> String {
-        hex(self.as_flattened())
-    }
-}
-
-impl Export<PaidShards> for PaidResults {
-    fn export(&self) -> PaidShards {
-        PaidShards { agent: self.agent.to_string(), attempt: self.attempt, shards: self.shards.clone() }
-    }
-}
-
-impl<T, S: Export<T>> Export<Option<T>> for Option<S> {
-    fn export(&self) -> Option<T> {
-        self.as_ref().map(S::export)
-    }
-}
-
-impl<T, S: Export<T>> Export<Vec<T>> for Vec<S> {
-    fn export(&self) -> Vec<T> {
-        self.iter().map(S::export).collect()
-    }
 }
 
 fn attempt_status(AttemptStatus { lease, phase, ran, batch_size, .. }: &AttemptStatus) -> Value {

@@ -1,5 +1,6 @@
 //! The public JSON form of events.
 
+mod convert;
 mod data;
 mod request;
 
