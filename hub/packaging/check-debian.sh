@@ -54,13 +54,13 @@ echo 'NODE_OPTIONS="-o json"' >> /etc/default/forge-node
 start_service forge-node
 node=$!
 url=$(grep -o -m 1 'https://127[0-9.:]*' init.log)
-forge context add hub --url "$url" --ca /var/lib/forge-node/ca.pem --key "$(cat /var/lib/forge-node/admin.key)" > cli.log 2>&1
-{ forge project credits default 1000 && forge provider create lab && forge project allow default lab; } >> cli.log 2>&1
-forge agents invite --provider lab --reusable --ttl never -o id > /etc/forge/token 2>> cli.log
+forge context set hub --url "$url" --ca /var/lib/forge-node/ca.pem --key "$(cat /var/lib/forge-node/admin.key)" > cli.log 2>&1
+{ forge project credits default 1000 && forge provider create lab && forge project set default --allow-provider lab; } >> cli.log 2>&1
+forge invite --provider lab --reusable --ttl never -o id > /etc/forge/token 2>> cli.log
 (as forge-agent test ! -r /var/lib/forge-node/admin.key)
 (as forge-node test ! -r /etc/forge/token)
 
-echo 'AGENT_OPTIONS="--drain-timeout 5m --allow-commands default"' >> /etc/default/forge-agent
+echo 'AGENT_OPTIONS="--drain-timeout 5m --allow-project default"' >> /etc/default/forge-agent
 start_service forge-agent
 agent=$!
 kill -HUP "$node"

@@ -1,5 +1,5 @@
 # A fixed number of agents. Set the image and the project, then:
-#   forge agents invite --provider acme --reusable --ttl never -o id > token
+#   forge invite --provider acme --reusable --ttl never -o id > token
 #   kubectl create secret generic forge-token --from-file=token
 #   kubectl apply --filename kubernetes.yaml
 apiVersion: apps/v1
@@ -33,7 +33,7 @@ spec:
             # The agent sees the free space of the whole disk. Python environments come on top of this.
             - --disk=30GiB
             - --drain-timeout=290s
-            - --allow-commands=default
+            - --allow-project=default
           # The agent offers the CPUs and the memory of these limits.
           resources:
             limits: {cpu: "4", memory: 8Gi}

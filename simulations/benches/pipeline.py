@@ -93,7 +93,7 @@ def overhead(lab, name):
         before, _, after = psutil.cpu_times(), lab.sh(line), psutil.cpu_times()
         return 1000 * (after.user + after.system - before.user - before.system) / tasks
 
-    lab.sh(f"forge resolve --image {name} > tools.json")
+    lab.sh(f"forge software resolve --image {name} > tools.json")
     patterns = {
         "one_job": (f"forge run -o id --each n=1..{TASKS} @ -- true", TASKS, name),
         "single_tasks": ("forge run @ -- true;" * 30, 30, "tools.json"),

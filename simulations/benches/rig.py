@@ -32,9 +32,9 @@ def running(*arguments):
 def agent(name, *invitation, cpus=2, options=()):
     """Yields the process ID of an agent with a provider of its own. `options` go to `forge agent run`."""
     provider = forge("provider", "create", name, "-o", "id")
-    forge("agent", "enrol", forge("agents", "invite", "--provider", provider, *invitation, "-o", "id"), "--data", name)
-    forge("project", "allow", "demo", provider)
-    with running("agent", "run", "--data", name, "--cpus", str(cpus), "--allow-commands", "demo", *options) as pid:
+    forge("agent", "enrol", forge("invite", "--provider", provider, *invitation, "-o", "id"), "--data", name)
+    forge("project", "set", "demo", "--allow-provider", provider)
+    with running("agent", "run", "--data", name, "--cpus", str(cpus), "--allow-project", "demo", *options) as pid:
         yield pid
 
 

@@ -148,7 +148,7 @@ def start_node(host, *flags, config="", env={}):
     done.ok or cannot(done.said)
     with open(f"{host.name}/node.toml", "a") as file:
         file.write(config)
-    host.process = host.start(host.name, FORGE, "hub", "run", "--data", host.name, "-o", "json", env=env)
+    host.process = host.start(host.name, FORGE, "hub", "start", "--no-create", "--data", host.name, "-o", "json", env=env)
     within(60, lambda: os.path.getsize(f"{host.name}.out")) or cannot(f"{host.name} does not start")
 
 
@@ -159,10 +159,10 @@ def start_hub(first, *others, flags=(), **options):
     start_node(first, *flags, **options)
     ENV.update(FORGE_URL=f"https://{first.ip}:7400", FORGE_CA=f"{WORK}/{first.name}/ca.pem",
                FORGE_KEY=open(f"{first.name}/admin.key").read().strip())
-    for command in "project credits default 1000000", "provider create lab", "project allow default lab":
+    for command in "project credits default 1000000", "provider create lab", "project set default --allow-provider lab":
         first.forge(*command.split())
     for host in others:
-        start_node(host, "--join", first.forge("cluster", "add", "-o", "id").stdout.strip(), *flags, **options)
+        start_node(host, "--join", first.forge("invite", "--node", "-o", "id").stdout.strip(), *flags, **options)
     within(60, lambda: healthy(first) == 1 + len(others), 1) or cannot("the cluster does not form")
 
 
@@ -173,9 +173,9 @@ def healthy(host):
 def start_agent(host, *flags, cpus=1, wait=90, env={}):
     """Returns whether the agent got ready in time."""
     with open(f"{host.name}.token", "w") as file:
-        file.write(_admin.forge("agents", "invite", "--provider", "lab", "--anchor", "-o", "id").stdout)
+        file.write(_admin.forge("invite", "--provider", "lab", "--anchor", "-o", "id").stdout)
     host.process = host.start(host.name, FORGE, "agent", "run", "--data", host.name, "--token-file", f"{host.name}.token",
-                              "--allow-commands", "default", "--cpus", cpus, "--memory", f"{2 * cpus}GiB",
+                              "--allow-project", "default", "--cpus", cpus, "--memory", f"{2 * cpus}GiB",
                               "--disk", f"{8 * cpus}GiB", *flags, env=env)
     return bool(within(wait, lambda: os.path.getsize(f"{host.name}.out")))
 

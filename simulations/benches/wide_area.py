@@ -179,7 +179,7 @@ def regions():
     with ThreadPoolExecutor() as pool:
         uploads, writes = pool.submit(repeat, upload), pool.submit(repeat, lambda: time.sleep(1) or write())
         rounds = repeat(lambda: {job: digest_of(client, job) for job in expected})
-    elections, agents = client.json("cluster", "status")["term"] - term, client.json("agents", "list")["data"]
+    elections, agents = client.json("cluster", "status")["term"] - term, client.json("agent", "list")["data"]
     report(
         bench="regions", minutes=MINUTES, elections=elections, jobs=5 * len(rounds), uploads=len(uploads.result()),
         upload_median_s=statistics.median(uploads.result()), write_median_s=statistics.median(writes.result()),
@@ -193,7 +193,7 @@ def regions():
         leader = nodes[int(client.json("cluster", "status")["leader"][1:]) - 1]
         stop(leader)
         gaps.append(round(write(), 2))
-        leader.process = leader.start(leader.name, FORGE, "hub", "run", "--data", leader.name)
+        leader.process = leader.start(leader.name, FORGE, "hub", "start", "--no-create", "--data", leader.name)
         assert within(180, lambda: healthy(client) == 3, 1)
     report(bench="failover", write_after_kill_s=gaps)
 

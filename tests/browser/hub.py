@@ -100,7 +100,7 @@ class Hub:
             self.start(f"a{number}", "agent", "run", "--cpus", 2, "--data", self.directory / "hub" / f"a{number}")
 
     def start_node(self, node):
-        self.nodes[node] = self.start(node, "hub", "run", "--data", self.directory / "hub" / node)["url"]
+        self.nodes[node] = self.start(node, "hub", "start", "--no-create", "--data", self.directory / "hub" / node)["url"]
 
     def kill(self, node):
         process = self.processes.pop(node)

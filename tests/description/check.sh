@@ -35,7 +35,7 @@ if [ "$mode" = client ]; then
 else
     # Seed one finished and one queued job for requests to refer to. With the agent drained, later jobs use no CPU.
     "$forge" submit monte_carlo model=european spot=100 strike=105 rate=0.03 volatility=0.2 maturity=1 option=call samples=1e5 seed=1
-    "$forge" agents drain "$("$forge" agents list -o id)"
+    "$forge" agent drain "$("$forge" agent list -o id)"
     "$forge" submit null shards=3 --detach
     SCHEMATHESIS_HOOKS=$here/hooks.py "$python" -m schemathesis.cli --config-file "$here/schemathesis.toml" run "$FORGE_URL/openapi.json" \
         --header "Authorization: Bearer $FORGE_KEY" --phases examples,coverage,fuzzing --max-time "${SECONDS_MAX:-300}"

@@ -1,11 +1,12 @@
 //! Runs a node or an agent as a child process of a test. It exits when stdin closes, so it never outlives the test.
 //!
 //! ```text
-//! hub run -o json --data DIR            runs a node; prints {"url"} once REST is up; exits if removed from the cluster
+//! hub start --no-create -o json --data DIR
+//!                                       runs a node; prints {"url"} once REST is up; exits if removed from the cluster
 //! hub recover [--force] --data DIR      recovers a stopped node; prints {"Ok": REMOVED NODES} or {"Err": MESSAGE}
 //! agent run --cpus CPUS --data DIR    runs an agent; prints {"agent"} once its first session is up
 //! ```
-//! Before `--data`, an agent accepts `--allow-commands PROJECT`, optionally followed by `--allow-network`.
+//! Before `--data`, an agent accepts `--allow-project PROJECT`, optionally followed by `--allow-network`.
 //! Writing `drain` to stdin triggers a graceful shutdown.
 //! `FORGE_TEST_LOG` is the log filter for stderr, with the same syntax as `FORGE_LOG`.
 
@@ -43,7 +44,7 @@ async fn run() -> anyhow::Result<ExitCode> {
     tracing_subscriber::registry().with(log).with(pause::layer(dir)).init();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
-        ["hub", "run", "-o", "json", "--data", _] => node(dir).await,
+        ["hub", "start", "--no-create", "-o", "json", "--data", _] => node(dir).await,
         ["hub", "recover", ref flags @ .., "--data", _] => recover(dir, flags == ["--force"]).await,
         ["agent", "run", "--cpus", cpus, ref flags @ .., "--data", _] => {
             agent(dir, cpus.parse().context("--cpus")?, flags).await
@@ -101,7 +102,7 @@ async fn recover(dir: &Path, force: bool) -> anyhow::Result<ExitCode> {
 async fn agent(dir: &Path, cpus: u32, flags: &[&str]) -> anyhow::Result<ExitCode> {
     let commands = match flags {
         [] => CommandConsent::default(),
-        ["--allow-commands", project, terms @ ..] => CommandConsent {
+        ["--allow-project", project, terms @ ..] => CommandConsent {
             secrets: Vec::new(),
             volumes: Vec::new(),
             projects: vec![project.to_string()],

@@ -47,13 +47,13 @@ install_package() {
     systemctl --quiet enable --now forge-node
     within 180 curl --insecure --fail https://10.0.2.15:7400/readyz
     {
-        forge context add hub --url https://10.0.2.15:7400 --ca /var/lib/forge-node/ca.pem --key "$(< /var/lib/forge-node/admin.key)"
+        forge context set hub --url https://10.0.2.15:7400 --ca /var/lib/forge-node/ca.pem --key "$(< /var/lib/forge-node/admin.key)"
         forge project credits default 1000000
         forge provider create lab
-        forge project allow default lab
+        forge project set default --allow-provider lab
     } > /dev/null
-    forge agents invite --provider lab --reusable -o id > /etc/forge/token
-    echo 'AGENT_OPTIONS="--drain-timeout 5m --allow-commands default --cpus 2"' >> /etc/default/forge-agent
+    forge invite --provider lab --reusable -o id > /etc/forge/token
+    echo 'AGENT_OPTIONS="--drain-timeout 5m --allow-project default --cpus 2"' >> /etc/default/forge-agent
     systemctl --quiet enable forge-agent
     as ben sh -c "$(forge invite ben)"
     install -o ben -m 600 /etc/forge/token ~ben/token
@@ -79,7 +79,7 @@ ubuntu() {
 only_other_agents() { systemctl stop forge-agent; }
 
 login_shell() {
-    FORGE_AGENT_TOKEN=$(< ~/token) forge agent run --allow-commands default --cpus 2 > ~/agent.log 2>&1 &
+    FORGE_AGENT_TOKEN=$(< ~/token) forge agent run --allow-project default --cpus 2 > ~/agent.log 2>&1 &
     agent=$!
     trap 'kill -KILL $agent' EXIT
     within 180 grep '"ready":true' ~/agent.log
@@ -117,7 +117,7 @@ END
     task=$(pgrep -fx 'sleep 3300')
     forge pool install site.toml --max 2 --region pool -- 'a b'
     expect 'a second installation changes the pool' "$(forge pool list -o json | jq '.data[0].max')" '^2$'
-    forge pool uninstall site
+    forge uninstall pool --name site
     expect 'the pool has stopped' "$(forge pool list)" stopped
     expect 'a busy machine outlives the service' "$(pgrep -fx 'sleep 3300')" "^$task$"
     forge cancel "$job" > /dev/null
@@ -136,13 +136,13 @@ start_long_tasks() {
 back_at_work() {
     within 300 both_tasks_run
     echo "ok both services are back at work"
-    expect 'the agent has kept its identity' "$(as anna forge agents -o id)" '^a[0-9]+$'
+    expect 'the agent has kept its identity' "$(as anna forge agent list -o id)" '^a[0-9]+$'
     for user in root anna; do as $user forge cancel long > /dev/null; done
 }
 
 uninstall_services() {
-    forge agent uninstall
-    forge hub uninstall
+    forge uninstall agent
+    forge uninstall hub
     expect 'nothing is left but data' "$(pgrep -u anna -x forge || true; find ~ -name 'forge-*' -o -name '*.token')" '^$'
 }
 

@@ -40,10 +40,10 @@ kubectl create secret generic forge-token --from-literal "token=$(grep -o -m 1 '
 # This cluster has neither a pod network nor cgroups. The security contexts stay as they are.
 sed -e 's/replicas: .*/replicas: 1/; s|image: .*|image: localhost/forge-hub:test|; /limits:/d' \
     -e 's/^\( *\)automountServiceAccountToken.*/&\n\1hostNetwork: true/' \
-    -e 's/^\( *- \)--allow-commands.*/&\n\1--allow-network\n\1--cpus=2/' "$here/kubernetes.yaml" | kubectl apply --filename -
+    -e 's/^\( *- \)--allow-project.*/&\n\1--allow-network\n\1--cpus=2/' "$here/kubernetes.yaml" | kubectl apply --filename -
 within 300 is_connected
-expect 'the image selects its level' "$(forge agents show last)" sandbox-container
-expect 'the image has micromamba' "$(forge agents show last)" conda
+expect 'the image selects its level' "$(forge agent show last)" sandbox-container
+expect 'the image has micromamba' "$(forge agent show last)" conda
 
 cp "$here/probe.py" .
 expect 'ordinary programs work' "$(run --network --input probe.py -- python3 probe.py)" $'^(ok [^\n]*\n?){9}$'
@@ -64,7 +64,7 @@ key=/var/lib/forge/agent/agent.key
 in_pod test -s $key
 steal="chmod 644 $key; ln $key /tmp/key; cat $key /tmp/key /proc/1/root$key /etc/forge/token /proc/1/environ; chmod 600 $key"
 expect 'the key and the token are unreadable' "$(run -- sh -c "($steal) 2> /dev/null | wc -c")" '^0$'
-refusal() { in_pod timeout 60 forge agent run --allow-commands default "$@" 2>&1 || true; }
+refusal() { in_pod timeout 60 forge agent run --allow-project default "$@" 2>&1 || true; }
 expect 'a key in /tmp is refused' "$(refusal --token-file /etc/forge/token --data /tmp/agent)" 'keep it outside /tmp'
 expect 'a volume in /tmp is refused' "$(refusal --token-file /etc/forge/token --volume v=/tmp/v)" 'keep it outside /tmp'
 expect 'a visible token is refused' "$(refusal --token "$(in_pod cat /etc/forge/token)")" 'could see `--token`'

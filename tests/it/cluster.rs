@@ -167,7 +167,7 @@ async fn assert_local_backup_restores(client: &Client) {
 
 #[tokio::test]
 async fn persistent_condition_is_logged_once() {
-    // The default log filter of `forge hub run`.
+    // The default log filter of `forge hub start`.
     let environment = vec![("FORGE_TEST_LOG".to_owned(), "info,audit=warn,openraft=off".to_owned())];
     let mut cluster = LocalCluster::start_with(String::new(), environment).await;
     cluster.add_node().await;

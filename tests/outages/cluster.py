@@ -120,12 +120,12 @@ class Cluster:
         os.environ["FORGE_CA"] = os.path.abspath("n1/ca.pem")
         self._tls = ssl.create_default_context(cafile="n1/ca.pem")
         for number in range(2, node_count + 1):
-            token = json.loads(self.forge("cluster add -o json"))["token"]
+            token = json.loads(self.forge("invite --node -o json"))["token"]
             self._add_node(f"n{number}", f"--join {token}", settings, disk)
         self.wait_until_healthy()
         self.forge("project credits default 1000000")
         self.forge("provider create owner")
-        self.forge("project allow default owner")
+        self.forge("project set default --allow-provider owner")
         for name in ("a1", "a2"):
             self._add_agent(name)
 
@@ -137,14 +137,14 @@ class Cluster:
         self.forge(f"hub init --data {name} --listen {self.address(name)}:{PORT} {options}")
         with open(f"{name}/node.toml", "a") as file:
             file.write(f"\n{settings}")
-        self.spawn(name, "node", [FORGE, "hub", "run", "--data", name, "-o", "json"])
+        self.spawn(name, "node", [FORGE, "hub", "start", "--no-create", "--data", name, "-o", "json"])
         wait_for(f"{name} to start", Path(f"{name}.out").read_text)
         self.nodes.append(name)
         os.environ["FORGE_URL"] = ",".join(map(self.url, self.nodes))
 
     def _add_agent(self, name):
-        token = self.forge("agents invite --provider owner --anchor -o id")
-        options = f"--data {name} --token {token} --cpus 8 --memory 8GiB --allow-commands default --sandbox auto"
+        token = self.forge("invite --provider owner --anchor -o id")
+        options = f"--data {name} --token {token} --cpus 8 --memory 8GiB --allow-project default --sandbox auto"
         paths = [f"--python={sys.executable}", f"--volume=shared={os.path.abspath('shared')}:rw"]
         self.spawn(name, "agent", [FORGE, "agent", "run", "--region", name, *options.split(), *paths])
         wait_for(f"{name} to start", Path(f"{name}.out").read_text)

@@ -47,7 +47,7 @@ class Cell:
         cluster = self.cluster
         settings = store.SETTINGS if fault == "store-away" else ""
         cluster.start(node_count, settings, disk="768m" if fault == "full-disk" else None)
-        cluster.forge("project retention default 2d")
+        cluster.forge("project set default --retention 2d")
         cluster.forge("run --name finished --memory 64MiB --stdout zeros --save finished -- head -c 4M /dev/zero")
         cluster.forge("run --name unwanted --detach --allow-wait --region nowhere -- true")
         workload = Workload(cluster, self.report)
@@ -114,7 +114,7 @@ class Cell:
             self.endure(cause="disk")
             with faults.stopped(self.cluster, "n1"):
                 outage.enter_context(faults.disk_full("n1", "second-filler"))
-            for line in ("blob usage", "cancel unwanted", "job delete finished", "project retention default 1d"):
+            for line in ("blob list --by-job", "cancel unwanted", "job delete finished", "project set default --retention 1d"):
                 with self.report.checking("the way out"):
                     self.cluster.forge(f"{line} --yes", seconds=20)
 

@@ -79,8 +79,8 @@ class Soak:
         if snapshot_entries:
             settings += f"snapshot_entries = {snapshot_entries}\n"
         cluster.start(3, settings)
-        cluster.forge(f"project retention default {RETENTION_SECONDS}s")
-        cluster.forge("cluster retention --retire-after 10s")
+        cluster.forge(f"project set default --retention {RETENTION_SECONDS}s")
+        cluster.forge("cluster set --retire-after 10s")
         # Commands also start during outages, so with this variable, none has a reason to fail.
         os.environ["FORGE_WAIT_FOR_HUB"] = "1"
         self.hub = forge_hub.Client()
@@ -174,7 +174,7 @@ class Soak:
                 outage.enter_context(fault(self.cluster, name))
             self.is_over.wait(seconds)
         self.cluster.wait_until_healthy()
-        self.cluster.forge("log prune --older-than 30s --export pruned --yes", seconds=STEP_SECONDS_MAX)
+        self.cluster.forge("audit prune --older-than 30s --export pruned --yes", seconds=STEP_SECONDS_MAX)
 
     def sample(self, _):
         pids = {"n1": self.cluster.processes["n1"].pid, "a1": self.cluster.processes["a1"].pid, "client": os.getpid()}
@@ -202,7 +202,7 @@ class Soak:
     def check_emptied(self):
         """Check that retention takes every job, and that their files leave every disk."""
         cluster = self.cluster
-        cluster.forge("project retention default 1s --yes")
+        cluster.forge("project set default --retention 1s --yes")
         wait_for("all jobs to be deleted", lambda: not cluster.get("/v1/jobs")["data"])
         leftover_mib = sum(blob["bytes"] for blob in cluster.get("/v1/blobs?limit=500")["data"]) / MIB
         self.report.note(f"{leftover_mib:.1f} MiB of uploads are left")
@@ -211,8 +211,8 @@ class Soak:
 
     def check_log(self):
         pruned = sorted(map(str, Path("pruned").glob("*.forge")))
-        self.cluster.forge("log export rest.forge", seconds=STEP_SECONDS_MAX)
-        self.cluster.forge(f"log verify {' '.join(pruned)} rest.forge", seconds=STEP_SECONDS_MAX)
+        self.cluster.forge("audit export rest.forge", seconds=STEP_SECONDS_MAX)
+        self.cluster.forge(f"audit verify {' '.join(pruned)} rest.forge", seconds=STEP_SECONDS_MAX)
         assert pruned, "nothing was pruned"
 
 

@@ -90,10 +90,10 @@ codes! {
         "The API key is valid but lacks a scope, its user is not an administrator, or the object is someone else's. `detail` says which."
         "this API key may not submit a job: it needs the scope `jobs:write`";
     EnrolmentSpent "enrolment_spent" 403 no "Enrolment token already used"
-        "The token has enrolled as many agents as it allows. Create a new one with `forge agents invite`, and add `--reusable` for a fleet."
+        "The token has enrolled as many agents as it allows. Create a new one with `forge invite --provider`, and add `--reusable` for a fleet."
         "the enrolment token has already been used; request a new one";
     TokenUnknown "token_unknown" 403 no "Expired or unknown token"
-        "The token has expired, was revoked, or belongs to another cluster. Create a new one with `forge agents invite` or `forge cluster add`."
+        "The token has expired, was revoked, or belongs to another cluster. Create a new one with `forge invite --provider` or `forge invite --node`."
         "the token is expired, revoked or unknown; request a new one";
     NotFound "not_found" 404 no "Not found"
         "The object does not exist, or it belongs to a project that this key cannot access. The two cases are deliberately indistinguishable."
@@ -123,7 +123,7 @@ codes! {
         "The job failed or was cancelled. Its `error` field has the reason."
         "job j1842 was cancelled: wrong seed";
     QuotaExceeded "quota_exceeded" 409 no "Quota exceeded"
-        "The request exceeds the project's available credits, one of its quotas (credits, blobs, accumulator memory or uploads), or the job's own `max_credits`. `detail` has the figures. Reduce the request, raise the limit with `forge project quota`, or add credits."
+        "The request exceeds the project's available credits, one of its quotas (credits, blobs, accumulator memory or uploads), or the job's own `max_credits`. `detail` has the figures. Reduce the request, raise the limit with `forge project set`, or add credits."
         "the job needs 21.000000 credits; the project has 9.750000 available";
     QuorumAtRisk "quorum_at_risk" 409 no "Quorum at risk"
         "Removing this node would leave the cluster without a majority of healthy voters. Restore or add another node first."
@@ -132,7 +132,7 @@ codes! {
         "This node does not have the log segments that contain the requested events. Try another node, or wait until this one has fetched them."
         "events before 65,712 are not on this node";
     HistoryPruned "history_pruned" 410 no "History pruned"
-        "The operator has exported the oldest part of the log and deleted it from every node. `pruned_index` is the last event that is gone. Ask for a later point, or ask the operator for the export, which `forge log serve` can open."
+        "The operator has exported the oldest part of the log and deleted it from every node. `pruned_index` is the last event that is gone. Ask for a later point, or ask the operator for the export, which `forge audit serve` can open."
         "the log has been pruned up to event 65540";
     StaleEtag "stale_etag" 412 no "Stale ETag"
         "The object has changed since it was read, so `If-Match` no longer matches. Fetch it again before retrying."

@@ -1,4 +1,4 @@
-//! Events as sentences, for the dashboard and `forge log tail`.
+//! Events as sentences, for the dashboard and `forge audit events`.
 
 use crate::event::{EventData, LogEntry};
 use crate::readable::{capitalize, counted, credits, grouped, value};

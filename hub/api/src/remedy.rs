@@ -165,7 +165,7 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
             retry("connect an anchor that can run the job, so that it can settle disputes, then retry"),
         ],
         Failure::Internal(fault) => vec![
-            row!("ask an operator to report the bug", "forge log show {fault}"),
+            row!("ask an operator to report the bug", "forge audit events {fault}"),
             retry("retry, in case the bug depends on timing"),
         ],
         Failure::NoPrice(_) => vec![retry("ask an operator to set a price for this kind, then retry")],
@@ -365,7 +365,7 @@ impl From<Remedy> for Suggestion {
                 let project = shell_word(&project);
                 row!(
                     "raise the project's quota to {to} running shards or tasks",
-                    "forge project quota {project} --shards {to}"
+                    "forge project set {project} --shards {to}"
                 )
             }
             Relax(change, count) => Suggestion { additional_agents: Some(count), ..row!("{change}") },
@@ -391,17 +391,17 @@ impl From<Remedy> for Suggestion {
                     flag.or(kind.map(|kind| format!("--kind {kind}"))).map(|flag| format!("forge agent run {flag}"));
                 Suggestion { command, ..row!("connect an agent that matches {filter}") }
             }
-            InviteAgent => row!("enrol an agent", "forge invite --agent (or forge agents invite)"),
+            InviteAgent => row!("enrol an agent", "forge invite --agent (or forge invite --provider)"),
             AdaptPool => row!("ask for less, or run a pool whose machines meet the requirements"),
             LengthenAgents => row!("start an agent or a pool with a longer time limit"),
             SaveCheckpoints => row!("split the task, or run it as a command that saves checkpoints"),
-            ReleaseAgent => row!("have an operator release an agent", "forge agents release AGENT"),
-            Undrain(id) => row!("lift the drain", "forge agents undrain {id}"),
+            ReleaseAgent => row!("have an operator release an agent", "forge agent quarantine --disable AGENT"),
+            Undrain(id) => row!("lift the drain", "forge agent drain --disable {id}"),
             AllowCommands(project) => {
                 let project = shell_word(&project);
                 row!(
                     "start an agent that accepts them, unconfined if it has no sandbox",
-                    "forge agent run --allow-commands {project} [--sandbox auto]"
+                    "forge agent run --allow-project {project} [--sandbox auto]"
                 )
             }
             ProvideSecret(name) => {
@@ -419,7 +419,7 @@ impl From<Remedy> for Suggestion {
                 let project = shell_word(&project);
                 row!(
                     "run the job without the network, or start an agent that allows it",
-                    "forge agent run --allow-commands {project} --allow-network"
+                    "forge agent run --allow-project {project} --allow-network"
                 )
             }
             AllowProvider(project, provider) => {
@@ -427,7 +427,7 @@ impl From<Remedy> for Suggestion {
                 let provider = shell_word(provider.as_deref().unwrap_or("PROVIDER"));
                 row!(
                     "allow a provider that you trust with your programs and data",
-                    "forge project allow {project} {provider}"
+                    "forge project set {project} --allow-provider {provider}"
                 )
             }
         }

@@ -289,7 +289,7 @@ request! {
         first: u64 = required(Type::Integer(1..=u64::MAX)),
         /// The export's last event, which must be the end of an archive segment.
         last: u64 = required(Type::Integer(1..=u64::MAX)),
-        /// The head that `forge log verify` prints for the export.
+        /// The head that `forge audit verify` prints for the export.
         head: String = required(head()),
     }
 }

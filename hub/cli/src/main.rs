@@ -63,7 +63,7 @@ fn main() -> ExitCode {
     output::set_color(cli.global.color);
     let is_daemon = matches!(
         cli.command,
-        TopLevel::Hub(HubVerb::Run { .. } | HubVerb::Start { .. })
+        TopLevel::Hub(HubVerb::Start { .. })
             | TopLevel::Agent(AgentVerb::Run { .. })
             | TopLevel::Pool(commands::pool::Verb::Run(_))
             | TopLevel::Dev(_)

@@ -172,7 +172,7 @@ impl LocalCluster {
     /// Fails if the node does not become ready. The error includes its stderr.
     pub async fn start_node(&mut self, node: &str) -> Result<()> {
         let directory = self.node(node)?.directory.clone();
-        let arguments = ["hub", "run", "-o", "json", "--data", utf8(&directory)?];
+        let arguments = ["hub", "start", "--no-create", "-o", "json", "--data", utf8(&directory)?];
         let mut process = Process::start(&self.program, &arguments, &directory)?;
         let Ready { url } =
             serde_json::from_value(process.read(WAIT).await.with_context(|| format!("starting {node}"))?)?;
@@ -342,7 +342,7 @@ impl LocalCluster {
         let mut arguments = vec!["agent", "run", "--cpus", &cpus];
         if let Some(project) = &project {
             self.client()?.allow_provider(project, &provider).await?;
-            arguments.extend(["--allow-commands", project, "--allow-network", "--sandbox=auto"]);
+            arguments.extend(["--allow-project", project, "--allow-network", "--sandbox=auto"]);
         }
         arguments.extend(["--data", utf8(&directory)?]);
         arguments.extend(options.is_dishonest.then_some("--lie"));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-/// The binary that runs nodes and agents. It must accept the arguments of `forge hub run` and `forge agent run`.
+/// The binary that runs nodes and agents. It must accept the arguments of `forge hub start` and `forge agent run`.
 #[derive(Clone, Debug)]
 pub struct Executable {
     pub path: PathBuf,

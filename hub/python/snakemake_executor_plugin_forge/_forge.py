@@ -78,7 +78,7 @@ class Forge:
 
     def resolve(self, flag: str, value: str, options: Options, record: Path) -> None:
         with record.open("wb") as file:
-            self._run(["resolve", flag, value, *options.hub], file)
+            self._run(["software", "resolve", flag, value, *options.hub], file)
 
     def submit(self, arguments: list[str], receipt: Path) -> str:
         """Return the ID of a new job. The program itself writes `receipt`, even if Snakemake is killed meanwhile."""

@@ -48,7 +48,7 @@ class Cluster:
         provider = self._post("/v1/providers", name="tests")["id"]
         self._admin.request("PUT", f"/v1/projects/{project}/providers/{provider}")
         token = self._post("/v1/agents/enrolments", provider=provider, anchor=True)["token"]
-        consent = [f"--allow-commands={project}", "--sandbox=auto", f"--python={sys.executable}"]
+        consent = [f"--allow-project={project}", "--sandbox=auto", f"--python={sys.executable}"]
         self._spawn(
             "agent", "agent", "run", f"--data={self._folder / 'agent'}", f"--token={token}", "--cpus=2", *consent
         )
@@ -81,7 +81,7 @@ class Cluster:
         data = f"--data={self._folder / name}"
         with self._spawn(name, "hub", "init", data, "--listen=127.0.0.1:0", *options) as init:
             init.communicate()
-        process = self._spawn(name, "hub", "run", data, "-o", "json")
+        process = self._spawn(name, "hub", "start", "--no-create", data, "-o", "json")
         assert process.stdout
         line = process.stdout.readline()
         assert line, (self._folder / f"{name}.log").read_text()

@@ -39,7 +39,7 @@ class Lab(contextlib.ExitStack):
         options += f" --data {folder}/agent --cpus {cpus} --sandbox auto"
         assert self.start(f"{wrapper} env {line} {options}").readline()
         self.variables["PYTHONPATH"] = str(Path(forge_hub.__file__).parent.parent)
-        self.software: list[str] = json.loads(self.sh("forge agents -o json"))["data"][0]["software"]
+        self.software: list[str] = json.loads(self.sh("forge agent list -o json"))["data"][0]["software"]
 
     def start(self, line: str) -> io.BufferedReader:
         """Start a server, and return its stdout."""

@@ -53,7 +53,7 @@ def fleet() -> Iterator[Fleet]:
         for region in REGIONS:
             token = hub.request("POST", "/v1/agents/enrolments", {"provider": provider, "anchor": True})["token"]
             command = [_program.find(), "agent", "run", f"--data={folder / region}", f"--token={token}", "--cpus=1"]
-            command += [f"--region={region}", "--allow-commands=demo", "--sandbox=auto"]
+            command += [f"--region={region}", "--allow-project=demo", "--sandbox=auto"]
             agents[region] = subprocess.Popen([*command, f"--python={sys.executable}"], env=environment)
             stack.enter_context(agents[region])
             stack.callback(agents[region].kill)

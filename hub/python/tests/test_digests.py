@@ -90,5 +90,5 @@ def test_calls_have_the_digest_of_their_values_across_agents_batches_and_retries
 
 
 def test_log_verification_reports_the_digest_of_tasks_as_unchecked(lab: Lab) -> None:
-    said = lab.sh("forge run -- true; forge log export log.forge; forge log verify log.forge")
+    said = lab.sh("forge run -- true; forge audit export log.forge; forge audit verify log.forge")
     assert "made from files or tasks" in said.partition("not checked")[2]

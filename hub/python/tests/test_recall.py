@@ -20,13 +20,13 @@ def test_every_way_to_read_a_recalled_result_warns(tmp_path: Path, monkeypatch: 
 
         def start_agent(name: str, invitation: str, options: str = "") -> None:
             lab.sh(f"forge provider create {name}")
-            token = lab.sh(f"forge agents invite --provider {name} {invitation} -o id").strip()
+            token = lab.sh(f"forge invite --provider {name} {invitation} -o id").strip()
             lab.sh(f"forge agent enrol {token} --data {name}")
             assert lab.start(f"forge agent run --data {name} --cpus 1 {options}").readline()
 
         # With no other agent, nothing can be checked.
-        own = json.loads(lab.sh("forge agents -o json"))["data"][0]["id"]
-        lab.sh(f"forge agents remove {own} --reason test --yes")
+        own = json.loads(lab.sh("forge agent list -o json"))["data"][0]["id"]
+        lab.sh(f"forge agent remove {own} --reason test --yes")
         start_agent("dishonest", "", "--lie")
         hub = lab.enter_context(Client())
         spoilt = hub.kinds.monte_carlo("expr", expression="z0", samples=4000, shard_cells=1000, hist=[-1, 0, 1]).wait()

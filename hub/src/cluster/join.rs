@@ -38,9 +38,9 @@ pub struct JoinResponse {
 
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum JoinError {
-    #[error("the join token has already been used; create a new one with `forge cluster add`")]
+    #[error("the join token has already been used; create a new one with `forge invite --node`")]
     Spent,
-    #[error("the join token is unknown or has expired; create a new one with `forge cluster add`")]
+    #[error("the join token is unknown or has expired; create a new one with `forge invite --node`")]
     Unknown,
     #[error("the cluster rejected the request: {0}")]
     Rejected(String),

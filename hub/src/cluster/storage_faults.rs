@@ -80,7 +80,7 @@ impl Peers {
         let short = members.into_iter().filter(is_short);
         let (free, node) = short.filter_map(|node| Some((self.info_of(node)?.disk_free_bytes?, node))).min()?;
         Some(format!(
-            "Hub node {node} has only {} of disk space left; `forge blob usage` shows what takes it",
+            "Hub node {node} has only {} of disk space left; `forge blob list --by-job` shows what takes it",
             bytes(free)
         ))
     }

@@ -99,7 +99,9 @@ pub(super) async fn serve(hub: Hub, dir: PathBuf) {
         let command = Command::Fact(hub.read(|world| fact(world, &secret)));
         match hub.command(command).await {
             Ok(committed) => match save(&dir, committed.index, &secret).and_then(|()| fs::remove_file(&request)) {
-                Ok(()) => warn!(key = %KeyId::from_event(committed.index), "created an admin key for `forge hub key`"),
+                Ok(()) => {
+                    warn!(key = %KeyId::from_event(committed.index), "created an admin key for `forge key create --data`")
+                }
                 Err(error) => {
                     warn!(%error, "failed to write a new admin key to the data directory");
                     // Every attempt adds a key to the log, so wait until the request has been withdrawn.

@@ -135,7 +135,7 @@ impl RecoveryAdvice {
         let is_stopped = dir.join(LOG_DIR).join(POISON_FILE).exists();
         let dir = dir.display();
         let replace = format!(
-            "run `forge cluster replace {node}` on another node, then `forge hub init --join TOKEN --data NEW_DIR` here"
+            "run `forge cluster remove --replace {node}` on another node, then `forge hub init --join TOKEN --data NEW_DIR` here"
         );
         let recover =
             format!("once the disk is healthy, run `forge hub recover --data {dir}` to verify the data and resume");
@@ -240,6 +240,9 @@ mod tests {
                 && !of(io::ErrorKind::ReadOnlyFilesystem).is_storage_failure
         );
         let damaged = of(io::ErrorKind::InvalidData);
-        assert!(damaged.is_storage_failure && damaged.fix[1].contains("forge cluster replace n2"), "{damaged:?}");
+        assert!(
+            damaged.is_storage_failure && damaged.fix[1].contains("forge cluster remove --replace n2"),
+            "{damaged:?}"
+        );
     }
 }

@@ -73,7 +73,7 @@ pub enum InitError {
     Log(#[from] OpenError),
     #[error("failed to bootstrap the cluster")]
     Found(#[from] FoundError),
-    #[error("this is an agent enrolment token; create a join token with `forge cluster add`")]
+    #[error("this is an agent enrolment token; create a join token with `forge invite --node`")]
     WrongToken,
     #[error("none of the nodes in the join token is reachable: {0}")]
     Unreachable(io::Error),

@@ -60,12 +60,12 @@ pub enum RecoverError {
     #[error(transparent)]
     Offline(OfflineError),
     #[error(
-        "{0} is the only voter and does not need recovery; start it with `forge hub run`. If its data directory was \
+        "{0} is the only voter and does not need recovery; start it with `forge hub start`. If its data directory was \
          rolled back, rerun with --force-i-understand"
     )]
     NothingLost(NodeId),
     #[error(
-        "other nodes are still reachable: {}. Start this node with `forge hub run` so that they can form a quorum. \
+        "other nodes are still reachable: {}. Start this node with `forge hub start` so that they can form a quorum. \
          If they cannot, shut them down permanently and rerun with --force-i-understand",
         .0.iter().map(|(node, address)| format!("{node} ({address})")).collect::<Vec<_>>().join(", ")
     )]

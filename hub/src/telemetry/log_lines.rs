@@ -1,7 +1,7 @@
 //! Operator-facing log lines for notable cluster events, written by the leader.
 //!
 //! Field names are consistent across lines: `node`, `agent`, `provider`, `job`, `project`, and `key` for the API key
-//! that made the request. `index` identifies the event for `forge log show`. Shard-level events are too frequent to
+//! that made the request. `index` names the event for `forge audit events`. Shard-level events are too frequent to
 //! log.
 
 use forge_api::change::{TRACEPARENT, trace_and_span};

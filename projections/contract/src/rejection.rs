@@ -86,7 +86,7 @@ pub enum Rejection {
     #[error("effect {0} is not current")]
     EffectNotCurrent(EffectId),
     /// The hub's disk is almost full, and the remaining space is reserved for deletions.
-    #[error("the hub's disk is full; see `forge blob usage`, and delete jobs or free other space")]
+    #[error("the hub's disk is full; see `forge blob list --by-job`, and delete jobs or free other space")]
     DiskFull,
     /// The change would lose the quorum.
     #[error("{detail}")]

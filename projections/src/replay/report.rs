@@ -1,4 +1,4 @@
-//! The outcome of a replay, and its JSON form for `forge log verify` and `forge log replay`.
+//! The outcome of a replay, and its JSON form for `forge audit verify` and `forge audit verify --results`.
 
 use crate::world::World;
 use alloc::collections::BTreeMap;
@@ -87,12 +87,12 @@ impl Report {
         self.world.ledger.sum()
     }
 
-    /// Returns the output of `forge log verify -o json`.
+    /// Returns the output of `forge audit verify -o json`.
     pub fn verify_json(&self) -> String {
         self.json(None)
     }
 
-    /// Returns the output of `forge log replay -o json`, which adds the final state to that of `verify`.
+    /// Returns the output of `forge audit verify --results -o json`, which adds the final state to that of `verify`.
     pub fn replay_json(&self) -> String {
         let mut jobs = self.retired_results.clone().unwrap_or_default();
         jobs.extend(self.world.jobs.iter().filter_map(|(id, job)| Some((id, job.result.as_ref()?.digest))));

@@ -69,7 +69,7 @@ async fn latency_ms(cluster: &BenchCluster, quantiles: [f64; 2]) -> Result<[f64;
     Ok(quantiles.map(|quantile| rounded(measured.quantile(quantile).unwrap_or(0.0) * 1000.0)))
 }
 
-/// Verifies a log as `forge log verify` does.
+/// Verifies a log as `forge audit verify` does.
 ///
 /// # Errors
 /// Fails if verification fails.

@@ -91,7 +91,7 @@ fn main() -> Result<ExitCode> {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     // Entry points for the child processes that the benchmarks spawn.
     match arguments[..] {
-        ["hub", "run", "-o", "json", "--data", dir] => {
+        ["hub", "start", "--no-create", "-o", "json", "--data", dir] => {
             forge_hub::node::runtimes::node_runtime()?.block_on(writers::run_node(Path::new(dir)))?;
         }
         ["run-agents", cpus, dir] => {

@@ -93,7 +93,7 @@ where
     })
 }
 
-/// Runs a node like `forge hub run`, reading a [`WriteRequest`] from each line of stdin and printing a [`WriteReport`]
+/// Runs a node like `forge hub start`, reading a [`WriteRequest`] from each line of stdin and printing a [`WriteReport`]
 /// in response. Exits when stdin is closed.
 ///
 /// # Errors

@@ -51,7 +51,7 @@ impl<F: Adapters> StateOnly<F> {
         hub
     }
 
-    /// Re-derives every decision from the log, like `forge log verify`, and returns the decision count.
+    /// Re-derives every decision from the log, like `forge audit verify`, and returns the decision count.
     ///
     /// # Panics
     /// Panics if a decision differs, or the log was not kept.

@@ -14,7 +14,7 @@ async fn project_decides_which_providers_run_its_commands() {
     let admin = cluster.client();
     let rejected = admin.post("/v1/jobs", command()).await.is(422).json();
     assert!(
-        rejected["suggestions"][1]["command"].as_str().is_some_and(|fix| fix.contains("--allow-commands default")),
+        rejected["suggestions"][1]["command"].as_str().is_some_and(|fix| fix.contains("--allow-project default")),
         "{rejected}"
     );
 
@@ -37,7 +37,7 @@ async fn project_decides_which_providers_run_its_commands() {
     assert!(
         rejected["suggestions"][0]["command"]
             .as_str()
-            .is_some_and(|fix| fix.starts_with("forge project allow default") && fix.contains(&name)),
+            .is_some_and(|fix| fix.starts_with("forge project set default --allow-provider") && fix.contains(&name)),
         "{rejected}"
     );
     let plan = member.post("/v1/plans", command()).await.is(200).json();

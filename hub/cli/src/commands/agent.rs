@@ -1,4 +1,4 @@
-//! `forge agent …`: commands for the agent on this machine.
+//! `forge agent …`: the commands for the agent on this machine. The others are in `agents.rs`.
 
 use super::local::block;
 use super::{agents, service};
@@ -27,14 +27,17 @@ const DEFAULT_CACHE_BYTES_MAX: u64 = 32 << 30;
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// Enrol this machine as an agent
-    #[command(alias = "enroll")]
+    /// Enrol this machine as an agent without running it, or replace its key
     Enrol {
-        /// Enrolment token from `forge agents invite`
-        token: String,
-        /// Data directory of the agent
+        /// Enrolment token from `forge invite --provider`
+        #[arg(required_unless_present = "replace_key", requires = "data")]
+        token: Option<String>,
+        /// Data directory of the agent [default with --replace-key: that of this machine's only agent]
         #[arg(long)]
-        data: PathBuf,
+        data: Option<PathBuf>,
+        /// Give a stopped agent a new key, for example after a suspected leak; it keeps its identity
+        #[arg(long, conflicts_with = "token")]
+        replace_key: bool,
     },
     /// Run an agent, enrolling it first if necessary; on SIGTERM or Ctrl-C, it finishes its current shards and exits
     #[command(after_help = agent::EXAMPLES)]
@@ -47,20 +50,18 @@ pub enum Verb {
         #[command(flatten)]
         options: Options,
     },
-    /// Stop and remove the agent's user service, and keep its data
-    Uninstall(service::Name),
-    /// Rotate the key of a stopped agent, for example after a suspected leak
-    ReplaceKey {
-        /// Data directory of the agent [default: that of this machine's only agent]
-        #[arg(long)]
-        data: Option<PathBuf>,
-    },
-    /// Show this agent's state, trust level and earnings, and why it is idle
-    Status {
-        /// Data directory of the agent [default: that of this machine's only agent]
-        #[arg(long)]
-        data: Option<PathBuf>,
-    },
+    #[command(flatten)]
+    Manage(agents::Verb),
+}
+
+impl Verb {
+    /// Returns whether the command acts on this machine's agent, and so needs no API key.
+    pub fn is_local(&self) -> bool {
+        match self {
+            Verb::Manage(verb) => matches!(verb, agents::Verb::Show { id: None, .. }),
+            _ => true,
+        }
+    }
 }
 
 /// The options of a running agent.
@@ -124,12 +125,14 @@ fn gpus(text: &str) -> Result<String, &'static str> {
 pub fn run(global: &Global, verb: Verb) -> CommandResult {
     init_logging(if matches!(verb, Verb::Run { .. }) { "info" } else { "warn" }, global.verbose);
     match verb {
-        Verb::Enrol { token, data } => {
+        Verb::Enrol { token, data, replace_key: false } => {
+            let token = token.expect("clap requires a token");
+            let data = data.expect("clap requires --data with a token");
             let enrolled = block(forge_agent::Fleet::default().enrol(&token, &data))?.map_err(enrol_failure)?;
             output::json(&json!({"agent": enrolled.agent.to_string(), "provider": enrolled.provider.to_string()}));
             Ok(0)
         }
-        Verb::ReplaceKey { data } => {
+        Verb::Enrol { data, replace_key: true, .. } => {
             let data = agent::enrolled_directory(data)?;
             let stored = block(forge_agent::Fleet::default().replace_key(&data))?.map_err(|error| match error {
                 ReplaceKeyError::Hub(error) => enrol_failure(error),
@@ -140,7 +143,7 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
             output::json(&json!({"agent": stored.agent.to_string(), "provider": stored.provider.to_string()}));
             Ok(0)
         }
-        Verb::Status { data } => {
+        Verb::Manage(agents::Verb::Show { id: None, data }) => {
             let data = agent::enrolled_directory(data)?;
             let status = block(forge_agent::Fleet::default().status(&data))?.map_err(anyhow::Error::from)?;
             output::object(global.output, &parse_json::<Body<AgentStatus>>(status.as_bytes())?, agents::STATUS);
@@ -148,7 +151,7 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
         }
         Verb::Run(options) => run_agent(options),
         Verb::Install { name, options } => service::install_agent(global.output, &name, options),
-        Verb::Uninstall(name) => service::uninstall_agent(global.output, &name),
+        Verb::Manage(_) => unreachable!("handled with a client"),
     }
 }
 

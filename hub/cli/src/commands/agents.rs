@@ -1,23 +1,18 @@
-//! `forge agents …`
+//! The commands of `forge agent` that manage any agent through the hub.
 
 use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
-use crate::terminal::output::{self, Column, NONE, column, field, join, wide, wide_if, with_symbol};
+use crate::terminal::output::{Column, NONE, column, field, join, wide, wide_if, with_symbol};
 use crate::terminal::prompt::confirm;
 use clap::{Args, Subcommand};
-use forge_api::agent::{Agent, AgentStatus, Enrolment, Provider, TrustLevel};
-use forge_api::fields::suggestion;
+use forge_api::agent::{Agent, AgentStatus, Provider, TrustLevel};
 use forge_api::readable::{counted, credits, slowdown};
-use forge_api::requests::{EnrolmentRequest, JustificationRequest, ReasonRequest};
+use forge_api::requests::{JustificationRequest, ReasonRequest};
 use forge_api::resources::Reserved;
-use forge_api::verification::{Setting, Settings};
-use forge_client::{Body, Request, path};
-use forge_event::VerificationSetting;
-use std::collections::BTreeMap;
+use forge_client::{Request, path};
+use std::path::PathBuf;
 
 const LIST_MAX: usize = 500;
-/// What `forge agents` does without a subcommand.
-pub const LIST: Verb = Verb::List { state: None, trust_level: None, slow: false, enrolment: None, limit: LIST_MAX };
 
 #[derive(Subcommand)]
 pub enum Verb {
@@ -39,84 +34,35 @@ pub enum Verb {
         #[arg(long, default_value_t = LIST_MAX)]
         limit: usize,
     },
-    /// Show an agent
+    /// Show an agent; for this machine's own, also its earnings and why it is idle
     Show {
-        /// Agent ID, host name, or `last`
-        id: String,
+        /// Agent ID, host name, or `last` [default: the agent on this machine, which needs no API key]
+        id: Option<String>,
+        /// Data directory of the agent on this machine, if there are several
+        #[arg(long, conflicts_with = "id")]
+        data: Option<PathBuf>,
     },
-    /// Explain why an agent is idle
-    Explain {
-        /// Agent ID, host name, or `last`
-        id: String,
-    },
-    /// Stop assigning new shards to an agent until `forge agents undrain`, even if it restarts
+    /// Stop assigning new shards to an agent, even if it restarts, or lift such a drain
     Drain {
         /// Agent ID, host name, or `last`
         id: String,
         /// Reason to record in the log
         #[arg(long)]
         reason: Option<String>,
-    },
-    /// Lift a drain, so that the agent receives shards again
-    Undrain {
-        /// Agent ID, host name, or `last`
-        id: String,
+        /// Lift the drain, so that the agent receives shards again
+        #[arg(long, conflicts_with = "reason")]
+        disable: bool,
     },
     /// Quarantine an agent: limit it to one shard at a time and spot-check every result until it regains trust
-    Quarantine(TrustLevelArguments),
-    /// Release an agent from quarantine and put it on probation
-    Release(TrustLevelArguments),
+    Quarantine {
+        #[command(flatten)]
+        arguments: TrustLevelArguments,
+        /// Release the agent from quarantine, and put it on probation
+        #[arg(long)]
+        disable: bool,
+    },
     /// Permanently remove an agent and disconnect it
     Remove(TrustLevelArguments),
-    /// Show or change the verification settings
-    #[command(after_help = "Examples:
-  forge agents checks
-  forge agents checks standard_percent=15 trusted_after=10
-  forge agents checks standard_percent=default")]
-    Checks {
-        /// Settings to change; they take effect immediately, including for running jobs
-        #[arg(value_name = "NAME=VALUE", value_parser = setting)]
-        settings: Vec<(String, Option<u32>)>,
-    },
-    /// Create an enrolment token for one agent, or a reusable one for a fleet
-    #[command(after_help = "Examples:
-  forge agents invite --provider acme
-  forge agents invite --provider acme --reusable --ttl never --name slurm -o id > token
-  forge agents invite --provider acme --max-uses 200 --ttl 30d
-
-Then, on each machine:
-  forge agent run --token-file token --data DIR")]
-    Invite {
-        /// Provider that is paid for the agents' work; a provider key can omit it
-        #[arg(long)]
-        provider: Option<String>,
-        /// Let any number of agents enrol with the token
-        #[arg(long)]
-        reusable: bool,
-        /// Let at most this many agents enrol; implies --reusable
-        #[arg(long, value_name = "N")]
-        max_uses: Option<u32>,
-        /// How long agents can enrol, or `never` to make it last [default: 15m, or 7d if reusable]
-        #[arg(long)]
-        ttl: Option<String>,
-        /// Name that identifies the token in `forge agents tokens`
-        #[arg(long)]
-        name: Option<String>,
-        /// Make the agent an anchor, whose results are always trusted; only for machines that you operate
-        #[arg(long)]
-        anchor: bool,
-    },
-    /// List enrolment tokens (secrets are not shown)
-    Tokens {
-        /// Filter by state: active, spent, expired or revoked
-        #[arg(long)]
-        state: Option<String>,
-        /// Maximum number of tokens to show
-        #[arg(long, default_value_t = LIST_MAX)]
-        limit: usize,
-    },
-    /// Permanently revoke an enrolment token, and if it has leaked, remove its agents too
-    RevokeToken(super::revoke_token::Options),
 }
 
 #[derive(Args)]
@@ -126,17 +72,6 @@ pub struct TrustLevelArguments {
     /// Reason for the change; visible to the agent's provider
     #[arg(long)]
     reason: String,
-}
-
-/// Parses `NAME=VALUE`. The value `default` is returned as `None`.
-fn setting(word: &str) -> Result<(String, Option<u32>), String> {
-    let (name, value) = word.split_once('=').ok_or("expected NAME=VALUE, such as standard_percent=15")?;
-    let names = VerificationSetting::ALL.map(VerificationSetting::name);
-    if !names.contains(&name) {
-        return Err(format!("unknown setting `{name}`; {}", suggestion(name, &names)));
-    }
-    let number = (value != "default").then(|| value.trim_end_matches('%').parse()).transpose();
-    Ok((name.into(), number.map_err(|_| "expected an integer or `default`")?))
 }
 
 const LIST_COLUMNS: &[Column<Agent>] = &[
@@ -199,7 +134,7 @@ const DETAILS: &[Column<Agent>] = &[
     wide(column("speed", speeds)),
 ];
 
-/// The view of `forge agent status`, which needs no API key.
+/// The view of this machine's own agent, which needs no API key.
 pub const STATUS: &[Column<AgentStatus>] = &[
     field!("agent", agent.id),
     field!("host", agent.host),
@@ -238,35 +173,6 @@ pub const STATUS: &[Column<AgentStatus>] = &[
     wide(field!("software", agent.software)),
     wide(column("speed", |status| speeds(&status.agent))),
 ];
-
-const SETTINGS: &[Column<Setting>] =
-    &[field!("NAME", name), field!("VALUE", value), field!("DEFAULT", default), field!("DESCRIPTION", meaning)];
-
-const ENROLMENT: &[Column<Enrolment>] = &[
-    field!("token", token),
-    field!("id", id),
-    field!("provider", provider_name),
-    column("max uses", uses_max),
-    column("expires", expiry),
-];
-
-const TOKENS: &[Column<Enrolment>] = &[
-    field!("ID", id),
-    field!("NAME", name),
-    field!("PROVIDER", provider_name),
-    field!("STATE", state),
-    column("USES", Enrolment::usage),
-    column("EXPIRES", expiry),
-    wide(field!("ANCHOR", anchor)),
-];
-
-fn uses_max(token: &Enrolment) -> String {
-    token.max_uses.map_or("unlimited".into(), |max| max.to_string())
-}
-
-fn expiry(token: &Enrolment) -> String {
-    token.expires_at.clone().unwrap_or_else(|| "never".into())
-}
 
 fn state(agent: &Agent) -> String {
     let is_hidden = agent.drain.is_some() && agent.node.is_none();
@@ -336,7 +242,6 @@ fn amount(status: &AgentStatus, part: fn(&Provider) -> &String, note: &str) -> S
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let client = &session.client;
-    let format = session.global.output;
     match verb {
         Verb::List { state, trust_level, slow, enrolment, limit } => {
             let slow = slow.then(|| "true".into());
@@ -344,44 +249,25 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             let filters = [("state", state), ("trust_level", trust_level), ("slow", slow), ("enrolment", enrolment)];
             session.print_list(&path("/v1/agents", &filters), limit, LIST_COLUMNS).await
         }
-        Verb::Show { id } => {
+        Verb::Show { id: None, .. } => unreachable!("handled without a client"),
+        Verb::Show { id: Some(id), .. } => {
             let id = ids::AGENT.find(client, &id).await?;
             session.print(Request::get(format!("/v1/agents/{id}")), DETAILS).await
         }
-        Verb::Explain { id } => crate::jobs::explain::run(session, &ids::AGENT.find(client, &id).await?).await,
-        Verb::Drain { id, reason } => {
+        Verb::Drain { id, reason, disable: false } => {
             let id = ids::AGENT.find(client, &id).await?;
             session.print(Request::post(format!("/v1/agents/{id}/drain"), &ReasonRequest { reason }), DETAILS).await
         }
-        Verb::Undrain { id } => {
+        Verb::Drain { id, disable: true, .. } => {
             let id = ids::AGENT.find(client, &id).await?;
             session.print(Request::post(format!("/v1/agents/{id}/undrain"), &serde_json::json!({})), DETAILS).await
         }
-        Verb::Quarantine(arguments) => change_trust_level(session, "quarantine", arguments).await,
-        Verb::Release(arguments) => change_trust_level(session, "release", arguments).await,
+        Verb::Quarantine { arguments, disable: false } => change_trust_level(session, "quarantine", arguments).await,
+        Verb::Quarantine { arguments, disable: true } => change_trust_level(session, "release", arguments).await,
         Verb::Remove(arguments) => {
             confirm(session.global.yes, &format!("Remove {} from the cluster", arguments.id))?;
             change_trust_level(session, "remove", arguments).await
         }
-        Verb::Checks { settings } => {
-            let request = match settings.is_empty() {
-                true => Request::get("/v1/verification"),
-                false => Request::patch("/v1/verification", &BTreeMap::from_iter(settings)),
-            };
-            let settings: Body<Settings> = client.json(request).await?;
-            output::list(format, &settings, &settings.data, SETTINGS);
-            Ok(0)
-        }
-        Verb::Invite { provider, reusable, max_uses, ttl, name, anchor } => {
-            let provider = ids::provider(client, provider.as_deref()).await?;
-            let request =
-                EnrolmentRequest { provider, name, reusable: Some(reusable), max_uses, ttl, anchor: Some(anchor) };
-            session.print(Request::post("/v1/agents/enrolments", &request), ENROLMENT).await
-        }
-        Verb::Tokens { state, limit } => {
-            session.print_list(&path("/v1/agents/enrolments", &[("state", state)]), limit, TOKENS).await
-        }
-        Verb::RevokeToken(options) => super::revoke_token::run(session, options, TOKENS).await,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Top-level commands.
 
-use super::{agents, backup, blob, cluster, context, dashboard, job, key, ledger, local, log, project, provider, run};
+use super::{audit, backup, blob, cluster, context, dashboard, job, key, ledger, local, project, provider, run};
 use crate::arguments::global::Global;
 use clap::{Parser, Subcommand};
 
@@ -23,7 +23,7 @@ pub enum TopLevel {
     /// Start, initialize or recover a hub node on this machine
     #[command(subcommand)]
     Hub(local::HubVerb),
-    /// Enrol or run an agent on this machine
+    /// Run an agent on this machine, or list and manage all agents
     #[command(subcommand)]
     Agent(super::agent::Verb),
     /// Start machines on demand with Slurm, Kubernetes or SSH
@@ -32,7 +32,9 @@ pub enum TopLevel {
     /// Check this machine and its way to the hub, and say how to fix what is wrong
     #[command(after_help = super::doctor::HELP)]
     Doctor(super::doctor::Options),
-    /// Print a line with which a colleague, or a machine, joins the hub
+    /// Stop and remove the user service of a hub, agent or pool
+    Uninstall(super::service::Uninstall),
+    /// Invite a colleague, agents or a node to the hub
     Invite(super::invite::Invite),
     /// Accept an invitation, and use its hub from now on
     Join {
@@ -42,8 +44,9 @@ pub enum TopLevel {
     },
     /// Run your own program on the cluster: once, or for each row of a table
     Run(run::RunOptions),
-    /// Copy an image or conda packages to the hub, and print an exact record of them
-    Resolve(crate::software::Resolve),
+    /// Pin container images and conda packages
+    #[command(subcommand)]
+    Software(crate::software::Verb),
     /// Run a built-in kind of job: Monte Carlo, BLAS, video, climate PCA or storm losses
     Submit(job::Submit),
     /// List jobs, newest first, with one row for each group
@@ -56,7 +59,7 @@ pub enum TopLevel {
     Watch(job::IdArgument),
     /// Explain why a job, task, shard or agent is waiting, or why a job failed
     Explain {
-        /// Job ID, name or `last`, with .N for one of its tasks or shards; or an agent ID
+        /// Job ID, name or `last`, with .N for one of its tasks or shards; or an agent's ID or host name
         id: String,
     },
     /// Show free CPUs and memory, who is using the rest, and each user's CPU-hours
@@ -73,7 +76,7 @@ Without a terminal, it prints one snapshot.")]
     Job(job::Verb),
     /// Inspect, export and verify the event log
     #[command(subcommand)]
-    Log(log::Verb),
+    Audit(audit::Verb),
     /// Show cluster status and manage nodes
     #[command(after_help = cluster::HELP)]
     Cluster {
@@ -83,17 +86,15 @@ Without a terminal, it prints one snapshot.")]
     /// Back up the cluster, and verify or restore backups
     #[command(subcommand)]
     Backup(backup::Verb),
-    /// List and manage the machines that run jobs
-    Agents {
-        #[command(subcommand)]
-        verb: Option<agents::Verb>,
-    },
     /// Manage projects, quotas and credits
     #[command(subcommand)]
     Project(project::Verb),
-    /// Manage providers and their payouts
+    /// Manage providers, who own agents and earn credits
     #[command(subcommand)]
     Provider(provider::Verb),
+    /// Request, confirm or return the payouts of providers
+    #[command(subcommand)]
+    Payout(super::payout::Verb),
     /// Upload and download blobs (job inputs and outputs)
     #[command(subcommand)]
     Blob(blob::Verb),

@@ -66,7 +66,7 @@ the restore.
 
 Examples:
   forge backup restore backups --data DIR --listen 0.0.0.0:7400 --advertise hub4.example.org
-  forge hub run --data DIR
+  forge hub start --data DIR
   forge agent run --data AGENT_DIR --hub hub4.example.org:7401    on each agent, for a new address")]
     Restore {
         /// A backup, or a directory of backups for its newest

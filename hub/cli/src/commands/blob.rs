@@ -31,31 +31,26 @@ pub enum Verb {
         /// Destination path
         file: PathBuf,
     },
-    /// Show the size, file name and media type of a blob
-    Stat {
-        /// Blob digest, e.g. blake3:4b1d…
-        digest: String,
-    },
     /// List the project's uploads and the outputs of its jobs, newest first
     List {
+        /// Show only the size, file name and media type of the blob with this digest
+        #[arg(conflicts_with_all = ["by_job", "job", "unused"])]
+        digest: Option<String>,
+        /// Show which jobs take the most space instead, up to 100 of them
+        #[arg(long, conflicts_with_all = ["job", "unused", "all"])]
+        by_job: bool,
         /// Only blobs that this job holds
         #[arg(long)]
         job: Option<String>,
         /// Only uploads that no job holds, which can be deleted
         #[arg(long, conflicts_with = "job")]
         unused: bool,
-        /// Maximum number of blobs to show
+        /// Maximum number of rows to show
         #[arg(long, default_value_t = 50)]
         limit: usize,
         /// Show all matching blobs
         #[arg(long)]
         all: bool,
-    },
-    /// Show which jobs take the most space
-    Usage {
-        /// Maximum number of jobs to show, up to 100
-        #[arg(long, default_value_t = 20)]
-        limit: usize,
     },
     /// Delete uploaded blobs; outputs are deleted with their job
     #[command(after_help = "Examples:
@@ -118,21 +113,21 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 output::json(&Blob { digest, bytes });
             }
         }
-        Verb::Stat { digest } => {
+        Verb::List { digest: Some(digest), .. } => {
             let digest = parse(&digest)?;
             let Some(blob) = session.client.stat_blob(digest).await? else {
                 return Err(Failure::not_found(format!("blob {digest} not found in this project")));
             };
             output::object(format, &blob, COLUMNS);
         }
-        Verb::List { mut job, unused, limit, all } => {
+        Verb::List { digest: None, by_job: false, mut job, unused, limit, all } => {
             if let Some(job) = &mut job {
                 *job = ids::JOB.find(&session.client, job).await?;
             }
             let path = path("/v1/blobs", &[("job", job), ("unused", unused.then(|| "true".into()))]);
             return session.print_list(&path, if all { usize::MAX } else { limit }, LIST).await;
         }
-        Verb::Usage { limit } => {
+        Verb::List { digest: None, by_job: true, limit, .. } => {
             let mut usage: Usage = session.client.get("/v1/blobs/usage").await?;
             usage.jobs.truncate(limit);
             if format.is_table() {

@@ -1,5 +1,7 @@
 //! `forge cluster …`
 
+use super::cluster_settings;
+use super::invite::node;
 use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, NONE, column, field, text, wide, with_symbol};
@@ -7,16 +9,11 @@ use crate::terminal::progress::Progress;
 use crate::terminal::prompt::confirm;
 use clap::Subcommand;
 use forge_api::Code;
-use forge_api::agent::NodeInvite;
 use forge_api::cluster::LostBlob;
 use forge_api::cluster::MemberFiles;
-use forge_api::cluster::{Cluster, Leadership, Member, MemberRole, NodeRemoval};
+use forge_api::cluster::{Cluster, Member, MemberRole, NodeRemoval};
 use forge_api::readable::{bytes, counted};
-use forge_api::requests::{InviteRequest, TransferRequest};
-use forge_api::retention::{Retention, RetentionRequest};
 use forge_client::{Body, Request, path};
-use forge_protocol::token::Token;
-use std::net::IpAddr;
 use std::time::Duration;
 
 /// How long `status` waits for a leader election before falling back to one node's view.
@@ -25,35 +22,33 @@ const LEADER_WAIT: Duration = Duration::from_secs(3);
 /// The pause between two looks at a removal that waits for files.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How long the join token for the replacement of a node is valid.
+const REPLACEMENT_TTL: &str = "1h";
+
 pub const HELP: &str = "\
 Common tasks:
-  Add a node       forge cluster add              prints a join token; then, on the new machine:
-                   forge hub init --data DIR --join TOKEN && forge hub run --data DIR
+  Add a node       forge invite --node                  prints what to run on the new machine
                    It votes once it has the log and all files. The number of voters is
                    kept odd, so a second node remains a standby until a third joins.
-  Remove a node    forge cluster remove NODE      it hands over its files and shuts down
-  Replace a node   forge cluster replace NODE     removes a lost node and prints a join token
-  Move leadership  forge cluster transfer NODE    a leader also does this when it shuts down
-  Recover quorum   forge hub recover --help       after a majority of nodes is permanently lost
-  Back up          forge backup create DIR        while the cluster runs";
+  Remove a node    forge cluster remove NODE            it hands over its files and shuts down
+  Replace a node   forge cluster remove --replace NODE  also prints a join token
+  Move leadership  forge cluster set --leader NODE      a leader also does this when it shuts down
+  Recover quorum   forge hub recover --help             after most nodes are permanently lost
+  Back up          forge backup create DIR              while the cluster runs";
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// Show the nodes, leader and quorum
+    /// Show the nodes, leader and quorum, or the cluster's settings
     Status {
         /// Show a single node's view, which works without a leader
         #[arg(long)]
         local: bool,
+        /// Show the retention and verification settings instead
+        #[arg(long, conflicts_with = "local")]
+        settings: bool,
     },
-    /// Create a one-time join token for a new node
-    #[command(after_help = "Then, on the new machine:
-  forge hub init --data DIR --join TOKEN
-  forge hub run --data DIR")]
-    Add {
-        /// Token lifetime
-        #[arg(long, default_value = "15m")]
-        ttl: String,
-    },
+    /// Change the retention of finished jobs, the verification settings, or the leader
+    Set(cluster_settings::Changes),
     /// Permanently remove a node, once the others have copied its files
     Remove {
         /// Node ID, e.g. n2
@@ -61,29 +56,9 @@ pub enum Verb {
         /// Remove the node even if the cluster would lose quorum or files
         #[arg(long)]
         force_i_understand: bool,
-    },
-    /// Transfer leadership to another node
-    Transfer {
-        /// Node ID, e.g. n2
-        node: String,
-    },
-    /// Show or change what happens to finished jobs
-    #[command(after_help = "Examples:
-  forge cluster retention
-  forge cluster retention --period 365d
-  forge cluster retention --retire-after 1m")]
-    Retention {
-        /// How long a finished job stays in memory before it moves to disk, where it remains readable
-        #[arg(long, value_name = "DURATION")]
-        retire_after: Option<String>,
-        /// Delete every project's finished jobs and unused uploads after this long, e.g. 365d, or `none`
-        #[arg(long, value_name = "DURATION")]
-        period: Option<String>,
-    },
-    /// Remove a lost node and create a join token for its replacement
-    Replace {
-        /// Node ID, e.g. n2
-        node: String,
+        /// Then create a join token for the node that replaces it
+        #[arg(long)]
+        replace: bool,
     },
 }
 
@@ -116,39 +91,17 @@ const LOST: &[Column<LostBlob>] = &[
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
-        Verb::Status { local } => status(session, local).await,
-        Verb::Add { ttl } => invite(session, &ttl).await,
-        Verb::Remove { node, force_i_understand } => {
+        Verb::Status { local, settings: false } => status(session, local).await,
+        Verb::Status { settings: true, .. } => cluster_settings::show(session).await,
+        Verb::Set(changes) => cluster_settings::set(session, changes).await,
+        Verb::Remove { node, force_i_understand, replace } => {
             confirm(session.global.yes, &format!("Remove {node} from the cluster"))?;
             let removed = remove(session, &node, force_i_understand).await?;
+            if replace {
+                return node::invite(session, REPLACEMENT_TTL).await;
+            }
             output::object::<NodeRemoval>(session.global.output, &removed, &[field!("removed", id)]);
             Ok(0)
-        }
-        Verb::Transfer { node } => {
-            let request = Request::post("/v1/cluster/leader/transfer", &TransferRequest { node });
-            session
-                .print::<Leadership>(Request { wait: Duration::from_secs(5), ..request }, &[field!("leader", leader)])
-                .await
-        }
-        Verb::Retention { retire_after, period } => {
-            let period = period.map(|period| Some(period).filter(|period| period != "none"));
-            if let Some(Some(period)) = &period {
-                let question = format!("Delete the finished jobs and unused uploads of every project after {period}");
-                confirm(session.global.yes, &question)?;
-            }
-            let request = match (retire_after, period) {
-                (None, None) => Request::get("/v1/cluster/retention"),
-                (retire_after, period) => {
-                    Request::patch("/v1/cluster/retention", &RetentionRequest { retire_after, period })
-                }
-            };
-            let period = column("period", |settings: &Retention| super::deletion::or_none(&settings.period));
-            session.print::<Retention>(request, &[period, field!("retire after", retire_after)]).await
-        }
-        Verb::Replace { node } => {
-            confirm(session.global.yes, &format!("Remove {node} and replace it"))?;
-            remove(session, &node, false).await?;
-            invite(session, "1h").await
         }
     }
 }
@@ -200,30 +153,6 @@ async fn status(session: &Session, local: bool) -> CommandResult {
     Ok(0)
 }
 
-async fn invite(session: &Session, ttl: &str) -> CommandResult {
-    let request = Request::post("/v1/cluster/members", &InviteRequest { ttl: Some(ttl.into()) });
-    let invite: Body<NodeInvite> = session.client.json(request).await?;
-    let format = session.global.output;
-    output::object::<NodeInvite>(format, &invite, &[field!("token", token), field!("expires", expires_at)]);
-    let token = invite.token.as_deref().unwrap_or_default();
-    if !format.is_json() && token.parse().is_ok_and(|token| is_local_only(&token)) {
-        output::warn("this token contains only loopback addresses, so other machines cannot use it");
-        output::err("  help: restart the nodes with `--listen 0.0.0.0:7400 --advertise HOST`, then create a new token");
-    }
-    let join = format!("forge hub init --data DIR --join {token}");
-    output::next_steps(format, &["on the new machine:".into(), join, "forge hub run --data DIR".into()]);
-    Ok(0)
-}
-
-/// Returns whether all of a token's addresses are unreachable from other machines.
-fn is_local_only(token: &Token) -> bool {
-    token.hubs.iter().all(|hub| {
-        let host = hub.address.rsplit_once(':').map_or(&*hub.address, |(host, _)| host);
-        let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
-        ip.map_or(host == "localhost", |ip| ip.is_loopback() || ip.is_unspecified())
-    })
-}
-
 /// Removes a node, and returns once it is safe to delete its data.
 async fn remove(session: &Session, node: &str, force: bool) -> Result<Body<NodeRemoval>, Failure> {
     let url = path(&format!("/v1/cluster/members/{node}"), &[("force_i_understand", force.then(|| "true".into()))]);
@@ -270,25 +199,5 @@ fn show_copying(progress: &mut Progress, cluster: &Cluster) {
             id,
             &format!("copying files: {}", files.progress()),
         );
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use forge_event::Digest;
-    use forge_protocol::message::{HubAddress, Secret};
-    use forge_protocol::token::TokenKind;
-
-    #[test]
-    fn token_with_loopback_addresses_is_local_only() {
-        let of = |addresses: &[&str]| {
-            let hub =
-                |address: &&str| HubAddress { address: (*address).into(), url: String::new(), public_key: [0; 32] };
-            let hubs = addresses.iter().map(hub).collect();
-            is_local_only(&Token { kind: TokenKind::Node, cluster: Digest([0; 32]), secret: Secret([0; 32]), hubs })
-        };
-        assert!(of(&["127.0.0.1:7402", "[::1]:7402", "0.0.0.0:7402", "localhost:7402"]));
-        assert!(!of(&["127.0.0.1:7402", "hub1.example.org:7402"]) && !of(&["10.0.0.7:7402"]));
     }
 }

@@ -10,13 +10,14 @@ use serde_json::json;
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// List contexts
-    List,
-    /// Show a context (default: the current one)
-    Show {
-        /// Context name
+    /// List contexts, or show one
+    List {
+        /// Show only this context
         name: Option<String>,
-        /// Print the API key too
+        /// Show only the context that commands use now
+        #[arg(long, conflicts_with = "name")]
+        current: bool,
+        /// Print the API key too, of the named or else the current context
         #[arg(long)]
         show_key: bool,
     },
@@ -25,23 +26,18 @@ pub enum Verb {
         /// Context name
         name: String,
     },
-    /// Add or replace a context, and switch to it
+    /// Add or replace a context and switch to it, or change the URL of the current one
     #[command(after_help = "The context saves the values of --url, --key and --ca.
 
 Examples:
-  forge context add prod --url https://hub1:7400,https://hub2:7400 --key fk_… --ca ca.pem")]
-    Add {
-        /// Context name
-        name: String,
+  forge context set prod --url https://hub1:7400,https://hub2:7400 --key fk_… --ca ca.pem
+  forge context set --url https://hub4:7400    after the current context's hub has moved")]
+    Set {
+        /// Context to add or replace; without it, only the URL of the current context changes
+        name: Option<String>,
         /// Project that the key belongs to (informational only)
-        #[arg(long)]
+        #[arg(long, requires = "name")]
         project: Option<String>,
-    },
-    /// Change the URL of the current context, after its hub has moved
-    SetUrl {
-        /// The hub's new URL
-        #[arg(value_name = "URL")]
-        address: reqwest::Url,
     },
     /// Remove a context
     Remove {
@@ -67,12 +63,12 @@ fn redacted(view: ContextView) -> ContextView {
 pub fn run(global: &Global, verb: Verb) -> CommandResult {
     let contexts = Contexts::load()?;
     match verb {
-        Verb::List => {
+        Verb::List { name: None, current: false, show_key: false } => {
             let rows =
                 Vec::from_iter(contexts.contexts.iter().map(|(name, context)| redacted(contexts.view(name, context))));
             output::list(global.output, &json!({"data": rows}), &rows, LIST);
         }
-        Verb::Show { name, show_key } => {
+        Verb::List { name, show_key, .. } => {
             let (name, context) = match name {
                 Some(name) => (name.clone(), contexts.named(&name)?.clone()),
                 None => contexts::resolve(global)?,
@@ -88,20 +84,11 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
                 true
             })?;
         }
-        Verb::SetUrl { address } => {
-            if !matches!(address.scheme(), "https" | "http") {
-                return Err(Failure::usage("expected a URL such as https://HOST:7400"));
-            }
-            let (name, _) = contexts::resolve(global)?;
-            let urls = vec![address.as_str().trim_end_matches('/').to_owned()];
-            let moved = Context { urls, discovered: Vec::new(), ..contexts.named(&name)?.clone() };
-            Contexts::change(|contexts| contexts.contexts.insert(name.clone(), moved).is_some())?;
-            output::note(global.output, &format!("context \"{name}\" now uses {address}"));
+        Verb::Set { .. } if global.url.is_empty() => {
+            return Err(Failure::usage("missing hub URL; pass `--url https://HOST:PORT`"));
         }
-        Verb::Add { name, project } => {
-            if global.url.is_empty() {
-                return Err(Failure::usage("missing hub URL; pass `--url https://HOST:PORT`"));
-            }
+        Verb::Set { name: None, .. } => set_urls(global, &contexts)?,
+        Verb::Set { name: Some(name), project } => {
             let absolute = |path: &String| std::path::absolute(path).unwrap_or_else(|_| path.into());
             let ca = global.ca.as_ref().filter(|c| !c.is_empty()).map(absolute);
             let urls = global.url.clone();
@@ -126,4 +113,22 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
         }
     }
     Ok(0)
+}
+
+/// Points the current context at the URLs of `--url`, and keeps its credentials.
+fn set_urls(global: &Global, contexts: &Contexts) -> Result<(), Failure> {
+    let is_http = |url: &String| reqwest::Url::parse(url).is_ok_and(|url| matches!(url.scheme(), "https" | "http"));
+    if !global.url.iter().all(is_http) {
+        return Err(Failure::usage("expected a URL such as https://HOST:7400"));
+    }
+    let current = global.context.clone().or(contexts.current.clone());
+    let Some(name) = current.filter(|_| global.key.is_none() && global.ca.is_none()) else {
+        return Err(Failure::usage("a new context, key or CA certificate needs the name of the context")
+            .with_fix("run `forge context set NAME --url URL --key KEY`"));
+    };
+    let urls = global.url.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();
+    let moved = Context { urls, discovered: Vec::new(), ..contexts.named(&name)?.clone() };
+    Contexts::change(|contexts| contexts.contexts.insert(name.clone(), moved).is_some())?;
+    output::note(global.output, &format!("context \"{name}\" now uses {}", global.url.join(", ")));
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! `forge job delete`, `forge project delete` and `forge project retention`.
+//! `forge job delete`, `forge project delete` and `forge project set --retention`.
 
 use crate::jobs::group;
 use crate::session::{Session, ids};

@@ -29,7 +29,7 @@ Exit codes: 0 no errors, 1 an error on this machine, 8 an error only on the way 
 #[derive(Args)]
 #[group(skip)]
 #[command(mut_args = |argument| argument.requires(Resettable::Reset))]
-#[command(mut_arg("allow_commands", |argument| argument.default_value("default")))]
+#[command(mut_arg("allow_project", |argument| argument.default_value("default")))]
 pub struct Options {
     #[command(flatten, next_help_heading = "Options of `forge agent run` to check")]
     agent: super::agent::Options,
@@ -145,7 +145,7 @@ async fn enrolment(data: &Path) -> Option<Finding> {
     Some(match status.map(|status| status.agent) {
         Ok(agent) if agent.trust_level == TrustLevel::Removed => Finding::error(
             format!("the hub has removed agent {}", agent.id),
-            format!("run `forge agent status --data {}` to see why", shell_word(&data.to_string_lossy())),
+            format!("run `forge agent show --data {}` to see why", shell_word(&data.to_string_lossy())),
         ),
         Ok(agent) => Finding::ok(format!("the hub knows agent {}, which is {}", agent.id, agent.state.name())),
         Err(error) => Finding::error(

@@ -11,8 +11,8 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Capacity and data", &["usage", "top", "dashboard", "blob", "software"]),
     ("Getting started", &["join", "dev", "demo", "doctor", "context", "completions"]),
     ("For administrators of a team", &["invite", "user", "key", "project"]),
-    ("For operators of machines", &["hub", "agent", "pool", "cluster", "backup"]),
-    ("For providers and auditors", &["provider", "payout", "ledger", "audit"]),
+    ("For operators of machines", &["hub", "agent", "pool", "cluster", "backup", "uninstall"]),
+    ("For providers and auditors", &["payout", "request", "ledger", "audit"]),
 ];
 
 /// Everyday command lines, each with its purpose.

@@ -10,6 +10,7 @@ use forge_api::requests::KeyRequest;
 use forge_api::user::User;
 use forge_client::Request;
 use forge_event::Scope;
+use std::path::PathBuf;
 
 #[derive(Subcommand)]
 pub enum Verb {
@@ -20,10 +21,15 @@ pub enum Verb {
   forge key create notebook                       another key of your own
   forge key create ci --project ocean             for the user `ci`, who is added if necessary
   forge key create prometheus --scope audit:read  for the whole cluster
-  forge key create acme-ops --provider acme")]
+  forge key create acme-ops --provider acme
+  forge key create --data DIR                     an admin key, when all others are lost
+
+With --data, the node must be running, unless it is the only voter. The key is also saved as
+DIR/admin.key. Existing keys stay valid until you revoke them.")]
     Create {
         /// Label that identifies the key
-        label: String,
+        #[arg(required_unless_present = "data")]
+        label: Option<String>,
         /// Name or ID of the user who gets the key [default: yourself; with --project or an operator's scope, LABEL]
         #[arg(long)]
         user: Option<String>,
@@ -40,6 +46,9 @@ pub enum Verb {
         /// Expiry time in RFC 3339 format, e.g. 2030-01-01T00:00:00Z
         #[arg(long)]
         expires_at: Option<String>,
+        /// Create an admin key, using write access to this data directory of a node instead of an API key
+        #[arg(long, conflicts_with_all = ["label", "user", "project", "provider", "scopes", "expires_at"])]
+        data: Option<PathBuf>,
     },
     /// Permanently revoke an API key, and the open invitations that it has created
     #[command(after_help = "The last key that has cluster:admin and does not expire cannot be revoked.")]
@@ -49,7 +58,7 @@ pub enum Verb {
     },
 }
 
-const COLUMNS: &[Column<Key>] = &[
+pub const COLUMNS: &[Column<Key>] = &[
     field!("ID", id),
     field!("LABEL", label),
     field!("USER", user_name),
@@ -65,7 +74,8 @@ const COLUMNS: &[Column<Key>] = &[
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
         Verb::List => session.print_list("/v1/keys", usize::MAX, COLUMNS).await,
-        Verb::Create { label, user, mut project, mut provider, scopes, expires_at } => {
+        Verb::Create { label, user, mut project, mut provider, scopes, expires_at, .. } => {
+            let label = label.expect("clap requires a label without --data");
             if let Some(project) = &mut project {
                 *project = ids::PROJECT.find(&session.client, project).await?;
             }

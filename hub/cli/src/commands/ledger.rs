@@ -2,6 +2,7 @@
 
 use super::export::export;
 use super::journal::Journal;
+use crate::arguments::time::time;
 use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{self, Column, Format, column, field};
@@ -10,6 +11,7 @@ use forge_api::cluster::Pruning;
 use forge_api::ledger::{AccountBalance, LedgerEntry, Statement, TrialBalance};
 use forge_api::prices::{KindPrice, Prices, PricesRequest};
 use forge_client::{Body, Request, path};
+use forge_event::Timestamp;
 use std::path::PathBuf;
 
 #[derive(Subcommand)]
@@ -19,33 +21,28 @@ pub enum Verb {
         /// Include the accounts of all projects and providers
         #[arg(long)]
         all: bool,
+        /// Show the trial balance: the sum of all accounts, which should always be zero
+        #[arg(long, conflicts_with = "all")]
+        trial: bool,
     },
-    /// Show an account's transactions with a running balance
+    /// Show an account's transactions with a running balance, or export all transactions for hledger
     #[command(after_help = "Examples:
-  forge ledger statement --from 2026-12-01 --to 2027-01-01
+  forge ledger statement --since 2026-12-01 --until 2027-01-01
   forge ledger statement j1842
-  forge ledger statement --csv > december.csv")]
+  forge ledger statement -o csv > december.csv
+  forge ledger statement --journal - | hledger -f - balance")]
     Statement {
         /// Project ID or name, job or provider ID, or an account from `forge ledger balance` (default: your own)
         account: Option<String>,
-        /// Start date or time (inclusive), e.g. 2026-12-01
-        #[arg(long, value_name = "TIME")]
-        from: Option<String>,
-        /// End date or time (exclusive)
-        #[arg(long, value_name = "TIME")]
-        to: Option<String>,
-        /// Print CSV (same as `-o csv`)
-        #[arg(long)]
-        csv: bool,
-    },
-    /// Export all transactions as an hledger journal
-    #[command(after_help = "Examples:
-  forge ledger journal books.journal
-  forge ledger journal - | hledger -f - balance")]
-    Journal {
-        /// Destination path, or `-` for stdout
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
+        /// Only transactions from this timestamp, date or duration ago, e.g. 2026-12-01 or 30d
+        #[arg(long, value_name = "TIME", value_parser = time)]
+        since: Option<Timestamp>,
+        /// Only transactions before this timestamp, date or duration ago
+        #[arg(long, value_name = "TIME", value_parser = time)]
+        until: Option<Timestamp>,
+        /// Write the transactions of all accounts to this hledger journal, or `-` for stdout
+        #[arg(long, value_name = "FILE", conflicts_with_all = ["account", "since", "until"])]
+        journal: Option<PathBuf>,
     },
     /// Show or set the prices for new jobs; a job keeps the prices of its submission
     #[command(after_help = "Examples:
@@ -60,8 +57,6 @@ pub enum Verb {
         #[arg(long, requires = "set", value_delimiter = ',')]
         kind: Option<Vec<String>>,
     },
-    /// Show the sum of all accounts, which should always be zero
-    TrialBalance,
 }
 
 const ENTRIES: &[Column<LedgerEntry>] = &[
@@ -93,17 +88,19 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let client = &session.client;
     let format = session.global.output;
     match verb {
-        Verb::Balance { all } => {
+        Verb::Balance { all, trial: false } => {
             let path = path("/v1/ledger/accounts", &[("all", all.then(|| "true".into()))]);
             let columns: &[Column<AccountBalance>] = &[field!("ACCOUNT", account), field!("BALANCE", balance)];
             session.print_list(&path, usize::MAX, columns).await?;
         }
-        Verb::Statement { account, from, to, csv } => {
+        Verb::Statement { account, since, until, journal: None } => {
+            let from = since.map(|time| time.to_string());
+            let to = until.map(|time| time.to_string());
             let account = match account {
                 Some(name) if name.contains(':') => Some(name),
                 owner => ids::subject(client, owner).await?.as_deref().map(main_account),
             };
-            let csv = csv || format == Format::Csv;
+            let csv = format == Format::Csv;
             let kind = csv.then(|| "csv".to_string());
             let path =
                 path("/v1/ledger/statements", &[("account", account), ("from", from), ("to", to), ("format", kind)]);
@@ -117,7 +114,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 output::object(format, &statement, TOTALS);
             }
         }
-        Verb::Journal { file } => {
+        Verb::Statement { journal: Some(file), .. } => {
             let pruned = client.json::<Body<Pruning>>(Request::get("/v1/log/pruning")).await?.pruned_index;
             let mut journal = Journal::default();
             if pruned > 0 {
@@ -137,7 +134,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             let prices: Body<Prices> = client.json(request).await?;
             output::list(format, &prices, &prices.kinds, PRICES);
         }
-        Verb::TrialBalance => {
+        Verb::Balance { trial: true, .. } => {
             let request = Request::get("/v1/ledger/trial-balance");
             session.print::<TrialBalance>(request, &[field!("sum", sum), field!("accounts", accounts)]).await?;
         }

@@ -7,6 +7,7 @@ use crate::local::hub::{self, InitFlags, RunFlags};
 use crate::local::{agent, demo, signal, team};
 use crate::session::Session;
 use crate::session::contexts::{Context, Contexts};
+use crate::session::invitation::TEAM;
 use crate::terminal::fail::{AUTH, CONFLICT, CommandResult, Failure, OTHER, UNAVAILABLE};
 use crate::terminal::logging::init_logging;
 use crate::terminal::output::{self, Column, column, field};
@@ -32,14 +33,29 @@ const DEV_CONTEXT: &str = "dev";
 /// Timeout for probing whether a dev hub is still running.
 const DEV_TIMEOUT: Duration = Duration::from_secs(1);
 
+const START_HELP: &str = "\
+A new hub listens on all networks, with TLS, and remembers the addresses that it was created with.
+Without --advertise, it follows this machine's IP address.
+
+Examples:
+  forge hub start
+  forge hub start --advertise hub.example.org --data /srv/forge
+
+After all nodes have moved, start each with its own new address and those of the others:
+  forge hub start --data DIR --listen 10.1.0.1:7400 --peer 10.1.0.2,10.1.0.3
+
+Signals:
+  SIGTERM, SIGINT   hand over leadership, finish requests and exit; a second one exits immediately
+  SIGHUP            reload the certificates";
+
 const RECOVER_HELP: &str = "\
 A cluster stops accepting writes when a majority of its nodes is down, and resumes on its own once
 they return. Use this command only if they are permanently lost:
   1. Stop the surviving node. If there are several, pick the one with the highest LAST LOG in
      `forge cluster status --local -o wide`.
   2. forge hub recover --data DIR
-  3. forge hub run --data DIR                existing agents, clients and keys keep working
-  4. forge cluster add                       run twice to get back to three nodes
+  3. forge hub start --data DIR                existing agents, clients and keys keep working
+  4. forge invite --node                       run twice to get back to three nodes
 
 Events that had not been replicated to this node are lost, even if they were acknowledged. The
 command reports where the log ends. Delete the data directories of the lost nodes; a removed node
@@ -47,21 +63,17 @@ that is started by mistake shuts down.";
 
 #[derive(Subcommand)]
 pub enum HubVerb {
-    /// Start a hub for your team, creating it the first time, and print how machines and colleagues join
-    #[command(
-        after_help = "A new hub listens on all networks, with TLS, and remembers the options that it was created with.
-Without --advertise, it follows this machine's IP address.
-
-Examples:
-  forge hub start
-  forge hub start --advertise hub.example.org --data /srv/forge"
-    )]
+    /// Run a hub node; the first time, create a hub for your team and print how machines and colleagues join
+    #[command(after_help = START_HELP)]
     Start {
         /// Data directory [default: ~/.local/share/forge/hub]
         #[arg(long)]
         data: Option<PathBuf>,
+        /// Fail if the directory has no node, and never set up a team; for services and scripts
+        #[arg(long)]
+        no_create: bool,
         #[command(flatten)]
-        addresses: hub::ListenFlags,
+        flags: RunFlags,
     },
     /// Like `start`, but as a user service, which survives logout and reboot
     #[command(after_help = "It needs systemd, but not root. Stop a hub that runs in a terminal first.")]
@@ -74,13 +86,11 @@ Examples:
         #[command(flatten)]
         name: service::Name,
     },
-    /// Stop and remove the hub's user service, and keep its data
-    Uninstall(service::Name),
     /// Initialize a new cluster, or a node that joins an existing one
     #[command(after_help = "Examples:
-  forge hub init --data D1 && forge hub run --data D1
-  forge cluster add              prints a join token for the next node:
-  forge hub init --data D2 --join TOKEN && forge hub run --data D2
+  forge hub init --data D1 && forge hub start --data D1
+  forge invite --node              prints a join token for the next node:
+  forge hub init --data D2 --join TOKEN && forge hub start --data D2
   forge hub init --data D --listen [::]:7400 --advertise hub1.example.org \\
       --tls-cert chain.pem --tls-key key.pem")]
     Init {
@@ -90,7 +100,7 @@ Examples:
         /// Name of the new cluster
         #[arg(long, default_value = "forge")]
         cluster_name: String,
-        /// Join an existing cluster, using a token from `forge cluster add`
+        /// Join an existing cluster, using a token from `forge invite --node`
         #[arg(long, value_name = "TOKEN")]
         join: Option<String>,
         #[command(flatten)]
@@ -105,33 +115,6 @@ Examples:
         /// Proceed even if other nodes still respond, or if this is the only voter and its data was rolled back
         #[arg(long)]
         force_i_understand: bool,
-    },
-    /// Create a new admin key, using write access to a node's data directory instead of an API key
-    #[command(after_help = "\
-The node must be running, unless it is the only voter. The key is printed and saved as
-DIR/admin.key. Existing keys stay valid until you revoke them.
-
-Examples:
-  forge hub key --data DIR
-  export FORGE_KEY=$(forge hub key --data DIR -o id)")]
-    Key {
-        /// Data directory of any node
-        #[arg(long)]
-        data: PathBuf,
-    },
-    /// Run a node until SIGTERM or Ctrl-C
-    #[command(after_help = "Signals:
-  SIGTERM, SIGINT   hand over leadership, finish requests and exit; a second one exits immediately
-  SIGHUP            reload the certificates
-
-After all nodes have moved, start each with its own new address and those of the others:
-  forge hub run --data DIR --listen 10.1.0.1:7400 --peer 10.1.0.2,10.1.0.3")]
-    Run {
-        /// Data directory of the node
-        #[arg(long)]
-        data: PathBuf,
-        #[command(flatten)]
-        flags: RunFlags,
     },
 }
 
@@ -231,7 +214,7 @@ const INITIALIZED: &[Column<hub::Initialized>] =
 /// A node that joins creates neither a cluster nor a key.
 const JOINED: &[Column<hub::Initialized>] = &[field!("node", node), field!("ca", ca)];
 
-/// The output of `forge hub key`.
+/// The output of `forge key create --data`.
 #[derive(Serialize)]
 struct AdminKey {
     key: String,
@@ -263,10 +246,9 @@ const RECOVERY: &[Column<Recovery>] = &[
 ];
 
 pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
-    match verb {
-        // Operators need to see elections and membership changes.
-        HubVerb::Run { .. } => init_logging("info", global.verbose),
-        _ => init_logging("warn", global.verbose),
+    // The log level of `start` depends on the node.
+    if !matches!(verb, HubVerb::Start { .. }) {
+        init_logging("warn", global.verbose);
     }
     match verb {
         HubVerb::Init { data, cluster_name, join, flags } => {
@@ -282,21 +264,8 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             output::next_steps(global.output, &next);
             Ok(0)
         }
-        HubVerb::Start { data, addresses } => {
-            let data = data.map_or_else(team::default_directory, Ok)?;
-            team::check_not_missing(&data)?;
-            let mut flags = RunFlags { addresses, ..RunFlags::default() };
-            block(hub::create_if_missing(&data, &mut flags))?.map_err(init_failure)?;
-            block_on(forge_hub::node::runtimes::node_runtime(), hub::run(&data, &flags, global.output, true))?
-        }
+        HubVerb::Start { data, no_create, flags } => start(global, data, no_create, flags),
         HubVerb::Install { data, addresses, name } => service::install_hub(global.output, &name, data, addresses),
-        HubVerb::Uninstall(name) => service::uninstall_hub(global.output, &name),
-        HubVerb::Key { data } => {
-            let key = block(admin_key::create(&data))?.map_err(anyhow::Error::from)?;
-            let created = AdminKey { key, admin_key: data.join(ADMIN_KEY_FILE) };
-            output::object::<AdminKey>(global.output, &created, &[field!("key", key), field!("saved to", admin_key)]);
-            Ok(0)
-        }
         HubVerb::Recover { data, force_i_understand } => {
             let recovered = block(recover::recover(&data, force_i_understand))?.map_err(recover_failure)?;
             let recovery = Recovery {
@@ -312,14 +281,34 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             output::next_steps(global.output, &[run_command(&data)]);
             Ok(0)
         }
-        HubVerb::Run { data, flags } => {
-            block_on(forge_hub::node::runtimes::node_runtime(), hub::run(&data, &flags, global.output, false))?
-        }
     }
 }
 
+/// Runs the node in `data`, after creating a team's hub there if there is none and that is allowed.
+fn start(global: &Global, data: Option<PathBuf>, no_create: bool, mut flags: RunFlags) -> CommandResult {
+    let data = data.map_or_else(team::default_directory, Ok)?;
+    let is_from_init = NodeFile::load(&data).is_ok_and(|file| file.cluster_name != TEAM);
+    let is_for_team = !no_create && !is_from_init;
+    // Operators need to see elections and membership changes, which would bury the instructions for a team.
+    init_logging(if is_for_team { "warn" } else { "info" }, global.verbose);
+    if is_for_team {
+        team::check_not_missing(&data)?;
+        block(hub::create_if_missing(&data, &mut flags))?.map_err(init_failure)?;
+    }
+    block_on(forge_hub::node::runtimes::node_runtime(), hub::run(&data, &flags, global.output, is_for_team))?
+}
+
+/// Creates and prints an admin key, using write access to a node's data directory.
+pub fn create_admin_key(global: &Global, data: &Path) -> CommandResult {
+    init_logging("warn", global.verbose);
+    let key = block(admin_key::create(data))?.map_err(anyhow::Error::from)?;
+    let created = AdminKey { key, admin_key: data.join(ADMIN_KEY_FILE) };
+    output::object::<AdminKey>(global.output, &created, &[field!("key", key), field!("saved to", admin_key)]);
+    Ok(0)
+}
+
 pub(super) fn run_command(data: &Path) -> String {
-    format!("forge hub run --data {}", output::shell_word(&data.to_string_lossy()))
+    format!("forge hub start --data {}", output::shell_word(&data.to_string_lossy()))
 }
 
 /// Returns the command that saves a new cluster's URL and admin key as a context.
@@ -333,7 +322,7 @@ fn add_context(data: &Path, name: &str) -> Result<String, Failure> {
         true => output::shell_word(&format!("http://{host}")).into_owned(),
         false => format!("{} --ca {}", output::shell_word(&format!("https://{host}")), of(CA_FILE)),
     };
-    Ok(format!("forge context add {name} --url {url} --key \"$(cat {})\"", of(ADMIN_KEY_FILE)))
+    Ok(format!("forge context set {name} --url {url} --key \"$(cat {})\"", of(ADMIN_KEY_FILE)))
 }
 
 pub(super) fn init_failure(error: anyhow::Error) -> Failure {

@@ -3,9 +3,11 @@
 pub mod agent;
 pub mod agents;
 pub mod args;
+pub mod audit;
 pub mod backup;
 pub mod blob;
 pub mod cluster;
+mod cluster_settings;
 pub mod context;
 pub mod dashboard;
 mod deletion;
@@ -18,14 +20,13 @@ mod journal;
 pub mod key;
 pub mod ledger;
 pub mod local;
-pub mod log;
+mod payout;
 pub mod pool;
 mod pool_list;
 pub mod project;
 pub mod provider;
 mod prune;
 pub mod redirects;
-mod revoke_token;
 pub mod run;
 mod service;
 mod top;
@@ -52,19 +53,19 @@ pub fn run(cli: Cli) -> CommandResult {
         TopLevel::Dev(args) => local::run_dev(&global, args),
         TopLevel::Demo(options) => local::run_demo(&options),
         TopLevel::Hub(verb) => local::run_hub(&global, verb),
-        TopLevel::Log(log::Verb::Verify { files, head }) => offline::run(global.output, &files, head, None, false),
+        TopLevel::Audit(audit::Verb::Verify { files, head, results, to_event }) => {
+            offline::run(global.output, &files, head, to_event.map(EventIndex), results)
+        }
         TopLevel::Backup(backup::Verb::Verify { backup }) => backup::verify(&global, &backup),
         TopLevel::Backup(backup::Verb::Restore { backup, data, allow_incomplete, flags }) => {
             backup::restore(&global, &backup, &data, flags.settings(), allow_incomplete)
         }
-        TopLevel::Log(log::Verb::Replay { file, until }) => {
-            offline::run(global.output, &[file], None, until.map(EventIndex), true)
-        }
-        TopLevel::Log(log::Verb::Serve { file, listen }) => serve::run(global.output, &file, listen),
-        TopLevel::Agent(verb) => agent::run(&global, verb),
+        TopLevel::Audit(audit::Verb::Serve { file, listen }) => serve::run(global.output, &file, listen),
+        TopLevel::Key(key::Verb::Create { data: Some(data), .. }) => local::create_admin_key(&global, &data),
+        TopLevel::Agent(verb) if verb.is_local() => agent::run(&global, verb),
         TopLevel::Pool(pool::Verb::Run(options)) => pool::run(&global, &options),
         TopLevel::Pool(pool::Verb::Install(options)) => pool::install(&global, &options),
-        TopLevel::Pool(pool::Verb::Uninstall { name }) => service::uninstall_pool(global.output, &name),
+        TopLevel::Uninstall(options) => service::uninstall(global.output, &options),
         TopLevel::Job(job::Verb::Reproduce(job::reproduce::Reproduce { run: Some(options), .. })) => {
             local::block(job::reproduce::run(options))?
         }
@@ -103,7 +104,7 @@ async fn run_with_client(global: Global, command: TopLevel) -> CommandResult {
     }
     done.map_err(|failure| match failure.exit {
         AUTH if context.key.is_none() => {
-            failure.with_fix("no API key is configured; pass `--key`, set FORGE_KEY, or run `forge context add`")
+            failure.with_fix("no API key is configured; pass `--key`, set FORGE_KEY, or run `forge context set`")
         }
         _ if failure.code() == UNREACHABLE => failure.with_context(&format!("context \"{name}\"")),
         _ => failure,
@@ -113,7 +114,7 @@ async fn run_with_client(global: Global, command: TopLevel) -> CommandResult {
 async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
     match command {
         TopLevel::Run(options) => run::run(session, &options).await,
-        TopLevel::Resolve(options) => crate::software::resolve(session, options).await,
+        TopLevel::Software(crate::software::Verb::Resolve(options)) => crate::software::resolve(session, options).await,
         TopLevel::Submit(submit) => job::submit(session, submit).await,
         TopLevel::Watch(argument) => job::watch(session, &argument.id).await,
         TopLevel::Explain { id } => explain::run(session, &id).await,
@@ -125,15 +126,16 @@ async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
         TopLevel::Top => top::run(session).await,
         TopLevel::Dashboard(options) => dashboard::run(session, &options).await,
         TopLevel::Job(verb) => job::run(session, verb).await,
-        TopLevel::Log(verb) => log::run(session, verb).await,
+        TopLevel::Audit(verb) => audit::run(session, verb).await,
         TopLevel::Cluster { verb } => {
-            cluster::run(session, verb.unwrap_or(cluster::Verb::Status { local: false })).await
+            cluster::run(session, verb.unwrap_or(cluster::Verb::Status { local: false, settings: false })).await
         }
-        TopLevel::Agents { verb } => agents::run(session, verb.unwrap_or(agents::LIST)).await,
+        TopLevel::Agent(agent::Verb::Manage(verb)) => agents::run(session, verb).await,
         TopLevel::Backup(backup::Verb::Create { dir, keep, local }) => backup::create(session, &dir, keep, local).await,
         TopLevel::Pool(pool::Verb::List) => pool_list::list(session).await,
         TopLevel::Project(verb) => project::run(session, verb).await,
         TopLevel::Provider(verb) => provider::run(session, verb).await,
+        TopLevel::Payout(verb) => payout::run(session, verb).await,
         TopLevel::Blob(verb) => blob::run(session, verb).await,
         TopLevel::User(verb) => user::run(session, verb).await,
         TopLevel::Key(verb) => key::run(session, verb).await,
@@ -145,6 +147,7 @@ async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
         | TopLevel::Demo(_)
         | TopLevel::Doctor(_)
         | TopLevel::Pool(_)
+        | TopLevel::Uninstall(_)
         | TopLevel::Hub(_)
         | TopLevel::Backup(_)
         | TopLevel::Agent(_) => unreachable!("handled without a client"),

@@ -9,7 +9,7 @@ use forge_api::ledger::Transfer;
 use forge_api::project::{Project, Quota};
 use forge_api::readable::bytes;
 use forge_api::requests::{CreditsRequest, ProjectChangeRequest, ProjectRequest, QuotaRequest};
-use forge_client::{Client, Request};
+use forge_client::{Request, encode};
 use reqwest::Method;
 use serde::Serialize;
 
@@ -17,77 +17,49 @@ use serde::Serialize;
 pub enum Verb {
     /// List the projects visible to your API key
     List,
-    /// Show a project
+    /// Show a project, its quota or its retention period
     Show {
         /// Project ID or name
         id: String,
+        /// Show each limit of the quota, and how much of it is used
+        #[arg(long)]
+        quota: bool,
+        /// Show how long finished jobs and unused uploads are kept
+        #[arg(long, conflicts_with = "quota")]
+        settings: bool,
     },
     /// Create a project
     Create {
         /// Project name
         name: String,
         /// Maximum credits reserved for active jobs
-        #[arg(long)]
+        #[arg(long = "reserved-credits", value_name = "CREDITS")]
         quota: Option<String>,
         /// Fair-share weight relative to other projects, from 1 to 1000
         #[arg(long)]
         weight: Option<u16>,
     },
-    /// Change a project's name, its fair-share weight, or whether it is unlimited
-    #[command(after_help = "Examples:\n  forge project set ocean --weight 300\n  forge project set p7 --name ocean")]
+    /// Change a project's name, fair share, quota or retention, or which providers may run its programs
+    #[command(after_help = "Examples:
+  forge project set ocean --weight 300
+  forge project set ocean --shards 200 --reserved-credits none
+  forge project set ocean --retention 30d
+  forge project set ocean --allow-provider acme
+
+An allowed provider can read the project's programs and inputs, and their results are not
+verified. The owner of each agent has to agree too, with `forge agent run --allow-project PROJECT`.")]
     Set {
         /// Project ID or name
         id: String,
-        /// New name
-        #[arg(long, required_unless_present_any = ["weight", "unlimited"])]
-        name: Option<String>,
-        /// Fair-share weight relative to other projects, from 1 to 1000; also applies to running jobs
-        #[arg(long)]
-        weight: Option<u16>,
-        /// Run jobs regardless of the balance, and show no credits; `--unlimited=false` ends that
-        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-        unlimited: Option<bool>,
-    },
-    /// Show or change a project's quota
-    #[command(
-        after_help = "Examples:\n  forge project quota ocean\n  forge project quota ocean --shards 200 --credits 500\n  \
-                            forge project quota ocean --shards none"
-    )]
-    Quota {
-        /// Project ID or name
-        id: String,
         #[command(flatten)]
-        changes: QuotaChanges,
+        changes: Box<Changes>,
     },
-    /// Show or set how long a project keeps finished jobs and unused uploads
-    #[command(after_help = "Examples:
-  forge project retention ocean
-  forge project retention ocean 30d
-  forge project retention ocean none")]
-    Retention {
-        /// Project ID or name
-        id: String,
-        /// New period, e.g. 30d or 12h, or `none`; anything older is deleted at once
-        period: Option<String>,
-    },
-    /// Allow a provider's agents to run a project's commands
-    #[command(after_help = "\
-The provider can then read the programs and inputs of `forge run`, and their results are not
-verified. The owner of each agent has to agree too, with
-`forge agent run --allow-commands PROJECT`.
-
-Examples:
-  forge project allow ocean v12")]
-    Allow(Consent),
-    /// Stop a provider's agents from running a project's commands; tasks that they hold are requeued
-    #[command(after_help = "Examples:\n  forge project disallow ocean v12")]
-    Disallow(Consent),
     /// Delete a project with its jobs, blobs, API keys and remaining credits
     Delete {
         /// Project ID or full name
         id: String,
     },
-    /// Issue credits to a project
+    /// Issue credits to a project, or take them back
     #[command(after_help = "Examples:\n  forge project credits ocean 1000 --reference invoice-12")]
     Credits {
         /// Project ID or name
@@ -97,39 +69,41 @@ Examples:
         /// Reference to record in the ledger, e.g. an invoice number
         #[arg(long)]
         reference: Option<String>,
-    },
-    /// Take back credits that a project has not spent or reserved
-    #[command(after_help = "Examples:\n  forge project revoke-credits ocean 900 --reference 'invoice 12 was for 100'")]
-    RevokeCredits {
-        /// Project ID or name
-        id: String,
-        /// Number of credits
-        amount: String,
-        /// Reference to record in the ledger, e.g. the reason
+        /// Take back credits that the project has not spent or reserved
         #[arg(long)]
-        reference: Option<String>,
+        revoke: bool,
     },
-}
-
-#[derive(Args)]
-pub struct Consent {
-    /// Project ID or name
-    id: String,
-    /// Provider ID, or its name if your API key can list providers
-    provider: String,
-}
-
-impl Consent {
-    async fn path(&self, client: &Client) -> Result<String, Failure> {
-        let project = ids::PROJECT.find(client, &self.id).await?;
-        Ok(format!("/v1/projects/{project}/providers/{}", forge_client::encode(&self.provider)))
-    }
 }
 
 #[derive(Args, Default, PartialEq)]
+pub struct Changes {
+    /// New name
+    #[arg(long)]
+    name: Option<String>,
+    /// Fair-share weight relative to other projects, from 1 to 1000; also applies to running jobs
+    #[arg(long)]
+    weight: Option<u16>,
+    /// Run jobs regardless of the balance, and show no credits; `--unlimited=false` ends that
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    unlimited: Option<bool>,
+    /// Delete finished jobs and unused uploads after this long, e.g. 30d, or `none`; older ones go at once
+    #[arg(long, value_name = "DURATION")]
+    retention: Option<String>,
+    /// Let this provider's agents run the project's programs; an ID, or a name if your key can list providers
+    #[arg(long, value_name = "PROVIDER")]
+    allow_provider: Option<String>,
+    /// Stop this provider's agents from running the project's programs; their tasks are requeued
+    #[arg(long, value_name = "PROVIDER")]
+    disallow_provider: Option<String>,
+    #[command(flatten)]
+    quota: QuotaChanges,
+}
+
+#[derive(Args, Default, PartialEq)]
+#[command(next_help_heading = "Quota")]
 pub struct QuotaChanges {
     /// Maximum credits reserved for active jobs, or `none`
-    #[arg(long, value_name = "CREDITS")]
+    #[arg(long = "reserved-credits", value_name = "CREDITS")]
     credits: Option<String>,
     /// Maximum concurrently running shards, or `none`
     #[arg(long, value_name = "N")]
@@ -247,41 +221,62 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let client = &session.client;
     match verb {
         Verb::List => session.print_list("/v1/projects", usize::MAX, PROJECT).await,
-        Verb::Show { id } => {
+        Verb::Show { id, settings: true, .. } => super::deletion::retention(session, &id, None).await,
+        Verb::Show { id, quota: true, .. } => {
+            let id = ids::PROJECT.find(client, &id).await?;
+            session.print(Request::get(format!("/v1/projects/{id}/quota")), QUOTA).await
+        }
+        Verb::Show { id, .. } => {
             let id = ids::PROJECT.find(client, &id).await?;
             session.print(Request::get(format!("/v1/projects/{id}")), PROJECT).await
         }
         Verb::Create { name, quota, weight } => {
             session.print(Request::post("/v1/projects", &ProjectRequest { name, quota, weight }), PROJECT).await
         }
-        Verb::Set { id, name, weight, unlimited } => {
-            let path = format!("/v1/projects/{}", ids::PROJECT.find(client, &id).await?);
-            session.print(Request::patch(path, &ProjectChangeRequest { name, weight, unlimited }), PROJECT).await
-        }
-        Verb::Retention { id, period } => super::deletion::retention(session, &id, period).await,
-        Verb::Allow(consent) => {
-            let request = Request { method: Method::PUT, ..Request::get(consent.path(client).await?) };
-            session.print(request, PROJECT).await
-        }
-        Verb::Disallow(consent) => session.print(Request::delete(consent.path(client).await?), PROJECT).await,
+        Verb::Set { id, changes } => set(session, &id, *changes).await,
         Verb::Delete { id } => super::deletion::project(session, &id).await,
-        Verb::Quota { id, changes } => {
-            let path = format!("/v1/projects/{}/quota", ids::PROJECT.find(client, &id).await?);
-            if changes == QuotaChanges::default() {
-                return session.print(Request::get(path), QUOTA).await;
-            }
-            let response = client.send(Request::get(&path)).await?;
-            let request = Request::put(path, &changes.apply(&response.json::<Quota>()?.quota)?);
-            session.print(Request { if_match: response.header("etag").map(str::to_owned), ..request }, QUOTA).await
-        }
-        Verb::Credits { id, amount, reference } => {
+        Verb::Credits { id, amount, reference, revoke: false } => {
             let id = ids::PROJECT.find(client, &id).await?;
             let request = Request::post(format!("/v1/projects/{id}/credits"), &CreditsRequest { amount, reference });
             session.print(request, TRANSFER).await
         }
-        Verb::RevokeCredits { id, amount, reference } => {
+        Verb::Credits { id, amount, reference, revoke: true } => {
             let path = format!("/v1/projects/{}/credits/revoke", ids::PROJECT.find(client, &id).await?);
             session.print(Request::post(path, &CreditsRequest { amount, reference }), TRANSFER).await
         }
     }
+}
+
+/// Applies the changes one after another, and prints the outcome of each.
+async fn set(session: &Session, project: &str, changes: Changes) -> CommandResult {
+    if changes == Changes::default() {
+        return Err(Failure::usage("nothing to change").with_fix("`forge project set --help` lists the options"));
+    }
+    let Changes { name, weight, unlimited, retention, allow_provider, disallow_provider, quota } = changes;
+    let id = ids::PROJECT.find(&session.client, project).await?;
+    // Retention comes first because it asks for confirmation, and a refusal should leave everything unchanged.
+    if retention.is_some() {
+        super::deletion::retention(session, &id, retention).await?;
+    }
+    if quota != QuotaChanges::default() {
+        set_quota(session, &id, &quota).await?;
+    }
+    if name.is_some() || weight.is_some() || unlimited.is_some() {
+        let request = Request::patch(format!("/v1/projects/{id}"), &ProjectChangeRequest { name, weight, unlimited });
+        session.print(request, PROJECT).await?;
+    }
+    for (method, provider) in [(Method::PUT, allow_provider), (Method::DELETE, disallow_provider)] {
+        let Some(provider) = provider else { continue };
+        let path = format!("/v1/projects/{id}/providers/{}", encode(&provider));
+        session.print(Request { method, ..Request::get(path) }, PROJECT).await?;
+    }
+    Ok(0)
+}
+
+/// Changes some limits of a quota. Fails if somebody else changes the quota at the same time.
+async fn set_quota(session: &Session, id: &str, changes: &QuotaChanges) -> CommandResult {
+    let path = format!("/v1/projects/{id}/quota");
+    let response = session.client.send(Request::get(&path)).await?;
+    let request = Request::put(path, &changes.apply(&response.json::<Quota>()?.quota)?);
+    session.print(Request { if_match: response.header("etag").map(str::to_owned), ..request }, QUOTA).await
 }

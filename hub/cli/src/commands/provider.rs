@@ -2,63 +2,23 @@
 
 use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
-use crate::terminal::output::{Column, field, wide, with_symbol};
+use crate::terminal::output::{Column, field};
 use clap::Subcommand;
 use forge_api::agent::Provider;
-use forge_api::ledger::Payout;
-use forge_api::requests::{ConfirmRequest, PayoutRequest, ProviderRequest, ReasonRequest};
-use forge_client::{Request, path};
+use forge_api::requests::ProviderRequest;
+use forge_client::Request;
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// List providers
-    List,
-    /// Show a provider and its earnings
-    Show {
-        /// Provider ID or name; a provider key can omit it
+    /// List providers and their earnings
+    List {
+        /// Show only this provider, given by ID or name
         id: Option<String>,
     },
     /// Create a provider
     Create {
         /// Provider name
         name: String,
-    },
-    /// Request a payout of a provider's earnings
-    #[command(allow_missing_positional = true)]
-    #[command(
-        after_help = "Examples:\n  forge provider payout acme 25\n  forge provider payout 25    with a provider key"
-    )]
-    Payout {
-        /// Provider ID or name; a provider key can omit it
-        provider: Option<String>,
-        /// Number of credits
-        amount: String,
-    },
-    /// List payouts and their payment references, newest first
-    #[command(after_help = "Examples:\n  forge provider payouts --state pending\n  forge provider payouts acme -o csv")]
-    Payouts {
-        /// Only the payouts of this provider, given by ID or name
-        provider: Option<String>,
-        /// Filter by state: pending, paid or returned
-        #[arg(long)]
-        state: Option<String>,
-    },
-    /// Mark a payout as paid
-    #[command(after_help = "Examples:\n  forge provider paid t1900 --reference 'bank transfer 4711'")]
-    Paid {
-        /// Payout ID, e.g. t1900
-        payout: String,
-        /// Your reference for the payment
-        #[arg(long)]
-        reference: String,
-    },
-    /// Reject a payout and return the credits to the provider
-    Reject {
-        /// Payout ID, e.g. t1900
-        payout: String,
-        /// Reason to record in the log
-        #[arg(long)]
-        reason: String,
     },
 }
 
@@ -71,46 +31,16 @@ const PROVIDER: &[Column<Provider>] = &[
     field!("PAID", paid),
     field!("FORFEITED", forfeited),
 ];
-const PAYOUT: &[Column<Payout>] = &[
-    field!("ID", id),
-    field!("PROVIDER", provider),
-    field!("AMOUNT", amount),
-    with_symbol(field!("STATE", state)),
-    field!("REQUESTED", requested_at),
-    wide(field!("SETTLED", settled_at)),
-    field!("REFERENCE", reference),
-    field!("REASON", reason),
-];
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
-        Verb::List => session.print_list("/v1/providers", usize::MAX, PROVIDER).await,
-        Verb::Show { id } => {
-            let id = ids::provider(&session.client, id.as_deref()).await?;
+        Verb::List { id: None } => session.print_list("/v1/providers", usize::MAX, PROVIDER).await,
+        Verb::List { id: Some(id) } => {
+            let id = ids::PROVIDER.find(&session.client, &id).await?;
             session.print(Request::get(format!("/v1/providers/{id}")), PROVIDER).await
         }
         Verb::Create { name } => {
             session.print(Request::post("/v1/providers", &ProviderRequest { name }), PROVIDER).await
-        }
-        Verb::Payout { provider, amount } => {
-            let id = ids::provider(&session.client, provider.as_deref()).await?;
-            session.print(Request::post(format!("/v1/providers/{id}/payouts"), &PayoutRequest { amount }), PAYOUT).await
-        }
-        Verb::Payouts { mut provider, state } => {
-            if let Some(provider) = &mut provider {
-                *provider = ids::PROVIDER.find(&session.client, provider).await?;
-            }
-            let path = path("/v1/payouts", &[("provider", provider), ("state", state)]);
-            session.print_list(&path, usize::MAX, PAYOUT).await
-        }
-        Verb::Paid { payout, reference } => {
-            let request = Request::post(format!("/v1/payouts/{payout}/confirm"), &ConfirmRequest { reference });
-            session.print(request, PAYOUT).await
-        }
-        Verb::Reject { payout, reason } => {
-            let request =
-                Request::post(format!("/v1/payouts/{payout}/return"), &ReasonRequest { reason: Some(reason) });
-            session.print(request, PAYOUT).await
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `forge log prune`: exports the oldest part of the log, verifies the export, and only then has the hub delete it.
+//! `forge audit prune`: exports the oldest part of the log, verifies the export, and only then has the hub delete it.
 
 use crate::arguments::time::time;
 use crate::local::offline;

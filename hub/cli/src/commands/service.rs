@@ -1,4 +1,4 @@
-//! `install` and `uninstall`, of `forge hub` and of `forge agent`, and the parts that `forge pool` shares.
+//! User services: `install` of `forge hub` and `forge agent`, the parts that pools share, and `forge uninstall`.
 
 use super::agent::{Options, configure};
 use super::help;
@@ -10,7 +10,7 @@ use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Format};
 use anyhow::Context;
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, Command};
+use clap::{ArgMatches, Args, Command, ValueEnum};
 use forge_agent::{Stored, location};
 use forge_hub::node::data_dir::holds_a_node;
 use serde_json::json;
@@ -33,8 +33,8 @@ It takes the options of `forge agent run`, and keeps this shell's PATH and other
 settings. Run it again to change them. It needs systemd, but not root.
 
 Examples:
-  FORGE_AGENT_TOKEN=fa_… forge agent install --allow-commands default
-  forge agent install --allow-commands default --cpus 4    change the options";
+  FORGE_AGENT_TOKEN=fa_… forge agent install --allow-project default
+  forge agent install --allow-project default --cpus 4    change the options";
 
 /// Tells several services on one machine apart.
 #[derive(Args)]
@@ -53,7 +53,7 @@ impl Name {
     /// Prints the commands that manage the service of a `hub` or an `agent`.
     fn print_commands(&self, role: &str, service: &Service) {
         let flag = output::join(&self.name, "", |name| format!(" --name {name}"));
-        print_commands(&format!("forge {role} uninstall{flag}"), service);
+        print_commands(&format!("forge uninstall {role}{flag}"), service);
     }
 }
 
@@ -110,7 +110,7 @@ pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResu
     };
     if token.zip(Stored::load(&data).ok()).is_some_and(|(token, stored)| token.cluster != stored.cluster) {
         return Err(Failure::usage(format!("{} belongs to another hub than the token", data.display()))
-            .with_fix("add a second service with `--name NAME`, or run `forge agent uninstall` first"));
+            .with_fix("add a second service with `--name NAME`, or run `forge uninstall agent` first"));
     }
     let needed = given.commands.variable_names();
     // A mistake in the options must not replace a service that works.
@@ -143,19 +143,32 @@ pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResu
     Ok(0)
 }
 
-pub fn uninstall_hub(format: Format, name: &Name) -> CommandResult {
-    uninstall(format, &Service::hub(name.name.as_deref())?)
+#[derive(Args)]
+#[command(after_help = "Examples:\n  forge uninstall agent\n  forge uninstall pool --name slurm")]
+pub struct Uninstall {
+    /// What the service runs
+    #[arg(value_enum)]
+    service: ServiceKind,
+    /// Name that it was installed with; a pool has that of its engine by default
+    #[arg(long, value_parser = name, required_if_eq("service", "pool"))]
+    name: Option<String>,
 }
 
-pub fn uninstall_agent(format: Format, name: &Name) -> CommandResult {
-    uninstall(format, &Service::agent(name.name.as_deref())?)
+#[derive(Clone, Copy, ValueEnum)]
+enum ServiceKind {
+    Hub,
+    Agent,
+    Pool,
 }
 
-pub fn uninstall_pool(format: Format, name: &str) -> CommandResult {
-    uninstall(format, &Service::pool(name)?)
-}
-
-fn uninstall(format: Format, service: &Service) -> CommandResult {
+/// Stops and removes a user service, and keeps its data.
+pub fn uninstall(format: Format, options: &Uninstall) -> CommandResult {
+    let name = options.name.as_deref();
+    let service = match options.service {
+        ServiceKind::Hub => Service::hub(name)?,
+        ServiceKind::Agent => Service::agent(name)?,
+        ServiceKind::Pool => Service::pool(name.expect("clap requires the name of a pool"))?,
+    };
     let Some(data) = service.data() else {
         let failure = Failure::not_found(format!("the service {} is not installed", service.name));
         let others = service::installed().into_iter().map(|(file, _)| format!("there is {}", file.display()));
@@ -235,14 +248,14 @@ mod tests {
 
     #[test]
     fn service_gets_absolute_paths_and_no_token() {
-        let line = "install --token fa_x --data d --cpus 2 --allow-commands p --allow-network --python python3 \
+        let line = "install --token fa_x --data d --cpus 2 --allow-project p --allow-network --python python3 \
             --python env/python --secret A --secret B=@b --volume v=data:rw --sandbox-read /opt";
         let matches = Options::augment_args(Command::new("install")).get_matches_from(line.split(' '));
         let here = std::env::current_dir().expect("there is a working directory");
         let words = given_options::<Options>(&matches).expect("the options are valid").join(" ");
         assert_eq!(
             words.replace(&*here.to_string_lossy(), "HERE"),
-            "--cpus=2 --allow-commands=p --allow-network --python=python3 --python=HERE/env/python --secret=A \
+            "--cpus=2 --allow-project=p --allow-network --python=python3 --python=HERE/env/python --secret=A \
              --secret=B=@HERE/b --volume=v=HERE/data:rw --sandbox-read=/opt"
         );
     }

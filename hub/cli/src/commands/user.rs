@@ -16,18 +16,15 @@ use forge_event::UserRole;
 pub enum Verb {
     /// List the project's users; `forge invite` adds one
     List {
+        /// Show only this user, given by name or ID, or `self`
+        #[arg(conflicts_with = "all")]
+        user: Option<String>,
         /// Include those who have been removed
         #[arg(long)]
         all: bool,
     },
-    /// Show a user (default: yourself)
-    Show {
-        /// User name or ID
-        #[arg(default_value = "self")]
-        user: String,
-    },
     /// Rename a user, or change their role
-    Change {
+    Set {
         /// User name or ID
         user: String,
         /// The new name
@@ -64,12 +61,12 @@ fn path_of(user: &str) -> Result<String, Failure> {
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
-        Verb::List { all } => {
+        Verb::List { user: None, all } => {
             let path = if all { "/v1/users" } else { "/v1/users?state=invited,active,inactive" };
             session.print_list(path, usize::MAX, COLUMNS).await
         }
-        Verb::Show { user } => session.print(Request::get(path_of(&user)?), COLUMNS).await,
-        Verb::Change { user, name, role } => {
+        Verb::List { user: Some(user), .. } => session.print(Request::get(path_of(&user)?), COLUMNS).await,
+        Verb::Set { user, name, role } => {
             session.print(Request::patch(path_of(&user)?, &UserChangeRequest { name, role }), COLUMNS).await
         }
         Verb::Remove { user, dry_run } => remove(session, &user, dry_run).await,
@@ -112,7 +109,7 @@ async fn remove(session: &Session, name: &str, is_dry_run: bool) -> CommandResul
     let tokens = Vec::from_iter(tokens.iter().flat_map(|page| &page.data).map(|token| token.id.clone()));
     if !tokens.is_empty() {
         output::err(&format!("Machines can still join with {}", some_of(&tokens, "token")));
-        output::err("If they know one, run `forge agents revoke-token ID`.");
+        output::err("If they know one, run `forge invite revoke ID`.");
     }
     if is_dry_run {
         return Ok(0);

@@ -1,7 +1,7 @@
 //! `forge explain`: why a job, shard or agent is in its current state.
 
 use crate::session::{Session, ids};
-use crate::terminal::fail::CommandResult;
+use crate::terminal::fail::{CommandResult, NOT_FOUND};
 use crate::terminal::output::{Column, column, field, join, wide};
 use forge_api::explain::{Explanation, Reason};
 use forge_api::job::Job;
@@ -49,11 +49,16 @@ pub fn remedies(job: &Job) -> Vec<String> {
 pub async fn run(session: &Session, id: &str) -> CommandResult {
     let path = match id.parse::<AgentId>() {
         Ok(agent) => format!("/v1/agents/{agent}/explain"),
-        Err(_) => {
-            let id = ids::job_or_shard(&session.client, id).await?;
-            let resource = if id.contains('.') { "shards" } else { "jobs" };
-            format!("/v1/{resource}/{id}/explain")
-        }
+        Err(_) => match ids::job_or_shard(&session.client, id).await {
+            Ok(shard) if shard.contains('.') => format!("/v1/shards/{shard}/explain"),
+            Ok(job) => format!("/v1/jobs/{job}/explain"),
+            // A name that no job has may be an agent's host name.
+            Err(missing) if missing.exit == NOT_FOUND && id != "last" => {
+                let agent = ids::AGENT.find(&session.client, id).await.map_err(|_| missing)?;
+                format!("/v1/agents/{agent}/explain")
+            }
+            Err(failure) => return Err(failure),
+        },
     };
     session.print(Request::get(path), COLUMNS).await
 }

@@ -109,7 +109,7 @@ impl Watcher {
             self.file.advertise = Some(current.to_string());
             tracing::warn!(
                 "this machine's address has changed from {old} to {current}, which the hub now advertises\n  \
-                 colleagues run `forge context set-url https://{current}:{}`\n  \
+                 colleagues run `forge context set --url https://{current}:{}`\n  \
                  agents that do not reconnect need a new line from `forge invite --agent`",
                 self.file.listen.rest.port()
             );

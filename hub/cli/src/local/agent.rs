@@ -23,7 +23,7 @@ const TOKEN_FIX: &str = "pass --data, or run the line with a token that `forge i
 
 pub const EXAMPLES: &str = "Examples:
   forge agent run --token-file FILE          enrol once, and keep the identity
-  forge agent run --allow-commands ocean     also run the programs of project ocean
+  forge agent run --allow-project ocean     also run the programs of project ocean
   forge agent run --hub HOST:7401            the hub has a new address
   FORGE_AGENT_TOKEN=fa_… forge agent run --ephemeral --exit-when-idle 5m --time-limit 4h
 
@@ -113,28 +113,28 @@ fn read_token(
 pub struct Commands {
     /// Run the programs that this project submits with `forge run` (ID or name; repeatable); the project has to allow this agent's provider too
     #[arg(long, value_name = "PROJECT", value_parser = project)]
-    pub allow_commands: Vec<String>,
+    pub allow_project: Vec<String>,
     /// Let commands use the network if their job asks for it
-    #[arg(long, requires = "allow_commands")]
+    #[arg(long, requires = "allow_project")]
     allow_network: bool,
     /// How to confine commands and Python functions: `required`, `auto` (run them even if this machine cannot), `container` (one that exists only for this agent) or `off`
     #[arg(long, env = "FORGE_SANDBOX", value_name = "MODE", default_value_t)]
     sandbox: runner::SandboxMode,
 
     /// Run Python functions with this interpreter (repeatable, one per version) [default: python3 and each python3.N on the PATH]
-    #[arg(long, value_name = "PATH", requires = "allow_commands")]
+    #[arg(long, value_name = "PATH", requires = "allow_project")]
     python: Vec<PathBuf>,
     /// Give this environment variable, or the contents of a file, to a project's jobs that ask for it with `forge run --secret NAME`; the hub learns only the name (repeatable)
-    #[arg(long, value_name = "[PROJECT:]NAME[=@FILE]", requires = "allow_commands")]
+    #[arg(long, value_name = "[PROJECT:]NAME[=@FILE]", requires = "allow_project")]
     secret: Vec<String>,
     /// Offer this folder to a project's jobs that ask for it with `forge run --volume NAME`; it is read-only without :rw (repeatable)
-    #[arg(long, value_name = "[PROJECT:]NAME=PATH[:rw]", requires = "allow_commands")]
+    #[arg(long, value_name = "[PROJECT:]NAME=PATH[:rw]", requires = "allow_project")]
     volume: Vec<String>,
     /// Let sandboxed programs read this file or directory too (repeatable); FORGE_SANDBOX_READ lists more, separated by colons
     #[arg(long, value_name = "PATH")]
     sandbox_read: Vec<PathBuf>,
     /// Put these words, separated by spaces, before every command, e.g. 'conda run -n analysis'; a container runtime needs `--sandbox off`
-    #[arg(long, value_name = "WORDS", requires = "allow_commands")]
+    #[arg(long, value_name = "WORDS", requires = "allow_project")]
     launcher: Option<String>,
 }
 
@@ -164,7 +164,7 @@ impl Commands {
     /// # Errors
     /// A usage error if a secret or a volume belongs to no allowed project, or if a secret includes its value.
     pub fn declared(&self, project: Option<&str>) -> Result<AllowedCommands, Failure> {
-        let projects = Vec::from_iter(self.allow_commands.iter().cloned().chain(project.map(String::from)));
+        let projects = Vec::from_iter(self.allow_project.iter().cloned().chain(project.map(String::from)));
         if self.secret.iter().filter_map(|secret| secret.split_once('=')).any(|(_, source)| !source.starts_with('@')) {
             return Err(Failure::usage("other users can see a secret's value on the command line; use NAME=@FILE"));
         }
@@ -187,9 +187,9 @@ impl Commands {
     /// # Errors
     /// A usage error if there are too many projects, or a volume or an interpreter is unsuitable.
     pub fn configure(self, config: &mut AgentConfig) -> Result<(), Failure> {
-        let Commands { allow_commands: projects, allow_network: network, .. } = self;
+        let Commands { allow_project: projects, allow_network: network, .. } = self;
         if projects.len() > WORDS_MAX {
-            return Err(Failure::usage(format!("`--allow-commands` can be given at most {WORDS_MAX} times")));
+            return Err(Failure::usage(format!("`--allow-project` can be given at most {WORDS_MAX} times")));
         }
         self.sandbox_read.iter().for_each(|path| runner::grant(path));
         config.secrets = forge_agent::executors::Secrets::read(&self.secret, &projects).map_err(Failure::usage)?;

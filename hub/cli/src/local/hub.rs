@@ -1,4 +1,4 @@
-//! `forge hub init`, `forge hub start` and `forge hub run`.
+//! `forge hub init` and `forge hub start`.
 
 use super::address::{self, Watcher};
 use super::ready::Ready;
@@ -106,7 +106,7 @@ impl InitFlags {
     }
 }
 
-/// The options of `forge hub run`, which take precedence over `node.toml`.
+/// The options of `forge hub start`, which take precedence over `node.toml`.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct RunFlags {
     #[command(flatten)]

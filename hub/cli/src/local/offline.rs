@@ -1,4 +1,4 @@
-//! `forge log verify` and `forge log replay`, which work on an export and need no hub.
+//! `forge audit verify`, which works on an export and needs no hub.
 
 use super::export_file::ExportFile;
 use crate::terminal::fail::{CommandResult, Failure, VERIFICATION};
@@ -11,7 +11,7 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// The state that `forge log replay` reports in addition to the verification result.
+/// The state that `forge audit verify --results` reports in addition to the verification result.
 #[derive(Default, Deserialize)]
 pub struct FinalState {
     /// Result digests by job ID.
@@ -68,7 +68,7 @@ fn not_checked(report: &Report) -> Vec<String> {
         open.push(format!("{} made from files or tasks", counted(report.not_recomputed, "job result")));
     }
     if report.expected_head_at.is_none() {
-        open.push("that this is the hub's own log; pass a head that you trust to `log verify --head`".into());
+        open.push("that this is the hub's own log; pass a head that you trust to `audit verify --head`".into());
     }
     open
 }
@@ -126,7 +126,9 @@ pub fn run(
     let report = check_all(files, head, until, replay)?;
     if let Some(until) = until.filter(|until| until.0 < report.start.events) {
         let start = report.start.events;
-        return Err(Failure::usage(format!("--until {until} precedes the export, which starts after event {start}")));
+        return Err(Failure::usage(format!(
+            "--to-event {until} precedes the export, which starts after event {start}"
+        )));
     }
     if format.is_json() {
         output::out(&format!("{}\n", if replay { report.replay_json() } else { report.verify_json() }));

@@ -1,4 +1,4 @@
-//! `forge log serve`: browse an exported log through the dashboard and the REST API.
+//! `forge audit serve`: browse an exported log through the dashboard and the REST API.
 
 use super::export_file::{ExportFile, failure};
 use super::signal;
@@ -18,7 +18,7 @@ use std::path::Path;
 /// Fails if the export does not verify or the address is in use.
 pub fn run(format: Format, file: &Path, listen: SocketAddr) -> CommandResult {
     let (mut export, snapshot) = ExportFile::open(file)?;
-    // Only decisions are verified here, which is enough to trust the state. `forge log verify` also checks results
+    // Only decisions are verified here, which is enough to trust the state. `forge audit verify` also checks results
     // and signatures.
     let mut verifier = Verifier::new(&Registry, Options::default(), None);
     verifier.file(snapshot, &mut export);

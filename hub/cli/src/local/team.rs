@@ -1,4 +1,4 @@
-//! What `forge hub start` adds to `forge hub run`: it creates the hub, and sets it up for one team.
+//! What `forge hub start` does the first time: it creates the hub, and sets it up for one team.
 
 use super::address::Network;
 use crate::session::contexts::Contexts;

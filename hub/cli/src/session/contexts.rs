@@ -40,7 +40,7 @@ impl Context {
     }
 }
 
-/// A context as printed by `forge context list` and `forge context show`.
+/// A context as printed by `forge context list`.
 #[derive(Serialize)]
 pub struct ContextView {
     pub name: String,
@@ -163,7 +163,7 @@ impl Contexts {
             let known = self.contexts.keys().cloned().collect::<Vec<_>>().join(", ");
             let failure = Failure::not_found(format!("context `{name}` not found"));
             if known.is_empty() {
-                failure.with_fix("create one with `forge context add NAME --url …`")
+                failure.with_fix("create one with `forge context set NAME --url …`")
             } else {
                 failure.with_fix(format!("available contexts: {known}"))
             }

@@ -135,11 +135,11 @@ pub async fn for_machines(client: &Client, project: &Project, ttl: Option<String
     let Enrolment { id, token, expires_at, .. } = client.post("/v1/agents/enrolments", &request).await?;
     // Other users of that machine could read an argument, but not a variable.
     let token = token.context("the hub returned no token")?;
-    let command = format!("FORGE_AGENT_TOKEN={token} forge agent run --allow-commands {}", shell_word(&project.name));
+    let command = format!("FORGE_AGENT_TOKEN={token} forge agent run --allow-project {}", shell_word(&project.name));
     let notice = format!(
         "With `install` instead of `run`, the agent survives logout and reboot.\n\
          Treat this line like a password: its holder can read your jobs' data and run code in your Python clients.\n\
-         It adds machines {}. If it leaks, run `forge agents revoke-token {id} --with-agents`.",
+         It adds machines {}. If it leaks, run `forge invite revoke {id} --with-agents`.",
         until(&expires_at)
     );
     Ok(Line { command, id, expires_at, notice })

@@ -141,7 +141,7 @@ async fn wheels(
 ) -> anyhow::Result<Vec<PathBuf>> {
     anyhow::ensure!(
         cfg!(target_os = "linux") && architecture == ARCHITECTURE,
-        "pip has to run on {}; run `forge resolve` on such a machine, and pass its output instead",
+        "pip has to run on {}; run `forge software resolve` on such a machine, and pass its output instead",
         platform(architecture)
     );
     let micromamba = forge_agent::executors::micromamba().context("micromamba is not on the PATH")?;

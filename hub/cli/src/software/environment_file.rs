@@ -38,7 +38,7 @@ impl EnvironmentFile {
         let CondaList { packages, wheels, variables } = CondaList::parse(text).context("invalid variables")?;
         ensure!(
             wheels.is_empty(),
-            "it names wheels, but not where they come from; pass the environment file, or the output of `forge resolve`"
+            "it names wheels, but not where they come from; pass the environment file, or the output of `forge software resolve`"
         );
         let pip = text.lines().filter_map(|line| line.strip_prefix(LOCKED_PIP_PREFIX));
         let pip = pip.filter(|line| line.contains(" @ ") || line.contains("==")).map(String::from).collect();
@@ -136,7 +136,7 @@ mod tests {
             ("dependencies: [pip: six]", "`pip` must be a list"),
             ("dependencies: []\nvariables: {A: [1]}", "variables.A"),
             ("package: []", "`dependencies`"),
-            ("@EXPLICIT\n# forge-wheel: a.whl", "forge resolve"),
+            ("@EXPLICIT\n# forge-wheel: a.whl", "forge software resolve"),
         ] {
             let error = EnvironmentFile::parse("e.yml", text).expect_err(text).to_string();
             assert!(error.contains(expected), "{error}");

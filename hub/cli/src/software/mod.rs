@@ -34,10 +34,16 @@ pub struct SoftwareOptions {
     conda: Vec<String>,
 }
 
+#[derive(clap::Subcommand)]
+pub enum Verb {
+    /// Copy an image or conda packages to the hub, and print an exact record of them
+    Resolve(Resolve),
+}
+
 #[derive(Args)]
 #[command(mut_group("SoftwareOptions", |group| group.required(true)))]
 #[command(after_help = "Examples:
-  forge resolve --conda environment.yml > tools.json
+  forge software resolve --conda environment.yml > tools.json
   forge run --conda tools.json -- samtools version
 
 `forge run` resolves its software by itself. Use this to give several jobs exactly the same. The
@@ -86,7 +92,7 @@ impl SoftwareOptions {
         output::join(self.image.iter().chain(&self.conda), ", ", String::clone)
     }
 
-    /// Checks that the files which are named exist. Returns whether they are one that `forge resolve` has written.
+    /// Checks that the files which are named exist. Returns whether they are one that `forge software resolve` has written.
     pub fn check_files(&self) -> Result<bool, Failure> {
         let image = self.image.iter().filter_map(|image| archive::path(image));
         for path in image.chain(self.conda.iter().filter(|text| conda::is_file(text)).map(Path::new)) {
@@ -136,11 +142,11 @@ impl SoftwareOptions {
 fn read_resolved(path: &str) -> Result<Software, Failure> {
     let read = std::fs::read(path).and_then(|text| Ok(serde_json::from_slice(&text)?));
     read.map_err(|error| {
-        Failure::usage(format!("cannot read {path}: {error}")).with_fix("write it with `forge resolve`")
+        Failure::usage(format!("cannot read {path}: {error}")).with_fix("write it with `forge software resolve`")
     })
 }
 
-/// `forge resolve`.
+/// `forge software resolve`.
 pub async fn resolve(session: &Session, Resolve { software, architecture }: Resolve) -> CommandResult {
     let resolved = software.resolve(session, architecture.as_deref().unwrap_or(ARCHITECTURE)).await?;
     output::json(&json!(resolved.map(|(_, software)| software)));

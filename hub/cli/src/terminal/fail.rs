@@ -236,7 +236,7 @@ fn unavailable(failed: &FailedAttempts) -> Failure {
         None if failed.problem.is_some() => &[],
         None => &[
             "check that the hub is running, or set FORGE_WAIT_FOR_HUB=1 to wait for it",
-            "if it has a new address, run `forge context set-url URL`",
+            "if it has a new address, run `forge context set --url URL`",
             "for another one, start a hub with `forge dev`, or switch with `forge context use NAME`",
         ],
     };

@@ -1,4 +1,4 @@
-//! `forge backup`, and `forge hub key`.
+//! `forge backup`, and `forge key create --data`.
 
 use super::{Home, Running};
 use serde_json::Value;
@@ -20,17 +20,17 @@ impl Home {
 
     /// Starts a node and makes it the current context. Returns it with its address for agents.
     fn serve(&self, node: &str, key: &str) -> (Running, String) {
-        let mut running = self.start(&["hub", "run", "--data", &self.path(node), "-o", "json"]);
+        let mut running = self.start(&["hub", "start", "--no-create", "--data", &self.path(node), "-o", "json"]);
         let ready = running.line();
         let url = text(&ready["url"]);
         let ca = self.path("n1/ca.pem");
-        self.run(&["context", "add", node, "--url", &url, "--ca", &ca, "--key", key]).with(0);
+        self.run(&["context", "set", node, "--url", &url, "--ca", &ca, "--key", key]).with(0);
         self.run(&["context", "use", node]).with(0);
         (running, text(&ready["agents"][0]))
     }
 
     fn enrol_agent(&self, name: &str, provider: &str) {
-        let token = text(&self.json(&["agents", "invite", "--provider", provider, "--anchor"])["token"]);
+        let token = text(&self.json(&["invite", "--provider", provider, "--anchor"])["token"]);
         self.run(&["agent", "enrol", &token, "--data", &self.path(name)]).with(0);
     }
 
@@ -110,8 +110,8 @@ fn backup_taken_under_load_is_restored_on_new_addresses() {
     assert!(lost[1..].parse::<u64>().expect("an index") < incarnation, "{lost} could be reused: {restored}");
     home.run(&["job", "show", &lost]).with(5);
     let log = home.path("log.forge");
-    home.run(&["log", "export", &log]).with(0);
-    assert_eq!(home.json(&["log", "verify", &log])["ok"], true);
+    home.run(&["audit", "export", &log]).with(0);
+    assert_eq!(home.json(&["audit", "verify", &log])["ok"], true);
     home.json(&["backup", "create", &backups]);
     assert!(home.json(&["backup", "verify", &backups])["last_index"].as_u64() > Some(incarnation));
 }
@@ -157,7 +157,7 @@ fn damaged_backup_is_reported_and_never_replaces_a_complete_one() {
 fn data_directory_yields_an_admin_key_whether_or_not_the_node_runs() {
     let home = Home::new();
     let first = home.found();
-    let create = || text(&home.json(&["hub", "key", "--data", &home.path("n1")])["key"]);
+    let create = || text(&home.json(&["key", "create", "--data", &home.path("n1")])["key"]);
     let while_stopped = create();
     let _node = home.serve("n1", &while_stopped);
     let while_running = create();

@@ -53,16 +53,16 @@ impl Lab {
         let mut nodes = Vec::new();
         for node in ["n1", "n2", "n3"] {
             let data = home.path(node);
-            let token = (node != "n1").then(|| text(&home.json(&["cluster", "add"])["token"]));
+            let token = (node != "n1").then(|| text(&home.json(&["invite", "--node"])["token"]));
             let join: Vec<&str> = token.iter().flat_map(|token| ["--join", token.as_str()]).collect();
             home.json(&[&["hub", "init", "--data", &data], &ANY_PORT[..], &join].concat());
-            let mut running = home.start(&["hub", "run", "--data", &data, "-o", "json"]);
+            let mut running = home.start(&["hub", "start", "--no-create", "--data", &data, "-o", "json"]);
             let url = text(&running.line()["url"]);
             nodes.push(running);
             if node == "n1" {
                 let key = fs::read_to_string(home.path("n1/admin.key")).expect("a key");
                 let ca = home.path("n1/ca.pem");
-                home.run(&["context", "add", "lab", "--url", &url, "--ca", &ca, "--key", key.trim()]).with(0);
+                home.run(&["context", "set", "lab", "--url", &url, "--ca", &ca, "--key", key.trim()]).with(0);
                 home.run(&["context", "use", "lab"]).with(0);
             }
         }
@@ -77,15 +77,15 @@ impl Lab {
     fn with_provider(self) -> Lab {
         fs::create_dir(self.home.path("client")).expect("create the client's folder");
         self.home.json(&["provider", "create", "lab"]);
-        self.home.run(&["project", "allow", self.project, "lab"]).with(0);
+        self.home.run(&["project", "set", self.project, "--allow-provider", "lab"]).with(0);
         self
     }
 
     /// Starts an agent with two CPUs and more directories on its `PATH`, and returns it with its id.
     fn agent_with_path(&self, name: &str, path: &str) -> (Running, String) {
-        let token = text(&self.home.json(&["agents", "invite", "--provider", "lab"])["token"]);
+        let token = text(&self.home.json(&["invite", "--provider", "lab"])["token"]);
         let arguments = ["agent", "run", "--token", &token, "--data", &self.home.path(name), "--cpus", "2"];
-        let consent = ["--memory", "8GiB", "--allow-commands", self.project, "--sandbox=auto"];
+        let consent = ["--memory", "8GiB", "--allow-project", self.project, "--sandbox=auto"];
         let mut command = self.home.command(&[&arguments[..], &consent].concat());
         command.env("PATH", format!("{path}/usr/bin:/bin"));
         let mut agent = spawn(command);
@@ -238,8 +238,8 @@ fn every_row_has_one_result_after_the_client_an_agent_and_the_leader_are_killed(
     assert_complete(&lab.rows("faults"), 1000);
     assert_eq!(lab.done_count("faults"), 1000);
     let log = lab.home.path("log.forge");
-    lab.home.run(&["log", "export", &log]).with(0);
-    assert_eq!(lab.home.json(&["log", "verify", &log])["ok"], true);
+    lab.home.run(&["audit", "export", &log]).with(0);
+    assert_eq!(lab.home.json(&["audit", "verify", &log])["ok"], true);
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn command_streams_its_output_returns_its_exit_code_and_gets_as_many_threads_as_
 fn task_reaches_no_key_and_no_file_outside_its_folder() {
     let lab = Lab::start();
     let (_agent, id) = lab.agent("agent");
-    if !lab.home.json(&["agents", "show", &id]).to_string().contains("sandbox-full") {
+    if !lab.home.json(&["agent", "show", &id]).to_string().contains("sandbox-full") {
         return skip("this machine has no full sandbox");
     }
     lab.write("private", "secret");
@@ -287,7 +287,7 @@ fn small_logs_and_outputs_share_blobs() {
         let saved = fs::read_to_string(lab.home.path(&format!("client/saved/{n}.txt")));
         assert_eq!(saved.expect("an output"), format!("{n}\n"));
     }
-    let quota = lab.home.json(&["project", "quota", lab.project]);
+    let quota = lab.home.json(&["project", "show", "--quota", lab.project]);
     let blobs = quota["used"]["blob_count"].as_u64().unwrap_or_else(|| panic!("no blob count in {quota}"));
     assert!(blobs < count, "{count} tasks made {blobs} blobs");
 }

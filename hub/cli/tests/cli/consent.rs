@@ -14,7 +14,7 @@ fn dev_hub_runs_a_task_on_the_whole_machine_while_its_project_consents() {
 
     let allowed = home.json(&["project", "show", "demo"])["allowed_providers"].clone();
     let provider = allowed[0].as_str().expect("a provider is allowed");
-    assert_eq!(home.json(&["project", "disallow", "demo", "dev 1"])["allowed_providers"], json!([]));
-    home.run(&run).and_error("forge project allow demo 'dev 1'");
-    assert_eq!(home.json(&["project", "allow", &project, provider])["allowed_providers"], allowed);
+    assert_eq!(home.json(&["project", "set", "demo", "--disallow-provider", "dev 1"])["allowed_providers"], json!([]));
+    home.run(&run).and_error("forge project set demo --allow-provider 'dev 1'");
+    assert_eq!(home.json(&["project", "set", &project, "--allow-provider", provider])["allowed_providers"], allowed);
 }

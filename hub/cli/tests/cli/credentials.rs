@@ -42,7 +42,7 @@ fn secrets_and_variables_reach_only_their_tasks() {
     home.run(&["job", "retry", id, "--detach"]);
     assert_ne!(home.json(&["job", "show", "last"])["id"], id);
 
-    home.run(&["log", "export", &log]).with(0);
+    home.run(&["audit", "export", &log]).with(0);
     let log = String::from_utf8_lossy(&std::fs::read(log).expect("read the export")).into_owned();
     assert!(!log.contains("-canary"));
     let digest = log.split("env_values\":\"").nth(1).and_then(|rest| rest.split('"').next()).expect("a digest");

@@ -1,4 +1,4 @@
-//! Black-box tests of `forge hub run` as a daemon: its output, signals, certificates and addresses, and copies of its
+//! Black-box tests of `forge hub start` as a daemon: its output, signals, certificates and addresses, and copies of its
 //! data directory. Part of `main.rs`.
 
 use super::{Home, Running, WAIT};
@@ -33,8 +33,10 @@ impl Home {
     fn node(&self, node: &str, flags: &[&str]) -> (Running, String) {
         let log = File::options().create(true).append(true).open(self.path(&format!("{node}.log"))).expect("open");
         let data = self.path(node);
-        let mut running =
-            self.start_with_log(&[&["hub", "run", "-o", "json", "--data", &data], flags].concat(), log.into());
+        let mut running = self.start_with_log(
+            &[&["hub", "start", "--no-create", "-o", "json", "--data", &data], flags].concat(),
+            log.into(),
+        );
         let url = running.line()["url"].as_str().expect("a URL").to_owned();
         // On a busy machine, the first connection can take longer than the client waits.
         until("the node responds", || self.admin(&url, &["cluster", "status", "--local"]).is_some());
@@ -54,7 +56,7 @@ impl Home {
     }
 
     fn join(&self, url: &str, node: &str) -> Running {
-        let invite = self.admin(url, &["cluster", "add"]).expect("create a join token");
+        let invite = self.admin(url, &["invite", "--node"]).expect("create a join token");
         self.init(node, &[&ANY_PORT[..], &["--join", invite["token"].as_str().expect("a token")]].concat());
         self.node(node, &[]).0
     }
@@ -74,7 +76,7 @@ fn node_serves_and_stops_while_nobody_reads_its_output() {
     full.set_nonblocking(true).expect("configure the socket");
     while full.write(&[b'\n'; 512]).is_ok() {}
     full.set_nonblocking(false).expect("configure the socket");
-    let mut command = home.command(&["hub", "run", "-o", "json", "--data", &home.path("n1")]);
+    let mut command = home.command(&["hub", "start", "--no-create", "-o", "json", "--data", &home.path("n1")]);
     let closed = std::io::pipe().expect("create a pipe").1;
     command.stdout(closed).stderr(Stdio::from(std::os::fd::OwnedFd::from(full)));
     let child = command.spawn().expect("the process starts");
@@ -96,7 +98,9 @@ fn sighup_reloads_certificates_and_keeps_them_if_the_new_ones_are_unusable() {
     signal(&node, "-HUP");
     until("the reload fails", || home.log("n1").contains("does not match any certificate"));
     home.admin(&url, &["cluster"]).expect("the old certificate is still served");
-    home.run(&["hub", "run", "--data", &home.path("n1")]).with(1).and_error("does not match any certificate");
+    home.run(&["hub", "start", "--no-create", "--data", &home.path("n1")])
+        .with(1)
+        .and_error("does not match any certificate");
     home.copy("other/ca.pem", "n1/ca.pem");
     signal(&node, "-HUP");
     until("the reload succeeds", || home.log("n1").contains("reloaded certificates"));
@@ -134,7 +138,17 @@ fn cluster_stops_quietly_moves_and_refuses_a_clone() {
         [0, 1, 2].map(|at| members[at]["peers"].as_str().map(String::from))
     };
     until("the new addresses are recorded", || recorded() == peers.clone().map(Some));
-    let clone = home.run(&["hub", "run", "--data", &home.path("clone"), "--listen", "127.0.0.1:0", "--peer", &all]);
+    let clone = home.run(&[
+        "hub",
+        "start",
+        "--no-create",
+        "--data",
+        &home.path("clone"),
+        "--listen",
+        "127.0.0.1:0",
+        "--peer",
+        &all,
+    ]);
     clone.with(7).and_error("n3 is already running at");
     assert_eq!(recorded(), peers.clone().map(Some));
 }

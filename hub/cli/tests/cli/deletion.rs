@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn replacing_a_context_is_reported() {
     let home = Home::new();
-    let add = |url| home.run(&["context", "add", "prod", "--url", url]).with(0);
+    let add = |url| home.run(&["context", "set", "prod", "--url", url]).with(0);
     assert_eq!(add("http://old:7400").stderr, "");
     assert_eq!(add("http://old:7400").stderr, "");
     add("http://new:7400").and_error("replaced context prod (http://old:7400");
@@ -30,6 +30,6 @@ fn deleting_inputs_includes_the_files_in_a_manifest() {
     home.run(&["cancel", "last"]).with(0);
     home.run(&["job", "delete", "last", "--inputs"]).with(0);
     for (digest, code) in [(listed, 5), (manifest, 5), (other, 0)] {
-        home.run(&["blob", "stat", &digest]).with(code);
+        home.run(&["blob", "list", &digest]).with(code);
     }
 }

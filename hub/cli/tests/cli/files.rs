@@ -167,7 +167,7 @@ fn files_keep_their_names() {
     }
     home.run(&["job", "result", "last", "--save", &home.path("out")]).with(0);
     let output = std::fs::read(home.path("out/C.npy")).expect("the output has its name");
-    let blob = home.json(&["blob", "stat", &Digest::of(&output).to_string()]);
+    let blob = home.json(&["blob", "list", &Digest::of(&output).to_string()]);
     assert_eq!((&blob["name"], &blob["media_type"]), (&json!("C.npy"), &json!("application/x-npy")));
 
     home.run(&["job", "result", "last", "--save", &home.path("out")]).with(0);

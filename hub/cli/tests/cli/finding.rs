@@ -5,7 +5,7 @@ use crate::sweeps::start;
 #[test]
 fn job_is_found_by_its_command_and_its_files() {
     let (home, _dev) = start();
-    home.run(&["cluster", "retention", "--retire-after", "0s"]).with(0);
+    home.run(&["cluster", "set", "--retire-after", "0s"]).with(0);
     std::fs::write(home.path("a"), "ACGT").expect("the folder is writable");
     let input = format!("{}=reads/Sample7.fq", home.path("a"));
     let run =

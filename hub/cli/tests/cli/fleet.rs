@@ -18,7 +18,7 @@ impl Fleet {
         let home = Home::new();
         let hub = start_hub(&home);
         home.json(&["provider", "create", "fleet"]);
-        let invite = home.json(&["agents", "invite", "--provider", "fleet", "--reusable", "--name", "pool"]);
+        let invite = home.json(&["invite", "--provider", "fleet", "--reusable", "--name", "pool"]);
         let text = |field: &str| invite[field].as_str().expect("a token has this field").to_owned();
         Fleet { token: text("token"), token_id: text("id"), home, hub }
     }
@@ -55,7 +55,7 @@ fn one_token_starts_agents_until_it_is_revoked() {
     let hangup = Command::new("kill").args(["-HUP", &agent.child.id().to_string()]).status().expect("kill runs");
     assert!(hangup.success(), "kill failed: {hangup}");
     home.run(&["submit", "null", "shards=3"]).with(0);
-    assert_eq!(home.json(&["agents", "drain", "node17", "--reason", "new disk"])["id"], id);
+    assert_eq!(home.json(&["agent", "drain", "node17", "--reason", "new disk"])["id"], id);
     assert_eq!(agent.stop_with("-TERM"), Some(0));
     let mut lines = String::new();
     log.read_to_string(&mut lines).expect("the log is text");
@@ -64,16 +64,16 @@ fn one_token_starts_agents_until_it_is_revoked() {
     }
     assert!(!lines.contains("ERROR"), "an orderly stop logged an error: {lines}");
 
-    let revoked = home.json(&["agents", "revoke-token", &token_id]);
+    let revoked = home.json(&["invite", "revoke", &token_id]);
     assert_eq!((&revoked["state"], &revoked["uses"], &revoked["name"]), (&json!("revoked"), &json!(2), &json!("pool")));
-    assert_eq!(home.json(&["agents", "tokens", "--state", "revoked"])["data"], json!([revoked]));
+    assert_eq!(home.json(&["invite", "list", "--state", "revoked"])["data"], json!([revoked]));
     home.run(&["agent", "run", "--token", &token]).with(6).and_error("revoked");
 
     let (mut again, _log) = start_agent(&home, &kept);
     assert_eq!(again.line()["agent"], id, "a restart keeps the identity, and does not need the token");
-    let shown = home.json(&["agents", "show", "node17"]);
+    let shown = home.json(&["agent", "show", "node17"]);
     assert_eq!((&shown["state"], &shown["drain"]["reason"]), (&json!("draining"), &json!("new disk")));
-    assert_eq!(home.json(&["agents", "undrain", "node17"])["state"], "ready");
+    assert_eq!(home.json(&["agent", "drain", "--disable", "node17"])["state"], "ready");
 }
 
 #[test]
@@ -127,14 +127,14 @@ fn agent_keeps_its_identity_by_default_but_not_in_a_batch_allocation() {
     let id = home.json(&brief)["agent"].clone();
     let (mut restarted, _log) = start_agent(&home, &[]);
     assert_eq!(restarted.line()["agent"], id);
-    home.run(&["agent", "status"]).with(0);
+    home.run(&["agent", "show"]).with(0);
     let second = home.json(&brief)["agent"].clone();
     assert_ne!(second, id);
     assert_eq!(home.json(&brief)["agent"], second);
     home.run(&brief).with(0).and_error("already has an agent");
-    home.run(&["agent", "status"]).with(2).and_error("several agents");
+    home.run(&["agent", "show"]).with(2).and_error("several agents");
 
-    home.json(&["agents", "remove", second.as_str().expect("an ID"), "--reason", "its token has leaked"]);
+    home.json(&["agent", "remove", second.as_str().expect("an ID"), "--reason", "its token has leaked"]);
     assert_ne!(home.json(&brief)["agent"], second, "a valid token still adds the machine");
 }
 
@@ -145,7 +145,7 @@ fn token_leads_agents_along_the_route_of_whoever_created_it() {
     let addresses = ["--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:1"];
     let mut hub = home.start(&[&["hub", "start", "-o", "json", "--data", &home.path("hub")][..], &addresses].concat());
     hub.line();
-    let token = home.run(&["agents", "invite", "--provider", "team", "-o", "id"]).with(0).stdout;
+    let token = home.run(&["invite", "--provider", "team", "-o", "id"]).with(0).stdout;
     let brief = ["agent", "run", "--exit-when-idle", "1ms", "--time-limit", "3m"];
     let id = home.json(&[&brief[..], &["--token", &token]].concat())["agent"].clone();
     assert_eq!(home.json(&brief)["agent"], id, "the agent remembers the route");
@@ -158,10 +158,10 @@ fn task_gets_a_share_of_a_declared_gpu() {
         return;
     }
     let Fleet { home, hub: _hub, token, .. } = Fleet::start();
-    home.json(&["project", "allow", "demo", "fleet"]);
+    home.json(&["project", "set", "demo", "--allow-provider", "fleet"]);
     let file = home.path("token");
     std::fs::write(&file, token).expect("the token can be written");
-    let options = ["--token-file", &file, "--allow-commands=demo", "--sandbox=auto", "--gpu=z100-80gb"];
+    let options = ["--token-file", &file, "--allow-project=demo", "--sandbox=auto", "--gpu=z100-80gb"];
     let (mut agent, _log) = start_agent(&home, &options);
     agent.line();
     let check = r#"test "$FORGE_GPUS" = 0.25 && test -n "$CUDA_VISIBLE_DEVICES""#;

@@ -10,8 +10,8 @@ fn fleet(home: &Home) -> (Running, impl Fn(&[&str]) -> Running) {
     let mut hub = home.start_dev(0);
     hub.line();
     home.json(&["provider", "create", "spot"]);
-    home.json(&["project", "allow", "demo", "spot"]);
-    let token = home.json(&["agents", "invite", "--provider", "spot", "--reusable"])["token"].take();
+    home.json(&["project", "set", "demo", "--allow-provider", "spot"]);
+    let token = home.json(&["invite", "--provider", "spot", "--reusable"])["token"].take();
     (hub, move |options: &[&str]| {
         let common = [
             "agent",
@@ -20,7 +20,7 @@ fn fleet(home: &Home) -> (Running, impl Fn(&[&str]) -> Running) {
             token.as_str().expect("a token"),
             "--cpus",
             "2",
-            "--allow-commands",
+            "--allow-project",
             "demo",
             "--sandbox=auto",
             "--kind",
@@ -114,7 +114,7 @@ fn time_limit_sends_sigterm_and_then_sigkill() {
 #[test]
 fn old_checkpoints_do_not_use_up_the_quota() {
     let (home, _dev) = start(&[]);
-    forge(&home, "project quota demo --blob-bytes 1e6", "").with(0);
+    forge(&home, "project set demo --blob-bytes 1e6", "").with(0);
     let script =
         "echo . >> count; head -c 400000 /dev/urandom > state; [ $FORGE_ATTEMPT = 6 ] || exit 85; wc -l < count";
     assert_eq!(forge(&home, "run --checkpoint state --checkpoint count", script).with(0).stdout, "6\n");
@@ -166,14 +166,14 @@ fn open_job_takes_tasks_with_their_own_files_and_resources() {
 fn agent_works_through_a_tunnel_and_says_goodbye_through_it() {
     let home = Home::new();
     let (_hub, start_agent) = fleet(&home);
-    let url = home.json(&["context", "show"])["url"].take();
+    let url = home.json(&["context", "list", "--current"])["url"].take();
     let agent = start_agent(&["--hub", url.as_str().expect("a URL")]);
-    home.wait_for(&["agents", "list"], "a tunnelled agent", |agents| agents["data"][0]["tunnelled"] == true);
+    home.wait_for(&["agent", "list"], "a tunnelled agent", |agents| agents["data"][0]["tunnelled"] == true);
     // The task outlasts the time for which an unauthenticated connection stays open.
     assert_eq!(forge(&home, "run", "sleep 11; echo $FORGE_ATTEMPT").with(0).stdout, "1\n");
-    assert_eq!(home.json(&["agents", "list"])["data"][0]["epoch"], 1);
+    assert_eq!(home.json(&["agent", "list"])["data"][0]["epoch"], 1);
     assert_eq!(agent.stop_with("-TERM"), Some(0));
-    home.wait_for(&["agents", "list"], "its departure", |agents| agents["data"][0]["node"].is_null());
+    home.wait_for(&["agent", "list"], "its departure", |agents| agents["data"][0]["node"].is_null());
 }
 
 #[test]

@@ -53,7 +53,7 @@ fn failed_task_keeps_its_small_files() {
         .with(125)
         .and_error("the checkpoint `stat`; it wrote `state`");
 
-    forge(&home, "project quota demo --blob-bytes 1e5", "").with(0);
+    forge(&home, "project set demo --blob-bytes 1e5", "").with(0);
     forge(&home, "run", "head -c 200000 /dev/urandom > run.log; exit 9").with(9).and_error("discarded: `run.log`");
 }
 

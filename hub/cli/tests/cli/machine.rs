@@ -10,7 +10,7 @@ fn hub_and_token(home: &Home) -> (Running, String) {
     let mut hub = home.start_dev(0);
     hub.line();
     home.json(&["provider", "create", "lab"]);
-    let invitation = home.json(&["agents", "invite", "--provider", "lab"]);
+    let invitation = home.json(&["invite", "--provider", "lab"]);
     (hub, invitation["token"].as_str().expect("a token").into())
 }
 
@@ -68,7 +68,7 @@ fn volume_comes_and_goes_without_disturbing_its_task() {
     let mut dev = home.start(&Vec::from_iter(flags.split(' ')));
     dev.line();
     let wait_for_offer = |is_offered: bool| {
-        home.wait_for(&["agents", "show", "last"], "the offer", |agent| {
+        home.wait_for(&["agent", "show", "last"], "the offer", |agent| {
             (agent["commands"]["volumes"] != json!([])) == is_offered
         });
     };
@@ -100,7 +100,7 @@ fn job_waits_while_the_scratch_space_is_unusable() {
     let scratch = format!("{data}/a1/scratch");
     fs::remove_dir_all(&scratch).and_then(|()| fs::write(&scratch, "")).expect("put a file in its place");
     let mut task = home.start(&["run", "--", "echo", "1"]);
-    home.wait_for(&["agents", "show", "last"], "the agent to pause", |agent| agent["state"] == "draining");
+    home.wait_for(&["agent", "show", "last"], "the agent to pause", |agent| agent["state"] == "draining");
     fs::remove_file(&scratch).expect("remove a file");
     assert_eq!(task.line(), 1);
 }

@@ -172,7 +172,9 @@ fn each_outcome_has_its_exit_code() {
     home.run(&["job", "wait", &failed]).with(3);
     let endless = submit(&["shards=1000000", "sleep_us=100000"]);
     home.run(&["job", "wait", &endless, "--timeout", "1ms"]).with(124);
-    for follower in [&["job", "events", &endless, "--follow"][..], &["watch", &endless], &["log", "tail"]] {
+    for follower in
+        [&["job", "events", &endless, "--follow"][..], &["watch", &endless], &["audit", "events", "--follow"]]
+    {
         let mut follows = home.start(&[follower, &["-o", "json"]].concat());
         assert!(follows.line()["index"].is_u64(), "the first line of {follower:?}");
         assert_eq!(follows.stop_with("-INT"), Some(130), "exit code of {follower:?} after Ctrl-C");
@@ -265,12 +267,12 @@ fn last_resolves_to_the_latest_job_of_the_api_key() {
     let theirs = home.json(&["submit", "--detach", "null", "shards=1", "--key", &key])["id"].clone();
     assert_eq!(home.json(&["job", "show", "last"])["id"], mine);
     assert_eq!(home.json(&["job", "show", "last", "--key", &key])["id"], theirs);
-    let token = home.run(&["agents", "invite", "--provider", "last", "-o", "id"]).with(0).stdout;
+    let token = home.run(&["invite", "--provider", "last", "-o", "id"]).with(0).stdout;
     assert!(token.starts_with("fa_"), "`-o id` should print the token, got {token}");
 
     // `--type` filters before `-n` counts: there are other events between and after these two.
     home.run(&["job", "wait", theirs.as_str().expect("IDs are strings")]).with(0);
-    let tail = home.json(&["log", "tail", "-n", "2", "--type", "job.submitted", "--no-follow"]);
+    let tail = home.json(&["audit", "events", "-n", "2", "--type", "job.submitted"]);
     let subjects: Vec<&Value> = tail["data"].as_array().expect("a list").iter().map(|e| &e["subject"]).collect();
     assert_eq!(subjects, [&mine, &theirs]);
 }
@@ -317,10 +319,10 @@ fn tampered_log_fails_verification() {
     ];
     let file = home.path("log.forge");
     std::fs::write(&file, &log).expect("the log can be written");
-    assert_eq!(home.json(&["log", "verify", &file])["ok"], true);
+    assert_eq!(home.json(&["audit", "verify", &file])["ok"], true);
     for (change, code, changed) in cases {
         std::fs::write(&file, changed).expect("the log can be written");
-        let output = home.run(&["log", "verify", &file, "-o", "json"]).with(9);
+        let output = home.run(&["audit", "verify", &file, "-o", "json"]).with(9);
         let report: Value = serde_json::from_str(&output.stdout).expect("stdout is one JSON document");
         assert_eq!((&report["ok"], &report["error"]["code"]), (&json!(false), &json!(code)), "{change}: {report}");
         for field in ["index", "batch", "offset", "last_good_index"] {
@@ -338,7 +340,7 @@ fn cluster_can_be_created_resized_and_recovered() {
         home.run(&[&["hub", "init", "--data", directory, "-o", "json"], &listen[..], more].concat())
     };
     let run = |directory: &str| {
-        let mut node = home.start(&["hub", "run", "--data", directory, "-o", "json"]);
+        let mut node = home.start(&["hub", "start", "--no-create", "--data", directory, "-o", "json"]);
         let ready = node.line();
         assert_eq!((&ready["ready"], ready.get("key")), (&json!(true), None), "{ready}");
         (node, ready["url"].as_str().expect("a node has a URL").to_owned())
@@ -376,16 +378,16 @@ fn cluster_can_be_created_resized_and_recovered() {
         let members = body["members"].as_array().expect("a cluster has members");
         members.iter().find(|m| m["id"] == id).cloned().unwrap_or_default()
     };
-    let joined = token(&["cluster", "add"]);
+    let joined = token(&["invite", "--node"]);
     init(&directories[1], &["--join", &joined]).with(0);
     init(&directories[2], &["--join", &joined]).with(6).and_error("enrolment_spent");
     assert!(!Path::new(&directories[2]).exists(), "a rejected join must not leave a directory behind");
     let (second, _) = run(&directories[1]);
     home.wait_for(&["cluster", "status"], "n2 to follow", |body| member(body, "n2")["role"] == "follower");
-    assert_eq!(home.json(&["cluster", "transfer", "n2"])["leader"], "n2");
+    assert_eq!(home.json(&["cluster", "set", "--leader", "n2"])["leader"], "n2");
     // The context contains only n1, which is now a follower.
-    assert_eq!(home.json(&["cluster", "transfer", "n1"])["leader"], "n1");
-    let replacement = token(&["cluster", "replace", "n2", "--yes"]);
+    assert_eq!(home.json(&["cluster", "set", "--leader", "n1"])["leader"], "n1");
+    let replacement = token(&["cluster", "remove", "--replace", "n2", "--yes"]);
     init(&directories[2], &["--join", &replacement]).with(0);
     let (third, _) = run(&directories[2]);
     home.wait_for(&["cluster", "status"], "n3 to follow", |body| member(body, "n3")["role"] == "follower");
@@ -407,10 +409,10 @@ fn cluster_can_be_created_resized_and_recovered() {
     let neighbour = home.path("log.part");
     let link = home.path("link.forge");
     std::fs::write(&neighbour, "kept").and_then(|()| std::os::unix::fs::symlink(&neighbour, &link)).expect("two files");
-    home.run(&["log", "export", &log]).with(0);
-    home.run(&["log", "export", &link]).with(1).and_error("not a regular file");
+    home.run(&["audit", "export", &log]).with(0);
+    home.run(&["audit", "export", &link]).with(1).and_error("not a regular file");
     assert_eq!(std::fs::read_to_string(link).ok().as_deref(), Some("kept"), "an export must touch no other file");
-    assert_eq!(home.json(&["log", "verify", &log])["ok"], true);
+    assert_eq!(home.json(&["audit", "verify", &log])["ok"], true);
     assert_other_export_format_is_rejected(&home);
     assert_export_is_served_read_only(&home, &log);
 }
@@ -418,12 +420,12 @@ fn cluster_can_be_created_resized_and_recovered() {
 fn assert_other_export_format_is_rejected(home: &Home) {
     let file = home.path("version-1.forge");
     std::fs::write(&file, forge_event::codec::frame(1, &forge_event::archive::MAGIC)).expect("write the export");
-    let run = home.run(&["log", "verify", &file]).with(1);
+    let run = home.run(&["audit", "verify", &file]).with(1);
     run.and_error("unsupported format version 1 (this build supports version ");
 }
 
 fn assert_export_is_served_read_only(home: &Home, log: &str) {
-    let mut served = home.start(&["log", "serve", log, "--listen", "127.0.0.1:0", "-o", "json"]);
+    let mut served = home.start(&["audit", "serve", log, "--listen", "127.0.0.1:0", "-o", "json"]);
     let ready = served.line();
     let text = |field: &str| ready[field].as_str().expect("a string").to_owned();
     let own = ["--url", &text("url"), "--key", &text("key")];
@@ -439,10 +441,12 @@ fn missing_data_files_are_reported_with_recovery_advice() {
     let home = Home::new();
     let data = home.path("n1");
     home.json(&["hub", "init", "--data", &data, "--listen", "127.0.0.1:0"]);
-    let run = ["hub", "run", "--data", &data, "-o", "json"];
+    let run = ["hub", "start", "--no-create", "--data", &data, "-o", "json"];
     let mut node = home.start(&run);
     node.line();
-    home.run(&["hub", "run", "--data", &data, "--listen", "127.0.0.1:0"]).with(1).and_error("another process");
+    home.run(&["hub", "start", "--no-create", "--data", &data, "--listen", "127.0.0.1:0"])
+        .with(1)
+        .and_error("another process");
     assert_eq!(node.stop_with("-TERM"), Some(0), "exit code after SIGTERM");
     let mode = std::fs::metadata(&data).expect("the data directory exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o700, "only the owner may read the data directory");
@@ -450,7 +454,7 @@ fn missing_data_files_are_reported_with_recovery_advice() {
         let path = Path::new(&data).join(name);
         let moved = home.path("moved");
         std::fs::rename(&path, &moved).expect("the file exists");
-        home.run(&run).with(74).and_error(name).and_error("forge cluster replace");
+        home.run(&run).with(74).and_error(name).and_error("forge cluster remove --replace");
         std::fs::rename(&moved, &path).expect("the file can be put back");
     }
     let mut node = home.start(&run);

@@ -116,12 +116,12 @@ fn provider_key_runs_a_pool_only_for_projects_that_have_allowed_it() {
     let created = home.json(&["key", "create", "pool", "--provider", "campus"]);
     let key = created["key"].as_str().expect("a new key is shown");
     let run = ["pool", "run", &file, "--max=1", "--sandbox=auto", "--exit-when-idle=2s"];
-    let as_provider = [&run[..], &["--key", key, "--allow-commands=demo"]].concat();
+    let as_provider = [&run[..], &["--key", key, "--allow-project=demo"]].concat();
 
     home.run(&as_provider).with(5).and_error("has not allowed provider");
-    home.run(&["project", "allow", "demo", "campus"]).with(0);
+    home.run(&["project", "set", "demo", "--allow-provider", "campus"]).with(0);
     for words in [&run[..], &as_provider[..]] {
-        home.run(&[words, &["--allow-commands=dmeo"]].concat()).with(5).and_error("`dmeo` does not exist");
+        home.run(&[words, &["--allow-project=dmeo"]].concat()).with(5).and_error("`dmeo` does not exist");
     }
     assert_eq!(home.json(&["pool", "list"])["data"].as_array().map(Vec::len), Some(0));
 
@@ -129,6 +129,6 @@ fn provider_key_runs_a_pool_only_for_projects_that_have_allowed_it() {
     pool.line();
     home.run(&["run", "--", "true"]).with(0);
     home.wait_for(&["pool", "list"], "the machine to leave", |pools| pools["data"][0]["running"] == 0);
-    home.run(&["project", "disallow", "demo", "campus"]).with(0);
+    home.run(&["project", "set", "demo", "--disallow-provider", "campus"]).with(0);
     assert_eq!(pool.stop_with("-INT"), Some(0), "the hub still accepts the pool's polls");
 }

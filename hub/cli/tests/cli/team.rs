@@ -54,7 +54,7 @@ fn colleague_joins_with_one_line_and_names_mean_their_own_jobs() {
     sh(&Home::new(), &invitation).with(6).and_error("already been used");
     anna.run(&["invite", "ben"]).with(2).and_error("--again");
     ben.run(&["invite", "eve"]).with(6);
-    assert!(!ben.run(&["context", "show"]).with(0).stdout.contains("fk_"));
+    assert!(!ben.run(&["context", "list", "--current"]).with(0).stdout.contains("fk_"));
     let table = sh(&ben, "forge run --group nightly --each n=1 -- true").with(0).stdout;
     assert!(table.contains("node7"), "{table}");
     sh(&anna, "forge jobs --group nightly").with(0).and_error("add --owner NAME");
@@ -83,7 +83,7 @@ fn team_sees_its_machines_and_no_credits_or_trust_levels() {
     let ben = Home::new();
     let _daemons = start(&anna, "");
     sh(&ben, &anna.run(&["invite", "ben"]).with(0).stdout).with(0);
-    let about_machines = ["run --each n=1,2 -- true", "agents", "agents show node7", "top", "usage"];
+    let about_machines = ["run --each n=1,2 -- true", "agent list", "agent show node7", "top", "usage"];
     let others = [
         "jobs",
         "job show last",
@@ -92,7 +92,7 @@ fn team_sees_its_machines_and_no_credits_or_trust_levels() {
         "submit --dry-run monte_carlo model=pi samples=1000",
         "submit monte_carlo model=pi samples=1000 --each seed=1,2",
         "project show default",
-        "project quota default",
+        "project show --quota default",
     ];
     for home in [&anna, &ben] {
         for command in about_machines.iter().chain(&others) {
@@ -125,10 +125,10 @@ fn removals_name_what_they_end_and_never_guess() {
     anna.run(&["key", "revoke", invited["id"].as_str().expect("an ID")]).with(0);
     sh(&laptop, &thief).with(6);
 
-    let revoke = "forge agents revoke-token $(forge agents tokens -o id)";
+    let revoke = "forge invite revoke $(forge invite list -o id)";
     sh(&anna, revoke).with(0).and_error("node7");
     sh(&anna, &format!("forge run -- true; {revoke} --with-agents")).with(0).and_error("removed 1 agent");
-    assert_eq!(anna.json(&["agents", "show", "node7"])["trust_level"], "removed");
+    assert_eq!(anna.json(&["agent", "show", "node7"])["trust_level"], "removed");
 }
 
 /// Sends a request to a URL on loopback, and returns the whole response.
@@ -215,7 +215,7 @@ fn task_gets_the_software_of_its_agent_but_not_the_credentials() {
     let _daemons = start(&home, &variables.replace('@', &module.path("")));
     let line = "forge run -- sh -c 'cat $X_DATA/x $PERL5LIB/x; env | grep -o -E \"^X_[A-Z]*|AGENT_TOKEN\" | sort'";
     assert_eq!(sh(&home, line).with(0).stdout, "grid\nlib\nX_DATA\nX_ROOT\n");
-    if home.json(&["agents", "show", "node7"])["commands"]["unconfined"] == false {
+    if home.json(&["agent", "show", "node7"])["commands"]["unconfined"] == false {
         sh(&home, "forge run -- sh -c 'cat $R_LIBS/.env'").with(1);
     }
 }
@@ -278,12 +278,12 @@ fn volume_is_seen_only_on_request_and_written_only_if_both_sides_say_so() {
     assert_eq!(sh(&shared, "cat out/genome").stdout, "ACGT\n");
     sh(&home, "forge run --volume ref:rw -- true").with(2).and_error("--volume ref=PATH:rw");
     sh(&home, "forge run --volume out:rw --output out/x -- true").with(2).and_error("is in a volume");
-    sh(&home, "forge agent run --data agent --allow-commands p --volume all=.").with(2).and_error("must not see");
+    sh(&home, "forge agent run --data agent --allow-project p --volume all=.").with(2).and_error("must not see");
     sh(&shared, "ln -s ../ref out/current; ln -s out/current alias").with(0);
     let nested =
-        format!("forge agent run --data agent --allow-commands p {volumes} --volume a={}", shared.path("alias"));
+        format!("forge agent run --data agent --allow-project p {volumes} --volume a={}", shared.path("alias"));
     sh(&home, &nested).with(2).and_error("inside a writable one");
-    if home.json(&["agents", "show", "node7"])["commands"]["unconfined"] == false {
+    if home.json(&["agent", "show", "node7"])["commands"]["unconfined"] == false {
         sh(&home, "forge run --volume out -- rm out/genome").with(1);
         sh(&home, &format!("forge run --volume out -- cat {}", shared.path("ref/genome"))).with(1);
     }
@@ -294,10 +294,10 @@ fn printed_commands_lead_people_and_machines_to_a_hub_that_has_moved() {
     let home = Home::new();
     drop(start(&home, ""));
     let (_hub, ready) = daemon(&home, "forge hub start --listen 127.0.0.2:0 -o json");
-    home.run(&["context", "set-url", ready["url"].as_str().expect("a hub has a URL")]).with(0);
+    home.run(&["context", "set", "--url", ready["url"].as_str().expect("a hub has a URL")]).with(0);
     home.wait_for(&["cluster", "status"], "the new address", |cluster| cluster.to_string().contains("127.0.0.2"));
     let line = home.run(&["invite", "--agent"]).with(0).stdout;
-    let known = home.json(&["agents", "show", "node7"]);
+    let known = home.json(&["agent", "show", "node7"]);
     let (_agent, ready) = daemon(&home, &format!("{} --data agent --time-limit 3m", line.trim()));
     assert_eq!(ready["agent"], known["id"]);
 }

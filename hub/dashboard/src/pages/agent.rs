@@ -52,7 +52,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let explanation = session.api.get_if_allowed(format!("/v1/agents/{id}/explain")).await?;
     let provider: Option<Provider> = session.api.get_if_allowed(format!("/v1/providers/{}", agent.provider)).await?;
     let title = format!("Agent {id}");
-    let command = format!("forge agents show {id}");
+    let command = format!("forge agent show {id}");
     let shows_trust_level = session.shows_credits() || agent.is_barred();
     let may_inspect = session.may(Permission::InspectAgents);
     let details = html! {

@@ -124,7 +124,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
             @if let Some(settings) = &settings { (verification(&session, settings)) }
         }
     };
-    let command = "forge agents list";
+    let command = "forge agent list";
     Ok(layout::page(&session, Page { title: "Agents", tab: "/agents", command, is_live: true, main }))
 }
 
@@ -187,7 +187,7 @@ fn verification(session: &Session, settings: &Settings) -> Markup {
             }
             p class="muted" {
                 "A random sample of results is recomputed by other agents, and an anchor settles any dispute. "
-                "Change a setting with " code { "forge agents checks NAME=VALUE" } "."
+                "Change a setting with " code { "forge cluster set --verification NAME=VALUE" } "."
             }
             (table(&columns, settings.data.iter().map(row)))
         }

@@ -36,7 +36,7 @@ pub async fn show(session: Session) -> PageResult {
                 p class="muted" { "The log records leader and membership changes, but not node health." }
             }))
         };
-        let command = "forge log tail --no-follow --type node.*";
+        let command = "forge audit events --type node.*";
         return Ok(layout::page(&session, Page { title: "Cluster", tab: "/cluster", command, is_live: false, main }));
     }
     let cluster: Cluster = session.api.get("/v1/cluster").await?;
@@ -155,10 +155,10 @@ pub async fn invite(session: Session) -> PageResult {
                 " and will not be shown again."
             }
             pre class="copy" tabindex="0" {
-                "forge hub init --data hub --join " (invite.token.unwrap_or_default()) "\nforge hub run --data hub"
+                "forge hub init --data hub --join " (invite.token.unwrap_or_default()) "\nforge hub start --data hub"
             }
         }
     };
-    let command = "forge cluster add";
+    let command = "forge invite --node";
     Ok(layout::page(&session, Page { title: "Add node", tab: "/cluster", command, is_live: false, main }))
 }

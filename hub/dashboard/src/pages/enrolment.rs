@@ -46,14 +46,14 @@ pub async fn show(session: Session) -> PageResult {
                 h2 { "Active tokens" }
                 p class="muted" {
                     "Revoking a token here leaves its agents running. If it has leaked, run "
-                    code { "forge agents revoke-token ID --with-agents" } "."
-                    @if tokens.next_page_token.is_some() { " " code { "forge agents tokens" } " lists more." }
+                    code { "forge invite revoke ID --with-agents" } "."
+                    @if tokens.next_page_token.is_some() { " " code { "forge invite list" } " lists more." }
                 }
                 (table(&COLUMNS, tokens.data.iter().map(|token| row(&session, token, &providers))))
             }
         }
     };
-    let command = "forge agents invite";
+    let command = "forge invite --provider";
     Ok(layout::page(&session, Page { title: "Add agents", tab: "/agents", command, is_live: false, main }))
 }
 
@@ -153,14 +153,14 @@ pub async fn create(session: Session, form: Form) -> PageResult {
             p {
                 "By default, an agent runs only the built-in kinds. To let it run the code of "
                 @if let Some(project) = &session.project { "project “" (project.name) "”" } @else { "a project" } ", add "
-                code class="nowrap" { "--allow-commands " (project) } " above, and have the project trust the provider:"
+                code class="nowrap" { "--allow-project " (project) } " above, and have the project trust the provider:"
             }
             p { "Whoever has the token can then read the data of the project’s jobs, and run code in its Python clients." }
-            pre class="copy" tabindex="0" { "forge project allow " (project) " " (token.provider) }
+            pre class="copy" tabindex="0" { "forge project set " (project) " --allow-provider " (token.provider) }
         }
         div class="actions" { a class="btn primary" href=(agents_url(&token)) { "View new agents" } }
     };
-    let command = format!("forge agents invite --provider {}", token.provider);
+    let command = format!("forge invite --provider {}", token.provider);
     Ok(layout::page(&session, Page { title: "Add agents", tab: "/agents", command: &command, is_live: false, main }))
 }
 

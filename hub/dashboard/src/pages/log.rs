@@ -75,7 +75,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     let details = html! {
         span {
             "An append-only record of every fact and decision. Verify it offline with "
-            code { "forge log export all.forge && forge log verify all.forge" } "."
+            code { "forge audit export all.forge && forge audit verify all.forge" } "."
         }
     };
     let main = html! {
@@ -94,8 +94,8 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
             (pagination(events.data.len(), None, "event", events.next_page_token.as_deref().map(next_url)))
         }
     };
-    let follow = if session.past.is_some() { " --no-follow" } else { "" };
-    let command = format!("forge log tail{follow}{}", cli_options(filters));
+    let follow = if session.past.is_some() { "" } else { " --follow" };
+    let command = format!("forge audit events{follow}{}", cli_options(filters));
     let is_live = page.is_empty() && comparison.is_empty();
     Ok(layout::page(&session, Page { title: "Log", tab: "/log", command: &command, is_live, main }))
 }

@@ -107,7 +107,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
         }
     };
     let title = format!("Provider {id}");
-    let command = format!("forge provider show {id}");
+    let command = format!("forge provider list {id}");
     let tab = if session.is_provider() { "/providers" } else { "/agents" };
     Ok(layout::page(&session, Page { title: &title, tab, command: &command, is_live: true, main }))
 }

@@ -13,7 +13,7 @@ groups:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
           action: >-
             If `curl https://{{ $labels.instance }}/livez` succeeds, check the error under *Targets* in Prometheus. The usual cause is a revoked API key.
-            Otherwise, restart the node with `forge hub run`.
+            Otherwise, restart the node with `forge hub start`.
 
       - alert: ForgeNoApiKey
         expr: max by (job) (forge_build_info) unless on (job) forge_ledger_imbalance_credits
@@ -41,8 +41,8 @@ groups:
         annotations:
           summary: Node {{ $labels.peer }} is unreachable.
           action: >-
-            Check the node's logs and restart it with `forge hub run`.
-            If its disk is lost, `forge cluster replace {{ $labels.peer }}` prints a join token for a replacement.
+            Check the node's logs and restart it with `forge hub start`.
+            If its disk is lost, `forge cluster remove --replace {{ $labels.peer }}` prints a join token for a replacement.
 
       - alert: ForgeNodeLagging
         expr: >-
@@ -85,8 +85,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left, which is under 2 GB or will run out within six hours."
           action: >-
-            Free up or add disk space. `forge blob usage` lists the jobs that take it. Jobs wait once it is full.
-            If blobs are filling the disk, cap them with `forge project quota` or move them to an object store.
+            Free up or add disk space. `forge blob list --by-job` lists the jobs that take it. Jobs wait once it is full.
+            If blobs are filling the disk, cap them with `forge project set` or move them to an object store.
 
       - alert: ForgeRulesImpaired
         expr: max by (job) (forge_rules_state{state=~"degraded|halted"}) > 0
@@ -128,7 +128,7 @@ groups:
           summary: "{{ $value }} shards are queued and none is running."
           action: >-
             `forge_queue_shards` shows the reason, and `forge explain JOB` suggests a fix.
-            Usually no connected agent meets the jobs' requirements; see `forge agents`.
+            Usually no connected agent meets the jobs' requirements; see `forge agent list`.
 
       - alert: ForgeJobFailureRateHigh
         expr: >-
@@ -148,7 +148,7 @@ groups:
         annotations:
           summary: Agents returned {{ $value | humanize }} wrong or disputed results in the last hour.
           action: >-
-            Review the evidence with `forge agents list --trust-level quarantined` and `--trust-level removed`.
+            Review the evidence with `forge agent list --trust-level quarantined` and `--trust-level removed`.
             If the agents share a provider, hardware or version, quarantine others like them.
 
       - alert: ForgeLedgerUnbalanced
@@ -157,7 +157,7 @@ groups:
         annotations:
           summary: The ledger on {{ $labels.instance }} does not sum to zero, which indicates a bug or data corruption.
           action: >-
-            Suspend payouts. Run `forge log export`, then `forge log verify` on the export to find the first bad event,
+            Suspend payouts. Run `forge audit export`, then `forge audit verify` on the export to find the first bad event,
             and report it along with the version from `forge_build_info`.
 
       - alert: ForgeAgentsDisconnected

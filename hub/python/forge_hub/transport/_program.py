@@ -128,7 +128,7 @@ def resolve(transport: Transport, option: str, given: list[str] | dict[str, Any]
         return json.loads(text)
     is_solved = option == "conda" and b"@EXPLICIT" not in text
     flags = [f"--{option}={part}" for part in [*given, *[f"python={python}"] * is_solved]]
-    return json.loads(run(transport, ["resolve", "-o", "json", *flags]))
+    return json.loads(run(transport, ["software", "resolve", "-o", "json", *flags]))
 
 
 def _with_keywords(document: dict[str, Any]) -> dict[str, Any]:

@@ -72,12 +72,12 @@ impl Refusal {
     pub fn fixes(&self) -> Vec<String> {
         match self {
             Refusal::Cloned { node, .. } => vec![
-                "to add a node, delete this copy and use a token from `forge cluster add`".into(),
+                "to add a node, delete this copy and use a token from `forge invite --node`".into(),
                 format!("to move {node}, stop the other process first"),
             ],
             Refusal::Diverged { node, .. } => vec![
                 "to keep this node's events, stop the other nodes and see `forge hub recover --help`".into(),
-                format!("to keep the cluster's events, run `forge cluster replace {node}`"),
+                format!("to keep the cluster's events, run `forge cluster remove --replace {node}`"),
             ],
         }
     }

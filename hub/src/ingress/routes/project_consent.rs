@@ -13,7 +13,7 @@ use forge_projections::World;
 /// Allows a provider's agents to run the project's commands.
 ///
 /// The provider can then read the programs and inputs of those jobs, and their results are not verified. Each agent's
-/// owner has to agree as well, with `forge agent run --allow-commands`.
+/// owner has to agree as well, with `forge agent run --allow-project`.
 #[utoipa::path(put, path = "/v1/projects/{id}/providers/{provider}", operation_id = "allowProvider", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name"), ("provider" = String, Path, description = "Provider ID or name")),
     responses((status = 200, body = Project)), security(("key" = ["set-policy"])))]

@@ -30,7 +30,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
 
 /// Deletes the oldest archive segments on every node, in the background.
 ///
-/// Export them first, as `forge log prune` does: the request is the range and the head of that export.
+/// Export them first, as `forge audit prune` does: the request is the range and the head of that export.
 #[utoipa::path(post, path = "/v1/log/pruning", operation_id = "pruneLog", tag = "log", request_body = PruneRequest,
     responses((status = 200, body = Pruning)), security(("key" = ["operate-cluster"])))]
 pub async fn prune(request: ApiRequest, body: Body) -> ApiResult {

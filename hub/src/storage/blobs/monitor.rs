@@ -29,8 +29,8 @@ async fn watch_disk(BlobStore { hub, bucket, .. }: &BlobStore, dir: &BlobDir) {
         if disk != hub.blob_health().disk {
             match disk {
                 DiskState::Ample => info!("the disk has enough free space again"),
-                DiskState::Low => warn!("the disk is nearly full; see `forge blob usage`"),
-                DiskState::Full => warn!("the disk has no room for files; see `forge blob usage`"),
+                DiskState::Low => warn!("the disk is nearly full; see `forge blob list --by-job`"),
+                DiskState::Full => warn!("the disk has no room for files; see `forge blob list --by-job`"),
             }
             hub.update_blob_health(|health| health.disk = disk);
         }

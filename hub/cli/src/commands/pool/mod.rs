@@ -46,12 +46,6 @@ pub enum Verb {
     /// Run a pool as a user service, which survives logout and reboot
     #[command(after_help = INSTALL_HELP)]
     Install(Options),
-    /// Stop and remove a pool's user service
-    Uninstall {
-        /// Name of the pool, which by default is that of its engine
-        #[arg(value_parser = service::name)]
-        name: String,
-    },
 }
 
 pub fn run(global: &Global, options: &Options) -> CommandResult {
@@ -67,7 +61,7 @@ struct Prepared {
     session: Session,
     engine: pool::Engine,
     report: forge_api::pool::PoolReport,
-    /// The project that stands in for `--allow-commands`.
+    /// The project that stands in for `--allow-project`.
     project: Option<String>,
 }
 
@@ -83,12 +77,12 @@ async fn prepare(global: &Global, options: &Options) -> Result<Prepared, Failure
     })?;
     let (engine, report) = options.resolve(templates, &service::own_matches(), &provider, project.as_deref())?;
     if report.offer.commands.projects.is_empty() {
-        output::warn("without `--allow-commands PROJECT`, this pool runs only the built-in kinds of job");
+        output::warn("without `--allow-project PROJECT`, this pool runs only the built-in kinds of job");
     }
     Ok(Prepared { session, engine, report, project })
 }
 
-/// Returns the ID of the pool's provider, and the default of `--allow-commands`, if there is one.
+/// Returns the ID of the pool's provider, and the default of `--allow-project`, if there is one.
 async fn owner(session: &Session, options: &Options) -> Result<(String, Option<String>), Failure> {
     let client = &session.client;
     let user = match client.json::<User>(Request::get("/v1/users/self")).await.map_err(Failure::from) {
@@ -98,7 +92,7 @@ async fn owner(session: &Session, options: &Options) -> Result<(String, Option<S
         _ => return Ok((ids::provider(client, options.provider.as_deref()).await?, None)),
     };
     let provider = invitation::team_provider(client).await?;
-    if !options.agent.commands.allow_commands.is_empty() {
+    if !options.agent.commands.allow_project.is_empty() {
         return Ok((provider, None));
     }
     let project = super::invite::select_project(session, None, &user).await?;
@@ -113,7 +107,7 @@ pub fn install(global: &Global, given: &Options) -> CommandResult {
     let mut options = service::given_options::<Options>(&service::own_matches())?;
     // With the defaults spelled out, a restart never renews a consent that the project has withdrawn.
     options.extend(given.provider.is_none().then(|| format!("--provider={}", report.provider)));
-    options.extend(project.map(|project| format!("--allow-commands={project}")));
+    options.extend(project.map(|project| format!("--allow-project={project}")));
     options.push(match Templates::is_built_in(&given.engine) {
         true => given.engine.clone(),
         false => service::absolute(Path::new(&given.engine))?.display().to_string(),
@@ -130,7 +124,7 @@ pub fn install(global: &Global, given: &Options) -> CommandResult {
         output::json(&json!({"service": service.name, "pool": name}));
     } else {
         output::err(&format!("The pool {name} is running; `forge pool list` shows its machines."));
-        service::print_commands(&format!("forge pool uninstall {name}"), &service);
+        service::print_commands(&format!("forge uninstall pool --name {name}"), &service);
     }
     Ok(0)
 }

@@ -21,7 +21,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The options of a running pool.
 #[derive(Args)]
-// In a pool, `--allow-commands` has a default, so no other option requires it.
+// In a pool, `--allow-project` has a default, so no other option requires it.
 #[command(mut_args = |argument: clap::Arg| argument.requires(Resettable::<clap::Id>::Reset))]
 pub struct Options {
     /// slurm, kubernetes, ssh, or the path of a file that defines an engine
@@ -140,7 +140,7 @@ impl Options {
         agent::check_drain_timeout(self.agent.time_limit, self.agent.drain_timeout)
     }
 
-    /// Returns the pool's engine, and its report without any machines. `project` is the default of `--allow-commands`.
+    /// Returns the pool's engine, and its report without any machines. `project` is the default of `--allow-project`.
     pub fn resolve(
         &self,
         templates: Templates,
@@ -197,7 +197,7 @@ impl Options {
     fn agent_words(&self, matches: &ArgMatches, project: Option<&str>) -> Result<Vec<String>, Failure> {
         let mut words = Vec::from(["agent", "run", "--ephemeral"].map(String::from));
         words.extend(service::given_options::<AgentOptions>(matches)?);
-        words.extend(project.map(|project| format!("--allow-commands={project}")));
+        words.extend(project.map(|project| format!("--allow-project={project}")));
         if self.agent.exit_when_idle.is_none() {
             words.push(format!("--exit-when-idle={}", humantime::format_duration(IDLE_TIMEOUT)));
         }

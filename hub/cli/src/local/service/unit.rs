@@ -24,7 +24,7 @@ pub struct Unit {
     pub role: Role,
     /// An absolute path.
     pub data: PathBuf,
-    /// The arguments of the role's `run` command, other than `--data`.
+    /// The arguments of the service's command, other than `--data`.
     pub options: Vec<String>,
     pub variables: BTreeMap<String, String>,
 }
@@ -41,6 +41,7 @@ impl Unit {
                 ("pool", format!("After={hub}.service\n"), "RestartPreventExitStatus=6\nKillMode=process".into())
             }
         };
+        let verb = if matches!(self.role, Role::Hub) { "start --no-create" } else { "run" };
         let data = self.data.display();
         let program = quote(&program.to_string_lossy());
         let data_option = (!matches!(self.role, Role::Pool)).then(|| format!("--data={data}"));
@@ -57,7 +58,7 @@ StartLimitIntervalSec=0
 {order}{DATA_SETTING}{data}
 
 [Service]
-ExecStart={program} {role} run {options}
+ExecStart={program} {role} {verb} {options}
 EnvironmentFile={environment_file}
 NotifyAccess=main
 Restart=on-failure
@@ -114,7 +115,10 @@ mod tests {
         let variables = [("A".to_owned(), awkward.to_owned())].into();
         let unit = Unit { role: Role::Hub, data: "/my data".into(), options: vec![awkward.into()], variables };
         let text = unit.text(Path::new("/bin/forge"), "lab1", "forge-hub-lab1", Path::new("/env"));
-        assert!(text.contains(r#"="/bin/forge" hub run "--data=/my data" "a \"b\" \\ $$c %%h""#), "{text}");
+        assert!(
+            text.contains(r#"="/bin/forge" hub start --no-create "--data=/my data" "a \"b\" \\ $$c %%h""#),
+            "{text}"
+        );
         assert_eq!(data_directory(&text).as_ref(), Some(&unit.data));
         assert_eq!(unit.environment().trim_end(), r#"A="a \"b\" \\ $c %h""#);
     }

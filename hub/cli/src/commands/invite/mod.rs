@@ -1,5 +1,9 @@
 //! `forge invite` and `forge join`.
 
+pub mod node;
+mod revoke;
+mod tokens;
+
 use crate::arguments::global::Global;
 use crate::session::contexts::{self, Context, Contexts};
 use crate::session::invitation::{self, Invitation, TEAM};
@@ -7,6 +11,7 @@ use crate::session::{Session, ids};
 use crate::terminal::fail::{AUTH, CommandResult, Failure};
 use crate::terminal::output;
 use anyhow::Context as _;
+use clap::{ArgGroup, Subcommand};
 use forge_api::key;
 use forge_api::project::{Key, NewKey, Project};
 use forge_api::user::{AcceptRequest, InvitationRequest, User, UserState};
@@ -16,43 +21,97 @@ use forge_projections::genesis::DEFAULT_PROJECT;
 use serde_json::json;
 
 #[derive(clap::Args)]
+#[command(subcommand_negates_reqs = true, disable_help_subcommand = true)]
+#[command(group = ArgGroup::new("invitee").required(true).args(["person", "agent", "provider", "node"]))]
 #[command(after_help = "Examples:
-  forge invite ben            a colleague, until `forge user remove ben`
-  forge invite self           yourself, on another computer
-  forge invite --agent        any number of the team's machines
+  forge invite ben                a colleague, until `forge user remove ben`
+  forge invite self               yourself, on another computer
+  forge invite --agent            any number of the team's machines
+  forge invite --node             another node of the hub
+  forge invite --provider acme    one machine that you need not trust
+  forge invite --provider acme --reusable --ttl never -o id > token
 
-A person's line works once. For machines that you do not trust, use `forge agents invite`.")]
+A person's line works once. A provider's machines run `forge agent run --token-file token`.")]
 pub struct Invite {
+    #[command(subcommand)]
+    verb: Option<Verb>,
     /// The colleague's name, which their jobs show as the owner
-    #[arg(required_unless_present = "agent", conflicts_with = "agent")]
-    name: Option<String>,
+    #[arg(value_name = "NAME")]
+    person: Option<String>,
     /// Let them manage the project's users, its policy and everybody's jobs
-    #[arg(long, conflicts_with = "agent")]
+    #[arg(long, conflicts_with_all = MACHINES)]
     admin: bool,
     /// Let them manage the whole hub, including its machines
-    #[arg(long, conflicts_with = "agent")]
+    #[arg(long, conflicts_with_all = MACHINES)]
     operator: bool,
     /// Give another key to the user who already has this name
-    #[arg(long, conflicts_with = "agent")]
+    #[arg(long, conflicts_with_all = MACHINES)]
     again: bool,
     /// Invite any number of your own machines to run the project's jobs
     #[arg(long)]
     agent: bool,
-    /// How long the line works; for machines, also `never` to make it last [default: 7d]
+    /// Create an enrolment token for agents whose work this provider is paid for; a provider key can omit the name
+    #[arg(long)]
+    provider: Option<Option<String>>,
+    /// Create a one-time join token for a new node of the hub
+    #[arg(long)]
+    node: bool,
+    /// How long the invitation works; for agents, also `never` [default: 7d, or 15m for a one-time token]
     #[arg(long, value_name = "DURATION")]
     ttl: Option<String>,
     /// Project ID or name [default: your own]
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["provider", "node"])]
     project: Option<String>,
+    #[command(flatten)]
+    token: tokens::TokenOptions,
 }
 
-pub async fn invite(session: &Session, options: Invite) -> CommandResult {
+/// The options that invite a machine instead of a person.
+const MACHINES: [&str; 3] = ["agent", "provider", "node"];
+
+#[derive(Subcommand)]
+enum Verb {
+    /// List the enrolment tokens of agents, or the open invitations of people (secrets are not shown)
+    List {
+        /// List the open invitations of people
+        #[arg(long, conflicts_with = "state")]
+        people: bool,
+        /// Filter by state: active, spent, expired or revoked
+        #[arg(long)]
+        state: Option<String>,
+        /// Maximum number of invitations to show
+        #[arg(long, default_value_t = 500)]
+        limit: usize,
+    },
+    /// Permanently revoke an invitation or an enrolment token, and if it has leaked, remove its agents too
+    Revoke(revoke::Options),
+}
+
+pub async fn invite(session: &Session, mut options: Invite) -> CommandResult {
+    let has_invitee = options.person.is_some() || options.agent || options.provider.is_some() || options.node;
+    match (options.verb.take(), options.provider.take()) {
+        (Some(_), _) if has_invitee => Err(Failure::usage("`list` and `revoke` must directly follow `forge invite`")),
+        (Some(Verb::List { people: true, limit, .. }), _) => {
+            session.print_list("/v1/keys?state=invited", limit, super::key::COLUMNS).await
+        }
+        (Some(Verb::List { people: false, state, limit }), _) => tokens::list(session, state, limit).await,
+        (Some(Verb::Revoke(revocation)), _) => revoke::run(session, revocation).await,
+        (None, Some(provider)) => tokens::create(session, provider.as_deref(), options.ttl, options.token).await,
+        (None, None) if options.node => {
+            node::invite(session, options.ttl.as_deref().unwrap_or(node::DEFAULT_TTL)).await
+        }
+        (None, None) => print_line(session, options).await,
+    }
+}
+
+/// Prints the command line with which a colleague, or the team's machines, join the hub.
+async fn print_line(session: &Session, options: Invite) -> CommandResult {
     let client = &session.client;
     let format = session.global.output;
     let (_, context) = contexts::resolve(&session.global)?;
     let own: User = client.json(Request::get("/v1/users/self")).await?;
     let project = select_project(session, options.project.clone(), &own).await?;
-    let line = match options.name.as_deref() {
+    let line = match options.person.as_deref() {
         None => {
             invitation::for_machines(client, &project, options.ttl).await.map_err(|failure| match failure.exit {
                 AUTH => failure.with_fix("only an operator can add machines; `forge user list` shows who that is"),

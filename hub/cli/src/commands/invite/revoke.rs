@@ -1,10 +1,13 @@
-//! `forge agents revoke-token`
+//! `forge invite revoke`
 
-use crate::session::Session;
+use super::tokens::TOKENS;
+use crate::commands::key;
+use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
-use crate::terminal::output::{self, Column};
+use crate::terminal::output;
 use crate::terminal::prompt::{confirm, some_of};
-use forge_api::agent::{Agent, Enrolment};
+use forge_api::agent::Agent;
+use forge_api::project::{Key, KeyState};
 use forge_api::requests::JustificationRequest;
 use forge_client::{Body, Client, Request};
 use futures::{StreamExt, TryStreamExt};
@@ -13,8 +16,8 @@ const CONCURRENT_REMOVALS_MAX: usize = 32;
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// Token ID, from `forge agents tokens`
-    id: u64,
+    /// ID from `forge invite list`: a token such as 12, or a person's invitation such as k34
+    id: String,
     /// Also remove the agents that have enrolled with it; their tasks start again elsewhere
     #[arg(long)]
     with_agents: bool,
@@ -23,8 +26,31 @@ pub struct Options {
     dry_run: bool,
 }
 
-pub async fn run(session: &Session, options: Options, columns: &[Column<Enrolment>]) -> CommandResult {
+pub async fn run(session: &Session, options: Options) -> CommandResult {
     let Options { id, with_agents, dry_run } = options;
+    match id.parse() {
+        Ok(token) => revoke_token(session, token, with_agents, dry_run).await,
+        Err(_) if with_agents => Err(Failure::usage("`--with-agents` needs the ID of an enrolment token")),
+        Err(_) => revoke_invitation(session, &id, dry_run).await,
+    }
+}
+
+/// Revokes a person's invitation, which is an API key that has not been accepted yet.
+async fn revoke_invitation(session: &Session, id: &str, dry_run: bool) -> CommandResult {
+    let id = ids::KEY.find(&session.client, id).await?;
+    let invitation: Body<Key> = session.client.json(Request::get(format!("/v1/keys/{id}"))).await?;
+    if invitation.state != KeyState::Invited {
+        let fix = format!("if it has been accepted, run `forge key revoke {id}`");
+        return Err(Failure::usage(format!("{id} is not an open invitation")).with_fix(fix));
+    }
+    if dry_run {
+        output::object(session.global.output, &invitation, key::COLUMNS);
+        return Ok(0);
+    }
+    key::run(session, key::Verb::Revoke { id }).await
+}
+
+async fn revoke_token(session: &Session, id: u64, with_agents: bool, dry_run: bool) -> CommandResult {
     let client = &session.client;
     let agents = agents_of(client, id).await?;
     if with_agents {
@@ -36,7 +62,7 @@ pub async fn run(session: &Session, options: Options, columns: &[Column<Enrolmen
         return Ok(0);
     }
     confirm(session.global.yes, &format!("Revoke enrolment token {id}"))?;
-    session.print(Request::delete(format!("/v1/agents/enrolments/{id}")), columns).await?;
+    session.print(Request::delete(format!("/v1/agents/enrolments/{id}")), TOKENS).await?;
     if with_agents {
         // More agents may have enrolled until the revocation, but none can after it.
         let agents = agents_of(client, id).await?;

@@ -1,0 +1,197 @@
+//! `forge audit ……`, except the offline commands in `local/offline.rs`.
+
+use super::export::export;
+use super::prune;
+use crate::arguments::time::point_in_time;
+use crate::jobs::watch;
+use crate::session::{Session, ids};
+use crate::terminal::fail::CommandResult;
+use crate::terminal::output::{self, Column, Format, field};
+use clap::{Args, Subcommand};
+use forge_api::diff::{Change, Diff};
+use forge_api::event::LogEntry;
+use forge_api::page::LIMIT_MAX;
+use forge_client::{Body, Request, path};
+use forge_event::Digest;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+/// How many recent events are shown without `--limit`.
+const RECENT_EVENTS: usize = 20;
+/// How many changes `--diff` shows without `--limit`.
+const CHANGES_SHOWN: usize = 50;
+
+#[derive(Args)]
+#[command(after_help = "Examples:
+  forge audit events --subject j1842
+  forge audit events --follow --type 'job.*,agent.lost'
+  forge audit events -n 100 -o wide    with the type and the data of each event
+  forge audit events 18311             one event, with its hashes
+  forge audit events --diff 2h         what the last two hours have changed")]
+pub struct Events {
+    /// Show only the event with this index, in full
+    #[arg(conflicts_with_all = ["after_event", "types", "subject", "limit", "follow", "diff"])]
+    index: Option<u64>,
+    /// Start after this event index
+    #[arg(long, value_name = "INDEX")]
+    after_event: Option<u64>,
+    /// Filter by event type (comma-separated); a trailing `*` matches any suffix
+    #[arg(long = "type", value_name = "TYPE")]
+    types: Option<String>,
+    /// Filter by subject, such as a job or agent ID, or a project's ID or name
+    #[arg(long)]
+    subject: Option<String>,
+    /// Maximum number of past events or changes to show [default: 20 recent events, or 50 changes]
+    #[arg(short = 'n', long)]
+    limit: Option<usize>,
+    /// Keep printing new events
+    #[arg(short, long)]
+    follow: bool,
+    /// Show what changed since one point, or between two: event indices, timestamps, dates or durations ago
+    #[arg(long, value_names = ["FROM", "TO"], num_args = 1..=2, value_parser = point_in_time)]
+    #[arg(action = clap::ArgAction::Set, conflicts_with_all = ["after_event", "types", "follow"])]
+    diff: Vec<String>,
+}
+
+#[derive(Subcommand)]
+pub enum Verb {
+    /// Show or follow the events of the log, or show what they have changed
+    Events(Events),
+    /// Export the log to a file: an archive for `forge audit verify`, or JSON with `-o ndjson`
+    #[command(after_help = "Examples:
+  forge audit export all.forge
+  forge audit export -o ndjson --from-event 1 --to-event 18442 -")]
+    Export {
+        /// Destination path, or `-` for stdout
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+        /// First event index (default: the first that has not been pruned, with a snapshot to verify from)
+        #[arg(long, value_name = "INDEX")]
+        from_event: Option<u64>,
+        /// Last event index, rounded down to the end of a batch
+        #[arg(long, value_name = "INDEX")]
+        to_event: Option<u64>,
+    },
+    /// Export the oldest part of the log, then delete it from every node
+    #[command(after_help = "Examples:
+  forge audit prune --older-than 90d --dry-run
+  forge audit prune --older-than 90d --export /mnt/audit/forge --yes")]
+    Prune(prune::Args),
+    /// Verify an export offline: hashes, decisions, signatures and balances
+    #[command(after_help = "Examples:
+  forge audit verify all.forge -o json
+  forge audit verify all.forge --results --to-event 18442
+  forge audit verify /mnt/audit/forge/*.forge rest.forge --head blake3:41c7…")]
+    Verify {
+        /// Exports from `forge audit export` or `forge audit prune`, each continuing the previous one
+        #[arg(value_name = "FILE", required = true)]
+        files: Vec<PathBuf>,
+        /// Fail unless the log contains this head: a batch hash from `forge audit events INDEX`, or an earlier check
+        #[arg(long, value_name = "DIGEST", value_parser = head)]
+        head: Option<Digest>,
+        /// Also show the job results and balances that replaying the log arrives at
+        #[arg(long)]
+        results: bool,
+        /// Stop after the batch that contains this event
+        #[arg(long, value_name = "INDEX", conflicts_with = "head")]
+        to_event: Option<u64>,
+    },
+    /// Serve an export as a read-only hub, with the dashboard and the REST API
+    #[command(
+        after_help = "Examples:\n  forge audit serve all.forge                    prints a one-time dashboard link\n  forge jobs --url http://127.0.0.1:7480 --key KEY"
+    )]
+    Serve {
+        /// Path to an export from `forge audit export`
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+        /// Listen address (port 0 picks a free port)
+        #[arg(long, value_name = "ADDR:PORT", default_value = "127.0.0.1:7480")]
+        listen: SocketAddr,
+    },
+}
+
+fn head(text: &str) -> Result<Digest, &'static str> {
+    text.parse().map_err(|_| "expected `blake3:` followed by 64 hex digits")
+}
+
+const ENTRY: &[Column<LogEntry>] = &[
+    field!("index", index),
+    field!("type", r#type),
+    field!("time", at),
+    field!("subject", subject),
+    field!("cause", cause),
+    field!("API key", key),
+    field!("data", data),
+    field!("batch hash", hash),
+    field!("previous batch hash", previous_hash),
+];
+
+const CHANGES: &[Column<Change>] = &[
+    field!("SUBJECT", subject),
+    field!("NAME", name),
+    field!("FIELD", field),
+    field!("BEFORE", before),
+    field!("AFTER", after),
+    field!("CHANGE", difference),
+];
+
+pub async fn run(session: &Session, verb: Verb) -> CommandResult {
+    match verb {
+        Verb::Events(Events { index: Some(index), .. }) => {
+            session.print(Request::get(format!("/v1/log/{index}")), ENTRY).await
+        }
+        Verb::Events(options) if options.diff.is_empty() => list_events(session, options).await,
+        Verb::Events(options) => show_changes(session, options).await,
+        Verb::Export { file, from_event, to_event } => {
+            let format = if session.global.output == Format::Ndjson { "ndjson" } else { "forge" };
+            export(session, &file, (from_event, to_event), format, |chunk| chunk.to_vec()).await?;
+            if format == "forge" && file.as_os_str() != "-" {
+                output::hint(session.global.output, &format!("verify it with `forge audit verify {}`", file.display()));
+            }
+            Ok(0)
+        }
+        Verb::Prune(args) => prune::run(session, args).await,
+        Verb::Verify { .. } | Verb::Serve { .. } => unreachable!("handled without a client"),
+    }
+}
+
+async fn list_events(session: &Session, options: Events) -> CommandResult {
+    let Events { after_event, types, subject, limit, follow, .. } = options;
+    let format = session.global.output;
+    let subject = ids::subject(&session.client, subject).await?;
+    let events = path("/v1/events", &[("type", types), ("subject", subject)]);
+    let events_after = |index: u64| path(&events, &[("after", Some(index.to_string()))]);
+    let mut print = |event: &Body<LogEntry>| watch::print_event(format, event);
+    let page = match after_event {
+        Some(index) if !follow => session.client.list(&events_after(index), limit.unwrap_or(LIMIT_MAX)).await?,
+        Some(index) => return watch::events(session, &events_after(index), &mut print).await,
+        None => {
+            let mut page = session
+                .client
+                .list(&path(&events, &[("order", Some("desc".into()))]), limit.unwrap_or(RECENT_EVENTS))
+                .await?;
+            page.data.reverse();
+            page
+        }
+    };
+    if !follow {
+        output::list(format, &page, &page.data, watch::EVENT_COLUMNS);
+        return Ok(0);
+    }
+    page.data.iter().for_each(&mut print);
+    watch::events(session, &events_after(page.as_of_index), &mut print).await
+}
+
+async fn show_changes(session: &Session, options: Events) -> CommandResult {
+    let from = options.diff.first().cloned();
+    let to = options.diff.get(1).cloned();
+    let limit = options.limit.unwrap_or(CHANGES_SHOWN);
+    let subject = ids::subject(&session.client, options.subject).await?;
+    let parameters = [("from", from), ("to", to), ("subject", subject), ("limit", Some(limit.to_string()))];
+    let diff: Body<Diff> = session.client.json(Request::get(path("/v1/diff", &parameters))).await?;
+    output::list(session.global.output, &diff, &diff.data, CHANGES);
+    if diff.next_page_token.is_some() {
+        output::hint(session.global.output, &format!("showing the first {limit}; use --limit to see more"));
+    }
+    Ok(0)
+}

@@ -1,0 +1,106 @@
+//! `forge cluster set` and `forge cluster status --settings`.
+
+use super::deletion::or_none;
+use crate::session::Session;
+use crate::terminal::fail::{AUTH, CommandResult, Failure};
+use crate::terminal::output::{self, Column, column, field};
+use crate::terminal::prompt::confirm;
+use forge_api::cluster::Leadership;
+use forge_api::fields::suggestion;
+use forge_api::requests::TransferRequest;
+use forge_api::retention::{Retention, RetentionRequest};
+use forge_api::verification::{Setting, Settings};
+use forge_client::{Body, Request};
+use forge_event::VerificationSetting;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long the hub may take to transfer leadership.
+const TRANSFER_WAIT: Duration = Duration::from_secs(5);
+
+#[derive(clap::Args)]
+#[group(required = true, multiple = true)]
+#[command(after_help = "Examples:
+  forge cluster set --retention 365d
+  forge cluster set --verification standard_percent=15 trusted_after=default
+  forge cluster set --leader n2
+
+`forge cluster status --settings` shows the current values.")]
+pub struct Changes {
+    /// Delete every project's finished jobs and unused uploads after this long, e.g. 365d, or `none`
+    #[arg(long, value_name = "DURATION")]
+    retention: Option<String>,
+    /// How long a finished job stays in memory before it moves to disk, where it remains readable
+    #[arg(long, value_name = "DURATION")]
+    retire_after: Option<String>,
+    /// Verification settings to change; they take effect immediately, including for running jobs
+    #[arg(long, value_name = "NAME=VALUE", num_args = 1.., value_parser = setting)]
+    verification: Vec<(String, Option<u32>)>,
+    /// Transfer leadership to this node, e.g. n2
+    #[arg(long, value_name = "NODE")]
+    leader: Option<String>,
+}
+
+/// Parses `NAME=VALUE`. The value `default` is returned as `None`.
+fn setting(word: &str) -> Result<(String, Option<u32>), String> {
+    let (name, value) = word.split_once('=').ok_or("expected NAME=VALUE, such as standard_percent=15")?;
+    let names = VerificationSetting::ALL.map(VerificationSetting::name);
+    if !names.contains(&name) {
+        return Err(format!("unknown setting `{name}`; {}", suggestion(name, &names)));
+    }
+    let number = (value != "default").then(|| value.trim_end_matches('%').parse()).transpose();
+    Ok((name.into(), number.map_err(|_| "expected an integer or `default`")?))
+}
+
+const SETTINGS: &[Column<Setting>] =
+    &[field!("NAME", name), field!("VALUE", value), field!("DEFAULT", default), field!("DESCRIPTION", meaning)];
+
+const RETENTION: &[Column<Retention>] =
+    &[column("retention", |retention| or_none(&retention.period)), field!("retire after", retire_after)];
+
+/// Prints the retention and verification settings.
+pub async fn show(session: &Session) -> CommandResult {
+    let format = session.global.output;
+    let response = session.client.json::<Body<Retention>>(Request::get("/v1/cluster/retention")).await;
+    let retention = match response.map_err(Failure::from) {
+        // More keys may read the verification settings than the retention.
+        Err(failure) if failure.exit == AUTH => None,
+        response => Some(response?),
+    };
+    let verification: Body<Settings> = session.client.json(Request::get("/v1/verification")).await?;
+    if format.is_json() {
+        output::json(&json!({"retention": retention, "verification": verification.data}));
+        return Ok(0);
+    }
+    if let Some(retention) = retention.filter(|_| format.is_table()) {
+        output::object(format, &retention, RETENTION);
+        output::out("\n");
+    }
+    output::list(format, &verification, &verification.data, SETTINGS);
+    Ok(0)
+}
+
+/// Applies the changes one after another, and prints the outcome of each.
+pub async fn set(session: &Session, changes: Changes) -> CommandResult {
+    let Changes { retention, retire_after, verification, leader } = changes;
+    let period = retention.map(|period| Some(period).filter(|period| period != "none"));
+    if let Some(Some(period)) = &period {
+        let question = format!("Delete the finished jobs and unused uploads of every project after {period}");
+        confirm(session.global.yes, &question)?;
+    }
+    if period.is_some() || retire_after.is_some() {
+        let request = Request::patch("/v1/cluster/retention", &RetentionRequest { retire_after, period });
+        session.print(request, RETENTION).await?;
+    }
+    if !verification.is_empty() {
+        let request = Request::patch("/v1/verification", &BTreeMap::from_iter(verification));
+        let settings: Body<Settings> = session.client.json(request).await?;
+        output::list(session.global.output, &settings, &settings.data, SETTINGS);
+    }
+    if let Some(node) = leader {
+        let request = Request::post("/v1/cluster/leader/transfer", &TransferRequest { node });
+        session.print::<Leadership>(Request { wait: TRANSFER_WAIT, ..request }, &[field!("leader", leader)]).await?;
+    }
+    Ok(0)
+}
