@@ -7,12 +7,12 @@ const GLOBAL_OPTIONS: &str = "For global options such as -o json and --context, 
 
 /// The top-level commands, grouped by who needs them.
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Daily work", &["run", "jobs", "logs", "cancel", "watch", "explain", "submit"]),
+    ("Daily work", &["run", "jobs", "logs", "cancel", "watch", "explain", "submit", "job"]),
     ("Capacity and data", &["usage", "top", "dashboard", "blob", "software"]),
     ("Getting started", &["join", "dev", "demo", "doctor", "context", "completions"]),
     ("For administrators of a team", &["invite", "user", "key", "project"]),
     ("For operators of machines", &["hub", "agent", "pool", "cluster", "backup", "uninstall"]),
-    ("For providers and auditors", &["payout", "request", "ledger", "audit"]),
+    ("For providers and auditors", &["provider", "payout", "ledger", "audit"]),
 ];
 
 /// Everyday command lines, each with its purpose.
