@@ -3,43 +3,48 @@
 | Block | What happens |
 |---|---|
 | `console` | Each command after `$ ` is run, and must succeed and print the lines below it |
+| `sh` | Each command is run, and must succeed |
 | `python` | It is run, in one interpreter per page. A `text` block right after it is what it must print |
 | any, with `title="NAME"` | It is saved as the file NAME |
 
 Output may be abridged: lines can be left out, and `…` stands for any text. `VOLATILE` lists what may differ.
+A hub or an agent is left running once it is ready, as if in another terminal.
 
-A comment such as `<!-- test: exit 3 -->` on the line before a block changes this:
+A comment such as `<!-- test: exit 3 -->` on the line before a block changes this. Semicolons separate directives.
 
 | Directive | Meaning |
 |---|---|
+| `given NAME…` | These functions of `manual/fixtures.sh` first create what the block takes for granted |
 | `exit N` | The last command exits with N |
 | `eventually` | The last command is repeated until it prints what it should |
-| `skip (REASON)` | The block is not run |
+| `skip (REASON)` | The block cannot run here, so its commands are only parsed |
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import random
 import re
 import select
-import shlex
 import signal
 import subprocess
 import sys
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 DEADLINE_S = 180
 POLL_S = 0.1
+FIXTURES = Path(__file__).parent / "manual/fixtures.sh"
 
 FENCE = re.compile(
     r"(?:^ *<!-- test: (?P<directive>[^\n]*) -->\n)?"
     r"^(?P<indent> *)```(?P<language>\w*)(?: title=\"(?P<file>[^\"]+)\")?\n(?P<text>.*?)^(?P=indent)```$",
     re.MULTILINE | re.DOTALL,
 )
-DIRECTIVE = re.compile(r"|exit \d+|eventually|skip \(.+\)")
+DIRECTIVE = re.compile(r"given( \w+)+|exit \d+|eventually|skip \(.+\)")
+SERVER = re.compile(r"(\w+=\S+ )*forge (dev|hub start|hub run|agent run)\b[^&]*")
 VOLATILE = {
     "<id>": r"\b([ajkptv]\d+|s[0-9a-f]{10})\b",
     "<amount>": r"\b[\d.]+ (µs|ms|s|B|[kMG]B|[KMG]iB|credits)\b",
@@ -76,12 +81,24 @@ class Block:
     language: str
     text: str
     file: str | None = None
-    directive: str = ""
+    directives: dict[str, str] = field(default_factory=dict)
     output: str = ""
 
     @property
+    def is_example(self) -> bool:
+        return self.language in ("console", "sh", "python") and not self.file
+
+    @property
     def runs(self) -> bool:
-        return self.language in ("console", "python") and not self.file and not self.directive.startswith("skip")
+        return self.is_example and "skip" not in self.directives
+
+    def steps(self) -> list[tuple[str, str]]:
+        """Returns the scripts to run, each with what it must print."""
+        if self.language == "python":
+            return [(self.text, self.output)]
+        if self.language == "sh":
+            return [(command, "") for command in re.findall(r"(?:.*\\\n)*.+", self.text)]
+        return commands(self.text)
 
 
 def blocks(markdown: str) -> list[Block]:
@@ -91,12 +108,15 @@ def blocks(markdown: str) -> list[Block]:
     for fence in FENCE.finditer(markdown):
         line = markdown.count("\n", 0, fence.start("language")) + 1
         text = re.sub(f"(?m)^{fence['indent']}", "", fence["text"])
-        directive = fence["directive"] or ""
-        assert DIRECTIVE.fullmatch(directive), f"line {line}: unknown directive `{directive}`"
+        directives = {}
+        for directive in fence["directive"].split("; ") if fence["directive"] else ():
+            assert DIRECTIVE.fullmatch(directive), f"line {line}: unknown directive `{directive}`"
+            keyword, _, argument = directive.partition(" ")
+            directives[keyword] = argument
         if fence["language"] == "text" and found and not markdown[end : fence.start()].strip():
             found[-1].output = text
         else:
-            found.append(Block(line, fence["language"], text, fence["file"], directive))
+            found.append(Block(line, fence["language"], text, fence["file"], directives))
         end = fence.end()
     return found
 
@@ -128,11 +148,16 @@ class Reader:
     """A shell and a Python interpreter in a folder of their own. Closing it kills whatever they started."""
 
     def __init__(self, folder: Path, environment: dict[str, str]) -> None:
-        self.folder, self.scripts = folder / "reader", folder / "scripts"
-        self.folder.mkdir()
-        self.scripts.mkdir()
-        self.environment = environment
+        self.folder = folder / "reader"
+        self.scripts = folder / "scripts"
+        self.state = folder / "state"
+        for path in (self.folder, self.scripts, self.state):
+            path.mkdir()
+        # Pages with fixed ports get loopback addresses that no other reader has.
+        self.network = f"127.{random.randrange(1, 255)}.{random.randrange(255)}"
+        self.environment = environment | {"NETWORK": self.network, "STATE": str(self.state)}
         self.interpreters: dict[str, subprocess.Popen[str]] = {}
+        self.check("sh", f"source '{FIXTURES}'", "")
 
     def close(self) -> None:
         for process in self.interpreters.values():
@@ -142,24 +167,29 @@ class Reader:
 
     def follow(self, block: Block) -> None:
         """Does what a block says, and raises `AssertionError` if the outcome differs."""
+        for fixture in block.directives.get("given", "").split():
+            self.check("sh", f"given {fixture}", "")
         if block.file:
-            folder = Path(self.run("console", "pwd")[1].strip())
+            folder = Path(self.run("sh", "pwd")[1].strip())
             (folder / block.file).write_text(block.text)
         elif block.runs:
-            *steps, last = commands(block.text) if block.language == "console" else [(block.text, block.output)]
+            language = "python" if block.language == "python" else "sh"
+            *steps, last = [(self.adapt(script), shown) for script, shown in block.steps()]
             for script, shown in steps:
-                self.check(block.language, script, shown)
-            self.check(block.language, *last, block.directive)
+                self.check(language, script, shown)
+            self.check(language, *last, int(block.directives.get("exit", 0)), "eventually" in block.directives)
 
-    def check(self, language: str, script: str, shown: str, directive: str = "") -> None:
-        if script.split()[:2] == ["forge", "dev"]:
-            # The reader leaves this running in another terminal. Its banner appears when it is ready.
-            log = shlex.quote(str(self.scripts / "dev.log"))
-            self.run(language, f"{script} --listen 127.0.0.1:0 --sandbox auto > {log} 2>&1 &")
-            script = f"cat {log}"
-            self.check(language, script, "Next: …", "eventually")
-        expected = int(directive.removeprefix("exit ")) if directive.startswith("exit") else 0
-        deadline = time.monotonic() + (DEADLINE_S if directive == "eventually" else 0)
+    def adapt(self, script: str) -> str:
+        """Returns a script with real IDs, hosts and paths in place of the page's, which does not block on a server."""
+        stand_ins = dict(line.split("\t") for line in (self.state / "stand-ins").read_text().splitlines())
+        texts = "|".join(map(re.escape, sorted(stand_ins, key=len, reverse=True)))
+        adapted = re.sub(rf"(?<!\w)({texts})(?!\w)", lambda found: stand_ins[found[0]], script)
+        adapted = re.sub(r"127\.0\.0(?=\.1\d\b)", self.network, adapted)
+        return f"serve {adapted}" if SERVER.fullmatch(script) else adapted
+
+    def check(self, language: str, script: str, shown: str, expected: int = 0, repeats: bool = False) -> None:
+        """Runs a script, which has to print `shown` and exit with `expected`."""
+        deadline = time.monotonic() + (DEADLINE_S if repeats else 0)
         while True:
             code, printed = self.run(language, script)
             missing = missing_line(shown, printed)
@@ -173,7 +203,7 @@ class Reader:
         """Returns the exit code and the output of a script."""
         if language not in self.interpreters:
             self.interpreters[language] = subprocess.Popen(
-                ["bash", "-c", SHELL] if language == "console" else [sys.executable, "-u", "-c", PYTHON],
+                ["bash", "-c", SHELL] if language == "sh" else [sys.executable, "-u", "-c", PYTHON],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
@@ -189,5 +219,5 @@ class Reader:
         answered = select.select([process.stdout], [], [], DEADLINE_S)[0]
         code = process.stdout.readline() if answered else ""
         printed = path.with_suffix(".out").read_text()
-        assert code, f"{script}\ndid not finish:\n{printed}"
+        assert code, f"{script}\ndid not finish, or ended its interpreter:\n{printed}"
         return int(code), printed

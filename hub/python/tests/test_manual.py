@@ -1,11 +1,13 @@
-"""Follows the README and the manual page by page, and executes the example notebook. `pages` explains the markup."""
+"""Follows the README and the manual page by page, and runs the examples. `pages` explains the markup.
+
+FORGE_FULL=1 adds the pages that are slow or download packages, and the example scripts.
+"""
 
 from __future__ import annotations
 
-import itertools
+import ast
 import os
 import re
-import shlex
 import shutil
 import subprocess
 import sys
@@ -13,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from mentions import mentions, problem
 from pages import DEADLINE_S, Reader, blocks, missing_line
 
 from forge_hub.transport import _program
@@ -21,6 +24,23 @@ ROOT = Path(__file__).resolve().parents[3]
 MANUAL = ROOT / "hub/docs"
 PAGES = [ROOT / "README.md", ROOT / "hub/python/README.md", *sorted(MANUAL.rglob("*.md"))]
 LINK = re.compile(r"\]\((?!\w+://)([^)#]*)#?([^)]*)\)")
+IS_FULL = os.environ.get("FORGE_FULL") == "1"
+SLOW = {"guides/data.md", "guides/snakemake.md", "guides/software.md", "reference/rest.md"}
+# The programs that a page needs, other than those of any machine that can build `forge`.
+PROGRAMS = {
+    "data.md": ["curl", "weed"],
+    "files.md": ["make"],
+    "jobs.md": ["curl"],
+    "reproducing.md": ["gdb"],
+    "snakemake.md": ["snakemake"],
+    "software.md": ["micromamba"],
+    "sweeps.md": ["ffmpeg"],
+}
+
+
+def is_followed(page: Path) -> bool:
+    is_slow = any(page.match(slow) for slow in SLOW)
+    return (IS_FULL or not is_slow) and any(block.runs for block in blocks(page.read_text()))
 
 
 def name(page: Path) -> str:
@@ -33,11 +53,16 @@ def environment(tmp_path: Path) -> dict[str, str]:
     programs = tmp_path / "bin"
     programs.mkdir()
     (programs / "forge").symlink_to(_program.find())
+    tools = os.path.join(os.path.dirname(_program.find()), "../tools")
     return _program.environment(str(tmp_path / "config")) | {
         "FORGE": _program.find(),
+        "FORGE_SANDBOX": "auto",
         "MPLBACKEND": "agg",
-        "PATH": os.pathsep.join([str(programs), os.path.dirname(sys.executable), *os.get_exec_path()]),
+        "PATH": os.pathsep.join([str(programs), os.path.dirname(sys.executable), *os.get_exec_path(), tools]),
         "PYTHONPATH": str(ROOT / "hub/python"),
+        "XDG_CACHE_HOME": str(tmp_path / "user-cache"),
+        "XDG_DATA_HOME": str(tmp_path / "user-data"),
+        "XDG_STATE_HOME": str(tmp_path / "user-state"),
     }
 
 
@@ -48,23 +73,30 @@ def reader(tmp_path: Path, environment: dict[str, str]) -> Iterator[Reader]:
     reader.close()
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if any(b.runs for b in blocks(page.read_text()))], ids=name)
+@pytest.mark.parametrize("page", list(filter(is_followed, PAGES)), ids=name)
 def test_page_works_as_written(page: Path, reader: Reader) -> None:
-    # Pages with fixed ports get loopback addresses that no other test run has.
-    network = f"127.{1 + os.getpid() // 256 % 250}.{os.getpid() % 256}"
-    steps = blocks(re.sub(r"127\.0\.0(?=\.1\d\b)", network, page.read_text()))
+    for program in PROGRAMS.get(page.name, ()):
+        if not shutil.which(program, path=reader.environment["PATH"]):
+            pytest.skip(f"this machine lacks {program}")
+    steps = blocks(page.read_text())
     scripts = "\n".join(block.text for block in steps if block.runs)
     for module in ("matplotlib", "numpy", "pandas", "sklearn", "xarray"):
         if f"import {module}" in scripts or f"from {module}" in scripts:
             pytest.importorskip(module)
     shutil.copytree(ROOT / "hub/examples", reader.folder / "hub/examples")
-    if re.search(r"\$ forge |Client\(\)", scripts) and not re.search(r"\$ forge (dev|hub init)", scripts):
-        reader.check("console", "forge dev", "")
     for block in steps:
         try:
             reader.follow(block)
         except AssertionError as error:
             raise pytest.fail.Exception(f"{name(page)}:{block.line}: {error}", pytrace=False) from None
+
+
+if IS_FULL:
+
+    @pytest.mark.parametrize("script", sorted(ROOT.glob("hub/examples/*.sh")), ids=name)
+    def test_example_script_runs(script: Path, reader: Reader) -> None:
+        reader.check("sh", "given dev_hub", "")
+        reader.check("sh", f"'{script}'", "")
 
 
 def test_example_notebook_runs(tmp_path: Path, environment: dict[str, str]) -> None:
@@ -81,20 +113,45 @@ def test_example_notebook_runs(tmp_path: Path, environment: dict[str, str]) -> N
     assert {"image/png", "text/html"} <= shown
 
 
-def test_commands_with_placeholders_parse(environment: dict[str, str]) -> None:
-    """`sh` blocks cannot be run, but `--help` at the end of a command makes `forge` parse what comes before it."""
-    rejected = []
+def test_blocks_that_do_not_run_are_well_formed() -> None:
     for page in PAGES:
-        scripts = "".join(block.text for block in blocks(page.read_text()) if block.language == "sh")
-        for command in re.findall(r"(?m)^(?:exec )?forge ([^$\n]*)$", scripts.replace("\\\n", "")):
-            words = shlex.split(re.sub(r"blake3:\w*…", "blake3:" + "0" * 64, command), comments=True)
-            arguments = itertools.takewhile(lambda word: word not in ("--", ">", "&", "&&", "|"), words)
-            process = subprocess.run(
-                [environment["FORGE"], *arguments, "--help"], env=environment, capture_output=True, text=True
-            )
-            if process.returncode != 0:
-                rejected.append(f"{name(page)}: forge {command}\n{process.stderr}")
-    assert not rejected, "\n".join(rejected)
+        for block in blocks(page.read_text()):
+            place = f"{name(page)}:{block.line}"
+            if not block.is_example and not block.file:
+                is_code = block.language in ("bash", "py", "shell") or re.match(r"(\$|forge|curl) ", block.text)
+                assert not is_code, f"{place}: only `sh`, `console` and `python` blocks are tested"
+            elif block.language == "python":
+                ast.parse(block.text, place)
+            elif "skip" in block.directives:
+                script = "\n".join(command for command, _ in block.steps())
+                assert subprocess.run(["bash", "-n", "-c", script]).returncode == 0, place
+
+
+def test_commands_in_documents_and_messages_exist() -> None:
+    """Covers prose, blocks that cannot run here, help texts, hints, the dashboard and the Python package."""
+    suffixes = (".md", ".rs", ".py", ".html", ".yml", ".sh")
+    files = [
+        ROOT / "README.md",
+        *(file for folder in ("hub", "log", "projections") for file in (ROOT / folder).rglob("*")),
+    ]
+    found = set()
+    for file in files:
+        # The changelog and tests name commands that are gone or wrong on purpose.
+        if file.suffix in suffixes and not re.search(r"changelog|\btests\b|/\.", name(file)):
+            text = re.split(r"(?m)^mod tests \{", file.read_text())[0]
+            found |= {(name(file), arguments) for arguments in mentions(text)}
+    assert len(found) > 500
+    wrong = [f"{file}: forge {words}: {reason}" for file, words in sorted(found) if (reason := problem(words))]
+    assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["Run `forge nonsense`.", 'format!("forge job nonsense {id}")', "$ forge run --each n=1 \\\n  --nonsense -- true"],
+)
+def test_wrong_mention_is_found(text: str) -> None:
+    (arguments,) = mentions(text)
+    assert "nonsense" in problem(arguments)
 
 
 def test_links_lead_to_headings() -> None:
@@ -121,6 +178,8 @@ def test_index_lists_every_page() -> None:
         "```console\n$ false\n$ true\n```",
         "```console\n$ echo 7.13\n7.14\n```",
         "<!-- test: exit 3 -->\n```console\n$ true\n```",
+        "```sh\nfalse\ntrue\n```",
+        "```sh\nforge agent run --token nonsense\n```",
         "```python\n1 / 0\n```",
         "```python\nprint(1)\n```\n\n```text\n2\n```",
     ],
