@@ -267,12 +267,7 @@ impl Cluster {
             (slot.storage.clone(), slot.storage.power_on(), slot.identity.clone(), slot.start_count, clock)
         };
         shared.trace.note(Kind::Fault, node, start_number, b"start");
-        let committed = {
-            let mut nodes = lock(&shared.nodes);
-            let slot = nodes.get_mut(&node).expect("the node exists");
-            slot.retired = slot.retired.after_crash().expect("a database in memory is readable");
-            Arc::new(CommittedWorld::new(slot.retired.clone()))
-        };
+        let committed = self.recover_projection(node);
         let alive = Arc::new(AtomicBool::new(true));
         let up = Arc::new(AtomicBool::new(false));
         let machine = Arc::new(ObservedMachine {
@@ -283,19 +278,7 @@ impl Cluster {
             up: up.clone(),
             trace: shared.trace.clone(),
         });
-        let latency = storage.clone();
-        let synced = shared.trace.clone();
-        let options = Options {
-            node: NodeId(node),
-            public_key: None,
-            disk: Disk::Backend(Arc::new(VirtualDisk(powered.clone()))),
-            files: Arc::new(VirtualFiles(powered)),
-            executor: Executor::Inline { commit_latency: Arc::new(move || latency.sync_latency()) },
-            on_fsync: Some(Arc::new(move |_, entries| synced.note(Kind::Synced, node, entries as u64, &[]))),
-            reserve_bytes: 0,
-            segment_events: shared.segment_events,
-            purge_keep_entries: PURGE_KEEP_ENTRIES,
-        };
+        let options = self.log_options(node, storage.clone(), VirtualDisk(powered.clone()), VirtualFiles(powered));
         let transport = Arc::new(NodeTransport { network: shared.network.clone(), node, start_number });
         let (links, inbox) = mpsc::channel(INBOX_LINKS_MAX);
         let (agents, waiting) = mpsc::channel(CONNECTIONS_WAITING_MAX);
@@ -319,14 +302,7 @@ impl Cluster {
         shared.oracle.observe(&Observation::Recovered { node, term: log.role().borrow().term });
         shared.network.enter(node, start_number, links, agents);
         let stop = CancellationToken::new();
-        let folder = lock(&shared.nodes).get_mut(&node).expect("the node exists").blob_folder.relocate();
-        let dir = BlobDir::open(folder).expect("the temporary directory is writable").unsynced();
-        let resources = NodeResources {
-            blobs: Some(dir),
-            rest: Some(RestAccess { ca_pem: Arc::new(|| None) }),
-            sequencer_adapters: Some(self.0.adapters),
-            ..NodeResources::default()
-        };
+        let resources = self.resources(node);
         let metrics = Arc::new(Metrics::default());
         let core = core::start(CoreParts {
             node: NodeId(node),
@@ -350,6 +326,42 @@ impl Cluster {
         let mut nodes = lock(&shared.nodes);
         nodes.get_mut(&node).expect("the node exists").running = Some(running);
         true
+    }
+
+    /// Returns the state that a node starts from: only the retired jobs that survived its crash.
+    fn recover_projection(&self, node: u64) -> Arc<CommittedWorld> {
+        let mut nodes = lock(&self.0.nodes);
+        let slot = nodes.get_mut(&node).expect("the node exists");
+        slot.retired = slot.retired.after_crash().expect("a database in memory is readable");
+        Arc::new(CommittedWorld::new(slot.retired.clone()))
+    }
+
+    /// Configures a node's log to run on simulated storage.
+    fn log_options(&self, node: u64, storage: Storage, disk: VirtualDisk, files: VirtualFiles) -> Options {
+        let synced = self.0.trace.clone();
+        Options {
+            node: NodeId(node),
+            public_key: None,
+            disk: Disk::Backend(Arc::new(disk)),
+            files: Arc::new(files),
+            executor: Executor::Inline { commit_latency: Arc::new(move || storage.sync_latency()) },
+            on_fsync: Some(Arc::new(move |_, entries| synced.note(Kind::Synced, node, entries as u64, &[]))),
+            reserve_bytes: 0,
+            segment_events: self.0.segment_events,
+            purge_keep_entries: PURGE_KEEP_ENTRIES,
+        }
+    }
+
+    /// Opens a node's blob directory, and returns it with the other resources that the node starts with.
+    fn resources(&self, node: u64) -> NodeResources {
+        let folder = lock(&self.0.nodes).get_mut(&node).expect("the node exists").blob_folder.relocate();
+        let dir = BlobDir::open(folder).expect("the temporary directory is writable").unsynced();
+        NodeResources {
+            blobs: Some(dir),
+            rest: Some(RestAccess { ca_pem: Arc::new(|| None) }),
+            sequencer_adapters: Some(self.0.adapters),
+            ..NodeResources::default()
+        }
     }
 
     /// Accepts agent connections until the node crashes.

@@ -105,31 +105,14 @@ async fn run_scenario(
         network.set_geography(crate::network::Geography::wide_area(plan.seed));
         trace.count_workload("wide-area network");
     }
-    let mut clients = JoinSet::new();
-    for number in 1..=plan.clients {
-        clients.spawn(Client::new(number, plan, (cluster, network, oracle, trace)).run());
-    }
-    if plan.long_shards.is_none() {
-        clients.spawn(Client::new(plan.clients + 1, plan, (cluster, network, oracle, trace)).run_tasks());
-        clients.spawn(Client::new(plan.clients + 2, plan, (cluster, network, oracle, trace)).run_mixed_sizes());
-        clients.spawn(Client::new(plan.clients + 3, plan, (cluster, network, oracle, trace)).run_team());
-    }
+    let mut clients = spawn_clients(plan, (cluster, network, oracle, trace));
     let injector = FaultInjector {
         cluster: cluster.clone(),
         network: network.clone(),
         oracle: oracle.clone(),
         trace: trace.clone(),
     };
-    let watcher = injector.clone();
-    tasks.spawn(async move {
-        for poll in 1u64.. {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            watcher.check_archives();
-            if poll.is_multiple_of(POLLS_PER_LISTING) {
-                watcher.check_blob_files(false);
-            }
-        }
-    });
+    tasks.spawn(watch_storage(injector.clone()));
     injector.run(plan).await;
     injector.heal().await;
     release.send_replace(true);
@@ -154,6 +137,31 @@ async fn run_scenario(
     }
     let agreed = tokio::time::timeout(CONVERGENCE_TIMEOUT, all_agree(cluster, oracle));
     agreed.await.map_err(|_| "nodes did not converge".to_owned())
+}
+
+/// Starts the clients that submit the workload.
+fn spawn_clients(plan: &Plan, surroundings: (&Cluster, &Network, &Oracle, &Trace)) -> JoinSet<()> {
+    let mut clients = JoinSet::new();
+    for number in 1..=plan.clients {
+        clients.spawn(Client::new(number, plan, surroundings).run());
+    }
+    if plan.long_shards.is_none() {
+        clients.spawn(Client::new(plan.clients + 1, plan, surroundings).run_tasks());
+        clients.spawn(Client::new(plan.clients + 2, plan, surroundings).run_mixed_sizes());
+        clients.spawn(Client::new(plan.clients + 3, plan, surroundings).run_team());
+    }
+    clients
+}
+
+/// Checks the nodes' archives and blob files periodically, until the task is aborted.
+async fn watch_storage(injector: FaultInjector) {
+    for poll in 1u64.. {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        injector.check_archives();
+        if poll.is_multiple_of(POLLS_PER_LISTING) {
+            injector.check_blob_files(false);
+        }
+    }
 }
 
 async fn until_no_job(oracle: &Oracle, is_pending: impl Fn(&Job) -> bool) {
