@@ -102,24 +102,8 @@ impl FromRequestParts<Arc<Site>> for Session {
         let id = key::parse(secret).map_err(|error| Problem::new(Code::Unauthenticated, error))?.id;
         let mut api = Api::new(node.clone(), secret, &parts.extensions)?;
         let key: Key = api.get(format!("/v1/keys/{id}")).await?;
-        let mut projects = api.get::<Page<Project>>("/v1/projects?limit=500").await?.data;
-        // An operator can open any project's job, and its pages then show that project.
-        let job = job_of_page(parts.uri.path()).filter(|_| projects.len() > 1);
-        let job: Option<Job> = match job {
-            Some(id) => api.get_if_allowed(format!("/v1/jobs/{id}")).await?,
-            None => None,
-        };
-        let of_group = project_of_group(&parts.uri);
-        let chosen = job.as_ref().map(|job| job.project.as_str()).or(of_group.as_deref());
-        let chosen = chosen.or(cookie(&parts.headers, &names.project)).or(key.project.as_deref());
-        let is_chosen = |project: &Project| Some(project.id.as_str()) == chosen;
-        // The selected project may be beyond the first page of the list.
-        if let Some(id) = chosen.and_then(|id| id.parse::<ProjectId>().ok())
-            && !projects.iter().any(is_chosen)
-        {
-            projects.extend(api.get_if_allowed::<Project>(format!("/v1/projects/{id}")).await?);
-        }
-        let project = projects.iter().find(|project| is_chosen(project)).or(projects.first()).cloned();
+        let remembered = cookie(&parts.headers, &names.project).or(key.project.as_deref());
+        let (project, projects) = select_project(&api, &parts.uri, remembered).await?;
         let no_project = || Problem::new(Code::NotFound, "this API key has no project; log in with a project key");
         let (collection, owner) = match (&project, &key.provider) {
             (Some(project), _) => ("projects", project.id.clone()),
@@ -171,6 +155,35 @@ impl FromRequestParts<Arc<Site>> for Session {
             path: parts.uri.path_and_query().map_or("/", |path| path.as_str()).into(),
         })
     }
+}
+
+/// Returns the project to show, and the projects that the key can see.
+///
+/// The project of the page's job or group takes precedence over the `remembered` one.
+async fn select_project(
+    api: &Api,
+    uri: &Uri,
+    remembered: Option<&str>,
+) -> Result<(Option<Project>, Vec<Project>), Problem> {
+    let mut projects = api.get::<Page<Project>>("/v1/projects?limit=500").await?.data;
+    // An operator can open any project's job, and its pages then show that project.
+    let job = job_of_page(uri.path()).filter(|_| projects.len() > 1);
+    let job: Option<Job> = match job {
+        Some(id) => api.get_if_allowed(format!("/v1/jobs/{id}")).await?,
+        None => None,
+    };
+    let of_group = project_of_group(uri);
+    let chosen = job.as_ref().map(|job| job.project.as_str()).or(of_group.as_deref());
+    let chosen = chosen.or(remembered);
+    let is_chosen = |project: &Project| Some(project.id.as_str()) == chosen;
+    // The selected project may be beyond the first page of the list.
+    if let Some(id) = chosen.and_then(|id| id.parse::<ProjectId>().ok())
+        && !projects.iter().any(is_chosen)
+    {
+        projects.extend(api.get_if_allowed::<Project>(format!("/v1/projects/{id}")).await?);
+    }
+    let project = projects.iter().find(|project| is_chosen(project)).or(projects.first()).cloned();
+    Ok((project, projects))
 }
 
 /// Returns the job that a page or form is about.

@@ -21,11 +21,11 @@ use forge_api::change::RETRY_OF;
 use forge_api::event::LogEntry;
 use forge_api::explain::Explanation;
 use forge_api::job::{Job, JobResult, JobState};
-use forge_api::page;
 use forge_api::readable::{self, about, binary_bytes, bytes, counted, credits, grouped, rounded_to, span};
 use forge_api::requests::ReasonRequest;
 use forge_api::resources::Resources;
 use forge_api::submit::JobRequest;
+use forge_api::{Problem, page};
 use forge_event::{Digest, JobLimit, Permission};
 use maud::{Markup, html};
 use serde_json::{Value, json};
@@ -50,14 +50,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         JobState::Succeeded | JobState::Cancelled => None,
         _ => session.api.get_if_allowed(format!("/v1/jobs/{id}/explain")).await?,
     };
-    let types = if job.tasks().is_some() || !session.shows_credits() {
-        EVENT_TYPES.into()
-    } else {
-        format!("{EVENT_TYPES},{ESCROW_EVENT_TYPES}")
-    };
-    let query = [("type", &*types), ("order", "desc"), ("limit", EVENTS_MAX)];
-    let events = session.api.get::<page::Page<LogEntry>>(with_query(&format!("/v1/jobs/{id}/events"), query));
-    let events = timeout(HISTORY_TIMEOUT, events).await.ok().transpose()?;
+    let events = recent_events(&session, &job).await?;
     let convergence = timeout(HISTORY_TIMEOUT, convergence::show(&session, &job)).await.unwrap_or(Ok(None))?;
     let timeline = timeout(HISTORY_TIMEOUT, timeline::section(&session, &job)).await.unwrap_or(Ok(None))?;
     let dependencies = dependencies::section(&session, &job).await?;
@@ -72,21 +65,8 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
     let scheduling = explanation.as_ref().filter(|_| !is_final).map(explanation::section).unwrap_or_default();
     // The reason why no task is running must not be hidden below their table.
     let is_stalled = job.tasks().is_some_and(|tasks| tasks.queued > 0 && tasks.running == 0);
-    let details = html! {
-        (status(job.state.name()))
-        span class="id" { (job.id) }
-        span { "Submitted " (session.clock.minutes(&job.created_at)) @if let Some(owner) = &job.owner { " by " (owner) } }
-        @if let Some(group) = group::link_from(&session, &job) { span { (group) } }
-    };
-    let actions = if session.may_change_job(&job) {
-        actions(&job, command.as_ref())
-    } else if is_final && session.may_change(Permission::SubmitJobs) {
-        clone_button(&job)
-    } else {
-        html! {}
-    };
     let main = html! {
-        (page_header(name_of(&job), Some(details), actions))
+        (heading(&session, &job, command.as_ref()))
         @if let Some(command) = &command {
             (command.line())
             (command.progress(&view, duration(&session, &job)))
@@ -106,15 +86,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
                 @if !is_stalled { (scheduling) }
                 @if is_final && job.progress.total > 0 { (dependencies) }
                 @if let Some(timeline) = timeline { (timeline) }
-                section #events {
-                    div class="row between" {
-                        h2 { "Recent events" } a href={ "/log?subject=" (job.id) } { "All events" }
-                    }
-                    @match &events {
-                        Some(events) => (events::table(&session, &events.data)),
-                        None => { p class="muted" { "Loading the events timed out." } }
-                    }
-                }
+                (events)
             }
             div {
                 (result.sidebar)
@@ -132,6 +104,48 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
     let verb = if is_final || session.past.is_some() { "job show" } else { "watch" };
     let command = format!("forge {verb} {id}");
     Ok(layout::page(&session, Page { title: name_of(&job), tab: "/jobs", command: &command, is_live: !is_final, main }))
+}
+
+/// Renders the job's name, state and owner, with the actions that the user may take.
+fn heading(session: &Session, job: &Job, command: Option<&Command<'_>>) -> Markup {
+    let details = html! {
+        (status(job.state.name()))
+        span class="id" { (job.id) }
+        span { "Submitted " (session.clock.minutes(&job.created_at)) @if let Some(owner) = &job.owner { " by " (owner) } }
+        @if let Some(group) = group::link_from(session, job) { span { (group) } }
+    };
+    let actions = if session.may_change_job(job) {
+        actions(job, command)
+    } else if job.state.is_final() && session.may_change(Permission::SubmitJobs) {
+        clone_button(job)
+    } else {
+        html! {}
+    };
+    page_header(name_of(job), Some(details), actions)
+}
+
+/// Loads and renders the job's latest events, or a note if loading them times out.
+async fn recent_events(session: &Session, job: &Job) -> Result<Markup, Problem> {
+    let id = &job.id;
+    let types = if job.tasks().is_some() || !session.shows_credits() {
+        EVENT_TYPES.into()
+    } else {
+        format!("{EVENT_TYPES},{ESCROW_EVENT_TYPES}")
+    };
+    let query = [("type", &*types), ("order", "desc"), ("limit", EVENTS_MAX)];
+    let events = session.api.get::<page::Page<LogEntry>>(with_query(&format!("/v1/jobs/{id}/events"), query));
+    let events = timeout(HISTORY_TIMEOUT, events).await.ok().transpose()?;
+    Ok(html! {
+        section #events {
+            div class="row between" {
+                h2 { "Recent events" } a href={ "/log?subject=" (job.id) } { "All events" }
+            }
+            @match &events {
+                Some(events) => (events::table(session, &events.data)),
+                None => { p class="muted" { "Loading the events timed out." } }
+            }
+        }
+    })
 }
 
 /// Returns the request that submitted the job. It is empty for a job from a list.

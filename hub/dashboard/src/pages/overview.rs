@@ -62,10 +62,7 @@ pub async fn show(session: Session) -> PageResult {
     let waiting = list(WAITING, "100").await?;
     let unfinished = state_filter(&[WAITING, RUNNING].concat());
     let unfinished: JobSummary = api.get(with_query("/v1/jobs/summary", [("state", &*unfinished)])).await?;
-    // Round to the minute, so that open pages share one cached response.
-    let day_ago = Timestamp((session.clock.now.0 / MINUTE_MS * MINUTE_MS).saturating_sub(DAY_MS)).to_string();
-    let last_day = with_query("/v1/jobs/summary", [("created_after", &*day_ago)]);
-    let last_day: JobSummary = api.get_cached(&last_day, &session.key.id).await?;
+    let last_day = load_last_day(&session).await?;
     let cluster: Option<Cluster> =
         if session.may(Permission::ObserveCluster) { api.get_if_allowed("/v1/cluster").await? } else { None };
     let is_cluster_wide = cluster.is_some();
@@ -105,17 +102,7 @@ pub async fn show(session: Session) -> PageResult {
     finished.truncate(ROWS_MAX);
     let main = html! {
         (page_header("Overview", Some(details), jobs::new_job_button(&session)))
-        @if !issues.is_empty() {
-            ul #issues class="alerts" aria-label="Issues" {
-                @for issue in &issues {
-                    li {
-                        strong class={ "status " (issue.severity) } { (issue.title) }
-                        p { (inline_code(&issue.detail)) }
-                        (link(&issue.url, "Details"))
-                    }
-                }
-            }
-        }
+        (issue_list(&issues))
         (usage::capacity(&usage))
         (usage::waiting(&session, &usage, USAGE_ROWS_MAX))
         div class="two-columns" {
@@ -125,18 +112,7 @@ pub async fn show(session: Session) -> PageResult {
         @if active.is_empty() && finished.is_empty() {
             (jobs::table(&session, &[]))
         } @else {
-            section #active {
-                div class="row between" { h2 { "Active jobs" } a href="/jobs" { "All jobs" } }
-                @if active.is_empty() {
-                    p class="muted" { "Nothing is running or waiting." }
-                } @else {
-                    (job_table(&session, &active, ["Progress", "Elapsed", "Submitted"]))
-                }
-                @if unlisted > 0 {
-                    @let url = with_query("/jobs", [("state", &*state_filter(&[WAITING, RUNNING].concat()))]);
-                    p class="intro" { (link(&url, counted(unlisted, "more job"))) }
-                }
-            }
+            (active_section(&session, &active, unlisted))
         }
         @if !finished.is_empty() {
             section #results {
@@ -152,6 +128,48 @@ pub async fn show(session: Session) -> PageResult {
         }
     };
     Ok(layout::page(&session, Page { title: "Overview", tab: "/", command: "forge top", is_live: true, main }))
+}
+
+/// Loads the summary of the jobs that were submitted in the last 24 hours.
+async fn load_last_day(session: &Session) -> Result<JobSummary, Problem> {
+    // Round to the minute, so that open pages share one cached response.
+    let day_ago = Timestamp((session.clock.now.0 / MINUTE_MS * MINUTE_MS).saturating_sub(DAY_MS)).to_string();
+    let path = with_query("/v1/jobs/summary", [("created_after", &*day_ago)]);
+    session.api.get_cached(&path, &session.key.id).await
+}
+
+fn issue_list(issues: &[Issue]) -> Markup {
+    html! {
+        @if !issues.is_empty() {
+            ul #issues class="alerts" aria-label="Issues" {
+                @for issue in issues {
+                    li {
+                        strong class={ "status " (issue.severity) } { (issue.title) }
+                        p { (inline_code(&issue.detail)) }
+                        (link(&issue.url, "Details"))
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Renders the active jobs, with a link to the `unlisted` ones that did not fit.
+fn active_section(session: &Session, active: &[JobRow<'_>], unlisted: u64) -> Markup {
+    html! {
+        section #active {
+            div class="row between" { h2 { "Active jobs" } a href="/jobs" { "All jobs" } }
+            @if active.is_empty() {
+                p class="muted" { "Nothing is running or waiting." }
+            } @else {
+                (job_table(session, active, ["Progress", "Elapsed", "Submitted"]))
+            }
+            @if unlisted > 0 {
+                @let url = with_query("/jobs", [("state", &*state_filter(&[WAITING, RUNNING].concat()))]);
+                p class="intro" { (link(&url, counted(unlisted, "more job"))) }
+            }
+        }
+    }
 }
 
 /// Renders active or finished jobs. The labels are those of the columns that differ between the two.

@@ -84,30 +84,7 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
     let history = session.api.get::<Shard>(format!("/v1/shards/{}.{}", job.id, task.task));
     let history =
         if task.has_history() { timeout(HISTORY_TIMEOUT, history).await.ok().and_then(Result::ok) } else { None };
-    let memory = |peak: u64| {
-        let limit = task.memory_limit_bytes.map(binary_bytes);
-        html! { (binary_bytes(peak)) @if let Some(limit) = limit { span class="muted" { " of " (limit) } } }
-    };
-    let attempts = format!("/jobs/{}/shards/{}", job.id, task.task);
-    let stats = task
-        .live
-        .as_ref()
-        .map_or_else(Properties::new, live_stats)
-        .add_if_some("Exit code", task.exit_code)
-        .add_if_some("Signal", task.signal)
-        .add_if_some("Duration", task.duration_ms.map(span))
-        .add_if_some("CPU time", task.cpu_ms.map(span))
-        .add_if_some("Peak memory", task.peak_memory_bytes.map(memory))
-        .add_if_some(
-            "Agent",
-            task.agent
-                .as_ref()
-                .map(|agent| html! { @if let Some(host) = &task.host { (host) " " } (id_link(session, agent)) }),
-        )
-        .add_if_some(
-            "Attempt",
-            task.attempt.map(|attempt| html! { a href=(attempts) title="All attempts" { (attempt) } }),
-        );
+    let stats = measurements(session, job, task);
     let url = |path: &str| with_query(&format!("/jobs/{}/tasks/{}/file", job.id, task.task), [("path", path)]);
     let outputs = || task.outputs.iter().map(|output| &output.entry);
     let is_image =
@@ -118,23 +95,7 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
     let checkpoint = checkpoint(session, job, task).await;
     html! {
         @if !stats.is_empty() { div #measurements { (stats.stats()) } }
-        @if let Some(cause) = task.cause {
-            section #cause class="failure" {
-                h2 { (cause_label(job, cause)) }
-                @if let Some(detail) = &task.detail { p { (sentence(detail)) } }
-                div class="muted" { (failure::steps(&task.suggestions)) }
-                p class="muted" {
-                    "To try it on your own machine, run " code { "forge job reproduce " (job.id) "." (task.task) } "."
-                }
-            }
-        }
-        @if let Some(files) = &task.discarded {
-            section #discarded {
-                h2 { "Discarded files" }
-                p { (sentence(&format!("the task wrote files that are not outputs: {}", files.list()))) }
-                p class="muted" { "To keep them, submit the job again with these files as outputs." }
-            }
-        }
+        (problems(job, task))
         div #task class=[has_sidebar.then_some("with-sidebar")] {
             div {
                 (stdout)
@@ -161,6 +122,56 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
                         (files::tree(outputs(), task.output_count.into(), url))
                     }
                 }
+            }
+        }
+    }
+}
+
+/// Returns how a task exited, what it used and where it ran.
+fn measurements(session: &Session, job: &Job, task: &Task) -> Properties {
+    let memory = |peak: u64| {
+        let limit = task.memory_limit_bytes.map(binary_bytes);
+        html! { (binary_bytes(peak)) @if let Some(limit) = limit { span class="muted" { " of " (limit) } } }
+    };
+    let attempts = format!("/jobs/{}/shards/{}", job.id, task.task);
+    task.live
+        .as_ref()
+        .map_or_else(Properties::new, live_stats)
+        .add_if_some("Exit code", task.exit_code)
+        .add_if_some("Signal", task.signal)
+        .add_if_some("Duration", task.duration_ms.map(span))
+        .add_if_some("CPU time", task.cpu_ms.map(span))
+        .add_if_some("Peak memory", task.peak_memory_bytes.map(memory))
+        .add_if_some(
+            "Agent",
+            task.agent
+                .as_ref()
+                .map(|agent| html! { @if let Some(host) = &task.host { (host) " " } (id_link(session, agent)) }),
+        )
+        .add_if_some(
+            "Attempt",
+            task.attempt.map(|attempt| html! { a href=(attempts) title="All attempts" { (attempt) } }),
+        )
+}
+
+/// Renders why a task failed and which of its files were discarded, where either applies.
+fn problems(job: &Job, task: &Task) -> Markup {
+    html! {
+        @if let Some(cause) = task.cause {
+            section #cause class="failure" {
+                h2 { (cause_label(job, cause)) }
+                @if let Some(detail) = &task.detail { p { (sentence(detail)) } }
+                div class="muted" { (failure::steps(&task.suggestions)) }
+                p class="muted" {
+                    "To try it on your own machine, run " code { "forge job reproduce " (job.id) "." (task.task) } "."
+                }
+            }
+        }
+        @if let Some(files) = &task.discarded {
+            section #discarded {
+                h2 { "Discarded files" }
+                p { (sentence(&format!("the task wrote files that are not outputs: {}", files.list()))) }
+                p class="muted" { "To keep them, submit the job again with these files as outputs." }
             }
         }
     }
