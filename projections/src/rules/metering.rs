@@ -18,7 +18,7 @@ use forge_event::{
     Phase, Purpose, Rate, Resources, RevokeReason,
 };
 
-/// Returns how long a live attempt can have run at most, and no more than `claimed`.
+/// Returns the run time that an agent has `claimed` for a live attempt, capped at the longest that it can have run.
 fn credible_time(world: &World, agent: AgentId, lease: LeaseId, claimed: DurationMs) -> DurationMs {
     let job = &world.jobs[lease.job];
     let grant = world.scheduler.leases().find(agent, lease).expect("the lease is live");
@@ -29,7 +29,8 @@ fn credible_time(world: &World, agent: AgentId, lease: LeaseId, claimed: Duratio
     claimed.min(held).min(DurationMs(limit.0 * batch_size + metering.grace_period.0))
 }
 
-/// Notes that leases which are about to end have to be paid for in this batch, and returns their credible times.
+/// Notes that leases which are about to end have to be paid for in this batch, and returns their run times, capped at
+/// what is possible.
 fn bill(
     world: &mut World,
     end: LeaseEnd<'_>,
@@ -65,7 +66,7 @@ fn bill(
     let cpu_ns = u128::from(cpu_ms) * 1_000_000;
     world.ledger.add_cpu_time(job.project(), world.tenants.user_of(job.by.key), cpu_ns, world.at);
 
-    // The fair share was charged for typical tasks when these were assigned.
+    // At assignment, the job's fair share was charged for tasks of typical length. Charge it for any excess now.
     let demand = job.demand(shards.0[0].first);
     let per_cpu = total / u128::from(demand.resources().cpus);
     if let (None, excess @ 1..) =
@@ -77,7 +78,8 @@ fn bill(
     times
 }
 
-/// Bills results by the time that their agent reports, and learns from it. Call it while their leases are live.
+/// Bills results by the time that their agent reports, and updates the job's run time estimate. Call this while their
+/// leases are live.
 pub(super) fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec<TaskOutcome>]) {
     let claims =
         outcomes.iter().map(|parts| DurationMs(parts.iter().fold(0, |sum, part| part.duration.0.saturating_add(sum))));
@@ -101,13 +103,13 @@ pub(super) fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec
     }
 }
 
-/// Bills attempts that are being stopped on their client's account, by the hub's clock. Call it while their leases are
-/// live.
+/// Bills attempts whose client is responsible for stopping them, using the run time that the hub has measured. Call
+/// this while their leases are live.
 pub(super) fn bill_stopped(world: &mut World, end: LeaseEnd<'_>) {
     if !world.jobs[end.job].has_tasks() {
         return;
     }
-    // An agent that has gone may not have run anything since.
+    // A disconnected agent is paid only up to its disconnection, since it may have run nothing after that.
     let until = world.agents[end.agent].lost.map_or(world.cluster.deadline(world.at), |lost| lost.since);
     let ran = |lease| world.scheduler.attempts().observed(lease).map_or(UNOBSERVED_TIME_MAX, |seen| seen.ran_by(until));
     let claims = Vec::from_iter(end.leases().map(ran));
@@ -157,7 +159,8 @@ pub(super) fn top_up_due(d: &mut Decider<'_>) {
     }
 }
 
-/// Stops prefetching a job's tasks, and counts those that are in the way, because an agent has handed some back.
+/// Handles an agent's return of unstarted tasks: stops prefetching the job's tasks, and reserves resources for the
+/// prefetched tasks that the agent still holds.
 pub(super) fn handed_back(world: &mut World, id: JobId, agent: AgentId) {
     if world.jobs.unfinished(id).is_some() {
         world.jobs.time_tasks(id, |known| known.assume_long());
@@ -195,7 +198,7 @@ pub(super) fn affordable_count(world: &World, id: JobId) -> u64 {
 /// Reserves credits for `count` shards that are about to start, if they are tasks. They must be affordable.
 pub(super) fn reserve_for(d: &mut Decider<'_>, job: JobId, count: u64) {
     let Some(escrow) = Escrow::of(d.world, job) else { return };
-    // Without one more, the job would be starved until the next batch.
+    // If more tasks are queued, fund one extra, or the job would count as out of credits until the next batch.
     let amount = escrow.top_up(count + u64::from(d.world.jobs[job].queued_count() > count));
     hold(d, job, amount);
 }
@@ -215,7 +218,8 @@ pub(super) fn settle(d: &mut Decider<'_>) {
             }
             continue;
         }
-        // A task that ends frees credits, and so may one of another job.
+        // The job need not fail yet if credits may be freed when a running task ends, in this job or another of the
+        // project.
         let has_neighbours = d.world.jobs.load(project).running_count > job.running_count();
         let may_wait = job.submitted.allow_wait || job.in_flight_count > 0;
         match escrow.top_up_for_one() {

@@ -226,7 +226,8 @@ impl World {
         self.batch.current_job = Some(job);
     }
 
-    /// Returns the job that the rules worked on last in this batch. Nothing else may be read after they have panicked.
+    /// Returns the job that the rules worked on last in this batch. After a panic in the rules, this is the only part
+    /// of the state that may be read.
     pub fn current_job(&self) -> Option<JobId> {
         self.batch.current_job
     }

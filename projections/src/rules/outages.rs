@@ -1,4 +1,4 @@
-//! The hub's trouble is never the job's: while it lasts, work waits and no limit is used up.
+//! Outages of the hub never count against a job: while one lasts, work waits and no limit is used up.
 //!
 //! | Trouble | Recorded by | Consequence |
 //! |---|---|---|
@@ -62,7 +62,8 @@ pub(super) fn storage_changed(world: &mut World, e: &StorageChanged) {
     }
 }
 
-/// Returns whether the hub's trouble may be why a grant looks slow or unstarted. Such work is not moved or duplicated.
+/// Returns whether an outage of the hub may be why a grant looks slow or unstarted. Such work is not moved or
+/// duplicated.
 pub(super) fn may_have_held_up(d: &Decider<'_>, grant: &Grant) -> bool {
     let world = &*d.world;
     if world.cluster.storage_outage().is_some() || world.agents.losses().paused_by().is_some() {

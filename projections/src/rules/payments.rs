@@ -80,7 +80,7 @@ fn unspend(world: &mut World, id: JobId, amount: Credits) {
 pub(super) fn bill(world: &mut World, e: &ResultAccepted) {
     let job = e.job;
     let cause = world.batch.index;
-    // A spot check must not show in what the job's project can see.
+    // Spot checks are left out of the project's CPU usage, which would otherwise reveal them.
     if e.class != Class::Recomputed {
         let record = &world.jobs[job];
         let cpu_ns = world.ledger.estimated_cpu_ns(job, record, &e.shards);
@@ -110,7 +110,8 @@ pub(super) fn bill(world: &mut World, e: &ResultAccepted) {
     }
 }
 
-/// Returns whether a job's price includes these answers to spot checks. It includes none that a wrong result caused.
+/// Returns whether a job's price includes these answers to spot checks. Extra answers that a wrong result made
+/// necessary are never included.
 fn is_in_price(world: &World, id: JobId, shards: &Runs) -> bool {
     let job = &world.jobs[id];
     let recall = world.verification.recalls().of_job(id);
@@ -221,8 +222,8 @@ pub(super) fn pay(d: &mut Decider<'_>, only: Option<JobId>) {
     }
 }
 
-/// Has the `partners` of `count` recomputed results make up half of what the verification budget cannot pay for them,
-/// as far as their earnings from the project are still held.
+/// Covers half of what the verification budget cannot pay for `count` recomputed results from the holdback of the
+/// `partners`, the agents first paid for that work, as far as their earnings from the project are still held.
 fn share_shortfall(d: &mut Decider<'_>, job: JobId, rate: Rate, count: u64, mut partners: Vec<AgentId>) {
     let project = d.world.jobs[job].project();
     let shortfall = d.world.ledger.shortfall(&d.world.jobs[job], rate, count);
@@ -257,7 +258,7 @@ pub(super) fn release_escrow(d: &mut Decider<'_>, job: JobId) {
     let Some(hold) = d.world.jobs[job].hold else { return };
     // Results accepted in this batch are paid from the escrow first.
     pay(d, Some(job));
-    // So is the time of running tasks, after whose revocation this is called again.
+    // Running tasks are also paid from the escrow, so keep it. This function is called again once they are revoked.
     if d.world.jobs[job].has_tasks() && d.world.jobs[job].in_flight_count > 0 {
         return;
     }
@@ -271,7 +272,8 @@ pub(super) fn forfeit_holdback(d: &mut Decider<'_>) {
         for (project, amount) in d.world.ledger.holdback().held(agent) {
             d.emit(CreditForfeited { agent, provider: d.world.agents[agent].provider, project, amount });
         }
-        // Only now, because applying `credit.forfeited` looks up its cause here.
+        // Remove the entry only after the decision, because applying `credit.forfeited` looks up its cause in this
+        // queue.
         d.world.batch.forfeits.pop_front();
     }
 }

@@ -37,7 +37,7 @@ pub(super) fn authorise(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
     }
 }
 
-/// Returns the permission that a fact needs, or `None` if it is the hub's own.
+/// Returns the permission that a fact needs, or `None` if the hub itself records the fact.
 fn permission_for(fact: &Fact) -> Option<Permission> {
     let is_from_hub = fact.origin.is_none();
     match &fact.event {
@@ -87,7 +87,7 @@ fn target_of(world: &World, event: &Event) -> Option<Target> {
     })
 }
 
-/// Says how an event would let a key create or end one that is more powerful than itself, if it would.
+/// Describes the privilege escalation if an event would let the key `by` create or revoke a more powerful key.
 fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<String> {
     let lacking = |scopes: &[Scope]| {
         let scope = scopes.iter().find(|scope| !by.has(**scope))?;
@@ -106,7 +106,8 @@ fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<S
                 return Some(format!("it expires at {own_end}, and cannot create a key that lasts longer"));
             }
             let other = e.user.filter(|_| e.user != by.user);
-            // With such a key, an administrator could act in their name unnoticed, also after being removed.
+            // Nobody may create a key for another active user. An administrator could use it to impersonate that user,
+            // even after being removed.
             if other.is_some_and(|user| world.tenants.users().is_active(user, at)) {
                 return Some(
                     "that user has a key, with which they can create others; if it is lost, revoke it first".into(),
@@ -123,7 +124,8 @@ fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<S
 }
 
 impl World {
-    /// Returns the rejection for a key that has `permission` only for what is its own, which `thing` is not.
+    /// Returns the rejection for a key that acts on `thing`, which belongs to someone else, when its `permission`
+    /// covers only its own.
     pub fn not_own(&self, permission: Permission, thing: &str, owner: Option<UserId>) -> Rejection {
         let is_for_admins = permission.grantees().iter().any(|grantee| matches!(grantee, Grantee::Admin(_)));
         let reason = match owner.and_then(|owner| self.tenants.users().get(owner)) {

@@ -16,7 +16,7 @@ pub(super) fn authorise(provider: ProviderId, event: &Event, agents: &Agents) ->
     match event {
         Event::EnrolmentCreated(e) if !e.anchor => {
             own_provider(e.provider)?;
-            // Single-use tokens are exempt from the limit on agents.
+            // Check the limit on agents now, because enrolling with a single-use token is exempt from it.
             agents.require_room(provider)?;
             ensure(agents.enrolments().count_of(provider) < TOKENS_MAX, || Rejection::QuotaExceeded {
                 detail: alloc::format!(
@@ -32,7 +32,7 @@ pub(super) fn authorise(provider: ProviderId, event: &Event, agents: &Agents) ->
         Event::AgentDrained(AgentDrained { agent, .. }) | Event::AgentUndrained(AgentUndrained { agent }) => {
             let own = agents.get(*agent).filter(|own| own.provider == provider);
             let own = own.ok_or_else(|| Rejection::not_found(*agent))?;
-            // Every provider's spot checks depend on the anchors.
+            // Only an operator may drain an anchor, because every provider's spot checks depend on the anchors.
             ensure(!own.anchor, for_operators)?;
             ensure(own.drain.as_ref().is_none_or(|drain| drain.is_by_provider), || {
                 Rejection::invalid_transition("change the drain", "an operator set it; ask the operator to lift it")

@@ -1,4 +1,5 @@
-//! Attempts at tasks beyond their leases: what the long ones are doing, and those that the hub has interrupted.
+//! What the scheduler knows about task attempts besides their leases: the phases of long ones, and which ones were
+//! interrupted.
 
 use crate::cluster::Deadline;
 use crate::collections::CowMap;
@@ -31,13 +32,13 @@ pub struct Observed {
 }
 
 impl Observed {
-    /// Returns how long its program has run, not counting outages of the cluster since the report.
+    /// Returns how long the attempt's program has run, not counting outages of the cluster since the report.
     pub(crate) fn ran_by(&self, now: Deadline) -> DurationMs {
         DurationMs(self.ran.0 + if self.phase == Phase::Running { now.0.saturating_sub(self.at.0) } else { 0 })
     }
 }
 
-/// The sum of a job's observed attempts, which is a linear function of time.
+/// The total CPU time of a job's reported attempts, as a linear function of the current time.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Meter {
     pub count: i64,
@@ -91,7 +92,7 @@ pub struct Attempts {
     fetching: CowMap<Key, AgentId>,
     /// The meters of the jobs that have observed attempts.
     meters: CowMap<JobId, Meter>,
-    /// The same jobs by [`Meter::due`].
+    /// The metered jobs, ordered by when their escrow runs out ([`Meter::due`]).
     top_ups: CowMap<(Deadline, JobId), ()>,
     interrupted: CowMap<Key, Interrupted>,
 }

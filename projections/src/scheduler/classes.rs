@@ -39,7 +39,7 @@ impl AgentClass {
         self.meets_with_gpus(demand, u32::MAX)
     }
 
-    /// Returns whether they can meet a demand whose GPUs are capped at `gpu_permille_max`.
+    /// Returns whether agents of this class can meet a demand whose GPUs are capped at `gpu_permille_max`.
     pub(super) fn meets_with_gpus(&self, Demand { kind, required, .. }: &Demand, gpu_permille_max: u32) -> bool {
         let has_gpus = |needed: Gpus<'_>| {
             let needed = Gpus { permille: needed.permille.min(gpu_permille_max), ..needed };

@@ -21,7 +21,7 @@ pub enum Refusal {
     Network,
     /// The tasks need a secret that the owner does not provide for the project.
     Secret,
-    /// The same for a volume.
+    /// The tasks need a volume that the owner does not provide for the project.
     Volume,
     /// The agent is quarantined or removed, and nobody could check its results.
     Quarantine,

@@ -15,7 +15,7 @@ const EXCLUSION_MS_MAX: u64 = 600_000;
 /// An agent's record in one job since its last result there.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 struct Streak {
-    /// Tasks that fail together count once.
+    /// The number of consecutive failures. Tasks that fail together count once.
     failure_count: u32,
     exclusion_count: u32,
     /// The `job.agent_excluded` event and the end of the exclusion, while the agent is excluded.

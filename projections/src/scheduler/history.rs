@@ -133,7 +133,8 @@ impl History {
         DurationMs(backoff_ms.min(BACKOFF_MS_MAX))
     }
 
-    /// Makes the shard a suspect in the crash of an agent. In a sandbox, its first crash is more likely to be a reboot.
+    /// Makes the shard a suspect in the crash of an agent. A sandboxed shard is suspected only from its second crash,
+    /// because the first is more likely to be a reboot.
     pub(crate) fn add_crash(&mut self, agent: AgentId, is_sandboxed: bool) {
         if self.has_seen_crash || !is_sandboxed {
             remember(&mut self.setbacks.crashed, agent);

@@ -34,7 +34,7 @@ pub struct Grant {
     pub expected: DurationMs,
     /// The end of the current term or, while the agent is disconnected, of the grace period.
     pub deadline: Deadline,
-    /// The middle of the current term.
+    /// When the leases become due for renewal: the middle of the current term.
     pub(super) renew_at: Deadline,
     /// The end of the attempt's allowance, beyond which the leases are not renewed.
     pub limit: Deadline,
@@ -67,7 +67,7 @@ pub(super) struct Released {
     pub count: u64,
     pub prefetched_count: u64,
     pub set_aside_count: u64,
-    /// The total of the other leases' reservations.
+    /// The total reservation of the released leases that were not set aside for a build.
     pub reserved: Resources,
     /// The GPUs and the reservation of each lease that had GPUs.
     pub gpus: Vec<(GpuSet, Resources)>,
@@ -75,7 +75,7 @@ pub(super) struct Released {
     pub are_tasks: bool,
     /// When the last affected grant was made, and how many leases were competing for the agent's CPUs then.
     pub grant: (Elapsed, u32),
-    /// The same time and count for the last grant that has no leases left.
+    /// The assignment time and the number of competing leases of the last grant that has no leases left.
     pub finished_grant: Option<(Elapsed, u32)>,
 }
 

@@ -241,7 +241,7 @@ impl Scheduler {
             released.gpus.extend(has_gpus.then_some((grant.gpus, grant.reserved)));
             released.is_work = grant.role.is_work();
             released.are_tasks = grant.are_tasks;
-            // A shard with a reservation does not wait for the others.
+            // Only prefetched shards queue behind the agent's other leases. A shard with a reservation starts at once.
             released.grant =
                 (grant.assigned_at.elapsed, if grant.reserved == Resources::NONE { grant.held } else { 1 });
             granted_by(grant.assigned);
@@ -312,7 +312,7 @@ impl Scheduler {
         (turnaround_ms, losers)
     }
 
-    /// Ends attempts that lost a race. They say only that the agent is at least this slow.
+    /// Ends attempts that lost a race. Their duration is only a lower bound on the time that the agent needs.
     pub(crate) fn end_lost_race(&mut self, end: LeaseEnd<'_>, job: &Job, now: Now) {
         let released = self.release(end, |_| ());
         let sample = self.sample(end, job, released.grant, now);

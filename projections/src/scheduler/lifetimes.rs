@@ -5,9 +5,9 @@ use forge_event::{DurationMs, Elapsed};
 
 /// The hub's idea of when an agent leaves can be this much later than the agent's own.
 const LATENESS_MAX: DurationMs = DurationMs(1_000);
-/// An attempt that had this much of an agent's lifetime has had all of it.
+/// An attempt that ran for this percentage of an agent's lifetime counts as having had the whole lifetime.
 const WHOLE_PERCENT: u64 = 95;
-/// An agent is longer-lived than another if it has this much of its lifetime.
+/// An agent counts as longer-lived than another if its lifetime is at least this percentage of the other's.
 const LONGER_PERCENT: u64 = 125;
 
 impl Worker {

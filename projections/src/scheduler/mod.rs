@@ -277,7 +277,7 @@ impl Scheduler {
         }
     }
 
-    /// Notes that a task has to be cancelled, unless it has its row.
+    /// Notes that a task has to be cancelled, unless it has already finished.
     pub(crate) fn request_cancellation(&mut self, id: JobId, task: ShardIndex, request: EventIndex) {
         if self.work(id).is_some_and(|work| *work.state(task) != ShardState::Done) {
             self.cancellations.get_or_insert_with((id, task), || request);
@@ -293,7 +293,8 @@ impl Scheduler {
         self.update(id, job, |work| work.finish(job, shards));
     }
 
-    /// Adopts a job's priority and whether it is paused or starved. Such a job keeps its leases and gets no new ones.
+    /// Adopts a job's priority and whether it is paused or starved. A paused or starved job keeps its leases and gets
+    /// no new ones.
     pub(crate) fn update_job(&mut self, id: JobId, job: &Job, cluster: &Cluster) {
         let Some(work) = self.work.get(&id) else { return };
         self.queue.set_priority(id, job.submitted.priority);

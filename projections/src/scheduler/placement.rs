@@ -150,7 +150,7 @@ impl Scheduler {
         let worker = &self.workers[agent];
         let shard_us = u128::from(self.expected_ns(job, agent, job.shard_cost_ns()) / 1000);
         let shard_us = shard_us * u128::from(worker.assumed_slowdown_percent()) / 100;
-        // The shards that it already holds go first, one per CPU at a time.
+        // The shards that the agent already holds go first, one per CPU at a time.
         let waves = u128::from(worker.leases / worker.cpus().unwrap_or(1)) + 1;
         let us =
             shard_us * waves + u128::from(worker.link.latency_us) + u128::from(self.download_us(job, shard, agent));

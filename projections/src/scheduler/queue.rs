@@ -109,7 +109,8 @@ pub(crate) struct Place {
     pub part: Part,
 }
 
-/// The members `M` that share what each group `G` receives. A member can be waiting with several shapes at once.
+/// One level of the fair-share hierarchy, in which the members `M` of each group `G` share its service. A member can be
+/// waiting with several shapes at once.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 struct Level<G: Ord + Copy, M: Ord + Copy> {
     /// The waiting members of each shape and group, by the virtual time at which they were listed. A member that has
@@ -187,11 +188,11 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
     }
 }
 
-/// Entries are listed by their progress, because some searches want only some of them.
+/// How far the job of a queue entry has got. Entries are listed by this, because some searches want only started jobs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
 enum Progress {
     Retrying,
-    /// The shards are untouched, but their job has had a turn.
+    /// The shards have had no attempt, but their job has been served before.
     Continuing,
     New,
 }
@@ -421,10 +422,11 @@ impl Queue {
         self.jobs.insert(job, new);
     }
 
-    /// Brings the project and the owner of a new entry level with its rivals, which a stale virtual time would lock out.
-    /// Returns the virtual time that does the same for its job.
+    /// Advances the virtual times of a new entry's project and owner to those of their rivals, whom a stale virtual
+    /// time would lock out. Returns the corresponding virtual time for the entry's job.
     ///
-    /// Larger entries are no rivals. No agent may be able to run them, in which case their own virtual time is stale.
+    /// Larger entries do not count as rivals. No agent may be able to run them, in which case their own virtual time is
+    /// stale.
     fn catch_up(&mut self, &Member { project, owner, priority, has_had_turn, .. }: &Member, entry: &Entry) -> u128 {
         let mut room = Room::default();
         room.add(entry.size);

@@ -57,7 +57,8 @@ pub enum ShardState {
     Untouched,
     /// One agent holds a lease of the shard. When that ends, the shard moves on within the same event batch.
     Leased,
-    /// The task shares a lease with these short tasks. The lease and the record are those of the first.
+    /// The task shares one lease with the other short tasks in this range. The lease and the record belong to the first
+    /// task.
     Batched(Run),
     /// The shard was straggling, and has been leased to more than one agent.
     Racing(Race),
@@ -113,7 +114,7 @@ struct Record {
 enum Awaited {
     Requeue,
     Time(Elapsed),
-    /// An agent, since this time.
+    /// The shard has been waiting for an agent since this time.
     Agent(Part, Elapsed),
 }
 

@@ -16,10 +16,10 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Speculation {
     /// The grants of jobs that have no untouched shards, by the time at which they become stragglers.
     stragglers: CowMap<(Deadline, EventIndex), AgentId>,
-    /// The same grants by job.
+    /// The grants in `stragglers`, indexed by job.
     watched: CowMap<(JobId, EventIndex), Deadline>,
-    /// The runs of those grants, for finding a shard's grant: first shard and grant, mapped to last shard and agent.
-    /// Entries are kept until the job finishes, so they may be stale.
+    /// The shard ranges of the watched grants, for finding a shard's grant: first shard and grant, mapped to last shard
+    /// and agent. Entries are kept until the job finishes, so they may be stale.
     runs: CowMap<(JobId, (ShardIndex, EventIndex)), (ShardIndex, AgentId)>,
 }
 

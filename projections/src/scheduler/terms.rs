@@ -12,10 +12,11 @@ use forge_event::{
     Resources, Role, Runs, ShardIndex, Timestamp, limits,
 };
 
-/// A term is this multiple of the shard's size, within these bounds in ms.
+/// A lease's term is this multiple of the shard's expected run time (or its age, if that is more), within the bounds
+/// below in ms.
 const TERM_FACTOR: u64 = 16;
 const TERM_MS: (u64, u64) = (30_000, 1_800_000);
-/// The grace period is the shard's size divided by this.
+/// The grace period after a disconnect is the shard's expected run time (or its age, if that is more) divided by this.
 const GRACE_DIVISOR: u64 = 4;
 /// A lease is renewed halfway through its term, so an agent that disconnects always has its whole grace period left.
 const _: () = assert!(GRACE_MIN.0 < TERM_MS.0 / 2 && limits::GRACE_MS_MAX < TERM_MS.1 / 2);
@@ -25,13 +26,15 @@ pub const GRACE_MIN: DurationMs = DurationMs(10_000);
 /// An attempt may take this multiple of its expected run time, within these bounds in ms.
 const ALLOWANCE_FACTOR: u64 = 16;
 const ALLOWANCE_MS: (u64, u64) = (600_000, 30 * 86_400_000);
-/// A task gets this long on top of its time limit.
+/// The time that a task gets for file transfers, on top of its time limit.
 const TASK_TRANSFERS_MS: u64 = 600_000;
 /// A task gets this long to fetch its inputs, and at least as long to deliver its outputs.
 const TASK_PHASE: DurationMs = DurationMs(3_600_000);
-/// The allowance of a built-in kind covers its inputs, and outputs of the same size, at this rate.
+/// The slowest transfer rate allowed for. A built-in shard gets enough time to move its inputs, and outputs of the same
+/// size, at this rate.
 const TRANSFER_BYTES_PER_MS_MIN: u64 = 16;
-/// Spot checks get less, because the job is waiting for them and there are no speculative attempts at them.
+/// A spot check may take this multiple of its expected run time. That is less than for other attempts, because the job
+/// is waiting and spot checks have no speculative attempts.
 const SPOT_CHECK_FACTOR: u64 = 8;
 const SPOT_CHECK_MS_MIN: u64 = 5_000;
 /// Each unanswered spot check multiplies the next one's allowance by this, in case the shard takes longer than expected.
@@ -135,7 +138,7 @@ impl Scheduler {
             let ahead = ahead.map(|grant| assumed_ms(&jobs[grant.job], grant.shards.0[0].first) * grant.shards.count());
             let cpus = u64::from(self.workers[agent].cpus().unwrap_or(1));
             let queue_ms = ahead.fold(shard_ms * (shards.count() - 1), u64::saturating_add) / cpus;
-            // The agent has a say in its own bandwidth, hence the limit.
+            // The download time is capped, because an agent can influence the estimate of its own bandwidth.
             let download_ms = (self.download_us(job, shards.0[0].first, agent) / 1000).min(ALLOWANCE_MS.0);
             let own_ms = expected_ms.saturating_mul(SPOT_CHECK_FACTOR).max(SPOT_CHECK_MS_MIN).max(2 * download_ms);
             own_ms
@@ -154,7 +157,7 @@ impl Scheduler {
         at: Timestamp,
     ) -> Option<LeasesRenewed> {
         let running = || self.leases.of(agent).iter().filter(|grant| grant.leases().any(|lease| is_running(&lease)));
-        // Renewing them all keeps their terms in step, so that one event per term is enough.
+        // Renewing all of the agent's grants keeps their terms in step, so that one event per term is enough.
         let is_due = running().any(|grant| grant.is_renewable(cluster, at));
         is_due.then(|| LeasesRenewed { agent, epoch, grants: running().map(|grant| grant.assigned).collect() })
     }
@@ -224,7 +227,8 @@ impl Scheduler {
         let age = grant.age(cluster.timeline().now().elapsed);
         let time = match status.phase {
             Phase::Running => DurationMs(limit.0 + tasks.policy.metering.grace_period.0 + TASK_TRANSFERS_MS),
-            // Giving up on a delivery would cost as much time again as the attempt has taken.
+            // Wait at least as long as the attempt has taken so far, since giving up would mean repeating all of that
+            // work.
             _ => TASK_PHASE.max(age),
         };
         let assigned = grant.assigned;

@@ -15,7 +15,7 @@ const COST_US_MIN: u64 = 20_000;
 const RATIO_MAX: u64 = 64;
 /// The reciprocal of a new sample's weight in the moving sums.
 const MEMORY: u64 = 8;
-/// Agents report their own CPU class, so nothing else bounds the number of profiles.
+/// Maximum number of timing profiles. Agents report their own CPU class, so nothing else bounds that number.
 const TIMING_PROFILES_MAX: u64 = 1024;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
@@ -31,7 +31,7 @@ pub struct TimingProfileKey {
 pub struct TimingProfile {
     /// Exponentially decaying sum of the measured time per shard.
     took_us: u64,
-    /// The same for the cost model's time.
+    /// Exponentially decaying sum of the cost model's time per shard.
     cost_us: u64,
     /// Number of samples.
     pub grants: u64,

@@ -13,12 +13,14 @@ pub(crate) const LEASES_PER_CPU: u32 = 2;
 /// A full window doubles while the mean turnaround is below the first value, because the agent is then limited by the
 /// network. It shrinks above the second, because a long queue at one agent only delays its shards.
 const TURNAROUND_TARGET_MS: (u32, u32) = (20, 200);
-/// The same for an agent that is limited by the hub, where its results queue up regardless.
+/// The turnaround bounds for growing and shrinking the window of an agent that is limited by the hub, where its results
+/// queue up regardless.
 const HUB_BOUND_TURNAROUND_TARGET_MS: (u32, u32) = (250, 1000);
-/// The smallest window of such an agent. It amortises the hub's cost per packet, batch and signature.
+/// The smallest window of an agent that is limited by the hub. It amortises the hub's cost per packet, batch and
+/// signature.
 const HUB_BOUND_WINDOW_MIN: u32 = 16;
-/// A window holds at least this much work per CPU if that is measured tasks. Their results wait for an upload, during
-/// which the agent needs more to do, and tasks can share an upload only if the agent has them at the same time.
+/// For tasks whose run time is known, the prefetch window holds at least this much work per CPU. The agent needs more
+/// work while results are uploaded, and tasks can share an upload only if the agent has them at the same time.
 const TASK_WINDOW_MS: u64 = 200;
 /// Links are ranked by the time that a download of this size takes.
 const RANKED_BYTES: u64 = 32 << 10;
@@ -26,8 +28,8 @@ const RANKED_BYTES: u64 = 32 << 10;
 const SLOWDOWN_PERCENT_MAX: u32 = 3_200;
 /// The slowdown from which an agent counts as slow.
 const SLOW_PERCENT: u32 = 200;
-/// The rank of a pool's agent with an idle CPU starts from this delay and penalty, which put it just behind the other
-/// agents that have one.
+/// The base delay and penalty in the rank of a pool's agent that has an idle CPU. They put it just behind idle agents
+/// outside pools.
 const POOLED_RANK: (u8, u32) = (4, 1 << 16);
 
 /// The order in which agents with room are chosen, lowest first: expected delay in eighths of a window, penalty, id.
@@ -38,23 +40,23 @@ pub(super) type Rank = (u8, u32, AgentId);
 pub struct Worker {
     /// The number of leases that the agent holds.
     pub leases: u32,
-    /// The number of prefetched shards that it may hold while none of its CPUs are reserved.
+    /// The number of prefetched shards that the agent may hold while none of its CPUs are reserved.
     pub window: u32,
-    /// What it declared in its current or last session.
+    /// The resources that the agent declared in its current or last session.
     pub capacity: Resources,
-    /// The sum of the reservations of its leases.
+    /// The sum of the reservations of the agent's leases.
     pub reserved: Resources,
-    /// How those reservations are spread over its GPUs.
+    /// How the agent's reservations are spread over its GPUs.
     pub(super) gpu_load: GpuLoad,
     pub link: AgentLink,
     pub load_permille: u16,
-    /// Moving share of its attempts that succeeded.
+    /// Moving average of the share of the agent's attempts that succeeded.
     pub reliability_permille: u16,
-    /// Moving mean of its run times as a percentage of those of its class, or 0 while unknown.
+    /// Moving mean of the agent's run times as a percentage of those of its class, or 0 while unknown.
     pub slowdown_percent: u32,
     pub accepted_count: u64,
     pub failed_count: u64,
-    /// When it has said that it will shut down.
+    /// When the agent has announced that it will shut down.
     pub leaves_at: Option<Elapsed>,
     /// The time from the first connection of the agent's process until `leaves_at`.
     pub(crate) lifetime: Option<DurationMs>,
@@ -63,32 +65,33 @@ pub struct Worker {
     pub(super) cpu_time: CpuTime,
     /// The last event that ended a lease or started a session, which is the cause of the next assignment.
     pub freed_by: EventIndex,
-    /// The oldest and the newest job of which it has had a lease.
+    /// The oldest and the newest job of which the agent has had a lease.
     pub(super) jobs: Option<(JobId, JobId)>,
-    /// The job of its last result or running task, whose software and shared inputs it has ready.
+    /// The job of the agent's last result or running task, whose software and shared inputs it has ready.
     pub(crate) last_job: Option<JobId>,
     pub(super) provider: ProviderId,
     /// Whether a pool has started the agent, whose machine is then given back once it has no work.
     pub(super) is_pooled: bool,
-    /// The class of its last session, or `None` before the first.
+    /// The class of the agent's last session, or `None` before the first.
     pub(super) class: Option<u32>,
     pub(super) is_connected: bool,
     pub(super) is_draining: bool,
-    /// The number of its leases that were sent ahead, and reserve nothing.
+    /// The number of the agent's leases that were sent ahead, and reserve nothing.
     pub(super) prefetched: u32,
-    /// The number of its leases that wait for a build. They are neither prefetched nor reserved.
+    /// The number of the agent's leases that wait for a build. They are neither prefetched nor reserved.
     pub(super) set_aside_count: u32,
-    /// The number of its leases that are for tasks.
+    /// The number of the agent's leases that are for tasks.
     pub(super) task_leases: u32,
-    /// The cap that its trust level imposes on the other leases. Tasks are never checked, so they could not lift it.
+    /// The cap that the agent's trust level puts on its leases of built-in kinds. Tasks are exempt: they are never
+    /// spot-checked, so they could not earn a higher cap.
     pub(super) lease_limit: u32,
-    /// Whether it is quarantined or removed, and therefore gets no tasks.
+    /// Whether the agent is quarantined or removed, and therefore gets no tasks.
     pub(super) is_suspect: bool,
-    /// Whether its owner allows any project's commands.
+    /// Whether the agent's owner allows any project's commands.
     pub(super) offers_commands: bool,
     /// Moving mean of the time from assignment to acceptance, in sixteenths of a millisecond.
     pub(super) turnaround_16ms: u32,
-    /// Its key in `Workers::ready`, while it has room.
+    /// The agent's key in `Workers::ready`, while it has room.
     pub(super) ready: Option<(u32, Rank)>,
 }
 
@@ -107,7 +110,7 @@ impl Worker {
         self.offers_commands && !self.is_suspect
     }
 
-    /// Returns how many more leases its trust level allows, for tasks or for other shards.
+    /// Returns how many more leases the agent's trust level allows, for tasks or for other shards.
     pub(crate) fn lease_room(&self, is_for_tasks: bool) -> u32 {
         match is_for_tasks {
             true if self.takes_tasks() => u32::MAX,
@@ -182,12 +185,12 @@ impl Worker {
         self.capacity.cpus.div_ceil(self.capacity.count_of(demand.resources()).max(1))
     }
 
-    /// Returns the size to which its window can grow.
+    /// Returns the size to which the agent's prefetch window can grow.
     pub fn window_max(&self) -> u32 {
         limits::leases_max(self.capacity.cpus)
     }
 
-    /// Returns whether it is connected and takes much longer than the rest of its class.
+    /// Returns whether the agent is connected and takes much longer than the rest of its class.
     pub fn is_slow(&self) -> bool {
         self.is_connected && self.has_been_slow()
     }
@@ -196,7 +199,7 @@ impl Worker {
         self.slowdown_percent >= SLOW_PERCENT
     }
 
-    /// Returns its CPUs, or `None` while it is disconnected.
+    /// Returns the agent's number of CPUs, or `None` while it is disconnected.
     pub(super) fn cpus(&self) -> Option<u32> {
         self.is_connected.then_some(self.capacity.cpus)
     }
@@ -222,7 +225,8 @@ impl Worker {
         if !self.is_pooled {
             return (delay, penalty, id);
         }
-        // The fullest machine goes first. Work that is spread evenly would keep all of them from leaving.
+        // Among a pool's agents, the fullest goes first. Spreading work evenly would keep all of the machines from
+        // shutting down.
         match self.capacity.cpus.saturating_sub(self.reserved.cpus + self.prefetched) {
             idle_cpus @ 1.. if !self.is_slow() => (POOLED_RANK.0, POOLED_RANK.1 + unreliability * 64 + idle_cpus, id),
             _ => (delay.max(POOLED_RANK.0 + 1), penalty, id),
@@ -290,7 +294,7 @@ impl Worker {
             true => (HUB_BOUND_TURNAROUND_TARGET_MS, self.window_min().max(HUB_BOUND_WINDOW_MIN)),
             false => (TURNAROUND_TARGET_MS, self.window_min()),
         };
-        // What is in transit keeps no CPU busy.
+        // Shards and results in transit keep no CPU busy, so the window has to allow for the link's delay.
         let delay_ms = self.link.delay_ms();
         let transit_ms = if task_time.is_some() { 0 } else { 3 * delay_ms as u32 };
         let short_ms = short_ms + transit_ms;
@@ -299,7 +303,7 @@ impl Worker {
         let wanted = tasks_in(TASK_WINDOW_MS).max(window_min.into()) + tasks_in(crate::jobs::ROUND_TRIPS * delay_ms);
         let window_min = wanted.min(self.window_max().into()) as u32;
         if delay_ms > 0 && self.window < window_min {
-            // Doubling would take several round trips.
+            // Jump straight to the minimum window, because doubling up to it would take several round trips.
             self.window = window_min;
         } else if self.free_leases() == 0 && (self.turnaround_16ms < short_ms * 16 || self.window < window_min) {
             self.window *= 2;

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of classes among one provider's agents, because the cost of scheduling grows with their number.
 const PROVIDER_CLASSES_MAX: usize = 256;
 
-/// What an agent with room has free and what it has in all, or a bound on that for several agents.
+/// The free and the total resources of an agent with room, or bounds on them for a group of agents.
 #[derive(Clone, Copy, Debug)]
 struct Vacancy {
     free_max: Resources,
@@ -303,7 +303,7 @@ impl Workers {
         assert!(!worker.is_connected && worker.leases == 0, "only idle, offline agents may be forgotten");
     }
 
-    /// Returns as much of the CPU time that an agent claims as it can have had.
+    /// Returns the CPU time that an agent claims, capped at the unpaid time that its CPUs can have provided.
     pub(crate) fn take_cpu_time(&mut self, id: AgentId, cpu_ms: u64, at: Clocks) -> u64 {
         let worker = self.workers.get_mut(&id).expect("every enrolled agent has a worker");
         worker.cpu_time.take(cpu_ms, worker.capacity.cpus, at)

@@ -34,7 +34,7 @@ pub struct Blob {
     pub bytes: u64,
     /// The first `blob.recorded` event.
     pub recorded: EventIndex,
-    /// The user behind that event, towards whose storage the blob counts.
+    /// The user who first stored the blob, and towards whose storage the blob counts.
     pub stored_by: Option<UserId>,
     /// Whether an upload holds the blob.
     pub is_uploaded: bool,
@@ -42,7 +42,7 @@ pub struct Blob {
     pub owner: Option<UserId>,
     /// Whether the blob has ever been uploaded implicitly.
     pub is_implicit: bool,
-    /// How many such uploads still wait for their job. Several clients may be about to use the same file.
+    /// How many implicit uploads still wait for their job. Several clients may be about to use the same file.
     pub claim_count: u32,
     /// See [`BlobRecorded::is_private`].
     pub is_private: bool,
@@ -105,18 +105,19 @@ pub struct Blobs {
     of_users: UserStorage,
     /// What each job holds, and whether it has declared it an output.
     of_job: CowMap<((ProjectId, JobId), Digest), bool>,
-    /// The same holds, by blob.
+    /// The entries of `of_job`, indexed by blob.
     holders: CowMap<((ProjectId, Digest), JobId), ()>,
     /// The uploads that no job holds, by [`Blob::used_at`].
     unused: CowMap<(ProjectId, (Timestamp, Digest)), ()>,
-    /// Those of them that are only implicit.
+    /// The unused uploads that were made only in order to submit a job, oldest first.
     unclaimed: CowMap<(Timestamp, (ProjectId, Digest)), ()>,
     of_tasks: TaskBlobs,
     /// The blobs that each unfinished job holds here for its additions, oldest first.
     added: CowMap<JobId, VecDeque<Digest>>,
     /// Unfinished jobs that do not hold all the files in their manifest yet.
     unlisted: CowMap<(ProjectId, JobId), ()>,
-    /// The spared blobs, each with the newest of the jobs that may need it.
+    /// Blobs without a holder that are kept because a job's unread manifest may list them, each with the newest such
+    /// job.
     spared: CowMap<(ProjectId, Digest), JobId>,
     /// The blobs that each running attempt has uploaded, whether or not they were new.
     uploads: CowMap<(JobId, (Attempt, Digest)), Upload>,
@@ -249,7 +250,7 @@ impl Blobs {
         is_new
     }
 
-    /// Returns what an attempt has uploaded besides `digest`, and its upload of that, if there is one.
+    /// Returns the total of an attempt's uploads other than `digest`, and its upload of `digest` if there is one.
     pub(crate) fn other_uploads(&self, job: JobId, attempt: Attempt, digest: Digest) -> (BlobUsage, Option<Upload>) {
         let total = self.upload_totals.get(&(job, attempt)).copied().unwrap_or_default();
         let Some(upload) = self.uploads.get(&(job, (attempt, digest))) else { return (total, None) };

@@ -48,7 +48,7 @@ pub struct Tenants {
     requests: CowMap<(ProjectId, Digest), PriorRequest>,
     request_counts: CowMap<ProjectId, u64>,
     request_expiries: CowMap<(Elapsed, ProjectId, Digest), ()>,
-    /// The same keys, with each project's in order of expiry.
+    /// The remembered idempotency keys, by project and then in order of expiry.
     project_request_expiries: CowMap<(ProjectId, (Elapsed, Digest)), ()>,
     blobs: Blobs,
     cluster_retention: Option<DurationMs>,
@@ -211,7 +211,8 @@ impl Tenants {
         let scope = self.idempotency_scope(by.key);
         let expires_at = now.elapsed.after(IDEMPOTENCY_MS);
         self.forget(scope, idempotency);
-        // A project at its limit is admitted on the strength of this key, which the sweep may not have reached yet.
+        // A project at its limit is admitted only if one of its keys has expired. Remove that key, which the sweep may
+        // not have reached yet.
         if let Some(expired) = self.expired_request(scope, now.elapsed) {
             self.forget(scope, expired);
         }

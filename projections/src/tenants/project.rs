@@ -41,9 +41,9 @@ pub struct Project {
     pub deleted: Option<EventIndex>,
     /// The day of the last reservation, counted from 1970 in UTC.
     day: u64,
-    /// The first `credit.reserved` event of that day.
+    /// The first `credit.reserved` event of the day in `day`.
     day_started: EventIndex,
-    /// Credits reserved on that day, less those that finished jobs did not use.
+    /// Credits reserved on the day in `day`, less those that finished jobs did not use.
     day_credits: Credits,
     /// The minute of the last submission, counted from 1970.
     minute: u64,

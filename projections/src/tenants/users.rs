@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 /// Once a user has had this many keys, only an operator can create more.
 const USER_KEYS_MAX: usize = 1000;
-/// The same limit for all users of a project together.
+/// Once a project's users have had this many keys in total, only an operator can create more.
 const PROJECT_KEYS_MAX: u32 = 100_000;
 
 /// A person or a service.
@@ -38,7 +38,8 @@ pub struct Key {
     pub label: String,
     /// `None` for a provider key.
     pub user: Option<UserId>,
-    /// Who let its user in, or `None` for a node. A key that users create for themselves inherits this.
+    /// The user who gave the key's holder access, or `None` if a node did. A key that users create for themselves
+    /// inherits this.
     pub issued_by: Option<UserId>,
     pub created_with: Option<KeyId>,
     pub created_at: Timestamp,
@@ -180,7 +181,8 @@ impl Users {
                 let action = "revoke the key";
                 let key = self.key(e.key).ok_or_else(|| Rejection::not_found(e.key))?;
                 ensure(key.revoked.is_none(), || Rejection::invalid_transition(action, "it is already revoked"))?;
-                // An operator can give the administrator another key.
+                // Only an operator may revoke the last key of a project's last administrator, since an operator can
+                // issue a new one.
                 if let Some(user) = key.user.filter(|_| !by.is_some_and(|by| by.has(Scope::ClusterAdmin)))
                     && self.keys_of(user).all(|(id, other)| id == e.key || !other.is_live(at) || other.is_invitation)
                 {
@@ -265,7 +267,8 @@ impl Users {
         })
     }
 
-    /// Checks that the cluster can be operated without these keys. One that expires would only postpone the lockout.
+    /// Checks that the cluster can be operated without these keys. A remaining key that expires would only postpone the
+    /// lockout.
     fn check_operator_remains(&self, action: &str, ending: &[KeyId]) -> Admitted {
         ensure(self.permanent_admins.keys().any(|key| !ending.contains(key)), || {
             let reason = "that would end the last key with `cluster:admin` that does not expire; create another one \

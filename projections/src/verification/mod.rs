@@ -24,9 +24,9 @@ use serde::{Deserialize, Serialize};
 
 /// The spot check rate of a job with high assurance. It is part of the job's price, so it is not a setting.
 const HIGH_PERCENT: u32 = 20;
-/// After one of a provider's agents is proven wrong, its other agents are checked at this rate…
+/// After one of a provider's agents is proven wrong, its other agents are checked at this rate.
 const WATCHED_PERCENT: u32 = 50;
-/// …until this many consecutive results have been confirmed.
+/// An agent is checked at `WATCHED_PERCENT` until this many of its results in a row have been confirmed.
 const WATCHED_FOR: u32 = 40;
 
 /// Returns the spot checks that a client orders and pays for, as a percentage of the job's results. The project's
@@ -64,7 +64,7 @@ pub struct Verification {
     trust: Trust,
     spot_checks: SpotChecks,
     recalls: Recalls,
-    /// For open jobs, and for succeeded ones until they retire.
+    /// The spot check tallies of unfinished jobs, and of succeeded ones until they retire.
     jobs: CowMap<JobId, JobChecks>,
     recent: RecentChecks,
 }
@@ -103,8 +103,8 @@ impl Verification {
         verdicts.max().filter(|verdict| *verdict > result.reduced)
     }
 
-    /// Returns the percentage of a trusted agent's results that are checked in such a job, whoever pays for it. It is
-    /// above 100 if several agents check each result.
+    /// Returns the percentage of a trusted agent's results that are checked in a job with this verification mode,
+    /// whoever pays for it. It is above 100 if several agents check each result.
     pub fn checks_percent(&self, verify: Option<Verify>) -> u32 {
         let setting = VerificationSetting::StandardPercent;
         let standard = self.setting(setting);

@@ -23,7 +23,8 @@ pub struct Recall {
     pub cause: EventIndex,
     /// All shards that are being rerun or have been.
     shards: ShardSet,
-    /// Those that have yet to be requeued. That happens in portions, because the size of a batch is limited.
+    /// The recalled shards that have yet to be requeued. That happens in portions, because the size of a batch is
+    /// limited.
     unqueued: ShardSet,
     /// Shards whose first cells were recalled while an agent was computing the rest. Its result is paid but not folded.
     orphaned: ShardSet,

@@ -5,7 +5,7 @@ use alloc::string::String;
 use forge_event::Verify;
 use serde::{Deserialize, Serialize};
 
-/// Both counts are halved when they reach this many checks, so that old checks fade out.
+/// The counts in `RecentChecks` are halved at this many checks, so that old checks fade out.
 const RECENT_CHECKS_MAX: u64 = 16_384;
 
 /// The outcomes of recent random spot checks, across all jobs.

@@ -63,11 +63,11 @@ pub struct SpotCheck {
     /// The agents that were assigned the check. An anchor that did not respond is asked twice, and so is any agent if
     /// the check is required.
     pub asked: Vec<AgentId>,
-    /// When it can be assigned, or `None` while an agent is working on it.
+    /// When the check can be assigned, or `None` while an agent is working on it.
     pub ready_at: Option<Elapsed>,
-    /// The event that last made it ready.
+    /// The event that last made the check ready.
     pub origin: EventIndex,
-    /// Whether it should go to an anchor if one is available.
+    /// Whether the check should go to an anchor if one is available.
     pub by_anchor: bool,
     /// Seeds the choice of agents.
     pub seed: u32,
@@ -87,7 +87,7 @@ impl SpotCheck {
         asked - self.answers.len()
     }
 
-    /// Returns what opens this check again.
+    /// Returns the candidate from which this check can be opened again.
     pub(crate) fn candidate(&self) -> Candidate {
         Candidate { result: self.result, last_attempt: self.attempt, is_required: self.is_required }
     }

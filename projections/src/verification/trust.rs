@@ -14,17 +14,18 @@ pub struct Reputation {
     pub trust_level: TrustLevel,
     /// Whether a quarantined agent gets no work at all until an operator releases it.
     pub is_suspended: bool,
-    /// The last change of its trust level.
+    /// The last change of the agent's trust level.
     pub changed: Option<Arc<TrustLevelChange>>,
-    /// Results confirmed since then.
+    /// The number of results confirmed since the agent's trust level last changed.
     pub confirmed_in_row: u32,
     /// All results that were confirmed.
     pub confirmed_count: u64,
-    /// Those confirmed by an anchor or, if there are no anchors, by another provider. They release its holdback.
+    /// The number of results confirmed by an anchor or, if there are no anchors, by another provider. They release the
+    /// agent's holdback.
     pub independent_count: u64,
     /// On probation, the agent may hold 2 to this power leases.
     doublings: u8,
-    /// Failures since its last accepted result. Shards that fail together count once.
+    /// Failures since the agent's last accepted result. Shards that fail together count once.
     failures_in_row: u32,
 }
 
@@ -47,7 +48,8 @@ impl Reputation {
         matches!(self.trust_level, TrustLevel::Quarantined | TrustLevel::Removed)
     }
 
-    /// Returns whether none of its earnings may be released. A removed agent has forfeited them if it was at fault.
+    /// Returns whether none of the agent's earnings may be released. A removed agent has forfeited them if it was at
+    /// fault.
     pub fn is_holdback_frozen(&self) -> bool {
         self.trust_level == TrustLevel::Quarantined
     }
@@ -83,7 +85,8 @@ pub struct Trust {
     strikes: CowMap<ProviderId, u32>,
     /// The `provider.suspended` event of each provider whose agents get no work.
     suspensions: CowMap<ProviderId, EventIndex>,
-    /// These outlive their agents, because a finished job is flagged by them however old it is.
+    /// The last verdict against each agent. Entries outlive their agents, because a verdict flags finished jobs however
+    /// old they are.
     verdicts: CowMap<AgentId, EventIndex>,
     /// Shards that decide whether an agent is to blame for many failures or for an invalid result, mapped to that agent
     /// and the reason to quarantine it.
@@ -153,7 +156,8 @@ impl Trust {
         let old = self[id].clone();
         let is_suspended = match change.reason {
             TrustReason::Suspended => true,
-            // Otherwise it would get the same shard again and again, and the job would never finish.
+            // A quarantined agent that loses a dispute is suspended. Otherwise it would get the same shard again and
+            // again, and the job would never finish.
             TrustReason::Outvoted | TrustReason::Refuted => old.trust_level == TrustLevel::Quarantined,
             _ => trust_level == TrustLevel::Quarantined && old.is_suspended,
         };
@@ -208,7 +212,8 @@ impl Trust {
         reputation.doublings = reputation.doublings.saturating_add(1);
     }
 
-    /// Counts a failure. Every `probe_after` consecutive ones, the failed shard becomes a probe.
+    /// Counts a failure. Every `probe_after` consecutive ones, the failed shard becomes a probe: if it then succeeds
+    /// elsewhere, the agent is to blame.
     pub(crate) fn record_failure(&mut self, id: AgentId, shard: (JobId, ShardIndex), probe_after: u32) {
         let reputation = self.reputation_mut(id);
         reputation.failures_in_row = reputation.failures_in_row.saturating_add(1);

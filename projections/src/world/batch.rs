@@ -65,14 +65,14 @@ pub struct EventMetadata {
     pub seq: u64,
     /// The last event without which this decision would not have been made.
     pub cause: Option<EventIndex>,
-    /// All such events in ascending order, if there are several.
+    /// All events that caused the decision, in ascending order, if there are several.
     pub causes: Vec<EventIndex>,
     /// The ledger entries that the event posted.
     pub entries: Vec<Entry>,
 }
 
-/// Invariant: a function of the state at the start of the batch and of its events so far, except for `has_backlog`,
-/// `current_job` and `wait_ends_at`.
+/// Scratch state of the batch being applied. Invariant: it is a function of the state at the start of the batch and of
+/// its events so far, except for `has_backlog`, `current_job` and `wait_ends_at`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BatchContext {
     salt: [u8; 32],
@@ -83,7 +83,7 @@ pub(crate) struct BatchContext {
     pub current_job: Option<JobId>,
     /// Whether decisions may have been left for the next batch. The log does not record this, so it is set after a fold.
     pub has_backlog: bool,
-    /// When a search of the last batch wants to be repeated. Like `has_backlog`, it only wakes the leader.
+    /// When a scheduling search of the last batch should be repeated. Like `has_backlog`, this only wakes the leader.
     pub wait_ends_at: Option<Timestamp>,
 
     /// Results that have no outcome yet, as agent and chain position, in order of arrival.

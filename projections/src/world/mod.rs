@@ -121,7 +121,8 @@ impl World {
         self.clocks().elapsed
     }
 
-    /// Returns the date by which things expire for good.
+    /// Returns the date that is used for irreversible expiry. It follows a forward jump of the clock only once the jump
+    /// is confirmed.
     pub fn confirmed_date(&self) -> Timestamp {
         self.cluster.timeline().confirmed(self.at)
     }

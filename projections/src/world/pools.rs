@@ -52,7 +52,7 @@ impl World {
         self.have_agreed(pool.provider, &pool.spec.commands, project)
     }
 
-    /// Returns an entry that a poll adds to its pool's projects, but that names none which has allowed the provider.
+    /// Returns a project name that a poll adds to its pool, if no project of that name has allowed the pool's provider.
     ///
     /// Existing entries are exempt, so that one project cannot stop a shared pool by withdrawing its consent.
     pub fn unmatched_project<'p>(&self, poll: &'p PoolPolled) -> Option<&'p String> {

@@ -23,7 +23,7 @@ pub struct AccumulatorUsage {
     pub used_bytes: u64,
     /// The sum of the upper bounds, which count against quotas.
     pub charged_bytes: u64,
-    /// The largest such sum of any one project.
+    /// The largest `charged_bytes` of any one project.
     pub charged_bytes_max: u64,
 }
 

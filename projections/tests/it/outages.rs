@@ -90,7 +90,7 @@ fn agents_keep_their_work_through_a_day_without_a_network() {
 
 #[test]
 fn work_moves_from_agents_that_stay_silent() {
-    // One of three, most of them while one stays, and all of them before a new one connects.
+    // The cases: one of three agents is lost; two are lost while one stays; all are lost before a new one connects.
     for (lost_count, kept_s, moved_s) in [(1, 9, 10), (2, 300, 320), (3, 15, 35)] {
         let (mut cluster, agents, job) = Cluster::busy::<3>();
         agents[..lost_count].iter().for_each(|agent| cluster.lose(*agent));
@@ -160,7 +160,8 @@ fn transfer_lasts_as_long_as_it_makes_progress() {
     }
 }
 
-/// Terms last half an hour by then, so in some of these minutes the old allowance has already cut one short.
+/// A long task's lease terms last half an hour, so at some of these minutes the old time limit has already shortened
+/// the current term.
 #[test]
 fn lease_lasts_as_long_as_a_raised_time_limit() {
     for minute in [1, 50, 59, 69] {

@@ -19,15 +19,15 @@ use forge_event::{
 
 /// An engine may take this long to list a machine that it has started.
 const LISTING_DELAY_MAX: DurationMs = DurationMs(30_000);
-/// A pool waits this long for the pending machines of others, which may be stuck in a queue or may not exist.
+/// A pool waits this long for the pending machines of other pools, which may be stuck in a queue or may not exist.
 const DEFERRAL_MAX: DurationMs = DurationMs(300_000);
 
-/// What follows from a poll.
+/// The hub's response to a pool's poll: which machines have ended, and how many to start.
 #[derive(Default)]
 struct Answer {
     ended: Vec<(EventIndex, MachineEnd)>,
     start_count: u32,
-    /// Whether the pool defers to others from now on, if that changes.
+    /// Whether the pool now waits for other pools' pending machines, or `None` if that is unchanged.
     is_deferring: Option<bool>,
 }
 
@@ -79,7 +79,8 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
     let present_count = listed.len() + kept.iter().filter(|number| !is_listed(number)).count();
     let room = pool.spec.machines_max.saturating_sub(present_count as u32);
     let lacking = |needed: u32| needed.saturating_sub(coming_count).min(room);
-    // The timer runs until the need is met. Otherwise a rival could reset it by dropping its machines for one poll.
+    // The deferral timer runs until the need is met. Otherwise another pool could reset it by dropping its machines for
+    // one poll.
     let is_still_short = pool.deferring_since.is_some() && lacking(need.alone) > 0;
     let is_deferring = is_still_short || lacking(need.shared) < lacking(need.alone);
     let is_patient = pool.deferring_since.is_none_or(|since| now < since.after(DEFERRAL_MAX));
@@ -123,12 +124,13 @@ fn start_limit(world: &World, pool: &Pool, machines: &[EventIndex], now: Elapsed
     }
     match pool.unproven_since() {
         Some(since) => u32::from(machines.iter().all(|number| *number < since)),
-        // Doubling leaves time to find out that the tasks are short.
+        // A pool at most doubles with each poll, which leaves time to find out that the tasks are short.
         None => (machines.len() as u32).clamp(1, PoolPolled::STARTS_MAX),
     }
 }
 
-/// Answers the polls of this batch, and gives up on pools that have none. Call it once work has been assigned.
+/// Answers the polls of this batch, and gives up on pools that have stopped polling. Call it once work has been
+/// assigned.
 pub(super) fn decide(d: &mut Decider<'_>) {
     for (pool, poll) in d.world.batch.polls.clone() {
         let Answer { ended, start_count, is_deferring } = answer(d.world, pool, &poll, d.world.elapsed());

@@ -20,20 +20,21 @@ use forge_event::{AgentId, DurationMs, Elapsed, EventIndex, JobId, ProjectId, Sh
 
 /// Slots and machines are counted in millionths, because short work needs only part of one.
 const WHOLE: u64 = 1_000_000;
-/// A slot is added only for as much work as its agent would then spend idle, within these bounds in ms.
+/// Bounds, in ms, on the least work that justifies running one more shard in parallel. Within them, that work must last
+/// as long as the pool's idle timeout.
 const WORTHWHILE_MS: (u64, u64) = (1, 60_000);
-/// Maximum number of retries and runs of alike shards that one count looks at.
+/// Maximum number of retries and runs of alike shards that one estimate of a pool's need examines.
 const ITEMS_SEEN_MAX: usize = 16_384;
-/// Maximum number of shapes with suitable work that one count looks at.
+/// Maximum number of shapes with suitable work that one estimate of a pool's need examines.
 const SHAPES_SEEN_MAX: usize = 64;
 /// Maximum number of other pools whose pending machines are subtracted.
 const RIVALS_SEEN_MAX: usize = 16;
-/// Maximum number of one job's spot checks that one count looks at.
+/// Maximum number of one job's spot checks that one estimate of a pool's need examines.
 const JOB_CHECKS_SEEN_MAX: usize = 64;
 /// Leases stay paused until an agent connects. After this long, a pool provides one.
 const PAUSE_MAX: DurationMs = DurationMs(60_000);
 
-/// A number of machines, in addition to those that have work.
+/// How many machines a pool needs, in addition to those that have work.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Need {
     /// The number if there were no other pools.
@@ -42,7 +43,7 @@ pub(super) struct Need {
     pub shared: u32,
 }
 
-/// Slots, by the number of them that one machine has.
+/// The number of shards to run in parallel, keyed by how many such shards fit on one machine.
 #[derive(Default)]
 struct Slots(BTreeMap<u64, u64>);
 
@@ -67,7 +68,7 @@ struct Rival<'w> {
     samples: Vec<Cow<'w, Sample>>,
 }
 
-/// The state of one count.
+/// The working state of one estimate of how many machines a pool needs.
 struct Count<'w> {
     world: &'w World,
     now: Elapsed,
@@ -225,7 +226,8 @@ fn alike_shards(job: &Job, work: &JobWork, part: Part, room: &Room) -> impl Iter
     untouched.chain(work.retries(part, Position::default(), room).map(|(_, shard)| (shard, 1)))
 }
 
-/// Returns whether a machine meets the conditions of a part that its shape and its size leave out.
+/// Returns whether a machine meets the conditions of a queue entry that are not part of its demand, such as a minimum
+/// lifetime.
 fn suits(sample: &Sample, job: &Job, part: Part) -> bool {
     let stays = match part {
         Part::Retries { stay_min, .. } => sample.stays_for(stay_min),

@@ -18,7 +18,8 @@ use forge_event::{
 };
 
 pub fn received(world: &mut World, e: &ResultReceived) {
-    // An agent that is cut off between delivering a long shard and signing it has as much time as it had before.
+    // Allow the lease's whole grace period for the signature, in case the agent disconnects between delivering and
+    // signing.
     let first = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
     let grace = world.scheduler.leases().find(e.agent, first).map(|grant| grant.grace(&world.cluster, world.at));
     let wait = grace.unwrap_or(SIGNATURE_WAIT).max(SIGNATURE_WAIT);
@@ -72,7 +73,7 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
 
     if is_spot_check {
         world.jobs.advance(e.job, Progress::Released, count);
-        // The answer counts once it is signed. Until that is overdue, no other agent gets the check.
+        // The answer counts once it is signed. Until the signature is overdue, no other agent gets the check.
         for shard in e.shards.iter() {
             world.verification.spot_checks_mut().reopen(lease(shard), SIGNATURE_WAIT, now);
         }
@@ -153,7 +154,8 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
     if world.agents[agent].anchor {
         work.iter().for_each(|(result, _)| trust::resolve_probe(world, result.lease.job, result.lease.shard));
     }
-    // Part of a shard cannot be confirmed, so one that needs it is computed again as a whole.
+    // A result that covers only part of a shard cannot be confirmed, so a shard that needs confirmation is computed
+    // again in full.
     let shards = work.iter().map(|(result, _)| (result.lease.job, result.lease.shard));
     let parts = shards.filter(|(job, shard)| world.aggregation.partial_shards().cells_done(*job, *shard) > 0);
     let unconfirmable = Vec::from_iter(parts.filter(|shard| outsiders::needs_confirmation(world, *shard, agent)));

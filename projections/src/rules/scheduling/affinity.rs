@@ -29,7 +29,8 @@ impl FreedCpus {
         FreedCpus(freed)
     }
 
-    /// Removes and returns a job that goes before the `first` in line on an agent, with the most leases that it may get.
+    /// Removes and returns a job whose warm workers on `agent` let it go ahead of the job that is `first` in line, with
+    /// the most leases that it may get.
     pub fn claim(&mut self, world: &World, agent: AgentId, first: JobId) -> Option<(JobId, u64)> {
         let freed = self.0.get_mut(&agent)?;
         let is_alone = freed.len() == 1;
@@ -48,7 +49,7 @@ fn may_keep(world: &World, agent: AgentId, job: JobId, first: JobId) -> bool {
     }
     let workers = world.scheduler.workers();
     let capacity = workers[agent].capacity;
-    // If every CPU has another job waiting for it, the worker is lost in any case.
+    // If as many other jobs hold leases on the agent as it has CPUs, this job's warm worker will be evicted anyway.
     let holders = world.scheduler.leases().of(agent).iter().map(|grant| grant.job);
     if BTreeSet::from_iter(holders.filter(|holder| *holder != job)).len() >= capacity.cpus as usize {
         return false;

@@ -183,7 +183,8 @@ fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
         let most =
             outsiders::confirmable_capacity(world, (e.job, shard), e.agent, |mut capacity| *resource(&mut capacity));
         let bytes = resource(&mut resources);
-        // A spot check can outlive its result.
+        // The failure may come from a spot check whose result has since been recalled. Such a shard has no history to
+        // amend.
         let is_recalled = *work.state(shard) == ShardState::Untouched;
         if (1..most).contains(bytes) && !is_recalled {
             *bytes = bytes.saturating_mul(2).min(most);

@@ -55,11 +55,12 @@ pub(super) fn terms(world: &World, job: JobId, agent: AgentId, shards: &Runs, ro
 /// Returns whether a shard may go to an agent that is possibly being kept free for another.
 pub fn may_use(world: &World, withheld: &BTreeSet<AgentId>, id: AgentId, demand: &Demand) -> bool {
     let worker = &world.scheduler.workers()[id];
-    // An agent whose window is full is not considered for being withheld, so it must not take reservations either.
+    // An agent whose window is full is not considered when agents are kept free for large shards, so it must not take
+    // reservations either.
     worker.reservation_for(demand) == Resources::NONE || !withheld.contains(&id) && worker.free_leases() > 0
 }
 
-/// Returns the eligible agents to withhold for `count` shards that do not fit now.
+/// Returns the eligible agents to keep free (withhold) for `count` shards that do not fit now.
 ///
 /// `blocked` has the sizes of the earlier work of the same shape for which agents are withheld.
 pub fn agents_to_withhold(
@@ -75,8 +76,8 @@ pub fn agents_to_withhold(
     scheduler.workers().closest_to_room(demand, count, blocked, seen_max, is_available)
 }
 
-/// Returns a test of whether an agent has the software builds that a job is pinned to, or may be pinned to.
-/// An agent that is still building the job's own software fails it.
+/// Returns a predicate for whether an agent has the software builds that a job is pinned to, or may be pinned to. An
+/// agent that is still building the job's own software does not satisfy it.
 pub(super) fn has_software(d: &Decider<'_>, id: JobId, demand: &Demand) -> impl Fn(AgentId) -> bool {
     let world = &*d.world;
     let job = &world.jobs[id];

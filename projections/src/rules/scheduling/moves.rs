@@ -8,7 +8,7 @@ use crate::rules::{metering, outages};
 use alloc::collections::BTreeSet;
 use forge_event::{AgentId, AttemptLimit, JobId, LeaseId, RevokeReason, Role, Runs};
 
-/// One batch considers this many unstarted attempts of the oldest jobs, and as many others.
+/// One batch considers this many unstarted attempts of the oldest jobs, plus a random sample of the same size.
 const UNSTARTED_SEEN_MAX: usize = 128;
 /// An attempt that has been reported as fetching is assumed to need at least this much longer.
 const REMAINING_US_MIN: u64 = 1_000_000;
@@ -90,7 +90,7 @@ fn better_agent(
     let setup_us = if workers[target].last_job == Some(id) { 0 } else { overdue_us.max(REMAINING_US_MIN) };
     let needed_us =
         scheduler.download_us(job, shard, target).saturating_add(setup_us + 1000 * workers[target].link.delay_ms());
-    // Until the next report, a short task in a queue that moves has long been started.
+    // A short task on an agent that is already working on its job has probably started, although no report says so yet.
     let is_about_to_start = job.task_times().are_short() && workers[holder].last_job == Some(id);
     (needed_us < remaining_us.max(if is_about_to_start { 0 } else { REMAINING_US_MIN }) / 2).then_some(target)
 }

@@ -79,11 +79,12 @@ fn is_exhausted(world: &World, e: &ShardRequeued, shard: ShardIndex, is_permanen
             // Whether a client's program can start depends on the machine, so one agent's failure says little.
             let depends_on_agent =
                 job.has_tasks() && matches!(e.reason, RequeueReason::Failed | RequeueReason::Rejected);
-            // Otherwise a client's own limit is exact, and an error that would recur only has to be confirmed.
+            // Unless the failure depends on the agent, a limit set by the client applies exactly, and a permanent error
+            // only needs corroboration.
             let is_certain = is_at_limit && own_limit.is_some() || is_hopeless && is_corroborated(world, e.job, shard);
             is_certain && !depends_on_agent || (is_at_limit || is_hopeless) && is_widely_tried(world, e.job, shard)
         }
-        // The other limits are checked before an attempt ends, and decide how it does.
+        // The other limits are checked before an attempt ends, where they determine the reason for its end.
         _ => false,
     }
 }
@@ -121,7 +122,8 @@ fn resumable(world: &World, e: &ShardRequeued) -> Vec<ShardResumed> {
         let checkpoint = partial.checkpoint.as_ref().filter(|checkpoint| checkpoint.attempt == e.attempt)?;
         let from = partial.cells_done + checkpoint.cells;
         let is_usable = e.reason.leaves_checkpoints() && !recall.is_some_and(|recall| recall.is_orphaned(shard));
-        // Part of a shard cannot be confirmed. Whether that is needed is the same for all ordinary agents of a provider.
+        // Part of a shard cannot be confirmed. Whether confirmation is needed is the same for all ordinary agents of a
+        // provider.
         let mut seen = BTreeSet::new();
         let is_usable = is_usable
             && !candidates(world, e.job, shard)
@@ -154,7 +156,7 @@ pub fn candidates_for<'w>(world: &'w World, demand: Cow<'w, Demand>) -> impl Ite
 
 /// Returns the provider of `agents` if they all have the same one, although another provider could run the shard too.
 ///
-/// The word of these agents is then not enough, because they could collude to fail other people's jobs.
+/// These agents' reports are then not enough, because they could collude to fail other people's jobs.
 pub(super) fn uncorroborated(world: &World, job: JobId, shard: ShardIndex, agents: &[AgentId]) -> Option<ProviderId> {
     let provider = world.agents[*agents.first()?].provider;
     let is_of_another = |id: AgentId| world.agents[id].provider != provider;
@@ -166,7 +168,8 @@ fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {
     uncorroborated(world, job, shard, failed_by(world, job, shard)).is_none()
 }
 
-/// Returns whether enough agents have failed a shard to blame the shard: as many as are remembered, or all there are.
+/// Returns whether enough agents have failed a shard to blame the shard: as many as its history can record, or all
+/// eligible agents.
 ///
 /// One broken machine gets the same shard again and again while the others are busy, and must not fail everyone's jobs.
 /// Agents that are excluded from the job are known to be broken, so they do not count.

@@ -25,16 +25,17 @@ use forge_event::{AgentId, AttemptNumber, Elapsed, JobId, Resources, Role, Runs,
 /// Maximum number of batches in one event, which lists each of them.
 const BATCHES_MAX: u64 = 256;
 
-/// What one pass over the queue has learnt about a shape. Agents only get fuller during a pass, so it stays true.
+/// What one pass over the queue has learned about one shape (a demand without its size). Agents only get fuller during
+/// a pass, so this stays valid.
 #[derive(Default)]
 struct Lane {
-    /// The sizes that are still worth trying.
+    /// The shard sizes for which an agent may still be found.
     room: Room,
     /// The sizes for which agents have been withheld.
     blocked: Vec<Resources>,
-    /// The parts that have nothing left to try.
+    /// The queue entries that have no shard left to try.
     passed: Passed,
-    /// The parts that have had a miss, each with the shard at which to go on.
+    /// The queue entries in which a shard did not fit, each with the position at which the search resumes.
     resume_at: BTreeMap<(JobId, Part), Position>,
 }
 
@@ -57,7 +58,7 @@ enum Offer {
 
 /// Serves the queue, and calls `cut_in` before the first untouched shard is assigned.
 ///
-/// That is the turn of spot checks and speculative attempts, which have no place in the queue. They must not be starved by
+/// `cut_in` assigns spot checks and speculative attempts, which have no place in the queue. They must not be starved by
 /// new work, but may not take the agents that the work at the head of the line is waiting for.
 pub fn serve_queue(d: &mut Decider<'_>, cut_in: impl FnOnce(&mut Decider<'_>)) {
     let is_complete = pass(d, false);
@@ -78,7 +79,7 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
     }
     let shapes = d.world.scheduler.queue().shapes();
     let servable = shapes.referenced().filter(|shape| d.world.scheduler.workers().any_ready_for(&shapes[*shape]));
-    // Each shape is listed under a place that is no later than that of its next entry.
+    // A heap of the servable shapes, each keyed by a lower bound on the queue position of its next entry.
     let mut line: BinaryHeap<_> = servable.map(|shape| Reverse((Place::default(), shape))).collect();
     let mut lanes: BTreeMap<Shape, Lane> = BTreeMap::new();
     let mut freed = FreedCpus::new(d.world, d.decisions());
@@ -174,7 +175,7 @@ fn offer_untouched(
     let (_, from) = lane.start_of(id, Part::Untouched);
     let Some(mut run) = work.untouched().first_fitting(from, &lane.room) else { return Offer::Nothing };
     if job.submitted.recheck.is_some() {
-        // Each of its tasks has its own agent to avoid.
+        // A recheck's tasks are offered one at a time, because each must avoid the agent that ran it before.
         run.first = run.first.max(from);
         run.last = run.first;
     }
@@ -214,7 +215,7 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
     let demand = &*work.demand(job, first);
     let stay_min = work.history(first).stay_min;
     let stays = |agent| world.scheduler.workers()[agent].stays_for(stay_min, world.elapsed());
-    // Such retries can wait for days, so they are skipped together.
+    // Retries that need a longer-lived agent can wait for days, so skip the whole entry if there is no such agent.
     if stay_min.0 > 0 && world.scheduler.workers().closest_to_room(&demand.shape(), 1, &[], 1, stays).is_empty() {
         return Offer::Nothing;
     }
@@ -240,8 +241,8 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
     let avoided = avoided_agent(world, id, first);
     let is_eligible = |agent| Some(agent) != avoided && may_retry(agent) && has_software(agent);
     let agents = agents_to_withhold(d, demand, work.requeued_count(), &lane.blocked, is_eligible);
-    // A miss usually narrows the search, which then skips similar retries without visiting them. If an earlier miss has
-    // not done that, something other than their size rules them out.
+    // A shard that does not fit usually narrows the search, which then skips similar retries without visiting them. If
+    // that has not happened, something other than their size rules them out.
     let is_restricted = agents.is_empty() && !lane.resume_at.is_empty();
     let last = if is_restricted { alike.last().unwrap_or(first) } else { first };
     Offer::Withhold { agents, size: demand.resources(), resume_at: last.checked_add(1).map(|next| (ready_at, next)) }

@@ -8,7 +8,7 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use forge_event::{AgentId, AttemptNumber, EventIndex, JobId, Role, Runs, ShardIndex};
 
-/// One batch considers this many of the oldest stragglers, and as many others.
+/// One batch considers this many of the oldest stragglers, plus a random sample of the same size.
 const STRAGGLERS_SEEN_MAX: usize = 512;
 
 /// Straggling shards of one grant that have the same history.

@@ -36,7 +36,7 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters
     let by = by.copied().unwrap_or_default();
     let adapter = job.adapter(adapters).tasks().expect("only jobs with tasks are open");
     let summary = summary(world, by, e, adapter);
-    // A task's agent can read all that its job holds.
+    // A task's agent can read every blob of the job, so one submitter's tasks could read another's variables.
     ensure(!(summary.has_variables && summary.has_several_submitters), || {
         let reason = "if a job sets environment variables, all of its tasks must come from one API key";
         Rejection::invalid_transition(ACTION, reason)

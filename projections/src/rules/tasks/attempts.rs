@@ -75,7 +75,7 @@ pub fn abandon_crashing(d: &mut Decider<'_>) {
     }
 }
 
-/// Ends the exclusions whose time is up. One more failure starts the next.
+/// Ends the exclusions whose time is up. One more failure then excludes the agent again.
 pub fn readmit_due(d: &mut Decider<'_>) {
     while let Some((until, job, agent)) = d.world.scheduler.exclusions().next_readmission()
         && until <= d.world.elapsed()

@@ -44,7 +44,7 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksCancelRequested
     })
 }
 
-/// Returns the request because of which the lease that starts with this task has to be revoked, if any.
+/// Returns the cancellation request, if any, that requires revoking the lease whose first task is `first`.
 pub fn request_for(world: &World, job: JobId, first: ShardIndex) -> Option<EventIndex> {
     world.scheduler.cancellations().get(&(job, world.scheduler.work(job)?.batch_of(first).last)).copied()
 }

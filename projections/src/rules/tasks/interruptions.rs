@@ -86,7 +86,7 @@ pub fn admit_salvage(world: &World, e: &AttemptSalvaged) -> Admitted {
     })
 }
 
-/// Returns the outcome of the task after which a lease is named.
+/// Returns the outcome of the first task in a result.
 fn outcome_of(world: &World, job: JobId, result: &Arc<[u8]>, adapters: &dyn Adapters) -> Option<TaskOutcome> {
     world.jobs.get(job)?.adapter(adapters).tasks()?.outcomes(result).into_iter().next()
 }
@@ -165,8 +165,8 @@ pub fn salvaged(world: &mut World, e: &AttemptSalvaged, adapters: &dyn Adapters)
     );
 }
 
-/// Restores to agents that have returned in this batch the attempts that they lost and still have, unless others have
-/// started.
+/// Gives agents that reconnected in this batch their lost attempts back, if they are still running them and no newer
+/// attempt has started.
 ///
 /// This also applies to a paused job and to a draining agent, because nothing new starts.
 pub fn restore(d: &mut Decider<'_>) {

@@ -16,8 +16,8 @@ impl World {
         Some(seen.ran_by(self.cluster.deadline(at.max(self.at))))
     }
 
-    /// Returns whether a report says anything new about a live attempt. That happens up to five times for each, and then
-    /// only while its files are on their way.
+    /// Returns whether a report says anything new about a live attempt. That is the case up to five times per attempt,
+    /// and beyond that only while files are being transferred.
     pub fn is_news(&self, agent: AgentId, status: &AttemptStatus) -> bool {
         let lease = status.lease;
         let attempts = self.scheduler.attempts();
@@ -31,7 +31,7 @@ impl World {
             let is_due = self.at >= self.cluster.time_of(seen.at).after(PROGRESS_INTERVAL);
             is_due && seen.phase != Phase::Running && status.transferred_bytes > seen.transferred_bytes
         });
-        // A lease that has given up its CPU cannot start.
+        // A lease that was set aside during a build has no reservation, so its task cannot start.
         if status.phase > Phase::Building && self.scheduler.is_set_aside(agent, lease) {
             return false;
         }
@@ -82,7 +82,7 @@ pub fn observed(world: &mut World, e: &AttemptsObserved) {
             world.scheduler.update(id, job, |work| work.shorten_batch(job, shard, count.max(1), now.index));
             metering::handed_back(world, id, agent);
         }
-        // The event belongs to no job, but clients have to see that this one has changed.
+        // The event belongs to no job, but clients have to see that the attempt's job has changed.
         world.jobs.touch(id, now);
         metering::refresh(world, id);
     }

@@ -64,7 +64,8 @@ pub fn admit_part(world: &World, e: &TasksResumed) -> Admitted {
     })
 }
 
-/// The retry shares the blobs of the jobs that saved the checkpoints, and keeps them when those jobs are deleted.
+/// Records some of the checkpoints that a retry resumes from. The retry shares the blobs of the jobs that saved the
+/// checkpoints, and keeps them when those jobs are deleted.
 pub fn apply_part(world: &mut World, e: &TasksResumed) {
     let earlier = world.jobs[e.job].resumed_dependency().expect("admitted with this dependency");
     for source in BTreeSet::from_iter(e.checkpoints.iter().map(|checkpoint| checkpoint.source)) {

@@ -32,7 +32,8 @@ pub fn admit_part(world: &World, e: &TasksReused) -> Admitted {
     })
 }
 
-/// The dependency cannot be deleted while the job is unfinished, so it still has all the rows and blobs that the ranges name.
+/// Records some of the results that a job reuses. The dependency cannot be deleted while the job is unfinished, so it
+/// still has all the rows and blobs that the ranges name.
 pub fn apply_part(world: &mut World, e: &TasksReused) {
     let (earlier, _) = world.jobs[e.job].reused_dependency().expect("admitted with this dependency");
     for range in &e.ranges {

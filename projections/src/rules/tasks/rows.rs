@@ -85,7 +85,7 @@ impl Finished {
                 let has_succeeded = part.verdict == TaskVerdict::Succeeded;
                 let reason = Self::reason_to_rerun(world, lease, &part);
                 if reason.is_none() && self.checkpoints.contains_key(&lease.shard) {
-                    // The row has the task's last checkpoint. Otherwise that is the one before, which then stays.
+                    // The task's final attempt has saved a checkpoint, so the previous one is no longer needed.
                     let replaced = world.scheduler.history(lease.job, lease.shard).checkpoint;
                     drop_checkpoint(world, lease.job, replaced);
                 }
@@ -93,7 +93,8 @@ impl Finished {
                     Some(reason) => self.run_again(world, end.agent, lease, &part, reason),
                     None => {
                         let usage = world.scheduler.history(end.job, lease.shard).saved_usage.followed_by(part.usage());
-                        // A task that began in an earlier job says nothing about the length of a whole one.
+                        // A task that resumed from an earlier job's checkpoint ran only in part here, so it would
+                        // distort the usage statistics.
                         if world.jobs[end.job].reused.checkpoint(lease.shard).is_none() {
                             world.jobs.usage_mut(end.job).add(usage, part.count, has_succeeded);
                         }
@@ -120,7 +121,8 @@ impl Finished {
             limit @ AttemptLimit::Retries => {
                 work.history(lease.shard).count(limit) < world.jobs[lease.job].tasks()?.policy.retries
             }
-            // An honest agent reports a timeout instead.
+            // A task with no time left is not resumed. An honest agent would have reported a timeout instead of a
+            // checkpoint.
             AttemptLimit::TimeLimit => work.time_left(&world.jobs[lease.job], lease.shard) > Some(DurationMs(0)),
             _ => true,
         };
@@ -141,7 +143,8 @@ impl Finished {
         (raised.memory_bytes > before && (has_pool || candidates_for(world, demand).next().is_some())).then_some(raised)
     }
 
-    /// Records the attempt at the tasks of an outcome, starting with that of `first`, and has them requeued.
+    /// Records the attempt at an outcome's tasks, of which `first` names the first, and marks those tasks for
+    /// requeueing.
     fn run_again(
         &mut self,
         world: &mut World,

@@ -18,11 +18,11 @@ use forge_event::{
     AbandonReason, AgentId, AttemptNumber, JobId, ProviderId, Resources, Role, Runs, ShardIndex, Verify,
 };
 
-/// One batch considers this many of the oldest waiting checks, and as many others.
+/// One batch considers this many of the oldest waiting checks, plus a random sample of the same size.
 const CHECKS_SEEN_MAX: usize = 256;
 /// A check is abandoned after this many agents have taken it without answering.
 const UNANSWERED_MAX: usize = 3;
-/// The limit for a required check, which can go to one agent several times.
+/// A required check is abandoned after this many unanswered assignments. It can go to one agent several times.
 const REQUIRED_UNANSWERED_MAX: usize = 6;
 
 /// The size of the random sample of agents that is tried before all agents with room are searched.
@@ -51,7 +51,7 @@ enum Checker {
     Free(AgentId),
     /// An agent may be able to take the check later.
     Busy,
-    /// No connected agent can ever take it.
+    /// No connected agent can ever take the check.
     None,
 }
 
@@ -85,7 +85,8 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
             }
             Some((attempt, Checker::Free(agent))) => {
                 d.assignable -= 1;
-                // Only the state records reservations, and the next search has to see this one.
+                // An assignment that reserves resources is emitted at once, because the next search sees only the
+                // reservations in the state.
                 let reserves = d.world.scheduler.workers()[agent]
                     .reservation_for(&demand_of_check(d.world, job, shard))
                     != Resources::NONE;
@@ -197,7 +198,7 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
     }
 }
 
-/// Providers that have not computed the shard yet are preferred.
+/// Searches for an eligible agent with room for a check. Providers that have not computed the shard yet are preferred.
 fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<AgentId>) -> Checker {
     let Eligibility { world, check, demand, .. } = eligibility;
     let workers = world.scheduler.workers();

@@ -69,7 +69,8 @@ pub fn doubted(world: &mut World, e: &ResultsDoubted) {
     spot_checks::try_finish_stage(world, e.job);
 }
 
-/// Remembers for which agents one job has an outsider, because the search may visit every agent.
+/// Caches, for each agent, whether an anchor or another provider could confirm its results in one job. The search may
+/// visit every agent.
 #[derive(Default)]
 struct Confirmable(BTreeMap<AgentId, bool>);
 

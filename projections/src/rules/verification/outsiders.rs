@@ -31,8 +31,8 @@ pub fn demand_of_check(world: &World, id: JobId, shard: ShardIndex) -> Cow<'_, D
     demand
 }
 
-/// Returns the agents that a job can count on for a demand, oldest first. An absent one comes with the end of the wait
-/// for it.
+/// Returns the agents that a job can count on for a demand, oldest first. An absent agent is returned with the time at
+/// which the job stops waiting for it.
 pub fn available<'w>(
     world: &'w World,
     job: JobId,

@@ -207,7 +207,7 @@ pub fn stages_compared(world: &mut World, e: &StagesCompared) {
             world.verification.recalls_mut().add_replaced(e.job, authors);
             spot_checks::forget(world, e.job, &Runs(alloc::vec![shards]));
         }
-        // The stages that replace them have to fit within the job's credit limit.
+        // The stages that replace the discarded ones have to fit within the job's credit limit.
         let held = world.ledger.discard_stages_after(e.job, &world.jobs[e.job], changed);
         world.jobs.discard_stages_after(e.job, changed, held);
         funding::refresh(world, project);

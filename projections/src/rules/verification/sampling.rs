@@ -29,7 +29,8 @@ pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dy
     }
     for results in by_job {
         world.working_on(results[0].0.lease.job);
-        // This proves nothing by itself, because a rare honest result is implausible too.
+        // An implausible result only triggers a spot check, because an honest result can occasionally be implausible
+        // too.
         let is_new = |found: &SignedResult| world.batch.chosen.iter().all(|chosen| chosen.result.lease != found.lease);
         if let Some(found) = find_implausible(world, results, adapters).filter(is_new) {
             world.batch.chosen.push_back(found.into());

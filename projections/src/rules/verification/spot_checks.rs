@@ -57,7 +57,8 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
             origin: world.batch.index,
             by_anchor: random.below(100) < anchor_percent || world.verification.trust().is_probe(e.job, shard),
             seed: random.below(u32::MAX),
-            // A result that is checked again may have shared its payment the first time.
+            // Only a result's first check can make its agent share its payment, since a repeated check might do so
+            // twice.
             may_share: last_attempt == result.lease.attempt,
         };
         world.verification.spot_checks_mut().add(check);
@@ -129,7 +130,7 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
             continue;
         }
         world.verification.tally(e.job, 0, 1);
-        // If no agent can check this one, limiting its leases protects no one.
+        // If no other agent can check this agent's results, limiting its leases protects no one.
         if e.reason == AbandonReason::NoAgent {
             world.verification.trust_mut().double_lease_limit(check.result.agent);
             trust::sync_lease_limit(world, check.result.agent);

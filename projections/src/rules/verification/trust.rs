@@ -15,10 +15,12 @@ use forge_event::{
     ProviderSuspended, RequeueReason, ShardId, ShardIndex, ShardRequeued, TrustLevel, TrustLevelRequested, TrustReason,
 };
 
-/// A provider's remaining agents are suspended, and their results recalled, once this many have been proven wrong…
+/// A provider's remaining agents are suspended, and their results recalled, once this many have been proven wrong.
+/// `AGENTS_PER_STRIKE` raises the limit for large providers.
 const STRIKES_MAX: usize = 2;
-/// …plus one for every so many connected agents with a confirmed result, because a large provider always has a few broken
-/// machines. Other agents do not count, since a reusable token enrols any number of them for free.
+/// A provider is allowed one more agent that is proven wrong per this many connected agents with a confirmed result,
+/// because a large provider always has a few broken machines. Other agents do not count, since a reusable token enrols
+/// any number of them for free.
 const AGENTS_PER_STRIKE: usize = 50;
 /// Maximum number of a provider's connected agents that are quarantined at once, and likewise of its disconnected ones.
 const SUSPECTS_MAX: usize = 1024;
@@ -85,8 +87,8 @@ pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
     spot_checks::recheck_witnessed(world, e.agent);
 }
 
-/// Records that the current event shows a result of an agent to be wrong. It forfeits its holdback, and the finished
-/// jobs with its unchecked results count as recalled from now on.
+/// Records that the current event shows a result of an agent to be wrong. The agent forfeits its holdback, and the
+/// finished jobs with its unchecked results count as recalled from now on.
 fn record_verdict(world: &mut World, agent: AgentId) {
     world.batch.forfeits.push_back((agent, world.batch.index));
     world.verification.trust_mut().record_verdict(agent, world.batch.index);
@@ -98,7 +100,7 @@ pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapt
         world.verification.record_lost_dispute();
     }
     if e.reason == TrustReason::Refuted {
-        // Otherwise its wrong results would be paid for once it is released.
+        // A refuted agent forfeits its holdback, or its wrong results would be paid for once it leaves quarantine.
         record_verdict(world, e.agent);
     }
     if e.reason.is_dispute() || matches!(e.reason, TrustReason::Suspended | TrustReason::InvalidResult) {
@@ -133,7 +135,8 @@ pub fn count_failure(world: &mut World, ended: &EndedLease) {
     }
 }
 
-/// Records that the current event shows a shard to be computable. If it was a probe, the agent that failed it is to blame.
+/// Records that the current event shows a shard to be computable. If the shard was serving as a test of a failing agent
+/// (a probe), the agent that failed it is to blame.
 pub fn resolve_probe(world: &mut World, job: JobId, shard: ShardIndex) {
     if let Some((agent, reason)) = world.verification.trust_mut().resolve_probe(job, shard) {
         world.batch.failing.insert(agent, (world.batch.index, reason));
@@ -145,7 +148,7 @@ pub fn grant_requests(d: &mut Decider<'_>) {
     for (_, TrustLevelRequested { agent, to, .. }) in d.world.batch.trust_requests.clone() {
         let reason = TrustReason::Requested;
         match to {
-            // It was proven wrong earlier in this batch.
+            // The agent was proven wrong earlier in this batch.
             _ if d.world.verification.trust().is_removed(agent) => {}
             TrustLevel::Removed => d.emit(AgentRemoved { agent, reason }),
             TrustLevel::Quarantined => d.emit(AgentQuarantined { agent, reason }),

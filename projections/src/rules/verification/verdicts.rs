@@ -85,7 +85,8 @@ pub fn judge_answers(d: &mut Decider<'_>) {
             Verdict::Open => {}
             Verdict::Confirmed => confirmed.push(check),
             Verdict::Settled { correct, is_proven } => {
-                // First, because settling may remove an agent and recall results that these checks refer to.
+                // Emit the pending confirmations first, because settling a dispute may remove an agent and recall
+                // results that these checks refer to.
                 confirm(d, core::mem::take(&mut confirmed));
                 settle(d, &check, correct, is_proven);
             }
@@ -141,7 +142,8 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_prove
                 strike,
             });
             d.emit(AgentRemoved { agent, reason: TrustReason::ProvenWrong });
-            // Only on an anchor's word, or three colluding providers could get rid of all their rivals.
+            // The provider's other agents are suspected only if an anchor supplied the proof. Otherwise three colluding
+            // providers could get rid of all their rivals.
             if by_anchor {
                 trust::suspect_siblings(d, agent, strike);
             }

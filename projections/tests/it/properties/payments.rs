@@ -28,7 +28,7 @@ impl Fixture {
         Fixture { hub, project, anchor, verify: None }
     }
 
-    /// Its jobs do not pay for confirmation, so their checks are those of agents on probation.
+    /// Returns a fixture whose jobs are unverified, so their only spot checks are those of agents on probation.
     fn unverified() -> Fixture {
         Fixture { verify: Some(Verify::None), ..Fixture::new() }
     }

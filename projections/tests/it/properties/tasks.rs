@@ -143,7 +143,7 @@ fn retry_waits_for_a_checkpoint_that_has_been_announced() {
     let after = vec![Dependency { job, accepts_failure: true, resumes: true, ..Dependency::default() }];
     let retry = JobSubmitted { after, ..JobSubmitted::clone(&cluster.hub.leader.jobs[job].submitted) };
     let retry = JobId::from_event(cluster.commit(cluster.hub.api_fact(retry)));
-    // At once, after five minutes and after two hours.
+    // Whether the retry waits for checkpoints now, after five minutes and after two hours.
     let waits = |hub: &Hub| {
         [0, 300_000, 7_200_000].map(|ms| hub.leader.awaited_checkpoints(retry, hub.now.after(DurationMs(ms))).is_some())
     };

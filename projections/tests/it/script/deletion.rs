@@ -7,7 +7,7 @@ use forge_event::{
 };
 
 impl Runner {
-    /// Returns the fact for such a command, or `None` for any other command.
+    /// Returns the fact for a command about blobs, deletion or retention, or `None` for any other command.
     pub(super) fn deletion_fact(&self, command: &Command<'_>) -> Option<Fact> {
         let world = &self.hub.leader;
         let project = command.options.get("project").map_or(ProjectId(4), |name| self.projects[*name]);
