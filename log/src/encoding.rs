@@ -17,6 +17,7 @@ use std::io;
 #[error("cannot decode {0}")]
 pub struct EncodingError(pub &'static str);
 
+/// A Raft vote as it is stored and sent to peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EncodedVote {
     pub term: u64,
@@ -94,6 +95,8 @@ pub fn to_bytes<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_stdvec(value).expect("the type is serializable")
 }
 
+/// Decodes one postcard value.
+///
 /// # Errors
 /// If `bytes` is not exactly one value. `what` names the type in the error.
 pub fn from_bytes<'a, T: Deserialize<'a>>(bytes: &'a [u8], what: &'static str) -> Result<T, EncodingError> {

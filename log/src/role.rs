@@ -18,6 +18,7 @@ pub struct Role {
     pub state: RoleState,
 }
 
+/// A node's Raft state, such as leader or follower.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RoleState {
     /// This node is the leader. Its state is up to date once `last_index_at_election` has been applied.

@@ -21,6 +21,8 @@ const FILE_BYTES_MAX: usize = 64 << 10;
 /// For each member, the exclusive end of the committed entries that it is known to have stored. A lower bound.
 pub type Held = BTreeMap<u64, u64>;
 
+/// What a node saves to detect rollbacks: how many entries each member has held, and whether this node is being
+/// repaired.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Record {
     held: Held,
@@ -60,6 +62,8 @@ pub struct Witness {
 }
 
 impl Witness {
+    /// Loads the node's saved record of how many entries each member has held.
+    ///
     /// # Errors
     /// If the file exists but cannot be read.
     pub fn open(node: NodeId, store: LogStore, files: &dyn Files) -> io::Result<Witness> {

@@ -129,6 +129,7 @@ impl Index<AgentId> for Agents {
 }
 
 impl Agents {
+    /// Returns an enrolled agent, unless it has been forgotten.
     pub fn get(&self, id: AgentId) -> Option<&Agent> {
         self.agents.get(&id).map(|agent| &**agent)
     }
@@ -138,6 +139,7 @@ impl Agents {
         self.agents.iter().map(|(id, agent)| (*id, &**agent))
     }
 
+    /// Returns the agent that has this public key.
     pub fn with_key(&self, public_key: &[u8; 32]) -> Option<AgentId> {
         self.by_key.get(public_key).copied()
     }
@@ -147,6 +149,7 @@ impl Agents {
         self.sessions.keys().map(|(_, id)| *id)
     }
 
+    /// Returns the agents that have a session on a node.
     pub fn connected_to(&self, node: NodeId) -> impl Iterator<Item = AgentId> {
         self.sessions.of(node).map(|(id, ())| *id)
     }
@@ -175,18 +178,22 @@ impl Agents {
         !self.anchors.is_empty()
     }
 
+    /// Returns the event that created a provider.
     pub fn provider(&self, id: ProviderId) -> Option<&ProviderCreated> {
         self.providers.get(&id)
     }
 
+    /// Returns all providers, oldest first.
     pub fn providers(&self) -> impl DoubleEndedIterator<Item = (ProviderId, &ProviderCreated)> {
         self.providers.iter().map(|(id, provider)| (*id, provider))
     }
 
+    /// Returns the enrolment tokens.
     pub fn enrolments(&self) -> &Enrolments {
         &self.enrolments
     }
 
+    /// Returns the pools and their machines.
     pub fn pools(&self) -> &Pools {
         &self.pools
     }
@@ -195,6 +202,7 @@ impl Agents {
         &mut self.pools
     }
 
+    /// Returns the number of agents that have a session.
     pub fn connected_count(&self) -> u64 {
         self.sessions.len()
     }

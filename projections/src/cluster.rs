@@ -141,6 +141,7 @@ impl Cluster {
         NodeId(self.nodes.last().map_or(0, |(id, _)| id.0) + 1)
     }
 
+    /// Returns the node invitation whose token has this digest.
     pub fn invite(&self, token: &Digest) -> Option<&Invite> {
         self.invites.get(token)
     }
@@ -150,6 +151,7 @@ impl Cluster {
         self.invites.iter()
     }
 
+    /// Returns the last leader that the log has recorded.
     pub fn leader(&self) -> Option<Leader> {
         self.leader
     }
@@ -200,6 +202,7 @@ impl Cluster {
         }
     }
 
+    /// Returns how much of the log has been pruned.
     pub fn pruned(&self) -> Pruned {
         self.pruned
     }
@@ -214,6 +217,7 @@ impl Cluster {
         self.timeline.deadline(at)
     }
 
+    /// Returns the cluster's clocks.
     pub fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -222,10 +226,12 @@ impl Cluster {
         &mut self.timeline
     }
 
+    /// Returns the current storage outage, if there is one.
     pub fn storage_outage(&self) -> Option<StorageOutage> {
         self.storage_outage
     }
 
+    /// Returns the cause of the current storage outage, if there is one.
     pub fn storage_fault(&self) -> Option<StorageFault> {
         self.storage_outage.map(|outage| outage.fault)
     }

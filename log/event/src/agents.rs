@@ -8,11 +8,13 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
+/// A provider was created. Providers operate agents and are paid for their work.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ProviderCreated {
     pub name: String,
 }
 
+/// A token was created with which a provider's agents can enrol.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct EnrolmentCreated {
     pub provider: ProviderId,
@@ -31,6 +33,7 @@ impl EnrolmentCreated {
     }
 }
 
+/// An enrolment token was revoked, so no further agent can enrol with it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct EnrolmentRevoked {
     /// The token's `enrolment.created` event.
@@ -44,6 +47,7 @@ pub struct EnrolmentForgotten {
     pub enrolment: EventIndex,
 }
 
+/// A new agent redeemed an enrolment token and registered its public key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentEnrolled {
     pub provider: ProviderId,
@@ -53,6 +57,7 @@ pub struct AgentEnrolled {
     pub enrolment: EventIndex,
 }
 
+/// An agent replaced its public key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentKeyReplaced {
     pub agent: AgentId,
@@ -144,6 +149,7 @@ impl Capabilities {
     }
 }
 
+/// An agent connected to a node and started a session.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentJoined {
     pub agent: AgentId,
@@ -173,6 +179,7 @@ pub struct AgentDrained {
     pub reason: Option<String>,
 }
 
+/// An agent's drain was lifted, so it accepts work again.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentUndrained {
     pub agent: AgentId,
@@ -202,6 +209,7 @@ named! {
     }
 }
 
+/// An agent's session ended.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentLost {
     pub agent: AgentId,
@@ -249,6 +257,7 @@ pub struct Observation {
     pub load_permille: u16,
 }
 
+/// A node's latest observations of its connected agents.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentsObserved {
     pub node: NodeId,

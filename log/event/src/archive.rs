@@ -51,10 +51,12 @@ impl Trailer {
     }
 }
 
+/// Encodes the first frame of an archive file.
 pub fn encode_header(header: &Header) -> Vec<u8> {
     codec::frame(HEADER_VERSION, &postcard::to_allocvec(header).expect("headers are serializable"))
 }
 
+/// Encodes the last frame of an archive file.
 pub fn encode_trailer(trailer: &Trailer) -> Vec<u8> {
     codec::frame(TRAILER_VERSION, &postcard::to_allocvec(trailer).expect("trailers are serializable"))
 }
@@ -97,6 +99,8 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
+    /// Opens an archive file and reads its header.
+    ///
     /// # Errors
     /// If the header is invalid or the format version is unsupported.
     pub fn new(bytes: &'a [u8]) -> Result<Self, ArchiveError> {

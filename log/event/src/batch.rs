@@ -54,6 +54,7 @@ pub struct EventBatch {
 }
 
 impl EventBatch {
+    /// Returns the batch's date and monotonic time.
     pub fn clocks(&self) -> Clocks {
         Clocks { at: self.at, elapsed: self.elapsed }
     }
@@ -70,6 +71,7 @@ impl EventBatch {
         (self.facts.len() + self.decisions.len()) as u64
     }
 
+    /// Returns whether the batch has no events.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

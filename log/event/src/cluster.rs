@@ -16,18 +16,21 @@ pub struct Addresses {
     pub peers: String,
 }
 
+/// A node became the leader for a Raft term.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct LeaderStarted {
     pub node: NodeId,
     pub term: Term,
 }
 
+/// A token was created with which a new node can join the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct NodeInvited {
     pub token_digest: Digest,
     pub expires_at: Timestamp,
 }
 
+/// A node became a member of the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct NodeAdmitted {
     pub node: NodeId,
@@ -37,12 +40,14 @@ pub struct NodeAdmitted {
     pub public_key: [u8; 32],
 }
 
+/// A node's addresses changed.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct NodeMoved {
     pub node: NodeId,
     pub addresses: Addresses,
 }
 
+/// A node was removed from the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct NodeRemoved {
     pub node: NodeId,
@@ -67,6 +72,7 @@ pub struct ClusterRecovered {
     pub incarnation: EventIndex,
 }
 
+/// A node has stored the events `first..=last` in an archive segment.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct SegmentArchived {
     pub node: NodeId,

@@ -22,6 +22,8 @@ pub struct UnsupportedFormat {
 }
 
 impl UnsupportedFormat {
+    /// Checks that stored data has the format version that this build supports.
+    ///
     /// # Errors
     /// If the two versions differ.
     pub fn check(found: u8, supported: u8) -> Result<(), UnsupportedFormat> {

@@ -170,6 +170,7 @@ named! {
 }
 
 impl NextAttempt {
+    /// Returns whether the next attempt has to wait before it starts.
     pub fn has_backoff(self) -> bool {
         matches!(self, NextAttempt::AfterBackoff | NextAttempt::Elsewhere)
     }

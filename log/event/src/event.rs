@@ -42,6 +42,7 @@ macro_rules! events {
                 }
             }
 
+            /// Returns whether the event is a fact or a decision.
             pub fn category(&self) -> Category {
                 match self {
                     $(Event::$variant(_) => Category::$category,)*

@@ -165,6 +165,7 @@ pub enum EffectId {
 }
 
 impl EffectId {
+    /// Returns the job that the effect works on.
     pub fn job(self) -> JobId {
         match self {
             EffectId::Plan { job, .. }

@@ -98,6 +98,7 @@ pub struct JobGroup {
     pub name: String,
 }
 
+/// A client submitted a job. The event's index becomes the job's ID.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct JobSubmitted {
     pub project: ProjectId,
@@ -152,6 +153,7 @@ impl JobSubmitted {
     }
 }
 
+/// A job's first stage is planned and funded, so its shards enter the queue.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobAdmitted {
     pub job: JobId,
@@ -206,6 +208,7 @@ pub struct JobChanged {
     pub reason: Option<String>,
 }
 
+/// A client asked to cancel a job.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobCancelRequested {
     pub job: JobId,
@@ -223,6 +226,7 @@ pub struct JobDeleted {
     pub ended_at: crate::Timestamp,
 }
 
+/// A node started slow work for a job, such as planning a stage or building the result.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct EffectStarted {
     pub effect: EffectId,
@@ -231,6 +235,7 @@ pub struct EffectStarted {
     pub node: NodeId,
 }
 
+/// A node's work for a job, such as planning a stage or building the result, failed.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct EffectFailed {
     pub effect: EffectId,
@@ -248,6 +253,7 @@ pub struct JobInputsListed {
     pub is_complete: bool,
 }
 
+/// A stage of a job was split into shards.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct StagePlanned {
     pub job: JobId,
@@ -262,6 +268,7 @@ pub struct StagePlanned {
     pub plan_body: Vec<u8>,
 }
 
+/// A job's result document was built.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobReduced {
     pub job: JobId,
@@ -275,6 +282,7 @@ pub struct JobReduced {
     pub summary: Option<Vec<u8>>,
 }
 
+/// A job finished with a result.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobSucceeded {
     pub job: JobId,
@@ -286,12 +294,14 @@ pub struct JobSucceeded {
     pub evidence: Digest,
 }
 
+/// A job ended with an error.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobFailed {
     pub job: JobId,
     pub failure: Box<crate::Failure>,
 }
 
+/// A job ended because it was cancelled.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct JobCancelled {
     pub job: JobId,

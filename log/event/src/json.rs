@@ -38,6 +38,7 @@ macro_rules! named {
         impl $type {
             pub const ALL: [$type; [$($name),*].len()] = [$($type::$value),*];
 
+            /// Returns the variant's wire name.
             pub fn name(self) -> &'static str {
                 match self {
                     $($type::$value => $name,)*

@@ -22,6 +22,7 @@ pub struct PricesChanged {
     pub verification: Rate,
 }
 
+/// An operator added credits to a project's balance.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditIssued {
     pub project: ProjectId,
@@ -37,6 +38,7 @@ pub struct CreditRevoked {
     pub reference: String,
 }
 
+/// Credits moved from a project's balance into a job's escrow.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditReserved {
     pub job: JobId,
@@ -90,6 +92,7 @@ pub struct CreditAccrued {
     pub prices: u32,
 }
 
+/// Reverses the payment `of` for results that their agent did not sign in time.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditVoided {
     pub job: JobId,
@@ -98,6 +101,7 @@ pub struct CreditVoided {
     pub results: Vec<PaidResults>,
 }
 
+/// Unused credits moved from a job's escrow back to its project.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CreditReleased {
     pub job: JobId,

@@ -82,6 +82,7 @@ permissions! {
 }
 
 impl Permission {
+    /// Returns the permission with this name, if there is one.
     pub fn named(name: &str) -> Option<Permission> {
         Permission::ALL.into_iter().find(|permission| permission.name() == name)
     }
@@ -123,6 +124,7 @@ pub enum Credential<'k> {
 }
 
 impl Credential<'_> {
+    /// Returns whether the key has a permission for everything, only for what it owns, or not at all.
     pub fn reach(self, permission: Permission) -> Reach {
         permission.grantees().iter().map(|grantee| self.reach_as(*grantee)).max().unwrap_or(Reach::Nothing)
     }
@@ -132,6 +134,7 @@ impl Credential<'_> {
         self.reach(permission) > Reach::Nothing
     }
 
+    /// Returns whether this is a user's key with the given scope.
     pub fn has(self, scope: Scope) -> bool {
         matches!(self, Credential::User(_, scopes) if scopes.contains(&scope))
     }

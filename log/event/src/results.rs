@@ -50,6 +50,7 @@ named! {
     }
 }
 
+/// The hub accepted an agent's results, which ends their leases.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ResultAccepted {
     pub job: JobId,
@@ -60,6 +61,7 @@ pub struct ResultAccepted {
 }
 
 named! {
+    /// Why the hub rejected a result.
     pub enum ResultRejection {
         BadResult = "bad_result",
         NoLease = "no_lease",
@@ -68,6 +70,7 @@ named! {
     }
 }
 
+/// The hub rejected an agent's results.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ResultRejected {
     pub job: JobId,
@@ -77,6 +80,7 @@ pub struct ResultRejected {
     pub code: ResultRejection,
 }
 
+/// An agent signed the hash chain of its results up to position `upto`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ResultsSigned {
     pub agent: AgentId,

@@ -46,6 +46,8 @@ impl Runs {
         Runs(alloc::vec![Run { first, last }])
     }
 
+    /// Builds a set from shards in ascending order.
+    ///
     /// # Panics
     /// If `shards` are not in strictly ascending order.
     pub fn ascending(shards: impl IntoIterator<Item = ShardIndex>) -> Self {
@@ -56,6 +58,8 @@ impl Runs {
         runs
     }
 
+    /// Builds a set from shards in any order.
+    ///
     /// # Panics
     /// If `shards` contains duplicates.
     pub fn unsorted(mut shards: Vec<ShardIndex>) -> Self {
@@ -103,6 +107,7 @@ impl Runs {
         self.0.last_mut().expect("a shard has just been pushed").last = run.last;
     }
 
+    /// Returns whether the set has no shards.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -149,6 +154,7 @@ impl Runs {
         before - self.count()
     }
 
+    /// Returns whether the set is non-empty and its ranges are ascending and non-adjacent.
     pub fn is_canonical(&self) -> bool {
         let ordered = self.0.iter().all(|run| run.first <= run.last);
         let apart = self.0.windows(2).all(|w| u64::from(w[0].last) + 1 < u64::from(w[1].first));

@@ -29,6 +29,7 @@ impl Role {
     }
 }
 
+/// The scheduler leased shards to an agent.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ShardAssigned {
     pub job: JobId,
@@ -61,6 +62,7 @@ pub struct LeasesRenewed {
     pub grants: Vec<EventIndex>,
 }
 
+/// Leases reached their deadline without a result.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct LeaseExpired {
     pub job: JobId,
@@ -89,6 +91,7 @@ named! {
     }
 }
 
+/// The hub took leases back from an agent.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct LeaseRevoked {
     pub job: JobId,
@@ -111,11 +114,13 @@ pub struct AttemptLogged {
 }
 
 impl AttemptLogged {
+    /// Returns the lease of the attempt that the event is about.
     pub fn lease(&self) -> LeaseId {
         LeaseId { job: self.job, shard: self.shard, attempt: self.attempt }
     }
 }
 
+/// An agent reported that it could not compute some shards.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ShardReportedFailed {
     pub job: JobId,
@@ -126,6 +131,7 @@ pub struct ShardReportedFailed {
     pub code: FailureCode,
 }
 
+/// Shards went back into the queue for another attempt.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ShardRequeued {
     pub job: JobId,

@@ -68,6 +68,7 @@ pub struct AttemptSalvaged {
 }
 
 impl AttemptSalvaged {
+    /// Returns the lease of the attempt that the event is about.
     pub fn lease(&self) -> LeaseId {
         LeaseId { job: self.job, shard: self.shard, attempt: self.attempt }
     }
@@ -83,6 +84,7 @@ pub struct AttemptSaving {
 }
 
 impl AttemptSaving {
+    /// Returns the lease of the attempt that the event is about.
     pub fn lease(&self) -> LeaseId {
         LeaseId { job: self.job, shard: self.shard, attempt: self.attempt }
     }
@@ -138,6 +140,7 @@ pub struct TasksCancelRequested {
     pub tasks: Runs,
 }
 
+/// Tasks were cancelled at their client's request.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TasksCancelled {
     pub job: JobId,

@@ -9,6 +9,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
+/// A project was created. The event's index becomes the project's ID.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ProjectCreated {
     pub name: String,
@@ -98,6 +99,7 @@ impl Scope {
     /// The scopes that reach no further than one project. The others are for operators.
     pub const OF_PROJECT: [Scope; 4] = [Scope::JobsRead, Scope::JobsWrite, Scope::Blobs, Scope::LedgerRead];
 
+    /// Returns the scope with this name, if there is one.
     pub fn named(name: &str) -> Option<Scope> {
         Scope::ALL.into_iter().find(|s| s.name() == name)
     }
@@ -135,6 +137,7 @@ pub struct InvitationAccepted {
     pub digest: Digest,
 }
 
+/// An API key or an invitation was created.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct KeyCreated {
     pub label: String,
@@ -156,6 +159,7 @@ pub struct KeyCreated {
     pub digest: Digest,
 }
 
+/// An API key was revoked.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct KeyRevoked {
     pub key: KeyId,

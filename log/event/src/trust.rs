@@ -19,6 +19,7 @@ pub struct SpotCheckChosen {
 }
 
 named! {
+    /// Why a spot check ended without a verdict.
     pub enum AbandonReason {
         /// No other connected agent could run the shard.
         NoAgent = "no_agent",
@@ -125,6 +126,7 @@ pub struct TrustLevelRequested {
     pub reason: String,
 }
 
+/// An agent was quarantined, so all of its further results are recomputed.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentQuarantined {
     pub agent: AgentId,

@@ -99,10 +99,12 @@ impl Identity {
         write().map_err(|source| IdentityError::File { path: path.into(), source })
     }
 
+    /// Returns the public half of the key pair.
     pub fn public_key(&self) -> PublicKey {
         self.key.verifying_key().to_bytes()
     }
 
+    /// Signs `message` with the private key.
     pub fn sign(&self, message: &[u8]) -> Signature {
         let signature = self.key.sign(message);
         [*signature.r_bytes(), *signature.s_bytes()]

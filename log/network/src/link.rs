@@ -67,6 +67,8 @@ pub enum Peer {
 
 /// Sends frames in order.
 pub trait FrameSender: Send + Sync + 'static {
+    /// Sends one frame.
+    ///
     /// # Errors
     /// If the link is broken. Earlier frames may or may not have arrived.
     fn send(&mut self, frame: Bytes) -> BoxFuture<'_, io::Result<()>>;
@@ -88,16 +90,21 @@ pub struct Link {
 }
 
 impl Link {
+    /// Builds a link from its two halves.
     pub fn new(sender: Box<dyn FrameSender>, receiver: Box<dyn FrameReceiver>) -> Link {
         Link { sender, receiver }
     }
 
+    /// Sends one frame.
+    ///
     /// # Errors
     /// See [`FrameSender::send`].
     pub async fn send(&mut self, frame: Bytes) -> io::Result<()> {
         self.sender.send(frame).await
     }
 
+    /// Receives the next frame, or `None` once the peer has closed the link.
+    ///
     /// # Errors
     /// See [`FrameReceiver::recv`].
     pub async fn recv(&mut self) -> io::Result<Option<Bytes>> {
@@ -109,6 +116,7 @@ impl Link {
         (&mut *self.sender, &mut *self.receiver)
     }
 
+    /// Splits the link into its sending and receiving halves.
     pub fn split(self) -> (Box<dyn FrameSender>, Box<dyn FrameReceiver>) {
         (self.sender, self.receiver)
     }
@@ -126,6 +134,8 @@ pub type Inbox = mpsc::Receiver<Incoming>;
 
 /// Opens links to other nodes. Simulations provide their own implementation.
 pub trait Transport: Send + Sync + 'static {
+    /// Opens a link of the given kind to another node.
+    ///
     /// # Errors
     /// If the node's address or key is unknown, or no node with that key responds in time.
     fn open(&self, to: NodeId, kind: LinkKind) -> BoxFuture<'static, io::Result<Link>>;

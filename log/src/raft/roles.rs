@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout};
 /// How often the role is polled in the absence of notifications.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// A watch channel with openraft's metrics.
 pub type Metrics = WatchReceiverOf<Types, RaftMetrics<Types>>;
 type ServerMetrics = WatchReceiverOf<Types, RaftServerMetrics<Types>>;
 

@@ -63,6 +63,7 @@ pub async fn recv_message(receiver: &mut dyn FrameReceiver) -> io::Result<Option
     }
 }
 
+/// A Raft request to a peer, other than an append or a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RaftRequest {
     PreVote(EncodedVoteRequest),
@@ -76,6 +77,7 @@ pub enum RaftRequest {
     ReadIndex,
 }
 
+/// A request for a vote or a pre-vote, as it is sent to a peer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EncodedVoteRequest {
     pub vote: EncodedVote,
@@ -85,6 +87,7 @@ pub struct EncodedVoteRequest {
     pub held: u64,
 }
 
+/// A peer's response to a `RaftRequest`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RaftResponse {
     Vote {
@@ -103,6 +106,7 @@ pub enum RaftResponse {
     Failed(String),
 }
 
+/// Why a peer refused to take over leadership.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TransferRejection {
     Vote { expected: EncodedVote, actual: EncodedVote },
@@ -130,6 +134,7 @@ struct AppendHeader {
     lengths: Vec<u32>,
 }
 
+/// A follower's response to an append.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum AppendResponse {
     /// The logs match up to this entry, which is durable.
@@ -196,6 +201,8 @@ impl From<StreamAppendResult<Types>> for AppendResponse {
 }
 
 impl AppendResponse {
+    /// Converts the response to openraft's type.
+    ///
     /// # Errors
     /// If the request failed on the peer.
     pub fn into_result(self) -> io::Result<StreamAppendResult<Types>> {
@@ -226,6 +233,8 @@ pub fn invalid_data(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
+/// Decodes a message from a peer.
+///
 /// # Errors
 /// If the message is not exactly one value. `what` names the type in the error.
 pub fn decode_message<'a, T: Deserialize<'a>>(message: &'a [u8], what: &'static str) -> io::Result<T> {

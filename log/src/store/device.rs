@@ -36,6 +36,8 @@ pub fn create_journal(path: &Path) -> io::Result<()> {
     file.sync_all()
 }
 
+/// Opens an existing journal file.
+///
 /// # Errors
 /// `InvalidData` if the file is missing or has the wrong size, since acknowledged entries may have been lost.
 pub fn open_journal(path: &Path) -> io::Result<Arc<dyn StorageBackend>> {

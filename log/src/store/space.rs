@@ -19,6 +19,7 @@ const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The number of portions of the reserve. The log stops when less than half a portion is free.
 const PORTIONS: u64 = 4;
 
+/// Tracks free disk space and manages the log's preallocated reserve.
 pub struct Space {
     files: Arc<dyn Files>,
     reserve_bytes: u64,

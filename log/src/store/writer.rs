@@ -70,6 +70,7 @@ impl Command {
     }
 }
 
+/// The single writer of the log store, which commits queued commands in groups.
 pub struct Writer {
     shared: Arc<Shared>,
     journal: Journal,

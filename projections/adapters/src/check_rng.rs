@@ -22,6 +22,7 @@ impl CheckRng {
         CheckRng { seed, block: 0, words: [0; 32], used: 32 }
     }
 
+    /// Returns the next 32 pseudorandom bits.
     pub fn next_u32(&mut self) -> u32 {
         if self.used == 32 {
             self.words = Digest::of(&[&self.seed[..], &self.block.to_le_bytes()].concat()).0;

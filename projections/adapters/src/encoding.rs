@@ -7,6 +7,7 @@ use postcard::ser_flavors::Flavor;
 use serde::de::{DeserializeOwned, Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
+/// Returns the canonical postcard encoding of a value.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_allocvec(value).expect("postcard can encode these types")
 }

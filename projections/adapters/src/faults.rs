@@ -70,6 +70,7 @@ pub struct FileFault {
 }
 
 impl FileFault {
+    /// Creates an error from a code, what is wrong, and how to fix it.
     pub fn new(code: FailureCode, detail: impl Into<String>, fix: &'static str) -> FileFault {
         FileFault { code, detail: detail.into(), fix }
     }
@@ -108,6 +109,7 @@ impl Faults {
         self.add(pointer, fault.code, fault.detail, fault.fix);
     }
 
+    /// Adds a fault, unless the list is full.
     pub fn push(&mut self, fault: SpecFault) {
         if self.0.len() < FAULTS_MAX {
             self.0.push(fault);
@@ -147,14 +149,17 @@ impl Faults {
         }
     }
 
+    /// Returns whether no fault has been found.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
+    /// Iterates over the faults so that they can be amended.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut SpecFault> {
         self.0.iter_mut()
     }
 
+    /// Returns the faults in order of discovery.
     pub fn into_vec(self) -> Vec<SpecFault> {
         self.0
     }

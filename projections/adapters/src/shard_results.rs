@@ -42,10 +42,12 @@ impl ShardResults {
         self.parts.values().map(Vec::as_slice)
     }
 
+    /// Returns the number of results. A resumed shard has several.
     pub fn len(&self) -> usize {
         self.parts.len()
     }
 
+    /// Returns whether there are no results.
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }

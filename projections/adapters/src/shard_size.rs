@@ -20,6 +20,7 @@ pub struct EqualShards {
 }
 
 impl EqualShards {
+    /// Returns the number of shards.
     pub fn count(self) -> u64 {
         self.cells.div_ceil(self.cells_per_shard)
     }

@@ -84,6 +84,7 @@ pub struct UploadLimit {
 }
 
 impl UploadLimit {
+    /// Returns the limit that allows a single blob of up to `bytes`.
     pub fn one_blob(bytes: u64) -> UploadLimit {
         UploadLimit { bytes, blobs: 1 }
     }
@@ -199,6 +200,7 @@ impl<'a> JobProgress<'a> {
     }
 }
 
+/// A stage whose results have all been folded into its accumulator.
 #[derive(Clone, Copy, Debug)]
 pub struct FinishedStage<'a> {
     /// [`Plan::body`].

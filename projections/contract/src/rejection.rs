@@ -118,6 +118,7 @@ impl Rejection {
         Rejection::Forbidden { permission, reason }
     }
 
+    /// Rejects the request's field at the JSON pointer `pointer`.
     pub fn invalid(pointer: &str, code: &str, detail: impl Into<String>) -> Rejection {
         Rejection::Invalid(alloc::vec![FieldFault {
             pointer: pointer.into(),
@@ -127,27 +128,39 @@ impl Rejection {
         }])
     }
 
+    /// Rejects a field whose value is out of range.
     pub fn out_of_range(pointer: &str, detail: impl Into<String>) -> Rejection {
         Rejection::invalid(pointer, "out_of_range", detail)
     }
 
+    /// Rejects a request because `what` does not exist.
     pub fn not_found(what: impl ToString) -> Rejection {
         Rejection::NotFound(what.to_string())
     }
 
+    /// Rejects an `action` that the object's state does not allow.
     pub fn invalid_transition(action: &str, reason: impl Into<String>) -> Rejection {
         Rejection::InvalidTransition { asked: action.into(), reason: reason.into() }
     }
 
+    /// Rejects a fact that the hub itself should never have produced.
     pub fn internal(detail: impl Into<String>) -> Rejection {
         Rejection::Internal { detail: detail.into() }
     }
 }
 
+/// Checks one condition of admission.
+///
+/// # Errors
+/// The value of `rejection`, unless the condition `holds`.
 pub fn ensure(holds: bool, rejection: impl FnOnce() -> Rejection) -> Admitted {
     if holds { Ok(()) } else { Err(rejection()) }
 }
 
+/// Checks the name at the JSON pointer `pointer`.
+///
+/// # Errors
+/// If the name is empty, too long or has a control character.
 pub fn check_name(pointer: &str, name: &str) -> Admitted {
     let is_valid = (1..=limits::NAME_BYTES_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
     ensure(is_valid, || Rejection::out_of_range(pointer, "must be 1 to 255 bytes long, without control characters"))

@@ -23,6 +23,7 @@ named! {
 }
 
 impl JobState {
+    /// Returns whether the job has succeeded, failed or been cancelled.
     pub fn is_final(self) -> bool {
         matches!(self, JobState::Succeeded | JobState::Failed | JobState::Cancelled)
     }

@@ -57,6 +57,7 @@ impl Enrolment {
         self.uses_max != Some(1)
     }
 
+    /// Returns whether the token can be used at time `at`, and if not, why.
     pub fn state(&self, at: Timestamp) -> EnrolmentState {
         if self.is_revoked {
             EnrolmentState::Revoked
@@ -86,6 +87,7 @@ pub struct Enrolments {
 impl_root!(Enrolments { enrolments, by_token, by_end, counts });
 
 impl Enrolments {
+    /// Returns the token that the event `id` created.
     pub fn get(&self, id: EventIndex) -> Option<&Enrolment> {
         self.enrolments.get(&id)
     }

@@ -40,10 +40,12 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
+    /// Returns the resources that such a machine offers.
     pub fn capacity(&self) -> Resources {
         self.capabilities.resources(self.cpus)
     }
 
+    /// Returns whether such a machine runs for at least `time`.
     pub fn stays_for(&self, time: DurationMs) -> bool {
         self.capabilities.time_left.is_none_or(|lifetime| time <= lifetime)
     }
@@ -102,6 +104,7 @@ pub struct Pool {
 }
 
 impl Pool {
+    /// Returns whether the pool is active, failing, offline or stopped.
     pub fn state(&self) -> PoolState {
         if self.spec.machines_max == 0 {
             PoolState::Stopped
@@ -221,6 +224,7 @@ impl Index<EventIndex> for Pools {
 }
 
 impl Pools {
+    /// Returns the pool whose first poll was the event `id`.
     pub fn get(&self, id: EventIndex) -> Option<&Pool> {
         self.pools.get(&id).map(|pool| &**pool)
     }
@@ -230,6 +234,7 @@ impl Pools {
         self.pools.iter().map(|(id, pool)| (*id, &**pool))
     }
 
+    /// Returns the ID of a provider's pool with this name.
     pub fn named(&self, provider: ProviderId, name: &str) -> Option<EventIndex> {
         self.by_name.get(&(provider, name.into())).copied()
     }
@@ -239,6 +244,7 @@ impl Pools {
         self.machines.of(pool).map(|(id, machine)| (*id, *machine))
     }
 
+    /// Returns one of a pool's machines, unless it has ended.
     pub fn machine(&self, pool: EventIndex, id: EventIndex) -> Option<Machine> {
         self.machines.get(&(pool, id)).copied()
     }

@@ -91,6 +91,7 @@ impl ResultChain {
         self.signed + self.unsigned_count()
     }
 
+    /// Returns the number of results that the agent has not signed yet.
     pub fn unsigned_count(&self) -> u64 {
         self.unsigned.len() as u64
     }

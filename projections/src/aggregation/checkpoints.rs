@@ -42,10 +42,12 @@ pub struct PartialShards {
 impl_root!(PartialShards { shards, bytes });
 
 impl PartialShards {
+    /// Returns a shard's progress, if it is partly done.
     pub fn get(&self, job: JobId, shard: ShardIndex) -> Option<&PartialShard> {
         self.shards.get(&(job, shard))
     }
 
+    /// Returns a job's partly done shards, in ascending order.
     pub fn of_job(&self, job: JobId) -> impl Iterator<Item = (ShardIndex, &PartialShard)> {
         self.shards.of(job).map(|(shard, partial)| (*shard, partial))
     }

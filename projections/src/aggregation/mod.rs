@@ -29,14 +29,17 @@ pub struct Aggregation {
 impl_root!(Aggregation { chains, partial_shards, accumulators });
 
 impl Aggregation {
+    /// Returns each agent's hash chain of results.
     pub fn chains(&self) -> &ResultChains {
         &self.chains
     }
 
+    /// Returns the shards that have a checkpoint or are partly done.
     pub fn partial_shards(&self) -> &PartialShards {
         &self.partial_shards
     }
 
+    /// Returns the accumulators of all unfinished jobs.
     pub fn accumulators(&self) -> &Accumulators {
         &self.accumulators
     }

@@ -114,6 +114,7 @@ impl Accumulators {
         Some(StageAccumulators { shared, partitions })
     }
 
+    /// Returns the number of stages that have accumulators.
     pub fn stage_count(&self) -> u64 {
         self.stages.len()
     }

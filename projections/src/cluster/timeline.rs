@@ -38,6 +38,7 @@ pub struct Timeline {
 }
 
 impl Timeline {
+    /// Returns both clocks of the last batch.
     pub fn now(&self) -> Clocks {
         self.now
     }

@@ -120,10 +120,12 @@ impl<K, V, S> Default for CowMap<K, V, S> {
 }
 
 impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
+    /// Returns the number of entries.
     pub fn len(&self) -> u64 {
         self.len
     }
 
+    /// Returns whether the map has no entries.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -165,19 +167,23 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         }
     }
 
+    /// Returns the value for a key.
     pub fn get(&self, key: &K) -> Option<&V> {
         self.find(key).map(|(chunk, item)| &self.chunks[chunk].items.values[item])
     }
 
+    /// Returns whether the map has a key.
     pub fn contains(&self, key: &K) -> bool {
         self.find(key).is_some()
     }
 
+    /// Returns the value for a key, first copying its chunk if a clone of the map shares it.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let (chunk, item) = self.find(key)?;
         Some(&mut self.items_mut(chunk).values[item])
     }
 
+    /// Returns the value for a key, inserting `new()` if it is missing.
     pub fn get_or_insert_with(&mut self, key: K, new: impl FnOnce() -> V) -> &mut V {
         if !self.contains(&key) {
             self.insert(key.clone(), new());
@@ -185,6 +191,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         self.get_mut(&key).expect("the key was just inserted")
     }
 
+    /// Returns the value for a key, inserting the default if it is missing.
     pub fn get_or_default(&mut self, key: K) -> &mut V
     where
         V: Default,
@@ -295,6 +302,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         }
     }
 
+    /// Removes the entries for which `keep` returns `false`.
     pub fn retain(&mut self, keep: impl Fn(&K, &V) -> bool) {
         let dropped: Vec<K> =
             self.iter().filter(|(key, value)| !keep(key, value)).map(|(key, _)| key.clone()).collect();
@@ -303,10 +311,12 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         }
     }
 
+    /// Returns the smallest key.
     pub fn first_key(&self) -> Option<&K> {
         self.firsts.first()
     }
 
+    /// Returns the entry with the largest key.
     pub fn last(&self) -> Option<(&K, &V)> {
         self.iter().next_back()
     }
@@ -318,6 +328,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         Some((&items.keys[at], &items.values[at]))
     }
 
+    /// Removes and returns the entry with the smallest key.
     pub fn pop_first(&mut self) -> Option<(K, V)> {
         let key = self.first_key()?.clone();
         self.remove(&key).map(|value| (key, value))
@@ -328,6 +339,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         self.chunks.iter().flat_map(Chunk::pairs)
     }
 
+    /// Returns the keys in ascending order.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> {
         self.chunks.iter().flat_map(|chunk| &chunk.items.keys)
     }

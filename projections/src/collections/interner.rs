@@ -28,6 +28,7 @@ impl<T: PartialEq> Interner<T> {
         slot.unwrap_or(self.0.len() - 1) as u32
     }
 
+    /// Drops one reference to the value with this number.
     pub fn release(&mut self, number: u32) {
         self.0[number as usize].1 -= 1;
     }
@@ -41,6 +42,7 @@ impl<T: PartialEq> Interner<T> {
         self.0.iter().any(|(_, references)| *references > 0)
     }
 
+    /// Returns the number of values, including unreferenced ones.
     pub fn len(&self) -> u32 {
         self.0.len() as u32
     }

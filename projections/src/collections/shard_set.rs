@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct ShardSet(CowMap<ShardIndex, ShardIndex>);
 
 impl ShardSet {
+    /// Returns whether the set has no shards.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

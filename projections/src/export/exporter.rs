@@ -39,6 +39,9 @@ impl Exporter {
     }
 
     /// Folds a batch into `world` and collects those of its events that are in range.
+    ///
+    /// # Errors
+    /// If this build lacks the batch's rules or one of its adapters.
     pub fn fold(
         &mut self,
         world: &mut World,

@@ -168,6 +168,7 @@ pub struct Job {
 }
 
 impl Job {
+    /// Returns the project that the job belongs to.
     pub fn project(&self) -> ProjectId {
         self.submitted.project
     }
@@ -204,6 +205,7 @@ impl Job {
         tasks
     }
 
+    /// Returns whether the job runs the client's own code, as opposed to a built-in kind.
     pub fn has_tasks(&self) -> bool {
         self.tasks().is_some()
     }
@@ -255,6 +257,8 @@ impl Job {
         Err(Rejection::invalid_transition(action, reason))
     }
 
+    /// Checks that tasks can be added to the job now.
+    ///
     /// # Errors
     /// If no tasks can be added to the job now, for example because it has finished.
     pub fn require_room_for_tasks(&self) -> Result<(), Rejection> {
@@ -465,10 +469,12 @@ pub(crate) struct BoundStage<'a> {
 }
 
 impl BoundStage<'_> {
+    /// Returns an empty accumulator for the stage.
     pub fn new_accumulator(&self) -> Box<dyn Accumulator> {
         self.adapter.new_accumulator(self.spec, &self.stage.plan_body)
     }
 
+    /// Decodes an accumulator of the stage, or returns `None` if it is invalid.
     pub fn decode_accumulator(&self, bytes: &[u8]) -> Option<Box<dyn Accumulator>> {
         self.adapter.decode_accumulator(self.spec, &self.stage.plan_body, bytes)
     }

@@ -135,6 +135,7 @@ impl Jobs {
         self.settled.keys().copied()
     }
 
+    /// Returns the number of finished jobs that are only waiting to retire.
     pub fn settled_count(&self) -> u64 {
         self.settled.len()
     }
@@ -174,10 +175,12 @@ impl Jobs {
         self.by_project.before(&(project, end)).map_while(move |((of, id), ())| (*of == project).then_some(*id))
     }
 
+    /// Returns the dependencies between jobs.
     pub fn dependencies(&self) -> &Dependencies {
         &self.dependencies
     }
 
+    /// Returns the totals of a project's unfinished jobs.
     pub fn load(&self, project: ProjectId) -> ProjectLoad {
         self.loads.get(&project).copied().unwrap_or_default()
     }

@@ -35,6 +35,7 @@ pub(super) struct Split {
 }
 
 impl Split {
+    /// Divides the charge for `count` results according to a price table.
     pub fn new(prices: &PricesChanged, rate: Rate, count: u64) -> Split {
         let charge = rate.of(u128::from(count));
         let [payout, fee, verification] =

@@ -17,6 +17,7 @@ pub struct CpuUsage {
 }
 
 impl CpuUsage {
+    /// Returns all CPU time so far, in nanoseconds.
     pub fn total_ns(&self) -> u128 {
         self.total_ns
     }

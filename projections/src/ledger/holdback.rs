@@ -73,6 +73,7 @@ impl Holdback {
         self.expiries.keys().map_while(move |(expiry, agent)| (*expiry <= at).then_some(*agent))
     }
 
+    /// Returns when the next holdback period ends.
     pub fn next_expiry(&self) -> Option<Elapsed> {
         self.expiries.first_key().map(|(expiry, _)| *expiry)
     }

@@ -219,10 +219,12 @@ impl Ledger {
         self.shard_costs.get(&(id, number)).map_or(stage.shard_cost_ns, |costs| costs.of(stage.local(shard)))
     }
 
+    /// Returns what a provider has earned so far.
     pub fn earnings(&self, provider: ProviderId) -> Earnings {
         self.earnings.get(&provider).copied().unwrap_or_default()
     }
 
+    /// Returns the payout that was requested under this ID.
     pub fn payout(&self, id: TransferId) -> Option<&Payout> {
         self.payouts.get(&id)
     }
@@ -238,6 +240,7 @@ impl Ledger {
         Some((id, self.payout(id)?))
     }
 
+    /// Returns the number of payouts that await an operator's decision.
     pub fn pending_payout_count(&self) -> u64 {
         self.pending_payouts.len()
     }

@@ -52,6 +52,7 @@ pub struct Fault {
     pub detail: String,
 }
 
+/// The outcome of replaying a log.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// The final state. After a fault only its head is meaningful, and marks the end of the valid batches.
@@ -78,6 +79,7 @@ pub struct Report {
 }
 
 impl Report {
+    /// Returns whether no fault has been found.
     pub fn is_ok(&self) -> bool {
         self.fault.is_none()
     }

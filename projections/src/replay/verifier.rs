@@ -16,6 +16,7 @@ use forge_event::{
 /// Verifies an Ed25519 signature, given the public key, the message and the signature.
 pub type SignatureCheck<'a> = &'a dyn Fn(&[u8; 32], &[u8], &[[u8; 32]; 2]) -> bool;
 
+/// How far a replay goes, and which optional checks it runs.
 #[derive(Clone, Copy, Default)]
 pub struct Options<'a> {
     /// Stop after the batch that contains this event.
@@ -104,6 +105,7 @@ impl<'a> Verifier<'a> {
         self.report.is_ok() && !self.is_at_end()
     }
 
+    /// Ends the replay, checks that any expected head was seen, and returns the report.
     pub fn finish(mut self) -> Report {
         let is_missing = self.report.is_ok() && self.report.expected_head_at.is_none();
         if let Some(expected) = self.expected_head.filter(|_| is_missing) {

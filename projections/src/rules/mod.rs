@@ -134,6 +134,9 @@ impl World {
     }
 
     /// Like [`World::fold`], but calls `observe` with each event and the state right after it.
+    ///
+    /// # Errors
+    /// If this build lacks the batch's rules or one of its adapters.
     pub fn fold_observed(
         &mut self,
         recorded: RecordedBatch<'_>,

@@ -51,6 +51,7 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
+    /// Returns the total CPU time of the attempts at time `at`, in milliseconds.
     pub fn cpu_ms(&self, at: Deadline) -> u128 {
         (self.base_ms + i128::from(self.running_cpus) * i128::from(at.0)).max(0).unsigned_abs()
     }
@@ -85,6 +86,7 @@ fn key(lease: LeaseId) -> Key {
     (lease.job, (lease.shard, lease.attempt))
 }
 
+/// The task attempts that agents have reported on, and those that the hub has interrupted.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Attempts {
     observed: CowMap<Key, Observed>,
@@ -100,14 +102,17 @@ pub struct Attempts {
 impl_root!(Attempts { observed, fetching, meters, top_ups, interrupted });
 
 impl Attempts {
+    /// Returns the last report on a live attempt, if there has been one.
     pub fn observed(&self, lease: LeaseId) -> Option<&Observed> {
         self.observed.get(&key(lease))
     }
 
+    /// Returns an attempt's last reported phase, or `Assigned` before the first report.
     pub fn phase(&self, lease: LeaseId) -> Phase {
         self.observed(lease).map_or(Phase::Assigned, |seen| seen.phase)
     }
 
+    /// Returns whether any live attempt has been reported on.
     pub fn is_any_observed(&self) -> bool {
         self.observed.first_key().is_some()
     }

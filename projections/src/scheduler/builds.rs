@@ -20,6 +20,7 @@ impl Scheduler {
         grant.set_aside = Runs::unsorted(grant.set_aside.iter().chain([lease.shard]).collect());
     }
 
+    /// Returns whether a lease has given up its reservation while its agent builds the job's software.
     pub fn is_set_aside(&self, agent: AgentId, lease: LeaseId) -> bool {
         self.leases.find(agent, lease).is_some_and(|grant| grant.set_aside.contains(lease.shard))
     }

@@ -56,6 +56,7 @@ impl Grant {
         self.shards.count() - self.set_aside.count()
     }
 
+    /// Returns the ID of each lease.
     pub fn leases(&self) -> impl Iterator<Item = LeaseId> + '_ {
         self.shards.iter().map(|shard| LeaseId { job: self.job, shard, attempt: self.attempt })
     }
@@ -107,6 +108,7 @@ impl Leases {
         self.of(agent).iter().find(holds)
     }
 
+    /// Returns whether an agent holds a lease.
     pub fn holds(&self, agent: AgentId, lease: LeaseId) -> bool {
         self.find(agent, lease).is_some()
     }

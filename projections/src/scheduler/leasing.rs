@@ -32,6 +32,7 @@ pub(crate) struct LeaseEnd<'a> {
 }
 
 impl LeaseEnd<'_> {
+    /// Returns the ID of each lease.
     pub fn leases(self) -> impl Iterator<Item = LeaseId> {
         self.shards.iter().map(move |shard| LeaseId { job: self.job, shard, attempt: self.attempt })
     }

@@ -96,10 +96,12 @@ impl Scheduler {
         self.work.iter().map(|(id, work)| (*id, work))
     }
 
+    /// Returns all live leases.
     pub fn leases(&self) -> &Leases {
         &self.leases
     }
 
+    /// Returns what is known about running and interrupted task attempts.
     pub fn attempts(&self) -> &Attempts {
         &self.attempts
     }
@@ -108,10 +110,12 @@ impl Scheduler {
         &mut self.attempts
     }
 
+    /// Returns the capacity and reservations of all agents.
     pub fn workers(&self) -> &Workers {
         &self.workers
     }
 
+    /// Returns the measured speed of each CPU class for each kind.
     pub fn timing_profiles(&self) -> impl Iterator<Item = (&TimingProfileKey, &TimingProfile)> {
         self.timing.iter()
     }

@@ -351,6 +351,7 @@ impl JobWork {
         }
     }
 
+    /// Returns the summary of a shard's ended attempts.
     pub fn history(&self, shard: ShardIndex) -> &History {
         self.records.get(&shard).map_or(&history::EMPTY, |record| &record.history)
     }

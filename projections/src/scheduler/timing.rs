@@ -18,6 +18,7 @@ const MEMORY: u64 = 8;
 /// Maximum number of timing profiles. Agents report their own CPU class, so nothing else bounds that number.
 const TIMING_PROFILES_MAX: u64 = 1024;
 
+/// The kind and CPU class that a timing profile applies to.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
 pub struct TimingProfileKey {
     pub kind: String,
@@ -82,6 +83,7 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
+    /// Returns whether the shards were long enough to measure the agent's speed.
     pub fn is_useful(&self) -> bool {
         self.shard_cost_ns / 1000 >= COST_US_MIN
     }
@@ -99,6 +101,7 @@ impl Sample {
         u32::try_from(quotient(u128::from(self.took_us()) * 100, usual_us)).unwrap_or(u32::MAX)
     }
 
+    /// Adds the sample to its profile, unless that would exceed the limit on profiles.
     pub fn add_to(&self, profiles: &mut TimingProfiles, key: TimingProfileKey, index: EventIndex) {
         let took_us = self.took_us();
         let known = profiles.get(&key);

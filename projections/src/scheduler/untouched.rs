@@ -29,6 +29,7 @@ impl Bound<UntouchedRun> for Smallest {
     }
 }
 
+/// The shards of a job that are waiting for their first attempt.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Untouched {
     /// The runs, by their last shard.
@@ -37,6 +38,7 @@ pub struct Untouched {
 }
 
 impl Untouched {
+    /// Returns the number of shards that are waiting for their first attempt.
     pub fn shard_count(&self) -> u64 {
         self.shard_count
     }

@@ -128,6 +128,7 @@ pub struct Blobs {
 impl_root!(Blobs { known, of_project, usage, of_users, of_job, holders, unused, unclaimed, of_tasks, added, unlisted, spared, uploads, upload_totals; removed_count });
 
 impl Blobs {
+    /// Returns a project's record of a blob, whether or not clients can see it.
     pub fn get(&self, project: ProjectId, digest: &Digest) -> Option<&Blob> {
         self.known.get(&(*digest, project))
     }
@@ -164,6 +165,7 @@ impl Blobs {
         found.map_while(move |((of, _), digest)| (*of == project).then_some(*digest))
     }
 
+    /// Returns the total size and number of a project's blobs.
     pub fn usage(&self, project: ProjectId) -> BlobUsage {
         self.usage.get(&project).copied().unwrap_or_default()
     }
@@ -201,6 +203,7 @@ impl Blobs {
         self.removed_count
     }
 
+    /// Returns whether a job keeps a blob from being deleted.
     pub fn is_held_by(&self, project: ProjectId, digest: &Digest, job: JobId) -> bool {
         self.of_job.contains(&((project, job), *digest))
     }
@@ -225,6 +228,7 @@ impl Blobs {
         self.unclaimed.iter().map(|(unclaimed, ())| *unclaimed)
     }
 
+    /// Returns the totals of the blobs that tasks have uploaded.
     pub fn of_tasks(&self) -> &TaskBlobs {
         &self.of_tasks
     }

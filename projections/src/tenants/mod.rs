@@ -90,6 +90,7 @@ impl Tenants {
         self.projects.keys().copied()
     }
 
+    /// Returns an API key, even if it has expired or been revoked.
     pub fn key(&self, id: KeyId) -> Option<&Key> {
         self.users.key(id)
     }
@@ -104,6 +105,7 @@ impl Tenants {
         Some(&self.users.get(self.user_of(key)?)?.name)
     }
 
+    /// Returns the users of all projects.
     pub fn users(&self) -> &Users {
         &self.users
     }
@@ -112,6 +114,7 @@ impl Tenants {
         &mut self.users
     }
 
+    /// Returns all API keys, oldest first.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = (KeyId, &Key)> {
         self.users.keys()
     }
@@ -121,6 +124,7 @@ impl Tenants {
         self.cluster_retention
     }
 
+    /// Returns the index of all projects' blobs.
     pub fn blobs(&self) -> &Blobs {
         &self.blobs
     }

@@ -57,18 +57,22 @@ impl Project {
         Project { name: e.name.clone(), quota, quota_set: index, weight: e.weight, ..Project::default() }
     }
 
+    /// Returns the quota for the total size of the project's blobs, or the default.
     pub fn blob_bytes_max(&self) -> u64 {
         self.quota.blob_bytes.unwrap_or(BLOB_BYTES_MAX)
     }
 
+    /// Returns the quota for the number of the project's blobs, or the default.
     pub fn blob_count_max(&self) -> u64 {
         self.quota.blob_count.unwrap_or(BLOB_COUNT_MAX)
     }
 
+    /// Returns the quota for the memory of the project's accumulators, or the default.
     pub fn accumulator_bytes_max(&self) -> u64 {
         self.quota.accumulator_bytes.unwrap_or(ACCUMULATOR_BYTES_MAX)
     }
 
+    /// Returns the quota for concurrent uploads to one node, or the default.
     pub fn uploads_max(&self) -> u32 {
         self.quota.uploads.unwrap_or(UPLOADS_MAX)
     }

@@ -32,6 +32,7 @@ pub struct TaskBlobs {
 impl_root!(TaskBlobs { totals, sources, holders });
 
 impl TaskBlobs {
+    /// Returns whether no job has blobs from its tasks.
     pub fn is_empty(&self) -> bool {
         self.totals.is_empty()
     }
@@ -41,10 +42,12 @@ impl TaskBlobs {
         self.totals.get(&source).map(|(project, ..)| *project)
     }
 
+    /// Returns whether `job` keeps the blobs that the tasks of `source` uploaded.
     pub fn is_held_by(&self, source: JobId, job: JobId) -> bool {
         self.holders.contains(&(source, job))
     }
 
+    /// Returns the jobs that keep the blobs that the tasks of `source` uploaded.
     pub fn holders(&self, source: JobId) -> impl Iterator<Item = JobId> {
         self.holders.of(source).map(|(job, ())| *job)
     }

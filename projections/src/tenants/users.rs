@@ -56,10 +56,12 @@ pub struct Key {
 }
 
 impl Key {
+    /// Returns whether the key is neither revoked nor expired at time `at`.
     pub fn is_live(&self, at: Timestamp) -> bool {
         self.revoked.is_none() && self.expires_at.is_none_or(|end| at < end)
     }
 
+    /// Returns whether the key has a scope. An invitation has none until it is accepted.
     pub fn has(&self, scope: Scope) -> bool {
         !self.is_invitation && self.scopes.contains(&scope)
     }
@@ -146,6 +148,7 @@ impl Users {
         self.keys_of(user).any(|(_, key)| key.is_live(at) && !key.is_invitation)
     }
 
+    /// Returns the properties of a key that determine its permissions.
     pub fn credential<'k>(&self, key: &'k Key) -> Credential<'k> {
         key.credential(self.role_of(key))
     }

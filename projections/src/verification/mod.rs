@@ -72,18 +72,22 @@ pub struct Verification {
 impl_root!(Verification { settings, trust, spot_checks, recalls, jobs; recent });
 
 impl Verification {
+    /// Returns the operator's value for a setting, or its default.
     pub fn setting(&self, setting: VerificationSetting) -> u32 {
         self.settings.get(&setting).copied().unwrap_or(setting.default_value())
     }
 
+    /// Returns the reputations of agents and providers.
     pub fn trust(&self) -> &Trust {
         &self.trust
     }
 
+    /// Returns the open spot checks.
     pub fn spot_checks(&self) -> &SpotChecks {
         &self.spot_checks
     }
 
+    /// Returns the results that have been recalled from unfinished jobs.
     pub fn recalls(&self) -> &Recalls {
         &self.recalls
     }

@@ -31,6 +31,7 @@ pub struct Recall {
 }
 
 impl Recall {
+    /// Returns whether a shard's result has been recalled.
     pub fn contains(&self, shard: ShardIndex) -> bool {
         self.shards.contains(shard)
     }
@@ -58,6 +59,7 @@ pub struct Recalls {
 impl_root!(Recalls { recalls, doubted, replaced });
 
 impl Recalls {
+    /// Returns what has been recalled from a job, if anything.
     pub fn of_job(&self, job: JobId) -> Option<&Recall> {
         self.recalls.get(&job)
     }

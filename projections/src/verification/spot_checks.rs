@@ -97,6 +97,7 @@ impl SpotCheck {
         self.answers.iter().filter(|answer| answer.digest == self.result.digest)
     }
 
+    /// Returns whether any answer differs from the result that is being checked.
     pub fn is_disputed(&self) -> bool {
         self.answers.iter().any(|answer| answer.digest != self.result.digest)
     }
@@ -121,10 +122,12 @@ pub struct SpotChecks {
 impl_root!(SpotChecks { samplers, open, open_counts, waiting, witnessed, unconfirmed });
 
 impl SpotChecks {
+    /// Returns a shard's open spot check, if it has one.
     pub fn get(&self, job: JobId, shard: ShardIndex) -> Option<&Arc<SpotCheck>> {
         self.open.get(&(job, shard))
     }
 
+    /// Returns a job's open spot checks, ordered by shard.
     pub fn of_job(&self, job: JobId) -> impl Iterator<Item = (ShardIndex, &SpotCheck)> {
         self.open.of(job).map(|(shard, check)| (*shard, &**check))
     }
@@ -135,6 +138,7 @@ impl SpotChecks {
         core::iter::successors(first_from(0), move |job| first_from(job.0 + 1))
     }
 
+    /// Returns the number of open spot checks.
     pub fn count(&self) -> u64 {
         self.open.len()
     }

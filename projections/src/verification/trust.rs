@@ -54,6 +54,7 @@ impl Reputation {
         self.trust_level == TrustLevel::Quarantined
     }
 
+    /// Returns whether the agent is permanently barred from the cluster.
     pub fn is_removed(&self) -> bool {
         self.trust_level == TrustLevel::Removed
     }
@@ -107,6 +108,7 @@ impl Index<AgentId> for Trust {
 }
 
 impl Trust {
+    /// Returns an agent's track record, unless the agent has been forgotten.
     pub fn get(&self, id: AgentId) -> Option<&Reputation> {
         self.reputations.get(&id)
     }

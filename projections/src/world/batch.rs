@@ -219,6 +219,8 @@ impl BatchContext {
         *cause = (*cause).max(Some(new));
     }
 
+    /// Asserts that the batch's decisions have handled every urgent follow-up.
+    ///
     /// # Panics
     /// If the decisions left a follow-up undone that cannot wait for the next batch.
     pub fn assert_settled(&self) {

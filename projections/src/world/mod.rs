@@ -97,6 +97,7 @@ impl World {
         Part::ALL.map(root).into()
     }
 
+    /// Computes the digest of the whole state.
     pub fn state_digest(&self) -> StateDigest {
         let roots = self.clone().roots();
         let mut hasher = blake3::Hasher::new();

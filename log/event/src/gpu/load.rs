@@ -15,6 +15,7 @@ impl GpuSet {
         (0..self.end()).filter(move |number| self.0 >> number & 1 == 1)
     }
 
+    /// Returns whether the two sets have a GPU in common.
     pub fn overlaps(self, other: GpuSet) -> bool {
         self.0 & other.0 != 0
     }

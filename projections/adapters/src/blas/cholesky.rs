@@ -78,6 +78,7 @@ impl CholeskyStage {
         self.order.div_ceil(self.side)
     }
 
+    /// Returns the number of tiles that this stage computes.
     pub fn tile_count(&self) -> u64 {
         if self.diagonal.is_some() { self.tiles_across() - self.col - 1 } else { 1 }
     }
@@ -87,6 +88,7 @@ impl CholeskyStage {
         u32::try_from(2 * self.tiles_across() - 1).unwrap_or(u32::MAX)
     }
 
+    /// Returns whether this stage completes the factorization.
     pub fn is_last(&self) -> bool {
         self.col + 1 == self.tiles_across()
     }

@@ -13,6 +13,7 @@ use super::view::MatrixView;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};
 
+/// An estimate of how ill-conditioned a factored matrix is.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Conditioning {
     /// A lower bound on the condition number of the scaled matrix.
@@ -20,6 +21,8 @@ pub struct Conditioning {
 }
 
 impl Conditioning {
+    /// Estimates the condition number of a matrix from its Cholesky factor.
+    ///
     /// # Errors
     /// If the factor cannot be read.
     pub fn of(factor: MatrixView, blobs: &dyn Blobs) -> Result<Conditioning, Fault> {

@@ -5,6 +5,7 @@ use crate::fields::{Kind, Type, list, number, optional, required, with_default};
 use alloc::vec;
 use serde_json::json;
 
+/// Describes the fields of this kind's spec, for validation and documentation.
 pub fn describe() -> Kind {
     let blob = "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85";
     Kind {

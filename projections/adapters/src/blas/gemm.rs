@@ -58,6 +58,7 @@ pub fn pieces(range: Range<u64>, length: u64) -> impl Iterator<Item = Range<u64>
     range.step_by(length as usize).map(move |start| start..end.min(start + length))
 }
 
+/// Returns the number of indices in a range.
 pub fn length(range: &Range<u64>) -> u64 {
     range.end - range.start
 }

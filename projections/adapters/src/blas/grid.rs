@@ -80,6 +80,7 @@ impl Grid {
         })
     }
 
+    /// Returns the number of tiles that are computed.
     pub fn tile_count(&self) -> u64 {
         if self.lower_only { self.band_lengths().sum() } else { self.counts().iter().product() }
     }

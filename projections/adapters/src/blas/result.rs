@@ -13,6 +13,7 @@ use forge_contract::adapter::Metadata;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+/// The result document of a `blas` job.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct BlasResult {
     pub op: Op,

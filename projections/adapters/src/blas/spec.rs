@@ -15,6 +15,7 @@ pub const TILE_SIDE_MAX: u64 = 1 << 32;
 pub(super) const OPS: [&str; 5] = ["gemm", "syrk", "gemv", "gemm_batched", "cholesky"];
 pub(super) const DTYPES: [&str; 2] = ["f32", "f64"];
 
+/// The operation that a `blas` job performs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Op {
@@ -114,6 +115,7 @@ impl Spec {
     }
 }
 
+/// Returns the name used in specs.
 pub fn dtype_name(dtype: Dtype) -> &'static str {
     DTYPES[dtype as usize]
 }

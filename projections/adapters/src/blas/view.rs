@@ -59,6 +59,7 @@ impl MatrixView {
         MatrixView::new(blob, &Header { number: dtype.number(), shape, fortran: false, data_start: 0 })
     }
 
+    /// Returns a view of the transposed matrix, without copying it.
     pub fn transpose(self) -> MatrixView {
         MatrixView { is_column_major: self.is_column_major == self.is_symmetric, ..self }
     }
@@ -81,6 +82,7 @@ impl MatrixView {
         }
     }
 
+    /// Returns a buffered reader of the matrix's entries.
     pub fn reader(self) -> Reader {
         Reader { view: self, window: Vec::new(), held: 0..0, values: Vec::new() }
     }

@@ -20,6 +20,8 @@ const CALM: Node = Node { dt_h: 0.0, lat: 0.0, lon: 0.0, vmax_kn: 0.0, pcen: 101
 
 /// A parser for one track file format.
 pub trait FormatReader {
+    /// Parses one row and adds it to `builder`.
+    ///
     /// # Errors
     /// Fails if the row is invalid.
     fn row(&mut self, row: &Row<'_>, builder: &mut Builder) -> Result<(), Fault>;
@@ -68,6 +70,7 @@ pub fn rows_max(file_bytes: u64) -> u64 {
     (file_bytes / 2 + 1).min((file_bytes / 16).clamp(1 << 16, NODES_MAX as u64))
 }
 
+/// Collects the rows of a track file and assembles them into tracks.
 #[derive(Debug)]
 pub struct Builder {
     pub wind: Wind,
@@ -86,6 +89,7 @@ pub struct Builder {
 }
 
 impl Builder {
+    /// Creates a builder with room for the rows of a file of this size.
     pub fn new(wind: Wind, file_bytes: u64) -> Builder {
         let records_max = rows_max(file_bytes) as usize;
         Builder {

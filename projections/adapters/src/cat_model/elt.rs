@@ -44,6 +44,7 @@ impl Row {
         bytes
     }
 
+    /// Decodes the fixed-size binary form.
     pub fn decode(bytes: &[u8; ROW_BYTES]) -> Row {
         let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         let [loss, ground_up, max_wind] = floats(&bytes[8..32]);

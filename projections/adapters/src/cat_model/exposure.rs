@@ -61,6 +61,7 @@ pub struct Point {
 }
 
 impl Point {
+    /// Decodes the fixed-size binary form.
     pub fn decode(bytes: &[u8; POINT_BYTES]) -> Point {
         let [lat, lon, value] = floats(bytes);
         Point { lat, lon, value, steps: bytes[24] }
@@ -161,10 +162,12 @@ impl Exposure {
         warn(&mut skipped, FailureCode::OtherPeril, what);
     }
 
+    /// Returns the number of steps of policy terms across all locations.
     pub fn step_count(&self) -> u32 {
         self.locations.iter().map(|location| u32::from(location.point.steps)).sum()
     }
 
+    /// Encodes the exposure's blob in chunks: the points, then their policy terms.
     pub fn encode(&self) -> impl Iterator<Item = Vec<u8>> {
         let steps = |l: &Location| &self.steps[l.first_step as usize..][..l.point.steps.into()];
         let chunks = self.locations.chunks(4096);

@@ -9,6 +9,7 @@ use alloc::vec;
 use core::f64::consts::PI;
 use serde_json::json;
 
+/// Describes the fields of this kind's spec, for validation and documentation.
 pub fn describe() -> Kind {
     let blob = "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85";
     // Defaults match CLIMADA's `calc_perturbed_trajectories`.

@@ -42,6 +42,7 @@ pub struct Files {
 }
 
 impl Files {
+    /// Extracts the input files and their parsing options from a spec.
     pub fn of(spec: &Spec) -> Files {
         let Spec { tracks, tracks_format, exposure, wind, dt_h, strict, .. } = *spec;
         Files { tracks, tracks_format, tracks_columns: spec.tracks_columns.clone(), exposure, wind, dt_h, strict }
@@ -69,6 +70,7 @@ impl TrackBlob {
         self.index_start() + 4 * u64::from(self.count)
     }
 
+    /// Returns the size of the whole blob in bytes.
     pub fn bytes(&self) -> u64 {
         self.ids_start() + ID_BYTES as u64 * u64::from(self.count)
     }
@@ -91,6 +93,7 @@ impl ExposureBlob {
         u64::from(self.points) * POINT_BYTES as u64
     }
 
+    /// Returns the size of the whole blob in bytes.
     pub fn bytes(&self) -> u64 {
         self.steps_start() + u64::from(self.steps) * STEP_BYTES as u64
     }
@@ -166,10 +169,12 @@ pub struct Grid {
 }
 
 impl Grid {
+    /// Creates the grid of events for this many tracks.
     pub fn new(spec: &Spec, tracks: u32) -> Grid {
         Grid { tracks, cells_per_track: spec.cells_per_track(), first_member: u32::from(!spec.include_original) }
     }
 
+    /// Returns the number of events across all tracks.
     pub fn cells(self) -> u64 {
         u64::from(self.tracks) * self.cells_per_track
     }
@@ -193,6 +198,7 @@ pub enum Stage {
     Part { of: Box<Stage>, first: u64, count: u64 },
 }
 
+/// The plan of the stage that computes the event loss table.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Events {
     pub shards: EqualShards,
@@ -202,6 +208,7 @@ pub struct Events {
     pub event_ns: u64,
 }
 
+/// The plan of the stage that simulates years.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Years {
     pub shards: EqualShards,

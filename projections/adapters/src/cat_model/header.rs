@@ -11,6 +11,7 @@ use forge_event::FailureCode;
 /// Maximum number of column names in a message.
 const LISTED_MAX: usize = 12;
 
+/// The column names of a table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Header {
     /// The column names as written in the file.
@@ -31,6 +32,7 @@ pub fn normalized(text: &str) -> String {
 }
 
 impl Header {
+    /// Reads the column names from a table's first row.
     pub fn new(row: &Row<'_>) -> Header {
         let given: Vec<String> = row.fields().iter().map(|field| String::from(*field)).collect();
         let shown = given.iter().map(|name| excerpt(name)).collect();

@@ -42,6 +42,9 @@ fn parse_bytes(file_bytes: [u64; 2]) -> u64 {
 }
 
 /// Reserves the memory for as much of both files as the hub parses.
+///
+/// # Errors
+/// If the hub cannot provide that much memory now.
 pub fn reserve_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Fault> {
     // The parser reports a file that cannot be read, at its own field.
     let file_bytes = [spec.tracks, spec.exposure].map(|digest| blobs.bytes(&digest).unwrap_or(0).min(HUB_BYTES_MAX));
@@ -57,6 +60,9 @@ fn rates_bytes(spec: &Spec) -> u64 {
 ///
 /// The losses of all events and years are kept for each financial perspective. For one at a time, the events are sorted
 /// with their rates and the years are copied into batches.
+///
+/// # Errors
+/// If the hub cannot provide that much memory now.
 pub fn reserve_document(spec: &Spec, events: u64, parsed: &Parsed, blobs: &dyn Blobs) -> Result<(), Fault> {
     let losses = 8 * (1 + u64::from(parsed.exposure.steps > 0));
     let events = (losses + 16) * events;

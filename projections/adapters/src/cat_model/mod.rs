@@ -54,6 +54,7 @@ use rates::Rates;
 use serde_json::Value;
 use spec::Spec;
 
+/// The adapter for `cat_model` jobs.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CatModel;
 

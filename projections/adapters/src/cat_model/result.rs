@@ -11,6 +11,7 @@ use forge_contract::adapter::Metadata;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 
+/// The result document of a `cat_model` job.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct CatModelResult {
     pub cells: u64,
@@ -36,6 +37,7 @@ pub struct Losses {
     pub tvar: Vec<TailLoss>,
 }
 
+/// A point on an exceedance curve: the loss for a return period in years.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Loss {
     #[serde(serialize_with = "integer_if_whole")]
@@ -43,6 +45,7 @@ pub struct Loss {
     pub loss: Float,
 }
 
+/// The AEP loss for a return period, with its 95% confidence interval.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct AggregateLoss {
     #[serde(serialize_with = "integer_if_whole")]
@@ -52,6 +55,7 @@ pub struct AggregateLoss {
     pub high: Float,
 }
 
+/// The TVaR for a return period, with its standard error.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct TailLoss {
     #[serde(serialize_with = "integer_if_whole")]

@@ -49,6 +49,7 @@ pub enum Wind {
 }
 
 impl Wind {
+    /// Returns the name used in specs.
     pub fn name(self) -> &'static str {
         WIND_NAMES[self as usize]
     }

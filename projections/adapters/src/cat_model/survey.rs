@@ -34,6 +34,7 @@ struct Cell {
     first_line: u32,
 }
 
+/// Estimates the work for a set of tracks, and collects warnings about implausible tracks and exposure.
 #[derive(Debug)]
 pub struct Survey<'a> {
     files: &'a Files,
@@ -66,6 +67,7 @@ fn around(cell: usize, degrees: f64) -> impl Iterator<Item = usize> {
 }
 
 impl<'a> Survey<'a> {
+    /// Starts a survey by placing the exposure on a 1° grid.
     pub fn new(files: &'a Files, locations: &[Location]) -> Survey<'a> {
         let mut exposure = BTreeMap::new();
         for Location { point, line, .. } in locations {
@@ -95,6 +97,7 @@ impl<'a> Survey<'a> {
         }
     }
 
+    /// Adds a track to the work estimate and the plausibility checks.
     pub fn add(&mut self, track: &Track) {
         let nodes = resampled_count(&track.nodes, self.files.dt_h) as u64;
         self.work.nodes = self.work.nodes.saturating_add(nodes);

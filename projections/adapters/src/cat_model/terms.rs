@@ -56,6 +56,7 @@ impl Step {
         floats.into_iter().flat_map(f64::to_le_bytes)
     }
 
+    /// Decodes the fixed-size binary form.
     pub fn decode(bytes: &[u8; STEP_BYTES]) -> Step {
         let [value, kept, deductible, limit, is_cumulative] = floats(bytes);
         Step { value, kept, deductible, limit, is_cumulative: is_cumulative != 0.0 }
@@ -89,6 +90,8 @@ pub struct Columns {
 }
 
 impl Columns {
+    /// Finds the columns of values and policy terms in a header.
+    ///
     /// # Errors
     /// Fails with `missing_column` or `duplicate_column`.
     pub fn new(header: &Header) -> Result<Columns, Fault> {

@@ -71,6 +71,7 @@ impl Node {
         Node { dt_h: seconds as f64 / 3600.0, lat, lon: wrapped(lon), vmax_kn, pcen, penv, rmax_nm }
     }
 
+    /// Encodes the node as seven little-endian integers.
     pub fn encode(&self) -> [u8; NODE_BYTES] {
         let fields = millionths([self.lat, self.lon, self.vmax_kn, self.pcen, self.penv, self.rmax_nm]);
         let mut bytes = [0; NODE_BYTES];
@@ -79,6 +80,7 @@ impl Node {
         bytes
     }
 
+    /// Decodes the fixed-size binary form.
     pub fn decode(bytes: &[u8; NODE_BYTES]) -> Node {
         let [seconds, fields @ ..]: [i32; 7] = core::array::from_fn(|at| i32::from_le_bytes(bytes.as_chunks().0[at]));
         Node::new(seconds.into(), fields)

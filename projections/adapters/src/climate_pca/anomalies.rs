@@ -63,6 +63,9 @@ pub struct Anomalies<'a> {
 
 impl<'a> Anomalies<'a> {
     /// Reads the catalog.
+    ///
+    /// # Errors
+    /// If the catalog cannot be read or is malformed.
     pub fn open(matrix: &'a Matrix, blobs: &dyn Blobs) -> Result<Anomalies<'a>, Fault> {
         let catalog = postcard::from_bytes(&blobs.whole(&matrix.catalog, u64::MAX)?);
         let catalog = catalog.map_err(|_| Fault::new(FailureCode::BlobUnreadable, "the catalog is malformed"))?;
@@ -71,6 +74,9 @@ impl<'a> Anomalies<'a> {
     }
 
     /// Fills `out` with a sample's values from point `first` on, in the first member's units. `bytes` is a buffer.
+    ///
+    /// # Errors
+    /// If a blob cannot be read.
     #[inline]
     pub fn values(
         &self,
@@ -101,6 +107,9 @@ impl<'a> Anomalies<'a> {
     /// Computes the means and slopes of some points as coefficients × points. `tick` is called with each sample.
     ///
     /// Each is one sum in sample order, of differences from the first sample, so a large offset costs no precision.
+    ///
+    /// # Errors
+    /// If a blob cannot be read, or `tick` fails.
     pub fn compute_means<E: From<Fault>, C: ?Sized>(
         &self,
         points: Range<u64>,
@@ -150,6 +159,9 @@ impl<'a> Anomalies<'a> {
     }
 
     /// Reads one coefficient, such as a group's mean, from the results of the mean stage. It is not finite at masked points.
+    ///
+    /// # Errors
+    /// If a blob cannot be read.
     #[inline]
     pub fn means(&self, blobs: &dyn Blobs, coefficient: u32, points: Range<u64>) -> Result<Vec<f64>, Fault> {
         let mut means = Vec::with_capacity((points.end - points.start) as usize);
@@ -164,6 +176,9 @@ impl<'a> Anomalies<'a> {
     }
 
     /// Returns what a sample's anomalies are taken from: its mean, plus any trend.
+    ///
+    /// # Errors
+    /// If a blob cannot be read.
     pub fn baseline(&self, blobs: &dyn Blobs, sample: u64, points: Range<u64>) -> Result<Vec<f64>, Fault> {
         let mut means = self.means(blobs, self.catalog.groups[sample as usize], points.clone())?;
         if let Some((slope, time)) = self.catalog.trend_of(sample) {
@@ -173,6 +188,9 @@ impl<'a> Anomalies<'a> {
     }
 
     /// Sets `out` to a block of Y in row-major order: `(value − trend − mean) · weight`, and 0 at masked points.
+    ///
+    /// # Errors
+    /// If a blob cannot be read.
     #[inline]
     pub fn block(
         &self,
@@ -209,6 +227,9 @@ impl<'a> Anomalies<'a> {
     }
 
     /// Returns one sample of Y if `is_row`, and otherwise one point.
+    ///
+    /// # Errors
+    /// If a blob cannot be read.
     pub fn line(&self, blobs: &dyn Blobs, is_row: bool, index: u64) -> Result<Vec<f64>, Fault> {
         let size = self.matrix.size;
         let one = index..index + 1;

@@ -14,6 +14,7 @@ const DAYS_BEFORE_MONTH: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 27
 /// The units of CDO's absolute time axes, in lowercase, by the number of parts of the date that they omit.
 const ABSOLUTE_UNITS: [&str; 3] = ["day as %y%m%d.%f", "month as %y%m.%f", "year as %y.%f"];
 
+/// A calendar of the CF conventions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Calendar {
     /// Julian until October 1582, then Gregorian.
@@ -45,6 +46,7 @@ impl Calendar {
         })
     }
 
+    /// Returns the calendar's name in the CF conventions.
     pub fn name(self) -> &'static str {
         match self {
             Calendar::Standard => "standard",

@@ -30,6 +30,7 @@ pub struct Span {
     pub offset: f64,
 }
 
+/// What the stages after the conversion need to know about the input, besides its values.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Catalog {
     pub size: Size,

@@ -5,6 +5,7 @@ use crate::fields::{Kind, Type, list, optional, with_default};
 use alloc::vec;
 use serde_json::json;
 
+/// Describes the fields of this kind's spec, for validation and documentation.
 pub fn describe() -> Kind {
     Kind {
         name: "climate_pca",

@@ -22,6 +22,7 @@ pub const ROUNDING_DEGREES: f64 = 1e-3;
 /// The spacing of a regular grid varies by at most this factor.
 const STRETCH_MAX: f64 = 1.2;
 
+/// The spatial axes and coordinates of a field.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Grid {
     /// The name and length of each axis of a sample, in the file's order.
@@ -35,6 +36,7 @@ pub struct Grid {
     pub others: Vec<Coordinate>,
 }
 
+/// A coordinate variable of a grid, such as its latitudes.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Coordinate {
     pub name: String,
@@ -59,10 +61,12 @@ pub fn wrap(degrees: f64) -> f64 {
 }
 
 impl Grid {
+    /// Returns the length of each axis, in the file's order.
     pub fn shape(&self) -> Vec<u64> {
         self.axes.iter().map(|(_, length)| *length).collect()
     }
 
+    /// Returns the number of grid points, saturating on overflow.
     pub fn points(&self) -> u64 {
         self.axes.iter().fold(1, |points, (_, length)| points.saturating_mul(*length))
     }
@@ -73,6 +77,7 @@ impl Grid {
         (0..shape.len()).map(|axis| point / shape[axis + 1..].iter().product::<u64>() % shape[axis]).collect()
     }
 
+    /// Returns all coordinates, ending with latitude and longitude.
     pub fn coordinates(&self) -> impl Iterator<Item = &Coordinate> {
         self.others.iter().chain(&self.latitude).chain(&self.longitude)
     }

@@ -47,6 +47,7 @@ impl Coordinates {
 }
 
 impl Outline {
+    /// Extracts the shape and the subsampled coordinates of a grid.
     pub fn of(grid: &Grid) -> Outline {
         let along = |found: &Option<Coordinate>| Coordinates::new(found.as_ref()?.axis()?, &found.as_ref()?.values);
         Outline { shape: grid.shape(), latitudes: along(&grid.latitude), longitudes: along(&grid.longitude) }

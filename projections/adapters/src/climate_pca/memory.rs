@@ -38,6 +38,7 @@ pub fn reserve(blobs: &dyn Blobs, bytes: u64) -> Result<(), Fault> {
     if bytes <= UNRESERVED_BYTES_MAX / 4 { Ok(()) } else { blobs.reserve(bytes.next_multiple_of(16 << 20), MEMBERS) }
 }
 
+/// Returns the memory for the list of input files.
 pub fn members_bytes(members: &Members) -> u64 {
     members.files.iter().map(|(_, name)| 256 + 2 * name.len() as u64).sum()
 }

@@ -37,6 +37,7 @@ fn truncated() -> FileFault {
     FileFault::new(FailureCode::NetcdfTruncated, "the NetCDF file is truncated", "upload the complete file")
 }
 
+/// A dimension of a NetCDF file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Dimension {
     pub name: String,
@@ -64,12 +65,14 @@ pub(super) const KINDS: [Kind; 11] = [
     Some(Number::BigU64),
 ];
 
+/// The value of a NetCDF attribute.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum AttributeValue {
     Text(String),
     Numbers(Number, Vec<f64>),
 }
 
+/// The description of a variable in a NetCDF header.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Variable {
     pub name: String,
@@ -82,6 +85,7 @@ pub struct Variable {
 }
 
 impl Variable {
+    /// Returns the attribute with this name, if there is one.
     pub fn attribute(&self, name: &str) -> Option<&AttributeValue> {
         self.attributes.iter().find(|(n, _)| n == name).map(|(_, text)| text)
     }
@@ -95,6 +99,7 @@ impl Variable {
     }
 }
 
+/// The dimensions, variables and global attributes of a NetCDF file.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Header {
     pub dimensions: Vec<Dimension>,
@@ -139,6 +144,7 @@ impl Header {
         variable.dimensions.first().is_some_and(|d| self.dimensions[*d].record)
     }
 
+    /// Returns the length of each of a variable's dimensions.
     pub fn shape(&self, variable: &Variable) -> Vec<u64> {
         variable.dimensions.iter().map(|d| self.dimensions[*d].length).collect()
     }

@@ -17,6 +17,7 @@ const NUMBERED_MODES_MAX: usize = 10;
 /// The principal components that are drawn: those of the modes that have a map.
 const PC_LABELS: [&str; Heatmaps::SLICES_MAX] = ["PC 1", "PC 2", "PC 3", "PC 4", "PC 5", "PC 6"];
 
+/// The result document of a `climate_pca` job.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct ClimatePcaResult {
     pub n: u64,

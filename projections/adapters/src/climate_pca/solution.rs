@@ -29,6 +29,9 @@ pub fn length(size: Size, modes: u64) -> u64 {
 
 impl<'a> Solution<'a> {
     /// Opens a solution. Trailing bytes are ignored.
+    ///
+    /// # Errors
+    /// If a blob cannot be read.
     pub fn open(blobs: &'a dyn Blobs, blob: Digest, size: Size) -> Result<Solution<'a>, Fault> {
         let modes = (blobs.bytes(&blob)? / 8).saturating_sub(1) / (length(size, 1) - 1);
         Ok(Solution { blobs, blob, size, modes: modes.min(size.modes) })
@@ -39,24 +42,41 @@ impl<'a> Solution<'a> {
     }
 
     /// Returns ‖Y‖².
+    ///
+    /// # Errors
+    /// If a blob cannot be read.
     pub fn total(&self) -> Result<f64, Fault> {
         Ok(doubles(self.blobs, &self.blob, 0, 1)?[0])
     }
 
     /// Returns a mode's eigenvalue and residual.
+    ///
+    /// # Errors
+    /// If a blob cannot be read.
     pub fn eigenvalue(&self, mode: u64) -> Result<(f64, f64), Fault> {
         self.read(mode, 0, 2).map(|pair| (pair[0], pair[1]))
     }
 
+    /// Returns a mode's principal component, with one value per sample.
+    ///
+    /// # Errors
+    /// If the blob cannot be read.
     pub fn pc(&self, mode: u64) -> Result<Vec<f64>, Fault> {
         self.read(mode, 2, self.size.samples)
     }
 
+    /// Returns a mode's EOF, with one value per grid point.
+    ///
+    /// # Errors
+    /// If the blob cannot be read.
     pub fn eof(&self, mode: u64) -> Result<Vec<f64>, Fault> {
         self.read(mode, 2 + self.size.samples, self.size.points)
     }
 
     /// Returns the sum of PC · EOF over all modes, in order, at one sample and point.
+    ///
+    /// # Errors
+    /// If a blob cannot be read.
     pub fn anomaly(&self, sample: u64, point: u64) -> Result<f64, Fault> {
         (0..self.modes).try_fold(0.0, |sum, mode| {
             Ok(sum + self.read(mode, 2 + sample, 1)?[0] * self.read(mode, 2 + self.size.samples + point, 1)?[0])

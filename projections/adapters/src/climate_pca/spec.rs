@@ -73,6 +73,7 @@ pub enum Mask {
     Fill,
 }
 
+/// An output that a job can request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Output {
@@ -117,14 +118,17 @@ pub struct Selection {
 }
 
 impl Spec {
+    /// Returns whether the job requests this output.
     pub fn wants(&self, output: Output) -> bool {
         self.outputs.contains(&output)
     }
 
+    /// Returns whether the user supplies cell areas.
     pub fn has_areas(&self) -> bool {
         self.area.is_some() || self.area_var.is_some()
     }
 
+    /// Returns the fields that determine what is read from each file.
     pub fn selection(&self) -> Selection {
         Selection { layout: self.layout, var: self.var.clone(), mask: self.mask }
     }

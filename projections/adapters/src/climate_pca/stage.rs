@@ -158,6 +158,7 @@ impl Stage {
         postcard::from_bytes(bytes).expect("a well-formed climate_pca plan")
     }
 
+    /// Returns the stage's name, for display.
     pub fn name(&self) -> &'static str {
         match self {
             Stage::Convert(_) => "convert",
@@ -168,6 +169,7 @@ impl Stage {
         }
     }
 
+    /// Returns the number of shards.
     pub fn shards(&self) -> u64 {
         match self {
             Stage::Convert(conversion) => conversion.runs.len() as u64,
@@ -214,6 +216,7 @@ pub struct Payload {
 pub struct ShardResult(pub Vec<Digest>);
 
 impl ShardResult {
+    /// Encodes the payload for an agent.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }

@@ -57,6 +57,8 @@ impl Planned {
         TREE_FACTOR * PlanHead::of(plan).program.bytes
     }
 
+    /// Loads the tasks of a command's plan for comparison.
+    ///
     /// # Errors
     /// Any error from `blobs`, which has to have the job's variables too.
     pub fn load(plan: &[u8], required: &Requirements, blobs: &dyn Blobs) -> Result<Planned, Fault> {
@@ -70,6 +72,7 @@ impl Planned {
         })
     }
 
+    /// Returns whether the spec sets environment variables.
     pub fn has_variables(&self) -> bool {
         !self.program.spec().env.is_empty()
     }

@@ -41,17 +41,20 @@ pub struct CallSums {
 pub struct CallHasher(blake3::Hasher);
 
 impl CallHasher {
+    /// Starts the hash of one task's return value.
     pub fn new(task: ShardIndex) -> CallHasher {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&task.to_le_bytes());
         CallHasher(hasher)
     }
 
+    /// Adds the next part of the pickle.
     pub fn update(&mut self, part: &[u8]) -> &mut CallHasher {
         self.0.update(part);
         self
     }
 
+    /// Returns the hash, in a form that can be added to those of other calls.
     pub fn finish(&self) -> CallSum {
         CallSum(self.0.finalize().into())
     }

@@ -94,6 +94,7 @@ fn axis() -> Vec<Field> {
     ]
 }
 
+/// Describes the fields of this kind's spec, for validation and documentation.
 pub fn describe() -> Kind {
     let mut fields = vec![
         required(

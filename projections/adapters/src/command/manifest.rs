@@ -133,6 +133,7 @@ pub fn load(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<InputFile>, Fault>
 }
 
 impl InputFile {
+    /// Returns the path relative to the root of the tree.
     pub fn path(&self) -> &str {
         &self.entry.path
     }

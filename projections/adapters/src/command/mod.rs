@@ -87,6 +87,7 @@ pub(crate) fn upload_limit(log_limit_bytes: u64, has_outputs: bool) -> UploadLim
     UploadLimit { bytes: bytes + 2 * log_limit_bytes + PACK_BYTES_MAX, blobs: blobs + 3 }
 }
 
+/// The adapter for `command` jobs.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Command;
 

@@ -121,6 +121,7 @@ impl TaskOptions {
             .or(self.conda.as_ref().map(|conda| (Format::Conda, conda)))
     }
 
+    /// Returns the blobs of the image or conda environment, if there is one.
     pub fn software_blobs(&self) -> impl Iterator<Item = Digest> {
         self.software().into_iter().flat_map(|(_, software)| software.blobs())
     }

@@ -38,6 +38,7 @@ impl Outputs {
         (Outputs::Stored { tree, count: entries.len() as u32, digest: tree_digest(&entries) }, Some(blob))
     }
 
+    /// Returns the number of entries.
     pub fn count(&self) -> usize {
         match self {
             Outputs::Inline(entries) => entries.len(),

@@ -58,6 +58,7 @@ impl Pattern {
         &self.text
     }
 
+    /// Returns whether the pattern has a wildcard.
     pub fn is_glob(&self) -> bool {
         self.tokens.iter().any(|token| !matches!(token, Token::Char(_)))
     }
@@ -172,6 +173,9 @@ pub(super) struct OutputTemplate(pub Template);
 
 impl OutputTemplate {
     /// Parses an output pattern, accepting a leading `./` and a trailing `/`.
+    ///
+    /// # Errors
+    /// If a placeholder is unknown.
     pub fn parse(text: &str, names: &[String]) -> Result<OutputTemplate, Unknown> {
         let text = text.strip_prefix("./").unwrap_or(text);
         Template::parse(text.strip_suffix('/').unwrap_or(text), names).map(OutputTemplate)

@@ -29,10 +29,12 @@ pub struct Payload {
 }
 
 impl Payload {
+    /// Encodes the payload for an agent.
     pub fn encode(&self) -> Vec<u8> {
         encoding::encode(self)
     }
 
+    /// Decodes a payload, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Payload> {
         encoding::decode(bytes)
     }
@@ -120,10 +122,12 @@ impl Program {
         decode().ok_or_else(invalid)
     }
 
+    /// Returns the spec that defines the tasks.
     pub fn spec(&self) -> &Spec {
         self.tasks.spec()
     }
 
+    /// Returns the number of tasks.
     pub fn task_count(&self) -> u64 {
         self.tasks.count()
     }

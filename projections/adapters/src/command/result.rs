@@ -12,6 +12,7 @@ use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+/// The result document of a `command` job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CommandResult {
     pub tasks: u64,

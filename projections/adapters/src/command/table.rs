@@ -77,6 +77,7 @@ impl Table {
         &self.headings
     }
 
+    /// Returns the number of rows, excluding the header.
     pub fn row_count(&self) -> usize {
         self.starts.len() - 1
     }

@@ -127,10 +127,12 @@ impl Outcome {
         }
     }
 
+    /// Returns whether the program exited with 0.
     pub fn is_success(&self) -> bool {
         *self == Outcome::Exited(0)
     }
 
+    /// Returns the checkpoint's blob if the program exited in order to save one.
     pub fn checkpoint(&self) -> Option<Digest> {
         if let Outcome::Checkpointed(digest) = self { Some(*digest) } else { None }
     }
@@ -248,6 +250,7 @@ impl TaskResult {
         encoding::encode(&result)
     }
 
+    /// Decodes a result, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<TaskResult> {
         encoding::decode(bytes)
     }

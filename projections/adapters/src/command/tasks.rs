@@ -51,6 +51,8 @@ pub(super) struct Layout {
 }
 
 impl Layout {
+    /// Decodes the layout from the body of a plan.
+    ///
     /// # Panics
     /// If `plan` is not the body of a command's plan.
     pub fn of(plan: &[u8]) -> Layout {
@@ -72,6 +74,8 @@ pub(super) struct PlanHead {
 }
 
 impl PlanHead {
+    /// Decodes only the start of a plan's body.
+    ///
     /// # Panics
     /// If `plan` is not the body of a command's plan.
     pub fn of(plan: &[u8]) -> PlanHead {
@@ -160,10 +164,12 @@ impl Tasks {
         Some(tasks)
     }
 
+    /// Returns the spec that defines the tasks.
     pub fn spec(&self) -> &Spec {
         &self.spec
     }
 
+    /// Returns the number of tasks.
     pub fn count(&self) -> u64 {
         self.layout.extents.iter().map(|extent| extent.rows).product()
     }

@@ -45,6 +45,7 @@ pub(super) enum Part {
 }
 
 impl Part {
+    /// Returns this part's text for one task, substituting a placeholder.
     pub fn render<'a>(&'a self, values: &'a Values) -> Cow<'a, str> {
         let (value, modifier) = match self {
             Part::Text(text) => return Cow::Borrowed(text),
@@ -81,6 +82,9 @@ impl Template {
     /// Parses `text` for a job with these parameters.
     ///
     /// `{{` is a literal brace, and so is the `}}` that closes it. Any other `}}` stays as it is, as in nested JSON.
+    ///
+    /// # Errors
+    /// If a placeholder is unknown.
     pub fn parse(text: &str, names: &[String]) -> Result<Template, Unknown> {
         let mut parts = Vec::new();
         let mut literal = String::new();
@@ -111,6 +115,7 @@ impl Template {
         Ok(Template(parts))
     }
 
+    /// Returns what each placeholder refers to.
     pub fn sources(&self) -> impl Iterator<Item = Source> + '_ {
         self.0.iter().filter_map(|part| if let Part::Placeholder(source, _) = part { Some(*source) } else { None })
     }

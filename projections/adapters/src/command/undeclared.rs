@@ -52,6 +52,7 @@ impl Discarded {
         }
     }
 
+    /// Returns whether no file was discarded.
     pub fn is_empty(&self) -> bool {
         self.names.is_empty() && self.unnamed_count == 0
     }

@@ -62,6 +62,7 @@ impl Container {
     /// Names in variant order.
     pub const NAMES: [&'static str; 4] = ["mp4", "mov", "mkv", "webm"];
 
+    /// Returns the name used in specs.
     pub fn name(self) -> &'static str {
         Container::NAMES[self as usize]
     }
@@ -81,6 +82,7 @@ impl Container {
     }
 }
 
+/// The encoder for the video.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum VideoCodec {
     #[serde(rename = "libx264")]
@@ -108,6 +110,7 @@ impl VideoCodec {
     /// Names in the order of [`VideoCodec::ALL`].
     pub const NAMES: [&'static str; 5] = ["libx264", "libx265", "libsvtav1", "libvpx-vp9", "ffv1"];
 
+    /// Returns the name used in specs.
     pub fn name(self) -> &'static str {
         VideoCodec::NAMES[self as usize]
     }
@@ -214,10 +217,12 @@ impl AudioCodec {
     /// Names in variant order.
     pub const NAMES: [&'static str; 7] = ["aac", "libopus", "flac", "pcm_s16le", "pcm_s24le", "copy", "drop"];
 
+    /// Returns the name used in specs.
     pub fn name(self) -> &'static str {
         AudioCodec::NAMES[self as usize]
     }
 
+    /// Returns whether the encoder takes a target bitrate.
     pub fn has_bitrate(self) -> bool {
         matches!(self, AudioCodec::Aac | AudioCodec::Opus)
     }

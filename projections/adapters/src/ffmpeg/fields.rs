@@ -14,6 +14,7 @@ const FILTERS_MAX: usize = 16;
 
 const INPUT: &str = "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85";
 
+/// Describes the fields of this kind's spec, for validation and documentation.
 pub fn describe() -> Kind {
     let side = || Type::Integer(2..=SIDE_MAX);
     let video = vec![

@@ -27,6 +27,7 @@ pub const TIMESCALE_MAX: u32 = 1_000_000;
 /// Maximum magnitude of a time: 142 years, which admits timestamps that count from the Unix epoch.
 pub const TIME_US_MAX: u64 = 1 << 52;
 
+/// What the probe stage found out about the source, and what it decided for the output.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Outline {
     /// The ffmpeg build and CPU class that ran the trial. The hub pins the job to it.
@@ -60,6 +61,7 @@ pub struct Outline {
     pub warnings: Vec<String>,
 }
 
+/// The size and pixel format of a video's frames.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FrameFormat {
     pub width: u32,
@@ -68,6 +70,7 @@ pub struct FrameFormat {
 }
 
 impl FrameFormat {
+    /// Returns the number of pixels per frame.
     pub fn pixels(&self) -> u64 {
         u64::from(self.width) * u64::from(self.height)
     }
@@ -85,6 +88,7 @@ pub struct Track {
     pub role: Role,
 }
 
+/// The type of an output stream, and how it is produced.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Role {
     /// The video that is encoded in segments, with its dispositions.
@@ -99,6 +103,7 @@ pub enum Role {
     Other,
 }
 
+/// How an audio track is encoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AudioEncoding {
     pub codec: AudioCodec,
@@ -126,6 +131,7 @@ impl Outline {
         Ok(encoding::decode(&blobs.whole(digest, OUTLINE_BYTES_MAX)?).filter(Outline::is_valid))
     }
 
+    /// Returns the number of source frames.
     pub fn frame_count(&self) -> u64 {
         self.segments.iter().copied().map(u64::from).sum()
     }

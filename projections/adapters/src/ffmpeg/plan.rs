@@ -31,6 +31,9 @@ const SAMPLE_LEN_MIN: usize = 4;
 const BITRATE_TOLERANCE_PERCENT: u128 = 15;
 
 /// Plans the next stage.
+///
+/// # Errors
+/// If a blob cannot be read, the output would be too large, or the segments cannot be joined.
 pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
     let spec = parse_checked::<Spec>(past.spec);
     let Some(probe) = past.stages.first() else {
@@ -243,6 +246,9 @@ pub fn shard_blobs(spec: &Spec, stage: &Stage) -> Vec<Digest> {
 }
 
 /// Writes the result document.
+///
+/// # Errors
+/// If a blob cannot be read, or the output cannot be kept.
 pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
     let spec = parse_checked::<Spec>(past.spec);
     let [probe, encode @ .., mux] = past.stages else { panic!("a job has at least three stages") };

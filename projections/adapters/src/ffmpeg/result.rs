@@ -12,6 +12,7 @@ use forge_contract::adapter::Metadata;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+/// The result document of an `ffmpeg` job.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct FfmpegResult {
     pub output: File,
@@ -30,6 +31,7 @@ pub struct FfmpegResult {
     pub warnings: Vec<String>,
 }
 
+/// An audio track of the output.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct AudioSummary {
     pub track: u16,
@@ -37,6 +39,7 @@ pub struct AudioSummary {
     pub channels: u8,
 }
 
+/// A subtitle track of the output.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct SubtitleSummary {
     pub track: u16,

@@ -15,6 +15,7 @@ pub(super) const HEAD_BYTES: u64 = 64 << 10;
 pub(super) const BOXES_MAX: usize = 128;
 pub(super) const MATROSKA: [u8; 4] = [0x1a, 0x45, 0xdf, 0xa3];
 
+/// The file size and frame size of a source, as known before it is probed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SourceSize {
     pub bytes: u64,

@@ -32,6 +32,7 @@ pub struct Spec {
     pub strict: bool,
 }
 
+/// How the video is filtered and encoded.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Video {
     pub codec: VideoCodec,
@@ -72,6 +73,7 @@ pub struct Args {
     pub pix_fmt: Option<Word>,
 }
 
+/// Whether to deinterlace, and whether each frame or each field becomes an output frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Deinterlace {
@@ -80,6 +82,7 @@ pub enum Deinterlace {
     Field,
 }
 
+/// The channel layout to which audio is mixed down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Downmix {
@@ -87,6 +90,7 @@ pub enum Downmix {
     Stereo,
 }
 
+/// Whether the output keeps the source's subtitles.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Subtitle {
@@ -94,6 +98,7 @@ pub enum Subtitle {
     Drop,
 }
 
+/// An audio track that the spec selects, and its encoder.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Audio {
     /// Zero-based index among the source's audio tracks.

@@ -37,6 +37,7 @@ pub enum Stage {
 }
 
 impl Stage {
+    /// Encodes the body of a plan.
     pub fn encode(&self) -> Vec<u8> {
         encoding::encode(&(FORMAT, self))
     }
@@ -92,6 +93,7 @@ pub struct Summary {
     pub subtitle_codecs: Vec<Word>,
 }
 
+/// The payload of an `ffmpeg` shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Payload {
     pub format: u8,
@@ -101,6 +103,7 @@ pub struct Payload {
 }
 
 impl Payload {
+    /// Encodes the payload for an agent.
     pub fn encode(&self) -> Vec<u8> {
         encoding::encode(self)
     }
@@ -124,6 +127,7 @@ pub enum Operation {
     Analyse { probed: ProbeResult, segments: Vec<Segment> },
 }
 
+/// The blobs that the probe stage produces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ProbeResult {
     /// The [`Outline`](super::outline::Outline).
@@ -134,6 +138,7 @@ pub struct ProbeResult {
     pub remuxed: Option<Digest>,
 }
 
+/// The result of encoding one segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EncodedSegment {
     /// `None` if no frame could be decoded.
@@ -160,6 +165,7 @@ pub struct SegmentFile {
     pub times_hash: u32,
 }
 
+/// The result of joining the segments into the output file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MuxResult {
     pub output: BlobRef,

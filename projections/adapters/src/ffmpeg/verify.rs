@@ -32,6 +32,9 @@ const PEEK_BYTES: usize = 16;
 const SEGMENT_HEADER_BYTES: u64 = 16 << 10;
 
 /// Rejects inputs that ffmpeg is certain to reject, without running a demuxer.
+///
+/// # Errors
+/// If the input cannot be read, or is recognizably not a complete video file.
 pub fn check_input(input: &Digest, blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
     let (code, detail, fix) = match find_fault(input, blobs) {
         Ok(None) => return Ok(()),
@@ -131,6 +134,9 @@ pub fn result_blobs(stage: &Stage, result: &[u8]) -> Vec<Digest> {
 }
 
 /// Runs the checks that need blobs.
+///
+/// # Errors
+/// If a blob cannot be read.
 pub fn check_blobs(container: Container, stage: &Stage, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
     if let Some(probed) = probe_result(stage, result) {
         let index_bytes = blobs.bytes(&probed.index)?;

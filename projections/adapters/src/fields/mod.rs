@@ -171,19 +171,23 @@ impl Field {
         matches!(&self.value, Type::Formatted(format) if duration::parse(format.example).is_ok())
     }
 
+    /// Sets the unit of the field's values.
     pub fn unit(self, unit: &'static str) -> Field {
         Field { unit, ..self }
     }
 }
 
+/// Describes a field that must be present.
 pub fn required(name: &'static str, value: Type, description: &'static str) -> Field {
     Field { name, value, presence: Presence::Required, unit: "", description }
 }
 
+/// Describes a field that may be omitted and has no default.
 pub fn optional(name: &'static str, value: Type, description: &'static str) -> Field {
     Field { name, value, presence: Presence::Optional, unit: "", description }
 }
 
+/// Describes a field that takes the value `default` if it is omitted.
 pub fn with_default(name: &'static str, value: Type, default: impl Into<Value>, description: &'static str) -> Field {
     Field { name, value, presence: Presence::Default(default.into()), unit: "", description }
 }
@@ -203,6 +207,7 @@ pub fn above(min: f64) -> Type {
     Type::Number { min, max: f64::INFINITY, above: true }
 }
 
+/// An array of `items` whose length is within `count`.
 pub fn list(items: Type, count: RangeInclusive<usize>) -> Type {
     Type::List(Box::new(items), count)
 }

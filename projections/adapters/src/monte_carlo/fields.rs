@@ -19,6 +19,7 @@ const EDGES_MAX: usize = 10_001;
 const QUANTILES_MAX: usize = 1_000;
 const OUTPUTS: [&str; 5] = ["mean", "variance", "stderr", "hist", "quantiles"];
 
+/// Describes the fields of this kind's spec, for validation and documentation.
 pub fn describe() -> Kind {
     let option = json!({"spot": 100, "strike": 100, "rate": 0.05, "volatility": 0.2, "maturity": 1, "option": "call"});
     let with = |more: Value| {

@@ -123,6 +123,7 @@ impl FineSketch {
         self.buckets.len()
     }
 
+    /// Returns whether the sketch has no buckets.
     pub fn is_empty(&self) -> bool {
         self.buckets.is_empty()
     }

@@ -16,6 +16,7 @@ pub struct Histogram {
 }
 
 impl Histogram {
+    /// Creates an empty histogram with `edge_count - 1` bins.
     pub fn new(edge_count: usize) -> Self {
         Histogram { under: 0, over: 0, counts: vec![0; edge_count - 1] }
     }

@@ -42,6 +42,7 @@ use plan::ShardLayout;
 use serde_json::Value;
 use spec::Spec;
 
+/// The adapter for `monte_carlo` jobs.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MonteCarlo;
 

@@ -102,6 +102,7 @@ pub struct Barrier {
 }
 
 impl Barrier {
+    /// Returns whether a price touches or crosses the barrier.
     pub fn is_hit_at(&self, price: f64) -> bool {
         if self.up { price >= self.level } else { price <= self.level }
     }

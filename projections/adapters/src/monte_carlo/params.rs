@@ -61,6 +61,7 @@ pub enum Params {
     },
 }
 
+/// A covariance matrix, given inline or as a `.npy` blob.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Covariance {
@@ -75,6 +76,7 @@ impl Params {
         serde_json::to_value(self).expect("parameters serialize to JSON")["model"].take()
     }
 
+    /// Returns the model in the form that is sent to agents.
     pub fn model(&self) -> Model {
         match self.clone() {
             Params::Pi {} => Model::Pi,

@@ -28,6 +28,7 @@ pub struct Payload {
 }
 
 impl Payload {
+    /// Encodes the payload for an agent.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_allocvec(self).expect("payloads are serializable")
     }

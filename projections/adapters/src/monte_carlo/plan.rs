@@ -70,10 +70,12 @@ pub struct ShardLayout {
 }
 
 impl ShardLayout {
+    /// Encodes the body of a plan.
     pub fn encode(self) -> Vec<u8> {
         crate::encoding::encode(&self)
     }
 
+    /// Decodes the body of a plan, or returns `None` if it is malformed.
     pub fn decode(body: &[u8]) -> Option<ShardLayout> {
         crate::encoding::decode(body).filter(|layout: &ShardLayout| layout.cells > 0)
     }

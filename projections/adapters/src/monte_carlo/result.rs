@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 /// Approximate number of bins in a suggested histogram.
 const SUGGESTED_BINS: u32 = 20;
 
+/// The result document of a `monte_carlo` job.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct MonteCarloResult {
     pub samples: u64,
@@ -32,6 +33,7 @@ pub struct MonteCarloResult {
     pub warnings: Vec<String>,
 }
 
+/// The histogram in a result document.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Histogram {
     pub edges: Vec<Float>,
@@ -41,6 +43,7 @@ pub struct Histogram {
     pub nan: u64,
 }
 
+/// A quantile in a result document, with its expected shortfall.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Quantile {
     pub q: Float,

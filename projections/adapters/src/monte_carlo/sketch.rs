@@ -135,6 +135,7 @@ impl Sketch {
         self.positive.len() + self.negative.len()
     }
 
+    /// Returns whether the sketch has no buckets other than the zero bucket.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

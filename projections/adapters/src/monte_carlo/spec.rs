@@ -62,6 +62,7 @@ pub struct Spec {
 }
 
 impl Spec {
+    /// Returns whether the job requests this output.
     pub fn wants(&self, output: Output) -> bool {
         self.outputs.iter().flatten().any(|wanted| *wanted == output)
     }
@@ -71,10 +72,12 @@ impl Spec {
         self.hist.as_ref().map(|hist| &hist.edges)
     }
 
+    /// Returns the requested quantiles, in the client's order.
     pub fn quantiles(&self) -> &[f64] {
         self.quantiles.as_deref().unwrap_or_default()
     }
 
+    /// Returns the model in the form that is sent to agents.
     pub fn model(&self) -> Model {
         self.params.model()
     }

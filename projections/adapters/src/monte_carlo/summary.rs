@@ -26,10 +26,12 @@ impl Default for FloatBits {
 }
 
 impl FloatBits {
+    /// Stores a double, giving every NaN the same bits.
     pub fn new(value: f64) -> Self {
         FloatBits(if value.is_nan() { CANONICAL_NAN } else { value.to_bits() }.to_le_bytes())
     }
 
+    /// Returns the double with this bit pattern.
     pub fn value(self) -> f64 {
         f64::from_bits(u64::from_le_bytes(self.0))
     }

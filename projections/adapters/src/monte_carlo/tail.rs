@@ -23,6 +23,7 @@ pub struct TailValue {
 }
 
 impl TailValue {
+    /// Pairs a value with the index of its sample.
     pub fn new(value: f64, sample: u64) -> Self {
         TailValue { value: Reverse(order::key(value.to_bits())), sample }
     }
@@ -31,6 +32,7 @@ impl TailValue {
         f64::from_bits(order::bits(self.value.0))
     }
 
+    /// Returns the index of the sample.
     pub fn sample(self) -> u64 {
         self.sample
     }

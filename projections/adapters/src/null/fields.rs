@@ -6,6 +6,7 @@ use alloc::vec;
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
 use serde_json::json;
 
+/// Describes the fields of this kind's spec, for validation and documentation.
 pub fn describe() -> Kind {
     Kind {
         name: "null",

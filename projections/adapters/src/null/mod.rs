@@ -30,6 +30,7 @@ pub const CHECK_ZERO: u32 = 1 << 1;
 const PAYLOAD_BYTES: usize = 9;
 const PAYLOAD_FORMAT: u8 = 1;
 
+/// The adapter for `null` jobs.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Null;
 

@@ -10,6 +10,7 @@ use forge_contract::adapter::Metadata;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+/// The result document of a `null` job.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct NullResult {
     pub shards: u64,

@@ -81,6 +81,7 @@ fn name() -> Type {
     formatted("1 to 255 bytes long, without control characters", "simulate", keywords, accepts)
 }
 
+/// Describes the fields of this kind's spec, for validation and documentation.
 pub fn describe() -> Kind {
     let own = [
         required(

@@ -97,6 +97,7 @@ impl PlanBody {
     }
 }
 
+/// The adapter for `python` jobs.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Python;
 

@@ -35,10 +35,12 @@ pub struct Call {
 }
 
 impl Payload {
+    /// Encodes the payload for an agent.
     pub fn encode(&self) -> Vec<u8> {
         encoding::encode(self)
     }
 
+    /// Decodes a payload, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Payload> {
         postcard::from_bytes(bytes).ok()
     }

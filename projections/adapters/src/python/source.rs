@@ -24,6 +24,7 @@ pub enum Source {
 }
 
 impl Source {
+    /// Returns the blob's digest, or `None` if the bytes are inline.
     pub fn blob(&self) -> Option<Digest> {
         if let Source::Blob(digest) = self { Some(*digest) } else { None }
     }

@@ -57,10 +57,15 @@ impl Spec {
         }
     }
 
+    /// Returns `count` tasks whose only parameter is their item's number.
+    ///
+    /// # Errors
+    /// If an output pattern is invalid.
     pub fn tasks(&self, count: u64) -> Result<Tasks, SpecFault> {
         Tasks::numbered(count, "item", self.settings())
     }
 
+    /// Returns whether the spec declares any output files.
     pub fn has_outputs(&self) -> bool {
         !(self.outputs.is_empty() && self.optional_outputs.is_empty())
     }

@@ -81,6 +81,7 @@ pub struct ResultFormat {
 }
 
 impl ResultFormat {
+    /// Returns the format of the document type `D`.
     pub const fn of<D: Document>() -> ResultFormat {
         ResultFormat {
             has_running_estimate: D::HAS_RUNNING_ESTIMATE,
@@ -119,6 +120,7 @@ impl Float {
         self.0.is_finite().then_some(self.0)
     }
 
+    /// Describes this type's JSON form.
     pub fn describe() -> Type {
         Type::Object(vec![
             optional("value", number(), "The number; `null` for NaN and infinities."),
@@ -150,6 +152,7 @@ pub struct File {
 }
 
 impl File {
+    /// Describes this type's JSON form.
     pub fn describe() -> Type {
         Type::Object(vec![
             required("digest", Type::Blob, "Download the file from `/v1/blobs/{digest}`."),

@@ -27,6 +27,7 @@ pub struct Summary {
 }
 
 impl Summary {
+    /// Creates a summary from a formatted number and the words that follow it.
     pub fn text(number: String, unit: String) -> Summary {
         Summary { number, unit, ..Summary::default() }
     }
@@ -78,10 +79,12 @@ pub struct Report {
 }
 
 impl Report {
+    /// Appends a labelled statistic.
     pub fn statistic(&mut self, label: impl Into<String>, value: impl Into<String>) {
         self.statistics.push((label.into(), value.into()));
     }
 
+    /// Appends a section.
     pub fn section(&mut self, title: &'static str, content: Content) {
         self.sections.push(Section { title, content });
     }
@@ -106,12 +109,14 @@ pub fn non_finite_warnings(noun: &str, nan_count: u64, infinite_count: u64) -> i
     counts.map(move |(adjective, count)| format!("{adjective} {noun}: {}", grouped(count)))
 }
 
+/// A titled part of a report.
 #[derive(Clone, Debug)]
 pub struct Section {
     pub title: &'static str,
     pub content: Content,
 }
 
+/// What a section of a report shows.
 #[derive(Clone, Debug)]
 pub enum Content {
     /// A chart, and its data for terminals and screen readers.
@@ -205,6 +210,7 @@ impl Raster {
     }
 }
 
+/// An output file that a report lists for download.
 #[derive(Clone, Debug)]
 pub struct OutputFile {
     /// The file's path in the document, such as `eofs` or `reconstruction.0`.

@@ -42,6 +42,7 @@ impl ShardCosts {
         self.0.get(at).or(self.0.last()).map_or(0, |(_, ns)| *ns)
     }
 
+    /// Returns the cost of all shards, in nanoseconds.
     pub fn total(&self) -> u128 {
         self.runs().map(|(count, ns)| u128::from(count) * u128::from(ns)).sum()
     }

@@ -14,6 +14,7 @@ pub struct Fault {
 }
 
 impl Fault {
+    /// Creates a fault that blames no particular shard.
     pub fn new(code: FailureCode, detail: impl Into<String>) -> Fault {
         Fault { code, detail: detail.into(), suspects: Runs::default() }
     }

@@ -27,6 +27,7 @@ impl Inputs {
     /// Maximum number of shared files that are tracked separately.
     const SHARED_MAX: usize = 3;
 
+    /// Describes a plan's inputs, given the shared files with their sizes in bytes, and the per-task sizes in KiB.
     pub fn new(shared: impl IntoIterator<Item = (Digest, u64)>, own_kib: Vec<Column>) -> Inputs {
         let mut shared = Vec::from_iter(shared);
         shared.sort_unstable_by_key(|(digest, bytes)| (core::cmp::Reverse(*bytes), *digest));
@@ -38,6 +39,7 @@ impl Inputs {
         Inputs { shared, own_kib }
     }
 
+    /// Returns the files that all shards read, with their sizes in bytes.
     pub fn shared(&self) -> &[(Digest, u64)] {
         &self.shared
     }
@@ -49,6 +51,7 @@ impl Inputs {
 }
 
 impl TaskNeeds {
+    /// Returns the columns that set a task's CPUs, memory or time limit.
     pub fn columns(&self) -> impl Iterator<Item = &Column> {
         self.cpus.iter().chain(&self.memory_mib).chain(&self.time_limit_s)
     }
@@ -78,6 +81,8 @@ pub struct Column {
 }
 
 impl Column {
+    /// Creates a column in which each row's value applies to `stride` consecutive tasks.
+    ///
     /// # Panics
     /// If there are no rows, or the stride is 0.
     pub fn new(stride: u32, rows: impl IntoIterator<Item = u32>) -> Column {

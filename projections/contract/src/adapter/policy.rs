@@ -44,6 +44,7 @@ impl ExecutionPolicy {
         self.reproducibility != Reproducibility::Never
     }
 
+    /// Returns whether all honest agents return identical bytes.
     pub fn is_bit_exact(&self) -> bool {
         self.reproducibility == Reproducibility::BitExact
     }

@@ -102,6 +102,7 @@ pub struct TaskOutcome {
 }
 
 impl TaskOutcome {
+    /// Returns the time and memory that these tasks used.
     pub fn usage(&self) -> TaskUsage {
         TaskUsage { duration: self.duration, cpu_time: self.cpu_time, peak_memory_bytes: self.peak_memory_bytes }
     }

@@ -25,6 +25,7 @@ pub struct TreeEntry {
     pub mtime_ns: Option<i64>,
 }
 
+/// Whether an entry of a tree is a file, a folder or a link.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum EntryKind {
     File {
@@ -53,6 +54,7 @@ impl TreeEntry {
         seconds.checked_mul(1_000_000_000)?.checked_add(nanoseconds)
     }
 
+    /// Returns the path relative to the root of the tree.
     pub fn path(&self) -> &str {
         &self.path
     }

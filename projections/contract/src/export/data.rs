@@ -88,6 +88,7 @@ macro_rules! event_data {
         }
 
         impl EventData {
+            /// Converts an event to its exported data.
             pub fn of(event: &Event, $cx: &Context) -> EventData {
                 match event {
                     $(Event::$variant($e) => EventData::$variant { $($field: event_data!(@value $e $field $($value)?)),* },)*

@@ -22,6 +22,7 @@ pub struct EventPlace {
 }
 
 impl EventPlace {
+    /// Returns the position and time of the event at `index` in `batch`.
     pub fn of(index: EventIndex, batch: &EventBatch) -> EventPlace {
         EventPlace { index, batch: batch.expected.batches + 1, at: batch.at, rules_version: batch.rules_version }
     }

@@ -35,6 +35,7 @@ pub const REMAINING_SHARDS_MAX: u64 = 200_000;
 /// Maximum number of stages of a job, not counting discarded ones.
 const STAGES_MAX: usize = 1024;
 
+/// Checks whether a job may be submitted.
 pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
     world.tenants.require_access(by, e.project)?;
     e.name.as_deref().map_or(Ok(()), |name| check_name("/name", name))?;
@@ -297,6 +298,9 @@ pub fn check_project_limits(
 }
 
 /// Returns the job that a client wants to act on, if it is unfinished. `action` describes the request in the error.
+///
+/// # Errors
+/// If the request cannot see the job, or the job has finished.
 pub fn unfinished_job<'w>(
     world: &'w World,
     by: Option<&RequestOrigin>,
@@ -362,6 +366,7 @@ fn check_description(labels: &[(String, String)], changes: &[JobChange]) -> Admi
     check_label_count(label_count)
 }
 
+/// Checks that an effect is due, and that its node is a member of the cluster.
 pub fn effect_started(world: &World, e: &EffectStarted) -> Admitted {
     let is_due = world.jobs.effect_due(e.effect.job(), &world.cluster) == Some((e.effect, e.try_number));
     ensure(is_due, || Rejection::EffectNotCurrent(e.effect))?;
@@ -375,6 +380,7 @@ fn running_effect(world: &World, effect: EffectId, try_number: u8) -> Result<&Jo
     world.jobs.get(effect.job()).filter(is_running).ok_or(Rejection::EffectNotCurrent(effect))
 }
 
+/// Checks the report of a failed effect.
 pub fn effect_failed(world: &World, e: &EffectFailed) -> Admitted {
     let is_bounded = match &e.failure {
         EffectFailure::Reported(Diagnostic { text, .. }) => text.len() <= limits::ATTEMPT_LOG_BYTES_MAX,
@@ -389,6 +395,7 @@ pub fn effect_failed(world: &World, e: &EffectFailed) -> Admitted {
     }
 }
 
+/// Checks that a plan comes from the job's running effect and is within the limits.
 pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
     let job = running_effect(world, EffectId::Plan { job: e.job, stage: e.stage }, e.try_number)?;
     ensure(job.valid_stages().count() < STAGES_MAX && e.stage < u16::MAX - 1, || {
@@ -409,6 +416,7 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
     })
 }
 
+/// Checks that a result document comes from the job's running effect and is well-formed.
 pub fn reduced(world: &World, e: &JobReduced) -> Admitted {
     let job = running_effect(world, EffectId::Reduce { job: e.job }, e.try_number)?;
     if e.document.is_some() {

@@ -12,6 +12,7 @@ use forge_event::{
     JobReduced, JobSubmitted, JobSucceeded, ProjectId, ProviderId, RequestOrigin, StagePlanned,
 };
 
+/// Adds a submitted job to the state.
 pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) {
     let adapter = adapters.adapter(&e.kind, e.adapter_version).expect("admitted with this adapter");
     let prices = world.ledger.prices().map_or(0, |table| table.version);
@@ -24,6 +25,7 @@ pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted
     blobs.set_manifest_unread(e.project, id, adapter.manifest(&e.spec).is_some());
 }
 
+/// Applies a client's changes to a job, which may have retired.
 pub fn changed(world: &mut World, e: &JobChanged) {
     let Some(job) = world.jobs.get(e.job) else {
         let relabelling =
@@ -46,6 +48,7 @@ pub fn changed(world: &mut World, e: &JobChanged) {
     world.scheduler.update_job(e.job, &world.jobs[e.job], &world.cluster);
 }
 
+/// Ends a failed effect, and queues the failure of its job.
 pub fn effect_failed(world: &mut World, e: &EffectFailed) {
     let job = e.effect.job();
     world.jobs.end_effect(job);
@@ -53,6 +56,7 @@ pub fn effect_failed(world: &mut World, e: &EffectFailed) {
     world.batch.pending_failures.push(PendingFailure { job, failure, cause: world.batch.index });
 }
 
+/// Adds a planned stage to its job.
 pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let job = &world.jobs[e.job];
     let adapter = job.adapter(adapters);
@@ -99,6 +103,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     world.batch.planned.push(e.job);
 }
 
+/// Hands an admitted job's first stage to the scheduler.
 pub fn admitted(world: &mut World, e: &JobAdmitted) {
     world.jobs.admit(e.job, world.batch.index);
     let job = &world.jobs[e.job];
@@ -116,6 +121,7 @@ pub fn advance(world: &mut World, id: JobId, progress: Progress, count: u64) {
     enforce_shard_quota(world, world.jobs[id].project());
 }
 
+/// Throttles a project while it is at its quota of running shards.
 pub fn enforce_shard_quota(world: &mut World, project: ProjectId) {
     world.scheduler.set_throttled(project, startable_shards(world, project) == 0);
 }
@@ -134,6 +140,7 @@ pub fn add_evidence(world: &mut World, id: JobId) {
     world.jobs.set_evidence(id, evidence);
 }
 
+/// Records a job's result document, and the agents whose unchecked results went into it.
 pub fn reduced(world: &mut World, e: &JobReduced) {
     let stages = world.jobs[e.job].valid_stages();
     let accumulators = world.aggregation.accumulators();
@@ -143,6 +150,7 @@ pub fn reduced(world: &mut World, e: &JobReduced) {
     world.batch.reduced.push(e.job);
 }
 
+/// Finishes a job that has succeeded.
 pub fn succeeded(world: &mut World, e: &JobSucceeded) {
     let job = &world.jobs[e.job];
     let agents =
@@ -158,6 +166,7 @@ pub fn succeeded(world: &mut World, e: &JobSucceeded) {
     finish(world, e.job, JobState::Succeeded, None);
 }
 
+/// Finishes a job that has failed.
 pub fn failed(world: &mut World, e: &JobFailed) {
     // The cause follows from the log alone, so a follower reports the same one as the leader.
     let pending = world.batch.pending_failures.iter().find(|pending| pending.job == e.job);
@@ -177,6 +186,7 @@ pub fn failed(world: &mut World, e: &JobFailed) {
     finish(world, e.job, JobState::Failed, Some(Failure::clone(&e.failure)));
 }
 
+/// Finishes a job that was cancelled.
 pub fn cancelled(world: &mut World, e: &JobCancelled) {
     let removal = world.tenants.users_mut().remove_orphan(e.job);
     let request = world.batch.cancel_requests.iter().find(|(_, request)| request.job == e.job);

@@ -33,6 +33,7 @@ pub fn successes(d: &mut Decider<'_>) {
     }
 }
 
+/// Cancels the jobs whose clients requested it in this batch.
 pub fn cancellations(d: &mut Decider<'_>) {
     while let Some((_, JobCancelRequested { job, reason })) = d.world.batch.cancel_requests.front().cloned() {
         d.working_on(job);

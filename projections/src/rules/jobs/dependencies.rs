@@ -44,6 +44,7 @@ pub fn check_dependency(world: &World, project: ProjectId, position: usize, depe
     }
 }
 
+/// Checks the dependencies of a submitted job.
 pub fn admit(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
     let folders = || e.after.iter().filter_map(|dependency| dependency.folder.as_deref());
     ensure(e.after.len() <= DEPENDENCIES_MAX && folders().all(is_dependency_folder), || {

@@ -9,6 +9,7 @@ use forge_event::{JobId, JobRetired, RetentionChanged};
 /// Maximum number of jobs that one batch retires.
 const RETIRED_JOBS_MAX: usize = 1024;
 
+/// Checks the delay after which finished jobs retire.
 pub fn admit_settings(e: &RetentionChanged) -> Admitted {
     ensure(e.retire_after.is_none_or(|delay| delay <= RetentionChanged::RETIRE_AFTER_MAX), || {
         Rejection::out_of_range("/retire_after", "must be at most 30d")

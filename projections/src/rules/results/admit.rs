@@ -27,6 +27,7 @@ pub fn check_inline(inline: Option<&[u8]>, digest: &Digest, bytes: u64) -> Admit
     })
 }
 
+/// Checks that delivered results come from a current session and are well-formed.
 pub fn received(world: &World, e: &ResultReceived) -> Admitted {
     world.agents.require_session(e.agent, e.epoch)?;
     // A result for a retired job is recorded and rejected like any other late one, so that its agent's chain goes on.
@@ -46,12 +47,14 @@ pub fn received(world: &World, e: &ResultReceived) -> Admitted {
     e.results.iter().try_for_each(|run| check_inline(run.inline.as_deref(), &run.digest, run.bytes))
 }
 
+/// Checks that the signed hash is part of the agent's chain of results.
 pub fn signed(world: &World, e: &ResultsSigned) -> Admitted {
     world.agents.require(e.agent)?;
     let last = world.aggregation.chains()[e.agent].get(e.upto);
     ensure(last.is_some_and(|last| last.chain == e.head), || Rejection::BadSignature { position: e.upto })
 }
 
+/// Checks whether a running attempt's checkpoint may be recorded.
 pub fn checkpoint(world: &World, e: &CheckpointReceived, adapters: &dyn Adapters) -> Admitted {
     world.agents.require_session(e.agent, e.epoch)?;
     check_inline(Some(&e.inline), &e.digest, e.inline.len() as u64)?;
@@ -76,6 +79,7 @@ pub fn checkpoint(world: &World, e: &CheckpointReceived, adapters: &dyn Adapters
     })
 }
 
+/// Checks that a reported failure refers to the agent's live leases.
 pub fn failure(world: &World, e: &ShardReportedFailed) -> Admitted {
     world.agents.require_session(e.agent, e.epoch)?;
     let grant = |shard| world.scheduler.leases().find(e.agent, LeaseId { job: e.job, shard, attempt: e.attempt });
@@ -89,6 +93,7 @@ pub fn failure(world: &World, e: &ShardReportedFailed) -> Admitted {
     })
 }
 
+/// Checks that an attempt's log is within the size limit and belongs to a live lease.
 pub fn attempt_log(world: &World, e: &AttemptLogged) -> Admitted {
     world.agents.require_session(e.agent, e.epoch)?;
     ensure(e.text.len() <= ATTEMPT_LOG_BYTES_MAX, || Rejection::internal("the attempt's log is too long"))?;

@@ -17,6 +17,7 @@ use forge_event::{
     ResultRejection, ResultsSigned, ShardIndex, ShardRequeued, ShardResumed, TrustLevel, Verify,
 };
 
+/// Appends results to their agent's chain, to be accepted or rejected later in this batch.
 pub fn received(world: &mut World, e: &ResultReceived) {
     // Allow the lease's whole grace period for the signature, in case the agent disconnects between delivering and
     // signing.
@@ -41,6 +42,7 @@ fn set_outcome(world: &mut World, agent: AgentId, first: LeaseId, count: u64, ou
     received
 }
 
+/// Ends the leases of accepted results, and bills for them.
 pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) {
     let now = world.now();
     let count = e.shards.count();
@@ -90,6 +92,7 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
     }
 }
 
+/// Records that results were rejected. An invalid result also ends its lease.
 pub fn rejected(world: &mut World, e: &ResultRejected) {
     let ResultRejected { job, agent, attempt, ref shards, code } = *e;
     let first = LeaseId { job, shard: shards.0[0].first, attempt };

@@ -19,6 +19,7 @@ use forge_event::{
 /// How much of an attempt's log a failure keeps.
 const QUOTED_BYTES_MAX: usize = 1024;
 
+/// Grants the leases of assigned shards.
 pub fn assigned(world: &mut World, e: &ShardAssigned) {
     if world.jobs[e.job].is_unpinned() {
         let builds = outsiders::builds_of(world, &world.jobs[e.job], e.agent).into_iter().cloned().collect();
@@ -78,12 +79,14 @@ fn withdrawal(world: &World, end: LeaseEnd<'_>) -> Option<EventIndex> {
     world.scheduler.leases().find(end.agent, first)?.withdrawn
 }
 
+/// Ends expired leases, and arranges for their retry.
 pub fn expired(world: &mut World, e: &LeaseExpired) {
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
     end_without_result(world, end, RequeueReason::Expired, None);
 }
 
+/// Ends leases that the hub has revoked.
 pub fn revoked(world: &mut World, e: &LeaseRevoked) {
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
@@ -123,6 +126,7 @@ fn lost_race(world: &mut World, end: LeaseEnd<'_>) {
     world.jobs.advance(end.job, Progress::Released, end.shards.count());
 }
 
+/// Ends the leases of shards that their agent has failed or handed back.
 pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     let is_own =
         |(lease, _): &(LeaseId, _)| (lease.job, lease.attempt) == (e.job, e.attempt) && e.shards.contains(lease.shard);
@@ -195,6 +199,7 @@ fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
     is_raised
 }
 
+/// Puts shards back into the queue after an attempt.
 pub fn requeued(world: &mut World, e: &ShardRequeued) {
     let agent = if e.reason == RequeueReason::Voided {
         results::apply::void(world, e)

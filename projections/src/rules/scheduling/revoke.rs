@@ -54,6 +54,7 @@ pub fn overdue_leases(d: &mut Decider<'_>) {
     });
 }
 
+/// Revokes the leases that finished jobs still have.
 pub fn leases_of_finished_jobs(d: &mut Decider<'_>) {
     end_leases(d, |world, budget| {
         let grants = world.scheduler.leases().of_job(world.scheduler.first_finished_job()?);

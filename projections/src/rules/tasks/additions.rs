@@ -24,6 +24,7 @@ const UNFINISHED_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of different parameters over all tasks of a job.
 const PARAMETERS_MAX: usize = 256;
 
+/// Checks whether tasks may be added to an open job.
 pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters: &dyn Adapters) -> Admitted {
     let job = unfinished_job(world, by, e.job, ACTION)?;
     ensure(u64::from(e.first) == job.shard_count, || Rejection::NotNextTask { first: e.first, next: job.shard_count })?;
@@ -132,6 +133,7 @@ fn stage(world: &World, by: RequestOrigin, e: &TasksAdded, adapter: &dyn TaskAda
     })
 }
 
+/// Adds tasks to an open job and queues them.
 pub fn added(world: &mut World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters: &dyn Adapters) {
     let by = by.copied().unwrap_or_default();
     let adapter = world.jobs[e.job].adapter(adapters).tasks().expect("only jobs with tasks are open");

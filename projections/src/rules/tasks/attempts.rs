@@ -85,6 +85,7 @@ pub fn readmit_due(d: &mut Decider<'_>) {
     }
 }
 
+/// Records the final outcome of tasks that get no further attempt.
 pub fn abandoned(world: &mut World, e: &ShardAbandoned) {
     advance(world, e.job, Progress::Settled { were_started: true }, e.shards.count());
     for shard in e.shards.iter() {
@@ -96,6 +97,7 @@ pub fn abandoned(world: &mut World, e: &ShardAbandoned) {
     }
 }
 
+/// Starts an agent's exclusion from a job.
 pub fn excluded(world: &mut World, e: &AgentExcluded) {
     world.batch.because(world.batch.requeued.map(|(_, ended)| ended));
     world.jobs.set_excluded(e.job, e.agent, true);
@@ -104,6 +106,7 @@ pub fn excluded(world: &mut World, e: &AgentExcluded) {
     world.scheduler.refresh_queue(e.job, &world.jobs[e.job]);
 }
 
+/// Ends an agent's exclusion from a job.
 pub fn readmitted(world: &mut World, e: &AgentReadmitted) {
     world.jobs.set_excluded(e.job, e.agent, false);
     world.batch.because(world.scheduler.exclusions_mut().readmit(e));

@@ -22,6 +22,7 @@ use forge_event::{
 /// Maximum number of pending requests of a job, and of the pieces into which cancelled tasks cut its queue.
 const PIECES_MAX: usize = 16_384;
 
+/// Checks a request to cancel some of a job's tasks.
 pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksCancelRequested) -> Admitted {
     const ACTION: &str = "cancel the tasks";
     let job = unfinished_job(world, by, e.job, ACTION)?;
@@ -49,6 +50,7 @@ pub fn request_for(world: &World, job: JobId, first: ShardIndex) -> Option<Event
     world.scheduler.cancellations().get(&(job, world.scheduler.work(job)?.batch_of(first).last)).copied()
 }
 
+/// Carries out the pending cancellations of tasks that can be stopped now.
 pub fn cancel_requested(d: &mut Decider<'_>) {
     let mut jobs = Vec::from_iter(d.world.scheduler.cancellations().keys().map(|(job, _)| *job));
     jobs.dedup();
@@ -83,6 +85,7 @@ fn stoppable(world: &World, job: JobId) -> Vec<(AgentId, LeaseId)> {
     leases.filter(|(_, lease)| request_for(world, job, lease.shard).is_some() && is_alone(*lease)).collect()
 }
 
+/// Records the final outcome of cancelled tasks.
 pub fn cancelled(world: &mut World, TasksCancelled { job, tasks }: &TasksCancelled) {
     for task in tasks.iter() {
         world.batch.because(request_for(world, *job, task));

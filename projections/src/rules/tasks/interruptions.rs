@@ -78,6 +78,7 @@ pub(super) fn note_if_outlasting(world: &mut World, agent: AgentId, lease: Lease
     }
 }
 
+/// Checks that the hub still expects the logs of an interrupted attempt.
 pub fn admit_salvage(world: &World, e: &AttemptSalvaged) -> Admitted {
     let is_awaited = world.scheduler.attempts().interrupted(e.agent, e.lease()).is_some()
         && world.upload_grant(e.agent, e.lease()).is_some();
@@ -141,6 +142,7 @@ fn adopt_checkpoint(world: &mut World, e: &AttemptSalvaged, assigned: EventIndex
     }
 }
 
+/// Adds the logs and any checkpoint to the record of an interrupted attempt.
 pub fn salvaged(world: &mut World, e: &AttemptSalvaged, adapters: &dyn Adapters) {
     let Interrupted { record, assigned, .. } =
         world.scheduler.attempts_mut().take_interrupted(e.lease()).expect("admitted with this attempt");

@@ -50,6 +50,7 @@ pub fn admit(world: &World, e: &AttemptsObserved) -> Admitted {
     )
 }
 
+/// Records what is new in an agent's report on its attempts.
 pub fn observed(world: &mut World, e: &AttemptsObserved) {
     let now = world.now();
     let agent = e.agent;

@@ -12,6 +12,7 @@ use crate::world::World;
 use alloc::format;
 use forge_event::{AgentId, JobId, JobSubmitted, Recheck, ShardIndex};
 
+/// Checks the sample of a submitted recheck. Any other job passes.
 pub fn admit(e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
     let Some(Recheck { tasks, .. }) = &e.recheck else { return Ok(()) };
     let is_sample = (1..=Recheck::TASKS_MAX).contains(&tasks.len()) && tasks.is_sorted_by(|a, b| a.0 < b.0);

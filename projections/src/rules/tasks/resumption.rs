@@ -33,6 +33,7 @@ impl World {
     }
 }
 
+/// Checks that an interrupted attempt may deliver a checkpoint, and has not announced one yet.
 pub fn admit_saving(world: &World, e: &AttemptSaving) -> Admitted {
     let attempt = world.scheduler.attempts().interrupted(e.agent, e.lease());
     let is_news = attempt.is_some_and(|attempt| attempt.saving.is_none() && attempt.record.may_deliver_checkpoint());
@@ -41,6 +42,7 @@ pub fn admit_saving(world: &World, e: &AttemptSaving) -> Admitted {
     })
 }
 
+/// Records that an interrupted attempt's checkpoint is on its way.
 pub fn saving(world: &mut World, e: &AttemptSaving) {
     let attempt = world.scheduler.attempts_mut().take_interrupted(e.lease()).expect("admitted with this attempt");
     let ended =
@@ -50,6 +52,7 @@ pub fn saving(world: &mut World, e: &AttemptSaving) {
     world.scheduler.attempts_mut().interrupt(Interrupted { record, saving, ..attempt });
 }
 
+/// Checks a list of checkpoints that a retry takes over before it is planned.
 pub fn admit_part(world: &World, e: &TasksResumed) -> Admitted {
     let stale = || Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 });
     let job =

@@ -8,6 +8,7 @@ use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::{RetiredChange, World};
 use forge_event::{EffectId, JobSubmitted, Reuse, TasksReused};
 
+/// Checks that a submitted job's kind supports the reuse of results that it asks for.
 pub fn admit(e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
     let mut reuses = e.after.iter().filter_map(|after| after.reuse);
     let Some(reuse) = reuses.next() else { return Ok(()) };
@@ -17,6 +18,7 @@ pub fn admit(e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
     })
 }
 
+/// Checks a list of results that a job takes over before it is planned.
 pub fn admit_part(world: &World, e: &TasksReused) -> Admitted {
     let stale = || Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 });
     let job =

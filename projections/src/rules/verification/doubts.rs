@@ -56,6 +56,7 @@ pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
     true
 }
 
+/// Queues spot checks of results that may have caused a failure.
 pub fn doubted(world: &mut World, e: &ResultsDoubted) {
     let checks = world.verification.spot_checks_mut();
     let doubted = Vec::from_iter(e.shards.iter().filter_map(|shard| checks.take_unconfirmed(e.job, shard)));

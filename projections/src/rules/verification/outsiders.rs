@@ -17,6 +17,8 @@ use forge_event::{AgentId, DurationMs, JobId, ProviderId, Resources, ShardIndex,
 /// How long a job waits for an agent that has been drained, or that has disconnected since the job was submitted.
 const ABSENCE_MAX: DurationMs = DurationMs(300_000);
 
+/// Returns whether `witness` can confirm the results of `agent`: it is a different agent, and an anchor or from another
+/// provider.
 pub fn is_outsider(world: &World, witness: AgentId, agent: AgentId) -> bool {
     witness != agent && (world.agents[witness].anchor || world.agents[witness].provider != world.agents[agent].provider)
 }
@@ -61,6 +63,7 @@ pub fn needs_confirmation(world: &World, (id, shard): (JobId, ShardIndex), agent
         || job.is_decisive(shard) && !world.agents[agent].anchor && has_outsider(world, (id, shard), agent)
 }
 
+/// Returns an agent's builds of the software that a job requires.
 pub fn builds_of<'w>(world: &'w World, job: &'w Job, agent: AgentId) -> Vec<&'w String> {
     world.agents[agent].builds_for(&job.submitted.requirements).collect()
 }

@@ -147,6 +147,7 @@ pub fn requeue_recalled(d: &mut Decider<'_>) {
     }
 }
 
+/// Puts recalled shards back into the queue.
 pub fn requeued(world: &mut World, e: &ShardRequeued) {
     world.batch.because(world.verification.recalls_mut().mark_queued(e.job, &e.shards));
     world.scheduler.recall(e.job, &world.jobs[e.job], &e.shards, world.batch.index);
@@ -194,6 +195,7 @@ pub fn compare_stages(d: &mut Decider<'_>) {
     }
 }
 
+/// Clears a job's doubted stages, and discards the stages after one whose results have changed.
 pub fn stages_compared(world: &mut World, e: &StagesCompared) {
     world.batch.because(world.verification.recalls().of_job(e.job).expect("the job has a recall").cause);
     world.verification.recalls_mut().clear_doubts(e.job);

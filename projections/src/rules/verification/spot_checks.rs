@@ -34,6 +34,7 @@ pub fn open_chosen(d: &mut Decider<'_>) {
     }
 }
 
+/// Opens the spot checks of chosen results.
 pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
     let has_other_work = world.scheduler.work(e.job).is_some_and(|work| work.untouched().shard_count() > 0);
     let can_wait = has_other_work && world.verification.trust()[e.agent].trust_level == TrustLevel::Trusted;
@@ -80,6 +81,7 @@ pub fn answered(world: &mut World, answer: SignedResult) {
     }
 }
 
+/// Closes the spot checks of confirmed results.
 pub fn verified(world: &mut World, e: &ShardVerified) {
     e.evidence.iter().for_each(|received| world.batch.because(*received));
     world.batch.trust_cause = Some(world.batch.index);
@@ -119,6 +121,7 @@ fn set_checked(world: &mut World, result: &SignedResult, is_checked: bool) {
     world.aggregation.accumulators_mut().set_checked(stage, result.agent, is_checked);
 }
 
+/// Closes spot checks that ended without a verdict.
 pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
     world.batch.trust_cause = Some(world.batch.index);
     for shard in e.shards.iter() {

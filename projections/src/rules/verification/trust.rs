@@ -27,6 +27,7 @@ const SUSPECTS_MAX: usize = 1024;
 /// An agent that left longer ago than this is not suspected. It may never return, and its holdback would stay frozen.
 const ABSENT_MAX: DurationMs = DurationMs(3_600_000);
 
+/// Checks an operator's request to change an agent's trust level.
 pub fn admit_request(world: &World, e: &TrustLevelRequested) -> Admitted {
     let reputation = world.verification.trust().get(e.agent).ok_or_else(|| Rejection::not_found(e.agent))?;
     check_name("/reason", &e.reason)?;
@@ -39,6 +40,7 @@ pub fn admit_request(world: &World, e: &TrustLevelRequested) -> Admitted {
     Err(Rejection::invalid_transition(action, reason))
 }
 
+/// Changes an agent's trust level, and records why.
 pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: TrustReason) {
     let batch = &world.batch;
     let request =
@@ -72,6 +74,7 @@ pub fn sync_lease_limit(world: &mut World, agent: AgentId) {
     world.scheduler.workers_mut().set_trust(agent, reputation.lease_limit(), reputation.is_suspect());
 }
 
+/// Records the proof that an agent's result was wrong.
 pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
     let batch = &mut world.batch;
     e.against.iter().chain([&e.result]).for_each(|received| batch.because(*received));
@@ -94,6 +97,7 @@ fn record_verdict(world: &mut World, agent: AgentId) {
     world.verification.trust_mut().record_verdict(agent, world.batch.index);
 }
 
+/// Quarantines an agent, and recalls its results if the reason casts doubt on them.
 pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapters) {
     set_level(world, e.agent, TrustLevel::Quarantined, e.reason);
     if e.reason.is_dispute() {
@@ -108,6 +112,7 @@ pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapt
     }
 }
 
+/// Disconnects a removed agent and recalls its results.
 pub fn removed(world: &mut World, e: &AgentRemoved, adapters: &dyn Adapters) {
     set_level(world, e.agent, TrustLevel::Removed, e.reason);
     world.agents.retire_anchor(e.agent);
@@ -157,6 +162,7 @@ pub fn grant_requests(d: &mut Decider<'_>) {
     }
 }
 
+/// Records that a provider's agents get no more work.
 pub fn provider_suspended(world: &mut World, e: &ProviderSuspended) {
     world.batch.because(world.batch.trust_cause);
     world.verification.trust_mut().suspend_provider(e.provider, world.batch.index);

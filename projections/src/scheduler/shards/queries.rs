@@ -78,6 +78,7 @@ impl JobWork {
         Some(DurationMs(job.time_limit(task)?.0.saturating_sub(self.history(task).used_time.0)))
     }
 
+    /// Returns the shards that are waiting for their first attempt.
     pub fn untouched(&self) -> &Untouched {
         &self.untouched
     }

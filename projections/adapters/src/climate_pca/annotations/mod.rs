@@ -27,6 +27,7 @@ const ATTRIBUTES_BYTES_MAX: u64 = 256 << 10;
 /// Maximum number of omissions that are named.
 const OMISSIONS_MAX: usize = 32;
 
+/// The metadata of the input files that is copied to the NetCDF output.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Annotations {
     pub(super) global: Attributes,

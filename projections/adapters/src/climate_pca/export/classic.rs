@@ -12,6 +12,7 @@ use alloc::vec::Vec;
 /// SciPy cannot read a file with one of these attributes, because they replace the fields of its own objects.
 const RESERVED_ATTRIBUTES: [&str; 7] = ["data", "dimensions", "fp", "mode", "use_mmap", "variables", "version_byte"];
 
+/// A variable to write to the NetCDF output.
 pub struct Variable {
     pub name: String,
     pub dimensions: Vec<usize>,
@@ -42,6 +43,7 @@ impl Variable {
         Some(supported(*kind, values.iter().chain(fill)))
     }
 
+    /// Encodes the variable's values for the data section of the file.
     pub fn encode(&self) -> Vec<u8> {
         match &self.values {
             AttributeValue::Numbers(kind, values) => numbers(self.kind().unwrap_or(*kind), values),

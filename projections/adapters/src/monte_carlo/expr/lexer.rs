@@ -33,6 +33,9 @@ impl<'a> Lexer<'a> {
     }
 
     /// Returns the next token and its byte offset.
+    ///
+    /// # Errors
+    /// If the text at the current position is not a valid token.
     pub fn next(&mut self) -> Result<(Token<'a>, usize), ExprFault> {
         let rest = self.text[self.at..].trim_start_matches([' ', '\t', '\r', '\n']);
         let start = self.text.len() - rest.len();
@@ -91,6 +94,7 @@ impl<'a> Lexer<'a> {
         self.fault_of(FailureCode::BadExpression, at, detail, fix)
     }
 
+    /// Returns an error with the given code at byte offset `at`.
     pub fn fault_of(&self, code: FailureCode, at: usize, detail: String, fix: &str) -> ExprFault {
         let position = self.text[..at].chars().count() + 1;
         ExprFault { position, code, detail, fix: fix.into() }

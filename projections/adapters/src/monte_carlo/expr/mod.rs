@@ -159,6 +159,7 @@ impl Program {
         Ok(Program { ops, variables, stack })
     }
 
+    /// Returns the operations in order of execution.
     pub fn ops(&self) -> &[Op] {
         &self.ops
     }
