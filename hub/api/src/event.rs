@@ -27,7 +27,7 @@ pub struct LogEntry {
     /// The user's name. Unlike the ID, it can change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_name: Option<String>,
-    /// The fields depend on `type`. They describe the hub's internals, and may change between releases.
+    /// The fields depend on `type`. They are stable only for ledger events and for the start and end of a job.
     #[schema(value_type = Object)]
     pub data: Value,
     /// Number of the event batch, starting at 1.

@@ -1,6 +1,6 @@
 //! The OpenAPI description and the documentation pages of the problem codes.
 
-use super::{schemas, values};
+use super::{schemas, stability, values};
 use crate::ingress::middleware::truncated;
 use crate::ingress::response::{self, ApiResult};
 use crate::ingress::state::RestState;
@@ -58,6 +58,7 @@ pub fn description(derived: &OpenApi) -> Value {
         }
     }
     description["components"]["schemas"] = schemas;
+    stability::mark(&mut description);
     description
 }
 

@@ -44,6 +44,7 @@ mod result;
 mod retention;
 mod schemas;
 mod shards;
+mod stability;
 mod statements;
 mod stream;
 mod task_log;
@@ -70,10 +71,10 @@ pub fn openapi() -> Value {
 }
 
 pub(super) fn routes() -> OpenApiRouter<RestState> {
-    let info = InfoBuilder::new()
-        .title("Forge Hub")
-        .version("1")
-        .description(Some("Submit and monitor jobs, manage agents and projects, and audit the event log."));
+    let info = InfoBuilder::new().title("Forge Hub").version("1").description(Some(
+        "Submit and monitor jobs, manage agents and projects, and audit the event log. \
+         Anything marked `x-stability: unstable` may change in any release.",
+    ));
     let mut description = OpenApiBuilder::new().info(info.build()).build();
     let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some("An API key: `fk_…`"));
     let components = description.components.get_or_insert_with(Default::default);

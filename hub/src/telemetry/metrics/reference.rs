@@ -55,6 +55,16 @@ fn sample(with_cluster: bool) -> String {
     metrics.text(node.readings(), with_cluster.then(|| cluster.readings()))
 }
 
+/// Whether a metric is stable, which it is if the alert rules or the Grafana dashboard that operators copy use it.
+fn is_stable(name: &str) -> bool {
+    let files = [
+        include_str!("../../../docs/guides/monitoring/alerts.yml"),
+        include_str!("../../../docs/guides/monitoring/grafana.json"),
+    ];
+    let mut words = files.iter().flat_map(|text| text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_'));
+    words.any(|word| matches!(word.strip_prefix(name), Some("" | "_bucket" | "_sum" | "_count")))
+}
+
 /// Builds a table row for each metric from its `# HELP` and `# TYPE` lines and the labels of its first sample.
 fn rows(text: &str) -> BTreeMap<String, String> {
     let mut rows = BTreeMap::new();
@@ -67,7 +77,9 @@ fn rows(text: &str) -> BTreeMap<String, String> {
         let labels: Vec<String> =
             labels.split("\",").filter_map(|label| Some(format!("`{}`", label.split_once('=')?.0))).collect();
         let name = if kind == "counter" { format!("{name}_total") } else { name.to_string() };
-        let row = format!("| `{name}` | {kind} | {} | {} |\n", labels.join(", "), help.trim_end_matches('.'));
+        let stability = if is_stable(&name) { "stable" } else { "unstable" };
+        let row =
+            format!("| `{name}` | {stability} | {kind} | {} | {} |\n", labels.join(", "), help.trim_end_matches('.'));
         rows.insert(name, row);
     }
     rows
@@ -79,7 +91,7 @@ fn tables() -> String {
     others.retain(|name, _| !open.contains_key(name));
     let table = |rows: BTreeMap<String, String>| {
         let rows: String = rows.into_values().collect();
-        format!("| Metric | Type | Labels | Description |\n|---|---|---|---|\n{rows}")
+        format!("| Metric | Stability | Type | Labels | Description |\n|---|---|---|---|---|\n{rows}")
     };
     format!("## Authenticated metrics\n\n{}\n## Public metrics\n\n{}", table(others), table(open))
 }
@@ -96,4 +108,19 @@ fn metrics_reference_is_up_to_date() {
     } else {
         assert!(known == current, "run this test with UPDATE_REFERENCE=1\n{current}");
     }
+}
+
+#[test]
+fn stable_metrics_match_their_snapshot() {
+    let mut current = String::new();
+    for (_, row) in rows(&sample(true)).iter().filter(|(name, _)| is_stable(name)) {
+        let (without_description, _) = row.rsplit_once(" | ").expect("a row has several cells");
+        current.extend([without_description, " |\n"]);
+    }
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/stable-metrics.txt");
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        std::fs::write(path, &current).expect("write the snapshot");
+    }
+    let known = std::fs::read_to_string(path).unwrap_or_default();
+    assert!(current == known, "the stable metrics changed; rerun with UPDATE_GOLDEN=1 and review the diff");
 }
