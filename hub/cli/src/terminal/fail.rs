@@ -212,7 +212,7 @@ impl From<Error> for Failure {
         let (exit, code) = match error {
             Error::Problem(problem) => return problem.into(),
             Error::Unavailable(failed) => return unavailable(&failed),
-            Error::ConnectionLost(_) => (UNAVAILABLE, "connection-lost"),
+            Error::ConnectionLost(_) => (UNAVAILABLE, "connection_lost"),
             Error::InvalidResponse(_) => (OTHER, "invalid_response"),
             Error::DigestMismatch(_) => (OTHER, "digest_mismatch"),
             Error::File { .. } => (OTHER, "file"),

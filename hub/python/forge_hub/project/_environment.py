@@ -370,7 +370,7 @@ class _Search:
         if self._bytes > BYTES_MAX or len(self._files) >= FILES_MAX:
             raise InvalidRequestError(
                 f"with `{name}` ({source}), shipped modules exceed {BYTES_MAX >> 20} MiB or {FILES_MAX} files",
-                "modules-too-large",
+                "modules_too_large",
                 ["publish a wheel of it to the agents' index, and install that"],
             )
         file = self.watch.read(source)

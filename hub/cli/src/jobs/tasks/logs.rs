@@ -72,7 +72,7 @@ pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandR
     if selection.raw && printer.is_truncated {
         let failure = Failure::new(
             OTHER,
-            "log-truncated",
+            "log_truncated",
             format!("the logs of {} are incomplete, because they exceeded their limit", job.id),
         );
         return Err(

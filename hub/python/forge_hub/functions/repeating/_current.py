@@ -17,7 +17,7 @@ from .. import _remote, _replica
 from .._pickling import Ref
 from ._stored import Call, StoredSpec, Substitutes
 
-UNDEFINED = "undefined-name"
+UNDEFINED = "undefined_name"
 
 
 #: The functions that were rebuilt from stored calls, and thus have the code that was submitted.
