@@ -43,7 +43,7 @@ pub fn document(result: &JobResult, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault>
     blobs.whole(&result.digest, result.bytes)
 }
 
-/// Returns a task's value in parts. The first task of a batch has the values of all.
+/// Returns a task's return value in chunks. The first task of a batch holds the values of the whole batch.
 fn value_parts<'b>(row: &TaskRow, blobs: &'b dyn Blobs) -> Box<dyn Iterator<Item = Result<Vec<u8>, Fault>> + 'b> {
     let result = match &row.outcome {
         RowOutcome::Result(result) if row.task == row.batch.first => TaskResult::decode(result),
@@ -62,7 +62,7 @@ fn value_parts<'b>(row: &TaskRow, blobs: &'b dyn Blobs) -> Box<dyn Iterator<Item
 }
 
 impl FinishedJob {
-    /// Returns `None` if the job does not exist or has not finished.
+    /// Looks up a finished job. Returns `None` if the job does not exist or has not finished.
     ///
     /// # Errors
     /// `job_unreadable`.

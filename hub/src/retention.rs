@@ -17,7 +17,7 @@ use tracing::{debug, error};
 
 /// The shortest pause after a pass that deleted nothing.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// Such a pause lasts at least this many times as long as the pass, which bounds the load with many projects.
+/// The pause after a pass that deleted nothing is at least this multiple of the pass's duration, which bounds the load.
 const PAUSE_FACTOR: u32 = 20;
 /// The pause after the projection could not be read.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
@@ -26,7 +26,7 @@ const EXPIRED_MAX: usize = 256;
 /// Maximum number of deletions that await their commit.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// Runs until it is dropped.
+/// Deletes expired jobs and uploads periodically, until the future is dropped.
 pub async fn run(hub: Hub) {
     loop {
         let started = Instant::now();
@@ -58,7 +58,7 @@ async fn delete_expired(hub: &Hub) -> io::Result<usize> {
             return Some((project, Timestamp(u64::MAX)));
         }
         let cutoff = Timestamp(now.0.checked_sub(world.retention_of(project)?.0)?);
-        // Nothing expires during the first period after a restore or recovery.
+        // After a restore or recovery, nothing expires until a full retention period has passed.
         world.has_expired(project, cutoff, now).then_some((project, cutoff))
     };
     let cutoffs: BTreeMap<ProjectId, Timestamp> = world.tenants.project_ids().filter_map(cutoff).collect();
@@ -89,7 +89,7 @@ fn expired(hub: &Hub, world: &World, cutoffs: &BTreeMap<ProjectId, Timestamp>) -
     }
     hub.retired().scan(|retired| {
         for (&project, &cutoff) in cutoffs {
-            // Jobs that others depend on stay, and must not hide those that ended after them.
+            // Jobs that others depend on cannot be deleted, so read enough extra jobs to get past them.
             let needed_max = world.jobs.load(project).dependency_count as usize;
             let jobs = retired.ended_by(project, cutoff, EXPIRED_MAX + needed_max)?.into_iter();
             let jobs = jobs.filter(|(_, job)| world.jobs.get(*job).is_none() && is_unneeded(*job)).take(EXPIRED_MAX);

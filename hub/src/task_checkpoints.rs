@@ -7,15 +7,16 @@ use forge_projections::jobs::{AttemptCheckpoint, Job};
 use forge_projections::{EndedAttempt, RowOutcome, TaskRow};
 use std::io;
 
-/// What a task has saved.
+/// The latest checkpoint that a task has saved.
 #[derive(Default)]
 pub struct LastCheckpoint {
     pub delivered: Option<TaskCheckpoint>,
-    /// Whether a newer one has been announced, but has not arrived.
+    /// Whether the task's agent has announced a newer checkpoint that has not arrived.
     pub has_undelivered: bool,
 }
 
-/// Looks in the task's row, then in its earlier attempts, and then in what its job has taken over. Blocks.
+/// Finds a task's last checkpoint: in its result, or else in its earlier attempts, or else among the checkpoints that
+/// its job resumed from. Blocks.
 ///
 /// # Errors
 /// If `jobs.redb` cannot be read.

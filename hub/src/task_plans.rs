@@ -36,7 +36,7 @@ pub struct TaskPlans<'a> {
 }
 
 impl<'a> TaskPlans<'a> {
-    /// `submitted` is what [`tasks_of`] returns for the job.
+    /// Creates the lookup for a job. `submitted` is what [`tasks_of`] returns for it.
     pub fn new(id: JobId, job: &'a Job, submitted: &TaskList, reader: &'a Reader) -> TaskPlans<'a> {
         let submitted = Rc::new(submitted.clone());
         TaskPlans { id, job, reader, latest: RefCell::new(submitted.clone()), submitted }

@@ -60,7 +60,7 @@ pub struct LocalNode {
     pub directory: PathBuf,
     /// Base URL of the REST API. Empty until the node first starts.
     pub url: String,
-    /// `None` while the node is stopped.
+    /// The node's process, or `None` while it is stopped.
     pub process: Option<Process>,
 }
 

@@ -37,7 +37,8 @@ pub async fn wait_until<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>
     }
 }
 
-/// Returns a client for nodes on this machine. It never hedges, because a slow node means that all of them are busy.
+/// Returns a client for nodes on this machine. It never sends hedged requests, because if one node is slow, all of them
+/// are.
 ///
 /// # Errors
 /// Fails if there is no node, or `ca_pem` is malformed. It may be empty for plain HTTP.

@@ -48,7 +48,7 @@ impl Process {
         let file = std::fs::File::options().create(true).append(true).open(&log);
         let file = file.with_context(|| format!("opening {}", log.display()))?;
         let mut command = Command::new(&program.path);
-        // The user's own settings refer to a different hub.
+        // The user's environment may point at a different hub, so the process must not inherit these variables.
         for name in ["FORGE_URL", "FORGE_KEY", "FORGE_CA", "FORGE_CONTEXT"] {
             command.env_remove(name);
         }

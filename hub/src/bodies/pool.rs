@@ -1,4 +1,4 @@
-//! Pools.
+//! The response body for a pool, which starts machines on demand.
 
 use forge_api::pool::Pool;
 use forge_event::{EventIndex, Timestamp};

@@ -1,4 +1,4 @@
-//! Shards.
+//! The response body for a shard.
 
 use super::AttemptHistory;
 use forge_api::attempt::AttemptOutcome;

@@ -1,4 +1,4 @@
-//! What is free on a project's machines, who is using the rest, and what waits.
+//! A project's usage report: free capacity, each user's share, and waiting jobs.
 
 use forge_api::usage::{AgentUsage, NO_USER, ProjectUsage, UserUsage, WaitingJobs};
 use forge_event::{AgentId, JobId, ProjectId, Resources, TrustLevel, UserId};
@@ -151,7 +151,7 @@ impl Survey<'_> {
         for id in world.jobs.of_project_from(self.project, JobId(0)) {
             let Some(job) = world.jobs.unfinished(id) else { continue };
             let owner = world.tenants.user_of(job.by.key);
-            // An open job without tasks has nothing that waits.
+            // A job that is only waiting for its client to add tasks does not count as queued.
             let reason = reasons.of(id, job).filter(|reason| *reason != Reason::AwaitingTasks);
             let is_running = job.running_count() > 0;
             let running_ms = world.running_cpu_ms(id) as f64;

@@ -35,7 +35,7 @@ pub struct NodeDirectory {
     pub seeds: Vec<SeedNode>,
     /// Further peer addresses from the operator, any of which may belong to any node.
     hints: Vec<String>,
-    /// Unset until the log has been opened.
+    /// The node's log, which is unset until it has been opened.
     log: OnceLock<Weak<dyn Log>>,
 }
 

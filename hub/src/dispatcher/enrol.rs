@@ -100,8 +100,8 @@ async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
         Ok(committed) => enrolled(hub, AgentId::from_event(committed.index), committed.index).await,
         Err(CommandError::Rejected(rejection)) => {
             let Ok(index) = hub.barrier().await else { return HubToAgent::EnrolRejected(EnrolRejection::Unavailable) };
-            // An agent that missed the response retries with the same key and gets the same response, whatever has
-            // become of the token.
+            // An agent that missed the response retries with the same key and gets the same response, even if the token
+            // is no longer valid.
             match hub.read(|w| super::agent_of(w, &public_key)) {
                 Some(agent) => enrolled(hub, agent, index).await,
                 None => return HubToAgent::EnrolRejected(enrol_rejection(&rejection)),

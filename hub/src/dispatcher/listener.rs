@@ -27,7 +27,7 @@ const INCOMING_MAX: usize = 4096;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const SETTINGS: ConnectionSettings = ConnectionSettings {
     streams_max: CONTROL_STREAMS_MAX,
-    // Large enough for a complete inline result.
+    // The stream window is large enough for a complete inline result.
     stream_window_bytes: 96 * 1024,
     window_bytes: 1 << 20,
     idle_timeout: Duration::from_millis(IDLE_TIMEOUT_MS),
@@ -121,8 +121,8 @@ impl Tunnels {
         Tunnels { dispatcher, config }
     }
 
-    /// Serves the one connection that a tunnel may carry. Once that turns out to be an enrolled agent's, it calls
-    /// `authenticate` and holds the result.
+    /// Serves the one connection that a tunnel may carry. If the handshake identifies an enrolled agent, calls
+    /// `authenticate` and holds the guard that it returns.
     pub async fn serve<G>(
         self,
         (sink, messages): (impl Sink<Bytes>, impl Stream<Item = Bytes>),
@@ -147,7 +147,7 @@ impl Tunnels {
             }
             tokio::time::timeout(SHUTDOWN_GRACE, endpoint.wait_idle()).await.ok()
         };
-        // A session has to record its end, so it outlives a broken tunnel.
+        // Keep serving after the tunnel breaks, because the session still has to record its end in the log.
         futures::future::join(serve, served.run_until_cancelled(carry)).await;
     }
 }

@@ -49,7 +49,7 @@ pub struct Dispatcher {
     blobs: BlobStore,
     budget: Budget,
     metrics: Arc<Metrics>,
-    /// `None` if the node cannot grant access to blobs.
+    /// How agents reach the REST API, or `None` if the node cannot grant access to blobs.
     rest: Option<RestAccess>,
     sessions: Sessions,
 }

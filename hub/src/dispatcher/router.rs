@@ -55,7 +55,8 @@ struct Shared {
 struct Entry {
     /// Index of the session's `agent.joined` event.
     joined: EventIndex,
-    /// Not a Tokio channel: those allocate 32 slots up front, which adds up over thousands of idle sessions.
+    /// The session's event queue. A Tokio channel would allocate 32 entries up front, which adds up over thousands of
+    /// idle sessions.
     events: mpsc::Sender<SessionEvent>,
     shared: Arc<Shared>,
     rtt: Box<dyn Fn() -> Duration + Send>,
@@ -86,7 +87,7 @@ pub(super) struct Registration {
     sessions: Sessions,
     agent: AgentId,
     joined: EventIndex,
-    /// Closed when a newer session of the same agent registers.
+    /// The session's event queue, which is closed when a newer session of the same agent registers.
     events: mpsc::Receiver<SessionEvent>,
     shared: Arc<Shared>,
 }
@@ -101,7 +102,7 @@ impl Entry {
     fn notify(&mut self, event: SessionEvent) {
         if self.events.try_send(event).is_err_and(|rejected| rejected.is_full()) {
             self.shared.has_missed.store(true, Ordering::Release);
-            // Only an event wakes the session. If it has drained its queue in the meantime, this one will fit.
+            // Setting the flag does not wake the session, so also send an event in case it has just emptied its queue.
             let _ = self.events.try_send(SessionEvent::Resync);
         }
     }
@@ -157,7 +158,8 @@ impl Sessions {
         self.lock().entries.values_mut().for_each(|entry| entry.notify(event()));
     }
 
-    /// Returns the observations for which `is_news` holds, given the last recorded ones.
+    /// Returns the current measurements of each agent for which `is_news` holds, given the values last recorded in the
+    /// log.
     pub(super) fn observe(
         &self,
         quorum_delay: Duration,
@@ -232,7 +234,7 @@ pub(super) async fn route(hub: &Hub, sessions: &Sessions) {
     }
 }
 
-/// Has sessions check the state while this node is stalled, which closes them, so that their agents move to other
+/// Closes all sessions while this node is stalled, by making them resynchronise, so that their agents move to other
 /// nodes.
 pub(super) async fn shed_while_stalled(hub: &Hub, sessions: &Sessions) {
     loop {

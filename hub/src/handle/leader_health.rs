@@ -6,7 +6,8 @@ use tokio::time::Instant;
 
 /// The leader is considered unreachable after this long without a confirmation.
 const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(3);
-/// A node that has had no confirmation for this long sends its agents away, while they still have their leases.
+/// A node that has not confirmed a leader for this long disconnects its agents, so that they can move to another node
+/// before their leases expire.
 const STALLED_AFTER: Duration = Duration::from_secs(7);
 /// How long a starting node looks for a leader before concluding that there is none.
 const STARTUP_GRACE: Duration = Duration::from_secs(5);

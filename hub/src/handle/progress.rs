@@ -83,13 +83,13 @@ impl ProgressTable {
         shards
     }
 
-    /// Watches for new reports, which no event announces.
+    /// Subscribes to new progress reports, which do not appear in the log.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 }
 
-/// Returns those of a job's attempts that are still running. Spot checks are excluded, since clients must not see them.
+/// Returns a job's attempts that are still running. Spot checks are excluded, since clients must not see them.
 fn running(attempts: &Attempts, job: JobId, world: &World) -> Vec<(LeaseId, AttemptProgress)> {
     let first = attempts.range(LeaseId { job, shard: 0, attempt: 0 }..).next();
     if first.is_none_or(|(lease, _)| lease.job != job) {

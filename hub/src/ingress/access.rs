@@ -15,7 +15,7 @@ const CANDIDATES_MAX: usize = 10;
 #[derive(Clone, Copy)]
 pub struct Access {
     project: Option<ProjectId>,
-    /// Set for a provider key.
+    /// The key's provider, if it is a provider key.
     pub provider: Option<ProviderId>,
     is_admin: bool,
     /// Whether the key sees agents as their operator or provider does, rather than as a project's member.

@@ -13,7 +13,8 @@ use forge_projections::tenants::Key;
 /// # Errors
 /// 401 if it is unknown, revoked or expired.
 pub async fn authenticate(hub: &Hub, presented: &key::ApiKey) -> Result<Key, ApiError> {
-    // A key's ID is the index of the event that created it, and an invitation's secret changes when it is accepted.
+    // This node may not know a new key yet, whose ID is the index of its event, or the new secret of an accepted
+    // invitation.
     let may_be_behind = hub.read(|world| {
         presented.id.0 > world.head.events || world.tenants.key(presented.id).is_some_and(|key| key.is_invitation)
     });

@@ -23,7 +23,8 @@ use tokio::time::Instant;
 
 const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(75);
-/// A transfer that stalls ends much sooner. This is enough for the largest blob at 32 KiB per second.
+/// The deadline of a transfer, which is enough for the largest blob at 32 KiB per second. A stalled one ends much
+/// sooner.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(25 * 86_400);
 /// Grace period after the deadline, during which a handler can still report the outcome itself.
 const DEADLINE_GRACE: Duration = Duration::from_millis(500);

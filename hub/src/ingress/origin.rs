@@ -24,7 +24,8 @@ impl Origin {
         Some(Origin { is_tls, authority })
     }
 
-    /// Returns whether this is simply the node that advertises `url`, at that address or on its own machine.
+    /// Returns whether the caller reached the node that advertises `url` without a proxy: at that address, or on its
+    /// own machine.
     pub fn is_node(&self, url: &str) -> bool {
         let Ok(node) = url.parse::<Uri>() else { return false };
         let host = self.authority.host();

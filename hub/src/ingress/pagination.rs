@@ -11,7 +11,8 @@ pub struct PageRequest {
     pub after: Option<u64>,
     pub descending: bool,
     /// The event index that all pages are pinned to. For lists that change over time, set this before calling
-    /// [`PageRequest::page_of`] so that later pages see the same state. A list of values keeps a count here.
+    /// [`PageRequest::page_of`] so that later pages see the same state. The list of a Python job's values stores its
+    /// count of delivered tasks here instead.
     pub moment: Option<u64>,
     /// The list's path, order and filters. A page token is only valid for this exact combination.
     list: String,

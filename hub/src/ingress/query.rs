@@ -9,14 +9,14 @@ use forge_event::Permission;
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
 
-/// Accepted by every operation.
+/// The query parameters that every operation accepts.
 const COMMON: [&str; 2] = ["project", "consistency"];
 const COUNT_MAX: usize = 128;
 
 /// An operation as declared in the OpenAPI document.
 pub struct Operation {
     parameters: Vec<Parameter>,
-    /// `None` for an operation that takes no API key.
+    /// The permission that the operation requires, or `None` if it takes no API key.
     pub permission: Option<Permission>,
 }
 
@@ -43,7 +43,7 @@ impl Operations {
     pub fn find(&self, parts: &Parts) -> Option<&Operation> {
         let method = if parts.method == Method::HEAD { &Method::GET } else { &parts.method };
         let route = parts.extensions.get::<MatchedPath>()?.as_str();
-        // The document writes a wildcard like any other parameter.
+        // OpenAPI writes the wildcard `{*path}` as `{path}`.
         self.0.get(route).or_else(|| self.0.get(&route.replace("{*", "{")))?.get(method)
     }
 }

@@ -19,7 +19,7 @@ const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy"
 
 /// The rate at which the polls of one provider's pools are recorded.
 const POLL_KIB_PER_SECOND: NonZeroU32 = NonZeroU32::new(2).unwrap();
-/// The burst that is allowed beyond that rate. It has room for several polls of the largest size.
+/// The burst that is allowed beyond `POLL_KIB_PER_SECOND`. It has room for several polls of the largest size.
 const POLL_BURST_KIB: NonZeroU32 = NonZeroU32::new(2048).unwrap();
 
 pub struct RateLimits {

@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
 const BUFFER_BYTES: usize = 256 << 10;
-/// A read of this size gains less from the buffer than the copy costs.
+/// Reads of at least this size bypass the buffer, because the extra copy would cost more than it saves.
 const DIRECT_BYTES_MIN: usize = 32 << 10;
 
 /// A read buffer that, unlike a `BufReader`, takes no memory while its connection is idle.

@@ -118,7 +118,8 @@ impl FromRequestParts<RestState> for ApiRequest {
             _long_poll: long_poll,
         };
         request.require(permission)?;
-        // A request that changes nothing commits nothing, and must not get away with a malformed key.
+        // Validate the Idempotency-Key up front, so that a malformed one is rejected even if the request commits
+        // nothing.
         if !request.method.is_safe() {
             request.idempotency()?;
         }
@@ -199,7 +200,7 @@ impl ApiRequest {
         self.key_record.credential(self.role)
     }
 
-    /// Returns whether the key has a permission, at least for what is its own.
+    /// Returns whether the key has a permission, even if only for its user's own objects.
     pub fn may(&self, permission: Permission) -> bool {
         self.credential().may(permission)
     }
@@ -346,7 +347,7 @@ impl ApiRequest {
         presented_key(&self.headers).unwrap_or_else(|_| unreachable!("the request is authenticated"))
     }
 
-    /// Returns a secret that only this API key's holder can derive, to keep others from guessing at a digest's input.
+    /// Returns a salt that only this API key's holder can derive, so that others cannot test guesses against a digest.
     pub fn salt(&self) -> Digest {
         Digest::of(&[&b"forge salt"[..], &self.presented_key().secret].concat())
     }
@@ -415,7 +416,7 @@ impl ApiRequest {
     fn idempotency(&self) -> Result<Option<Digest>, Problem> {
         let digest = self.headers.get("idempotency-key").map(|key| fingerprint::idempotency(key.as_bytes()));
         let digest = digest.transpose().map_err(|e| Problem::bad_parameter("Idempotency-Key", e))?;
-        // A colleague who picks the same key must neither block a request nor have it answered with their job.
+        // Scope the Idempotency-Key to the user, so that two users who pick the same one do not collide.
         let user = self.user.unwrap_or_default().0.to_le_bytes();
         Ok(digest.map(|digest| Digest::of(&[&digest.0[..], &user].concat())))
     }

@@ -12,7 +12,7 @@ use serde::Serialize;
 pub const LOG_INDEX: HeaderName = HeaderName::from_static("forge-log-index");
 /// The timestamp of the state shown by a point-in-time response.
 pub const LOG_TIME: HeaderName = HeaderName::from_static("forge-log-time");
-/// The last pruned event, on a list of events that is incomplete for that reason.
+/// The index of the last pruned event. It is sent with a list of events that is incomplete because of pruning.
 pub const PRUNED_INDEX: HeaderName = HeaderName::from_static("forge-pruned-index");
 pub const AGE_MS: HeaderName = HeaderName::from_static("forge-age-ms");
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("forge-request-id");

@@ -62,7 +62,7 @@ pub struct Services {
     /// The directory in which the dashboard's sessions outlast a restart.
     pub sessions_dir: Option<PathBuf>,
     pub serves_tls: bool,
-    /// This node's URL under the first further name of its certificate.
+    /// This node's URL under the first of its certificate's additional names (`tls.names`).
     pub alias_url: Option<String>,
     /// Whether this is a read-only view of an exported log rather than a cluster node.
     pub is_export: bool,

@@ -30,7 +30,7 @@ pub async fn open(
     Ok(upgrade.on_upgrade(move |socket: WebSocket| {
         let (sink, messages) = socket.split();
         let sink = sink.with(|datagram| ok::<_, axum::Error>(Message::Binary(datagram)));
-        // QUIC discards the payload of anything else, such as a proxy's ping.
+        // Pass on every WebSocket message. QUIC discards any that is not a valid packet, such as a proxy's ping.
         let datagrams = messages.scan((), |(), message| ready(message.ok().map(Message::into_data)));
         tunnels.serve((sink, datagrams), move || caller.hold_connection(), rest.shutdown.clone())
     }))

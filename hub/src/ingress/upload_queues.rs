@@ -11,10 +11,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// Maximum length of a queue. A waiting upload counts against the node's limit on transfers, which must leave room for
 /// downloads and for other projects.
 const WAITING_MAX: usize = 1024;
-/// Shorter than the idle timeout of an upload: on a shared HTTP/2 connection, unread bodies can hold up the others.
+/// The longest wait in a queue. It is shorter than an upload's idle timeout, because a waiting upload's unread body can
+/// stall other uploads on the same HTTP/2 connection.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// Clients and tasks have separate queues, so that a job's outputs do not delay a colleague's submission.
+/// Who is uploading. Clients and tasks have separate queues, so that a job's outputs do not delay a colleague's
+/// submission.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Uploader {
     Client,
@@ -60,7 +62,8 @@ impl UploadQueues {
         Ok(slot.expect("the semaphore is never closed"))
     }
 
-    /// A changed quota starts a new queue. Uploads that have already arrived finish under the previous one.
+    /// Returns a project's upload queue. A changed quota starts a new queue, while earlier uploads finish in the old
+    /// one.
     fn queue(&self, project: ProjectId, uploader: Uploader, slot_count: u32) -> Arc<Queue> {
         let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let queue = queues.entry((project, uploader)).or_insert_with(|| Queue::new(slot_count));

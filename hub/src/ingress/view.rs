@@ -16,13 +16,13 @@ use forge_projections::{RetiredJob, World};
 use serde::Serialize;
 use std::sync::Arc;
 
-/// Point-in-time responses never change, but they depend on the caller's key.
+/// The `Cache-Control` of point-in-time responses, which never change but depend on the caller's key.
 const FOREVER: &str = "private, max-age=31536000, immutable";
 
 /// The state that a request reads from.
 pub struct View {
     hub: Hub,
-    /// Set for `consistency=local`.
+    /// How stale the state may be. It is set only for `consistency=local`.
     age_ms: Option<u64>,
     /// A pinned state. If `None`, every read sees the current state.
     copy: Option<Arc<World>>,
@@ -35,7 +35,7 @@ pub struct View {
 struct Past {
     headers: HeaderMap,
     time: Timestamp,
-    /// `false` if events may still be committed before the requested time.
+    /// Whether the past state is final. It is not if events may still be committed before the requested time.
     is_settled: bool,
 }
 
@@ -60,7 +60,8 @@ impl View {
 
     /// Makes a job visible even if it has retired. This is how every handler looks up a job.
     ///
-    /// Call it after [`View::fixed`], if at all. Without that, only [`View::find`] and [`View::respond`] see the job.
+    /// If the view is to be pinned, call [`View::fixed`] first. In an unpinned view, only [`View::find`] and
+    /// [`View::respond`] see the job.
     ///
     /// # Errors
     /// 500 if the job cannot be read from disk.

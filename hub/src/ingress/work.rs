@@ -7,7 +7,8 @@ use forge_api::{Code, Problem, remedy};
 use forge_event::{FailureCode, ProjectId};
 use forge_projections::FieldFault;
 
-/// Runs `work` on a thread, in the turn of `project`. It is stopped if the client leaves or the request times out.
+/// Runs `work` on a thread, after waiting in the fair queue of `project`. It is stopped if the client disconnects or
+/// the request times out.
 ///
 /// # Errors
 /// 422 if it needs too much memory, 429 if too many of the project's requests are waiting, or 503 on a timeout or

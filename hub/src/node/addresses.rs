@@ -35,7 +35,7 @@ pub enum AddressError {
 /// A host name or IP address, with an optional port. IPv6 addresses need brackets only before a port.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HostPort {
-    /// Without brackets.
+    /// The host name or IP address, without the brackets of an IPv6 address.
     pub host: String,
     pub port: Option<u16>,
 }

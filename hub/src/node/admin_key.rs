@@ -18,7 +18,7 @@ use std::{fs, io};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-/// Asks the node for a key. The node deletes the file once it has written the key.
+/// Creating this file asks the running node for a key. The node deletes the file once it has written the key.
 const REQUEST_FILE: &str = "admin.key.request";
 const LABEL: &str = "admin";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -104,7 +104,7 @@ pub(super) async fn serve(hub: Hub, dir: PathBuf) {
                 }
                 Err(error) => {
                     warn!(%error, "failed to write a new admin key to the data directory");
-                    // Every attempt adds a key to the log, so wait until the request has been withdrawn.
+                    // Each retry would add another key to the log, so wait until the request file has been removed.
                     while request.exists() {
                         sleep(POLL_INTERVAL).await;
                     }
@@ -115,7 +115,7 @@ pub(super) async fn serve(hub: Hub, dir: PathBuf) {
     }
 }
 
-/// Returns a key like the cluster's first one.
+/// Returns the fact that creates an admin key with every scope.
 fn fact(world: &World, secret: &Secret) -> Fact {
     let scopes = Scope::ALL.to_vec();
     let project = world.tenants.project(PROJECT).map(|_| PROJECT);

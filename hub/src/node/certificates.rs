@@ -40,7 +40,7 @@ pub enum CertificateError {
 #[derive(Clone, Debug, Default)]
 pub struct CaFiles {
     pub certificate: Option<PathBuf>,
-    /// With a key, the CA replaces the generated one. Without, it is trusted as well.
+    /// The CA's private key. With it, this CA replaces the generated CA. Without it, both CAs are trusted.
     pub key: Option<PathBuf>,
 }
 
@@ -97,7 +97,7 @@ pub(super) fn load(file: &NodeFile, ca: &RestCa) -> Result<ServerCertificate, Ce
 
 /// The certificates of a running node.
 pub(super) struct Certificates {
-    /// What agents are told to trust, and what joining nodes receive.
+    /// The CA that agents are told to trust, and that joining nodes receive.
     pub ca: watch::Sender<RestCa>,
     pub tls: RestTls,
     metrics: Arc<Metrics>,

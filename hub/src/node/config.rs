@@ -201,7 +201,7 @@ impl NodeFile {
         }
     }
 
-    /// Returns the REST URL under the first further name of the certificate, if there is one.
+    /// Returns the REST URL under the first of the certificate's additional names (`tls.names`), if there is one.
     pub fn alias_url(&self) -> Option<String> {
         let name: HostPort = self.tls.names.first()?.parse().ok()?;
         Some(format!("https://{}", name.with_default_port(self.listen.rest.port())))

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of inbound peer links served concurrently.
 const LINKS_MAX: usize = 64;
-/// Maximum number of blob links that wait to be served: as many as eight peers can open. Beyond its 256, a peer waits.
+/// Maximum number of blob links that wait to be served. It is enough for eight peers, each of which opens at most 256.
 const BLOB_LINKS_WAITING_MAX: usize = 2048;
 
 /// A node's directories, stores and limits. Simulated nodes have only some of them.

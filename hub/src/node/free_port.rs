@@ -4,12 +4,12 @@ use std::net::{IpAddr, TcpListener, UdpSocket};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// Below the ephemeral port ranges of Linux, macOS and Windows, so that an outgoing connection cannot take the port
-/// while its server is down.
+/// The first candidate port. The range is below the ephemeral ports of Linux, macOS and Windows, so that an outgoing
+/// connection cannot take a port while its server is down.
 const FIRST: u16 = 20_000;
 const COUNT: u16 = 12_000;
 
-/// Each process starts at a different offset.
+/// The offset of the next port to try. Each process starts at a different one, to avoid collisions.
 static NEXT: LazyLock<AtomicU16> =
     LazyLock::new(|| AtomicU16::new((std::process::id() * 64 % u32::from(COUNT)) as u16));
 

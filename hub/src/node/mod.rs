@@ -151,7 +151,8 @@ impl Node {
     /// # Errors
     /// [`NodeError`].
     pub fn start(dir: &Path, file: NodeFile) -> BoxFuture<'_, Result<Node, NodeError>> {
-        // An `async fn` is compiled into each crate that awaits it, along with every task that it spawns.
+        // Boxing keeps compile times down: an `async fn` is compiled into each crate that awaits it, with every task
+        // that it spawns.
         Box::pin(Node::start_subsystems(dir, file))
     }
 
@@ -267,7 +268,8 @@ impl Node {
         Ok(())
     }
 
-    /// Resolves if the cluster refuses this process as its node. The process must then exit without draining.
+    /// Resolves if the cluster refuses to let this process act as this node. The process must then exit without
+    /// draining.
     pub async fn refused(&self) -> Refusal {
         let refusal = self.refusal.clone().wait_for(Option::is_some).await.ok().and_then(|refusal| refusal.clone());
         match refusal {
@@ -409,7 +411,8 @@ async fn open(
             rebuilt => rebuilt,
         }
     };
-    // Raft is already running, and a leader without a sequencer would stall every write.
+    // Decline leadership during the rebuild: Raft is already running, and a leader without a sequencer would stall
+    // every write.
     let rebuilt = tokio::select! { biased;
         rebuilt = rebuild => rebuilt,
         never = upkeep::decline_leadership(&*log) => match never {},

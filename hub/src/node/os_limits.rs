@@ -9,10 +9,10 @@ use tokio_util::sync::CancellationToken;
 
 /// Stands in for an unlimited descriptor limit. More than a node will ever need.
 const UNLIMITED: u64 = 1 << 20;
-/// Shorter than Tokio's 10 s keep-alive for idle blocking threads.
+/// How often the blocking pool is given work. It is shorter than Tokio's 10 s keep-alive for idle blocking threads.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of connections that wait to be accepted. An overloaded node has to get through them well within a
-/// client's connection timeout. With 4,096, it spent its time on handshakes with clients that had given up.
+/// Maximum number of connections that wait to be accepted. With a much longer backlog, an overloaded node would spend
+/// its time on handshakes with clients that have already timed out.
 const BACKLOG_MAX: u32 = 512;
 
 /// Raises the open file limit to the hard limit and returns the resulting value.
@@ -35,7 +35,8 @@ pub(super) async fn keep_blocking_thread(stop: CancellationToken) {
     }
 }
 
-/// Returns a non-blocking listener that queues a burst of connections. The standard library's queues only 128.
+/// Returns a non-blocking listener whose backlog can hold a burst of connections. The standard library's backlog is
+/// only 128.
 pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;

@@ -27,7 +27,7 @@ const MARK_FILE: &str = "recovering";
 /// A new incarnation skips this many indices for each millisecond since the last surviving event. No cluster sustains
 /// 100,000 events per second, so that is more than the lost events, or any other incarnation, can have used.
 const SKIPPED_PER_MS: u64 = 100;
-/// Skipped in addition, to cover bursts and clock skew.
+/// The number of indices that a new incarnation skips on top of `SKIPPED_PER_MS`, to cover bursts and clock skew.
 const SKIPPED_MIN: u64 = 1_000_000;
 
 /// The outcome of a recovery.
@@ -128,7 +128,7 @@ fn set_mark(mark: &Path) -> io::Result<()> {
     write_private(mark, b"`forge hub recover` was interrupted; run it again\n")
 }
 
-/// Sets `changed` before writing to the log.
+/// Rewrites the log's membership so that this node is the only member. Sets `changed` before writing to the log.
 async fn make_only_member(
     dir: &Path,
     file: NodeFile,

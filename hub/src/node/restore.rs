@@ -129,7 +129,7 @@ pub async fn restore(
     let started = started.await;
     offline.log.shutdown().await;
     let (incarnation, removed) = started?;
-    // Written last, so that an interrupted restore cannot be started.
+    // Write `node.toml` last, so that a node cannot start from an interrupted restore.
     file.save(dir)?;
     new_dir.keep();
     let objects_missing = missing.len();
@@ -190,14 +190,14 @@ async fn restore_log(
     Ok(OfflineLog::open(node, dir).await?)
 }
 
-/// Replays the restored log, and returns its state if that is the one that the node had.
+/// Replays the restored log, checks the resulting state against the backup's manifest, and returns it.
 async fn check_state(backup: &Backup, offline: &OfflineLog) -> Result<World, RestoreError> {
     let world = offline.lead().await?;
     let manifest = &backup.manifest;
     if world.state_digest().digest.to_string() != manifest.state {
         return Err(RestoreError::StateDiffers(manifest.last_index));
     }
-    // Gaps that are known by now have been reported, or allowed.
+    // Skip this check if the log has known gaps, which the operator has already been told of or has allowed.
     if offline.log.status().damaged.is_empty() && !offline.history_is_readable().await {
         return Err(RestoreError::History);
     }

@@ -25,9 +25,10 @@ pub struct Comparison<'a> {
     new: Planned,
     /// The plans of the earlier job and of those that it has retried, each with what has changed for all of its tasks.
     earlier: BTreeMap<JobId, Vec<(Planned, Option<Change>)>>,
-    /// What each of those jobs has taken over, which includes checkpoints.
+    /// The results and checkpoints that each job in `earlier` has reused from other jobs.
     taken_over: BTreeMap<JobId, Arc<Reused>>,
-    /// The earlier tasks by their identity. Each is paired only once, so that replicates stay distinct.
+    /// The earlier tasks that no new task has matched yet, by identity. Each matches only once, so that identical tasks
+    /// keep separate results.
     unpaired: BTreeSet<(Digest, ShardIndex)>,
 }
 
@@ -71,7 +72,7 @@ impl<'a> Comparison<'a> {
         let mut plans = Vec::new();
         if let Some(FinishedJob { job, .. }) = FinishedJob::read(self.context.hub, id)? {
             self.taken_over.insert(id, job.reused.clone());
-            // The memory is reserved at once, because the work starts again whenever it needs more.
+            // Reserve all the memory up front, because the effect restarts whenever it outgrows its reservation.
             let mut bytes = 0;
             self.visit_plans(id, &job, |plan, _| {
                 bytes += Planned::memory_bytes(plan);
@@ -80,7 +81,8 @@ impl<'a> Comparison<'a> {
             self.context.meter.hold(bytes, REUSE)?;
             self.visit_plans(id, &job, |plan, submitter| {
                 let planned = load(self.context, id, &job, plan)?;
-                // A comparison would let a colleague test guesses of the values.
+                // Do not compare another submitter's environment variables: a match would confirm a guess at their
+                // private values.
                 let is_private = planned.has_variables() && submitter != self.submitter;
                 let change =
                     if is_private { Some((TaskChange::Unknown, None)) } else { self.new.shared_change(&planned) };
@@ -110,7 +112,8 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Returns the earlier row that a task can have, or why there is none. Call it once for each task, in order.
+    /// Returns the earlier result that a task can reuse, or the change that prevents it. Call it once for each task, in
+    /// order.
     pub fn compare(&mut self, task: ShardIndex) -> Result<Result<TaskRow, Change>, Fault> {
         let blobs = self.context.blobs;
         let runs = |change| Ok(Err((change, None)));
@@ -121,7 +124,8 @@ impl<'a> Comparison<'a> {
         self.unpaired.remove(&(identity, paired));
         let row = self.reader.row(self.from, paired).map_err(|error| unreadable(self.from, &error))?;
         let Some(row) = row.filter(|row| row.has_succeeded) else { return runs(TaskChange::NotSucceeded) };
-        // A retry keeps the rows of the original under the same numbers, even if it has replaced their inputs.
+        // A retry reuses the original job's results even if it has other inputs, so compare with the job that defined
+        // the task.
         let mut next = Some(row.described_by());
         while let Some(described_by) = next {
             if !self.earlier.contains_key(&described_by) {

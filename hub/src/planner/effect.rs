@@ -15,7 +15,7 @@ const REPAIR_PAUSE: std::time::Duration = std::time::Duration::from_secs(2);
 const ACCUMULATOR_FACTOR: u64 = 8;
 const ACCUMULATORS: MemoryCause = MemoryCause { pointer: "/shard_cells", fix: "use fewer, larger shards" };
 
-/// What an effect works with.
+/// The services that are available to a running effect.
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
     pub hub: &'a Hub,
@@ -35,7 +35,7 @@ pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_nu
     }
     outcome.unwrap_or_else(|mut failure| {
         if let EffectFailure::Reported(reported) = &mut failure {
-            // The leader rejects a longer one, which would leave the effect running.
+            // Truncate the text, because the leader would reject an overlong failure and leave the effect running.
             reported.text = text::clean(&reported.text, limits::ATTEMPT_LOG_BYTES_MAX);
         }
         EffectFailed { effect, try_number, failure }.into()

@@ -1,5 +1,5 @@
-//! Has a job hold the files that its manifest lists and its dependencies provide. There can be too many for
-//! `job.submitted`.
+//! Records that a job holds its input files, from its manifest and from its dependencies, so that they are not deleted.
+//! There can be too many to list in `job.submitted`.
 
 use super::Planner;
 use crate::budget::{Class, Lane, Meter};
@@ -46,7 +46,8 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
         let view = View::new(&store, runtime.clone(), meter, project, Some(job));
         let blobs = meter.watch(&view);
         let listed = manifest.map(|manifest| adapter.listed_inputs(&manifest, &blobs)).transpose()?;
-        // The blobs of tasks need no hold. They stay with their job, which cannot be deleted before this one has ended.
+        // The outputs of a dependency's tasks need no hold, because the dependency cannot be deleted before this job
+        // has ended.
         let is_held = |digest: &Digest| {
             reader.read(|world| after.iter().any(|after| world.tenants.blobs().is_held_by(project, digest, after.job)))
         };
@@ -129,7 +130,7 @@ fn provided_files(hub: &Hub, after: &[Dependency], blobs: &dyn Blobs) -> Result<
             }
             bytes += 2 * (size_of::<TreeEntry>() + file.path.len()) as u64;
             files.push(file);
-            // In large steps, because the work starts again whenever it needs more.
+            // Reserve memory in large steps, because the effect restarts whenever it outgrows its reservation.
             Ok(blobs.reserve(bytes.next_power_of_two(), PROVIDED)?)
         };
         dependency.visit_files(hub, blobs, &mut add)?;

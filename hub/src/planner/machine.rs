@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 /// Maximum number of effects that have started. Most of them may be waiting for the node's budget.
 const RUNNING_MAX: usize = 256;
-/// The same limit per project.
+/// Maximum number of started effects per project.
 const RUNNING_PER_PROJECT_MAX: usize = 6;
 /// Maximum number of jobs examined per project in one poll.
 const SCAN_MAX: usize = 64;

@@ -11,7 +11,7 @@ use forge_event::{EffectFailure, FailureCode, JobId, ShardIndex, TaskCheckpoint,
 use forge_projections::adapter::Fault;
 use forge_projections::jobs::Job;
 
-/// Does nothing unless the job resumes a dependency.
+/// Records the checkpoints that a job's tasks resume from. Does nothing unless the job resumes a dependency.
 ///
 /// # Errors
 /// A failure that becomes the job's `error`.
@@ -34,7 +34,8 @@ pub fn record(context: Context<'_>, id: JobId) -> Result<(), EffectFailure> {
     }
 }
 
-/// Returns the last checkpoints of the tasks that did not succeed, and the number of those that have lost a newer one.
+/// Returns the last checkpoints of the tasks that did not succeed, and the number of tasks whose newest checkpoint
+/// never arrived.
 fn find_all(context: Context<'_>, reader: &Reader, id: JobId, job: &Job) -> Result<(Vec<TaskCheckpoint>, u32), Fault> {
     let mut checkpoints = Vec::new();
     let mut undelivered_count = 0;

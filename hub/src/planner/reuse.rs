@@ -1,7 +1,8 @@
 //! Chooses the results that a job takes over from an earlier one, and records them as ranges.
 //!
-//! A retry takes those of all tasks that succeeded, and any other job those that a [`Comparison`] finds unchanged. After
-//! a failover, the next try records only the tasks that follow the last recorded one.
+//! A retry reuses the results of all tasks that succeeded. Any other job reuses the results of the tasks that a
+//! [`Comparison`] finds unchanged. After a failover, the next try records only the tasks that follow the last recorded
+//! one.
 
 use super::comparison::Comparison;
 use super::effect::Context;
@@ -21,10 +22,10 @@ use std::collections::BTreeSet;
 
 /// Maximum number of tasks in either job of a comparison, which has to end within the time limit of an effect.
 const COMPARED_TASKS_MAX: u64 = 1_000_000;
-/// Maximum number of jobs that ran the tasks which one job reuses. The state has an entry for each.
+/// Maximum number of earlier jobs whose results one job can reuse. The state has an entry for each.
 const SOURCES_MAX: usize = 1024;
 
-/// Does nothing unless the job reuses a dependency.
+/// Records the results that a job reuses from an earlier job. Does nothing unless the job reuses a dependency.
 ///
 /// # Errors
 /// A failure that becomes the job's `error`.
@@ -90,7 +91,7 @@ impl Selection<'_> {
         for row in reader.rows(from, 0..plan.shard_count, false).map_err(|error| unreadable(from, &error))? {
             self.context.blobs.ensure_wanted()?;
             let row = row.map_err(|error| unreadable(from, &error))?;
-            // The client counts on these tasks not running again, so the job fails if one cannot be taken.
+            // The client expects successful tasks not to run again, so the job fails if a result cannot be reused.
             if row.has_succeeded && !self.take(row.task, &row, row.described_by())? {
                 let reason = format!(
                     "the tasks that succeeded form more than {} separate ranges, or ran in more than {SOURCES_MAX} \
@@ -119,7 +120,8 @@ impl Selection<'_> {
             self.context.blobs.ensure_wanted()?;
             match comparison.compare(task)? {
                 Ok(row) if self.take(task, &row, self.id)? => {}
-                // An earlier try found the task unchanged, by the plan of a job that has been deleted since.
+                // An earlier try of this effect already reused the task, by comparing it with a job that has since been
+                // deleted.
                 _ if self.job.reused.tasks.contains(task) => self.tasks.push(task),
                 Ok(_) => count(&mut self.changes, task, (TaskChange::Scattered, None)),
                 Err(change) => count(&mut self.changes, task, change),
@@ -128,7 +130,7 @@ impl Selection<'_> {
         Ok(())
     }
 
-    /// Gives a task the result in an earlier row. Returns `false` if that would exceed a limit.
+    /// Reuses the result in an earlier `row` for a task. Returns `false` if that would exceed a limit.
     fn take(&mut self, task: ShardIndex, row: &TaskRow, described_by: JobId) -> Result<bool, Fault> {
         let (source, number) = row.ran_as();
         let has_too_many_runs = self.tasks.0.len() >= TasksReused::RUNS_MAX && !self.tasks.contains(task - 1);
@@ -149,7 +151,7 @@ impl Selection<'_> {
             range.tasks.last = task;
             return Ok(true);
         }
-        // A part ends only with a range, so the calls of a batch, which share one row, are never split.
+        // Commit only between ranges, so that the calls of a batch, which share one row, are never split across events.
         if self.ranges.len() == TasksReused::RANGES_MAX {
             self.commit(Vec::new())?;
         }
@@ -163,7 +165,7 @@ impl Selection<'_> {
     }
 }
 
-/// Commits part of what a job takes over from another. Blocks.
+/// Commits one of the facts that record a job's reused results or checkpoints. Blocks.
 pub(super) fn commit_part(context: Context<'_>, fact: Fact) -> Result<(), Fault> {
     let Context { hub, meter, runtime, blobs, .. } = context;
     match block_on(runtime, meter.stop().run_until_cancelled(commit(hub, fact))) {
@@ -173,7 +175,7 @@ pub(super) fn commit_part(context: Context<'_>, fact: Fact) -> Result<(), Fault>
     }
 }
 
-/// Adds a task to those with the same change. Half of the list is kept for the changes that have no path.
+/// Counts a task under the change that prevents its reuse. Half of the list is reserved for changes that have no path.
 fn count(changes: &mut Vec<ChangedTasks>, task: ShardIndex, (change, mut path): Change) {
     if changes.len() >= TasksReused::CHANGES_MAX / 2 && changes.iter().all(|known| known.path != path) {
         path = None;

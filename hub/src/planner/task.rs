@@ -45,8 +45,8 @@ pub async fn run(planner: &Planner) {
 
 /// Runs one effect.
 ///
-/// If a record is rejected, a later poll sorts it out. The sleep gives this node time to
-/// apply the newer state first.
+/// If the leader rejects the effect's start or outcome, a later poll decides whether to run it again. The sleep gives
+/// this node time to apply the newer state first.
 async fn work(planner: Planner, start: Start) -> EffectId {
     let hub = &planner.hub;
     let Start { project, effect, try_number } = start;
@@ -59,7 +59,7 @@ async fn work(planner: Planner, start: Start) -> EffectId {
             return effect;
         }
     };
-    // For example because the job was cancelled, or a recall discarded the stage that the effect reads.
+    // An effect becomes obsolete if, for example, its job is cancelled or a recall discards the stage that it reads.
     let is_obsolete = |world: &World| {
         let running = world.jobs.get(effect.job()).and_then(|job| job.running);
         world.head.events >= started.0 && running.is_none_or(|running| running.started != started)

@@ -1,7 +1,7 @@
-//! Finds the least that has to be given up to avoid a panic in the rules. Pure.
+//! Finds a minimal set of jobs to fail, requests to reject and steps to suspend that avoids a panic in the rules. Pure.
 //!
-//! The rules are deterministic and the state is cheap to copy, so this is done by experiment: give up more until a trial
-//! passes, then take back whatever turns out not to be needed.
+//! The rules are deterministic and the state is cheap to copy, so this is done by experiment: grow the set until a
+//! trial run passes, then remove whatever turns out not to be needed.
 
 use forge_event::{JobId, RulesFaulted, Step};
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 /// If more requests than this trigger the bug, the untried ones are rejected too. This bounds the number of trials.
 const CULPRITS_MAX: usize = 16;
 
-/// What is given up to avoid a bug.
+/// The measures that keep a bug in the rules from being triggered again.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Containment {
     /// The jobs to fail.
@@ -33,10 +33,10 @@ pub struct Suspects {
 ///
 /// `trial` derives a batch that records the containment, and then one batch for each request that is not rejected.
 pub fn diagnose(request_count: usize, trial: impl Fn(&Containment) -> Result<(), Suspects>) -> Option<Containment> {
-    // The second search is for a bug that is triggered by failing the job.
+    // The second search fails no jobs, in case failing a job is what triggers the bug.
     let mut containment =
         [RulesFaulted::JOBS_MAX, 0].into_iter().find_map(|jobs_max| escalate(request_count, jobs_max, &trial))?;
-    // Steps are taken back first, because a suspended step affects every job.
+    // Try to re-enable the suspended steps first, because a suspended step affects every job.
     for step in containment.steps.clone() {
         let mut smaller = containment.clone();
         smaller.steps.retain(|other| *other != step);
@@ -54,7 +54,8 @@ pub fn diagnose(request_count: usize, trial: impl Fn(&Containment) -> Result<(),
     Some(containment)
 }
 
-/// Gives up the suspected job, or else the request, or else every step that can wait, until `trial` passes.
+/// Grows a containment until `trial` passes: fails the suspected job, or else rejects the request, or else suspends
+/// every step that can wait.
 fn escalate(
     request_count: usize,
     jobs_max: usize,

@@ -28,7 +28,7 @@ struct Pending<T> {
 
 /// A [`Machine`] that survives panics. `T` identifies a request and is returned with its response.
 pub struct Guard<T> {
-    /// The tokens of this machine are the keys of `submitted`. The record of a fault has none.
+    /// The guarded state machine. Its tokens are the keys of `submitted`, or `None` for a `rules.faulted` fact.
     machine: Machine<Option<u64>>,
     adapters: &'static dyn Adapters,
     submitted: BTreeMap<u64, Pending<T>>,
@@ -224,7 +224,8 @@ struct Incident<'a> {
     message: String,
     now: Clocks,
     salt: [u8; 32],
-    /// The fact that ends an outage and its key, if it was discarded. It extends all deadlines, so no decision may precede it.
+    /// The command that starts or resumes the leader's term, with its token, if it was in the discarded batch. It
+    /// extends all deadlines, so no decision may precede it.
     term_start: Option<(u64, &'a Command)>,
     requests: Vec<&'a Command>,
 }

@@ -1,4 +1,5 @@
-//! The two clocks that a leader writes into its batches, and the moments at which the log must hear of them. Pure.
+//! The date and the elapsed time that a leader writes into its batches, and when a batch is needed just to record them.
+//! Pure.
 
 use crate::clock::SKEW_MAX;
 use forge_event::{Clocks, DurationMs, Elapsed, Timestamp};
@@ -12,8 +13,8 @@ pub const STALL_MIN: Duration = Duration::from_secs(3);
 /// Between two leaders, only the date shows how much time has passed. A gap of up to this is taken for an election or a
 /// restart, and counts as elapsed. A longer one is a jump of the date, which has to be confirmed.
 const GAP_MAX: DurationMs = DurationMs(300_000);
-/// Bounds of the time between two batches while timers are running. It doubles after each outage, so that the log has at
-/// least half of the time that a leader has worked, however soon that leader fails.
+/// Bounds of the time between two batches while timers are running. The interval starts at the minimum after an outage
+/// and then doubles, so that the log records at least half of a leader's working time, however soon that leader fails.
 const TICK_MIN: DurationMs = DurationMs(1_000);
 const TICK_MAX: DurationMs = DurationMs(120_000);
 
@@ -25,10 +26,10 @@ pub enum Notice {
     TimeChanged,
 }
 
-/// The clocks of one term. The date keeps in step with the elapsed time, except for the jumps that it gives notice of.
+/// The clocks of one leader's term. The date advances with the elapsed time, except for jumps, which `read` reports.
 #[derive(Clone, Copy, Debug)]
 pub struct LogClock {
-    /// The start of the term on both monotonic clocks.
+    /// The start of the term, on this process's monotonic clock and in the log's elapsed time.
     origin: (Instant, Elapsed),
     now: Clocks,
     read_at: Instant,
@@ -60,7 +61,7 @@ impl LogClock {
         self.now
     }
 
-    /// Reads the clocks for a new batch. A notice has to become that batch's first fact.
+    /// Reads the clocks for a new batch. If this returns a notice, the caller must record it as the batch's first fact.
     pub fn read(&mut self, instant: Instant, wall: Timestamp, has_timers: impl FnOnce() -> bool) -> Option<Notice> {
         self.keep_awake(instant);
         let (started, elapsed) = self.origin;
@@ -76,7 +77,7 @@ impl LogClock {
         (has_jumped || elapsed.since(self.written) >= tick && has_timers()).then_some(Notice::TimeChanged)
     }
 
-    /// Notes that the leader is running, although it needs no new reading.
+    /// Records that the leader is still running, for stall detection, without advancing the clocks.
     pub fn keep_awake(&mut self, instant: Instant) {
         self.has_stalled |= instant - std::mem::replace(&mut self.read_at, instant) >= STALL_MIN;
     }
@@ -86,7 +87,8 @@ impl LogClock {
         self.written = self.now.elapsed;
     }
 
-    /// Notes how long a batch took to commit. Until then, no agent could have its leases renewed.
+    /// Records how long a batch took to commit. A slow commit counts as a stall, because no lease could be renewed
+    /// meanwhile.
     pub fn committed(&mut self, took: Duration) {
         self.has_stalled |= took >= STALL_MIN;
     }

@@ -205,7 +205,8 @@ impl<T> Machine<T> {
     fn apply_fact(&mut self, fact: Fact, at: Timestamp, adapters: &dyn Adapters) -> Result<EventIndex, CommandError> {
         let open = self.batch();
         let index = EventIndex(open.expected.events + open.facts.len() as u64 + 1);
-        // Until it has been admitted, a client's request may name a job that the client has no right to.
+        // Mark the job as the suspect for a panic, but not yet for a client's request, which may name someone else's
+        // job.
         if let Some(job) = job_of(index, &fact.event).filter(|_| fact.origin.is_none()) {
             self.head.working_on(job);
         }

@@ -151,7 +151,7 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
     record(sequencer, &mut machine, time, first);
     let mut readings = tokio::time::interval(READ_INTERVAL);
     readings.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    // Once an append has failed, only the outcomes of the others are left to wait for.
+    // After a failed append, stop taking commands, and only wait for the appends that are still in flight.
     while !machine.is_broken() {
         let salt = || sequencer.clock.random();
         loop {
@@ -221,7 +221,8 @@ async fn halt(sequencer: &mut Sequencer, machine: Guard<ReplyTo>, panic: &str) {
     }
 }
 
-/// Returns the time of the open batch, or else of a new one, which it begins if the log has to hear of that time.
+/// Returns the clocks of the open batch, or reads them for a new one. If they show a stall or a change of time that the
+/// log must record, begins the new batch with that fact.
 fn read_clocks(sequencer: &Sequencer, machine: &mut Guard<ReplyTo>, time: &mut LogClock) -> Clocks {
     let Some(head) = machine.between_batches() else {
         time.keep_awake(Instant::now());
@@ -249,8 +250,8 @@ fn record(sequencer: &Sequencer, machine: &mut Guard<ReplyTo>, time: &LogClock, 
     machine.submit(Command::Fact(fact), ReplyTo::Channel(response), time.now(), || sequencer.clock.random());
 }
 
-/// Answers a command while the disk is full. One that frees space or locks someone out gets room from the reserve, and
-/// is sent again.
+/// Rejects a command while the disk is full. If it frees space or revokes access, reserved disk space is released so
+/// that its retry can succeed.
 fn refuse_on_full_disk(sequencer: &Sequencer, Request { command, reply }: Request) {
     use Event::*;
     if let Command::Fact(Fact { event, .. }) = &command

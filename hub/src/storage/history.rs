@@ -67,7 +67,7 @@ impl Search {
 #[derive(Clone, Debug)]
 pub struct History {
     hub: Hub,
-    /// Without a database, every search scans the whole log.
+    /// The index of segments. Without it, every search scans the whole log.
     kv: Option<Arc<Kv>>,
 }
 
@@ -96,7 +96,7 @@ impl History {
     /// Returns the ranges of events after `after` that may match `search` and have not been pruned.
     pub fn event_ranges(&self, after: EventIndex, search: Search) -> EventRanges {
         let mut segments: VecDeque<SealedSegment> = self.hub.log().segments(after).into();
-        // Read second, so that segments cannot go missing from the list unnoticed.
+        // Read the pruned index after listing the segments, so that a concurrent prune cannot leave an unnoticed gap.
         let after = after.max(self.hub.log().pruned());
         segments.retain(|segment| segment.last() > after);
         let tail = segments.back().map_or(after, |segment| segment.last().max(after));
@@ -238,7 +238,7 @@ async fn index_segment(hub: &Hub, kv: &Arc<Kv>, segment: SealedSegment) -> io::R
     entries.await.map_err(io::Error::other)?
 }
 
-/// Adds the projects that the state could not name, because their jobs have retired.
+/// Adds an index key for the project of each retired job in `keys`, which the state no longer knows.
 fn add_projects_of_retired_jobs(hub: &Hub, keys: &mut BTreeSet<IndexKey>) -> io::Result<()> {
     let jobs = keys.iter().filter_map(|key| if let IndexKey::Job(job) = key { Some(*job) } else { None });
     let jobs: Vec<JobId> = hub.read(|world| jobs.filter(|job| world.jobs.may_be_retired(*job)).collect());

@@ -26,7 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long a backup waits for a repair, before it goes on without the damaged records.
 const BACKUP_WAIT: Duration = Duration::from_secs(300);
 
-/// Runs until it is dropped.
+/// Scrubs `jobs.redb` periodically and repairs any damage, until the future is dropped.
 pub async fn run(hub: Hub, transport: Arc<dyn Transport>) {
     let retired = hub.retired();
     let mut scrub_at = Instant::now();
@@ -35,7 +35,7 @@ pub async fn run(hub: Hub, transport: Arc<dyn Transport>) {
             let scrubbed = retired.clone();
             let was_unrepaired = matches!(retired.condition(), Condition::Unrepaired(_));
             match spawn_blocking(move || scrubbed.export_intact(&mut io::sink())).await {
-                // The damaged records have been deleted with their jobs.
+                // The damage is gone, because the damaged records have been deleted with their jobs.
                 Ok(Ok(())) if was_unrepaired => retired.set_condition(Condition::Intact),
                 Ok(Err(error)) if was_unrepaired => retired.set_condition(Condition::Damaged(error.to_string())),
                 _ => {}
@@ -58,7 +58,7 @@ pub async fn run(hub: Hub, transport: Arc<dyn Transport>) {
 
 /// Checks every record, waits for any repair, and returns the damage that remains. Blocks.
 pub(super) fn check_before_backup(retired: &RetiredJobs) -> Option<String> {
-    // Any other error than damage recurs in the backup itself.
+    // Only damage matters here. Any other error will recur in the backup itself, which reports it.
     retired.export_intact(&mut io::sink()).err()?;
     let deadline = Instant::now() + BACKUP_WAIT;
     loop {
@@ -112,7 +112,7 @@ async fn copy_from(retired: RetiredJobs, peer: NodeId, transport: &dyn Transport
 
 /// Answers a [`DUMP_REQUEST`].
 pub(super) async fn send_dump(hub: &Hub, link: Link) -> io::Result<()> {
-    // Without a leader, this node is usually up to date all the same. The peer checks that.
+    // A failed barrier is ignored: this node is usually up to date even without a leader, and the peer checks the dump.
     let _ = hub.barrier().await;
     let retired = hub.retired().clone();
     let mut out = BufWriter::with_capacity(FRAME_BYTES, BlockingLink::new(link));

@@ -215,7 +215,8 @@ impl Kv {
     }
 }
 
-/// Compares digests too, because the directory may previously have held a different log.
+/// Returns whether a segment has been indexed. Compares digests too, because the directory may have held a different
+/// log.
 fn is_indexed(view: &redb::ReadTransaction, segment: &SealedSegment) -> io::Result<bool> {
     let segments = view.open_table(SEGMENTS).map_err(io::Error::other)?;
     let known = segments.get(segment.first().0).map_err(io::Error::other)?;

@@ -113,7 +113,7 @@ struct Origin {
 
 impl Cached {
     fn new(world: Arc<World>, origin: Origin) -> Cached {
-        // A single result makes an accumulator differ from its copy, so assume that none is shared.
+        // One new result unshares a whole accumulator, so assume that cached states share none.
         let accumulators: u64 = world.aggregation.accumulators().sizes().map(|(_, bytes)| bytes).sum();
         Cached { world, bytes: STATE_BYTES + accumulators, origin }
     }
@@ -121,9 +121,9 @@ impl Cached {
 
 #[derive(Debug)]
 struct Cache {
-    /// Keyed by event count.
+    /// States saved during replays, keyed by their event count.
     checkpoints: BTreeMap<u64, Cached>,
-    /// Most recently used last.
+    /// The results of recent queries, most recently used last.
     recent: VecDeque<(Moment, Cached)>,
     bytes_max: u64,
     last_used: Instant,
@@ -199,7 +199,7 @@ impl PastStates {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the state at `moment`, replaying the log in the turn of `project` if necessary.
+    /// Returns the state at `moment`. If that needs a replay of the log, it waits in the fair queue of `project`.
     ///
     /// # Errors
     /// [`PastError`]. After `Busy`, retrying the same query is faster.
@@ -229,7 +229,7 @@ impl PastStates {
             let (done, result) = oneshot::channel();
             let replay = spawn_thread("past", move || {
                 let _permits = (turn, permit);
-                // Elsewhere this would renice the whole process.
+                // Only Linux has per-thread priorities. On other systems, this would renice the whole process.
                 #[cfg(target_os = "linux")]
                 let _ = rustix::process::setpriority_process(None, NICE);
                 let _ = done.send(block_on(&runtime, replay(&past, moment, &stop)));

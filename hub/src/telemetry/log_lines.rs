@@ -62,7 +62,8 @@ pub fn write(batch: &CommittedBatch, ended: &BTreeMap<JobId, FinishedJob>, logge
 /// Returns the API key of the request that caused an event.
 fn requesting_key(batch: &EventBatch, at: usize, event: &Event) -> Option<KeyId> {
     let fact = match event {
-        // This is a decision. The request that triggered it is in the same batch.
+        // `job.cancelled` is a decision and has no API key, so use the request that triggered it, which is in the same
+        // batch.
         Event::JobCancelled(e) => batch.facts.iter().find(|fact| match &fact.event {
             Event::JobCancelRequested(request) => request.job == e.job,
             _ => false,
@@ -152,7 +153,7 @@ fn log_agent_event(index: EventIndex, event: &Event, key: &RequestingKey) {
             let to = e.to.name();
             line!(info, index, "trust level change requested", agent = %e.agent, to, reason = e.reason, key);
         }
-        // These are too frequent for the info level.
+        // Agents connect and disconnect too often for the info level.
         Event::AgentJoined(e) => line!(debug, index, "agent connected", agent = %e.agent, node = %e.node),
         Event::AgentLost(e) => {
             line!(debug, index, "agent disconnected", agent = %e.agent, reason = e.reason.name());

@@ -175,7 +175,7 @@ fn hub_reads_each_matrix_about_once_however_many_tiles_there_are() {
     let stages = [FinishedStage { plan: &plan.body, shard_count: plan.shard_count, accumulator: accumulator.as_ref() }];
     assert!(plan.last);
     adapter.reduce(&JobProgress { spec, stages: &stages }, &hub).expect("the job has a result");
-    // A, B, the tiles, the output and a few headers.
+    // The hub may read A, B, the tiles and the output once each, plus a few headers.
     assert!(hub.read.get() <= 4 * 8 * SIDE * SIDE + 1024, "read {} bytes", hub.read.get());
 }
 

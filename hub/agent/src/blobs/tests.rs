@@ -34,7 +34,7 @@ struct Hub {
     corrupts_download: AtomicBool,
     /// Whether the next block hashes are wrong.
     corrupts_hashes: AtomicBool,
-    /// If set, it receives each connection instead of a response being sent.
+    /// If set, the hub never responds, and passes each connection to this channel instead.
     stalled: Option<mpsc::SyncSender<TcpStream>>,
     downloads: Mutex<Vec<Range<usize>>>,
     uploads: Mutex<Vec<Vec<u8>>>,
@@ -124,7 +124,7 @@ impl Rig {
         self.hub.uploads.lock().expect("not poisoned").clone()
     }
 
-    /// Returns the access of a task, which lists no blobs.
+    /// Returns blob access as a task gets it: without a list of the blobs that it may read.
     fn task(&self) -> ShardBlobs {
         let access =
             BlobAccess { read: Vec::new(), read_query: Some(String::new()), ..(*self.shard().access()).clone() };

@@ -85,7 +85,7 @@ impl DataDir {
     pub fn restore_access(path: &Path) {
         for (name, needed) in NEEDED_MODES {
             let entry = path.join(name);
-            // A failure is reported by whatever opens the entry.
+            // Errors are ignored here, because the code that later opens the entry reports them.
             if let Ok(found) = entry.symlink_metadata()
                 && found.uid() == rustix::process::geteuid().as_raw()
                 && found.mode() & needed != needed
@@ -96,8 +96,8 @@ impl DataDir {
         }
     }
 
-    /// Locks the first free directory under `root` for this host and `cluster`, and deletes those of this host that
-    /// have long been unused. Neither applies to the `reserved` ones.
+    /// Locks the first free data directory under `root` for this host and `cluster`, and deletes this host's
+    /// directories that have long been unused. The `reserved` directories are neither chosen nor deleted.
     ///
     /// # Errors
     /// [`ClaimError`].
@@ -149,8 +149,8 @@ impl DataDir {
         paths
     }
 
-    /// Locks the directory again whenever it is back after being deleted. Resolves only if another agent has taken it
-    /// in between, in which case this one must stop.
+    /// Locks the directory again whenever it has been deleted and recreated. Resolves only if another agent has locked
+    /// it first, in which case this agent must stop.
     pub async fn keep_locked(&mut self) -> ClaimError {
         loop {
             tokio::time::sleep(LOCK_CHECK_INTERVAL).await;
@@ -163,11 +163,12 @@ impl DataDir {
     async fn renew_lock(&mut self) -> Result<(), ClaimError> {
         let is_lost = match tokio::fs::metadata(self.path.join(LOCK_FILE)).await {
             Ok(found) => found.ino() != self.lock_inode,
-            // Without a key, this may be the bare mount point of a disk that is away.
+            // Without the key file, the directory may be the empty mount point of an unmounted disk.
             Err(error) => error.kind() == io::ErrorKind::NotFound && self.key_file().exists(),
         };
         if is_lost {
-            // Nothing may delete the directory while it could be another agent's.
+            // Clear the flag until the lock is held again, so that a drop cannot delete a directory that another agent
+            // has taken.
             let is_ephemeral = std::mem::take(&mut self.is_ephemeral);
             *self = DataDir::open(&self.path)?;
             self.is_ephemeral = is_ephemeral;
@@ -207,7 +208,7 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-/// Deletes those of the data directories that are older than `age_max`, and in which no agent is running.
+/// Deletes each of the data directories that is older than `age_max` and has no running agent.
 fn delete_unused(paths: impl Iterator<Item = PathBuf>, age_max: Duration) {
     for path in paths.filter(|path| is_own_folder(path) && path.join(LOCK_FILE).exists()) {
         let age = path.metadata().and_then(|found| found.modified()).ok().and_then(|time| time.elapsed().ok());

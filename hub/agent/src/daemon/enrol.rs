@@ -159,7 +159,7 @@ fn load_or_generate_key(path: &Path) -> Result<Identity, IdentityError> {
     Identity::load(path)
 }
 
-/// Writes the state of a new agent. `dialled` stands in if the hub named no addresses.
+/// Writes the state of a new agent. The `dialled` addresses are saved if the response lists none.
 fn save(response: forge_protocol::Enrolled, dialled: Vec<HubAddress>, data: &Path) -> Result<Enrolled, EnrolError> {
     let forge_protocol::Enrolled { agent, provider, cluster, hubs } = response;
     let hubs = if hubs.is_empty() { dialled } else { hubs };
@@ -204,7 +204,7 @@ pub(crate) async fn try_hubs(
     Err(last)
 }
 
-/// Sends `request` to one hub. Each `round` prefers another, in case the last one responds but cannot help.
+/// Sends `request` to one hub. Each `round` prefers a different hub, in case one is reachable but cannot serve it.
 async fn try_hub(
     fleet: &Fleet,
     key: &Identity,

@@ -64,7 +64,8 @@ fn var_tmp_root() -> PathBuf {
     ROOT.clone()
 }
 
-/// Returns this user's folder in one that all users can write to. If its name is taken, it gets a random extension.
+/// Returns this user's folder within the world-writable folder `shared`. If the usual name is taken, the folder gets a
+/// random extension.
 fn own_root_in(shared: &Path) -> PathBuf {
     let plain = shared.join(root_name());
     let entries = std::fs::read_dir(shared).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -80,7 +81,8 @@ fn root_name() -> String {
     format!("forge-agents-{}", rustix::process::geteuid().as_raw())
 }
 
-/// If `path` is in this user's folder in `/var/tmp`, creates that folder, and checks that nobody else was faster.
+/// If `path` is in this user's folder in `/var/tmp`, creates that folder, and checks that no other user created it
+/// first.
 pub(crate) fn secure_root_of(path: &Path) -> io::Result<()> {
     let plain = Path::new(VAR_TMP).join(root_name());
     let Some(root) = path.ancestors().find(|folder| folder.with_extension("") == plain) else { return Ok(()) };

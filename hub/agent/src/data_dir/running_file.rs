@@ -39,7 +39,7 @@ impl RunningFile {
             return;
         }
         if self.file.is_none() {
-            // Truncating makes ext4 flush the file when it is closed, so only the first call does.
+            // Truncating makes ext4 flush the file when it is closed, so truncate it only the first time.
             self.file =
                 File::options().write(true).create(true).truncate(self.records.is_empty()).open(&self.path).ok();
         }
@@ -59,7 +59,7 @@ impl RunningFile {
         }
     }
 
-    /// Deletes what a previous process left, once the hub has been told.
+    /// Deletes the previous process's list of running shards. Call this once they have been reported to the hub.
     pub(crate) fn forget_previous(&mut self) {
         if self.file.is_none() {
             let _ = fs::remove_file(&self.path);

@@ -63,8 +63,8 @@ pub struct TaskConfig {
     pub is_interactive: bool,
 }
 
-/// Adds the executors of the [`TASK_KINDS`] to an agent's registry, unless that has its own. They have no kernel,
-/// because their executors belong to one agent. Returns the environments that they share.
+/// Adds the executors of the [`TASK_KINDS`] to an agent's registry, unless it already has executors for them. Unlike
+/// kernels, these executors belong to one agent. Returns the software environments that they share.
 pub(crate) fn register_tasks(registry: &mut Registry, config: &TaskConfig, sandbox: Sandbox) -> Arc<Environments> {
     runner::private_files::survey(sandbox.isolation(), &config.volumes.mounts());
     let commands = command::Commands::new(config, sandbox);
@@ -79,7 +79,7 @@ pub(crate) fn register_tasks(registry: &mut Registry, config: &TaskConfig, sandb
 pub(crate) fn prepare(data: &Path) {
     runner::hide(data);
     runner::sweep(data);
-    // The survey reports a failure.
+    // An error is ignored here, because the agent's periodic survey of the machine reports it.
     let _ = runner::sandbox(&data.join(disk::SCRATCH_FOLDER));
 }
 

@@ -56,7 +56,8 @@ impl Allocation {
     }
 }
 
-/// Parses a job's `[DAYS-][HOURS:]MINUTES:SECONDS`. A job that has the ID of its array is listed with the whole array.
+/// Parses a job's remaining time, `[DAYS-][HOURS:]MINUTES:SECONDS`, from the output of `squeue`. That output can list
+/// other jobs too, if the job's ID is also the ID of its array.
 fn time_left_in(listing: &str, job: u64) -> Option<Duration> {
     let prefix = format!("{job} ");
     let text = listing.lines().find_map(|line| line.strip_prefix(&prefix))?;

@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-/// How often a wait checks whether it is over.
+/// The interval between checks while waiting for a program to exit.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How much of the end of a program's output is read.
 const OUTPUT_BYTES_MAX: u64 = 64 << 10;

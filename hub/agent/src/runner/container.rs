@@ -1,4 +1,4 @@
-//! What tasks share in a container that exists only for their agent.
+//! The folders that tasks share in a container that is dedicated to their agent.
 
 use super::{readable, tree, writable};
 use std::collections::BTreeSet;
@@ -85,7 +85,7 @@ pub fn check(volumes: &[PathBuf]) -> Result<(), String> {
                 folder.display()
             ));
         }
-        // A root agent keeps its tasks' own folders there.
+        // An agent that runs as root puts its tasks' folders in the temporary directory, so that must not be shared.
         let temporary = crate::machine::temp_dir().canonicalize();
         if rustix::process::geteuid().is_root() && temporary.is_ok_and(|path| path.starts_with(&folder)) {
             return Err(

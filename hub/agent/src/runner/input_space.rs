@@ -19,7 +19,7 @@ pub struct InputSpace {
     pub(super) shared_copies: Arc<SharedCopies>,
 }
 
-/// The space of one copy, which is released on drop.
+/// The disk space reserved for one copy of an input. It is released on drop.
 #[derive(Debug)]
 pub(super) struct Claim {
     bytes: u64,

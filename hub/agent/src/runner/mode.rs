@@ -1,4 +1,4 @@
-//! How an agent's owner wants tasks to be confined, and what this machine makes of that.
+//! The sandbox mode that an agent's owner chooses, and the isolation level that it results in on this machine.
 
 use super::{Isolation, Sandbox, container};
 use crate::machine::Finding;
@@ -36,7 +36,7 @@ impl SandboxMode {
         })
     }
 
-    /// Checks that this mode keeps its promises in this process. Call it after [`hide`](super::hide).
+    /// Checks that this mode is safe to use in this process. Call it after [`hide`](super::hide).
     ///
     /// # Errors
     /// A message that names the fix.
@@ -125,7 +125,7 @@ fn namespace_remedy(isolation: Isolation) -> String {
     }
 }
 
-/// Returns the shell command that installs the same profile for `program` as the Debian package does for its own.
+/// Returns the shell command that installs an AppArmor profile for `program`, like the one in the Debian package.
 fn apparmor_command(program: &Path) -> String {
     let path = program.to_string_lossy();
     // Each installation needs a name of its own.

@@ -17,7 +17,7 @@ pub fn confine(_: &Profile) -> io::Result<()> {
     std::env::set_current_dir(WORK)
 }
 
-/// A task's orphans cannot be found here, so a runner is never reused.
+/// Always returns `false`. A task's orphaned processes cannot be found on this platform, so a runner is never reused.
 pub fn is_clean(_: &Profile) -> bool {
     false
 }

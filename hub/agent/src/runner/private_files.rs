@@ -15,7 +15,8 @@ use std::time::Instant;
 const GRANTED_ENTRIES_MAX: usize = 20_000;
 /// How many entries are searched in each folder that a search path leads to. Every sandbox has dozens of these.
 const SOFTWARE_ENTRIES_MAX: usize = 500;
-/// A search is reused for this many times as long as it took, so a small folder is searched for nearly every sandbox.
+/// A search result is cached for this multiple of the search's duration, so results for small folders are nearly always
+/// fresh.
 const REUSE_FACTOR: u32 = 100;
 /// Maximum number of different messages that one process logs.
 const MESSAGES_MAX: usize = 1024;
@@ -57,7 +58,7 @@ pub fn find(isolation: Isolation, readable: &[String], mounts: &[Mount]) -> Vec<
     private.into_iter().collect()
 }
 
-/// Tells the owner of an agent that is starting what its tasks will not see, and what cannot be kept from them.
+/// Logs, at the agent's start, which private files are hidden from tasks and which cannot be hidden.
 pub fn survey(isolation: Isolation, volumes: &[Mount]) {
     if !isolation.confines_files() {
         let level = isolation.name();
@@ -101,7 +102,7 @@ fn recent_search(root: &Path, entries_max: usize) -> Search {
     let now = Instant::now();
     searches().retain(|_, search| now < search.expires);
     let recent = searches().get(&key).cloned();
-    // A file that is gone may have moved with its folder.
+    // Search again if a file from the cached result is gone, because its folder may have been renamed.
     recent.filter(|search| search.found.iter().all(|path| path.exists())).unwrap_or_else(|| {
         let fresh = search(root, entries_max);
         searches().insert(key, fresh.clone());
@@ -109,7 +110,7 @@ fn recent_search(root: &Path, entries_max: usize) -> Search {
     })
 }
 
-/// Searches breadth first, because credentials are usually near the top.
+/// Searches a folder for private files. The search is breadth first, because credentials are usually near the top.
 fn search(root: &Path, entries_max: usize) -> Search {
     let started = Instant::now();
     let mut found = Vec::new();

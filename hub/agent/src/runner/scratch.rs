@@ -37,7 +37,7 @@ fn remove_tree(folder: &Path) {
 /// A private directory for the tasks of one shard. It is removed on drop.
 #[derive(Debug)]
 pub struct Scratch {
-    /// Contains [`WORK`]. Only the agent's user can enter it.
+    /// The parent directory of [`WORK`]. Only the agent's user can enter it.
     base: PathBuf,
     blob_inodes: RefCell<Vec<u64>>,
     read_bytes_max: u64,

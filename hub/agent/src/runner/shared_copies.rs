@@ -19,7 +19,7 @@ pub struct SharedCopies {
     slots: Mutex<Vec<(TreeEntry, Weak<Slot>)>>,
 }
 
-/// The place of one copy. It is locked while the copy is being made.
+/// Holds one shared copy of an input. It is locked while the copy is being made.
 type Slot = Mutex<Weak<SharedCopy>>;
 
 /// The file of an input, which is removed on drop.

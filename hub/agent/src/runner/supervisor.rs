@@ -38,7 +38,7 @@ pub fn main() -> io::Result<()> {
     confined.kill();
     confined.profile.cgroup.iter().for_each(Cgroup::remove);
     if !cfg!(target_os = "linux") {
-        // Descendants cannot be listed here, but most of them are in this process's group.
+        // Descendants cannot be listed on this platform, but most of them are in this process's group.
         let _ = kill_process_group(getpid(), Signal::KILL);
     }
     served
@@ -73,9 +73,10 @@ struct Stopping {
 
 impl Confined {
     fn start(profile: Profile) -> io::Result<Confined> {
-        // Leave the agent's terminal, where Ctrl-C asks the agent to finish its shards.
+        // Detach from the agent's terminal, so that Ctrl-C drains the agent without killing its tasks.
         setsid().context("start a session")?;
-        // Whatever started the agent may have left it open files, which no confinement would take from a task.
+        // The agent may have inherited open files from its parent. Tasks must not inherit them, since they bypass the
+        // sandbox.
         close_fds::set_fds_cloexec(FIRST_INHERITED_FD, &[]);
         platform::prepare_supervisor(profile.isolation)?;
         let (socket, theirs) = UnixStream::pair()?;
@@ -219,7 +220,8 @@ impl Confined {
             *peak_memory_bytes =
                 usage::peak_memory_bytes(*peak_memory_bytes, has_shared_memory.then_some(self.pid), held_memory);
             interval = sample_interval(sampled.elapsed());
-            // Each status restarts the peak, but a task that returns to an earlier level needs no closer look.
+            // Each status report resets the peak. Track the overall peak too, so that a return to an earlier level does
+            // not speed up sampling.
             highest_bytes = (*peak_memory_bytes).max(highest_bytes);
             pace.note_memory(if order.is_worker { *peak_memory_bytes } else { highest_bytes });
             if limits.memory_bytes.is_some_and(|limit| *peak_memory_bytes > limit) || self.is_out_of_memory() {
@@ -258,7 +260,7 @@ impl Confined {
     fn exceeds_scratch(&self, order: &Order, held: &Held) -> bool {
         let lost_bytes = || self.free_bytes.saturating_sub(usage::free_bytes());
         let Profile { limits, input_inodes, commands, .. } = &self.profile;
-        // What an installer writes is on the agent's disk, whereas a volume is its owner's concern.
+        // An installer's mounts are on the agent's disk, so they count towards the limit. A task's volumes do not.
         let prefixes =
             self.profile.mounts().filter(|_| commands.as_ref().is_some_and(|commands| commands.is_installer));
         let folders = Vec::from_iter(prefixes.map(|mount| &*mount.source).chain([WORK, HOME, TMP]));
@@ -269,7 +271,8 @@ impl Confined {
         limits.disk_bytes.is_some_and(exceeds)
     }
 
-    /// Returns how the confined process ended, which is how its task did if it sent no report.
+    /// Kills and reaps the confined process, and returns how it ended. If it sent no report, this is the task's
+    /// outcome.
     fn reap(&mut self) -> io::Result<End> {
         // This does not change the status of a process that is already exiting.
         let _ = kill_process(self.pid, Signal::KILL);

@@ -24,7 +24,8 @@ pub fn open_folder(parent: impl AsFd, name: impl AsRef<Path>) -> io::Result<Owne
 /// Like [`open_folder`], but also undoes any change that a task made to the directory's permissions.
 fn reclaim_folder(parent: BorrowedFd<'_>, name: &Path) -> io::Result<OwnedFd> {
     let folder = match open_folder(parent, name) {
-        // This follows links, but root never gets here, and any other agent has the same user as its tasks.
+        // `chmodat` follows links, which is safe: root never gets here, and any other agent has the same user as its
+        // tasks.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             chmodat(parent, name, FOLDER_MODE, AtFlags::empty())?;
             open_folder(parent, name)?
@@ -57,7 +58,7 @@ pub fn names(folder: impl AsFd) -> io::Result<impl Iterator<Item = io::Result<Os
     Ok(names.filter(|name: &io::Result<OsString>| !name.as_ref().is_ok_and(|name| name == "." || name == "..")))
 }
 
-/// Tells an entry from one that has replaced it, which may have the same inode number, and from what it was before a write.
+/// Identifies one version of a directory entry, to detect a write or a replacement even if the inode number is reused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
     pub inode: u64,
@@ -105,7 +106,7 @@ pub fn remove(parent: BorrowedFd<'_>, name: &Path) -> io::Result<()> {
     Ok(unlinkat(parent, name, AtFlags::REMOVEDIR)?)
 }
 
-/// What a file or directory was before any task ran.
+/// The state of a file or directory before any task ran.
 #[derive(Debug)]
 pub struct Snapshot {
     identity: Identity,

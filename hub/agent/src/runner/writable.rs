@@ -13,7 +13,7 @@ const LINKS_MAX: usize = 40;
 
 static PROGRAMS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
-/// Notes a program that the agent runs, and that need not be on its `PATH`.
+/// Registers a program that the agent runs and that tasks must not be able to change. It need not be on the `PATH`.
 pub fn protect(program: &Path) {
     PROGRAMS.lock().unwrap_or_else(PoisonError::into_inner).extend(std::path::absolute(program));
 }

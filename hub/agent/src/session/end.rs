@@ -19,7 +19,8 @@ pub enum End {
     Protocol(String),
     #[error("{0}")]
     Chain(ChainFault),
-    /// The agent has to start another session, because `Hello` carries its offer. It keeps its leases.
+    /// The agent's capabilities have changed. Only `Hello` carries them, so it starts a new session. It keeps its
+    /// leases.
     #[error("the agent's offer changed")]
     OfferChanged,
     /// The agent drained and disconnected cleanly.

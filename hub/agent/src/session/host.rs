@@ -31,7 +31,7 @@ pub trait Host: Send {
     /// Receives the assignment of a shard that is still running from an earlier session.
     fn renew(&mut self, _: Assign) {}
 
-    /// Lets a task run for this long in all, unless it has more time already.
+    /// Raises a task's total time limit to this duration, unless it is already higher.
     fn raise_time(&mut self, _: LeaseId, _: DurationMs) {}
 
     /// Stops a shard, or drops it if it has not started.
@@ -81,7 +81,7 @@ pub trait Host: Send {
         None
     }
 
-    /// Removes blobs that have been deleted from the cache.
+    /// Removes blobs from the agent's cache, because the hub has deleted them.
     fn evict(&self, _: Vec<Digest>) {}
 
     /// Called when a session starts, with the resources that the agent has offered in it.

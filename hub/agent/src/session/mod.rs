@@ -70,7 +70,8 @@ impl<H: Host> AgentState<H> {
 
     /// Waits for `future` between sessions, and keeps the shards going meanwhile.
     ///
-    /// However long that takes, the hub may be the one in trouble, and then it keeps the agent's leases.
+    /// The shards are never given up here: if the outage is the hub's, the hub keeps the agent's leases however long it
+    /// lasts.
     pub async fn while_offline<T>(&mut self, future: impl Future<Output = T>) -> T {
         tokio::pin!(future);
         loop {
@@ -223,7 +224,8 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 Ok(()) = self.agent.offer.changed(), if self.leaving == Leaving::No => Err(End::OfferChanged),
                 Ok(()) = readiness.changed(), if self.leaving == Leaving::No => {
                     let is_ready = *readiness.borrow_and_update();
-                    // Only a new session undoes `Draining`.
+                    // The protocol has no message that undoes `Draining`, so an agent that is ready again starts a new
+                    // session.
                     if is_ready { Err(End::OfferChanged) } else { self.send_control(&AgentToHub::Draining).await }
                 }
                 message = self.control.next_control(self.connection, true) => self.handle_control(message),

@@ -82,7 +82,7 @@ pub(crate) async fn write<C: Connection>(
     StreamResult::Ended { lease: None }
 }
 
-/// Tells the hub once the workers that it has retired have `exited`.
+/// Waits until the workers that the hub asked to end have `exited`, and then confirms that to the hub.
 pub(crate) async fn confirm_retirement<C: Connection>(
     mut send: C::Sender,
     exited: impl Future<Output = ()>,

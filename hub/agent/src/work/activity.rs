@@ -20,7 +20,7 @@ pub(crate) struct ShardCounts {
     pub failed: u64,
     pub cancelled: u64,
     pub running: u64,
-    /// Whether any of those is a task.
+    /// Whether any of the running shards is a task.
     pub has_tasks: bool,
 }
 

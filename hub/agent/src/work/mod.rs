@@ -47,7 +47,8 @@ pub(crate) struct Work {
     affinity: Affinity,
     /// The instant from which `affinity` measures time.
     created: Instant,
-    /// The waiting tasks: when each arrived, and when it is handed back.
+    /// The queued tasks, each with its arrival time and the time at which it is handed back to the hub if it has not
+    /// started.
     waiting_tasks: BTreeMap<LeaseId, (Instant, Option<Instant>)>,
     /// Downloads of inputs for queued shards. Dropped when the shard ends or is withdrawn.
     prefetches: BTreeMap<LeaseId, Prefetch>,
@@ -182,7 +183,7 @@ impl Work {
         self.prefetches.remove(&lease);
     }
 
-    /// Takes the blob access for a shard that was assigned in an earlier session.
+    /// Updates the blob access of a shard that is still running from an earlier session.
     pub(crate) fn renew(&self, assign: Assign) {
         let blobs = self.running.get(&assign.lease).and_then(|host| host.attempt()?.blobs());
         if let Some((blobs, access)) = blobs.zip(assign.blobs) {
@@ -212,7 +213,7 @@ impl Work {
     pub(crate) fn drain(&mut self) {
         self.running_file.disable();
         self.shutdown.begin(std::time::Instant::now(), None, false);
-        // A drain that runs into its deadline leaves no time for this at its end.
+        // End the idle workers now, because a drain that reaches its deadline leaves no time to do so afterwards.
         drop(self.retire_workers(None));
         for lease in
             Vec::from_iter(self.queue.waiting().filter(|assign| assign.task.is_some()).map(|assign| assign.lease))
@@ -326,7 +327,7 @@ impl Work {
             }
             // Whatever is stopping the agent may have killed the sandbox, or an installer.
             Err(_) if host.is_task() && self.shutdown.has_begun() => Some(handed_back(SHUTTING_DOWN)),
-            // A build that has finished is not a failure to log or count.
+            // The task only waited for its environment to be built, so this is not logged or counted as a failure.
             Err(Stop::Failed { code: FailureCode::NotStartedInTime, .. }) if host.is_set_aside() => {
                 Some(outcome(result))
             }
@@ -351,7 +352,7 @@ impl Work {
             .get(&lease)
             .filter(|host| !host.is_cancelled() && !host.is_revoked())
             .and_then(|host| host.attempt()?.logs());
-        // A log that cannot be read fails its attempt when that ends.
+        // A read error is ignored here, because it fails the attempt when the attempt ends.
         logs.and_then(|logs| logs.of(stream).read(offset).ok()).unwrap_or_else(|| LogPart::empty(offset))
     }
 

@@ -21,7 +21,7 @@ const PREFETCH_THREADS_MAX: usize = 32;
 const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A failure report is delayed by at most 2 to this power, in seconds.
 const DELAY_LOG2_MAX: u32 = 3;
-/// The failures of a task that lacks something that the agent has offered.
+/// The failures which mean that the machine has lost something that the agent still offers to the hub.
 const OFFER_OUTDATED: [FailureCode; 5] = [
     FailureCode::GpuUnavailable,
     FailureCode::MicromambaNotFound,
@@ -29,7 +29,8 @@ const OFFER_OUTDATED: [FailureCode; 5] = [
     FailureCode::UvNotFound,
     FailureCode::VolumeNotProvided,
 ];
-/// How long such a task is kept before it is handed back, and up to which attempt. Together they outlast several surveys.
+/// How long a task that failed with one of `OFFER_OUTDATED` is held before it is handed back, and up to which attempt.
+/// Together, they give the agent time to survey the machine and update its offer.
 const OFFER_OUTDATED_DELAY: Duration = Duration::from_secs(2);
 const OFFER_OUTDATED_ATTEMPTS_MAX: u16 = 16;
 
@@ -41,7 +42,7 @@ pub(crate) struct ReadyShard {
     pub registry: Arc<Registry>,
     pub payload: Vec<u8>,
     pub host: ShardHost,
-    /// Has capacity for the maximum number of leases that an agent can hold.
+    /// The channel to the agent. It has capacity for the maximum number of leases that an agent can hold.
     pub reports: mpsc::Sender<Report>,
 }
 
@@ -66,7 +67,7 @@ impl Drop for Threads {
 }
 
 impl Threads {
-    /// Threads are spawned on demand.
+    /// Creates a pool that spawns up to `count_max` threads on demand.
     fn new(name: &str, count_max: usize) -> Arc<Threads> {
         let runtime = Builder::new_current_thread().thread_name(name).max_blocking_threads(count_max).build();
         Arc::new(Threads(Some(runtime.expect("building a runtime without I/O cannot fail"))))
@@ -139,7 +140,7 @@ fn delay_if_disk_full(shard: &ReadyShard, result: &Result<Vec<u8>, Stop>, disk_f
     delay(shard, Duration::from_secs(1 << earlier.min(DELAY_LOG2_MAX)));
 }
 
-/// Spares a task the failure if the machine has changed and the survey has yet to tell the hub.
+/// Hands a task back instead of failing it, if the machine has lost a capability and the hub has not been told yet.
 fn hand_back_if_offer_is_outdated(shard: &ReadyShard, stop: Stop) -> Stop {
     match stop {
         Stop::Failed { code, detail }

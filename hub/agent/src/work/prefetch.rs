@@ -14,7 +14,8 @@ pub(super) struct Prefetch {
 }
 
 impl Prefetch {
-    /// Returns `None` if there is nothing to gain. A shard that starts at once gains only if it lists several blobs.
+    /// Starts to download a shard's inputs. Returns `None` if that would save no time: a shard that starts at once
+    /// benefits only if it reads several blobs.
     pub fn start(
         assign: &Assign,
         is_waiting: bool,

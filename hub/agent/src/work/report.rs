@@ -14,9 +14,9 @@ pub(crate) enum Report {
     },
     /// A task waits for a build, and has given up its CPU. It is repeated until `Ended` follows.
     SetAside(LeaseId),
-    /// A task's program has ended, and its thread is uploading what it left. `Ended` follows.
+    /// A task's program has ended, and its thread is uploading its logs and files. `Ended` follows.
     Uploading(LeaseId),
-    /// A task's program has ended, and what it left is ready for a pack. `Uploaded` follows.
+    /// A task's program has ended, and its logs and files are ready to be added to a pack. `Uploaded` follows.
     Packed(Box<Member>),
     /// The upload of a job's pack has ended, and so have its tasks.
     Uploaded(JobId, Vec<(LeaseId, Result<Vec<u8>, Stop>)>),

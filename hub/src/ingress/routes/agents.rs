@@ -133,7 +133,8 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     Ok(request.created(&committed, None, &enrolment))
 }
 
-/// Creates an agent's token, which also has the address at which the caller has reached the hub. Returns it with the time.
+/// Creates an agent's token, which includes the address at which the caller reached the hub. Also returns the current
+/// time.
 pub fn new_agent_token(request: &ApiRequest) -> (Token, Timestamp) {
     let (mut token, now) = new_token(request.hub(), TokenKind::Agent, DurationMs(0));
     let proxy = request.reached_at.as_ref().filter(|origin| !token.hubs.iter().any(|hub| origin.is_node(&hub.url)));

@@ -26,7 +26,7 @@ fn source(request: &ApiRequest) -> Result<&BackupSource, Problem> {
     request.rest.backups.as_ref().ok_or_else(|| Problem::new(Code::NotSupported, "an exported log cannot be backed up"))
 }
 
-/// Returns a body that keeps deleted blobs on this node while it is being sent.
+/// Returns a response body. While it is being sent, this node does not remove the files of deleted blobs.
 fn body<S>(request: &ApiRequest, chunks: S) -> Body
 where
     S: Stream<Item = std::io::Result<bytes::Bytes>> + Send + 'static,

@@ -72,7 +72,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
     }
     let is_head = request.method == Method::HEAD;
     let body = if is_head {
-        // An agent only wants the size. It learns of a loss from the download, whose response can say so.
+        // Agents use HEAD only to get the size. If the blob is lost, their GET reports that, with an error body.
         if request.lease().is_none() {
             request.blobs.check_readable(digest).await.map_err(blob_error)?;
         }
@@ -125,7 +125,7 @@ pub async fn block_hashes(request: BlobRequest, Path(digest): Path<String>) -> A
     Ok(response::with_type(StatusCode::OK, "application/octet-stream", Body::from(hashes)))
 }
 
-/// A blob never changes, but a cache has to ask whether it has been deleted.
+/// Adds the ETag and `Cache-Control`. A blob never changes, but caches must revalidate, because it can be deleted.
 fn with_cache_headers(mut response: Response, etag: &str) -> Response {
     response::set_header(response.headers_mut(), header::ETAG, etag);
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));

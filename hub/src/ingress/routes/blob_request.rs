@@ -54,10 +54,11 @@ impl FromRequestParts<RestState> for BlobRequest {
                 .verify_signed_query(&query, method.as_str(), &digest)
                 .map_err(|bad| Problem::new(Code::BadSignature, bad))
         };
-        // Only a valid signature gets a barrier. A lagging node may have missed a revocation, a deletion or a lease.
+        // Verify the signature first, so that anonymous callers cannot trigger a read barrier. The barrier is needed
+        // because a lagging node may have missed a revocation, a deletion or a lease.
         let grant = verify()?;
-        // A barrier takes round trips between regions, and every task moves files. For a lease that this node knows, the
-        // barrier that it passes twice a second has to do.
+        // A read barrier costs round trips between regions, and every task transfers files. If this node knows the
+        // lease, rely on the background barrier that runs twice a second.
         let is_known =
             matches!(grant.holder, Holder::Agent { agent, lease } if hub.read(|w| w.has_blob_access(agent, lease)));
         if !is_known || hub.quorum_delay().is_zero() || hub.working_leader().is_none() {
@@ -106,7 +107,7 @@ impl BlobRequest {
     /// Returns the blob, or `None` if the caller's project does not have it.
     pub fn blob(&self, digest: &Digest) -> Result<Option<Blob>, Problem> {
         let job = self.lease().map(|(_, lease)| lease.job);
-        // A task's URL names no blob, so it must not reach the project's other files.
+        // A task's signed URL is not tied to one blob, so restrict it to the blobs that its job may read.
         if let Some(job) = job
             && self.grant.as_ref().is_some_and(|grant| grant.operation == Operation::Task)
         {

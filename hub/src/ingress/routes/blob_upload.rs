@@ -64,7 +64,7 @@ pub async fn put(
         };
         match reused.await {
             Ok(_) => return Ok(stored(&request, StatusCode::OK, digest, known.bytes)),
-            // It has just been deleted.
+            // The blob has just been deleted, so accept the upload after all.
             Err(BlobError::Record(CommandError::Rejected(Rejection::NotFound(_)))) => {
                 request.hub.barrier().await.map(drop)?
             }
@@ -79,7 +79,7 @@ pub async fn put(
         if part.is_some() || from != 0 {
             return Err(Problem::bad_parameter(JOIN_HEADER, "send it without a part number or an offset").into());
         }
-        // A join that is refused leaves the parts for the next try.
+        // Admit the upload before consuming its parts, so that a rejected `Forge-Join` can be retried.
         let slot = wait_for_slot(&rest, &request).await?;
         let upload = Upload::admit(request, Some(digest), partial, 0)?;
         let parts = (0..count).map(|part| Partial { part: Some(part), ..partial });
@@ -89,7 +89,8 @@ pub async fn put(
     // The offset is still moving during a concurrent upload of the same blob, which is reported as such below.
     let at = dir.uploaded(&partial.owner(), &digest);
     if from != 0 && from != at && !dir.is_busy(&partial.owner(), &digest) {
-        // Whoever only asks for the offset also learns whether the blob would fit.
+        // An empty request only queries the offset. Check the limits too, so that the client learns early if the blob
+        // cannot fit.
         if byte_count(&request, header::CONTENT_LENGTH)? == Some(0) {
             Upload::admit(request, Some(digest), partial, from)?;
         }
@@ -170,7 +171,7 @@ impl Upload {
         allow(&request, &mut reservation, declared.unwrap_or(from))?;
         let missing_bytes = declared.unwrap_or(from).saturating_sub(dir.uploaded(&partial.owner(), &partial.digest));
         if missing_bytes > dir.space().room_bytes {
-            // A client learns of this from the error, whereas a task can only wait.
+            // A client sees the error, but a task just keeps retrying, so report the full disk in the node's health.
             if request.lease().is_some() {
                 dir.report_full();
             }
@@ -224,7 +225,8 @@ impl Upload {
             Ok(blob) => return Ok(blob),
             Err(error) => error,
         };
-        // Uploads that have run out of space together must not keep it from each other.
+        // If the disk is full, delete the partial upload. Otherwise several of them could block each other
+        // indefinitely.
         let is_full = matches!(&error, UploadError::Io(error) if forge_log::files::is_disk_full(error));
         let is_resumable = expected.is_some() && denied.is_none() && !is_full;
         if !is_resumable {

@@ -1,4 +1,4 @@
-//! Which jobs take the space.
+//! Reports a project's storage, and the jobs that use most of it.
 
 use crate::budget::Meter;
 use crate::ingress::request::ApiRequest;

@@ -77,7 +77,7 @@ pub async fn exists(request: ApiRequest, body: Body) -> ApiResult {
         .await
 }
 
-/// Claims those of the blobs that the project has, and returns them.
+/// Claims each of the blobs that the project already has, which delays their deletion, and returns the claimed ones.
 async fn claim_existing(request: &ApiRequest, body: &Value, digests: &[Digest]) -> Result<BTreeSet<Digest>, ApiError> {
     let project = request.project()?;
     request.wait_for_consistency().await?;

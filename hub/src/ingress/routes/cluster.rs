@@ -31,7 +31,7 @@ use tokio::time::Instant;
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a removal waits for nodes that are copying files.
 const SYNC_WAIT: Duration = Duration::from_secs(1);
-/// Maximum number of lost blobs in a status, and of the jobs of each.
+/// Maximum number of lost blobs that the cluster's status lists, and of the jobs listed for each blob.
 const LISTED_MAX: usize = 100;
 
 /// Returns the status of the cluster as seen by this node.
@@ -85,7 +85,7 @@ fn warnings(rest: &RestState, world: &World) -> Vec<String> {
     warnings.extend(rest.peers.disk_warning());
     let now = rest.hub.clock().now();
     let timeline = world.cluster.timeline();
-    // After a shorter jump, nothing is kept for long enough to be worth a warning.
+    // A jump of the date postpones retention. Warn only if the jump is large enough for that to matter.
     if now.since(timeline.confirmed(now)) > CONFIRMATION_TIME {
         let until = timeline.confirmation_of(now);
         warnings.push(format!("The date has jumped ahead or the hub was down; retention catches up at {until}"));
@@ -113,7 +113,7 @@ fn lost_blob(hub: &Hub, world: &World, digest: &Digest) -> LostBlob {
         projects.insert(project);
         jobs.extend(blobs.holders(project, digest).take(LISTED_MAX));
     }
-    // If these records cannot be read, the same status says so.
+    // A read error is ignored here, because the status reports damaged records separately.
     let _ = hub.retired().find_blob(digest, |blob| {
         bytes = blob.bytes;
         projects.extend(blobs.of_tasks().project(blob.job));
@@ -244,7 +244,7 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), (Problem
         hub.read(|world| world.cluster.members().map(|(id, _)| id).filter(|id| *id != node).collect());
     let votes = |id: &NodeId| status.members.iter().any(|member| member.node == *id && member.voter);
     let needed = others.iter().filter(|id| votes(id)).count() / 2 + 1;
-    // Without its replacement, the cluster would drop to fewer voters in the meantime.
+    // Wait for a standby that is still copying files, or the cluster would have fewer voters until it is done.
     let is_copying = |id: &NodeId| {
         peers
             .blob_health(*id)

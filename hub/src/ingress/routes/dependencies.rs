@@ -79,7 +79,8 @@ type References = BTreeMap<String, Vec<String>>;
 pub async fn read_submission(request: &ApiRequest, project: ProjectId, body: &Value) -> Result<Submission, ApiError> {
     let adapters = request.hub().adapters();
     let mut references = BTreeMap::new();
-    // The strings in the spec of a job with tasks are the user's own, and a command has `after` for this purpose.
+    // Only built-in kinds have `JOB:PATH` references. In a job with tasks, such a string may be an ordinary argument,
+    // and `after` provides the files of other jobs.
     if body["kind"].as_str().is_some_and(|kind| adapters.newest(kind).is_some() && !forge_adapters::has_tasks(kind)) {
         find_references(&body["spec"], "/spec", &mut references);
     }
@@ -116,7 +117,7 @@ fn find_references(value: &Value, pointer: &str, found: &mut BTreeMap<JobId, Ref
                 found.entry(job).or_default().entry(path.into()).or_default().push(pointer.into());
             }
         }
-        // No spec has keys this long, and each reference would copy them.
+        // Skip overlong JSON pointers: no valid spec has them, and each reference would store a copy.
         _ if pointer.len() > limits::NAME_BYTES_MAX => {}
         Value::Array(items) => {
             items.iter().enumerate().for_each(|(at, item)| find_references(item, &below(&at.to_string()), found));
@@ -208,7 +209,8 @@ impl Resolver<'_> {
         reject("unknown_job", format!("job {id} does not exist in this project"), Remedy::FindJob)
     }
 
-    /// Returns the blob that is exactly this file. The output of a task is copied to an upload.
+    /// Returns the digest of a blob with exactly this file's contents. A task's output is first copied into a new
+    /// upload.
     fn blob_of(&self, file: &TreeEntry, pointer: &str) -> Result<Digest, Problem> {
         let path = &file.path;
         let file = file.stored().copied().unwrap_or_default();

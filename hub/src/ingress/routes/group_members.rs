@@ -44,7 +44,7 @@ impl<'w> Groups<'w> {
         let jobs = &self.world.jobs;
         let stored = retired.members(self.project, group, 0..self.world.head.events + 1)?;
         let mut members: Vec<Member> = stored.rev().take(MEMBERS_MAX).collect::<io::Result<_>>()?;
-        // The projection may be ahead of the state.
+        // The database of retired jobs may be ahead of this state, so skip jobs that have not retired from it.
         members.retain(|member| jobs.may_be_retired(member.id));
         members.extend(self.in_state(group).iter().map(|id| Member::of(*id, &jobs[*id])));
         members.sort_by_key(|member| member.id);

@@ -1,4 +1,4 @@
-//! The table of a group.
+//! Serves a group of jobs as a table of their parameters and results.
 
 use super::group_members::{Groups, not_found};
 use crate::budget::Meter;
@@ -80,7 +80,7 @@ fn table(
     let mut jobs = Vec::new();
     let mut warnings = BTreeMap::new();
     for job in members.iter().map(|member| member.id) {
-        // One record at a time, since each may have a large spec and result.
+        // Load one retired job at a time, since each may have a large spec and result.
         let mut shown = world.clone();
         if world.jobs.get(job).is_none() {
             let Some(record) = retired.get(job)? else { continue };

@@ -34,7 +34,7 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
     let status = hub.log().status();
     let behind = status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
     let leader = hub.working_leader();
-    // A leader with a full disk has found no better node, and deletions must still reach it.
+    // A leader stays ready even with a full disk: no better node could take over, and deletions must still reach it.
     let has_room = !status.storage_degraded || hub.is_leader();
     let mut checks = vec![
         ("leader", leader.is_some()),

@@ -109,7 +109,7 @@ async fn apply(
     if !replayed {
         request.check_if_match(&etag)?;
         if !changes.is_empty() {
-            // The leader cannot check a job that has retired.
+            // Enforce the check here, because the leader's state no longer has a retired job.
             checked?;
             replayed = request.commit(body, JobChanged { project, job, changes, reason }).await?.replayed;
         }
@@ -166,7 +166,8 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
             check_failed_tasks(job, &known, &submission.fact)?;
             depend_on(&mut submission.fact, earlier).reuse = Some(Reuse::Succeeded);
         }
-        // A retry that ended before its plan has no checkpoints, so those of the job that it retried still apply.
+        // A retry that ended before it was planned has no checkpoints, so use the checkpoints of the job that it
+        // retried.
         let resumed = if known.shard_count > 0 { Some(job) } else { known.resumed_dependency() };
         if let Some(earlier) = resumed.filter(|_| resumes) {
             depend_on(&mut submission.fact, earlier).resumes = true;
@@ -180,7 +181,7 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     Ok(request.created(&committed, Some(format!("/v1/jobs/{}", job.id)), &job))
 }
 
-/// Checks that the caller may have a job's program run again as a job of their own. `verb` says how.
+/// Checks that the caller may run a job's program again as a job of their own. `verb` names the action in errors.
 pub(super) fn check_repeatable(
     request: &ApiRequest,
     world: &World,

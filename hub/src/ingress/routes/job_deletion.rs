@@ -26,7 +26,7 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
             known.ended_at.ok_or_else(|| Problem::from(forge_projections::rules::undeletable(job, known)))?;
         Ok((bodies::job_etag(job, known, world), JobDeleted { project: known.project(), job, ended_at }))
     });
-    // This follows the lookup, because the first copy of a repeated request may delete the job at any moment.
+    // Check for a retry only after the lookup, because the original request may delete the job at any moment.
     if let Some(index) = request.earlier_commit(&Value::Null)? {
         return Ok(response::no_content(index, true));
     }

@@ -38,9 +38,9 @@ struct JobFilter {
     command: Option<SearchText>,
     file: Option<SearchText>,
     key: Option<KeyId>,
-    /// A name can stand for several users, since that of a removed one can be given again.
+    /// The users that the owner filter matches. There can be several, because a removed user's name can be reused.
     owner: Option<Vec<UserId>>,
-    /// A name stands for one group of each owner.
+    /// The groups that the group filter matches. Several owners can each have a group of the same name.
     groups: Option<Vec<GroupId>>,
     labels: Vec<(String, String)>,
     created_after: Option<Timestamp>,
@@ -100,7 +100,7 @@ impl JobFilter {
         })
     }
 
-    /// Whether the indexes of retired jobs decide all of the filter.
+    /// Returns whether the indexes of retired jobs suffice to evaluate the filter, without reading any record.
     fn is_indexed(&self) -> bool {
         [&self.name, &self.name_prefix].into_iter().all(Option::is_none)
             && [&self.search, &self.command, &self.file].into_iter().all(Option::is_none)
@@ -137,7 +137,7 @@ impl JobFilter {
             && self.file.as_ref().is_none_or(|text| text.is_in_files(job))
     }
 
-    /// Returns the classes and the range of ids in which a job that has retired from `world` can match.
+    /// Returns the index classes and the range of IDs to search for matching jobs that have retired from `world`.
     fn narrow(&self, world: &World, retired: &Reader) -> io::Result<(Vec<Class>, Range<u64>)> {
         let mut classes = retired.classes(Some(self.project))?;
         classes.retain(|class| self.matches_class(&class.kind, class.state));
@@ -299,7 +299,7 @@ impl<'a> Scan<'a> {
         }))
     }
 
-    /// Returns whether an earlier page has listed a group. If that takes too long to find out, it is listed again.
+    /// Returns whether an earlier page has listed a group. Returns `false` if finding out would exceed the scan limit.
     fn was_listed(&mut self, members: &[Member]) -> io::Result<bool> {
         for member in members {
             if !self.paging.includes(member.id.0) && !self.is_exhausted() && self.state_with_match(member.id)?.is_some()

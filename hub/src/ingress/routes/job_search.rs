@@ -16,7 +16,8 @@ pub fn input_paths(adapter: &dyn Adapter, spec: &[u8], blobs: &dyn Blobs) -> Res
     Ok(shallowest(manifest::load(&digest, blobs)?.into_iter().map(|file| file.entry.path).collect()))
 }
 
-/// Keeps as many paths as fit. Those near the top come first, since they are the ones that a user has typed.
+/// Keeps as many paths as a submission can record. The shallowest come first, since users are likely to have typed
+/// those.
 fn shallowest(mut paths: Vec<String>) -> Vec<String> {
     paths.sort_by_cached_key(|path| path.matches('/').count());
     let mut bytes = 0;
@@ -47,7 +48,7 @@ impl Program {
     }
 }
 
-/// A text to search for, in any case.
+/// A text for a case-insensitive search.
 pub struct SearchText(String);
 
 impl SearchText {

@@ -110,7 +110,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         let changed = |w: &World| match (wait.since, w.jobs.get(number)) {
             (None, _) => w.jobs.has_ended(number),
             (Some(since), Some(job)) => bodies::last_change(job, w).0 > since,
-            // The state shows whether a retired job is recalled. New labels do not end the wait.
+            // The job has retired. A recall of its result still ends the wait, but a change of its labels does not.
             (Some(since), None) => known.ended.is_none() || bodies::last_change(&known, w).0 > since,
         };
         in_time = wait.until(&request, changed).await;
@@ -122,7 +122,8 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         request.job(w, &id).map(|(n, j)| (w.head.events, bodies::job_etag(n, j, w), shown(n, j, w), (n, j.clone())))
     };
     let (index, etag, mut job, (number, known)) = view.find(read)?;
-    // A job can still be followed while its blobs are out of reach.
+    // Omit the variables' values if their blob is unreadable, so that the job can still be watched during a storage
+    // outage.
     if let (Some(submitted), Ok(Some(env))) =
         (&mut job.request, super::variables::reveal(&request, number, &known).await)
     {
@@ -132,8 +133,8 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         Some(_) => response::json(StatusCode::OK, &after_wait(&job, in_time)),
         None => response::json(StatusCode::OK, &job),
     };
-    // The ETag follows the log, so that `If-Match` works on a running job. Its progress does not, so it is never "not
-    // modified".
+    // The ETag changes only with the log, so that `If-Match` works on a running job. Progress is not in the log, so a
+    // running job never gets a 304.
     let conditions = if job.progress.running > 0 { &HeaderMap::new() } else { &request.headers };
     let mut response = response::conditional(conditions, &etag, body);
     if let Some(wait) = wait {

@@ -75,7 +75,7 @@ pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Resu
         request.barrier().await?;
         request.hub().read(|w| rules::check_inputs_exist(w, &submission.fact))?;
     } else if adapter.is_none_or(|adapter| adapter.policy(spec).tasks.is_none()) {
-        // The parameters of tasks are checked here even if they are all in the spec, because that can take a while.
+        // Nothing to check. A job with tasks goes on even without inputs, because its parameters are validated below.
         return Ok(Vec::new());
     }
     with_adapter(request, submission, None, |adapter, fact, blobs| {
@@ -91,8 +91,8 @@ pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Resu
     .await
 }
 
-/// Runs `call` with the submission's adapter on a blocking thread, where it can read blobs. Those that it writes are
-/// kept only if there is a `holder`.
+/// Runs `call` with the submission's adapter on a blocking thread, where it can read blobs. The blobs that it writes
+/// are stored only if a job is given as their `holder`.
 pub(super) async fn with_adapter<T: Send + 'static>(
     request: &ApiRequest,
     submission: &Submission,
@@ -149,7 +149,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let fixed_price = price.filter(|_| metering.is_none());
     let results = fixed_price.map_or(0, |price| price.of_stage(&adapter.shard_costs(&fact.spec, plan)));
     let quoted_percent = quoted_checks_percent(fact.verify, Reliance::of(adapter, &fact.spec, plan));
-    // What the job has to reserve before it can start.
+    // The credits that the job has to reserve before it can start.
     let cost = match metering {
         Some(metering) => of_task(metering.time_limit.min(rules::UNOBSERVED_TIME_MAX)).0,
         None => results + results * u128::from(quoted_percent) / 100,

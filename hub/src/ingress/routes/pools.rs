@@ -41,9 +41,9 @@ pub async fn poll(request: ApiRequest, body: Body) -> ApiResult {
     let report = PoolReport::read(&request.json_body(body).await?)?;
     let provider = request.access.provider(&report.provider)?;
     let hub = request.hub();
-    // A node that lags behind would have machines cancelled that it has not heard of.
+    // Catch up first: a lagging node would tell the pool to cancel machines that it does not know yet.
     request.barrier().await?;
-    // Working on a copy does not hold up new events.
+    // Work on a copy of the state, so that new events can be applied meanwhile.
     let mut world = hub.read(World::clone);
     let now = hub.clock().now().max(world.at);
     let tag = report.tag(world.genesis);
@@ -51,7 +51,7 @@ pub async fn poll(request: ApiRequest, body: Body) -> ApiResult {
     let machine = |number| world.agents.pools().machine(known?, number);
     let mut poll = report.to_event(&tag, |number| machine(number).is_some_and(|machine| machine.agent.is_none()));
 
-    // A poll that is not recorded has to pass the same checks.
+    // Not every poll is written to the log, so validate it here as the leader would.
     let origin = RequestOrigin { key: Some(request.key), ..RequestOrigin::default() };
     world.admit(&Fact { origin: Some(origin), event: poll.clone().into() }, now, hub.adapters())?;
     // A provider must not learn whether a project exists, so a mistyped name and a missing consent look the same.

@@ -43,7 +43,7 @@ async fn set(request: &ApiRequest, id: &str, provider: &str, is_allowed: bool) -
     Ok(request.respond_committed(StatusCode::OK, &committed, &project))
 }
 
-/// Resolves an ID or a name. A project's administrator cannot list the providers to do that.
+/// Resolves a provider's ID or name. Clients cannot do this, because a project's administrator may not list providers.
 fn provider_named(world: &World, text: &str) -> Result<ProviderId, Problem> {
     if let Ok(id) = text.parse() {
         return Ok(id);

@@ -135,7 +135,7 @@ fn chunks(
 ) -> impl Stream<Item = Result<Bytes, ReadError>> + Send {
     futures::stream::unfold(Some((rest, replay, export)), |open| async move {
         let (rest, mut replay, export) = open?;
-        // Released between chunks, because the client may read slowly.
+        // The permit is released between chunks, because the client may read slowly.
         let _permit = rest.permit_long_read(None).await;
         let mut chunk = String::new();
         while chunk.len() < CHUNK_BYTES {

@@ -120,7 +120,8 @@ fn visible(request: &ApiRequest, view: &View, id: &str) -> Result<Account, ApiEr
     let missing = || Problem::not_found(format!("account {id}"));
     let account: Account = id.parse().map_err(|_| missing())?;
     if let Some(provider) = request.access.provider {
-        // The entries of its `held` account would reveal jobs and spot checks.
+        // A provider sees only its payable account. The entries of its `held` account would reveal jobs and spot
+        // checks.
         return if account == Account::ProviderPayable(provider) { Ok(account) } else { Err(missing().into()) };
     }
     let sees_all = request.may(Permission::ObserveCluster);

@@ -38,13 +38,13 @@ const BACK_GROWTH: u64 = 8;
 #[derive(Clone)]
 pub struct EventFilter {
     pub job: Option<JobId>,
-    /// In the format of `?type=`.
+    /// The event types to select, in the format of `?type=`.
     pub types: Option<String>,
-    /// `None` selects all projects, for auditors.
+    /// The project to select. `None` selects all projects, for auditors.
     pub project: Option<ProjectId>,
     /// Selects the events that this provider's keys may see.
     pub provider: Option<ProviderId>,
-    /// A subject that is not a job.
+    /// Selects the events about this subject, such as an agent. Jobs are selected with `job` instead.
     pub subject: Option<String>,
     /// Whether the caller is allowed to see the spot checks of active jobs.
     pub sees_spot_checks: bool,
@@ -77,7 +77,7 @@ impl EventFilter {
                 }
             }
         });
-        // Their records are read from disk outside the lock of the state.
+        // The records of retired jobs are on disk, so they are read outside the state's lock.
         for (job, events) in of_retired_jobs {
             let record = view.retired_job(job)?;
             view.read(|world| {
@@ -253,7 +253,7 @@ pub struct EventStream {
     until_terminal: bool,
     /// While catching up: the batches left to read, and the index of their last event.
     history: Option<(BoxStream<'static, Result<ReadBatch, ReadError>>, EventIndex)>,
-    /// Held while `history` is read.
+    /// The concurrency permits that are held while `history` is read.
     reads: Option<[OwnedSemaphorePermit; 2]>,
     /// The key's tenant, whose concurrency limits apply.
     project: Option<ProjectId>,
@@ -314,7 +314,7 @@ impl EventStream {
     }
 
     fn job_has_ended(&self) -> bool {
-        // If the job cannot be read, neither can its events, which reports the error.
+        // A read error is ignored here, because reading the job's events fails too and reports it.
         let ended = |job: JobId| self.rest.hub.read_jobs(&[job], |w| w.jobs.get(job)?.ended).ok()?;
         self.filter.job.and_then(ended).is_some_and(|ended| ended <= self.cursor)
     }

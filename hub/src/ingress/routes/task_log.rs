@@ -19,7 +19,7 @@ use futures::TryStreamExt;
 use std::io;
 use std::sync::Arc;
 
-/// Where a client is in a log.
+/// A client's read position in a task's log.
 #[derive(Clone, Copy)]
 struct Cursor {
     stream: LogStream,
@@ -32,7 +32,7 @@ struct Cursor {
 #[derive(Clone, Copy)]
 struct Running {
     lease: LeaseId,
-    /// The number that users see.
+    /// The attempt's number as users see it.
     number: AttemptNumber,
     agent: AgentId,
     /// The node that the agent is connected to.
@@ -45,7 +45,7 @@ struct Found {
     job: JobId,
     task: ShardIndex,
     running: Option<Running>,
-    /// Whether the task will never get a row unless it has one already.
+    /// Whether no further result can be recorded for the task.
     is_closed: bool,
 }
 
@@ -115,7 +115,7 @@ fn find(
         agent,
         node: world.agents.get(agent).and_then(|agent| agent.session).map(|session| session.node),
     });
-    // A batch may end before its last task, until its agent has said where.
+    // A batch's logs belong to its last task, which is uncertain until the agent has reported where the batch ends.
     let has_logs = |lease| {
         running_task(world, lease) == task
             && (first == task || world.scheduler.attempts().observed(lease).is_some_and(|seen| seen.is_shortened))
@@ -134,7 +134,7 @@ enum Recorded {
     Nothing { is_final: bool },
 }
 
-/// Returns the result of the `only` attempt that is wanted, or else of the last one once the task has ended.
+/// Returns the recorded result of attempt `only`. Without `only`, returns the last attempt's once the task has ended.
 fn recorded(reader: &Reader, found: &Found, only: Option<AttemptNumber>) -> io::Result<Recorded> {
     let is_wanted = |attempt| only.is_none_or(|only| only == attempt);
     let (job, task) = match reader.row(found.job, found.task)? {
@@ -158,7 +158,7 @@ async fn stored(request: &ApiRequest, project: ProjectId, result: &[u8], cursor:
     Ok(LogChunk { complete: !chunk.has_more(), ..chunk })
 }
 
-/// Returns the offset and the place of the part that answers a request for `offset`.
+/// Returns the part of a stored log to send for a request at `offset`: its offset in the log, and its slice of a blob.
 fn slice_at(log: &Log, offset: u64) -> (u64, Slice) {
     let omitted = log.omitted_at..log.omitted_at + log.omitted_bytes;
     let part = part_at(offset, &omitted, log.written_bytes());
@@ -175,7 +175,8 @@ async fn read(request: &ApiRequest, project: ProjectId, slice: Slice) -> Result<
 }
 
 impl Cursor {
-    /// Returns where to go on in the log of `attempt`.
+    /// Returns the read position in the log of `attempt`, which starts over if the client was following another
+    /// attempt.
     fn of_attempt(self, attempt: AttemptNumber) -> Cursor {
         let restarted = self.offset > 0 && self.attempt.is_some_and(|followed| followed != attempt);
         Cursor { attempt: Some(attempt), offset: if restarted { 0 } else { self.offset }, restarted, ..self }

@@ -23,7 +23,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
         let agents = Vec::from_iter(world.agents.connected().filter(|id| access.sees_agent(&world, *id)));
         bodies::usage(&world, project, caller, &agents)
     };
-    // Like the summary of jobs, this reads only live work. In the node's budget, slow submissions would hold it up.
+    // This reads only active jobs, so it bypasses the node's work queue, where slow submissions would delay it.
     let usage = tokio::task::spawn_blocking(survey).await;
     let usage = usage.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &usage), index)))

@@ -38,7 +38,7 @@ pub(super) fn find(
 
 /// Resolves the owner in a filter. Unlike [`find`], it includes removed users, whose results are kept.
 pub(super) fn owners(request: &ApiRequest, project: ProjectId, name: &str) -> Result<Vec<UserId>, Problem> {
-    // An operator from elsewhere can own jobs in this project too.
+    // Accept any user's ID, because an operator who is not a member can own jobs in this project too.
     if let Ok(id) = name.parse() {
         return Ok(vec![id]);
     }

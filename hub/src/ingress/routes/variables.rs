@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tokio::runtime::Handle;
 
-/// The part of a spec that is of interest here.
+/// The fields of a job's spec that hold its environment variables.
 #[derive(Default, Deserialize)]
 struct Environment {
     env: BTreeMap<String, String>,

@@ -77,7 +77,7 @@ pub enum TlsError {
 pub struct RestCa {
     /// All certificates that clients and agents trust, in PEM format.
     pub certificate: String,
-    /// The private key of one of them, in PEM format.
+    /// The private key of one of the CA certificates, in PEM format.
     pub key: String,
 }
 
@@ -195,7 +195,8 @@ fn check_dates(certificate: &Certificate, what: &'static str, now: Timestamp) ->
     Ok(())
 }
 
-/// Valid for twenty years, because a generated CA is never renewed. Nodes get a new certificate on every start.
+/// Makes a certificate valid for twenty years, because a generated CA is never renewed. Nodes get a new certificate on
+/// every start.
 fn validity(params: &mut CertificateParams) {
     params.not_before = rcgen::date_time_ymd(2026, 1, 1);
     params.not_after = rcgen::date_time_ymd(2046, 1, 1);

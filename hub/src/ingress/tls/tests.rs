@@ -3,7 +3,7 @@
 use super::*;
 use rcgen::{DnValue, GeneralSubtree, NameConstraints};
 
-/// In January 2027.
+/// The current time in these tests, in January 2027.
 const NOW: Timestamp = Timestamp(1_800_000_000_000);
 
 fn hosts() -> Vec<String> {

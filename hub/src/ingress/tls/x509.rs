@@ -5,11 +5,11 @@ use rcgen::{KeyPair, SigningKey};
 use rustls::pki_types::CertificateDer;
 use yasna::{Tag, construct_der, parse_der};
 
-/// The first byte of some DER values.
+/// The DER tags that the parser looks for.
 const VERSION: u8 = 0xa0;
 const EXTENSIONS: u8 = 0xa3;
 const UTC_TIME: u8 = 0x17;
-/// Whole DER values.
+/// Complete DER encodings of the boolean `true` and of the extensions' object identifiers.
 const TRUE: &[u8] = &[1, 1, 0xff];
 const KEY_IDENTIFIER: &[u8] = &[6, 3, 0x55, 0x1d, 14];
 const KEY_USAGE: &[u8] = &[6, 3, 0x55, 0x1d, 15];
@@ -27,13 +27,13 @@ pub struct Certificate {
     pub public_key: Vec<u8>,
     pub not_before: Timestamp,
     pub not_after: Timestamp,
-    /// Whether it may sign certificates.
+    /// Whether this certificate may sign other certificates.
     pub is_ca: bool,
     pub key_identifier: Option<Vec<u8>>,
 }
 
 impl Certificate {
-    /// Returns `None` if `der` is malformed.
+    /// Parses a DER-encoded certificate. Returns `None` if it is malformed.
     pub fn parse(der: CertificateDer<'static>) -> Option<Certificate> {
         let body = elements(elements(&der)?.first()?)?;
         let fields: Vec<&Vec<u8>> = body.iter().skip_while(|field| field.first() == Some(&VERSION)).collect();

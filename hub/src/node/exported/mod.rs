@@ -27,7 +27,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// Whoever has the file may see everything in it.
+/// The scopes of the API key for an export. They cover all of it, since whoever has the file can read it anyway.
 const SCOPES: [Scope; 6] =
     [Scope::JobsRead, Scope::Blobs, Scope::LedgerRead, Scope::AuditRead, Scope::AgentsAdmin, Scope::ClusterAdmin];
 

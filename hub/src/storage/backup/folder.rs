@@ -223,7 +223,7 @@ impl BackupFolder {
             }
         }
         for dir in &expired {
-            // Renamed first, so that an interruption does not leave half a backup.
+            // Rename the backup before deleting it, so that an interruption does not leave half a backup.
             fs::rename(dir, self.root.join(INCOMPLETE_DIR)).map_err(at(dir))?;
             self.discard()?;
         }

@@ -50,9 +50,9 @@ pub struct Manifest {
     pub cluster: String,
     /// The node that the backup was taken from.
     pub node: String,
-    /// When it was taken, by that node's clock.
+    /// When the backup was taken, by the node's clock.
     pub time: String,
-    /// The last event.
+    /// The index of the last event in the backup.
     pub last_index: EventIndex,
     /// The digests of the log and of the state at `last_index`.
     pub head: String,
@@ -168,7 +168,7 @@ impl BackupSource {
         out.start_file(MANIFEST_FILE)?;
         serde_json::to_writer_pretty(&mut *out, &manifest)?;
         out.flush()?;
-        // Set before the last record, so that a client which has the backup also sees the metric.
+        // Set the metric before sending the last record, so that it is up to date once the client has the backup.
         self.metrics.backup_sent.set((self.hub.clock().now().0 / 1000).cast_signed());
         out.finish().map(|()| last_index)
     }

@@ -1,4 +1,4 @@
-//! Which blobs exist. Those of tasks are recorded in `jobs.redb`, and all others in the state.
+//! Looks up which blobs exist. The blobs of tasks are recorded in `jobs.redb`, and all others in the state.
 
 use crate::handle::Hub;
 use crate::handle::retired::RetiredJobs;
@@ -6,16 +6,18 @@ use forge_event::{Digest, JobId, ProjectId};
 use forge_projections::{TaskBlob, World};
 use std::io;
 
-/// Whose blobs to look among.
+/// The scope of a blob lookup.
 #[derive(Clone, Copy, Debug)]
 pub enum Owner {
     Cluster,
     Project(ProjectId),
-    /// What a job holds.
+    /// The blobs that a job holds.
     Job(ProjectId, JobId),
-    /// What a job holds whatever its agents say. A task's upload is deleted if it turns out to be a checkpoint.
+    /// The blobs that a job is certain to keep. A task's upload is not, because it is deleted if it turns out to be a
+    /// checkpoint.
     KeptBy(ProjectId, JobId),
-    /// What a job's tasks may read: what it holds, its private blobs, and what the tasks of its dependencies have written.
+    /// The blobs that a job's tasks may read: the job's own, including private ones, and the outputs of its
+    /// dependencies' tasks.
     TasksOf(ProjectId, JobId),
 }
 

@@ -12,15 +12,15 @@ const INTERRUPTED_MAX: usize = 1024;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Partial {
     pub project: ProjectId,
-    /// Each attempt has its own uploads, so that agents cannot detect each other.
+    /// The uploading agent and its lease. Each attempt has its own uploads, so that agents cannot detect each other.
     pub uploader: Option<(AgentId, LeaseId)>,
-    /// Random if the blob's digest is not known yet.
+    /// The blob's digest, or a random value if it is not known yet.
     pub digest: Digest,
     pub part: Option<u64>,
 }
 
 impl Partial {
-    /// Returns its namespace in the blob directory.
+    /// Returns the upload's namespace in the blob directory.
     pub fn owner(&self) -> String {
         let uploader = self.uploader.map(|(agent, lease)| format!("-{agent}-{lease}")).unwrap_or_default();
         format!("{}{uploader}{}", self.project, self.part.map(|part| format!("-{part}")).unwrap_or_default())
@@ -34,7 +34,7 @@ impl Partial {
     }
 }
 
-/// What a write counts against.
+/// The quota that a write counts against.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Account {
     Project(ProjectId),
@@ -44,16 +44,16 @@ pub enum Account {
 /// Why a claim was denied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Denied {
-    /// It does not fit even by itself.
+    /// The write exceeds the remaining quota by itself.
     TooLarge,
-    /// It would fit without the other writes in progress.
+    /// The write would fit without the other writes in progress.
     Contended,
 }
 
 #[derive(Debug, Default)]
 pub struct Claims {
     write_count: u64,
-    /// Keyed by account and write.
+    /// The quota claimed by each write in progress, keyed by its account and its number.
     active: BTreeMap<(Account, u64), UploadLimit>,
     /// The names and sizes of each project's interrupted uploads, oldest first.
     interrupted: BTreeMap<ProjectId, VecDeque<(Partial, u64)>>,

@@ -168,7 +168,7 @@ impl BlobStore {
         let digest = blob.digest;
         let _pin = dir.pin(digest);
         dir.bytes(&digest)?.ok_or(BlobError::Missing { digest, unreachable: 0 })?;
-        // That happens if this node was frozen meanwhile.
+        // If this node was suspended between storing and recording the blob, the sweeper may have deleted the copies.
         let may_be_swept = |stored_at: Instant| stored_at.elapsed() > SWEEP_GRACE / 2;
         let Some(bucket) = self.bucket() else {
             let bytes = blob.bytes;
@@ -177,7 +177,8 @@ impl BlobStore {
             peers::replicate(self, digest, bytes).await?;
             let stored_at = Instant::now();
             let committed = self.commit(by, blob).await?;
-            // New voters may have checked their disks before this blob was in the log.
+            // Replicate again if the voters have changed: a new voter may have synced its files before this blob was
+            // recorded.
             if before.is_none() || voters() != before || may_be_swept(stored_at) {
                 peers::replicate(self, digest, bytes).await?;
             }
@@ -192,7 +193,7 @@ impl BlobStore {
         put().await?;
         let stored_at = Instant::now();
         let committed = self.commit(by, blob).await?;
-        // A deletion that began before the commit may have missed it. See `garbage.rs`.
+        // A deletion that began before the commit may not have seen the blob's record. See `garbage.rs`.
         if bucket.reupload_delay(&digest).await?.is_some() || may_be_swept(stored_at) {
             put().await?;
         }

@@ -1,4 +1,4 @@
-//! Watches the room on this node's disk and the object store, and keeps both in the node's health.
+//! Monitors this node's free disk space and the object store's availability, and reports both in the node's health.
 
 use super::{BlobDir, BlobStore, Bucket};
 use crate::handle::{DiskState, Hub};
@@ -12,7 +12,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVALS_BUSY: u32 = 5;
 const PROBE_INTERVALS_IDLE: u32 = 30;
 
-/// Runs until it is dropped.
+/// Monitors the disk and any object store, until the future is dropped.
 pub(super) async fn run(store: &BlobStore) {
     let Ok(dir) = store.dir() else { return };
     match &store.bucket {
@@ -23,7 +23,7 @@ pub(super) async fn run(store: &BlobStore) {
 
 async fn watch_disk(BlobStore { hub, bucket, .. }: &BlobStore, dir: &BlobDir) {
     loop {
-        // A cache makes room by itself.
+        // With an object store, local files are a cache that evicts as needed, so they do not count as stored.
         let stored_bytes = if bucket.is_some() { 0 } else { hub.read(|world| world.tenants.blobs().total_bytes()) };
         let disk = dir.disk_state(stored_bytes);
         if disk != hub.blob_health().disk {

@@ -17,7 +17,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 const FRAME_BYTES: u64 = forge_protocol::blocks::BLOCK_BYTES;
-/// How often a node is asked for a blob. One whose copy turns out to be corrupt no longer has it the next time.
+/// Maximum number of times that a node is asked for a blob. A node that finds its copy corrupt no longer offers it on a
+/// retry.
 const TRIES_MAX: usize = 3;
 /// Timeout for receiving a frame, on a connection that it may share with a hundred other transfers.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,10 +29,11 @@ const SEND_TIMEOUT: Duration = FRAME_TIMEOUT.saturating_mul(16);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// While a quorum is incomplete, the voters that have the blob confirm it this often, so that they do not sweep it.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
-/// A confirmation counts for this long, which leaves time to record the blob.
+/// How long a voter's confirmation counts towards the quorum. It leaves time to record the blob before it could be
+/// swept.
 const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(4);
 const _: () = assert!(CONFIRMATION_AGE_MAX.as_secs() + COMMAND_TIMEOUT.as_secs() < SWEEP_GRACE.as_secs());
-/// Owner name for these uploads in the blob directory.
+/// The namespace in the blob directory for transfers from peers.
 pub(super) const OWNER: &str = "peers";
 
 /// The opening frame of a link.
@@ -121,7 +123,7 @@ async fn send(file: &Arc<BlobFile>, link: &mut Link, mut at: u64) -> io::Result<
     Ok(())
 }
 
-/// Waits for any concurrent transfer of this blob to finish or to stall. In that case, the caller finds the blob still busy.
+/// Waits for any concurrent transfer of this blob to finish or to stall. After a stall, the blob is still busy.
 pub(super) async fn wait_for_transfer(dir: &Arc<BlobDir>, digest: &Digest) {
     let mut received = 0;
     let mut since = Instant::now();
@@ -222,7 +224,7 @@ pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> 
     }
     drop(sender);
     let members: Vec<NodeId> = hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
-    // A standby stays ready for promotion. Nobody waits for it.
+    // Standbys get the blob too, so that they stay ready for promotion, but the quorum does not wait for them.
     for standby in members.into_iter().filter(|member| *member != node && !voters.contains(member)) {
         tokio::spawn(push(store.clone(), standby, digest, bytes, false));
     }

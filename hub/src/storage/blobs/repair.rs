@@ -29,12 +29,13 @@ const FETCHES_MAX: usize = 8;
 const MISSING_MAX: usize = 100_000;
 const LOST_MAX: usize = 256;
 
-/// Repairs until it is dropped.
+/// Fetches missing blobs periodically, until the future is dropped.
 pub(super) async fn run(store: &BlobStore, metrics: &Metrics) {
     let (hub, Ok(dir)) = (&store.hub, store.dir()) else { return };
     let mut repair = Repair { store, dir, lost_cursor: None };
     loop {
-        // The voters are read first, so that the barrier covers every blob that was recorded under earlier ones.
+        // Read the voters first, so that the barrier covers every blob that was recorded under an earlier set of
+        // voters.
         let voters = settled_voters(&hub.log().status());
         if voters.is_none() || hub.barrier().await.is_err() {
             sleep(POLL_INTERVAL).await;
@@ -64,7 +65,8 @@ fn report(hub: &Hub, failure: Option<String>) {
 struct Repair<'a> {
     store: &'a BlobStore,
     dir: &'a Arc<BlobDir>,
-    /// Where the next pass goes on asking for lost blobs, which may have been uploaded again elsewhere.
+    /// Where the next pass resumes in the list of lost blobs. They are requested again, in case another node has a new
+    /// upload.
     lost_cursor: Option<Digest>,
 }
 
@@ -125,7 +127,7 @@ impl Repair<'_> {
         })
     }
 
-    /// Returns how many of the blobs were copied.
+    /// Fetches the `missing` blobs, and returns how many were copied.
     async fn fetch(&self, missing: Vec<(Digest, u64)>) -> u64 {
         let fetches = missing.into_iter().map(|(digest, bytes)| async move { (bytes, self.store.fetch(digest).await) });
         let mut fetches = futures::stream::iter(fetches).buffer_unordered(FETCHES_MAX);
@@ -164,7 +166,8 @@ fn compare(hub: &Hub, dir: &BlobDir, is_routine: bool, health: &mut BlobHealth) 
     let mut missing = Vec::new();
     visit_all(&hub.read(Clone::clone), hub.retired(), |digest, bytes| {
         health.total_count += 1;
-        // A new blob already has its majority, so the node is healthy while the rest of its own copy arrives.
+        // A new blob is already on a majority of voters, so this node stays healthy while its own copy is still
+        // arriving.
         let is_arriving = is_routine && dir.is_busy(peers::OWNER, &digest);
         let stored = dir.bytes(&digest)?;
         if stored.is_some_and(|stored| stored != bytes) {

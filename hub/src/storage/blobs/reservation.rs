@@ -13,9 +13,9 @@ use std::sync::{MutexGuard, PoisonError};
 /// Who writes a blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Writer {
-    /// Planning or reduction.
+    /// The hub itself, while it plans or reduces a job.
     Hub,
-    /// An upload, which may be resumed if it is interrupted. An agent's also counts against the limit of its attempt.
+    /// An upload, which may be resumed if it is interrupted. An agent's upload also counts against its attempt's limit.
     Upload(Partial),
 }
 
@@ -44,7 +44,7 @@ pub struct Reservation {
     project: ProjectId,
     writer: Writer,
     write: u64,
-    /// The blob's size if the project already has it. That much needs no quota.
+    /// The blob's size if the project already has it. Uploading that many bytes again needs no quota.
     recorded_bytes: Option<u64>,
     reserved_bytes: Option<u64>,
 }
@@ -65,7 +65,7 @@ impl BlobStore {
     pub fn reserve(&self, project: ProjectId, writer: Writer) -> Reservation {
         let recorded_bytes = match writer {
             Writer::Hub => None,
-            // Otherwise every part could have the size of the blob for free.
+            // Parts always need quota. Otherwise each part of an existing blob could be as large as that blob for free.
             Writer::Upload(Partial { part: Some(_), .. }) => None,
             Writer::Upload(Partial { digest, .. }) => {
                 self.hub.read(|w| w.tenants.blobs().get(project, &digest).map(|blob| blob.bytes))
@@ -162,7 +162,7 @@ impl Drop for Reservation {
             (Writer::Upload(upload), Some(dir)) => Some((upload, dir.uploaded(&upload.owner(), &upload.digest))),
             _ => None,
         };
-        // An empty file would count against no limit.
+        // Delete an empty partial upload, because such files count against no limit and could pile up.
         if let Some((upload, 0)) = left_behind {
             self.store.delete_interrupted(&[upload]);
         }

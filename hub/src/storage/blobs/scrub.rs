@@ -18,7 +18,7 @@ const ROUNDS_PER_FULL_SCRUB: u64 = 360;
 
 /// Scrubs, repairs and sweeps the blobs periodically until `stop` is cancelled.
 pub async fn run(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, stop: CancellationToken) {
-    // Side by side, because a verification can take hours.
+    // These tasks run concurrently, because a full verification can take hours.
     futures::join!(
         scrub(store.clone(), kv, metrics.clone(), stop.clone()),
         stop.run_until_cancelled(super::repair::run(&store, &metrics)),

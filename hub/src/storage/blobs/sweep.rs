@@ -25,18 +25,19 @@ const PAUSE_FACTOR: u32 = 10;
 /// How often the object store is listed although nothing was deleted, to find uploads that were never recorded.
 const BUCKET_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Sweeps until it is dropped.
+/// Sweeps the disk and any object store periodically, until the future is dropped.
 pub(super) async fn run(store: &BlobStore) {
     let Ok(dir) = store.dir() else { return };
     futures::join!(sweep_disk(store, dir), sweep_bucket(store, dir));
 }
 
-/// Errs on the side of `true`.
+/// Returns whether this node has a record of a blob. Errs on the side of `true` if the lookup fails.
 fn is_known(hub: &Hub, digest: &Digest) -> bool {
     !matches!(Owner::Cluster.bytes_of(hub, digest), Ok(None))
 }
 
-/// Returns those of the `candidates` that are certainly not recorded. A lookup would miss a record with a damaged key.
+/// Returns the `candidates` that are certainly not recorded. It scans all records, because a lookup would miss one with
+/// a damaged key.
 fn confirm(hub: &Hub, mut candidates: BTreeSet<Digest>) -> io::Result<BTreeSet<Digest>> {
     if !candidates.is_empty() {
         visit_all(&hub.read(Clone::clone), hub.retired(), |digest, _| {
@@ -47,11 +48,12 @@ fn confirm(hub: &Hub, mut candidates: BTreeSet<Digest>) -> io::Result<BTreeSet<D
     Ok(if hub.retired().is_damaged() { BTreeSet::new() } else { candidates })
 }
 
-/// Waits until this node knows of every record that the leader has been asked for. Returns `false` if that fails.
+/// Waits until this node has applied every `blob.recorded` that the leader has received. Returns `false` if that fails.
 ///
 /// A read barrier is not enough, because a stalled leader commits a record long after its sender has given up.
 async fn catch_up(hub: &Hub) -> bool {
-    // A leader whose disk is full has refused the earlier commands too.
+    // A rejection for a full disk also counts as flushed, because the leader has then rejected the earlier commands
+    // too.
     let flushed = hub.command(Command::Flush).await;
     matches!(flushed, Ok(_) | Err(CommandError::NotAccepting(NotAccepting::StorageDegraded)))
         && hub.barrier().await.is_ok()

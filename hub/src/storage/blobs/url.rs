@@ -12,8 +12,8 @@ pub enum Operation {
     Put,
     /// Upload any output blobs of an attempt, up to `bytes` in total.
     Keep,
-    /// Upload as with [`Operation::Keep`], and read any blob that the attempt's job holds. It would reveal a spot check,
-    /// so only tasks get it.
+    /// Upload as with [`Operation::Keep`], and read any blob that the attempt's job holds. Such reads could reveal a
+    /// spot check, so only tasks, which have no spot checks, get this access.
     Task,
 }
 
@@ -41,9 +41,9 @@ impl Operation {
 /// Whom a URL was issued to, which determines when it stops working.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Holder {
-    /// Valid until `expires`, in log time, while the API key is.
+    /// A client. The URL is valid until `expires`, in log time, and only while the API key is valid.
     Client { key: KeyId, expires: Timestamp },
-    /// Valid while the agent holds the lease.
+    /// An agent. The URL is valid while the agent holds the lease.
     Agent { agent: AgentId, lease: LeaseId },
 }
 

@@ -1,6 +1,6 @@
 //! Blob access for adapters. All methods block, so call them from the blocking thread pool.
 //!
-//! An error that is the hub's own trouble [interrupts](Meter::interrupt) the work, so that it never becomes a job's.
+//! A transient storage error [interrupts](Meter::interrupt) the work, so that it never fails the job.
 
 use super::Owner;
 use super::dir::BlobFile;
@@ -55,8 +55,8 @@ const LARGE_BYTES_MIN: u64 = 64 << 20;
 const HEAD_BYTES_MAX: u64 = 1 << 20;
 
 impl<'h> View<'h> {
-    /// `job` holds any blobs that the adapter writes. They are released when it finishes, unless its result references
-    /// them. With `None`, used for validation, written blobs are only hashed.
+    /// Creates a view. `job` holds any blobs that the adapter writes. They are released when it finishes, unless its
+    /// result references them. With `None`, used for validation, written blobs are only hashed.
     pub fn new(
         store: &'h BlobStore,
         runtime: Handle,
@@ -67,7 +67,8 @@ impl<'h> View<'h> {
         View { store, runtime, meter, project, job, open: RefCell::default(), owner: Owner::Project(project) }
     }
 
-    /// Returns the size of a blob of the project. A digest may come from a client's file, so it grants nothing by itself.
+    /// Returns a blob's size after checking that the view's owner has it. Merely knowing a digest must not grant
+    /// access.
     fn owned_bytes(&self, digest: &Digest) -> Result<u64, Fault> {
         let bytes =
             self.owner.bytes_of(&self.store.hub, digest).map_err(|error| unreadable(self.noted(error.into())))?;
@@ -100,7 +101,7 @@ impl<'h> View<'h> {
         self.meter.wait_for(|| block_on(&self.runtime, operation)).map_err(|error| self.noted(error))
     }
 
-    /// Interrupts the work unless the error is final.
+    /// Interrupts the work if the error is transient, and returns the error.
     fn noted(&self, error: BlobError) -> BlobError {
         if error.is_transient() {
             self.meter.interrupt(error.to_string());
@@ -145,8 +146,8 @@ impl<'h> View<'h> {
                 Err(error) => break (part, Fault::new(FailureCode::BlobQuotaExceeded, error.to_string())),
             }
         };
-        // A repeated effect writes blobs that the project already has, which need no quota. Hash the rest to find out,
-        // until the blob is larger than all of them together.
+        // A repeated effect rewrites a blob that the project already has, which needs no quota. Hash the rest to see if
+        // this is such a blob, but stop once it is larger than all of the project's blobs together.
         let mut hasher = blob.discard();
         hasher.update(&part);
         let used_bytes = self.store.hub.read(|w| w.tenants.blobs().usage(project).bytes);

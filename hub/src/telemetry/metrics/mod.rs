@@ -99,8 +99,8 @@ pub struct Metrics {
     pub commit: Durations,
     pub fsync: Durations,
     pub shard: Durations,
-    /// Labelled by route only. Method and status would multiply the cardinality, and anyone can trigger most
-    /// combinations.
+    /// The durations of HTTP requests, labelled by route only. Method and status would multiply the cardinality, and
+    /// anyone can trigger most combinations.
     http: Family<RouteLabels, Histogram, fn() -> Histogram>,
     responses: Family<ResponseLabels, Counter>,
     problems: Family<ProblemLabels, Counter>,
@@ -232,7 +232,7 @@ impl Metrics {
         self.events_applied.register(own);
     }
 
-    /// Pass `cluster` only for callers that may see cluster-wide metrics.
+    /// Renders the metrics as text. Pass `cluster` only for callers that may see cluster-wide metrics.
     fn text(&self, node: Readings, cluster: Option<Readings>) -> String {
         let mut registry = Registry::default();
         self.register(&mut registry);

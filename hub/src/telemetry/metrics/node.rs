@@ -111,7 +111,7 @@ fn disk(dir: &Path) -> Option<(f64, f64)> {
     Some((bytes(disk.f_bavail), bytes(disk.f_blocks.saturating_sub(disk.f_bfree))))
 }
 
-/// Returns `None` on systems without `/proc`.
+/// Returns this process's resident memory, or `None` on systems without `/proc`.
 fn resident_bytes() -> Option<f64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;

@@ -75,7 +75,7 @@ fn parse(files: &Files, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     Ok(encode(&inputs::parse(files, &blobs)?))
 }
 
-/// A host's blobs, which report the bytes read as progress.
+/// Wraps a host's blobs, and reports the bytes read from them as the shard's progress.
 struct Reporting<'a> {
     host: RefCell<&'a mut dyn Host>,
     done: Cell<u64>,
@@ -129,7 +129,8 @@ fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<
         };
         footprint.add_track(moved.as_deref().unwrap_or(&nodes), &mut || host.progress(done, count))?;
         let row = Row { track, member, ..footprint.take_losses() };
-        // The hub would blame this agent for a wind above the bound, which comes from whoever parsed the tracks.
+        // `wind_max` may come from another agent, which parsed the tracks. If it is too low, fail here, because the hub
+        // would reject the row and blame this agent.
         if row.max_wind > tracks.wind_max {
             return Err(unreadable("the tracks"));
         }

@@ -117,7 +117,7 @@ impl Portfolio {
                 total.add(value);
             }
         }
-        // The hub checks losses against this total, which comes from whoever parsed the exposure.
+        // The hub checks losses against `total_value`, which another agent may have computed, so verify it first.
         if end != exposure.steps || total.rounded() != exposure.total_value {
             return Err(unreadable("the points"));
         }

@@ -19,7 +19,7 @@ const SURFACE: f64 = 0.9;
 const PERIPHERY_MS: f64 = 17.0;
 const EXPONENT_CORE: f64 = 0.5;
 const EXPONENT_MIN: f64 = 0.4;
-/// The pressure deficit of a storm that has none, in hPa. It keeps quotients finite and products normal.
+/// The lower bound on a storm's pressure deficit, in hPa. It avoids division by zero and subnormal products.
 const DROP_MIN: f64 = 1e-60;
 /// Number of rings of equal width in which the wind is bounded.
 const RINGS: usize = 64;
@@ -73,7 +73,7 @@ macro_rules! specialized {
     };
 }
 
-/// Like `f64::min` and `f64::max` in a single instruction. They return `b` if `a` is NaN.
+/// Like `f64::min`, but a single instruction. Returns `b` if `a` is NaN.
 #[inline(always)]
 fn lesser(a: f64, b: f64) -> f64 {
     if a < b { a } else { b }
@@ -85,7 +85,7 @@ fn greater(a: f64, b: f64) -> f64 {
 }
 
 impl Storm {
-    /// Returns the wind field at `node`, which moves as it did since `before`.
+    /// Returns the wind field at `node`. The storm's velocity is derived from the previous node, `before`.
     pub fn new(simd: Simd, wind: Wind, before: &Node, node: &Node) -> Storm {
         let (east, north) = geo::offset_km((before.lat, before.lon), (node.lat, node.lon));
         let to_ms = 1000.0 / 3600.0 / node.dt_h;
@@ -127,7 +127,7 @@ impl Storm {
         if wind == Wind::H10 {
             storm.vmax = sqrt(storm.b / (RHO * core::f64::consts::E) * storm.drop_pa);
             let exponent = ln(PERIPHERY_MS / storm.vmax) / storm.ln_profile_2010(storm.radius_km / REACH_KM);
-            // Not finite if the radius equals `REACH_KM` or there is no wind.
+            // The exponent is not finite if the radius equals `REACH_KM` or there is no wind.
             storm.exponent = if exponent.is_finite() { exponent } else { EXPONENT_CORE };
         }
         let mut bounds = [0.0; RINGS];
@@ -151,7 +151,7 @@ impl Storm {
         if r_km <= REACH_KM { self.bounds[((r_km * (1.0 / RING_KM)) as usize).min(RINGS - 1)] } else { 0.0 }
     }
 
-    /// Raises each peak to the wind at its point, and returns the lowest peak.
+    /// Updates the peak wind at each point of a leaf with this storm's wind, and returns the lowest of the peaks.
     pub fn raise(&self, simd: Simd, leaf: &Leaf, peaks: &mut Lanes) -> f64 {
         specialized!(self, simd, wind => {
             let mut winds = *peaks;

@@ -66,7 +66,8 @@ pub struct Table {
 }
 
 impl Table {
-    /// Takes each event's losses and cumulative rate. Returns `None` if the rates are unsorted or exceed [`RATE_MAX`].
+    /// Builds the table from each event's losses and cumulative rate. Returns `None` if the rates are unsorted or
+    /// exceed [`RATE_MAX`].
     pub fn new(losses: Vec<[f64; 2]>, rates: Vec<f64>) -> Option<Table> {
         let is_valid = rates.iter().all(|rate| (0.0..=RATE_MAX + 1.0).contains(rate)) && rates.is_sorted();
         let counts = is_valid.then(|| counts(rates.last().copied().unwrap_or(0.0)))?;

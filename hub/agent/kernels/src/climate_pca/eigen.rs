@@ -39,7 +39,7 @@ pub fn leading(
 /// The factorization Q T Qᵀ, where T is tridiagonal and Q is a product of Householder reflections.
 struct Tridiagonal {
     diagonal: Vec<f64>,
-    /// The last entry is unused.
+    /// The entries below the diagonal of T. The last element is unused.
     subdiagonal: Vec<f64>,
     /// Reflection k is I − factor · v vᵀ, where v starts at entry k + 1.
     reflections: Vec<(f64, Vec<f64>)>,

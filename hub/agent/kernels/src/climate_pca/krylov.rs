@@ -14,7 +14,7 @@ use forge_adapters::blas::gemm::Gemm;
 use forge_adapters::climate_pca::solution::NEGLIGIBLE;
 use forge_adapters::climate_pca::stage::Size;
 
-/// Returns the product of the matrix with each of some vectors.
+/// A function that multiplies the matrix by each vector in a set.
 pub type Multiply<'a> = &'a dyn Fn(&[f64], &mut dyn Host) -> Result<Vec<f64>, Stop>;
 
 /// When to stop iterating.
@@ -27,7 +27,7 @@ pub struct Stopping {
 
 /// Returns up to `size.modes` eigenvectors of length `size.order()`, without those whose eigenvalue is negligible.
 ///
-/// They may not have converged, so the caller must check their residuals.
+/// The vectors may not have converged, so the caller must check their residuals.
 pub fn leading(
     size: Size,
     multiply: Multiply<'_>,
@@ -55,7 +55,7 @@ pub fn leading(
             break;
         }
         let products = multiply(&next, host)?;
-        // Scaled to about 1, so that squares neither overflow nor underflow.
+        // Scale the products to about 1, so that their squares neither overflow nor underflow.
         let scale = *scale.get_or_insert_with(|| products.iter().fold(f64::MIN_POSITIVE, |most, x| x.abs().max(most)));
         image.extend(products.into_iter().map(|entry| entry / scale));
         basis.append(&mut next);

@@ -10,13 +10,14 @@ use forge_adapters::blas::gemm::Gemm;
 use forge_adapters::climate_pca::anomalies::{Anomalies, bytes_of, dot, doubles};
 use forge_event::Digest;
 
-/// An iteration on the Gram matrix takes milliseconds, whereas one on Y reads all of the data twice.
+/// The stopping criteria with and without a Gram matrix. An iteration on the Gram matrix takes milliseconds, so it can
+/// afford a tighter tolerance than an iteration on Y, which reads all of the data twice.
 const WITH_GRAM: Stopping = Stopping { tolerance: 1e-12, iterations_max: 500 };
 const WITHOUT_GRAM: Stopping = Stopping { tolerance: 1e-7, iterations_max: 100 };
 /// Magnitudes are rounded to this many bits before the largest is chosen, so that a tie does not depend on rounding.
 const SIGN_BITS: u32 = 30;
 
-/// Runs the solve stage. `gram` has the edge and the tiles of the Gram matrix, if there is one.
+/// Runs the solve stage. `gram` has the tile size and the tiles of the Gram matrix, if one was computed.
 pub fn run(
     y: &Anomalies<'_>,
     gram: Option<&(u64, Vec<Digest>)>,
@@ -59,7 +60,7 @@ pub fn run(
     modes.sort_by(|a, b| b.0.total_cmp(&a.0));
     let modes = modes.into_iter().map(|(value, pc, eof, residual)| {
         add_scaled(residual, -value, eof);
-        // Divided first, so that the squares cannot underflow.
+        // Scale the residual before taking its norm, so that the squares cannot underflow.
         let scale = value.max(f64::MIN_POSITIVE);
         residual.iter_mut().for_each(|entry| *entry /= scale);
         Ok([&[value, norm(residual) * scale], pc, eof].map(bytes_of).concat())

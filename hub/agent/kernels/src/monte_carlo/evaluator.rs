@@ -35,7 +35,8 @@ pub struct Evaluator {
 }
 
 impl Evaluator {
-    /// `column` holds the data of a [`Model::Bootstrap`] and is empty for other models.
+    /// Prepares a model for evaluation. `column` holds the data of a [`Model::Bootstrap`] and is empty for other
+    /// models.
     ///
     /// # Panics
     /// If the model is invalid, its column is empty, or its covariance blob has not been loaded.

@@ -23,7 +23,7 @@ struct Slot {
 /// Bits per signed limb. A product of two limbs is at most 2⁵⁴, so the sum over a batch fits in an `i64`.
 const LIMB_BITS: u32 = 28;
 
-/// The sums of a batch whose values are all multiples of 2^`bit` units of a [`Sum`], in terms of that multiple.
+/// The sum and the sum of squares of a batch in fixed point, where 1 stands for 2^`bit` units of a [`Sum`].
 struct FixedPoint {
     bit: u32,
     sum: i128,
@@ -32,7 +32,8 @@ struct FixedPoint {
 }
 
 impl FixedPoint {
-    /// Returns `None` if a value is huge or not finite, or does not fit in three limbs scaled to the largest value.
+    /// Sums a batch. Returns `None` if a value is huge or not finite, or does not fit in three limbs scaled to the
+    /// largest value.
     #[inline(always)]
     fn of(values: &[f64]) -> Option<FixedPoint> {
         const { assert!(LANES <= 1 << (62 - 2 * (LIMB_BITS - 1)), "sums of products must not overflow") };

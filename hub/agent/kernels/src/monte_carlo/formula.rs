@@ -24,7 +24,7 @@ pub struct Formula {
 }
 
 impl Formula {
-    /// Returns `None` if the model has no valid expression.
+    /// Prepares the model's expression for evaluation. Returns `None` if the model has no valid expression.
     pub fn new(model: &Model) -> Option<Formula> {
         let program = model.program()?;
         let (lower, upper) = match model {

@@ -22,7 +22,8 @@ const XI_MIN: f64 = 1e-7;
 /// The coefficients of one time step.
 #[derive(Clone, Copy, Debug)]
 struct Step {
-    /// m and s², as intercept and slope in the current variance.
+    /// The mean m and the variance s² of the next variance, each as the intercept and slope of a line in the current
+    /// one.
     mean: [f64; 2],
     variance: [f64; 2],
     drift: f64,

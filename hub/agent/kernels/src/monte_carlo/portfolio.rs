@@ -15,7 +15,8 @@ pub struct Portfolio {
 }
 
 impl Portfolio {
-    /// Returns `None` if the covariance is not positive semidefinite.
+    /// Computes the distribution of the portfolio's return. Returns `None` if the covariance is not positive
+    /// semidefinite.
     pub fn new(weights: &[f64], mean: &[f64], covariance: &[f64]) -> Option<Portfolio> {
         let count = weights.len();
         let factor = factor(covariance, count).ok()?;

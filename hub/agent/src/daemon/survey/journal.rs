@@ -13,10 +13,11 @@ static HOLDERS: Mutex<BTreeMap<Check, usize>> = Mutex::new(BTreeMap::new());
 pub struct Logged(Vec<Check>);
 
 impl Logged {
-    /// Logs those of `checks` that no probe has at the moment.
+    /// Replaces this probe's findings, and logs each one that no probe in this process was already reporting.
     pub fn replace(&mut self, checks: Vec<Check>) {
         for Check { subject, finding: Finding { level, summary, remedy } } in self.exchange(checks) {
-            // No login shell has a cgroup to give, so `forge dev` would start with a warning on every laptop.
+            // A login shell has no delegated cgroup, so a warning here would appear whenever `forge dev` starts on a
+            // laptop.
             let level = if subject == Subject::Cgroups { Level::Note } else { level };
             let subject: &str = subject.into();
             let remedy = remedy.map_or(String::new(), |remedy| format!("; {remedy}"));
@@ -30,7 +31,7 @@ impl Logged {
         }
     }
 
-    /// Returns the findings that are new to this process.
+    /// Replaces this probe's findings, and returns the ones that are new to this process.
     fn exchange(&mut self, checks: Vec<Check>) -> Vec<Check> {
         let mut holders = HOLDERS.lock().unwrap_or_else(PoisonError::into_inner);
         let new = checks.iter().filter(|check| !holders.contains_key(*check)).cloned().collect();

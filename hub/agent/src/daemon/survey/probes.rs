@@ -44,7 +44,7 @@ pub fn add_all(survey: &mut Survey, scratch: &Path) {
 
 fn confinement(config: &AgentConfig) -> Vec<Finding> {
     let mut findings = runner::sandbox_findings(config.sandbox);
-    // It is no error that an agent cannot run the commands that its owner has not allowed.
+    // If the owner has not allowed commands, an inability to run them is at most a warning.
     if config.commands.projects.is_empty() {
         findings.iter_mut().for_each(|finding| finding.level = finding.level.min(Level::Warning));
     }

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 const FREE_BYTES_MIN: u64 = 1 << 30;
 const MAKE_ROOM: &str = "free some space, or pass --data with a folder on a larger disk";
-/// The folders of the data directory that tasks need, as far as they exist.
+/// The subfolders of the data directory that tasks need. Some may not exist yet.
 const FOLDERS: [&str; 3] = [disk::SCRATCH_FOLDER, crate::blobs::FOLDER, crate::executors::environments::FOLDER];
 
 /// An agent's data directory, which need not exist yet. While it is unusable, the agent takes no work.
@@ -42,7 +42,7 @@ impl Storage {
     /// Returns whether the directory can be written right now. Unless something is amiss, that takes microseconds.
     pub fn check(&self) -> bool {
         let is_usable = || *self.is_usable.borrow();
-        // The key disappears along with an unmounted disk.
+        // A missing key file suggests that the disk has been unmounted.
         if is_usable() && (!self.data.path.join(KEY_FILE).exists() || obstacle(&self.data).is_some()) {
             self.examine();
         }

@@ -16,7 +16,7 @@ use std::os::unix::fs::FileExt;
 /// If the agent's disk fails, or the task is cancelled.
 pub fn save(workspace: &Workspace, invocation: &Invocation, attempt: &Attempt) -> Result<Outcome, Fault> {
     let patterns = [&invocation.checkpoint[..], &invocation.outputs].concat();
-    // Without its state, the program would start over for ever.
+    // The checkpoint files are required: without them, the program would restart from scratch every time.
     let found = match outputs::collect(workspace, &patterns, &invocation.checkpoint)? {
         (found, None) => found,
         (_, Some(Outcome::MissingOutput { pattern, written, written_count })) => {

@@ -31,7 +31,7 @@ const THREAD_COUNTS: &str = "BLIS_NUM_THREADS CARGO_BUILD_JOBS CMAKE_BUILD_PARAL
     R_DATATABLE_NUM_THREADS TF_NUM_INTRAOP_THREADS TOKIO_WORKER_THREADS VECLIB_MAXIMUM_THREADS";
 /// The part of a task's memory that a garbage-collected heap may take. The rest is for code, stacks and buffers.
 const HEAP_PERCENT: u64 = 75;
-/// As much of a `#!` line as Linux reads.
+/// The maximum length of a `#!` line that Linux reads.
 const INTERPRETER_BYTES_MAX: u64 = 256;
 
 /// Returns the variables that keep runtimes from sizing their heaps by the machine's memory. Their own flags take precedence.
@@ -52,10 +52,10 @@ fn heap_sizes(Resources { cpus, memory_bytes, .. }: Resources) -> impl Iterator<
     variables.into_iter().filter(move |_| heap_mib > 0).map(|(name, value)| (name.into(), value))
 }
 
-/// What all tasks of an agent start with.
+/// The launcher and the environment variables that all tasks of an agent start with.
 #[derive(Debug)]
 pub struct Environment {
-    /// The words that come before each command.
+    /// A wrapper program and its arguments, which are prepended to each task's command line.
     launcher: Vec<String>,
     variables: BTreeMap<String, String>,
 }
@@ -80,7 +80,7 @@ impl Environment {
         runner::on_path(name, self.search_path()).next()
     }
 
-    /// Returns what a task may read whose program has this `name` on the `PATH`.
+    /// Returns the paths that a task may read, given the `name` of its program on the `PATH`.
     pub fn readable(&self, name: Option<&str>) -> Vec<PathBuf> {
         let launcher = self.launcher.first().and_then(|launcher| self.find(launcher));
         let programs = name.and_then(|name| self.find(name)).into_iter().chain(launcher.clone());

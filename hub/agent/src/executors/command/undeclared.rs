@@ -15,10 +15,11 @@ use std::path::Path;
 const ENTRIES_MAX: usize = 10_000;
 /// Python writes this folder next to any module that it imports.
 const BYTECODE_FOLDER: &str = "__pycache__";
-/// A variable with a shorter value is a setting such as `4`, which any log could contain.
+/// The minimum length of a variable's value that counts as private. A shorter one, such as `4`, could occur in any log.
 const PRIVATE_BYTES_MIN: usize = 8;
 
-/// Adds the small files of a task that has failed to its `outputs`, unless it had secrets, and returns what is left.
+/// Handles the files that a task wrote without declaring them. If the task failed and had no secrets, the small ones
+/// are added to `outputs`. Returns the files that are discarded.
 pub fn settle(
     workspace: &Workspace,
     spec: &Spec,
@@ -31,7 +32,7 @@ pub fn settle(
     if paths.is_empty() {
         return Discarded::default();
     }
-    // An output that is a link may stand for one of these files.
+    // A file that a declared output links to is already being kept.
     let sources = BTreeSet::from_iter(outputs.iter().filter_map(|output| output.source.as_ref()));
     paths.retain(|path| !sources.contains(path));
 
@@ -49,7 +50,8 @@ pub fn settle(
     discarded
 }
 
-/// Leaves the files whose names contain a secret out of the list of what a task wrote instead of an output.
+/// Removes the file names that contain a secret from the `written` list of a missing-output or missing-checkpoint
+/// outcome.
 pub fn hide_secrets(outcome: &mut Outcome, secrets: &[(String, String)]) {
     if let Outcome::MissingOutput { written, .. } | Outcome::MissingCheckpoint { written, .. } = outcome {
         *written = Vec::from_iter(written.lines().filter(|path| !has_secret(path, secrets))).join("\n");
@@ -60,7 +62,7 @@ fn has_secret(text: &str, secrets: &[(String, String)]) -> bool {
     secrets.iter().any(|(_, value)| text.contains(value.as_str()))
 }
 
-/// Returns whether a small file could show the project the value of a variable that only the job's owner may see.
+/// Returns whether a small file may contain the value of a `private` variable, which only the job's owner may see.
 fn may_reveal(workspace: &Workspace, file: &Found, private: &[(String, String)]) -> bool {
     if private.is_empty() {
         return false;
@@ -92,7 +94,7 @@ fn keep_small(workspace: &Workspace, private: &[(String, String)], paths: &mut V
 
 /// Returns the regular files that a task has created or changed, other than its outputs and its checkpoint.
 ///
-/// A folder that is not searched stands for its files, and has a final slash. Nothing here fails the task.
+/// A folder that is not searched is listed in place of its files, with a trailing slash. Errors never fail the task.
 fn find(workspace: &Workspace, invocation: &Invocation) -> Vec<String> {
     let is_declared =
         |path: &str| invocation.outputs.iter().chain(&invocation.checkpoint).any(|pattern| pattern.matches(path));

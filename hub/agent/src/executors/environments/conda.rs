@@ -1,7 +1,7 @@
 //! Installs conda packages with micromamba, and then wheels with the environment's own pip.
 //!
-//! Their link and activation scripts run too, so a build may do no more than the job's tasks, except to write its prefix.
-//! Packages record that path, which is therefore final from the start.
+//! The packages' link and activation scripts run too, so a build has only the rights of the job's tasks, plus write
+//! access to its prefix. Packages record the prefix's path, so they are installed at their final location.
 
 use super::build::{Builder, failed, unwritable};
 use super::installed::Installed;
@@ -49,7 +49,7 @@ pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mu
     let places =
         ["--root-prefix", &format!("{work}/cache"), "--prefix", &prefix, "--file", &format!("{home}/list.txt")];
     build.step("micromamba create", build.program(&[&create[..], &places].concat()), host)?;
-    // Another runner would create its mount points in folders that a package may have changed.
+    // Starting a new runner is unsafe: it would create its mount points in folders that a package may have changed.
     if !build.workspace.has_runner() {
         return Err(failed("micromamba left processes or shared memory behind"));
     }

@@ -25,7 +25,7 @@ pub struct Damage(PathBuf);
 
 #[derive(Serialize, Deserialize)]
 struct Entry {
-    /// Relative to the folder.
+    /// The file's path, relative to the manifest's folder.
     path: OsString,
     stamp: Stamp,
     /// Only a regular file that the agent can read has a hash.

@@ -48,7 +48,7 @@ pub fn build() -> Result<Arc<Build>, Missing> {
     try_in(&crate::machine::temp_dir())
 }
 
-/// Runs both programs in `folder`, unless they are unchanged since any agent of this process did.
+/// Tests `ffmpeg` and `ffprobe` by running them in `folder`. The result is cached for all agents of this process.
 fn try_in(folder: &Path) -> Result<Arc<Build>, Missing> {
     static BUILD: Memo<Result<Arc<Build>, Missing>> = Memo::empty();
     let search_path = std::env::var("PATH").unwrap_or_default();

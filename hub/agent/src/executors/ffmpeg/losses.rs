@@ -1,4 +1,4 @@
-//! Compares the trial's output with the source, and warns about what ffmpeg lost without failing.
+//! Compares the output of the trial encode with the source, and warns about anything that ffmpeg dropped silently.
 
 use super::ffprobe::{Frame, Media, Stream};
 use super::findings::Findings;
@@ -114,7 +114,7 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
     }
 }
 
-/// Looks for subtitle styles, and for cover art and attachments, which some muxers ignore.
+/// Warns if the output has lost subtitle styles, cover art or attachments, which some muxers ignore.
 pub fn of_tracks(tracks: &[Track], output: &Media, spec: &Spec, findings: &mut Findings) {
     let is_restyled = |track: &&Track| {
         track.role == Role::Subtitle { is_converted: true } && ["ass", "ssa"].contains(&track.codec.as_str())

@@ -45,7 +45,7 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     }
 }
 
-/// Reads the outline, which another agent may have written.
+/// Reads and validates the outline: the probe stage's description of the video, which another agent may have written.
 fn outline(probed: &ProbeResult, host: &dyn Host) -> Result<Outline, Stop> {
     let outline = Outline::read(&probed.outline, host.blobs())?;
     outline.filter(|outline| tool::is_self_contained(outline.demuxer.as_str())).ok_or(Stop::BadPayload)

@@ -18,7 +18,8 @@ pub const OUTPUT: &str = "output";
 const LIST: &str = "list";
 /// The layouts that Opus supports. ffmpeg fails to negotiate one by itself.
 const OPUS_LAYOUTS: &str = "mono|stereo|3.0|quad|5.0|5.1|6.1|7.1";
-/// Segments are placed to the microsecond, which can round them by a tick if there are this many per second.
+/// From this many ticks per second, timestamps can be off by one tick, because segments are placed only to the
+/// microsecond.
 const ROUNDED_TIMESCALE_MIN: u32 = 300_000;
 
 /// Writes, checks and uploads the output, and returns a [`MuxResult`].

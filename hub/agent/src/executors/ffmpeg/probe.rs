@@ -1,4 +1,4 @@
-//! The probe stage: lists the source's packets, runs the trial and cuts the video into segments.
+//! The probe stage: lists the source's packets, runs a short trial encode and cuts the video into segments.
 
 use super::encode::{Encoder, SEGMENT, SourceVideo};
 use super::ffprobe::{Frame, Media, Stream, ratio};
@@ -20,7 +20,7 @@ use forge_adapters::ffmpeg::stages::ProbeResult;
 use forge_event::{Digest, FailureCode};
 use forge_kernels::host::{Host, Stop};
 
-/// The least encoding time of a default segment, which keeps the cost of starting ffmpeg below a tenth.
+/// The minimum encoding time of a default segment, which keeps the overhead of starting ffmpeg below 10%.
 const SEGMENT_NS_MIN: u64 = 4_000_000_000;
 /// The least duration of a default segment with a target bitrate. Rate control needs time to settle.
 const BITRATE_SEGMENT_US_MIN: u64 = 20_000_000;
@@ -156,8 +156,8 @@ impl Source {
 
     /// Replaces a source that has timestamp discontinuities with a continuous copy, and uploads that.
     ///
-    /// They are common in broadcasts and joined recordings. ffmpeg removes them from MPEG-TS and MPEG-PS by shifting all
-    /// later packets, which works only when it reads from the start.
+    /// Discontinuities are common in broadcasts and joined recordings. ffmpeg removes them from MPEG-TS and MPEG-PS by
+    /// shifting all later packets, which works only when it reads from the start.
     fn remove_discontinuities(
         &mut self,
         findings: &mut Findings,

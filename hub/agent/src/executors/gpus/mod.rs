@@ -54,7 +54,7 @@ struct Probe {
 }
 
 impl Inventory {
-    /// Returns the inventory of all that this process can use.
+    /// Returns the inventory of all GPUs that this process can use.
     pub fn detected() -> Inventory {
         Inventory::new(Machine::this(), None)
     }
@@ -144,7 +144,7 @@ impl Inventory {
         findings
     }
 
-    /// Returns the GPUs to select from.
+    /// Returns the machine's GPUs, from which the offered ones are selected.
     fn installed(&self, machine: &Machine, probe: &mut Probe, findings: &mut Vec<Finding>) -> Vec<Gpu> {
         if !probe.has_had_driver {
             let Some(declared) = self.declared() else { return Vec::new() };

@@ -20,7 +20,8 @@ use tempfile::TempDir;
 /// The path, the size and the modification time of each file that is not an input.
 pub type Listing = BTreeSet<(String, u64, Option<i64>)>;
 
-/// Lists what has been written. That serves only a warning, so a folder that cannot be read counts as empty.
+/// Lists the files that calls have written. The list is only used for a warning, so an unreadable folder counts as
+/// empty.
 pub fn list(workspace: &Workspace) -> Listing {
     let (found, _) = outputs::collect(workspace, &[Pattern::new("**")], &[]).unwrap_or_default();
     let files = found.into_iter().filter(|found| found.source.is_some() && !found.entry.path.ends_with(".pyc"));

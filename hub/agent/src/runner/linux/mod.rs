@@ -92,7 +92,7 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
     }
     let may_set_group = allows_setgid(profile);
     let is_offline = profile.commands.as_ref().is_some_and(|commands| !commands.has_network);
-    // Some machines allow every namespace but this one. Sockets are then denied, as they are without namespaces.
+    // Some machines allow every namespace except the network namespace. Sockets are then denied altogether.
     let has_loopback = isolation.has_namespaces() && is_offline && enter_private_network().is_ok();
     if isolation.has_namespaces() {
         unshare(UnshareFlags::NEWNS | UnshareFlags::NEWIPC).context("create a mount namespace")?;
@@ -147,7 +147,7 @@ fn allowed_calls(profile: &Profile, was_root: bool, has_sockets: bool, may_set_g
         // Programs such as `mpirun` assume that the machine is theirs, so they would all choose its first CPUs.
         pinning: has_all_cpus(profile),
         internet_sockets: has_sockets,
-        // Outside a mount namespace, these would reach the machine's services, such as Docker and systemd.
+        // Without a mount namespace, Unix sockets would reach the machine's services, such as Docker and systemd.
         unix_sockets: is_container || has_sockets && isolation.has_namespaces(),
         runner_control: profile.commands.is_none(),
     }
@@ -165,8 +165,10 @@ fn has_all_cpus(profile: &Profile) -> bool {
     profile.limits.cpus.is_some_and(|cpus| cpus >= available)
 }
 
-/// Returns whether `chmod` may set the setgid bit: if no file outlasts the task where others can reach it, or if a
-/// volume is a group's shared folder. All folders in that have the bit, so `cp -a` and `chmod -R` would fail.
+/// Returns whether `chmod` may set the setgid bit.
+///
+/// The bit is harmless if the task cannot leave files where others can reach them. It is needed if a volume is a
+/// group's shared folder, whose subfolders all have the bit, so that `cp -a` and `chmod -R` would otherwise fail.
 fn allows_setgid(profile: &Profile) -> bool {
     let is_shared = |folder: &str| fs::metadata(folder).is_ok_and(|found| found.mode() & libc::S_ISGID != 0);
     let is_installer = profile.commands.as_ref().is_some_and(|commands| commands.is_installer);
@@ -235,7 +237,8 @@ fn restrict_files(profile: &Profile) -> Result<RulesetStatus, RulesetError> {
         let path = if is_mounted { &mount.target } else { &mount.source };
         if mount.is_writable { writable.push(path.clone()) } else { readable.push(path) }
     }
-    // Without mounts to cover them, private files are cut out. Their folders can still be listed, which imports need.
+    // Without a mount namespace to hide private files, they are left out of the Landlock rules. Their folders can still
+    // be listed, which imports need.
     let private = Vec::from_iter(profile.private.iter().filter(|_| !is_mounted).map(PathBuf::from));
     let mut visible = Vec::new();
     let mut listable = Vec::new();

@@ -18,7 +18,8 @@ use tokio::time::Instant;
 pub(super) const SHARED_BYTES_MAX: u64 = 256 << 10;
 /// An output file or a value of at least this size is a blob of its own.
 const LARGE_BYTES_MIN: u64 = 1 << 20;
-/// Replaces that size for a task with more files than [`FEW_FILES_MAX`], which would otherwise need too many blobs.
+/// Replaces `LARGE_BYTES_MIN` for a task with more than [`FEW_FILES_MAX`] files, which would otherwise need too many
+/// blobs.
 const LARGE_AMONG_MANY_BYTES_MIN: u64 = PACK_BYTES_MAX / 2;
 const FEW_FILES_MAX: usize = 1000;
 
@@ -30,7 +31,7 @@ pub(crate) struct Finished {
     result: TaskResult,
     logs: Logs,
     outputs: Vec<OutputFile>,
-    /// The value, if it is not inline.
+    /// The return values of the task's Python calls, unless they are inline in the result.
     value: Option<(Contents, CallSums)>,
     blobs: ShardBlobs,
 }
@@ -41,13 +42,14 @@ pub(crate) struct Member {
     pub lease: LeaseId,
     pub(super) started: Instant,
     pub(super) bytes: Vec<u8>,
-    /// Its slices are relative to `bytes`.
+    /// The task's result, whose slices are still relative to `bytes`.
     result: TaskResult,
     blobs: ShardBlobs,
 }
 
 impl Finished {
-    /// Takes over from an executor that has returned `result`. Returns `None` if that is complete as it is.
+    /// Collects what an attempt has to upload after its executor has returned `result`. Returns `None` if there is
+    /// nothing.
     ///
     /// # Errors
     /// If the executor left something to upload although its shard is not a task.
@@ -93,14 +95,14 @@ impl Finished {
             Err(fault) if is_refusal(&fault) => fault,
             uploaded => return uploaded,
         };
-        // Files that nobody has asked for must not change the task's outcome.
+        // Undeclared files must not make the task fail, so try again without them.
         if self.outputs.iter().any(|output| !output.is_declared) {
             for output in self.outputs.extract_if(.., |output| !output.is_declared) {
                 self.result.discarded.add(&output.entry.path);
             }
             return self.upload_alone();
         }
-        // The logs may still fit.
+        // The hub has refused the outputs, but the logs alone may still fit.
         self.outputs = Vec::new();
         self.value = None;
         self.result = not_stored(self.result, refusal);
@@ -140,7 +142,7 @@ impl Finished {
     /// Uploads some pieces as one blob, and notes in each where it is.
     fn store(&self, mut pieces: Vec<&mut Piece<'_>>, uploaded: &mut BTreeSet<Digest>) -> Result<(), Fault> {
         let (mut digest, mut upload) = match &mut pieces[..] {
-            // A file need not be copied.
+            // A single file is uploaded in place, without a copy.
             [piece] if let Some(file) = piece.source.open()? => {
                 concatenate([&mut **piece].into_iter())
                     .try_for_each(|part| part.and_then(|_| self.blobs.check_cancelled()))?;
@@ -148,7 +150,8 @@ impl Finished {
             }
             pieces => self.blobs.spool(concatenate(pieces.iter_mut().map(|piece| &mut **piece)))?,
         };
-        // The slices of a result must not overlap, so a trailer gives a duplicate a blob of its own.
+        // The slices of a result must not overlap. If this blob equals an earlier one, a random trailer changes its
+        // digest.
         if !uploaded.insert(digest) {
             let trailer = rand::random::<u128>().to_le_bytes().to_vec();
             (digest, upload) =
@@ -205,7 +208,7 @@ pub(crate) fn upload(mut members: Vec<Member>) -> Vec<(LeaseId, Result<Vec<u8>, 
     let bytes = members.iter().map(|member| member.bytes.as_slice()).collect::<Vec<_>>().concat();
     let digest = Digest::of(&bytes);
     let pack = Upload::Memory(bytes.into());
-    // Any member's lease will do, so one that ends meanwhile does not take the other results with it.
+    // Any member's lease can authorise the upload. Try each, so that one cancelled task does not fail the others.
     let mut attempts = members.iter().map(|member| member.blobs.deliver(&digest, &pack));
     let stored = attempts.find(|stored| !matches!(stored, Err(Fault { code: FailureCode::Cancelled, .. })));
     if let Some(Ok(())) = stored
@@ -221,7 +224,7 @@ pub(crate) fn upload(mut members: Vec<Member>) -> Vec<(LeaseId, Result<Vec<u8>, 
             offset += member.bytes.len() as u64;
             (member.lease, Ok(member.result.encode()))
         }
-        // No task fails because of the size of another.
+        // Retry each member alone, so that no task fails because another task's files are too large.
         Some(Err(fault)) if is_refusal(&fault) && is_shared => upload(vec![member]).remove(0),
         Some(Err(fault)) if is_refusal(&fault) => (member.lease, Ok(not_stored(member.result, fault).encode())),
         Some(Err(fault)) => (member.lease, Err(fault.into())),
@@ -250,7 +253,8 @@ fn streams(logs: &Logs) -> [&Log; 2] {
     [logs.of(Stream::Stdout), logs.of(Stream::Stderr)]
 }
 
-/// Returns the result of a task whose files the hub has refused. One that was interrupted only loses its logs.
+/// Returns the result of a task whose files the hub has refused. An interrupted task keeps its outcome, and only loses
+/// its logs.
 fn not_stored(result: TaskResult, refusal: Fault) -> TaskResult {
     let outcome = match &result.outcome {
         outcome @ (Outcome::Interrupted | Outcome::Checkpointed(_)) => outcome.clone(),

@@ -26,8 +26,8 @@ const _: () = assert!(FULL_BYTES as u64 + finished::SHARED_BYTES_MAX <= forge_ad
 
 /// The finished tasks that wait for an upload. There are no more than the agent has leases.
 ///
-/// A job's next pack waits for the last one, so packs grow when the hub is busy. It waits only for [`WAIT`], because the
-/// hub may just be far away.
+/// A job's next pack waits for the previous upload, so packs grow when the hub is busy. It waits for at most [`WAIT`],
+/// because a slow upload may just mean high latency.
 #[derive(Debug, Default)]
 pub(crate) struct Packs {
     jobs: BTreeMap<JobId, Waiting>,
@@ -37,7 +37,7 @@ pub(crate) struct Packs {
 struct Waiting {
     members: Vec<Member>,
     bytes: usize,
-    /// `None` if there are no members.
+    /// When the pack is due for upload, or `None` if it has no members.
     due: Option<Instant>,
     upload_count: usize,
     /// When the last upload started.

@@ -19,7 +19,7 @@ pub enum Source<'a> {
 
 pub struct Piece<'a> {
     pub source: Source<'a>,
-    /// Of the piece alone. [`concatenate`] sets this and the slice's offset.
+    /// The digest of this piece alone, not of its blob. [`concatenate`] sets it and the slice's offset.
     pub digest: Digest,
     pub slice: Slice,
 }

@@ -106,7 +106,7 @@ fn a_shard_reads_only_its_part_of_a_source_with_an_index() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i testsrc2=s=192x128:d=48 -c:v huffyuv -vf noise=alls=99:allf=t source.mov");
     dir.ffmpeg("-i source.mov -c copy source.mkv");
-    // A demuxer cannot skip the fragments in a hole, so shards read the whole file.
+    // A demuxer cannot skip fragments that were not downloaded, so shards read all of a fragmented file.
     dir.ffmpeg("-i source.mov -c copy -movflags empty_moov -frag_duration 1000000 fragments.mov");
     for (name, is_partial) in [("source.mov", true), ("source.mkv", true), ("fragments.mov", false)]
         .into_iter()

@@ -12,7 +12,7 @@ use std::process::Command;
 pub struct MediaDir(tempfile::TempDir);
 
 impl MediaDir {
-    /// Returns `None` and prints a notice if ffmpeg is not installed.
+    /// Creates the directory. Returns `None` and prints a notice if ffmpeg is not installed.
     pub fn open() -> Option<MediaDir> {
         forge_agent::runner::use_program(env!("CARGO_BIN_EXE_forge-runner"));
         forge_test_support::tool("ffmpeg")?;

@@ -103,7 +103,7 @@ fn a_task_sees_nothing_of_the_previous_one() {
     // Other tests grant folders in `/tmp`, which come and go.
     let text = format!("find {places} -name '.tmp*' -prune -o -print | sort; for d in {places}; do {litter}; done");
     for sandbox in &*SANDBOXES {
-        // `/dev/shm` would end the runner each time, so every other job leaves it alone.
+        // Files left in `/dev/shm` prevent the runner's reuse, so also run a script that leaves that folder alone.
         for text in [text.clone(), text.replace("/dev/shm", "")] {
             let job = Job::new(sandbox, script(&text), &[("in/put", "text")]);
             let [first, second] = [0, 1].map(|task| job.run(task).stdout);
@@ -184,7 +184,7 @@ fn other_users_cannot_read_the_inputs_of_a_root_agents_task() {
 
 #[test]
 fn files_that_the_agent_inherited_are_closed() {
-    // A duplicate stays open across `exec`.
+    // A duplicated file descriptor has no close-on-exec flag.
     let inherited = rustix::io::dup(tempfile::tempfile().expect("create a file")).expect("duplicate the descriptor");
     let spec = script(&format!("echo >&{}", inherited.as_raw_fd()));
     for sandbox in &*SANDBOXES {

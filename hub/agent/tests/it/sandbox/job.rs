@@ -47,7 +47,7 @@ pub struct Job {
     data: TempDir,
 }
 
-/// What a task has left.
+/// The result, logs and output files of a task.
 #[derive(Debug)]
 pub struct Finished {
     pub result: TaskResult,
@@ -58,8 +58,8 @@ pub struct Finished {
 }
 
 impl Job {
-    /// Takes the paths and contents of the inputs. Those that end in `.sh` are executable, and those that end in `.own`
-    /// are not shared. Those that end in `.rw` are writable.
+    /// Creates a job from the paths and contents of its inputs. `.sh` files are executable, `.own` files are not shared
+    /// between tasks, and `.rw` files are writable.
     pub fn new(sandbox: &Sandbox, spec: Value, inputs: &[(&str, &str)]) -> Job {
         Job::configured(sandbox, spec, inputs, |_| {})
     }
@@ -106,7 +106,7 @@ impl Job {
         self.try_run(task, &|_| false).expect("the task runs")
     }
 
-    /// Runs a task, and cancels it once `is_cancelled`, which gets what it has printed so far.
+    /// Runs a task, and cancels it once `is_cancelled` returns true for its output so far.
     pub fn try_run(&self, task: u32, is_cancelled: &dyn Fn(&str) -> bool) -> Result<Finished, Stop> {
         let lease: LeaseId = format!("j7.{task}.1").parse().expect("a lease");
         let mut host = TaskHost { job: self, attempt: Attempt::new(lease, None).placed(self.placement), is_cancelled };

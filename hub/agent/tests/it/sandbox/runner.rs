@@ -203,7 +203,7 @@ fn a_program_that_cannot_be_run_is_named() {
 fn a_wrapper_script_in_a_private_directory_runs() {
     let folder = tempfile::tempdir().expect("create a directory");
     let path = folder.path().join("wrapper").to_str().expect("a UTF-8 path").to_owned();
-    // Another process writes it, because a file cannot be executed while a forked test still has it open.
+    // A shell writes the script. If this process did, another test's fork could keep it open and make it unexecutable.
     let write = "printf '#!/bin/sh\\nexec ls -d .\\n' > wrapper && chmod 755 wrapper && chmod 700 .";
     assert!(Command::new("sh").args(["-c", write]).current_dir(&folder).status().expect("run sh").success());
     let is_root = rustix::process::geteuid().is_root();

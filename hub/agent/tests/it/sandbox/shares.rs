@@ -5,7 +5,8 @@ use super::runner::SANDBOXES;
 use forge_adapters::command::Outcome;
 use rustix::fs::{Access, access};
 
-/// Returns whether this process can use a controller. That takes version 1, because a test has no cgroup to itself.
+/// Returns whether this process can use a cgroup controller. That needs cgroup v1, because a test has no cgroup to
+/// itself.
 fn has_controller(name: &str) -> bool {
     let is_writable = access(format!("/sys/fs/cgroup/{name}/tasks"), Access::WRITE_OK).is_ok();
     if !is_writable {
@@ -55,7 +56,7 @@ fn a_task_has_a_lower_priority_than_its_agent() {
 
 #[test]
 fn limits_hold_for_a_task_that_has_been_quiet() {
-    // This stays below the cgroup's ceiling, so only a sample can notice it.
+    // The allocation stays below the cgroup's hard limit, so only the supervisor's memory sampling can detect it.
     let allocate = "python3 -c 'import time; held = b\"x\" * (70 << 20); time.sleep(100)'";
     let write = "for n in 1 2 3; do head -c 3000000 /dev/zero > $n; done; sleep 100";
     for (excess, outcome) in [(allocate, Outcome::OutOfMemory), (write, Outcome::OutOfDisk)] {

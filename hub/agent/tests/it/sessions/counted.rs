@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Shared by all agents of a test.
+/// The counting executor, which all agents of a test share.
 #[derive(Clone)]
 pub struct Counted(Arc<Shared>);
 

@@ -122,7 +122,8 @@ async fn lost_shard_continues_from_its_checkpoint() {
         agent.ready().await.expect("establish a session");
         agent
     };
-    // A hub that has lost all its agents suspects itself, and waits for them. This one stays, and runs nothing.
+    // A hub that loses all its agents assumes that the outage is its own, and keeps their leases. An idle agent that
+    // stays connected prevents that.
     let bystander_folder = tempfile::tempdir().expect("create a temporary directory");
     hub.enrol(bystander_folder.path()).await;
     let bystander = AgentConfig { kinds: vec!["null".into()], ..config(&bystander_folder) };

@@ -414,7 +414,7 @@ async fn unsupported_shards_are_reported() {
         }
         send.write_all(&frame::encode(&HubToAgent::FailureRecorded)).await.expect("write");
         send.finish().expect("the stream is open");
-        // Wait for the agent to read it before assigning the same lease again.
+        // Wait for the agent to read the last message before assigning the same lease again.
         let _ = send.stopped().await;
     }
     agent.stop();

@@ -15,7 +15,7 @@ use redb::{Database, Key, ReadTransaction, ReadableDatabase, ReadableTable, Tabl
 use serde::de::DeserializeOwned;
 use std::io::{self, Read, Write};
 
-/// Receives each piece of damage, and returns an error unless the dump should go on without what is damaged.
+/// A callback for each damaged record. It returns `Ok` to skip the record, or an error to abort the dump.
 pub type OnDamage<'a> = &'a mut dyn FnMut(io::Error) -> io::Result<()>;
 
 fn ensure(holds: bool) -> io::Result<()> {

@@ -28,7 +28,7 @@ use forge_projections::adapter::{Fault, Plan, SpecFault};
 use forge_projections::jobs::spec_patch;
 use forge_projections::{Command, Rejection, World};
 
-/// How long a request waits to learn which addition has taken its task number.
+/// How long a request that lost a race for its task number waits for the winning request to be committed.
 const RIVAL_TIMEOUT: DurationMs = DurationMs(4000);
 
 /// Adds tasks to a job that was submitted with `open`.
@@ -54,8 +54,8 @@ pub async fn add(request: ApiRequest, Path(id): Path<String>, body: Body) -> Api
         Err(rejected) if rejected.0.code == Code::InvalidTransition => rejected,
         Err(error) => return Err(error),
     };
-    // Another request may have taken the number meanwhile, and that may have been a copy of this one. The leader also
-    // rejects on account of facts that it has not committed yet, so the answer has to wait for those.
+    // Another request, possibly a duplicate of this one, may have taken the task number. The leader can reject this
+    // request before the other is committed, so wait for that commit before answering.
     if rejected.0.more.contains_key("next_task") {
         let is_taken =
             |world: &World| world.jobs.unfinished(job).is_none_or(|job| job.shard_count > u64::from(added.first));
@@ -116,7 +116,7 @@ async fn prepare(
 ) -> Result<TasksAdded, ApiError> {
     let project = submitted.project;
     let mut submission = dependencies::read_submission(request, project, &wanted.as_submission(submitted)).await?;
-    // What the job already has need not be among the project's uploads any more.
+    // Check only the new inputs. The blobs that the job already holds may no longer be among the project's uploads.
     submission.fact.inputs = new_to_job(request, project, job, submission.fact.inputs).await?;
     check_inputs(request, &submission).await?;
     variables::hide(request, &mut submission.fact).await?;
@@ -127,13 +127,13 @@ async fn prepare(
         first: wanted.first,
         count: plan.shard_count as u32,
         spec_patch: spec_patch(&submitted.spec, &submission.fact.spec),
-        // Hiding the variables has listed all inputs again.
+        // `variables::hide` has rebuilt the full list of inputs, so filter it again.
         inputs: new_to_job(request, project, job, submission.fact.inputs).await?,
         plan_body: plan.body,
     })
 }
 
-/// Returns the blobs that a job does not have yet. An open job never loses a blob of an addition.
+/// Returns the blobs that a job does not hold yet. The others are safe to omit, because an open job keeps them.
 async fn new_to_job(
     request: &ApiRequest,
     project: ProjectId,
@@ -161,7 +161,7 @@ async fn new_to_job(
     Ok(work::run(request, Some(project), look_up).await?.map_err(retired_problem)?)
 }
 
-/// Plans the tasks of a submission, and has `job` hold the files in their manifest.
+/// Plans the tasks of a submission, and makes `job` hold the files in their manifest so that they are not deleted.
 async fn plan(request: &ApiRequest, job: JobId, submission: &Submission) -> Result<Plan, ApiError> {
     let hub = request.hub().clone();
     let (listed, plan) = with_adapter(request, submission, Some(job), move |adapter, fact, blobs| {

@@ -43,7 +43,7 @@ pub fn compare(rows: Rows<'_>, original: &TaskTable, task: ShardIndex) -> Result
                 }
             }
         }
-        // These causes say nothing about the program.
+        // These failures come from the infrastructure, so they do not show whether the program is reproducible.
         (_, Some(failure)) if matches!(failure.cause, Cause::Lost | Cause::NotStarted | Cause::QuotaExceeded) => {
             (RecheckVerdict::NotCompared, Some(failure.detail))
         }
@@ -81,7 +81,7 @@ fn between(rows: Rows<'_>, first: &Entry, second: &Entry) -> Result<Vec<ProductD
     Ok(differences)
 }
 
-/// Returns the digests of one kind of product of a finished task, by name.
+/// Returns the digests, by name, of one `product` of a finished task, such as its files or its stdout.
 fn digests(rows: Rows<'_>, entry: &Entry, product: Product) -> Result<BTreeMap<Option<String>, Digest>, Problem> {
     let result = entry.result().unwrap_or_default();
     Ok(match product {
@@ -118,7 +118,8 @@ fn hash_range(range: Range<u64>, read: impl Fn(u64, &mut [u8]) -> Result<(), Fau
     Ok(Digest(hasher.finalize().into()))
 }
 
-/// Returns a digest of a log that covers the bytes which users read. Its own digest is only its agent's claim.
+/// Hashes the stored bytes of a log. The digest recorded with the log is not used, because it is the agent's unverified
+/// claim.
 fn printed_digest(log: &Log, read: impl Fn(u64, &mut [u8]) -> Result<(), Fault>) -> Result<Digest, Fault> {
     let kept = hash_range(log.kept.offset..log.kept.offset + log.kept.bytes, read)?;
     Ok(Digest::of(&[kept.0, log.digest.0].concat()))

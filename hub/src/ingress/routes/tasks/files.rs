@@ -141,7 +141,7 @@ impl Download {
             Some(None) => return Ok(response::range_not_satisfiable(bytes)),
             range => range.flatten(),
         };
-        // The store's URL is for a whole blob, and a pack also holds the files of other tasks.
+        // Redirect only if the file is a whole blob. The object store's URL for a pack would expose other tasks' files.
         if let [Slice { digest, offset: 0, bytes }] = self.slices[..]
             && Owner::Project(project).bytes_of(request.hub(), &digest).is_ok_and(|size| size == Some(bytes))
             && let Some(redirect) =
@@ -193,9 +193,11 @@ fn reads(slices: &[Slice], wanted: &Range<u64>) -> Vec<Slice> {
     reads
 }
 
-/// The first slice is opened at once, so that a client which resumes after a broken stream learns the reason.
+/// Streams slices as a response body. The first slice is opened before the response starts, so that a client which
+/// resumes a broken download gets a proper error.
 ///
-/// Only its author vouches for a packed file's digest, so the last chunk is withheld unless the body is as `expected`.
+/// A packed file's digest was not verified on upload, so the last chunk is withheld unless the body hashes to
+/// `expected`.
 async fn body(
     request: ApiRequest,
     project: ProjectId,

@@ -52,7 +52,7 @@ pub async fn inputs(request: ApiRequest, Path((id, n)): Path<(String, String)>) 
 
 struct Found {
     invocation: TaskInvocation,
-    /// Where each of its `inputs` is stored.
+    /// Where each of the invocation's `inputs` is stored.
     entries: Vec<TreeEntry>,
     project: ProjectId,
 }
@@ -62,7 +62,8 @@ async fn look_up(request: &ApiRequest, id: &str, n: &str) -> Result<(View, Found
     let task = task_number(&table, n)?;
     let named = table.id;
     let row = table.query(request, move |rows| Ok(rows.entry(task)?.row)).await?;
-    // A retry keeps the rows of its original even if it has replaced their inputs.
+    // A retry reuses the original job's results even if it has other inputs, so describe the task from the job that
+    // defined it.
     let source = row.map_or(named, |row| row.described_by());
     let (_, table) = TaskTable::open(request, &source.to_string()).await.map_err(|error| match error.0.code {
         Code::NotFound => {
@@ -111,7 +112,7 @@ fn describe(hub: &Hub, rows: Rows<'_>, task: ShardIndex, caller: Option<UserId>)
     if let Some(memory_mib) = &needs.memory_mib {
         resources.memory_bytes = u64::from(memory_mib.of(position)) << 20;
     }
-    // Its last attempt may have been given more.
+    // The task's last attempt may have had a higher memory limit than the job requested.
     let raised_bytes = rows.entry(task)?.result().map_or(0, |result| result.memory_limit_bytes);
     resources.memory_bytes = resources.memory_bytes.max(raised_bytes.min(spec.options.max_memory_bytes.unwrap_or(0)));
 
@@ -136,7 +137,7 @@ fn describe(hub: &Hub, rows: Rows<'_>, task: ShardIndex, caller: Option<UserId>)
     Ok(Found { invocation, entries, project: job.project() })
 }
 
-/// Checks that the project still has these files. Those from an earlier job are deleted with that job.
+/// Checks that the project still has these files. Inputs that came from an earlier job are deleted with that job.
 fn check_stored(hub: &Hub, project: ProjectId, entries: &[TreeEntry]) -> Result<(), Problem> {
     let mut seen = BTreeSet::new();
     for entry in entries {
@@ -188,7 +189,7 @@ fn of_call(payload: &[u8], task: ShardIndex, blobs: &dyn Blobs) -> Result<Recipe
     sources.extend(python.argument_jobs.iter().map(String::as_str).zip(arguments));
 
     let mut files = python.module_files(blobs)?;
-    // A call adds its own files to the folders of these.
+    // The modules must be writable, because a call adds its own files to their folders.
     files.iter_mut().for_each(|file| file.is_writable = true);
     let pickles: BTreeSet<Digest> = sources.values().filter_map(Source::blob).chain(python.objects.clone()).collect();
     for digest in pickles {

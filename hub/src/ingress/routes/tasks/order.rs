@@ -17,7 +17,7 @@ use std::ops::Range;
 
 /// A page ends early once its tasks' results and parameters add up to this size.
 const PAGE_BYTES_MAX: usize = 2 << 20;
-/// Text is compared by this many bytes.
+/// Text is sorted by at most this many leading bytes.
 const KEY_BYTES_MAX: usize = 256;
 
 pub enum Order {
@@ -140,7 +140,7 @@ fn cause(entry: &Entry) -> Option<Cause> {
     entry.row.as_ref().and_then(bodies::task_failure).map(|failure| failure.cause)
 }
 
-/// `None` allows any value.
+/// Selects the tasks to list. A field that is `None` matches any value.
 pub struct Filter {
     pub states: Option<Vec<TaskState>>,
     pub causes: Option<Vec<Cause>>,

@@ -16,13 +16,14 @@ const SCAN_BYTES_MAX: usize = 256 << 20;
 const FIELDS_MAX: usize = 256;
 /// Maximum number of tasks that a group of failures lists.
 const EXAMPLES_MAX: usize = 10;
-/// Once there are this many groups, exceptions of all further types form a single one.
+/// Once there are this many groups of failures, all further exception types share one group.
 const EXCEPTION_GROUPS_MAX: usize = 64;
 
 pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
     // The position of each field, and whether its values are numbers. That is unknown while all of them are null.
     let mut fields: BTreeMap<String, (usize, Option<bool>)> = BTreeMap::new();
-    // Bounded, because exit codes and signals have 8 bits, and by `EXCEPTION_GROUPS_MAX`.
+    // The number of groups is bounded: exit codes and signals have 8 bits, and `EXCEPTION_GROUPS_MAX` limits
+    // exceptions.
     let mut groups = BTreeMap::new();
     let mut discards = Discards::default();
     let mut complete = true;
@@ -88,7 +89,8 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
 struct Discards {
     task_count: u64,
     example: Option<(u32, DiscardedFiles)>,
-    /// The number of tasks that have succeeded with as many names as the example, which is then one of them.
+    /// The number of successful tasks that discarded as many names as `example`. If there are any, `example` is one of
+    /// them.
     alike_count: u64,
 }
 
@@ -106,7 +108,7 @@ impl Discards {
     }
 
     fn summarize(self, rows: Rows<'_>, succeeded_count: u64) -> Result<Option<DiscardedSummary>, Problem> {
-        // A job has the rows that it reuses before it has a plan.
+        // A job can have reused results before it is planned, and they cannot be described without the plan.
         let Some((task, files)) = self.example.filter(|_| rows.table.count() > 0) else { return Ok(None) };
         let is_typical = self.alike_count > 0 && self.alike_count == succeeded_count;
         Ok(Some(DiscardedSummary::new(self.task_count, task, files, &rows.values(task)?, is_typical)))

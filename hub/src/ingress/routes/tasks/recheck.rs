@@ -95,7 +95,7 @@ fn request_for(id: JobId, original: &JobRecord) -> Value {
     forge_api::submit::request_of(&submitted).into()
 }
 
-/// Returns the dependencies from which a job gets files, without anything else that it takes over from them.
+/// Returns the dependencies that provide a job's input files, with the reuse of results and checkpoints turned off.
 fn file_sources(job: &JobRecord) -> Vec<Dependency> {
     let sources = job.submitted.after.iter().filter(|after| after.folder.is_some());
     let plain = |after: &Dependency| Dependency {
@@ -133,7 +133,8 @@ fn draw_sample(hub: &Hub, rows: Rows<'_>, size: usize) -> Result<Vec<(ShardIndex
     for task in shuffled(table.count(), table.index.0).take(DRAWS_MAX as usize) {
         rows.blobs.ensure_wanted().map_err(blob_problem)?;
         let Some(row) = rows.entry(task)?.row.filter(|row| row.has_succeeded) else { continue };
-        // A retry keeps the rows of its original even if it has replaced their inputs, which would explain a difference.
+        // A retry reuses the original job's results even if it has other inputs. Skip such tasks, whose results may
+        // rightly differ.
         if let Entry::Vacant(unknown) = has_same_inputs.entry(row.described_by()) {
             let earlier = FinishedJob::read(hub, row.described_by()).map_err(blob_problem)?;
             unknown.insert(earlier.is_some_and(|earlier| inputs_of(&earlier.job) == inputs_of(&table.job)));

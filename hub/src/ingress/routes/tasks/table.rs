@@ -36,7 +36,7 @@ pub struct TaskTable {
     pub index: EventIndex,
     /// Whether no more rows can be added.
     pub is_final: bool,
-    /// `None` until the job has been planned.
+    /// The job's tasks, or `None` until it has been planned.
     tasks: Option<TaskList>,
     agents: forge_projections::agents::Agents,
     /// The latest attempt of each task that is assigned.
@@ -153,7 +153,7 @@ impl TaskTable {
     }
 }
 
-/// Returns the task that a lease counts as running. In a batch, that is the last, which also gets the logs.
+/// Returns the task that is shown as running for a lease. For a batch, this is its last task, which also gets the logs.
 pub fn running_task(world: &World, lease: LeaseId) -> ShardIndex {
     world.scheduler.work(lease.job).map_or(lease.shard, |work| work.batch_of(lease.shard).last)
 }
@@ -235,12 +235,12 @@ impl<'a> Rows<'a> {
         sequences: Range<u64>,
         descending: bool,
     ) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
-        // A job has the rows that it reuses before it has a plan.
+        // A job can have reused results before it is planned. Hide them until then.
         let sequences = if self.table.tasks.is_some() { sequences } else { 0..0 };
         self.known(self.reader.rows_by_completion(self.table.id, sequences, descending))
     }
 
-    /// Returns the rows after a sequence number, with one row for all tasks that share it.
+    /// Returns the stored rows after a sequence number. A row that a batch of tasks shares is returned once.
     pub fn stored_after(self, sequence: u64) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
         let rows = self.reader.stored_rows(
             self.table.id,
@@ -251,7 +251,7 @@ impl<'a> Rows<'a> {
             .filter(move |row| !matches!(row, Ok(row) if row.sequence <= sequence)))
     }
 
-    /// Drops the rows that the state does not know yet, and fails once the request has been stopped.
+    /// Filters out the rows that are newer than the table's state, and fails once the request has been cancelled.
     fn known(
         self,
         rows: io::Result<crate::handle::retired::Rows>,
@@ -341,7 +341,7 @@ impl<'a> Rows<'a> {
         let checkpoint = self.checkpoint(entry)?.delivered.ok_or_else(missing)?;
         let files = self.plan_of(entry.task)?.checkpoint_files(entry.task, &checkpoint.digest, self.blobs);
         files.map_err(|fault| match fault.code {
-            // Asking again would not help.
+            // The checkpoint is invalid, so report an error that clients do not retry.
             FailureCode::BadCheckpoint
             | FailureCode::BadManifest
             | FailureCode::UnsafePath

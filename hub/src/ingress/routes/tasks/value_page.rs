@@ -27,7 +27,7 @@ enum Status {
 /// What a client has received so far.
 #[derive(Clone, Copy)]
 pub struct Cursor {
-    /// The sequence number of the last row. They start at 1.
+    /// The sequence number of the last row received. Sequence numbers start at 1.
     pub sequence: u64,
     pub task_count: u64,
 }
@@ -38,7 +38,7 @@ impl Cursor {
         self.backlog(job, world).is_none_or(|(unsent, unfinished)| unsent > 0 || unfinished == 0)
     }
 
-    /// Returns whether there is no reason to [`LINGER`].
+    /// Returns whether a page should be sent now, instead of waiting up to [`LINGER`] for more frames.
     pub fn has_enough(self, job: JobId, world: &World) -> bool {
         self.backlog(job, world)
             .is_none_or(|(unsent, unfinished)| unsent >= LINGER_TASKS_MAX || unfinished <= LINGER_TASKS_MAX)
@@ -62,7 +62,7 @@ pub struct ValuePage {
     pub frames: Vec<u8>,
     /// The value of the last frame, if it is too large to be part of `frames`.
     pub streamed: Option<Slice>,
-    /// `None` if no more can follow.
+    /// The cursor for the next page, or `None` if this is the last page.
     pub next: Option<Cursor>,
 }
 
@@ -101,7 +101,7 @@ impl ValuePage {
                 _ => {}
             }
         }
-        // The last value need not wait for the job's end, which takes further commits.
+        // End the list once every task's value has been sent, without waiting for the commits that finish the job.
         let has_all =
             !rows.table.job.accepts_tasks() && rows.table.count() > 0 && cursor.task_count >= rows.table.count();
         Ok(ValuePage { frames, streamed, next: (can_continue && !has_all).then_some(cursor) })

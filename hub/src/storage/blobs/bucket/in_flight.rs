@@ -6,7 +6,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 const SMALL_BYTES_MAX: u64 = 1 << 20;
 const SMALL_BUDGET_BYTES: usize = 64 << 20;
 const LARGE_BUDGET_BYTES: usize = 256 << 20;
-/// An upload counts as at least this size, for its connection.
+/// An upload counts as at least this size, which also limits the number of connections.
 const CHARGED_BYTES_MIN: u64 = 256 << 10;
 
 pub struct InFlight {

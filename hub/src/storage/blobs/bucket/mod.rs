@@ -38,9 +38,9 @@ pub(super) const PART_BYTES: usize = 8 << 20;
 const CONCURRENT_PARTS_MAX: usize = 4;
 /// Timeout for a request without a body, which is shorter than the REST deadline.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-/// How often a part that has not been acknowledged asks whether the store still responds, since its progress is hidden.
+/// How often an upload checks that the store still responds while a part is in flight. A part reports no progress.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(15);
-/// How long one part may take even so. That is 2 KiB per second.
+/// Timeout for uploading one part even if the store stays responsive. It corresponds to 2 KiB per second.
 const PART_TIMEOUT: Duration = Duration::from_secs(4096);
 /// A download is aborted after receiving no data for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -126,7 +126,7 @@ impl From<object_store::Error> for StoreError {
 #[derive(Clone)]
 pub struct Bucket {
     pub(super) store: Arc<dyn ObjectStore>,
-    /// `None` for the in-memory store used in tests.
+    /// Creates presigned URLs. It is `None` for the in-memory store used in tests.
     signer: Option<Arc<dyn Signer>>,
     pub(super) root: Path,
     in_flight: Arc<InFlight>,
@@ -158,7 +158,7 @@ impl Bucket {
         let backoff =
             BackoffConfig { init_backoff: Duration::from_millis(100), max_backoff: Duration::from_secs(2), base: 2.0 };
         let retry = RetryConfig { backoff, max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT };
-        // Each request has a timeout of ours. The client's read timeout would also end an upload that is only slow.
+        // We time out each request ourselves. The client's read timeout would also abort an upload that is merely slow.
         let options = ClientOptions::new().with_timeout_disabled();
         let mut builder = AmazonS3Builder::from_env()
             .with_client_options(options)
@@ -221,7 +221,8 @@ impl Bucket {
         self.round_trip(&self.root.clone().join("probe").join(node), b"forge").await
     }
 
-    /// Stores random `contents` like a blob and reads them back. Only a store that can do that has really lost another blob.
+    /// Stores random `contents` as a blob and reads them back. This tells a broken store from one that has lost a
+    /// single blob.
     pub(super) async fn check_blobs(&self, contents: [u8; 32]) -> Result<(), StoreError> {
         let key = self.key(&Digest::of(&contents));
         let checked = self.round_trip(&key, &contents).await;

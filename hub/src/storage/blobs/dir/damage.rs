@@ -13,7 +13,7 @@ use std::sync::{MutexGuard, PoisonError};
 /// Subdirectory for corrupt files, each named after its expected digest.
 const QUARANTINE: &str = "quarantine";
 
-/// What has gone wrong since repair last asked.
+/// The disk problems since the repair task last collected them.
 #[derive(Debug, Default)]
 pub struct Incidents {
     pub quarantined_count: u64,
@@ -56,7 +56,8 @@ impl BlobDir {
         fs::read(&blob.temp_file.0).map(drop)
     }
 
-    /// Puts a quarantined copy back if it is intact after all, as it is after a passing read error. Returns whether it did.
+    /// Restores a quarantined copy if it turns out to be intact, as after a transient read error. Returns whether it
+    /// did.
     pub fn acquit(&self, digest: &Digest) -> bool {
         let path = self.quarantine_path(digest);
         let hashed = File::open(&path).and_then(|file| Indexer::of_file(&file));
@@ -74,7 +75,7 @@ impl BlobDir {
 
     /// Forgets the lost blobs that have been deleted or have come back.
     pub fn retain_lost(&self, is_still_lost: impl Fn(&Digest) -> bool) {
-        // Outside the lock, which readers of the state take.
+        // Call `is_still_lost` without holding the lock, which other threads take while they read the state.
         for digest in self.lost_blobs(None, usize::MAX).iter().filter(|digest| !is_still_lost(digest)) {
             self.lost().remove(digest);
         }

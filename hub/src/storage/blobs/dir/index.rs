@@ -82,7 +82,7 @@ impl Indexer {
 #[derive(Debug)]
 pub struct Index {
     pub digest: Digest,
-    /// Empty for a blob of one block, which has no index file.
+    /// The hash of each block. It is empty for a blob of one block, which has no index file.
     pub hashes: Vec<BlockHash>,
     checksums: Vec<Checksum>,
 }
@@ -112,7 +112,7 @@ pub struct IndexFile {
 }
 
 impl IndexFile {
-    /// Returns `None` unless the file describes a blob with this digest and size.
+    /// Opens an index file. Returns `None` unless it describes a blob with this digest and size.
     pub fn open(path: &Path, digest: Digest, blob_bytes: u64) -> Option<IndexFile> {
         let checksums_at = HASH_BYTES * (1 + blob_bytes.div_ceil(BLOCK_BYTES));
         let index = IndexFile { file: File::open(path).ok()?, digest, checksums_at };

@@ -36,7 +36,7 @@ pub struct BlobDir {
     lost: Mutex<BTreeSet<Digest>>,
     pins: Mutex<pins::Pins>,
     incidents: Mutex<damage::Incidents>,
-    /// When a job's file last did not fit.
+    /// The last time that a job's file was refused for lack of disk space.
     refused_at: Mutex<Option<tokio::time::Instant>>,
     is_synced: bool,
 }
@@ -100,7 +100,7 @@ impl BlobDir {
         self.path(digest).with_extension("blocks")
     }
 
-    /// Errors are ignored: the file is only a cache, and is validated whenever it is read.
+    /// Writes a blob's index file. Errors are ignored: the file is only a cache, and is validated whenever it is read.
     fn save_index(&self, index: &Index) {
         let _ = index.save(&self.index_path(&index.digest));
     }
@@ -296,7 +296,7 @@ pub(super) fn if_exists<T>(done: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Returns zero if the modification time is in the future.
+/// Returns the time since a file was modified, or zero if the modification time is in the future.
 fn age(meta: &fs::Metadata, now: Timestamp) -> Duration {
     Duration::from_millis(now.since(changed_at(meta)).0)
 }

@@ -71,7 +71,7 @@ impl BlobDir {
         self.pins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Pins a file. Check that it exists only afterwards.
+    /// Protects a file from the sweeper. To avoid a race, pin the file first and then check that it exists.
     pub fn pin(&self, digest: Digest) -> Pin<'_> {
         self.pins().files.entry(digest).or_insert((0, Instant::now())).0 += 1;
         Pin { dir: self, digest }
@@ -97,7 +97,7 @@ impl BlobDir {
         Ok(found)
     }
 
-    /// Deletes those of the blobs that are not protected, and returns their number.
+    /// Deletes the `unrecorded` blobs that no pin protects, and returns their number.
     ///
     /// `unrecorded` must be missing from a state that includes everything committed before `as_of`.
     ///
@@ -107,7 +107,7 @@ impl BlobDir {
         self.pins().files.retain(|_, (count, released)| *count > 0 || as_of < *released + SWEEP_GRACE);
         let mut removed = 0;
         for digest in unrecorded.iter().take_while(|_| !self.is_sweep_paused()) {
-            // Freeing a large file is slow. While it is open, that happens only after the lock has been released.
+            // Freeing a large file is slow. Keeping the file open defers that until the lock has been released.
             let _open = File::open(self.path(digest));
             let pins = self.pins();
             if as_of >= pins.opened + SWEEP_GRACE && !pins.files.contains_key(digest) {

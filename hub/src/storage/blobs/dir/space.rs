@@ -1,4 +1,4 @@
-//! How much room the disk has for files. They stop well before it is full, so that the log can still record deletions.
+//! The disk space available for blobs. Blobs leave a margin free, so that the log can still record deletions.
 
 use super::BlobDir;
 use crate::handle::DiskState;
@@ -10,17 +10,18 @@ use tokio::time::Instant;
 const MARGIN_DIVISOR: u64 = 50;
 const MARGIN_BYTES_MIN: u64 = 128 << 20;
 const MARGIN_BYTES_MAX: u64 = 1 << 30;
-/// Space is low once the room that is left is less than this fraction of what is stored, that is, from 80% on.
+/// Space is low once the remaining room is less than the stored bytes divided by this, that is, at 80% usage.
 const LOW_DIVISOR: u64 = 4;
-/// The disk counts as full for this long after a job's file did not fit. Whoever has that file tries again sooner.
+/// The disk counts as full for this long after a job's file did not fit. This is longer than the writer's retry
+/// interval.
 const REFUSAL_TIME: Duration = Duration::from_secs(8);
 
 /// The free space on a disk.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskSpace {
-    /// What files may still take.
+    /// The space that blobs may still use.
     pub room_bytes: u64,
-    /// What they must leave free.
+    /// The space that blobs must leave free for the log.
     pub margin_bytes: u64,
 }
 
@@ -40,7 +41,7 @@ impl BlobDir {
         *self.refused_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
-    /// Rates the free space, given how much the hub's files take.
+    /// Classifies the free space, for example as low or full, given the total size of the hub's blobs.
     pub fn disk_state(&self, stored_bytes: u64) -> DiskState {
         let DiskSpace { room_bytes, margin_bytes } = self.space();
         let refused_at = *self.refused_at.lock().unwrap_or_else(PoisonError::into_inner);

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Outcome {
     Succeeded,
-    /// The tile was accepted, and then named by the check of the output.
+    /// The tile was accepted, but the final check of the output identified it as wrong.
     Traced,
     /// The tile was rejected on arrival, so another agent would compute it.
     TileRejected,
@@ -183,7 +183,7 @@ fn wrong_tiles_of_a_large_product_are_traced() {
     let rng = &mut SplitMix64(15);
     let blobs = &MemoryBlobs::default();
     let mut random = |shape: &[u64]| npy(blobs, shape, &rng.matrix::<f64>(shape.iter().product::<u64>() as usize));
-    // The sign of one entry below the diagonal of a tile with five columns.
+    // Flip the sign of one entry below the diagonal of a tile with five columns.
     let negate = |mut raw: Vec<u8>| {
         raw[5 * 8 + 7] ^= 0x80;
         raw
@@ -193,7 +193,7 @@ fn wrong_tiles_of_a_large_product_are_traced() {
         json!({"op": "syrk", "A": random(&[55, 3]), "tile": [5, 5]}),
         json!({"op": "gemm_batched", "A": random(&[17, 10, 3]), "B": random(&[17, 3, 10]), "tile": [5, 5]}),
     ] {
-        // A sample may find the error first.
+        // The sampling check on arrival may reject the wrong tile, so look for a tile that it misses.
         let outcome = |shard: &u32| run(&spec, &[(0, 7), (0, *shard)], blobs, &negate);
         let missed = (40..64).find(|shard| outcome(shard) != Outcome::TileRejected).expect("few tiles are sampled");
         assert_eq!(outcome(&missed), Outcome::Traced, "{spec}");

@@ -47,7 +47,7 @@ fn spec<T: Real>(row: &Value, blobs: &MemoryBlobs) -> Value {
         }
         ("syrk", [m, k, _]) => (spec["A"], spec["C"]) = (keep(0, &[m, k]), keep(2, &[m, m])),
         ("gemv", [m, k, n]) => {
-            // The script uses the first columns.
+            // The Python script takes each vector from the first column of a matrix.
             let column = |at: u64, rows: u64| {
                 let all: Vec<T> = matrix(kind, number("seed") + at, rows * n);
                 json!(npy(blobs, &[rows], &all.into_iter().step_by(n as usize).collect::<Vec<T>>()))

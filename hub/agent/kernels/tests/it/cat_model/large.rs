@@ -49,7 +49,7 @@ fn limits_are_checked_at_submission_if_they_can_be_and_otherwise_before_any_even
     let storms = |ids: Range<u32>| -> String {
         ids.map(|id| format!("{id},0,0,25,-80,950,{id}\n{id},1,200,26,-81,950,{id}\n")).collect()
     };
-    // The hub sees five of six storms, which span 5 of 6 years.
+    // The hub parses only the start of the file, which has five of the six storms and 5 of the 6 years.
     let tracks = padded(&format!("track,node,dt_h,lat,lon,pcen_mb,year\n{}", storms(2000..2005))) + &storms(2005..2006);
     let job = |spec: Value| Job::new(&tracks, "lat,lon,value\n25,-80,1\n25,-80,\n", spec);
     for (spec, pointer) in [

@@ -164,7 +164,7 @@ fn six_hourly_pressures_are_interpolated() {
     };
     let whole = document_and_warnings(&of(false));
     let gaps = document_and_warnings(&of(true));
-    // 918 lies between 913 and 923.
+    // The missing pressure is interpolated as 918, halfway between 913 and 923.
     assert_eq!(gaps.0, whole.0);
     assert!(
         gaps.1[0].starts_with("1 missing central pressure interpolated") && gaps.1[0].contains("line 3"),

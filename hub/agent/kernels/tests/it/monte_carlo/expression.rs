@@ -26,7 +26,7 @@ fn pow(x: f64, y: f64) -> f64 {
     or_exact(functions::pow(x, y), core_math::pow(x, y))
 }
 
-/// Returns a fast function's value, after checking it against the correctly rounded one, or that one if it declined.
+/// Checks the `fast` approximation against the correctly rounded value and returns it, or returns `exact` if it is NaN.
 fn or_exact(fast: f64, exact: f64) -> f64 {
     assert!(fast.is_nan() || (fast - exact).abs() <= 1e-14 * exact.abs().max(1e-300), "{fast:e} for {exact:e}");
     if fast.is_nan() { exact } else { fast }

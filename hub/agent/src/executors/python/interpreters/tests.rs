@@ -9,7 +9,8 @@ use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;
 
-/// Creates the prefix, or records an installation. Some package names make it fail, hang once, or write 600 kB.
+/// A fake uv, which creates the prefix or records an installation. Some package names make it fail, hang once, or write
+/// 600 kB.
 const UV: &str = r#"for last; do [ "$previous" = --python ] && prefix=$last; previous=$last; done
 case "$*" in --version) exit ;; *" venv --no-project "*) exec mkdir -p "$last/bin" ;; esac
 echo "$last" >> "$0.log"
@@ -45,7 +46,7 @@ struct Agent {
 }
 
 impl Agent {
-    /// Has 1 MiB for environments, and does not confine uv, which keeps a log.
+    /// Returns an agent with 1 MiB for environments. The fake uv is not confined, so that it can write its log.
     fn new() -> Agent {
         Agent::at(Isolation::Process)
     }
@@ -84,7 +85,8 @@ impl Agent {
     }
 }
 
-/// Cargo builds the runner along with the integration tests, but tells only those where it is.
+/// Returns a sandbox whose runner is found relative to this test binary. Cargo gives its path only to integration
+/// tests.
 fn sandbox(isolation: Isolation) -> Sandbox {
     Sandbox::new(std::env::current_exe().expect("a path").with_file_name("../forge-runner"), isolation)
 }
