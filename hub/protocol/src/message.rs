@@ -363,7 +363,7 @@ impl EnrolRejection {
             EnrolRejection::Unavailable => "no_leader",
             EnrolRejection::KeyInUse => "key-in-use",
             EnrolRejection::Connected => "agent_connected",
-            EnrolRejection::NotSigned => "key-not-signed",
+            EnrolRejection::NotSigned => "key_not_signed",
             EnrolRejection::TooManyAgents => "quota_exceeded",
         }
     }

@@ -282,7 +282,7 @@ impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Failure {
         let (exit, code) = match &error {
             BackupError::NoBackup(_) => return Failure::not_found(error.to_string()),
-            BackupError::Busy(_) | BackupError::OtherCluster { .. } => (CONFLICT, "backup-conflict"),
+            BackupError::Busy(_) | BackupError::OtherCluster { .. } => (CONFLICT, "backup_conflict"),
             BackupError::Corrupt { .. } => (VERIFICATION, "backup_corrupt"),
             BackupError::Node(_) | BackupError::Malformed => (UNAVAILABLE, "backup_failed"),
             BackupError::File { .. } => (OTHER, "file"),

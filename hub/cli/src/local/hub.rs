@@ -236,7 +236,7 @@ pub fn startup_failure(error: anyhow::Error, node: &str, data: &Path) -> Failure
 /// Builds the failure for damaged or unusable storage.
 pub fn storage_failed(what: &str, advice: &RecoveryAdvice) -> Failure {
     let (exit, code) =
-        if advice.is_storage_failure { (STORAGE_FAILED, "storage-failed") } else { (OTHER, "storage-unusable") };
+        if advice.is_storage_failure { (STORAGE_FAILED, "storage_failed") } else { (OTHER, "storage_unusable") };
     let failure = Failure::new(exit, code, format!("{what}; {}", advice.safe));
     advice.fix.iter().fold(failure, |failure, fix| failure.with_fix(fix))
 }
