@@ -55,7 +55,7 @@ def known_parameters(method, path):
         return {"id": oldest("jobs?state=planning,queued,paused")}
     if collection in ("jobs", "agents", "projects", "providers"):
         return {"id": oldest(collection)}
-    return {"index": 1, "code": "not_found"}
+    return {"code": "not_found"}
 
 
 @schemathesis.hook

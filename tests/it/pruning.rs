@@ -40,12 +40,12 @@ async fn pruned_history_is_gone_from_every_node_and_the_rest_is_intact() {
     })
     .await;
     let last = prunable["last"].as_u64().expect("an index");
-    let head = client.get(&format!("/v1/log/{last}")).await.is(200).text("hash");
-    let other = client.get("/v1/log/1").await.is(200).text("hash");
+    let head = client.get(&format!("/v1/log?from={last}&limit=1")).await.is(200).json()["data"][0]["hash"].take();
+    let other = client.get("/v1/log?from=1&limit=1").await.is(200).json()["data"][0]["hash"].take();
     let state = client.get(&format!("/v1/state/digest?at={last}")).await.is(200).json();
     let statement = client.get("/v1/ledger/statements").await.is(200).json();
 
-    let prune = async |first: u64, last: u64, head: &str| {
+    let prune = async |first: u64, last: u64, head: &serde_json::Value| {
         client.post("/v1/log/pruning", json!({"first": first, "last": last, "head": head})).await
     };
     for (first, last, head) in [(2, last, &head), (1, last - 1, &head), (1, last, &other)] {
@@ -67,9 +67,9 @@ async fn pruned_history_is_gone_from_every_node_and_the_rest_is_intact() {
         until("the segment is deleted", async || std::fs::metadata(&first_segment).err()).await;
         for path in [
             format!("/v1/state/digest?at={}", last - 1),
-            format!("/v1/log/{last}"),
+            format!("/v1/log?from={last}&limit=1"),
             format!("/v1/events?after={}", last - 1),
-            format!("/v1/jobs/{}/events?type=job.submitted", job.id),
+            format!("/v1/events?subject={}&type=job.submitted", job.id),
             "/v1/log/export?from=1".into(),
             "/v1/jobs?at=2020-01-01".into(),
             "/v1/ledger/statements?from=2020-01-01".into(),
@@ -89,7 +89,7 @@ async fn pruned_history_is_gone_from_every_node_and_the_rest_is_intact() {
         assert_eq!(job.result(&client).await, result);
         // The job's events were gone before the last node joined, so it can only have come with the snapshot.
         assert_eq!(retired.result(&client).await, retired_result, "{node}");
-        let path = format!("/v1/jobs/{}/events?until=terminal", job.id);
+        let path = format!("/v1/events?subject={}&until=terminal", job.id);
         EventStream::open(&client, &path, None).await.until("end").await;
     }
 }

@@ -48,8 +48,10 @@ async fn prune(client: &Client) {
     let last = &status["prunable"]["last"];
     if !last.is_null() {
         // This replays the log at a low priority, which times out on a busy machine.
-        let read = async || Some(client.get(&format!("/v1/log/{last}")).await).filter(|event| event.status != 503);
-        let head = until("the event is replayed", read).await.is(200).text("hash");
+        let read = async || {
+            Some(client.get(&format!("/v1/log?from={last}&limit=1")).await).filter(|event| event.status != 503)
+        };
+        let head = until("the event is replayed", read).await.is(200).json()["data"][0]["hash"].take();
         client.post("/v1/log/pruning", json!({"first": first, "last": last, "head": head})).await.is(200);
     }
 }

@@ -49,7 +49,7 @@ pub struct ProblemBody {
     pub r#type: String,
     pub title: String,
     pub status: u16,
-    /// See `GET /docs/errors`.
+    /// The machine-readable cause. `type` is the path of its documentation.
     #[schema(example = "quota_exceeded")]
     pub code: String,
     pub detail: String,
@@ -62,22 +62,6 @@ pub struct ProblemBody {
     pub errors: Vec<FieldError>,
     /// Steps that would make the request succeed.
     pub suggestions: Vec<Suggestion>,
-}
-
-/// An entry in the index of problem codes.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct ErrorPage {
-    pub code: String,
-    pub status: u16,
-    pub title: String,
-    /// Path of the code's documentation.
-    pub page: String,
-}
-
-/// The index of problem codes.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct ErrorIndex {
-    pub data: Vec<ErrorPage>,
 }
 
 impl Problem {

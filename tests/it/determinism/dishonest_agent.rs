@@ -67,7 +67,7 @@ async fn results_of_every_kind_are_unaffected_by_a_dishonest_agent() {
     let client = cluster.client();
     for (Case { name, jobs }, job) in submitted {
         assert_eq!(job.result(&client).await, run(&cluster, jobs[2].clone()).await, "{name}");
-        let events = client.get(&format!("/v1/jobs/{}/events?type=stages.compared", job.id)).await.is(200).json();
+        let events = client.get(&format!("/v1/events?subject={}&type=stages.compared", job.id)).await.is(200).json();
         let changed: Value =
             events["data"].as_array().expect("a list").iter().map(|e| e["data"]["changed"].clone()).collect();
         let expected = match *name {

@@ -96,7 +96,7 @@ async fn shard_resumes_from_the_checkpoint_of_a_dead_agent() {
         jobs.push(Job::submit(&client, body).await);
     }
     let events = async |job: &Job, kind: &str| {
-        let path = format!("/v1/jobs/{}/events?type={kind}", job.id);
+        let path = format!("/v1/events?subject={}&type={kind}", job.id);
         client.get(&path).await.is(200).json()["data"].as_array().expect("a list").clone()
     };
     for job in &jobs {

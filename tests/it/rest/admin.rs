@@ -14,7 +14,7 @@ async fn operator_finds_any_job_and_names_projects_by_name() {
 
     let cluster_key = json!({"label": "ops", "scopes": ["jobs:read", "cluster:admin"]});
     let operator = admin.with_key(&admin.post("/v1/keys", cluster_key).await.is(201).text("key"));
-    for part in ["", "/explain", "/events", "/shards", "?project=ocean"] {
+    for part in ["", "/explain", "/shards", "?project=ocean"] {
         operator.get(&format!("/v1/jobs/{job}{part}")).await.is(200);
     }
     let events = operator.get(&format!("/v1/events?subject={job}")).await.is(200).json();

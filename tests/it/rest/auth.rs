@@ -17,7 +17,7 @@ async fn protected_routes(cluster: &LocalCluster) -> Vec<(Method, String, Vec<St
             let scopes = scopes.flat_map(|s| s["key"].as_array().into_iter().flatten());
             let scopes = scopes.filter_map(Value::as_str).map(str::to_owned).collect();
             if path.starts_with("/v1/") {
-                found.push((method, path.replace("{id}", "j999999").replace("{index}", "999999"), scopes));
+                found.push((method, path.replace("{id}", "j999999"), scopes));
             }
         }
     }
@@ -108,7 +108,7 @@ async fn secret_is_shown_once_and_revocation_is_immediate() {
 async fn health_checks_and_docs_need_no_key() {
     let cluster = LocalCluster::start().await;
     let anonymous = cluster.client().with_key("");
-    for path in ["/livez", "/readyz", "/version", "/openapi.json", "/docs/errors", "/docs/errors/not_found"] {
+    for path in ["/livez", "/readyz", "/version", "/openapi.json", "/docs/errors/not_found"] {
         anonymous.get(path).await.is(200);
     }
     let metrics = anonymous.get("/metrics").await.is(200);

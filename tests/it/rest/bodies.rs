@@ -97,10 +97,7 @@ async fn malformed_requests_get_the_matching_4xx_status() {
 async fn error_codes_have_doc_pages_and_responses_have_common_headers() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
-    let list = client.get("/docs/errors").await.is(200);
-    let text = String::from_utf8_lossy(&list.bytes).into_owned();
     for code in ["quota_exceeded", "outcome_unknown", "enrolment_spent", "not_finished"] {
-        assert!(text.contains(code), "{code} is missing in {text}");
         let page = client.get(&format!("/docs/errors/{code}")).await.is(200);
         assert!(String::from_utf8_lossy(&page.bytes).contains(code), "the page for {code} does not mention it");
     }

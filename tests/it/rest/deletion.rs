@@ -63,7 +63,7 @@ async fn deleted_job_takes_only_its_own_files_and_leaves_the_ledger_intact() {
     stranger.delete(&first_path).await.is(404);
     let before = client.get(&first_path).await.is(200).index();
     client.delete(&first_path).await.is(204);
-    for suffix in ["", "/result", "/events", "/shards"] {
+    for suffix in ["", "/result", "/shards"] {
         client.get(&format!("{first_path}{suffix}")).await.is(404);
     }
     client.get(&format!("{first_path}?at={before}")).await.is(200);

@@ -113,7 +113,7 @@ async fn lists_events_and_ledger_are_scoped_to_the_project() {
     assert!(accounts.clone().all(|a| a == format!("project:{other}:available")), "{ledger}");
     assert_eq!(outsider.get("/v1/ledger/accounts?all=true").await.status, 403);
     assert_eq!(outsider.get(&format!("/v1/events?subject={}", job.id)).await.is(404).problem(), "not_found");
-    for path in ["/v1/log", "/v1/log/1", "/v1/log/export", "/v1/state/digest", "/v1/cluster", "/v1/providers"] {
+    for path in ["/v1/log", "/v1/log/export", "/v1/state/digest", "/v1/cluster", "/v1/providers"] {
         assert_eq!(outsider.get(path).await.is(403).problem(), "forbidden", "{path}");
     }
     let keys = outsider.get("/v1/keys").await.is(200).json();

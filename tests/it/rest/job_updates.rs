@@ -57,7 +57,7 @@ async fn patch_updates_a_job() {
     let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.json();
     assert_eq!(shown["request"]["limits"]["deadline"], "3600s");
 
-    let events = format!("/v1/jobs/{}/events?type=job.changed", job.id);
+    let events = format!("/v1/events?subject={}&type=job.changed", job.id);
     assert_eq!(patch(&client, &job, changes).await.is(200).text("name"), "night");
     let events = client.get(&events).await.is(200).json();
     assert_eq!(events["data"].as_array().map(Vec::len), Some(1), "the second PATCH should be a no-op: {events}");
@@ -103,7 +103,7 @@ async fn only_the_name_and_labels_of_a_finished_or_retired_job_can_change() {
         assert_eq!(changed.text("name"), stage);
         let found = client.get(&format!("/v1/jobs?label.stage={stage}")).await.is(200).json();
         assert_eq!(found["data"][0]["name"], stage);
-        let events = client.get(&format!("/v1/jobs/{}/events?type=job.changed", job.id)).await.is(200).json();
+        let events = client.get(&format!("/v1/events?subject={}&type=job.changed", job.id)).await.is(200).json();
         assert_eq!(events["data"].as_array().map(Vec::len), Some(count), "{events}");
 
         patch(&client, &job, json!({"name": "other", "priority": 1})).await.is(409);

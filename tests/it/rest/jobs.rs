@@ -87,7 +87,7 @@ async fn cancellation_takes_effect_before_the_response() {
     until("a shard is completed", async || (job.completed(&client).await > 0).then_some(())).await;
     let cancelled = client.post(&format!("{path}/cancel"), json!({"reason": "enough"})).await.is(200);
     assert_eq!(cancelled.text("state"), "cancelled");
-    let events = client.get(&format!("{path}/events?type=job.cancelled")).await.is(200).json();
+    let events = client.get(&format!("/v1/events?subject={}&type=job.cancelled", job.id)).await.is(200).json();
     assert_eq!(events["data"].as_array().map(Vec::len), Some(1));
     assert_eq!(client.post(&format!("{path}/cancel"), json!({})).await.is(200).text("state"), "cancelled");
     assert_eq!(client.get(&format!("{path}/result")).await.is(409).problem(), "no_result");

@@ -130,7 +130,7 @@ async fn every_list_paginates_completely_in_both_orders() {
         (format!("/v1/jobs/{}/shards", job.id), 5),
         (format!("/v1/jobs/{}/shards?state=completed,running", job.id), 5),
         (format!("/v1/jobs/{}/shards?state=queued", job.id), 0),
-        (format!("/v1/jobs/{}/events", job.id), 8),
+        (format!("/v1/events?subject={}", job.id), 8),
         ("/v1/events?type=project.*,key.*".to_owned(), 8),
         (format!("/v1/log?from=3&to={end}"), end as usize - 2),
         ("/v1/projects".to_owned(), 4),
@@ -179,7 +179,7 @@ async fn unknown_filter_or_value_is_rejected_by_name() {
         ("/v1/agents?state=idle", "idle", "use one of: ready"),
         ("/v1/agents?trust_level=bad", "bad", "use one of: probation"),
         ("/v1/events?type=job.*,job.done", "job.done", "job."),
-        (&*format!("/v1/jobs/{job}/events?type=shard"), "shard", "such as job.submitted"),
+        (&*format!("/v1/events?subject={job}&type=shard"), "shard", "such as job.submitted"),
         ("/v1/ledger/accounts?all=yes", "yes", "use one of: true"),
     ] {
         let rejected = client.get(path).await.is(400).json();

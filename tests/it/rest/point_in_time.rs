@@ -39,7 +39,7 @@ async fn routes(client: &Client, jobs: &[String], agent: &str, provider: &str) -
                 Some("keys") => key.to_owned(),
                 _ => String::new(),
             };
-            found.push(path.replace("{id}", &id).replace("{n}", "1").replace("{index}", "7"));
+            found.push(path.replace("{id}", &id).replace("{n}", "1"));
         }
     }
     found.extend(jobs.iter().map(|job| format!("/v1/events?subject={job}&order=desc")));

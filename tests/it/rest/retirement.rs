@@ -56,7 +56,7 @@ async fn retired_jobs_read_the_same_on_every_node_and_after_a_restart() {
     .await;
 
     let id = &done.id;
-    let of_job = ["", "/result", "/shards", "/events", "/convergence"].map(|part| format!("/v1/jobs/{id}{part}"));
+    let of_job = ["", "/result", "/shards", "/convergence"].map(|part| format!("/v1/jobs/{id}{part}"));
     let filters = [
         String::new(),
         "order=asc&limit=2".into(),

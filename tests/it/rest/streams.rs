@@ -10,7 +10,7 @@ async fn job_stream_delivers_every_event_once_in_order_and_closes() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(300, 0)).await;
-    let path = format!("/v1/jobs/{}/events?until=terminal", job.id);
+    let path = format!("/v1/events?subject={}&until=terminal", job.id);
     let mut live = EventStream::open(&client, &path, None).await;
     cluster.start_agents(2, 2).await;
     let frames = live.until("end").await;
@@ -35,12 +35,12 @@ async fn job_stream_delivers_every_event_once_in_order_and_closes() {
     assert_eq!(later.until("end").await, frames);
     // The paginated list has them too, and may continue past the job's completion.
     let mut paged: Vec<u64> = Vec::new();
-    let mut next = format!("/v1/jobs/{}/events?limit=7", job.id);
+    let mut next = format!("/v1/events?subject={}&limit=7", job.id);
     loop {
         let page = client.get(&next).await.is(200).json();
         paged.extend(page["data"].as_array().expect("a list").iter().filter_map(|e| e["index"].as_u64()));
         let Some(token) = page["next_page_token"].as_str() else { break };
-        next = format!("/v1/jobs/{}/events?limit=7&page_token={token}", job.id);
+        next = format!("/v1/events?subject={}&limit=7&page_token={token}", job.id);
     }
     assert!(paged.starts_with(&ids), "expected {ids:?}, got {paged:?}");
 }
@@ -51,7 +51,7 @@ async fn stream_resumes_after_the_last_event_id() {
     cluster.start_agents(1, 2).await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(100, 0)).await;
-    let path = format!("/v1/jobs/{}/events?until=terminal", job.id);
+    let path = format!("/v1/events?subject={}&until=terminal", job.id);
     let all = EventStream::open(&client, &path, None).await.until("end").await;
     for at in [0, all.len() / 2, all.len() - 1] {
         let rest = EventStream::open(&client, &path, all[at].id).await.until("end").await;
@@ -70,7 +70,7 @@ async fn draining_node_sends_bye_and_the_stream_resumes_after_restart() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(50, 0)).await;
-    let path = format!("/v1/jobs/{}/events?until=terminal", job.id);
+    let path = format!("/v1/events?subject={}&until=terminal", job.id);
     let mut live = EventStream::open(&client, &path, None).await;
     let first = live.next().await.expect("the stream replays job.submitted");
     cluster.drain_node("n1").await;
@@ -185,7 +185,7 @@ async fn log_entries_exports_and_events_agree() {
         assert_eq!(&entry, line);
     }
     let accrued = lines.iter().find(|l| l["type"] == "credit.accrued").expect("an accrual");
-    let one = client.get(&format!("/v1/log/{}", accrued["index"])).await.is(200).json();
+    let one = client.get(&format!("/v1/log?from={}&limit=1", accrued["index"])).await.is(200).json()["data"][0].take();
     assert_eq!((&one["data"], &one["cause"]), (&accrued["data"], &accrued["cause"]));
     // An export from a later index has the same lines, except for the final summary.
     let path = format!("/v1/log/export?format=ndjson&from={}", accrued["index"]);

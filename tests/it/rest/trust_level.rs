@@ -84,7 +84,7 @@ async fn only_operators_see_spot_checks() {
     let client = operator.with_key(&cluster.key(PROJECT, &["jobs:read"]).await);
     let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "high"}});
     let job = Job::submit(&operator, job).await;
-    let events = format!("/v1/jobs/{}/events?type=spot_check.*", job.id);
+    let events = format!("/v1/events?subject={}&type=spot_check.*", job.id);
     let selected =
         async || operator.get(&events).await.json()["data"].as_array().filter(|events| !events.is_empty()).cloned();
     let selected = until("a result is selected for a spot check", selected).await;

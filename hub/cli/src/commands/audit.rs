@@ -137,9 +137,7 @@ const CHANGES: &[Column<Change>] = &[
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
-        Verb::Events(Events { index: Some(index), .. }) => {
-            session.print(Request::get(format!("/v1/log/{index}")), ENTRY).await
-        }
+        Verb::Events(Events { index: Some(index), .. }) => show_event(session, index).await,
         Verb::Events(options) if options.diff.is_empty() => list_events(session, options).await,
         Verb::Events(options) => show_changes(session, options).await,
         Verb::Export { file, from_event, to_event } => {
@@ -153,6 +151,14 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Prune(args) => prune::run(session, args).await,
         Verb::Verify { .. } | Verb::Serve { .. } => unreachable!("handled without a client"),
     }
+}
+
+/// Prints one event with the hash chain digests before and after its batch.
+async fn show_event(session: &Session, index: u64) -> CommandResult {
+    let page = session.client.list::<LogEntry>(&format!("/v1/log?from={index}&to={index}"), 1).await?;
+    let event = page.data.first().ok_or_else(|| Failure::not_found(format!("event {index} not found")))?;
+    output::object(session.global.format, event, ENTRY);
+    Ok(0)
 }
 
 async fn list_events(session: &Session, options: Events) -> CommandResult {

@@ -134,7 +134,9 @@ pub async fn poll_until_finished(
 
 /// Prints a job's events as JSON until it finishes.
 pub async fn watch(session: &Session, id: &str) -> CommandResult {
-    let path = format!("/v1/jobs/{id}/events?until=terminal");
+    // An auditor may read the events of any ID, so a missing job would otherwise not be reported.
+    session.client.json::<Job>(Request::get(format!("/v1/jobs/{id}"))).await?;
+    let path = format!("/v1/events?subject={id}&until=terminal");
     let mut print = |event: &Body<LogEntry>| output::json(event);
     tokio::select! { biased;
         _ = tokio::signal::ctrl_c() => return Err(detached(session, id)),

@@ -132,8 +132,8 @@ async fn recent_events(session: &Session, job: &Job) -> Result<Markup, Problem> 
     } else {
         format!("{EVENT_TYPES},{ESCROW_EVENT_TYPES}")
     };
-    let query = [("type", &*types), ("order", "desc"), ("limit", EVENTS_MAX)];
-    let events = session.api.get::<page::Page<LogEntry>>(with_query(&format!("/v1/jobs/{id}/events"), query));
+    let query = [("subject", job.id.as_str()), ("type", &*types), ("order", "desc"), ("limit", EVENTS_MAX)];
+    let events = session.api.get::<page::Page<LogEntry>>(with_query("/v1/events", query));
     let events = timeout(HISTORY_TIMEOUT, events).await.ok().transpose()?;
     Ok(html! {
         section #events {

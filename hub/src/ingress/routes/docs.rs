@@ -7,11 +7,9 @@ use crate::ingress::state::RestState;
 use axum::Router;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use axum::response::Response;
 use axum::routing::get;
 use bytes::Bytes;
 use forge_api::fingerprint::IDEMPOTENCY_KEY_BYTES_MAX;
-use forge_api::problem::{ErrorIndex, ErrorPage};
 use forge_api::{Code, Problem};
 use forge_event::{Grantee, Permission};
 use serde_json::{Value, json};
@@ -141,15 +139,6 @@ pub fn serve_description(description: &Value) -> Router<RestState> {
     let text = Bytes::from(format!("{description:#}"));
     let show = move || async move { response::with_type(StatusCode::OK, "application/json", text) };
     Router::new().route("/openapi.json", get(show))
-}
-
-/// Lists the problem codes.
-#[utoipa::path(get, path = "/docs/errors", operation_id = "listErrorPages", tag = "docs",
-    responses((status = 200, body = ErrorIndex)), security(()))]
-pub async fn errors() -> Response {
-    let page =
-        |c: &Code| ErrorPage { code: c.name().into(), status: c.status(), title: c.title().into(), page: c.path() };
-    response::json(StatusCode::OK, &ErrorIndex { data: Code::ALL.iter().map(page).collect() })
 }
 
 /// Returns the documentation of a problem code.

@@ -5,7 +5,6 @@ use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
 use crate::ingress::view::View;
 use axum::body::Body;
-use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::sse::{KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
@@ -19,33 +18,14 @@ use std::time::Duration;
 
 const HEARTBEAT: Duration = Duration::from_secs(15);
 
-/// Lists or streams a job's events.
-///
-/// With `Accept: text/event-stream`, sends past events followed by new ones as they occur.
-#[utoipa::path(get, path = "/v1/jobs/{id}/events", operation_id = "listJobEvents", tag = "events",
-    params(("id" = String, Path), ("type" = Option<String>, Query, description = "Comma-separated event types, each with an optional trailing `*`"),
-        ("after" = Option<u64>, Query, description = "Only events after this log index"),
-        ("until" = Option<String>, Query, description = "Close the stream when the job finishes"),
-        PageParams),
-    responses((status = 200, content((page::Page<LogEntry> = "application/json"), (String = "application/x-ndjson"),
-        (String = "text/event-stream")))),
-    security(("key" = ["read-jobs"])))]
-pub async fn of_job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let view = request.view().await?.with_job(&id)?;
-    let job = view.find(|w| request.job(w, &id).map(|(id, _)| id))?;
-    let types = types(&request)?;
-    // A job has no events before its submission.
-    let start = EventIndex(job.0 - 1);
-    let sees_spot_checks = request.may_see_agents();
-    let filter = EventFilter { job: Some(job), types, project: None, provider: None, subject: None, sees_spot_checks };
-    respond(request, view, filter, start).await
-}
-
 /// Lists or streams the project's events, or those of the whole cluster with `audit:read`.
 ///
-/// A provider key gets the events about its own agents, enrolment tokens and payouts.
+/// A provider key gets the events about its own agents, enrolment tokens and payouts. With
+/// `Accept: text/event-stream`, past events are followed by new ones as they occur.
 #[utoipa::path(get, path = "/v1/events", operation_id = "listEvents", tag = "events",
-    params(("subject" = Option<String>, Query), ("type" = Option<String>, Query), ("after" = Option<u64>, Query),
+    params(("subject" = Option<String>, Query, description = "Only the events of the job or other object with this ID"),
+        ("type" = Option<String>, Query, description = "Comma-separated event types, each with an optional trailing `*`"),
+        ("after" = Option<u64>, Query, description = "Only events after this log index"),
         ("until" = Option<String>, Query, description = "Close the stream when the job in `subject` finishes"),
         PageParams),
     responses((status = 200, content((page::Page<LogEntry> = "application/json"), (String = "application/x-ndjson"),

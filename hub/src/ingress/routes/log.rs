@@ -5,7 +5,6 @@ use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
 use axum::body::Body;
-use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, header};
 use bytes::Bytes;
 use forge_api::cluster::StateDigest;
@@ -22,10 +21,6 @@ use std::sync::Arc;
 
 /// Bytes of a snapshot that are read at a time.
 const CHUNK_BYTES: usize = 256 * 1024;
-
-fn event_not_found(index: impl std::fmt::Display) -> Problem {
-    Problem::not_found(format!("event {index}"))
-}
 
 /// Lists log entries with their hash chain digests.
 #[utoipa::path(get, path = "/v1/log", operation_id = "readLog", tag = "log",
@@ -61,20 +56,6 @@ async fn across_gap(request: &ApiRequest, index: u64, is_descending: bool) -> Re
         Some(batch) => batch.last().0,
         None => index,
     })
-}
-
-/// Returns one log entry with the hash chain digests before and after its batch.
-#[utoipa::path(get, path = "/v1/log/{index}", operation_id = "getLogEntry", tag = "log", params(("index" = u64, Path)),
-    responses((status = 200, body = LogEntry)), security(("key" = ["read-log"])))]
-pub async fn show(request: ApiRequest, Path(index): Path<String>) -> ApiResult {
-    let number = index.parse::<u64>().ok().filter(|i| *i > 0).ok_or_else(|| event_not_found(&index))?;
-    let view = request.view().await?;
-    let end = view.index();
-    if number > end.0 {
-        return Err(event_not_found(number).into());
-    }
-    let entry = entries(&request, number, number).await?.pop().ok_or_else(|| event_not_found(number))?;
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &entry), end)))
 }
 
 /// Replays the events `from..=to`.

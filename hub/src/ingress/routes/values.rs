@@ -74,7 +74,6 @@ fn path_values(path: &str, name: &str) -> Option<Value> {
     Some(match (name, resource) {
         ("digest", _) => json!({"pattern": DIGEST}),
         ("n", "jobs") => numbers(0, OPEN_JOB_TASKS_MAX - 1),
-        ("index" | "n", _) => numbers(1, u64::MAX),
         ("id", "shards") => json!({"pattern": r"^j(0|[1-9][0-9]{0,18})\.(0|[1-9][0-9]{0,8})$"}),
         ("id", "groups") => json!({"pattern": "^g[0-9]{1,19}-[0-9a-f]{10}$"}),
         ("id", "cluster") => id('n'),

@@ -5,7 +5,8 @@ use crate::jobs::watch;
 use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
 use clap::Args;
-use forge_client::path;
+use forge_api::job::Job;
+use forge_client::{Request, path};
 
 #[derive(Args)]
 #[command(after_help = "Examples:
@@ -45,7 +46,9 @@ pub async fn run(session: &Session, options: Events) -> CommandResult {
 
 async fn list(session: &Session, id: &str, types: Option<String>, follow: bool) -> CommandResult {
     let id = ids::JOB.find(&session.client, id).await?;
-    let events = path(&format!("/v1/jobs/{id}/events"), &[("type", types)]);
+    // An auditor may read the events of any ID, so a missing job would otherwise not be reported.
+    session.client.json::<Job>(Request::get(format!("/v1/jobs/{id}"))).await?;
+    let events = path(&format!("/v1/events?subject={id}"), &[("type", types)]);
     if !follow {
         return session.print_list(&events, usize::MAX, watch::EVENT_COLUMNS).await;
     }

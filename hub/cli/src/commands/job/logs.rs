@@ -118,7 +118,7 @@ async fn attempt_logs(session: &Session, id: &str) -> Result<Vec<AttemptLog>, Fa
         session.client.send(Request::get(format!("/v1/shards/{id}"))).await?;
     }
     let job = only.map_or(id.to_owned(), |shard| shard.job.to_string());
-    let path = format!("/v1/jobs/{job}/events?type=attempt.logged");
+    let path = format!("/v1/events?subject={job}&type=attempt.logged");
     let events = session.client.list::<LogEntry>(&path, usize::MAX).await?.data;
     let logs = events.iter().filter_map(|event| match event.payload()? {
         EventData::AttemptLogged { agent, attempt, shard, text, .. } if only.is_none_or(|only| only.shard == shard) => {
