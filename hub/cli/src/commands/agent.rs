@@ -33,7 +33,7 @@ pub enum Verb {
         #[arg(required_unless_present = "replace_key", requires = "data")]
         token: Option<String>,
         /// Data directory of the agent [default with --replace-key: that of this machine's only agent]
-        #[arg(long)]
+        #[arg(long, value_name = "DIR")]
         data: Option<PathBuf>,
         /// Give a stopped agent a new key, for example after a suspected leak; it keeps its identity
         #[arg(long, conflicts_with = "token")]
@@ -68,7 +68,7 @@ impl Verb {
 #[derive(Args)]
 pub struct Options {
     /// Data directory, which keeps the agent's identity and caches [default: under ~/.local/state/forge/agents]
-    #[arg(long)]
+    #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
     /// Be a new agent, in a temporary directory [default in a batch allocation]
     #[arg(long, conflicts_with = "data")]

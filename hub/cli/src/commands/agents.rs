@@ -39,7 +39,7 @@ pub enum Verb {
         /// Agent ID, host name, or `last` [default: the agent on this machine, which needs no API key]
         id: Option<String>,
         /// Data directory of the agent on this machine, if there are several
-        #[arg(long, conflicts_with = "id")]
+        #[arg(long, value_name = "DIR", conflicts_with = "id")]
         data: Option<PathBuf>,
     },
     /// Stop assigning new shards to an agent, even if it restarts, or lift such a drain

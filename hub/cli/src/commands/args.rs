@@ -18,7 +18,7 @@ pub struct Cli {
 pub enum TopLevel {
     /// Start a local hub with agents, for development
     Dev(crate::local::dev::DevOptions),
-    /// Run a job on a three-node cluster, kill the leader midway, and verify the result
+    /// Run a job on three nodes, kill the leader midway, and verify the result
     Demo(crate::local::demo::DemoOptions),
     /// Start, initialize or recover a hub node on this machine
     #[command(subcommand)]
@@ -62,7 +62,7 @@ pub enum TopLevel {
         /// Job ID, name or `last`, with .N for one of its tasks or shards; or an agent's ID or host name
         id: String,
     },
-    /// Show free CPUs and memory, who is using the rest, and each user's CPU-hours
+    /// Show free CPUs and memory, who uses the rest, and each user's CPU-hours
     #[command(after_help = "Examples:\n  forge usage\n  forge usage -o csv    one row for each user")]
     Usage,
     /// Show a live view of jobs and agents

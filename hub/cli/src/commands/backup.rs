@@ -72,7 +72,7 @@ Examples:
         /// A backup, or a directory of backups for its newest
         backup: PathBuf,
         /// Data directory of the new node
-        #[arg(long)]
+        #[arg(long, value_name = "DIR")]
         data: PathBuf,
         /// Leave out blobs and archive segments that are missing or corrupt, instead of failing
         #[arg(long)]

@@ -54,7 +54,7 @@ fn overview(root: &Command) -> String {
 
 /// Returns the command line parser.
 pub fn command() -> Command {
-    let root = Cli::command();
+    let root = super::stability::mark(Cli::command());
     let globals: Vec<Arg> = root.get_arguments().filter(|argument| argument.is_global_set()).cloned().collect();
     let template = overview(&root);
     root.help_template(template).mut_subcommands(|command| {

@@ -47,7 +47,7 @@ DIR/admin.key. Existing keys stay valid until you revoke them.")]
         #[arg(long)]
         expires_at: Option<String>,
         /// Create an admin key, using write access to this data directory of a node instead of an API key
-        #[arg(long, conflicts_with_all = ["label", "user", "project", "provider", "scopes", "expires_at"])]
+        #[arg(long, value_name = "DIR", conflicts_with_all = ["label", "user", "project", "provider", "scopes", "expires_at"])]
         data: Option<PathBuf>,
     },
     /// Permanently revoke an API key, and the open invitations that it has created

@@ -67,7 +67,7 @@ pub enum HubVerb {
     #[command(after_help = START_HELP)]
     Start {
         /// Data directory [default: ~/.local/share/forge/hub]
-        #[arg(long)]
+        #[arg(long, value_name = "DIR")]
         data: Option<PathBuf>,
         /// Fail if the directory has no node, and never set up a team; for services and scripts
         #[arg(long)]
@@ -79,7 +79,7 @@ pub enum HubVerb {
     #[command(after_help = "It needs systemd, but not root. Stop a hub that runs in a terminal first.")]
     Install {
         /// Data directory [default: ~/.local/share/forge/hub]
-        #[arg(long)]
+        #[arg(long, value_name = "DIR")]
         data: Option<PathBuf>,
         #[command(flatten)]
         addresses: hub::ListenFlags,
@@ -95,7 +95,7 @@ pub enum HubVerb {
       --tls-cert chain.pem --tls-key key.pem")]
     Init {
         /// Data directory of the node
-        #[arg(long)]
+        #[arg(long, value_name = "DIR")]
         data: PathBuf,
         /// Name of the new cluster
         #[arg(long, default_value = "forge")]
@@ -110,7 +110,7 @@ pub enum HubVerb {
     #[command(after_help = RECOVER_HELP)]
     Recover {
         /// Data directory of the surviving node
-        #[arg(long)]
+        #[arg(long, value_name = "DIR")]
         data: PathBuf,
         /// Proceed even if other nodes still respond, or if this is the only voter and its data was rolled back
         #[arg(long)]

@@ -29,6 +29,7 @@ mod prune;
 pub mod redirects;
 pub mod run;
 mod service;
+pub mod stability;
 mod top;
 mod usage;
 pub mod user;

@@ -46,7 +46,7 @@ pub struct DevOptions {
     #[arg(long, default_value_t = 4)]
     pub agents: usize,
     /// CPUs that each agent offers [default: all for the first agent, and 1 for the others]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub cpus: Option<u32>,
     /// How to confine commands and Python functions: `required`, `auto` (run them even if this machine cannot), `container` (one that exists only for this agent) or `off`
     #[arg(long, value_name = "MODE", default_value_t)]
@@ -62,7 +62,7 @@ pub struct DevOptions {
     #[arg(long, value_name = "NAME=PATH[:rw]")]
     pub volume: Vec<String>,
     /// Data directory; state is kept across restarts
-    #[arg(long, default_value = "./.forge-dev")]
+    #[arg(long, value_name = "DIR", default_value = "./.forge-dev")]
     pub data: PathBuf,
     #[command(flatten)]
     pub flags: ListenFlags,

@@ -45,7 +45,7 @@ pub struct Submit {
     pub spec: Option<PathBuf>,
     /// Submit a sweep, with one job per value: KEY=A,B,C, KEY=1..10, KEY=0..1..0.25, 'KEY=@PATTERN', or a CSV file with a
     /// column per field; several form a grid of up to 1,000 jobs
-    #[arg(long, value_name = "KEY=VALUES|FILE")]
+    #[arg(long, value_name = "VALUES")]
     pub each: Vec<String>,
     #[command(flatten)]
     pub after: After,

@@ -64,7 +64,7 @@ fn exit_codes_are_up_to_date() {
     let mut text = String::from("## Exit codes\n\n| Code | Meaning |\n|---|---|\n");
     codes.iter().for_each(|(code, meaning)| writeln!(text, "| {code} | {meaning} |").expect("a string"));
     text.push_str("\n## Commands\n\n| Command | Description |\n|---|---|\n");
-    let mut command = Cli::command();
+    let mut command = crate::commands::stability::mark(Cli::command());
     command.build();
     commands(&command, "", &mut text);
     check("cli.md", &text);

@@ -1,0 +1,67 @@
+//! Says which commands and flags are stable, and marks the others in their help.
+
+use clap::{Arg, Command};
+
+/// The suffix of the description of a command or flag that may change in any release.
+pub const UNSTABLE: &str = " (unstable)";
+
+/// The stable commands and groups: running jobs, reading results, operating nodes and agents, and auditing exports.
+pub const STABLE_COMMANDS: &[&str] = &[
+    "run",
+    "submit",
+    "jobs",
+    "logs",
+    "cancel",
+    "watch",
+    "job show",
+    "job wait",
+    "job result",
+    "job close",
+    "job set",
+    "job pause",
+    "job resume",
+    "job retry",
+    "job delete",
+    "blob",
+    "join",
+    "context",
+    "invite",
+    "key",
+    "hub",
+    "agent",
+    "uninstall",
+    "cluster",
+    "backup",
+    "audit export",
+    "audit prune",
+    "audit verify",
+];
+
+/// The unstable flags of stable commands.
+pub const UNSTABLE_FLAGS: &[&str] = &["by-job", "plot", "settings", "summary", "verification"];
+
+/// Appends [`UNSTABLE`] to the description of each command and flag below `root` that is not stable.
+pub fn mark(root: Command) -> Command {
+    root.mut_subcommands(|command| mark_command(command, ""))
+}
+
+/// Marks a command and its subcommands. `prefix` is the path of its group followed by a space, or empty.
+fn mark_command(command: Command, prefix: &str) -> Command {
+    let path = format!("{prefix}{} ", command.get_name());
+    let command = command.mut_subcommands(|inner| mark_command(inner, &path));
+    // A group is marked only if none of its commands is stable.
+    let mut stable_paths = STABLE_COMMANDS.iter().map(|stable| format!("{stable} "));
+    if stable_paths.any(|stable| path.starts_with(&stable) || stable.starts_with(&path)) {
+        return command.mut_args(mark_flag);
+    }
+    let about = command.get_about().cloned().unwrap_or_default();
+    command.about(format!("{about}{UNSTABLE}"))
+}
+
+fn mark_flag(flag: Arg) -> Arg {
+    if !flag.get_long().is_some_and(|name| UNSTABLE_FLAGS.contains(&name)) {
+        return flag;
+    }
+    let help = flag.get_help().cloned().unwrap_or_default();
+    flag.help(format!("{help}{UNSTABLE}"))
+}
