@@ -79,7 +79,7 @@ class Client(Runner):
 
     #: Whether agents install the caller's versions of packages, because they do not share its interpreter.
     _pins_packages = True
-    #: Set if workers are like children of this process.
+    #: What workers inherit from this process. Set only if they behave like its children, as with `local`.
     _host: Host | None = None
 
     def __init__(
@@ -173,7 +173,7 @@ class Client(Runner):
             if not isinstance(error, JobError):
                 raise NotFoundError(f"this {type(job).__name__} does not come from a job", "not_found")
             if isinstance(error, CallError) and error._job:
-                # The handle of an executor stops working when that is aborted.
+                # Attach anew, because an executor's own job handle stops working when the executor is aborted.
                 handle = self.job(error.job_id)
                 error._job._hand_over(handle)
                 return handle
@@ -188,7 +188,7 @@ class Client(Runner):
         attached = self._attach(status)
         if isinstance(attached, PythonJob):
             trusted = [trust] if isinstance(trust, str) else trust
-            # A user must not pass for another by taking that one's ID as a name.
+            # A user must not be able to impersonate another by choosing the other's ID as a name.
             attached._is_trusted = any(
                 user == status.get("owner_id" if re.fullmatch(r"u\d+", user) else "owner") for user in trusted
             )

@@ -159,7 +159,8 @@ class LocalClient(Client):
             self._process.stop()
 
     def _task_options(self, options: Mapping[str, Any]) -> dict[str, Any]:
-        # With the hub's default of 1 GiB, a small machine would leave CPUs idle and a large one its memory.
+        # Choose a default for memory: the hub's 1 GiB would leave CPUs idle on a small machine, and memory on a large
+        # one.
         if options.get("memory") is not None or options.get("max_memory") is not None:
             return dict(options)
         total_cpus, memory = self._capacity["cpus"], self._capacity["memory_bytes"]

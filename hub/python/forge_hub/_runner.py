@@ -55,7 +55,7 @@ class Runner:
     def __init__(self, client: Client, options: Mapping[str, Any]) -> None:
         self._parent = client
         self._options = options
-        #: Kept between jobs, because it has resolved their image or conda packages.
+        #: The `Caller` is reused between jobs, because it has already resolved their image or conda packages.
         self._cached_caller: Caller | None = None
 
     def __repr__(self) -> str:

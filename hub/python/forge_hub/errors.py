@@ -107,7 +107,7 @@ class CallError(JobFailedError):
     type_name: str | None = None
     message: str | None = None
     traceback: str | None = None
-    #: The handle that has raised this, for `Client.job`. It belongs to this process.
+    #: The job handle that raised this error, for `Client.job`. It is valid only in this process.
     _job: Any = None
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -14,7 +14,7 @@ from snakemake_interface_executor_plugins.executors.base import SubmittedJobInfo
 from snakemake_interface_executor_plugins.executors.real import RealExecutor
 from snakemake_interface_executor_plugins.settings import CommonSettings, ExecMode, ExecutorSettingsBase, SharedFSUsage
 
-#: Each running job has a thread and a process here. Further ones wait.
+#: Maximum number of jobs that run at once, since each takes a local thread and a process.
 JOBS_MAX = 512
 #: The default of `--forge-folder-mb`.
 FOLDER_MB = 50
@@ -75,7 +75,7 @@ class Executor(RealExecutor):
         self._warned_rules: set[str] = set()
         self._resolved: dict[tuple[str, ...], Path] = {}
         self._volumes: dict[tuple[str, ...], Any] = {}
-        # Commands inherit the mask, so that Ctrl-C does not end a submission before it has named its job.
+        # Commands inherit these threads' signal mask, so Ctrl-C cannot end a submission before it returns its job's ID.
         self._threads = ThreadPoolExecutor(
             JOBS_MAX, initializer=signal.pthread_sigmask, initargs=(signal.SIG_BLOCK, [signal.SIGINT])
         )

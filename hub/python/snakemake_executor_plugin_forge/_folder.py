@@ -190,7 +190,7 @@ def scripts(rules: Iterable[Any]) -> set[str]:
 
 
 def _sources(workflow: Any) -> set[str]:
-    """Snakemake's own list needs Git, and has no limit."""
+    """Return the workflow's source files. Snakemake's own list needs Git, and has no size limit."""
     local = (file for file in workflow.included if isinstance(file, LocalSourceFile))
     paths = [*(file.get_path_or_uri(secret_free=True) for file in local), *workflow.configfiles]
     return {*filter(os.path.isfile, map(os.path.abspath, paths)), *scripts(workflow.rules)}

@@ -97,7 +97,7 @@ class Forge:
             if error.code == "not_found":
                 return None
             raise
-        # Another hub uses the same IDs.
+        # Compare the creation times, because another hub may have a different job with the same ID.
         return job if job["created_at"] == submitted["created_at"] else None
 
     def finish(self, job_id: str, options: Options, folder: Path | None) -> tuple[dict[str, Any], str | None]:

@@ -32,7 +32,7 @@ done"""
 
 class Volume(NamedTuple):
     name: str
-    #: Where this machine has it.
+    #: The volume's path on this machine.
     path: str
 
 

@@ -82,7 +82,7 @@ class Returns:
         self._sent = sent
         self._code = code
         self._filter = InputFilter()
-        #: A link may lead only to what the job has had anyway.
+        #: The paths that a returned link may point to: only those that the job was sent or has declared.
         self._targets = {*sent, *declared}
         self._parents = {str(parent) for path in changes.paths() | declared for parent in Path(path).parents}
 

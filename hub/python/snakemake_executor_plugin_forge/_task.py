@@ -31,7 +31,7 @@ from ._variables import Variables
 
 #: The least memory for Bash, and for Snakemake. A rule's own figure does not include them.
 MEMORY_MB_MIN = {False: 64, True: 512}
-#: So many logs are declared as outputs of their own, which come back even if the task is killed.
+#: Maximum number of logs that are declared as separate outputs, which come back even if the task is killed.
 LOGS_MAX = 16
 #: The options of a spawned Snakemake that describe this machine, and those that name files which travel.
 _LOCAL_OPTIONS = {"--deployment-method", "--directory", "--shared-fs-usage"}
@@ -109,7 +109,7 @@ class Task:
         return True
 
     def _fingerprint(self) -> str:
-        """Return a digest of all for which Snakemake would run a finished job again."""
+        """Return a digest of everything whose change would make Snakemake run a finished job again."""
         declared = {os.path.abspath(path) for path in self._job.input if not is_flagged(path, "sourcecache_entry")}
         return _digest(
             [
@@ -197,7 +197,7 @@ class Task:
         return flags
 
     def _declares_disk(self, job: Any) -> bool:
-        """Snakemake's default is a guess, which is too low for a limit or too high for a reservation."""
+        """Return whether the user has set a job's disk space. Snakemake's default is only a guess."""
         default = self._workflow.resource_settings._parsed_default_resources.get("disk")
         return any(name.startswith("disk") and own.raw != default.raw for name, own in job.rule.resources.items())
 
@@ -247,7 +247,7 @@ class Task:
     def _shell_body(self) -> str:
         name = os.path.basename(self._job.resources.get("shell_exec") or shell.get_executable() or "bash")
         command = f"{shell._get_process_prefix(name)} {_shell_command(self._job)} {shell._process_suffix}"
-        # That is what `resources.tmpdir` is until a job has reached its machine.
+        # `resources.tmpdir` is `<TBD>` until a job has reached its machine.
         command = self._relocate(command).replace("<TBD>", "@FORGE_TMPDIR@")
         return f'echo {shlex.quote(command)} > "$TMPDIR/.forge-rule.sh"\n{name} "$TMPDIR/.forge-rule.sh"'
 
@@ -290,12 +290,12 @@ class Task:
         """Return whether a local run would have discarded an undeclared file with its shadow directory."""
         if None in self._shadows:
             return False
-        # A shallow one has links to the folders at the top.
+        # A shallow shadow directory links to the top-level folders, so files written in those are kept.
         return not ("shallow" in self._shadows and os.path.isdir(os.path.relpath(path).split("/")[0]))
 
 
 def _shell_command(job: Any) -> str | None:
-    """`job.shellcmd` has the variables of the main Snakefile, but a module's rule runs with those of its module."""
+    """Return a job's shell command with its own module's variables. `job.shellcmd` uses the main Snakefile's."""
     if not (command := job.rule.shellcmd):
         return None
     function = job.rule.run_func

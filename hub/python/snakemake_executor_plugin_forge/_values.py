@@ -11,7 +11,7 @@ from snakemake.io import is_flagged
 
 from ._layout import TOP, VOLUME
 
-#: A shorter value would occur in file names by chance.
+#: Minimum length of a variable's value that is treated as a secret. A shorter one would occur in file names by chance.
 SECRET_LENGTH_MIN = 8
 
 

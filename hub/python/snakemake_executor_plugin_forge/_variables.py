@@ -8,7 +8,7 @@ from pathlib import Path
 
 
 class Variables:
-    """Those that differ from the `inherited` ones, and whose names are in the workflow's `sources`.
+    """The environment variables that differ from the `inherited` ones, and are named in the workflow's `sources`.
 
     The others have been set by a library, or loaded from a file of credentials.
     """
@@ -20,7 +20,7 @@ class Variables:
         self.values = {name: os.environ[name] for name in changed if name in words}
 
     def exports(self, relocate: Callable[[str], str]) -> dict[str, str]:
-        """Return the commands for those that depend on the agent. The others can be passed privately, as they are."""
+        """Return the commands that set the variables which depend on the agent. The others are passed privately."""
         commands = {}
         for name, value in self.values.items():
             # What has been added to a search path is added to the agent's.

@@ -116,7 +116,7 @@ class Watch:
         self.bar = Bar(job_id, enabled=progress)
         #: The progress bars of the job's own calls.
         self.live = LiveLines()
-        #: On the clock of `time.monotonic`.
+        #: When the wait times out, on the clock of `time.monotonic`.
         self.deadline = None if timeout is None else time.monotonic() + timeout
         self._timeout = timeout
         self._polled = False
@@ -154,7 +154,7 @@ class Watch:
         is_long = time.monotonic() - self._started >= QUIET_BUILD_SECONDS
         notable = (*_STUCK, "building_software") if is_long else _STUCK
         if reason and reason["code"] in notable and not self.bar.enabled:
-            # A pool's error arrives later, under the same code.
+            # A pool's error changes the reason's text but not its code, so compare the text in that case.
             news = reason["text"] if reason["code"] == "waiting_for_machines" else reason["code"]
             if news not in self._reported:
                 self._reported.add(news)

@@ -97,7 +97,7 @@ class Screen:
     def _move_up(self, count: int) -> None:
         lines_below = len(self._lines) - 1 - self._row
         self._row -= min(count, NESTING_MAX - lines_below)
-        # A blank line takes the place of each that has been returned as complete.
+        # If the cursor moves up into lines that were already returned as complete, blank lines stand in for them.
         while self._row < 0:
             self._lines.insert(0, [])
             self._row += 1

@@ -41,7 +41,7 @@ class Executor(concurrent.futures.Executor):
 
     @property
     def _max_workers(self) -> int:
-        """Dask and others read the standard library's attribute."""
+        """The number of workers, under the standard library's private name, which Dask and others read."""
         return self._pool.size
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:

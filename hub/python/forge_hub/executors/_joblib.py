@@ -58,7 +58,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         if n_jobs > 0:
             return n_jobs
         self._concurrency = self._concurrency or _pool.concurrency(self._caller())
-        # With one, joblib would run the calls in this process.
+        # Report at least two workers: with one, joblib would run the calls in this process.
         return max(2, self._concurrency + 1 + n_jobs)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
@@ -138,13 +138,13 @@ def _mapping_of(value: Any) -> Any:
 
 
 def _share_mapped(value: Any) -> Any:
-    """With loky, calls can fill such an array."""
+    """Pickle a memory-mapped array so that calls can write to its file, as they can with loky."""
     mapping = _mapping_of(value)
     return None if mapping is None else _memmapping_reducer._reduce_memmap_backed(value, mapping)
 
 
 def _protect_mapped(value: Any) -> Any:
-    """On another machine, changes to such an array would be lost, so it is read-only."""
+    """Pickle a memory-mapped array as read-only, because changes on another machine would be lost."""
     if _mapping_of(value) is None:
         return None
     numpy = sys.modules["numpy"]

@@ -37,7 +37,7 @@ from ..transport import _waiting
 from ..transport._transport import Transport
 
 BATCH_SIZE = 100
-#: Calls of a quick function are released ahead: as many as have finished in this time plus this many round trips.
+#: Calls of a quick function are sent ahead of time: as many as finish in this time plus a few round trips.
 HORIZON_SECONDS = 0.2
 HORIZON_ROUND_TRIPS = 16
 RELEASED_AHEAD_MAX = 16_384
@@ -66,7 +66,7 @@ def _finish_all() -> None:
     close_all(None, abort=is_interrupted)
 
 
-# Like `concurrent.futures`, and ahead of it, since callbacks may use its threads. `atexit` would be too late.
+# Finish pools at exit before `concurrent.futures` stops its threads, which callbacks may use. `atexit` runs too late.
 threading._register_atexit(_finish_all)  # type: ignore[attr-defined]
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_active.clear)
@@ -148,7 +148,7 @@ class Pool:
         if not is_for_joblib:
             self.sender.workers = WorkerGroup(caller._transport)
         self._packing = threading.RLock()
-        # Futures run callbacks, which may submit calls, so none is completed while this is held.
+        # Never complete a future while holding this lock: its callbacks may submit calls.
         self._lock = threading.Condition()
         self._waiting: OrderedDict[Future[Any], _Call] = OrderedDict()
         self._unsent: list[_Call] = []
@@ -262,7 +262,7 @@ class Pool:
     def _forget(self, future: Future[Any]) -> None:
         with self._lock:
             if self._waiting.pop(future, None) or self._blocked.pop(future, None):
-                # Until then, `wait` and `as_completed` do not count a cancelled future as done.
+                # Without this call, `wait` and `as_completed` do not count a cancelled future as done.
                 future.set_running_or_notify_cancel()
                 self._lock.notify_all()
 
@@ -421,7 +421,7 @@ class Pool:
         return [feed for feed in self._feeds if feed.futures]
 
     def _wait_for_sent_calls(self) -> list[_Feed]:
-        """Wait until some jobs owe outcomes, and return them. Return none if the pool has ended instead."""
+        """Wait until some jobs have unfinished calls, and return those jobs, or none if the pool has ended."""
         with self._lock:
             self._lock.wait_for(lambda: self._has_ended() or self._awaited_feeds())
             return [] if self._has_ended() else self._awaited_feeds()
@@ -471,7 +471,7 @@ class Pool:
 
 
 def _identity(initializer: Packed) -> str:
-    """Return what two initializers have in common only if their code, arguments and variables are the same."""
+    """Return a key that is equal for two initializers only if their code, arguments and variables are."""
     return initializer.digest + (initializer.snapshot.packed.digest if initializer.snapshot else "")
 
 

@@ -30,11 +30,11 @@ Buffer = bytes | bytearray | memoryview
 T = TypeVar("T")
 R = TypeVar("R")
 
-#: Each write has to finish within the transport's timeout, even on a thin link that several connections share.
+#: Size of each write. It must finish within the transport's timeout, even on a slow link that connections share.
 CHUNK_BYTES = 128 << 10
-#: A smaller blob is sent without asking first what the hub has of it.
+#: Minimum size of a resumable upload. A smaller blob is sent without first asking how much of it the hub has.
 PROBE_BYTES_MIN = 64 << 10
-#: Over a long link, a blob of this size is uploaded in parts.
+#: Minimum size of a blob that is uploaded in parallel parts over a high-latency link.
 SPLIT_BYTES_MIN = 2 << 20
 PARTS = 8
 #: A download is split into pieces within these bounds, of which each connection holds one in memory.
@@ -154,7 +154,7 @@ def _put(
         transport.send(node, "PUT", f"/v1/blobs/{digest}", body=body, headers=headers, stored_bytes=size)
 
     def ask(node: str, headers: dict[str, str], length: int) -> int | None:
-        """Try to finish without sending anything. Return None if that worked, and otherwise where to go on."""
+        """Ask the node how much it has. Return the offset to resume from, or None if the upload is complete."""
         try:
             put(node, headers, length, 0)
         except ForgeError as error:
@@ -195,7 +195,7 @@ def _put(
                 part.result()
             put(node, {"Forge-Join": str(PARTS)}, 0, 0)
         except ForgeError as error:
-            # Parts need room of their own, and the node may have discarded one.
+            # These errors may be due to splitting: parts take extra space, and the node may have discarded one.
             if error.code not in ("digest_mismatch", "quota_exceeded"):
                 raise
             split = False
@@ -235,7 +235,7 @@ def save(transport: Transport, path: str, digest: str, target: Path, contents: b
     kept = target.with_name(f".{digest[-16:]}.part")
     partial.touch(exist_ok=False)
     try:
-        # Another user can predict the name.
+        # Resume only from this user's own file, because another user can predict its name.
         with suppress(FileNotFoundError):
             if kept.lstat().st_uid == partial.stat().st_uid and not kept.is_symlink():
                 kept.replace(partial)
@@ -258,7 +258,7 @@ def _get(transport: Transport, path: str, digest: str, file: BinaryIO) -> None:
     if _try_get(transport, path, file) == digest:
         return
     file.truncate(0)
-    # The hub verifies and repairs what it serves itself.
+    # After a digest mismatch, try once more from the hub, which verifies and repairs what it serves.
     if not (transport.avoid_store() or is_resumed) or _try_get(transport, path, file) != digest:
         raise ForgeError(f"checksum mismatch in the download of {digest}", "digest_mismatch")
 

@@ -23,13 +23,13 @@ PathLike = str | os.PathLike[str]
 Paths = PathLike | Iterable[PathLike]
 
 FILES_MAX = 100_000
-#: Smaller files are uploaded in packs of about the second size.
+#: Maximum size of a file that is uploaded in a pack, together with other small files.
 PACKED_BYTES_MAX = 1 << 20
 PACK_BYTES = 16 << 20
 #: How many strings a job or an executor looks up on the disk.
 LOOKUPS_MAX = 1000
 PATH_CHARACTERS_MAX = 1024
-#: What an agent has of its own, code, and network shares, which are slow to look up.
+#: Paths that are not checked as missing inputs: system folders, Python code, and network shares, which are slow.
 _NOT_DATA = re.compile(r"/(bin|dev|etc|lib|proc|sys|usr)\b|/(tmp/?)?$|[\\/]{2}|.*\.py$")
 
 
@@ -67,7 +67,7 @@ def _find(patterns: Paths) -> dict[str, Path]:
                     fix = "put small files into an archive"
                     raise InvalidRequestError(f"`inputs` has more than {FILES_MAX:,} files", "too_many_inputs", [fix])
     private.report(named)
-    # A folder looks empty if it has left out all that it has.
+    # A folder whose contents were all left out was recorded as empty, but another pattern may have filled it.
     filled = {folder.as_posix() for path in found for folder in PurePath(path).parents}
     return {path: source for path, source in found.items() if not (path in filled and source.is_dir())}
 

@@ -1,4 +1,4 @@
-"""The files that never travel by accident. The CLI has the same rule, and `test_private.py` compares the two."""
+"""Private files, which are uploaded only if named. The CLI has the same rule; `test_private.py` compares them."""
 
 from __future__ import annotations
 
@@ -71,13 +71,13 @@ class InputFilter:
         self._left_out: dict[Path, str] = {}
 
     def admits(self, path: Path, root: Path) -> bool:
-        """Return whether an entry travels with the folder `root`, which the user has named."""
+        """Return whether an entry is uploaded with the folder `root`, which the user has named."""
         if reason := self.check_name(path) or self._check_target(path, root):
             self._left_out[path] = reason
         return not reason
 
     def admits_match(self, match: str, pattern: str) -> bool:
-        """Return whether a match travels. The user has named the components that the pattern spells out."""
+        """Return whether a pattern's match is uploaded. Components that the pattern spells out count as named."""
         named = ("", *PurePath(pattern).parts)
         steps = (*reversed(Path(match).parents), Path(match))
         unnamed = (Path(os.path.abspath(step)) for step in steps if step.name not in named)

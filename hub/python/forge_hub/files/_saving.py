@@ -132,7 +132,7 @@ def save_result(transport: Transport, job_id: str, folder: Path) -> None:
     for digest in set(_digests(json.loads(document))):
         header = Message()
         header["Content-Disposition"] = transport.request("HEAD", f"/v1/blobs/{digest}").headers["Content-Disposition"]
-        # The last name is the one that need not be ASCII.
+        # The last parameter is `filename*` if there is one, which has the name without being limited to ASCII.
         *_, (_, name) = header.get_params([], header="Content-Disposition")
         entries.append((collapse_rfc2231_value(name), {"type": "file", "digest": digest, "url": f"/v1/blobs/{digest}"}))
     entries.append((f"{job_id}.json", {"type": "file", "digest": _blobs.digest_of(document), "url": url}))

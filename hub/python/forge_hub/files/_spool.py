@@ -15,18 +15,18 @@ from typing import Any, NamedTuple
 
 from ._blobs import Buffer, digest_of
 
-#: Fewer bytes stay in memory.
+#: Minimum size of data that is written to the spool. Anything smaller stays in memory.
 SPOOLED_BYTES_MIN = 512
-#: Fewer bytes are not worth sharing.
+#: Minimum size of a run of bytes that is worth sharing between pickles.
 SHARED_BYTES_MIN = 16 << 10
-#: A file stays in memory up to the first size. Beyond the second, the next is started, so that it can be deleted.
+#: A spool file stays in memory up to this size. At `FILE_BYTES_MAX` a new one starts, so old ones can be deleted.
 MEMORY_BYTES_MAX = 4 << 20
 FILE_BYTES_MAX = 1 << 30
 #: How many recent pieces are recognised by their digest, and how many are searched for a common stretch.
 RECENT_MAX = 256
 BASES_MAX = 8
 PROBE_BYTES = 256
-#: How many static arrays stay where they are. They may be temporary copies, which must not pile up in memory.
+#: How many unchanging arrays are referenced instead of copied. They may be temporaries, which must not pile up.
 BORROWED_MAX = 4
 
 
@@ -95,7 +95,7 @@ class Spool:
         self._arrays: dict[tuple[int, int], tuple[weakref.ref[Any], Piece]] = {}
 
     def add(self, data: Buffer) -> Part:
-        """Return what stands for a copy of `data`."""
+        """Store a copy of `data`, and return the copy or a reference to it."""
         return bytes(data) if len(data) < SPOOLED_BYTES_MIN else _use(self._piece(data), 0, len(data))
 
     def add_buffer(self, buffer: pickle.PickleBuffer) -> Part:
@@ -113,7 +113,7 @@ class Spool:
         return _use(self._arrays[key][1], 0, len(data))
 
     def add_similar(self, data: bytes) -> list[Part]:
-        """Like `add`, for opcodes, of which a long stretch recurs if several calls have the same large object."""
+        """Like `add`, but share a long run with an earlier pickle, as when calls have the same large object."""
         if len(data) < SHARED_BYTES_MIN:
             return [self.add(data)] if data else []
         for base in self._bases:
@@ -144,7 +144,7 @@ def _common_stretch(base: Piece, data: bytes) -> tuple[int, int, int]:
     """Return where a stretch around the middle of `base` starts there and in `data`, and its size."""
     middle = len(base) // 2
     probe = base[middle : middle + PROBE_BYTES]
-    # Repetitive data has the probe everywhere, and the likeliest place is the same one.
+    # Search from the same offset first: in repetitive data the probe matches everywhere.
     if (at := data.find(probe, middle)) < 0 and (at := data.rfind(probe)) < 0:
         return 0, 0, 0
     before = _longest(min(middle, at), lambda a, b: base[middle - b : middle - a] == data[at - b : at - a])

@@ -43,7 +43,7 @@ NAME_CHARACTERS_MAX = 60
 SEARCHED_MAX = 64
 #: How often other clients may take an open job's next task number before an addition fails.
 CONFLICTS_MAX = 1000
-#: A process pool has no time limit, and this is the longest that the hub accepts.
+#: The time limit of local calls: the longest that the hub accepts, since a process pool has none.
 HOST_TIME_LIMIT = "30d"
 
 _SCALARS = frozenset({type(None), bool, int, float})
@@ -171,7 +171,7 @@ class Sender:
         self.tracker = Tracker(self.imported, self.inputs)
         #: The initializer's pickle for each epoch that has calls.
         self._initializers: weakref.WeakKeyDictionary[_imports.Epoch, Packed] = weakref.WeakKeyDictionary()
-        #: The epoch of the calls that are being sent, and its modules' source where a worker could find another.
+        #: The epoch (the imports between two module reloads) of the calls that are being sent.
         self._epoch = _imports.epoch
         self._sources: Packed | None = None
         self._head: tuple[Pickler, Packed] | None = None
@@ -180,7 +180,7 @@ class Sender:
         self._strings: dict[int, tuple[Any, Ref[Any] | None]] = {}
         #: The fields that select a worker, with the modules and the files that they provide.
         self._environment: tuple[dict[str, Any], set[str], Environment] | None = None
-        #: The possible paths in the calls that the project has been told about.
+        #: The path-like strings in calls that have already been considered when choosing the project's files.
         self._mentioned: set[str] = set()
 
     def pack_initializer(self, initializer: Callable[[], object], call: Packed | None = None) -> Packed:
@@ -229,7 +229,7 @@ class Sender:
         return packed
 
     def _shared_if_constant(self, value: Any, position: int) -> Any:
-        """No call can change a long string, so one that recurs need not be copied."""
+        """Replace a long string that recurs between calls by a shared value. No call can change it."""
         last, ref = self._strings.pop(position, (None, None))
         if type(value) not in (bytes, str) or len(value) < OWN_BLOB_BYTES_MIN:
             return value

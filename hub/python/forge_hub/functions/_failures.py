@@ -21,9 +21,9 @@ _WORKER_CAUSES = ("exit", "signal", "out_of_memory", "unpickling")
 _FRAME_WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
 #: Libraries often wrap this error in one of their own, so it may be anywhere in a traceback.
 _MISSING_MODULE = re.compile(r"^ModuleNotFoundError: No module named '(\w+)'", re.MULTILINE)
-#: Rows of the hub's table of remedies, by cause. The record of a call has none, unlike the row of a task.
+#: The hub's remedies by cause of failure. They are bundled because a call's record, unlike a task, includes none.
 _REMEDIES = json.loads(files("forge_hub.functions").joinpath("_remedies.json").read_bytes())
-#: For code that works in the caller's process but not on a worker, by a pattern of the exception.
+#: Hints for code that works in the caller's process but not on a worker, keyed by a pattern of the exception.
 _EXCEPTION_FIXES = {
     "^FileNotFoundError": "on a cluster, send the files that calls read with `hub.options(inputs=...)`",
     "^OSError: .*Read-only file system": "the project and inputs are read-only; use `hub.options(outputs=...)`",
@@ -40,7 +40,7 @@ def raised(
     error.fixes[:0] = [fix for text, fix in _EXCEPTION_FIXES.items() if re.search(text, f"{type_name}: {message}")]
     error.fixes[:0] = map(_environment.fix_for_missing, _MISSING_MODULE.findall(traceback)[-1:])
     with contextlib.suppress(Exception):
-        # Only where a process pool would can a remote `SystemExit` or `KeyboardInterrupt` end this process.
+        # Re-raise a remote `SystemExit` or `KeyboardInterrupt` only where the job stands in for a process pool.
         passed_on = BaseException if job._is_pool else Exception
         if pickled is not None and isinstance(original := _pickling.load(pickled), passed_on):
             # A frozen dataclass refuses plain assignment.

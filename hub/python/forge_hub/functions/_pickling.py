@@ -32,7 +32,7 @@ from .state import _code, _imports
 
 T = TypeVar("T")
 
-#: A value without these needs no `_Unpickler`, which is slower to start.
+#: A pickle that contains none of these names needs no `_Unpickler`, which is slower to start.
 _SPECIAL_NAMES = re.compile(f"{_remote.FILL_CLASS}|PosixPath".encode())
 _sent_classes: weakref.WeakSet[type] = weakref.WeakSet()
 #: On Windows, `os` gets its contents from modules that a worker lacks or must not use. This has their names, by ID.
@@ -187,12 +187,12 @@ class Pickler(RecordingPickler):
         if kind is NewType and obj.__module__ == _code.SCRIPT:
             return NewType, (obj.__name__, obj.__supertype__)
         if kind is functools.cached_property:
-            # Before Python 3.12, it holds a lock.
+            # Rebuild a `cached_property` from its function: before Python 3.12, it holds an unpicklable lock.
             return kind, (obj.func,), {"attrname": obj.attrname}
         if kind is types.CodeType:
             # cloudpickle replaces the file name, without which a remote traceback says little.
             rebuild, fields = self.dispatch_table[types.CodeType](obj)
-            # Libraries such as Hydra also look for files next to it.
+            # Relocate the source path, because libraries such as Hydra look for files next to the source file.
             name = _ProjectPath.of(obj.co_filename) or obj.co_filename
             return rebuild, tuple(name if field in ("<dynamic-code>", obj.co_filename) else field for field in fields)
         if kind is _ProjectPath:
@@ -261,7 +261,7 @@ def load(pickled: bytes | memoryview) -> Any:
 
 
 class _View(io.RawIOBase):
-    """Unlike `BytesIO`, it does not start with a copy."""
+    """A readable file over a buffer. Unlike `BytesIO`, it does not copy the buffer first."""
 
     def __init__(self, data: bytes | memoryview) -> None:
         self._rest = memoryview(data)

@@ -50,7 +50,7 @@ MAPPED_BYTES_MIN = 1 << 20
 MAPPED_MAX = 64
 #: The size of a huge page. Linux can map a file with far fewer page faults if it was written in such chunks.
 COPY_BYTES = 2 << 20
-#: What is not in use is kept only while the worker is within this fraction of its memory or disk space.
+#: Unused values stay cached only while the worker uses less than its memory or disk divided by this number.
 CACHE_DIVISOR = 4
 KEPT_MAX = 32
 
@@ -316,7 +316,7 @@ class Function:
             self._install(snapshot)
         if self._named and type(item) is tuple:
             return self._named, item, {}
-        # An item's pickle continues that of the head.
+        # An item's pickle can refer to objects in the function's pickle, so one loader reads both.
         loader = Loader()
         function = head and loader.load_from(head[0], _map)
         if function is not None and self.settings["is_head_a_name"]:

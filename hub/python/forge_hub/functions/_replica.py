@@ -26,7 +26,8 @@ import cloudpickle.cloudpickle as cloudpickle
 
 __tracebackhide__ = True
 
-#: A module's name with the path of a class in it, if any; or no name with the version of a class's definition.
+#: Identifies a module or a class: a module's name and a class's path in it, if any; or an empty name and the version of
+#: a class's definition.
 OwnerKey = tuple[str, str]
 #: A variable's module or class, and its name.
 Key = tuple[OwnerKey, str]
@@ -40,7 +41,7 @@ CLASSES_MAX = 1024
 EVICTED_BYTES_MIN = 1 << 20
 #: About how many items of an imported value its checksum covers.
 CHECKED_ITEMS_MAX = 1000
-#: Absolute paths are expected to differ between machines.
+#: Matches absolute paths, which are expected to differ between machines.
 _ABSOLUTE_PATH = re.compile(r"(^|[\s=:])/(?!/\w)")
 
 
@@ -49,7 +50,7 @@ class ABSENT:
 
 
 def imported_version(value: Any, module: str) -> str:
-    """Return the version of a variable that is left to the import. The checksum is too short to reveal a secret."""
+    """Return the version of a variable that workers get by import. Its checksum is too short to reveal a secret."""
     checksum = 0
     found = [value]
     for each in found:
@@ -164,7 +165,7 @@ class Replica:
             if not (is_first and key[0] == ("__main__", "")):
                 self._assign(key, ABSENT)
         else:
-            # The previous value goes first, so that the two need not fit into memory together.
+            # Drop the previous value before loading the new one, so that the two need not fit into memory together.
             self._installed[key] = ("", None)
             if not key[0][1]:
                 self._assign(key, original)

@@ -24,7 +24,7 @@ CONTEXT_PATH = ".forge/context.json"
 INLINE_BYTES_MAX = 8 << 10
 #: A piece of this size is a blob of its own, which later jobs need not upload again. Smaller ones share one.
 OWN_BLOB_BYTES_MIN = 1 << 20
-#: The digests have to fit into the spec.
+#: Maximum number of blobs that a spec refers to, since their digests have to fit into it.
 OBJECTS_MAX = 256
 #: How many uploaded pieces a job remembers.
 PLACES_MAX = 65_536
@@ -33,7 +33,7 @@ JOINED_ITEMS_MAX = 1024
 
 
 class Shipper:
-    """Uploads for one job, and remembers what that has. If it `is_open`, later calls may need any large piece again."""
+    """Uploads one job's data, and remembers what the hub has. If the job `is_open`, later calls may reuse pieces."""
 
     def __init__(self, transport: Transport, is_open: bool) -> None:
         self._transport, self._is_open = transport, is_open
@@ -135,7 +135,7 @@ class Shipper:
             name = "modules.json" if blobs[digest] is manifest else "modules"
             _blobs.upload(self._transport, [blobs[digest]], name, digest)
 
-        # A second claim for the same job would never be used up.
+        # Skip the blobs that this job already has: a second claim on them would never be used up.
         new = [digest for digest in blobs if digest not in self._places]
         if new:
             _blobs.in_parallel(upload, _blobs.claim(self._transport, new))

@@ -287,7 +287,7 @@ class PythonJob(TaskJob[T]):
         job._classes = self._classes
 
     def _claim(self, error: CallError) -> None:
-        """Make an error lead to this handle, to which a reader may have only a weak reference."""
+        """Attach this job handle to an error. A reader cannot, as it may have only a weak reference."""
         error._job = self
 
     def _count(self) -> int:
@@ -405,7 +405,7 @@ class Reader:
         job = self._job
         count = job._count()
         if len(self._seen) == count > 0 and not self._failed_count:
-            # The hub records that a moment later, and a quick call should not have to wait for it.
+            # The hub marks the job as succeeded a moment later, and a quick call should not have to wait for that.
             job._status["state"] = "succeeded"
         else:
             job._wait(watch)

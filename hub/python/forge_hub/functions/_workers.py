@@ -13,7 +13,7 @@ from ..errors import ForgeError
 from ..transport import _waiting
 from ..transport._transport import Transport
 
-#: The hub waits up to 8 s for its agents, which give a worker 5 s to exit.
+#: Timeout for ending workers. The hub waits up to 8 s for its agents, which give a worker 5 s to exit.
 RETIRE_SECONDS = 9
 
 _of_clients: weakref.WeakKeyDictionary[Transport, WorkerGroup] = weakref.WeakKeyDictionary()
@@ -27,7 +27,7 @@ class WorkerGroup:
 
     def __init__(self, transport: Transport) -> None:
         self.name = os.urandom(16).hex()
-        # A client's group is retired when the original is garbage-collected, so it must not refer to that.
+        # Use a copy: the group is retired when the client's transport is garbage-collected, so must not keep it alive.
         self._transport = transport.copy()
         self._pid = os.getpid()
         #: The number of the oldest job that has had such calls, or None if there is nothing to retire.

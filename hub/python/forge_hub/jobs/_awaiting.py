@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: The limit for each event loop and client, so that an outage of one hub does not hold up the jobs of another.
+#: Maximum number of threads for each event loop and client, so that one hub's outage does not hold up another's jobs.
 THREADS_MAX = 16
 #: How long an unfinished job keeps a thread before the next job gets it.
 POLL_SECONDS = 0.25

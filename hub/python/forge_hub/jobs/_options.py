@@ -18,7 +18,7 @@ from ..files._inputs import PathLike, Paths
 Size = int | float | str
 Duration = int | float | str | timedelta
 
-#: A smaller reservation is taken for a number that lacks its unit.
+#: Minimum size of a reservation. A smaller value almost certainly means that the unit was forgotten.
 RESERVATION_BYTES_MIN = 1_000_000
 
 
@@ -210,7 +210,7 @@ def _strings(value: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _software(value: Any) -> Any:
-    """Return the values of its flag, unless it has been resolved."""
+    """Return an `image` or `conda` option as the values of its CLI flag, unless it is already resolved."""
     return value if isinstance(value, dict) else [os.fspath(part) for part in _list(value)]
 
 

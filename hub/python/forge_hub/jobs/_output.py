@@ -80,7 +80,7 @@ class _Stream:
         self.screen = Screen(self.screen.is_redrawn)
 
     def hold_traceback(self, now: float) -> str:
-        """Remove the lines from a recent traceback on from `pending`, and return them."""
+        """Remove a recent traceback and all later lines from `pending`, and return them."""
         found = self.pending.find("Traceback (most")
         if self.held_since is None:
             self.held_since = now
@@ -130,7 +130,7 @@ class Output:
             self._running = {row["task"] for row in rows} - self._finished
             for task in self._streams.keys() - self._running - self._admitted:
                 del self._streams[task]
-            # A task that is seen for the first time is likely to be a quick one.
+            # Skip tasks that were not running at the previous poll, since they are likely to finish soon.
             for stream in self._read(sorted(before & self._running)):
                 held = stream.hold_traceback(time.monotonic())
                 self._show(stream)
@@ -169,7 +169,7 @@ class Output:
         """Like `finish`, for a caller that reads no values, and so does not know which tasks have finished."""
         rows = self._rows(sort="finished", order="desc", limit=FOLLOWED_MAX)
         if has_job_ended and len(rows) == FOLLOWED_MAX:
-            # The hub does not sort the largest jobs.
+            # The hub rejects the request to sort the tasks of a very large job.
             with contextlib.suppress(InvalidRequestError):
                 for name in _STREAMS:
                     rows += self._rows(sort=f"{name}_bytes", order="desc", limit=TASKS_MAX + 1)

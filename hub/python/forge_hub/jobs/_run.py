@@ -195,7 +195,7 @@ def _table(columns: dict[str, list[Any]], path: Path) -> list[str]:
         writer.writerow(columns)
         for number, row in enumerate(zip(*columns.values(), strict=True)):
             cells = ["" if cell is None else str(cell) for cell in row]
-            # The hub would skip such a row, and the later ones would no longer match their tasks' numbers.
+            # Reject an empty row: the hub would skip it, and later rows would no longer match their tasks' numbers.
             if len(cells) > 1 and not any(cells):
                 raise InvalidRequestError(f"row {number} of `each` is empty", "invalid_request", ["remove it"])
             writer.writerow(cells)

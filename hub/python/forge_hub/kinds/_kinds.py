@@ -194,7 +194,7 @@ def matmul(transport: Transport, a: Any, b: Any, fields: Mapping[str, Any]) -> B
     left, right = getattr(a, "shape", None), getattr(b, "shape", None)
     is_transposed = fields.get("transA") or fields.get("transB")
     if left and right and not is_transposed and left[-1] != right[-2:][0]:
-        # The hub would find this only after the upload.
+        # Check the shapes here, because the hub would reject them only after the upload.
         detail = f"cannot multiply the shapes {left} and {right}: the inner dimensions differ"
         raise InvalidRequestError(detail, "invalid_request")
     return BuiltinJob(transport, *submit(transport, "blas", {"op": operations[ranks], "A": a, "B": b, **fields}))

@@ -16,7 +16,7 @@ from ._arrays import is_a, is_labelled, unused_name
 
 #: The job label that tells other clients what the stored result lacks.
 UNSENT_LABEL = "unsent-metadata"
-#: A label has room for 255 bytes.
+#: Maximum length of the list of unsent metadata, which has to fit into a job label of 255 bytes.
 _LISTING_BYTES_MAX = 230
 
 

@@ -46,7 +46,7 @@ class Histogram:
 
 @dataclass(frozen=True, repr=False)
 class Estimate:
-    """The result of `Client.monte_carlo`. It prints as ``7.1291 ± 0.0013``, and ``float()`` returns the mean.
+    """The result of `Kinds.monte_carlo`. It prints as ``7.1291 ± 0.0013``, and ``float()`` returns the mean.
 
     Attributes
     ----------
@@ -96,7 +96,7 @@ class Estimate:
 
 @dataclass(frozen=True, repr=False, eq=False)
 class Losses:
-    """The result of `Client.cat_model`. Losses are gross: after deductibles and limits.
+    """The result of `Kinds.cat_model`. Losses are gross: after deductibles and limits.
 
     Attributes
     ----------
@@ -130,7 +130,7 @@ class Losses:
 
 @dataclass(frozen=True)
 class Video:
-    """The result of `Client.transcode`. The file stays on the hub until you `save` it.
+    """The result of `Kinds.ffmpeg`. The file stays on the hub until you `save` it.
 
     Attributes
     ----------

@@ -40,7 +40,7 @@ class File:
 
     @functools.cached_property
     def references(self) -> References:
-        """What it refers to as Python code."""
+        """The modules and strings that the file refers to as Python code."""
         try:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")

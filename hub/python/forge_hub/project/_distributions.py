@@ -16,7 +16,7 @@ from urllib.request import url2pathname
 
 from packaging.requirements import InvalidRequirement, Requirement
 
-#: A pure distribution is shipped up to this size if it only looks as if it had no wheel.
+#: Maximum size of a pure Python distribution that is uploaded on the mere suspicion that no index has its wheel.
 SUSPECTED_BYTES_MAX = 2 << 20
 
 _NAME = re.compile(r"[A-Za-z0-9._-]+")
@@ -62,7 +62,7 @@ class Distribution:
 
     @functools.cached_property
     def modules(self) -> set[str]:
-        """Its top-level modules."""
+        """The distribution's top-level modules."""
         record = (self._found.read_text("RECORD") or "").splitlines()
         names = {line.partition("/")[0].partition(".")[0] for line in record}
         names.update((self._found.read_text("top_level.txt") or "").split())
@@ -70,7 +70,7 @@ class Distribution:
 
     @functools.cached_property
     def requirements(self) -> list[str]:
-        """Its dependencies, with their markers."""
+        """The distribution's dependencies, with their markers."""
         return self._found.requires or []
 
     @functools.cached_property
@@ -124,7 +124,7 @@ class Distribution:
             return False
         if self._found.read_text("uv_build.json") is not None or (self.name, self.version) in _built_by_pip():
             return True
-        # No record is left, but nearly every project without a wheel has its metadata in a `setup.py`.
+        # Installers do not record a source build, but nearly every project without a wheel uses a `setup.py`.
         headers = self._found.metadata
         has_setup_script = "summary" in headers.get_all("Dynamic", []) or (is_conda and "Home-page" in headers)
         # Programs and `.pth` files work only if they are installed.

@@ -43,7 +43,7 @@ TREES_KEPT_MAX = 64
 EXCLUDED_MARKER = "; sys_platform == 'never'"
 
 _CODE = re.compile(r"\.(py|dylib|so(\.\d+)*)$")
-# This package is on no index, and most of its imports are optional. These are not.
+# The required dependencies of `forge_hub` itself, which is on no index. Its other imports are optional.
 _OWN_IMPORTS = ("blake3", "packaging", "tqdm", "urllib3", *(["tomli"] if sys.version_info < (3, 11) else []))
 
 _lock = threading.RLock()
@@ -70,7 +70,7 @@ class RecordingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         reduced = super().reducer_override(obj)
         kind = type(obj)
         if reduced is not NotImplemented:
-            # It is pickled by value. The pickler will visit its globals, but not what it imports when it runs.
+            # The object is pickled by value. The pickler will visit its globals, but not what it imports when it runs.
             if kind is types.FunctionType:
                 self.record_imports(obj)
         elif issubclass(kind, types.ModuleType):
@@ -200,7 +200,7 @@ class _Search:
         self._pending: list[str] = []
 
     def environment(self, imported: Iterable[str], inputs: Inputs) -> Environment:
-        # A module that is missing now may appear in one of these.
+        # The local folders on the import path, in which a module that is missing now may appear later.
         search_path = [os.path.realpath(folder) for folder in map(str, sys.path) if is_local(folder + os.sep)]
         for folder in search_path:
             self.watch.add(folder)

@@ -13,7 +13,7 @@ _IMPORT_NAME = dis.opmap["IMPORT_NAME"]
 class References(NamedTuple):
     """What some code refers to, including its nested functions."""
 
-    #: See `imported_by`.
+    #: The modules that the code may import. See `imported_by`.
     modules: frozenset[str] = frozenset()
     strings: frozenset[str] = frozenset()
 

@@ -31,7 +31,7 @@ def mirrored(path: str) -> str:
 class Environment:
     """What a worker needs besides its interpreter. Paths are relative to its directory."""
 
-    #: Always includes `cloudpickle/`. None stands for a folder.
+    #: The files to send, by path. Always includes `cloudpickle/`. None stands for a folder.
     files: dict[str, File | None]
     #: Sorted requirements such as `numpy==2.1.0`. If there are none, omit `packages` from the spec.
     packages: list[str]

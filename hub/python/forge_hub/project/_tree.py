@@ -38,7 +38,7 @@ _CACHE = re.compile(r"__pycache__|node_modules|(site|dist)-packages|.*(\.egg-inf
 #: The files that mark a virtual environment, a conda environment and a tool's cache.
 _CACHE_MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
 _LOG = re.compile(r".*\.(ipynb|log(\.\d+)?)|(nohup|slurm-.*)\.out")
-# Nobody has asked for these files to be sent, so the rule is stricter than that for inputs.
+# Names of files that may hold secrets. Project files are sent unasked, so the rule is stricter than for inputs.
 _SECRET_NAME = re.compile(
     r"\.(env|jks|kdbx|key|keytab|p12|pem|pfx|ppk|tfstate|tfvars)(\.|$)|^(kaggle\.json|kubeconfig)$"
     r"|(^|[-_.])((access|api|root)[-_]?keys?|credentials?|passwords?|secrets?)([-_.]|$)"
@@ -86,7 +86,7 @@ class Tree:
 
     def __init__(self, root: str) -> None:
         self._root = root
-        #: None stands for a folder.
+        #: The version of each path that was sent. None stands for a folder.
         self._sent: dict[str, File | None] = {}
         self._is_new = True
         self._versions: Counter[str] = Counter()
@@ -268,7 +268,7 @@ class Tree:
             warn(f"{self._quote([path])} keeps changing, and each version replaces the warm workers; {fix}")
 
     def _report_outdated(self, paths: list[str]) -> None:
-        # Numbered results are reported only once.
+        # Files whose names differ only in their numbers are reported only once.
         keys = {path: (re.sub(r"\d+", "0", path), "outdated") for path in paths}
         if new := [path for path in paths if keys[path] not in self._reported]:
             self._reported.update(keys.values())

@@ -47,7 +47,7 @@ SILENCE_SECONDS = 30.0
 OVERTIME_SECONDS = 2.0
 #: A node gets more time to respond to an upload, which it first copies to its peers at no less than this rate.
 REPLICATED_BYTES_PER_SECOND_MIN = 256 << 10
-#: With less delay, one connection fills the link.
+#: Minimum latency at which transfers use several connections. Below it, one connection saturates the link.
 FAR_SECONDS_MIN = 0.02
 #: Another node is preferred only if it responds this much sooner, handshakes included.
 NEARER_SECONDS_MIN = 0.05
@@ -366,7 +366,7 @@ class Transport:
         )
         self.link.has_answered = True
         if not wait:
-            # It rises slowly, because a response can also be late for other reasons.
+            # The latency estimate rises slowly, because a response can also be late for other reasons.
             self.link.delay = min(time.monotonic() - started, 1.25 * self.link.delay)
         if advertised := response.headers.get("Forge-Nodes"):
             # The key must not leave TLS because a node advertises a plain URL.
@@ -389,7 +389,7 @@ class Transport:
 
 def _back_off(failure_count: int) -> None:
     seconds = min(BACKOFF_SECONDS_MIN * 2 ** min(failure_count - 1, 16), BACKOFF_SECONDS_MAX)
-    # The global generator is the caller's, who may have seeded it.
+    # Avoid the global random generator, which the caller may have seeded.
     time.sleep(min(seconds * random.SystemRandom().uniform(0.5, 1), _waiting.seconds_left()))
 
 

@@ -19,7 +19,7 @@ from ..errors import UnavailableError
 
 T = TypeVar("T")
 
-#: A shorter outage, such as an election, is not reported.
+#: How long an outage lasts before it is reported. A shorter one, such as an election, is not worth a message.
 QUIET_SECONDS = 2.0
 #: How long abandoned threads get to put their partial files away.
 CLEANUP_SECONDS = 0.5
@@ -96,7 +96,7 @@ class Outage:
 
     def __init__(self) -> None:
         self._stalled: set[object] = set()
-        #: When the current outage ``began``, and the ``reporter`` that has claimed its line.
+        #: When the current outage ``began``, and the one ``reporter`` that gets to log it.
         self._current: dict[str, Any] = {}
 
     def stall(self, request: object, cause: str) -> None:

@@ -23,7 +23,7 @@ from .._shipping import CONTEXT_PATH
 from .._values import PythonJob
 from ._stored import Call, StoredJob, StoredSpec, Substitutes
 
-#: The value of a colleague's environment variable.
+#: The placeholder that the hub shows for the value of a colleague's environment variable.
 _HIDDEN = "<hidden>"
 #: A call that failed for one of these causes could end or block this process too.
 _DANGEROUS_CAUSES = ("exit", "signal", "out_of_memory", "timeout")

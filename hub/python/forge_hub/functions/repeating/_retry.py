@@ -64,7 +64,7 @@ class _Retry:
         self.has_additions = self._count > len(self._first.spec.tasks)
         #: The tasks that run again, in ascending order.
         self._tasks = self._find_tasks(stored, is_planned=status["progress"]["total"] > 0)
-        #: Whether they call several functions, so that the corrected one replaces only its namesake.
+        #: Whether the tasks call several functions. If so, the corrected one replaces only the one with its name.
         self._is_mixed = False
         self._caller = self._new_caller()
         # An initializer needs workers of its own.

@@ -222,7 +222,7 @@ class Uses:
     modules: dict[str, None] = field(default_factory=dict)
     #: The module and the name of each variable that is referred to by name.
     variables: dict[tuple[str, str], None] = field(default_factory=dict)
-    #: Whether it refers to a function that loads code by name, such as `pickle.load`.
+    #: Whether the value refers to a function that loads code by name, such as `pickle.load`.
     has_loader: bool = False
 
     def update(self, other: Uses) -> None:

@@ -22,14 +22,14 @@ from typing import Any
 
 from . import _code
 
-#: A longer buffer or container is sampled.
+#: Maximum size of a buffer that is hashed in full. A longer one is sampled.
 BUFFER_BYTES_MAX = 256 << 10
 ITEMS_MAX = 10_000
 SAMPLE_ITEMS = 16
 #: Visiting an object costs about as much as this many scalars, and a scalar as much as this many bytes.
 OBJECT_COST = 25
 BYTES_PER_COST = 32
-#: A value that costs more gets a coarse fingerprint, which has the lower limits.
+#: The budget for visiting a value, in scalars. A larger value gets a coarser fingerprint, with lower limits.
 COST_MAX = 50_000
 COARSE_COST_MAX = 2_500
 COARSE_ITEMS_MAX = 100
@@ -185,7 +185,8 @@ class Fingerprint:
             self._budget -= len(items)
             kinds = set(map(type, items))
             if kinds <= _NUMBERS:
-                # Later versions of the format depend on reference counts. `hash` confuses -1 with -2, and 1 with 1.0.
+                # Use marshal version 2: later ones depend on reference counts, and `hash` confuses -1 with -2, and 1
+                # with 1.0.
                 self._tokens.append(marshal.dumps(items, 2))
             elif kinds == {str}:
                 self._tokens.append(hash(tuple(items)))

@@ -37,9 +37,9 @@ class Import:
         #: The module and the classes that it has defined, by path.
         self.owners: dict[str, Any] = {}
         self.baselines: dict[str, Fingerprint] = {}
-        #: The variables whose baselines a worker's import would not reproduce.
+        #: The variables whose recorded initial values a worker would not get by importing the module.
         self._irreproducible: set[str] = set()
-        #: The variables that may have been changed before their baselines were taken.
+        #: The variables that may have been changed before their initial values were recorded.
         self.doubtful: set[str] = set()
         #: If the import was not observed, what had run before the baselines were taken. None once it is reviewed.
         self._history = history
@@ -59,7 +59,7 @@ class Import:
         return Source(self.text, self.module.__package__)
 
     def distrust(self, paths: Iterable[str]) -> None:
-        """Have these variables sent, even if they match their baselines."""
+        """Have these variables sent to workers, even if they still have their recorded initial values."""
         self._irreproducible.update(paths)
 
     def is_reproducible(self, path: str) -> bool:
@@ -94,7 +94,7 @@ class Import:
         return {path for path in paths if not self.is_pristine(path)}
 
     def changed_names(self) -> set[str]:
-        """Return the names through which another module would now get something else than on a worker."""
+        """Return the module's names that would now give an importer other values than on a worker."""
         changed = {path.rpartition(".")[2] for path in self.changed_paths()}
         return self.source.readers(changed) if changed else changed
 

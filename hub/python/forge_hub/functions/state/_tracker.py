@@ -31,7 +31,7 @@ from ._variables import Owner, Value, Variable, Variables
 SEARCHES_MAX = 64
 _IPYTHON_NAMES = ("In", "Out", "exit", "quit", "get_ipython", "open")
 
-#: Versions belong to the process, because its jobs share workers.
+#: The versions of variables are tracked for the whole process, because its jobs share workers.
 _variables = Variables()
 _lock = threading.RLock()
 
@@ -182,7 +182,7 @@ class CallPickler(Pickler):
         if self._tracker.tracks_modules and _reflection.is_loader(obj):
             self.uses.has_loader = True
         if type(obj) is object and self._tracker.tracks_modules:
-            # A sentinel is nothing but its identity, which a copy would lose.
+            # Pickle a sentinel by reference: it is compared by identity, which a copy would lose.
             record, path = _imports.epoch.origins.get(id(obj), (None, ""))
             if record and record.is_pristine(path):
                 self.uses.variables[record.name, path.partition(".")[0]] = None
@@ -207,7 +207,7 @@ class CallPickler(Pickler):
                 return _current().reduce_class(obj)
         elif tracker.tracks_modules and type(obj) is types.FunctionType:
             home = _code.home_of(obj)
-            # A lambda is no reason to import the module that submits it, with all that this imports.
+            # Bind only to a module that workers load anyway. A lambda alone should not make them import its module.
             if home and (home == SCRIPT or home in self.imported):
                 return self.reduce_bound(obj, home)
         return super().reduce_own(obj)
@@ -219,20 +219,21 @@ class _Search:
     def __init__(self, tracker: Tracker, uses: Uses) -> None:
         self._tracker = tracker
         self._variables = _current()
-        #: The variables, each with the stamp that it had.
+        #: The variables that the code can reach, each with its `stamp` at the time of the search.
         self.found: dict[Variable, object] = {}
         #: The variables that code spells out, unlike those that it might reach by a computed name.
         self.named: set[Variable] = set()
         self.assigned: set[_replica.Key] = set()
         self.values: dict[Value, None] = {}
-        #: The modules and classes. Those to which a new variable would matter come with the names that they had.
+        #: The modules and classes that were reached. Where a new variable would matter, the value has their names so
+        #: far.
         self.owners: dict[Owner, set[str] | None] = {}
         #: The owners all of whose variables were found.
         self.listed: set[Owner] = set()
         #: If the code loads other code by name: the changed variables of all modules, and their cached functions.
         self.changes: dict[_imports.Import, set[str]] = {}
         self.loadable_caches: list[Variable] = []
-        #: If the code calls `__subclasses__`, those of each class.
+        #: The subclasses of each class, recorded only if the code calls `__subclasses__`.
         self.subclasses: dict[Owner, list[type]] = {}
         self._has_loader = False
         self._attributes = {"__getattr__"}

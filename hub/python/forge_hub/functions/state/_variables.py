@@ -39,7 +39,7 @@ class Value:
     packed: Packed
     uses: _code.Uses
     imported: set[str]
-    #: The values that the pickle borrows from.
+    #: The other values that hold objects to which this pickle refers.
     lenders: list[Value]
 
 
@@ -59,7 +59,7 @@ class _Copy:
 
 @dataclass(eq=False)
 class Owner:
-    """A module or a class. Workers get it from an import, from a definition, or else it is the script."""
+    """A module or a class that holds variables. It is the script, or workers import it or get its definition."""
 
     obj: Any
     key: OwnerKey
@@ -97,7 +97,7 @@ class Variable:
         self.stamp = object()
         self.fingerprint: Fingerprint | None = None
         self.copy: _Copy | None = None
-        #: None if workers keep whatever they have.
+        #: The version that workers should install, or None if they keep whatever they have.
         self.version: str | None = _replica.DELETED
         #: Why workers may not get this value.
         self.problem: str | UnpicklableError | None = None
@@ -200,7 +200,7 @@ class Variables:
         variable.fingerprint = fingerprint
 
     def _copy(self, variable: Variable, fingerprint: Fingerprint, inputs: Inputs) -> _Copy:
-        # The objects that a second visit does not find again were made just for the first.
+        # Walk the value again to drop temporary objects, which the first walk itself created.
         lasting = Fingerprint(fingerprint.value, fingerprint).objects
         objects = [fingerprint.value, *(each for each in fingerprint.shareable if id(each) in lasting)]
         loans = self._loans(lasting, inputs)
@@ -227,7 +227,7 @@ class Variables:
                 owner, _, name = path.rpartition(".")
                 loans[identity] = ((record.name, owner), name)
         if any(type(each).__module__ == "argparse" for each in objects.values()):
-            # A parser compares this string by identity.
+            # argparse compares `SUPPRESS` by identity, so it must not be copied.
             loans[id(sys.modules["argparse"].SUPPRESS)] = (("argparse", ""), "SUPPRESS")
         return loans
 
@@ -306,7 +306,7 @@ class _ValuePickler(Pickler):
 
 
 class _BorrowingPickler(_ValuePickler):
-    """A separate class, because pickle calls `persistent_id` for every object, which is slow."""
+    """A pickler that refers to objects in other pickles. It is separate because `persistent_id` slows pickling."""
 
     def __init__(self, variables: Variables, inputs: Inputs, loans: dict[int, tuple[_Copy, int] | Key]) -> None:
         super().__init__(variables, inputs)
