@@ -23,7 +23,8 @@ use tokio::time::{sleep, timeout};
 
 const NODES_MAX: u64 = 24;
 const STEPS: u64 = 8;
-/// So many files exist from the start, which makes a repair take longer than catching up with the log.
+/// The number of files that exist from the start, which is enough for a repair to take longer than catching up with the
+/// log.
 const FIRST_FILES: u64 = 120;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RUN_TIMEOUT: Duration = Duration::from_secs(900);
@@ -123,7 +124,8 @@ impl Run<'_> {
                     self.add().await;
                     self.retire(node).await;
                 }
-                // The cluster cannot count a failure that nothing has revealed yet.
+                // Read the files so that the node detects the corruption: the cluster cannot count a failure before
+                // that.
                 "bit rot" => self.read_all(node).await,
                 _ => drop(self.cluster.start(node).await),
             }

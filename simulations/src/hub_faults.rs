@@ -42,7 +42,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
         schedule,
         faults_ms: at_ms + 5_000,
         blob_count_max: None,
-        // Jobs retire by their dates, so some stay for days after a step back.
+        // Disable retirement: it follows the wall clock, so some jobs would stay for days after the clock steps back.
         retire_after_ms: None,
         awaits_sweep: false,
         has_only_hub_faults: true,
@@ -50,7 +50,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
     }
 }
 
-/// Puts a file in the place of the folders into which these nodes write, for a while.
+/// Makes blob writes in these directories fail for a while, by replacing their `incoming` folders with files.
 pub(crate) async fn block_writes(dirs: &[Arc<BlobDir>], time: Duration) {
     let incoming = |dir: &Arc<BlobDir>| Some(dir.path(&Digest::default()).parent()?.with_file_name("incoming"));
     for path in dirs.iter().filter_map(incoming) {

@@ -15,12 +15,12 @@ use std::time::Duration;
 
 const AGENT_COUNT: u64 = 4;
 const MINUTE_MS: u64 = 60_000;
-/// Longer shards would exceed the allowance of the longest estimate that a `null` job can state.
+/// Maximum duration of a long shard. A longer one would outlast its lease, even with a `null` job's longest estimate.
 const MINUTES_MAX: u64 = 12 * 60;
-/// The estimate of shards that end within the minimum allowance of 10 minutes. With an accurate one their first term
-/// would outlast them, and nothing would have to be renewed.
+/// A deliberately low estimate for shards that end within a lease's minimum allowance of 10 minutes. With an accurate
+/// one, the lease's first term would outlast them, and would never be renewed.
 const UNDERESTIMATE_MS: u64 = 3_000;
-/// The age from which any shard's grace period covers a disconnect.
+/// Earliest time of a disconnect. From this age on, the grace period of any shard's lease covers one.
 const DISCONNECTS_FROM_MS: u64 = 280_000;
 /// A disconnect starts at least this long before the shards end, so that the hub has their signed results or none.
 const DISCONNECTS_UNTIL_MS: u64 = 20_000;
@@ -69,7 +69,7 @@ impl LongShards {
                 schedule.push((rng.between(from_ms.max(earliest_ms), until_ms), kill));
             }
             for agent in 1..=AGENT_COUNT {
-                // Two disconnects of one agent must not add up.
+                // Keep an agent's disconnects apart, so that they do not merge into a longer one.
                 let earliest_ms = from_ms + DISCONNECTS_FROM_MS;
                 if earliest_ms <= until_ms {
                     schedule
@@ -94,7 +94,7 @@ impl LongShards {
     pub(crate) async fn start(self, cluster: &Cluster, oracle: &Oracle) -> Result<(), String> {
         let spec = json!({"shards": AGENT_COUNT, "sleep_us": self.estimate_ms() * 1000});
         let mut job = submission("null", &spec, None);
-        // An agent has room for only one of them, and so none for a speculative attempt.
+        // An agent has memory for only one long shard, and so none for a speculative attempt.
         job.requirements.memory_bytes = AGENT_MEMORY_BYTES / 4 * 3;
         job.verify = Some(Verify::None);
         let id = JobId::from_event(setup::admin(cluster, "long job", job.into()).await?);

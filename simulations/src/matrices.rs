@@ -60,7 +60,7 @@ impl Matrix {
         json!({"op": "cholesky", "A": self.digest().to_string(), "tile": [side, side]})
     }
 
-    /// Returns the result document of any such job.
+    /// Returns the result document of a job that factors this matrix, whatever its tile size.
     pub fn document(self) -> Vec<u8> {
         let file = self.factor_file();
         let output = File { digest: Digest::of(&file), bytes: file.len() as u64 };

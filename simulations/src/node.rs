@@ -68,7 +68,7 @@ pub(crate) struct KnownAgent {
 struct NodeSlot {
     storage: Storage,
     blob_folder: BlobFolder,
-    /// Survives crashes, like `storage`.
+    /// The node's retired jobs, which survive crashes like `storage`.
     retired: RetiredJobs,
     identity: Arc<Identity>,
     skew: Skew,

@@ -3,13 +3,13 @@
 use forge_event::{CreditAccrued, Event, EventIndex, JobId, PricesChanged, ProjectId, Purpose, TransferId};
 use std::collections::BTreeMap;
 
-/// All amounts are in micro-credits.
+/// What jobs have paid and providers have earned so far, in micro-credits.
 #[derive(Default)]
 pub(crate) struct Payments {
     /// The price tables, oldest first.
     pub tables: Vec<PricesChanged>,
     projects: BTreeMap<JobId, ProjectId>,
-    /// Their `count` excludes voided results.
+    /// The payments for results, by transfer. The `count` of each excludes voided results.
     accruals: BTreeMap<TransferId, CreditAccrued>,
     pub paid_by_job: BTreeMap<JobId, i128>,
     pub paid_by_project: BTreeMap<ProjectId, i128>,

@@ -235,7 +235,7 @@ fn schedule(rng: &mut SimRng, period_ms: u64, period_count: u64) -> Vec<(u64, Fa
     for from_ms in (0..period_count).map(|period| period * period_ms) {
         all.extend(period(rng, period_ms).into_iter().map(|(at_ms, fault)| (from_ms + at_ms, fault)));
     }
-    // At most once, because a second loss could take the only remaining copy of a blob.
+    // Roll back at most once, because a second loss could take the only remaining copy of a blob.
     if rng.chance(600) {
         let rollback =
             Fault::Rollback { target: target(rng), age_ms: rng.between(200, 3_000), is_purged: rng.chance(500) };

@@ -27,7 +27,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
-/// Short, because test shards finish quickly.
+/// Interval between a shard's checkpoints. It is short, because test shards finish quickly.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(20);
 
 fn main() -> anyhow::Result<ExitCode> {

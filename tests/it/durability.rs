@@ -61,7 +61,7 @@ async fn only_node_hands_over_its_files_before_it_exits() {
     let paths: Vec<String> =
         futures::stream::iter(0..50).then(|n| upload(&client, contents(n, 300_000))).collect().await;
     let next = cluster.add_node().await;
-    // Even without the check before the removal.
+    // Files must survive even a forced removal, which skips the safety check.
     client.delete("/v1/cluster/members/n1?force_i_understand=true").await.is(200);
     cluster.wait_for_exit("n1").await;
     for (n, path) in paths.iter().enumerate() {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Longer than any test waits.
+/// A shard duration that is longer than any test waits.
 const LONG_US: u64 = 60_000_000;
 
 /// Waits until a job's percentage reaches `percent_min`, and returns its progress.

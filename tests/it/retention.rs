@@ -12,7 +12,7 @@ use std::time::Duration;
 const PHASE_ROUNDS: usize = 50;
 const ROUND: Duration = Duration::from_secs(1);
 const NULL_JOBS_PER_ROUND: usize = 10;
-/// Covers fluctuations in the parts that are small anyway.
+/// Growth that is always tolerated, which covers fluctuations in the small parts of the data directory.
 const SLACK_BYTES: u64 = 64 << 10;
 
 fn bytes_under(path: &Path) -> u64 {

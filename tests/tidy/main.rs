@@ -14,7 +14,7 @@ mod wording;
 #[derive(Debug, PartialEq, Eq)]
 pub struct Violation {
     pub path: String,
-    /// 1-based, or 0 for the whole file.
+    /// The line number, starting at 1, or 0 for the whole file.
     pub line: usize,
     pub what: String,
 }

@@ -23,7 +23,7 @@ const NEUTRAL: [&str; 14] = [
     "hub/dashboard/src/pages/failure.rs",
     "hub/dashboard/src/pages/explanation.rs",
 ];
-/// The reference of problem codes is part of the manual.
+/// This file may use CLI syntax, because its reference of problem codes is part of the manual.
 const MANUAL: &str = "hub/api/src/code.rs";
 const TABLE: &str = "hub/api/src/remedy.rs";
 /// The macros of log lines and the constructors of findings, which only a machine's owner reads.
@@ -107,7 +107,7 @@ fn decisions_have_no_text_but_a_clients_note() {
     assert_eq!(names, ["job.cancelled"]);
 
     let failures = TREE.sources.iter().find(|source| source.path == "log/event/src/failure.rs").expect("it exists");
-    // The import, a diagnostic's text, a note, a kind and a JSON pointer.
+    // The five permitted uses of `String`: the import, a diagnostic's text, a note, a kind and a JSON pointer.
     assert_eq!(words(&failures.shipped, "String").count(), 5, "give a failure values, not a message");
 }
 

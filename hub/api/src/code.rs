@@ -196,7 +196,7 @@ impl Code {
         self.retryable().then_some(1)
     }
 
-    /// `/docs/errors/<code>`.
+    /// Returns the path of the code's documentation: `/docs/errors/<code>`.
     pub fn path(self) -> String {
         format!("/docs/errors/{}", self.name())
     }

@@ -26,7 +26,7 @@ request! {
         /// Run only the tasks whose command, inputs or environment differ from those of this job, and take over its
         /// results for the others. Only for commands, and for one dependency.
         reuse: Option<bool> = optional(Type::Boolean),
-        /// Take it that what the tasks read from volumes and the network is still the same, which the hub cannot check.
+        /// Assume that what the tasks read from volumes and the network has not changed, which the hub cannot check.
         /// Required for `reuse` if the tasks have either.
         assume_unchanged: Option<bool> = optional(Type::Boolean),
     }
@@ -87,7 +87,7 @@ pub struct JobDependency {
     /// Whether the dependent job takes over results, as with `reuse` or a retry with `failed_only`. Absent if not.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub reuse: bool,
-    /// What has to be the same for a task's result to be reused. Absent unless the request had `reuse`.
+    /// The properties of a task that must match for its result to be reused. Absent unless the request had `reuse`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub compared: Vec<String>,
     /// What may have changed unnoticed since the reused tasks ran. Absent unless the request had `reuse`.

@@ -22,9 +22,9 @@ const HOUR_SECONDS: u64 = 3600;
 /// What a job that is submitted now pays. A job keeps the prices of its submission until it ends.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Prices {
-    /// Increases with every change.
+    /// The version of the price table, which increases with every change.
     pub version: u32,
-    /// In alphabetical order.
+    /// The price of each kind, in alphabetical order.
     pub kinds: Vec<KindPrice>,
     /// The percentage of each charge that the agent's provider earns.
     #[schema(example = 90)]

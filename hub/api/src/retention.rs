@@ -87,6 +87,6 @@ pub struct ProjectRetention {
     pub period: Option<String>,
     /// The period that the operator has set for all projects.
     pub cluster_period: Option<String>,
-    /// The shorter of the two, which applies.
+    /// The period that applies: the shorter of `period` and `cluster_period`.
     pub effective_period: Option<String>,
 }

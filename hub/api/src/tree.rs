@@ -51,7 +51,7 @@ impl From<TreeEntry> for FileEntry {
 /// The files that were submitted with a job. Download one from `/v1/jobs/{id}/inputs/{path}`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct InputTree {
-    /// Covers paths, contents, executable bits and links, but not modification times.
+    /// The tree's digest. It covers paths, contents, executable bits and links, but not modification times.
     pub digest: String,
     /// The number of entries and their total size, including those that are not listed.
     pub count: u64,

@@ -69,7 +69,7 @@ request! {
     pub struct InvitationRequest {
         /// The name of a new user, or of one who needs another key.
         name: String = required(line("ben")),
-        /// The role of a new user, by default `member`. It cannot change that of an existing one.
+        /// The role of a new user, by default `member`. An invitation cannot change an existing user's role.
         role: Option<String> = optional(Type::Enum(&ROLES)),
         /// The scopes of the resulting key, by default `jobs:read`, `jobs:write`, `blobs` and `ledger:read`.
         scopes: Option<Vec<String>> = optional(list(Type::Enum(&SCOPES), 1..=WORDS_MAX)),

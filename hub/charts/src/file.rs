@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use forge_adapters::results::report::Chart;
 use maud::{Markup, PreEscaped, html};
 
-/// All lengths are in pixels.
+/// The margin around the drawing. Like all lengths here, it is in pixels.
 const MARGIN: f64 = 20.0;
 const LINE_HEIGHT: f64 = 17.0;
 const PLOT_WIDTH: f64 = 630.0;

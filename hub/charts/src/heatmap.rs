@@ -33,7 +33,7 @@ pub struct Panels {
 #[derive(Clone, Debug)]
 pub struct Panel {
     label: String,
-    /// Row by row from the top.
+    /// The value of each pixel, row by row from the top.
     pixels: Vec<f64>,
     columns: usize,
     /// The largest finite magnitude in the slice, which gets full opacity.

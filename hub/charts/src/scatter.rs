@@ -12,7 +12,7 @@ const TOP: f64 = 28.0;
 const BOTTOM: f64 = 40.0;
 /// The part of the width and of the height that is left free at each end, so that no point sits on an edge.
 const PADDING: f64 = 0.04;
-/// The most categories that are labelled, and the characters that their labels share.
+/// Maximum number of categories that get a label. Together, the labels have `LABEL_CHARS` characters.
 const LABELS_MAX: usize = 8;
 const LABEL_CHARS: usize = 48;
 /// One outline per series, centred on the origin: circle, square, triangle, diamond, plus and inverted triangle.
@@ -30,9 +30,9 @@ const SHAPES: [&str; Scatter::SERIES_MAX] = [
 pub struct Scatter {
     pub x_label: String,
     pub y_label: String,
-    /// If there are any, a point's x is an index into these names.
+    /// The names along a categorical x axis, which a point's x indexes. Empty if the axis is numeric.
     pub categories: Vec<String>,
-    /// A logarithmic axis needs positive values.
+    /// Whether the x axis is logarithmic, which requires positive values.
     pub is_x_log: bool,
     pub is_y_log: bool,
     /// Finite points, sorted by x. Series beyond [`Scatter::SERIES_MAX`] are not drawn.

@@ -14,7 +14,7 @@ const X_LABEL: &str = "Time step";
 /// The charts of a [`TimeSeries`] section.
 #[derive(Clone, Debug)]
 pub struct Lines {
-    /// One for each column, labelled on its y axis. Only the last has an x axis, which they share.
+    /// One chart for each column, labelled on its y axis. They share the x axis, which only the last one draws.
     pub charts: Vec<Chart>,
     /// The points of all charts.
     pub table: Table,

@@ -51,7 +51,7 @@ fn open_partial(unused: PathBuf, file: &Path, digest: &Digest) -> std::io::Resul
     let open = |path: &Path, is_new| File::options().read(true).append(true).create_new(is_new).open(path);
     let lock = |is_new| open(&kept, is_new).ok().filter(|out| out.try_lock().is_ok());
     let fresh = open(&unused, true)?;
-    // Another user can predict the name.
+    // Resume only from this user's own regular file, because another user can predict the name.
     let user = fresh.metadata()?.uid();
     let is_own = kept.symlink_metadata().is_ok_and(|found| found.is_file() && found.uid() == user);
     match lock(!is_own) {
@@ -122,7 +122,7 @@ impl Client {
         })
     }
 
-    /// Appends what `out` lacks, and verifies all of it.
+    /// Downloads the bytes that the partial file `out` still lacks, and verifies the digest of the whole file.
     async fn download_rest(&self, path: &str, digest: &Digest, mut out: &File, file: &Path) -> Result<u64> {
         let mut hasher = blake3::Hasher::new();
         let failed = Error::file(file);

@@ -152,7 +152,7 @@ impl Client {
         check
     }
 
-    /// Starts to look for the nearest node, the first time that it is called. The future resolves once that is current.
+    /// Starts the search for the nearest node on the first call. The future resolves once that node is the current one.
     pub(crate) fn choose_node(&self) -> Shared<BoxFuture<'static, ()>> {
         let Config { nodes, prefers_nearest, timeouts, .. } = &self.config;
         let search = || {
@@ -221,7 +221,7 @@ impl Client {
             if answer.is_some() {
                 return answer;
             }
-            // Even a wrong certificate may pass, as behind the captive portal of another network.
+            // Even a certificate error may be temporary, for example behind a captive portal.
             let cause = failed.problem.as_ref().map_or_else(|| failed.causes(), |problem| problem.detail.clone());
             if !wait.goes_on(&cause) && (backoff >= remaining || failed.is_permanent()) {
                 return None;
@@ -283,7 +283,8 @@ impl Client {
         }
     }
 
-    /// Fails with `None` if the node falls silent. A large response may take as long as it keeps arriving.
+    /// Sends a request to one node. Fails with `None` if the node falls silent; a large response may take as long as it
+    /// keeps arriving.
     async fn attempt(&self, node: &str, request: &Request) -> std::result::Result<Answer, Option<reqwest::Error>> {
         let mut http = self.raw_request(node, request.method.clone(), &request.path).header(NODES, "?");
         if let Some(body) = &request.body {

@@ -9,7 +9,7 @@ use std::time::Duration;
 pub struct Config {
     /// Base URLs of the nodes, in order of preference.
     pub nodes: Vec<String>,
-    /// Whether to replace that order by the nodes' distance, which is measured during the first request.
+    /// Whether to prefer the nearest node over the order of `nodes`. Latency is measured during the first request.
     pub prefers_nearest: bool,
     /// The only CA to trust, unless `trusts_system_roots`. Without one, the system's root certificates are used.
     ///
@@ -22,7 +22,8 @@ pub struct Config {
     pub key: Option<String>,
     /// An event index or a time, to read the state as it was then.
     pub at: Option<String>,
-    /// The key from which those of all writes are derived, so that a sequence of writes can be repeated safely.
+    /// The base from which each write's idempotency key is derived, so that a sequence of writes can be repeated
+    /// safely.
     /// Random by default.
     pub idempotency_key: Option<String>,
     pub timeouts: Timeouts,

@@ -1,4 +1,5 @@
-//! Downloads. Over a long link, one is split into ranges that travel in parallel and are passed on in order.
+//! Downloads. Over a high-latency link, a download is split into ranges that are fetched in parallel and delivered in
+//! order.
 
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -14,10 +15,10 @@ use tokio::time::{Instant, timeout};
 
 /// The range of everything that a path serves.
 pub const WHOLE: Range<u64> = 0..u64::MAX;
-/// Bounds of the size of a piece. It stays in memory until those before it have arrived.
+/// Minimum size of a piece of a parallel download. A piece stays in memory until the earlier ones have arrived.
 const PIECE_BYTES_MIN: u64 = 64 << 10;
 const PIECE_BYTES_MAX: u64 = 8 << 20;
-/// The time of a smaller download says more about the delay than about the bandwidth.
+/// Minimum size of a download that is used to measure bandwidth. Latency dominates the time of a smaller one.
 const MEASURED_BYTES_MIN: u64 = 1 << 20;
 
 /// Receives the chunks of a download, in order and once each.
@@ -98,9 +99,9 @@ impl Client {
 
 /// A range that one connection downloads.
 struct Piece {
-    /// What is still wanted. It is cut off once the size is known.
+    /// The range that has yet to be downloaded. It is truncated once the file's size is known.
     rest: Range<u64>,
-    /// How much of that is requested. All of it is taken from a server that does not support ranges.
+    /// The end of the range to request. From a server that does not support ranges, all of `rest` is read instead.
     until: u64,
     is_measured: bool,
     caches: Caches,
@@ -122,11 +123,12 @@ impl Piece {
         Ok((buffer, permit))
     }
 
-    /// Returns what is still wanted afterwards.
+    /// Downloads the piece into `sink`, and returns the part of `rest` that remains.
     async fn download(mut self, client: &Client, path: &str, sink: Sink<'_>) -> Result<Range<u64>> {
         let mut transfer = Transfer::new(client, path);
         if self.is_measured {
-            // Giving up early would lose the other pieces of a large download.
+            // Count as progress, which extends the retries: giving up early would lose the other pieces of a large
+            // download.
             transfer.progress(Duration::ZERO);
         }
         while self.rest.start < self.until {
@@ -161,7 +163,7 @@ impl Piece {
         if let Some(response) = stored.await.filter(|response| response.status().is_success()) {
             let start = self.rest.start;
             match self.read(transfer, response, sink).await {
-                // A store that has delivered that much is worth another connection.
+                // The object store made real progress before the connection broke, so it is worth trying again.
                 Err(Error::ConnectionLost(_)) if self.rest.start - start >= PIECE_BYTES_MIN => return Ok(()),
                 Err(Error::ConnectionLost(_)) => {}
                 done => return done,

@@ -11,10 +11,10 @@ use futures::TryStreamExt;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 
-/// The hub sends a heartbeat every 15 seconds.
+/// How long a stream may be silent before it counts as lost. The hub sends a heartbeat every 15 seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 const RECONNECT_AFTER: Duration = Duration::from_millis(200);
-/// Far more than the JSON of the largest event.
+/// Maximum size of a frame, which is far more than the JSON of the largest event.
 const FRAME_BYTES_MAX: usize = 64 << 20;
 
 /// One event of a stream.

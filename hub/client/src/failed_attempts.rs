@@ -7,7 +7,7 @@ use std::fmt;
 /// The cause recorded for a node that has not responded yet.
 pub const TIMEOUT_CAUSE: &str = "timed out";
 
-/// What the nodes made of a request that has not succeeded.
+/// The errors from all attempts at a request that has not succeeded.
 #[derive(Debug, Default)]
 pub struct FailedAttempts {
     /// The most informative problem so far.
@@ -116,7 +116,7 @@ pub enum Misconfiguration {
 }
 
 impl Misconfiguration {
-    /// `reqwest` exposes these cases only through its error messages.
+    /// Recognises a misconfiguration by its error message, which is the only way in which `reqwest` exposes it.
     fn of(cause: &str) -> Option<Misconfiguration> {
         let known = [
             ("UnknownIssuer", Self::UntrustedCa),

@@ -19,11 +19,11 @@ pub const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a silent HTTP/2 connection with open requests is checked, and how long it has to answer.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
-/// Allows for the handshakes of TCP, a proxy and TLS at 300 ms, with lost packets.
+/// Timeout for connecting. It allows for the TCP, proxy and TLS handshakes at 300 ms latency, with lost packets.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
-/// Shorter, because the hub can stand in for its object store.
+/// Timeout for connecting to the object store. It is short, because the hub can serve the download instead.
 const STORE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the hub does that after the store has failed.
+/// How long downloads bypass the object store after it has failed.
 const STORE_PAUSE: Duration = Duration::from_secs(600);
 /// A body of up to this size is small. The shared connection carries no more than this at a time.
 pub const SMALL_BYTES_MAX: u64 = 32 << 10;
@@ -31,7 +31,7 @@ pub const SMALL_BYTES_MAX: u64 = 32 << 10;
 const SMALL_CONNECTIONS_MAX: usize = 32;
 pub const DOWNLOAD_CONNECTIONS_MAX: usize = 16;
 const UPLOAD_CONNECTIONS_MAX: usize = 8;
-/// With less delay, one connection fills the link.
+/// Minimum latency at which transfers use several connections. Below it, one connection saturates the link.
 const LONG_DELAY_MIN: Duration = Duration::from_millis(20);
 /// The bandwidth is updated after this much time or data.
 const SAMPLE_TIME: Duration = Duration::from_secs(2);
@@ -135,7 +135,7 @@ impl Link {
 
     pub fn record_delay(&self, time: Duration) {
         let delay = &mut self.seen().delay;
-        // It rises slowly, because a response can also be late for other reasons.
+        // The estimate rises slowly, because a response can be late for reasons other than latency.
         *delay = Some(delay.map_or(time, |known| time.min(known * 5 / 4)));
     }
 

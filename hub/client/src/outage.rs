@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A shorter outage, such as an election, is not worth a line.
+/// How long an outage lasts before it is reported. A shorter one, such as an election, is not worth a message.
 const REPORTED_AFTER: Duration = Duration::from_secs(2);
 
 /// Whether a client waits for a hub that is unreachable or in trouble.

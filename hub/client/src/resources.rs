@@ -58,7 +58,8 @@ impl Client {
 
     /// Returns a job as soon as it has finished, or as it is after `wait`.
     pub async fn poll_job(&self, id: &str, wait: Duration) -> Result<Body<Job>> {
-        // An outage during the first long poll must not look like a hub that was never there.
+        // Make the first poll return at once, so that the client knows the hub to be reachable and waits through later
+        // outages.
         let wait = if self.patience() == crate::Patience::OnceAccepted { Duration::ZERO } else { wait };
         let path = match wait.is_zero() {
             true => format!("/v1/jobs/{id}"),

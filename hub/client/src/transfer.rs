@@ -29,12 +29,12 @@ pub(crate) struct Transfer<'a> {
     path: &'a str,
     /// Index of the node of the current attempt.
     node: usize,
-    /// The node is kept until then, in spite of failures.
+    /// Until this time, the transfer stays with the current node in spite of failures.
     stay_until: Instant,
     has_progressed: bool,
-    /// The time of the first failure since the last progress, and their number.
+    /// The time of the first failure since the last progress, and the number of failures since then.
     failures: Option<(Instant, usize)>,
-    /// The last response to one of them, or else why each node gave none.
+    /// The last error response to a failed attempt, or else why no node responded.
     problem: Option<Error>,
     wait: Wait<'a>,
 }
@@ -101,7 +101,7 @@ impl<'a> Transfer<'a> {
         Error::Unavailable(failed.into())
     }
 
-    /// Records progress. If only this node has it, `invested` is the time that it would take again on another.
+    /// Records progress. `invested` is the time that switching nodes would lose, if only this node has the data so far.
     pub fn progress(&mut self, invested: Duration) {
         self.has_progressed = true;
         self.failures = None;

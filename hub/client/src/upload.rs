@@ -1,4 +1,5 @@
-//! Uploads. Over a long link, a large one is sent in parallel parts, which the node joins. Each part resumes by itself.
+//! Uploads. Over a high-latency link, a large blob is sent in parallel parts, which the node joins. Each part resumes
+//! by itself.
 
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -18,9 +19,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 
-/// A smaller upload is sent without asking what the node has, which would take longer.
+/// Minimum size of a resumable upload. For a smaller one, asking what the node has takes longer than sending it all.
 const RESUMED_BYTES_MIN: u64 = 256 << 10;
-/// A smaller upload is not worth the three more round trips that parts take.
+/// Minimum size of an upload that is split into parts, which cost three more round trips.
 const SPLIT_BYTES_MIN: u64 = 2 << 20;
 /// Size of each read from a file. Small reads cost both sides several times the CPU time.
 const READ_BYTES: u64 = 512 << 10;
@@ -71,7 +72,7 @@ pub struct UploadOptions<'a> {
     /// The name of the file.
     pub name: Option<&'a str>,
     pub keep: Keep,
-    /// Is kept at the number of bytes that have been sent, or that the hub had already.
+    /// A progress counter: the number of bytes that have been sent, or that the hub already had.
     pub sent: Arc<AtomicU64>,
 }
 
@@ -98,7 +99,8 @@ impl Client {
                     upload.transfer.progress(started.elapsed());
                 }
                 match error {
-                    // Parts need room of their own, and the node may have discarded one.
+                    // These errors may be due to splitting: parts take extra space, and the node may have discarded
+                    // one.
                     Error::Problem(problem)
                         if matches!(problem.code, Code::DigestMismatch | Code::QuotaExceeded)
                             && upload.is_split == Some(true) =>
@@ -118,7 +120,7 @@ struct Uploading<'a> {
     transfer: Transfer<'a>,
     contents: &'a Upload,
     options: UploadOptions<'a>,
-    /// Is decided by the first response.
+    /// Whether the upload is sent in parts. `None` until the first response has decided that.
     is_split: Option<bool>,
 }
 
@@ -156,7 +158,7 @@ impl Uploading<'_> {
             .header("upload-offset", range.start)
     }
 
-    /// Tries to finish without sending anything. Returns `None` if that worked, and otherwise where to go on.
+    /// Asks the node how much it already has. Returns the offset to resume from, or `None` if the upload is complete.
     async fn offset(&self, part: Option<u64>, bytes: u64) -> Result<Option<u64>> {
         let request = self.request(&self.transfer.client.link.shared, part, bytes..bytes);
         let offset = match successful(self.transfer.ask(request).await?).await {
@@ -199,7 +201,7 @@ impl Uploading<'_> {
 struct Source {
     contents: Upload,
     sent: Arc<AtomicU64>,
-    /// The HTTP client would report this like a failure of the network.
+    /// An error from reading the file. It is kept here because the HTTP client would report it as a network failure.
     error: OnceLock<io::ErrorKind>,
 }
 

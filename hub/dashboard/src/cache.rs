@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 /// An entry lives this many times longer than its request took, which limits each query to about 1% of a CPU.
 const TTL_FACTOR: u32 = 100;
-/// Pages refresh at least one second after an event, and must not get a response that predates it.
+/// Maximum lifetime of an entry. Pages refresh at least one second after an event, and must not get an older response.
 const TTL_MAX: Duration = Duration::from_secs(1);
 const ENTRIES_MAX: usize = 1000;
 

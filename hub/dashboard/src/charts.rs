@@ -9,7 +9,7 @@ use maud::{Markup, html};
 
 pub use forge_charts::Scale;
 
-/// In pixels.
+/// Height of a chart, in pixels.
 const HEIGHT: f64 = 260.0;
 /// The least that the axis of a [`time_series`] spans, so that the first few bars do not fill it.
 const MINUTES_MIN: usize = 30;

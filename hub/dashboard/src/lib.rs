@@ -47,7 +47,7 @@ pub struct Node {
     pub api: Router,
     /// Copies the node's per-request context from a page request to the API requests made on its behalf.
     pub copy_context: fn(&Extensions, &mut Extensions),
-    /// Gives such a context the deadline of a new request.
+    /// Resets the deadline in a per-request context, as if the request had just arrived.
     pub renew_deadline: fn(&mut Extensions),
     /// Index of the last event that the node has applied.
     pub applied: watch::Receiver<EventIndex>,

@@ -116,7 +116,8 @@ pub async fn stream(State(site): State<Arc<Site>>, session: Session) -> PageResu
         let index = applied.borrow().0;
         Some((Ok::<_, Infallible>(Event::default().data(index.to_string())), (applied, progress, page)))
     });
-    // Scripts cannot see a comment, or an event without data, and so could not tell a quiet stream from a dead one.
+    // Send heartbeats as events with data. Scripts cannot see SSE comments, and must tell a quiet stream from a dead
+    // one.
     let heartbeat = KeepAlive::new().interval(HEARTBEAT).event(Event::default().event("heartbeat").data("alive"));
     let mut response = Sse::new(indices).keep_alive(heartbeat).into_response();
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));

@@ -65,7 +65,7 @@ pub async fn protect(State(site): State<Arc<Site>>, request: Request, next: Next
             Code::Unauthenticated if is_read && fetch_site.is_some_and(|site| site == "cross-site") => {
                 layout::client_redirect(&path)
             }
-            // For example, after stepping back an hour on the page of a job that is only minutes old.
+            // The object did not exist at the requested time, so show it at its creation instead.
             Code::NotYetCreated if let Some(url) = time_travel::at_creation(&path) => {
                 Redirect::to(&url).into_response()
             }

@@ -199,7 +199,7 @@ fn project_of_group(uri: &Uri) -> Option<String> {
 
 /// Cookie names for one cluster. They include its ID because browsers share cookies across all ports of a host.
 pub struct Cookies {
-    /// Each node has its own sessions.
+    /// The name of the session cookie. It differs between nodes, because each has its own sessions.
     pub session: String,
     pub project: String,
 }

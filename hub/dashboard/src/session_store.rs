@@ -8,7 +8,7 @@ use forge_api::key::{self, ApiKey};
 use forge_event::{Digest, Timestamp};
 use std::path::PathBuf;
 
-/// Separates a token's one-time pad from its digest, which is stored.
+/// Domain separator, so that a token's one-time pad differs from its stored digest.
 const PAD_CONTEXT: &str = "forge-hub dashboard session pad v1";
 
 pub struct SessionStore(Tokens);

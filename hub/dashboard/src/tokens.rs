@@ -94,7 +94,8 @@ impl Tokens {
         token
     }
 
-    /// Returns a token's entry, unless it has expired. It then stays until it is evicted, since the clock may be wrong.
+    /// Returns a token's entry, unless it has expired. An expired entry is kept until it is evicted, since the clock
+    /// may be wrong.
     pub fn get(&self, token: &str, now: Timestamp) -> Option<Entry> {
         let digest = Digest::of(token.as_bytes());
         let found = self.entries().iter().find(|entry| entry.digest == digest).cloned();

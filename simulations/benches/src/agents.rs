@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 /// Shard duration: long enough that most agents get a shard before the first one is idle again.
 const SHARD_US: u64 = 200_000;
-/// The hub prefers agents known to be fast, so some may still be unused after this many jobs.
+/// Maximum number of jobs that are run to give every agent work. The hub prefers fast agents, so some may remain
+/// unused.
 const JOBS_MAX: usize = 5;
 /// Memory use is considered stable when it changes by less than 1% over this interval.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(3);

@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use workload::Workload;
 
-/// The most that a task may cost the hub in the last fleet, relative to the first.
+/// Maximum ratio of the hub's CPU time per task in the last fleet to that in the first.
 const CPU_RATIO_MAX: f64 = 1.5;
 /// The number of UDP sockets that the agents share. With only one, the emulator would drop packets before the hub does.
 const SOCKETS: usize = 100;

@@ -11,9 +11,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 const NODE: &str = "n1";
-/// The benchmark fails if memory grows by this much per job…
+/// The benchmark fails if memory grows by this many bytes per job.
 const BYTES_PER_JOB_MAX: f64 = 100.0;
-/// …over at least this many jobs. With fewer, the figure is mostly noise.
+/// Minimum number of added jobs for the memory limit to apply. With fewer, the figure is mostly noise.
 const JUDGED_JOBS_MIN: usize = 100_000;
 /// Each figure is the median of this many restarts.
 const RESTARTS: usize = 3;

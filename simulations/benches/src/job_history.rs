@@ -21,7 +21,7 @@ const NODE: NodeId = NodeId(1);
 const EPOCH: Epoch = 1;
 /// The number of jobs that one batch submits. A job's facts take about 400 bytes, and must fit into a batch.
 const BATCH_JOBS: usize = 250;
-/// Enough for the jobs of several batches.
+/// The CPUs that the emulated agent offers, which are enough for the jobs of several batches.
 const CPUS: u32 = 2048;
 
 /// What every job consists of.

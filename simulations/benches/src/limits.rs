@@ -19,7 +19,7 @@ use tokio::io::AsyncReadExt;
 
 const ALPN: &[u8] = b"forge-bench/1";
 const LOCALHOST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-/// Shorter fdatasync measurements vary by up to 50%.
+/// How long fdatasync is measured. Shorter measurements vary by up to 50%.
 const SYNCS_FOR: Duration = Duration::from_millis(500);
 const SYNC_PAGES: u64 = 256;
 const SYNC_BYTES: usize = 4096;

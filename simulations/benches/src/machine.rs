@@ -42,7 +42,7 @@ pub fn rss_anon_kib(pid: u32) -> Result<u64> {
     status_kib(pid, "RssAnon")
 }
 
-/// Returns the most that [`rss_kib`] has been.
+/// Returns the peak resident memory of a process, in KiB.
 ///
 /// # Errors
 /// As for [`rss_kib`].

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-/// Shorter logs produce noisy measurements.
+/// Minimum number of events in the log. Shorter logs produce noisy measurements.
 const EVENTS_MIN: u64 = 1_000_000;
 /// Shard count of each job used to generate the log.
 const JOB_SHARDS: u64 = 280_000;

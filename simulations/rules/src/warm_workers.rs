@@ -22,11 +22,12 @@ use std::time::Duration;
 
 const TICK_MS: u64 = 50;
 const LOAD_MS: u64 = 1_000;
-/// The hub's default for a task.
+/// What a Python worker reserves, which is the hub's default for a task.
 const WORKER: Resources = Resources::one_cpu(1 << 30);
-/// As many items as fit into a spec.
+/// The number of calls in a job: as many as fit into a spec.
 const CALLS_PER_JOB: u64 = 900;
-/// The lead that affinity allows, and room for the calls under way and for the error of the hub's estimates.
+/// How far one job's compute time may be ahead of another's: what affinity allows, plus a margin for running calls and
+/// for the error of the hub's estimates.
 const LEAD_MS_MAX: u64 = 40_000;
 
 /// What a job has received.

@@ -20,7 +20,8 @@ use tokio::time::Instant;
 
 /// Nominal duration of a stalled shard, used to schedule its checkpoint.
 const UNFINISHED_MS: u64 = 200;
-/// The hub cannot tell a stalled task from a long one, and would rightly wait for its whole time limit.
+/// How long a task stalls. It is finite, because the hub cannot tell a stalled task from a long one and would wait for
+/// its whole time limit.
 const STALLED_TASK_MS: u64 = 10_000;
 
 /// A task that takes this long to start is building its software.
@@ -29,12 +30,13 @@ const BUILD_MS_MIN: u64 = 6_500;
 /// A shard that is being computed.
 struct Shard {
     assign: Assign,
-    /// In the future while a task is fetching its inputs.
+    /// When the computation starts. This is in the future while a task is fetching its inputs.
     started: Instant,
-    /// `None` while the shard is stalled or `transferring`.
+    /// When the computation will end. `None` while the shard is stalled or `transferring`.
     done_at: Option<Instant>,
     checkpoint_at: Option<Instant>,
-    /// Set once a shard with blobs has had its time. Yields its result, or the code of its failure.
+    /// The blob transfers of a shard whose simulated run time has passed. Yields its result, or the code of its
+    /// failure.
     transferring: Option<BoxFuture<'static, Result<Vec<u8>, FailureCode>>>,
 }
 
@@ -45,7 +47,7 @@ pub(super) struct SimHost {
     capacity: Resources,
     queue: RunQueue,
     running: BTreeMap<LeaseId, Shard>,
-    /// The tasks that are set aside, each with the end of its build.
+    /// The tasks that are waiting for their software to be built, each with the time at which the build ends.
     building: BTreeMap<LeaseId, Instant>,
     /// The cancelled tasks whose logs have yet to be delivered.
     salvaged: Vec<LeaseId>,

@@ -38,7 +38,7 @@ pub(super) fn result(assign: &Assign) -> Option<TaskResult> {
         let duration_ms = if rng.chance(300) { rng.between(2_000, 7_000) } else { rng.between(10, 400) };
         let outcome = match command::Payload::decode(&assign.payload)? {
             _ if duration_ms > terms.time_left.0 => Outcome::Timeout,
-            // Any blob of the job will do.
+            // The checkpoint's contents do not matter, so any blob of the job can serve as one.
             payload if rng.chance(200) => Outcome::Checkpointed(payload.program.digest),
             _ => outcome(rng, 7),
         };

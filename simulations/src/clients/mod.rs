@@ -202,7 +202,7 @@ impl Client {
     /// Like [`Client::send`], with another API key.
     async fn send_as(&mut self, key: KeyId, name: &str, event: &Event) -> Response {
         let mut origin = RequestOrigin { key: Some(key), ..origin(name) };
-        // An addition is identified by its first task instead.
+        // A request that adds tasks is deduplicated by its first task number, not by an idempotency key.
         origin.idempotency.take_if(|_| matches!(event, Event::TasksAdded(_)));
         let mut tries = 0;
         loop {

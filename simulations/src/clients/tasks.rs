@@ -164,7 +164,7 @@ impl Client {
                 TasksCancelRequested { job, tasks: Runs::span(first, first + self.rng.below(4) as u32) }.into()
             }
             4..=6 => {
-                // The hub rejects those that would lower the limit.
+                // The hub rejects the change if it would lower the time limit.
                 let limit = DurationMs(*self.rng.pick(&[6_500, 20_000, 7_200_000]));
                 JobChanged { project: PROJECT, job, changes: vec![JobChange::TimeLimit(limit)], reason: None }.into()
             }

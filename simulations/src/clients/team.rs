@@ -14,7 +14,7 @@ impl Client {
         let Some(carla) = self.join("carla").await else { return };
         let mut job = submission("null", &json!({"shards": 2, "sleep_us": 900_000}), None);
         self.send_as(ben, "ben's running job", &job.clone().into()).await;
-        // Only a cancellation ends this one.
+        // No agent is in this region, so only a cancellation ends the job.
         job.requirements.regions = vec!["nowhere".into()];
         let job = Event::from(job);
         let Response::Done(waiting) = self.send_as(ben, "ben's waiting job", &job).await else { return };

@@ -22,7 +22,7 @@ struct Quote {
     price: Price,
     /// The price of each stage that has not been discarded, in micro-credits.
     stages: BTreeMap<u16, u128>,
-    /// The highest sum that they have had.
+    /// The highest sum that the prices in `stages` have ever had.
     total: u128,
 }
 

@@ -1,4 +1,4 @@
-//! While an anchor is at hand, no job moves on from a stage's only shard on the word of one provider.
+//! While an anchor is available, a stage with a single shard is never completed on one provider's unconfirmed result.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::{

@@ -5,7 +5,8 @@ use super::{Invariant, Observation, ensure};
 use crate::lifecycles::Lifecycles;
 use forge_event::{Event, Failure, JobLimit};
 
-/// What a job may have left, in micro-credits: 3 s on two CPUs, at the higher of the two prices.
+/// The most that a job may leave unspent when it fails for lack of credits, in micro-credits: 3 s on two CPUs, at the
+/// higher of the two prices.
 const UNSPENT_MAX: u128 = 120_000;
 
 #[derive(Default)]

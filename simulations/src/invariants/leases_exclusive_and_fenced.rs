@@ -15,7 +15,8 @@ pub struct LeasesExclusiveAndFenced {
     live: BTreeMap<(JobId, ShardIndex), Vec<(AttemptNumber, AgentId)>>,
     attempts: BTreeMap<(JobId, ShardIndex), AttemptNumber>,
     accepted: BTreeSet<(JobId, ShardIndex)>,
-    /// The recalled shards that wait for their rerun. A further recall in their job raises its number.
+    /// The recalled shards that are waiting to run again. A further recall in their job raises their next attempt
+    /// number.
     recalled: BTreeSet<(JobId, ShardIndex)>,
     /// Leases for spot checks, with their holders.
     spot_checks: BTreeMap<LeaseId, AgentId>,

@@ -65,7 +65,7 @@ impl ProjectionMatchesLog {
         ensure(found == expected, || format!("{id} is stored as {found:?}; expected {expected:?}"))
     }
 
-    /// Checks the lists and the totals. Scanning them writes the queued changes, so earlier it would hide their loss.
+    /// Checks the lists and the totals. Call it last: a scan flushes the queued changes, which would hide their loss.
     fn check_indexes(&self, world: &World, retired: &RetiredJobs) -> Result<(), String> {
         let found = retired.scan(|reader| {
             let classes = reader.classes(None)?;

@@ -22,9 +22,9 @@ const FIXED_SIZE_FIELDS: [&str; 6] = [
     "jobs: Some((",
     "evidence: Some((",
 ];
-/// The most text between the beginning of such a field and an id in it.
+/// Maximum distance between the beginning of one of the `FIXED_SIZE_FIELDS` and a job ID in it.
 const FIELD_BYTES_MAX: usize = 64;
-/// What precedes the job that saved a checkpoint, which a retry names until it retires itself.
+/// The text before the ID of the job that saved a checkpoint. A retry may name that job until the retry itself retires.
 const CHECKPOINT_SOURCE: &str = ", source: ";
 
 #[derive(Default)]

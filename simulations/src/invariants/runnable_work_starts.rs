@@ -8,7 +8,8 @@ use forge_projections::World;
 use forge_projections::demand::{Demand, Sharing};
 use std::collections::BTreeMap;
 
-/// Work normally starts in the very batch that makes it possible, but a full batch leaves some for the next.
+/// How long runnable work may wait. It normally starts in the batch that makes it possible, but a full batch leaves
+/// some for the next.
 const DELAY_MAX: DurationMs = DurationMs(250);
 /// The number of untouched shards that are checked in each job. This covers the jobs whose tasks differ in size.
 const UNTOUCHED_CHECKED_MAX: usize = 10;

@@ -51,7 +51,7 @@ impl Invariant for UsersKeepToTheirOwn {
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Committed { batch, .. } = observation else { return Ok(()) };
-        // The facts come first.
+        // A batch's facts precede its decisions, so a fact's position among the events is also its index in `facts`.
         for (position, (index, event)) in batch.batch.events().enumerate() {
             let key = batch.batch.facts.get(position).and_then(|fact| fact.origin?.key);
             ensure(key.is_none_or(|key| self.is_allowed(key, event)), || {

@@ -1,4 +1,4 @@
-//! Distance and bandwidth. They are no faults, so they last until the end of a run.
+//! Latency and bandwidth between endpoints. Unlike faults, they last until the end of a run.
 
 use super::Endpoint;
 use crate::rng::SimRng;
@@ -21,7 +21,7 @@ pub struct Geography {
 struct AccessLink {
     delay: Duration,
     mbits: u64,
-    /// When all that the endpoint has sent will have left.
+    /// When the link will have transmitted everything that is queued on it.
     free_at: Instant,
 }
 

@@ -14,7 +14,7 @@ pub type Sample = (String, Vec<u8>);
 
 /// Some parsers, and the properties that they must have on every input.
 pub struct Target {
-    /// Also the name of its directory in `corpus/`.
+    /// The target's name, which is also that of its directory in `corpus/`.
     pub name: &'static str,
     /// Asserts the properties, and returns whether the input was accepted.
     check: fn(&Input<'_>) -> bool,

@@ -103,7 +103,7 @@ async fn agent_cannot_probe_for_existing_blobs() {
     put_blob(&node, &Digest::of(&existing).to_string(), existing.to_vec()).await;
     node.with_key("").send(Method::HEAD, &upload_path(&leased.access, &existing), &[], None).await.is(403);
     upload(&node, &leased.access, &existing).await.is(201);
-    // The blob has used up the limit just like a new one.
+    // A blob that already exists counts against the lease's upload limit just like a new one.
     upload(&node, &leased.access, &[8; TILE_BYTES]).await.is(413);
 }
 

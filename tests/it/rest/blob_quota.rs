@@ -43,7 +43,7 @@ async fn interrupted_uploads_never_add_up_to_more_than_the_quota() {
     }
     let newest = client.send(Method::HEAD, &path_of(&[3]), &[], None).await;
     assert_eq!(newest.header("upload-offset"), Some("100000"), "the newest upload can be resumed");
-    // They do not keep the project from using its quota.
+    // Partial uploads do not keep the project from using its quota.
     let whole = vec![9; 250_000];
     put_blob(&client, &Digest::of(&whole).to_string(), whole).await;
     assert_eq!(bytes_on_disk(&cluster), 250_000);
@@ -77,7 +77,7 @@ async fn outer_product(client: &Client) -> (serde_json::Value, usize) {
     (json!({"kind": "blas", "spec": {"op": "syrk", "A": digest}}), bytes)
 }
 
-/// The size of that job's only tile.
+/// The size of the only tile of the job from `outer_product`.
 const TILE_BYTES: usize = 8 * 100 * 100;
 
 #[tokio::test]

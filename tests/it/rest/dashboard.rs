@@ -292,7 +292,7 @@ async fn logging_out_ends_that_session_only() {
     let other = Browser::log_in(&client).await;
     assert_eq!(browser.get("/jobs").await.status, 200);
     browser.send(Method::POST, "/logout", &[("sec-fetch-site", "same-origin")], "").await;
-    // It still sends the cookie, as someone with a copy would.
+    // The logged-out browser still sends its cookie, as someone with a stolen copy would.
     assert_ne!(browser.get("/jobs").await.status, 200);
     assert_eq!(other.get("/jobs").await.status, 200);
 }

@@ -71,7 +71,7 @@ async fn deleted_job_takes_only_its_own_files_and_leaves_the_ledger_intact() {
     assert_eq!(second.result(&client).await, result);
     client.get(&output_path).await.is(200);
 
-    // The same holds once jobs have retired.
+    // Deletion works the same way for jobs that have retired to disk.
     change_cluster(&client, json!({"retire_after": "0s"})).await;
     let second_path = format!("/v1/jobs/{}", second.id);
     stranger.delete(&second_path).await.is(404);
@@ -160,7 +160,7 @@ async fn deleted_blob_leaves_every_disk_unless_it_is_uploaded_again() {
     let mut cluster = LocalCluster::start_three().await;
     let client = cluster.client_of(&cluster.leader().await);
     let absent = cluster.follower().await;
-    // Both are large enough to have block hashes.
+    // Both blobs are large enough to have block hashes.
     let blob = |byte: u8| vec![byte; 5 << 20];
     let gone = upload(&client, blob(1)).await;
     let back = upload(&client, blob(2)).await;

@@ -85,7 +85,7 @@ async fn table_has_parameters_and_results_whether_or_not_its_jobs_have_retired()
         let mut body = call_option_job(2000, Value::Null);
         body["spec"]["params"]["strike"] = strike.into();
         if strike == 110 {
-            // This makes its result document a blob.
+            // A large histogram makes the job's result document a blob.
             body["spec"]["hist"]["edges"] = (0..=2000).map(|edge| f64::from(edge) / 16.0).collect();
         }
         body["group"] = group.into();

@@ -73,7 +73,7 @@ async fn removal_ends_keys_invitations_and_jobs_but_keeps_results() {
     assert_eq!(operator.get("/v1/jobs?owner=christina").await.json()["data"].as_array().map(Vec::len), Some(2));
     assert_eq!(operator.get("/v1/events?type=user.removed").await.json()["data"][0]["user_name"], "admin");
 
-    // Her name can be given again, but her jobs do not go with it, even once they have left the state.
+    // A removed user's name can be reused, but the namesake does not get her jobs, even once they have retired.
     let namesake = join(&operator, "christina", "member").await;
     let has_retired = async || operator.get("/v1/events?type=job.retired").await.json()["data"].get(1).map(drop);
     until("both jobs have retired", has_retired).await;

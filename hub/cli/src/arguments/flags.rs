@@ -15,7 +15,7 @@ use std::marker::PhantomData;
 /// The fields that commands set themselves, because they need the hub or do not apply to every command.
 const WITHOUT_FLAG: [&str; 10] =
     ["kind", "image", "conda", "spec", "after", "inputs", "failed_only", "verify", "shard_cells", "expect_plan"];
-/// A smaller reservation is a size whose unit was forgotten.
+/// Minimum size of a reservation. A smaller value almost certainly means that the unit was forgotten.
 const RESERVATION_BYTES_MIN: u64 = 1_000_000;
 
 /// One flag for each field of the request `R`, including those of nested objects.
@@ -134,7 +134,7 @@ impl Flag {
     fn parse(&self, text: &str) -> Result<Value, Box<dyn std::error::Error + Send + Sync>> {
         Ok(match &self.field.value {
             _ if text == "none" && self.object == Some("limits") => Value::Null,
-            // `forge run` takes these from a column.
+            // `forge run` can take these options from a column of the table, written as `{name}`.
             _ if text.starts_with('{') && matches!(&*self.name, "cpus" | "memory" | "time-limit") => text.into(),
             Type::Boolean => true.into(),
             Type::Map(_) if self.removes => json!({text: null}),

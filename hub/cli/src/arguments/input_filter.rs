@@ -20,7 +20,8 @@ pub enum Reason {
     Ignored,
 }
 
-/// Its methods fail with a message if a `.forgeignore` cannot be read, because that may list anything.
+/// Decides which files are left out of a job's inputs. Its methods fail if a `.forgeignore` cannot be read, because
+/// that file might exclude anything.
 #[derive(Default)]
 pub struct InputFilter {
     /// The rules in the `.forgeignore` of each folder that has been looked at.
@@ -45,7 +46,8 @@ impl InputFilter {
         Ok(None)
     }
 
-    /// Returns why a match of a pattern is left out. The user has named the components that the pattern spells out.
+    /// Returns why a path that matches `pattern` is left out, if it is. Components that the pattern spells out count as
+    /// named by the user.
     pub fn check_match(&mut self, path: &Path, pattern: &Path) -> Result<Option<Reason>, String> {
         let is_unnamed = |step: &&Path| step.file_name().is_some_and(|name| pattern.iter().all(|part| part != name));
         let reasons = path.ancestors().filter(is_unnamed).map(|step| self.check(step, &step.with_file_name(".")));

@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 
 const AGENT_EXIT_TIMEOUT: Duration = Duration::from_millis(250);
-/// The limit of each cache in a default directory, whose disk nobody has set aside for the agent.
+/// Size limit of each cache if the agent uses the default data directory, whose disk is not dedicated to it.
 const DEFAULT_CACHE_BYTES_MAX: u64 = 32 << 30;
 
 #[derive(Subcommand)]

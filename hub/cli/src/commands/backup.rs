@@ -23,7 +23,7 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// A node verifies its snapshot before it sends it, and hashes its state at the end.
+/// Idle timeout of a backup. It is long because the node is silent while it verifies its snapshot and hashes its state.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of concurrent downloads.
 const DOWNLOADS_MAX: usize = 8;
@@ -136,7 +136,7 @@ pub async fn create(session: &Session, dir: &Path, keep: Option<NonZeroUsize>, l
     let taken = take(session, &folder, local, &mut downloads).await;
     let (backup, lost) = taken.inspect_err(|_| drop(folder.discard()))?;
     let backup = folder.publish(backup)?;
-    // An earlier backup may have what this one lacks.
+    // Delete no earlier backup if this one is incomplete: they may have what it lacks.
     let keep = keep.filter(|_| lost.is_empty() && backup.manifest.is_intact());
     let deleted = keep.map_or(Ok(0), |count| folder.keep(&backup, count.get()))?;
     let fields = json!({
@@ -263,7 +263,7 @@ pub fn restore(global: &Global, path: &Path, data: &Path, settings: Settings, al
     Ok(0)
 }
 
-/// `fix` is the advice for missing or corrupt objects.
+/// Converts a restore error to a CLI failure. `fix` is the advice for missing or corrupt objects.
 fn restore_failure(error: RestoreError, fix: &str) -> Failure {
     match error {
         RestoreError::Backup(error) => error.into(),

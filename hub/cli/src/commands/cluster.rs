@@ -19,7 +19,7 @@ use std::time::Duration;
 /// How long `status` waits for a leader election before falling back to one node's view.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 
-/// The pause between two looks at a removal that waits for files.
+/// Polling interval while a node's removal waits for its files to be copied.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long the join token for the replacement of a node is valid.
@@ -110,7 +110,7 @@ async fn status(session: &Session, local: bool) -> CommandResult {
     let local_view = || Request::get("/v1/cluster?consistency=local");
     let request = if local { local_view() } else { Request { retry_for: LEADER_WAIT, ..Request::get("/v1/cluster") } };
     let cluster: Body<Cluster> = match session.client.json(request).await.map_err(Failure::from) {
-        // This is when the user most needs to see which nodes are down.
+        // Without a leader, fall back to one node's view, so that the user can see which nodes are down.
         Err(failure) if failure.code() == Code::NoLeader.name() => {
             let cluster: Body<Cluster> = session.client.json(local_view()).await?;
             output::warn(&format!("the cluster has no leader; showing the local view of {}", cluster.node));

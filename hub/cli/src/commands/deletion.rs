@@ -102,7 +102,7 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
     for digest in &inputs {
         match delete(session, "blobs", digest).await {
             Err(failure) if failure.exit == CONFLICT => output::hint(format, &format!("kept {digest}: a job holds it")),
-            // It belonged to one of the jobs, or a manifest lists a file that is already gone.
+            // The blob was deleted along with one of the jobs, or a manifest lists a file that is already gone.
             Err(failure) if failure.exit == NOT_FOUND => {}
             done => done?,
         }
@@ -114,7 +114,7 @@ pub async fn project(session: &Session, name: &str) -> CommandResult {
     let client = &session.client;
     let id = ids::PROJECT.find(client, name).await?;
     let project: Body<Project> = client.json(Request::get(format!("/v1/projects/{id}"))).await?;
-    // A prefix is too easy to mistype when there may be no prompt.
+    // Require the full name or ID: a prefix could match the wrong project, and there may be no prompt.
     if name != id && name != project.name {
         let detail = format!("no project is named `{name}`");
         return Err(Failure::not_found(detail).with_fix(format!("did you mean `{}` ({id})?", project.name)));

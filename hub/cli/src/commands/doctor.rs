@@ -93,7 +93,7 @@ fn about_network(finding: Finding) -> Check {
     Check { subject: Subject::Network, finding }
 }
 
-/// Checks the hub of the enrolled agent, or else that of the token, or else all that this user has.
+/// Checks the connection to the enrolled agent's hub, or else the token's hub, or else every hub that this user has.
 async fn way_to_hub(
     global: &Global,
     data: Option<&Path>,
@@ -163,7 +163,7 @@ async fn as_client(global: &Global) -> Result<Vec<Check>, Failure> {
     let (_, context) = contexts::resolve(global)?;
     let client = Session::new(&context, global.clone())?.client;
     let reached = match client.list::<Value>("/v1/jobs", 1).await.map_err(Failure::from) {
-        // A key that may not list jobs has been recognised all the same.
+        // `Forbidden` is not a failure: it shows that the hub has recognised the key.
         Err(failure) if failure.code() != forge_api::Code::Forbidden.name() => failed(&failure),
         _ => about_network(Finding::ok(format!("{} responds, and accepts the API key", client.current_node()))),
     };

@@ -211,14 +211,14 @@ pub fn run_demo(options: &demo::DemoOptions) -> CommandResult {
 
 const INITIALIZED: &[Column<hub::Initialized>] =
     &[field!("node", node), field!("cluster", cluster), field!("admin key", admin_key), field!("ca", ca)];
-/// A node that joins creates neither a cluster nor a key.
+/// The output for a node that joins a cluster, which creates neither a cluster nor a key.
 const JOINED: &[Column<hub::Initialized>] = &[field!("node", node), field!("ca", ca)];
 
 /// The output of `forge key create --data`.
 #[derive(Serialize)]
 struct AdminKey {
     key: String,
-    /// The file that holds it.
+    /// The file that holds the key.
     admin_key: PathBuf,
 }
 

@@ -24,7 +24,7 @@ const TOKEN_FILE: &str = "service.token";
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
 /// The options that an installation does not pass on as they are.
 const REPLACED_OPTIONS: [&str; 3] = ["data", "token", "token_file"];
-/// How the names of the variables begin that every service gets from the shell, in any case.
+/// Prefixes of the environment variables that every service inherits from the shell, matched case-insensitively.
 const VARIABLES: &str = "FORGE_LOG FORGE_CONFIG_DIR XDG_CONFIG_HOME XDG_STATE_HOME SSL_CERT_ HTTP_PROXY HTTPS_PROXY \
     ALL_PROXY NO_PROXY";
 

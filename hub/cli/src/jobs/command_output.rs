@@ -16,7 +16,7 @@ pub fn spec(job: &Job) -> Option<Spec> {
     Spec::deserialize(job.request.as_ref().filter(|_| job.kind == KIND)?.get("spec")?).ok()
 }
 
-/// The same for a Python job.
+/// Returns the spec of a Python job that was fetched with its details.
 pub fn python_spec(job: &Job) -> Option<python::Spec> {
     python::Spec::deserialize(job.request.as_ref().filter(|_| job.kind == python::KIND)?.get("spec")?).ok()
 }

@@ -7,7 +7,7 @@ use crate::terminal::output::{self, Format};
 use forge_api::job::Job;
 use forge_client::Body;
 
-/// Asks the hub for what the job itself does not say. If that fails, the job's own error still stands.
+/// Fetches details that explain a job's state. Failed requests are ignored, since the job's own error is still shown.
 pub async fn of(session: &Session, job: &Job) -> Diagnosis {
     // Tasks cannot be read as of an earlier time.
     if job.tasks().is_some() && session.global.at.is_none() {

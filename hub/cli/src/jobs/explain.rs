@@ -17,7 +17,7 @@ const COLUMNS: &[Column<Explanation>] = &[
     column("cost", |explanation| join(&explanation.cost, "", ToString::to_string)),
     column("reuse", |explanation| explanation.reuse.join("\n")),
     column("last failure", |explanation| {
-        // The summary of a job that has failed already quotes it.
+        // The summary of a failed job already quotes the last failure.
         let failure = explanation.last_failure.as_ref().filter(|_| explanation.reason != Reason::JobFinished);
         join(failure, "", |failure| format!("{}: {}", failure.attempt, failure.log))
     }),

@@ -22,7 +22,7 @@ const WIDTH: usize = 100;
 /// What further requests have found out about a job, as lines of text.
 #[derive(Default)]
 pub struct Diagnosis {
-    /// What the job has not kept.
+    /// Warnings about work that the job has not kept, such as discarded files.
     pub warnings: Vec<String>,
     /// When the first few tasks last saved their state.
     pub checkpoints: Vec<String>,
@@ -358,7 +358,7 @@ fn summary(result: &JobResult) -> String {
 
 fn error(job: &Job) -> String {
     join(&job.error, "", |error| match error.detail.is_empty() {
-        // This would only repeat the state.
+        // A cancelled job's error code would only repeat its state.
         true if job.state == JobState::Cancelled => String::new(),
         true => error.code.clone(),
         false => format!("{}: {}", error.code, error.detail),

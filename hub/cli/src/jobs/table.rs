@@ -8,7 +8,7 @@ pub struct Printer<R> {
     format: Format,
     table: Table<R>,
     needs_heading: bool,
-    /// A later page can only widen a column.
+    /// The width of each column so far. A later page can widen a column, but never narrow it.
     widths: Vec<usize>,
     cell_chars_max: usize,
 }

@@ -68,7 +68,8 @@ fn listen_flag(listen: Listen) -> String {
     format!("--listen ADDRESS:{}", listen.rest.port())
 }
 
-/// Watches the address of a node. One that was detected follows the machine, and the loss of any other is reported.
+/// Watches a node's IP address. A detected address is updated when the machine's changes; a configured one is only
+/// reported if it disappears.
 pub struct Watcher {
     /// The node's configuration, with the address that it should advertise now.
     pub file: NodeFile,

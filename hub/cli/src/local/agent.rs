@@ -108,7 +108,7 @@ fn read_token(
     text.map(|text| text.parse::<Token>()).transpose().map_err(|e| Failure::usage(e.to_string()))
 }
 
-/// Whose own programs an agent runs, and how.
+/// The options that decide which projects may run their own programs on an agent, and how these are confined.
 #[derive(Args)]
 pub struct Commands {
     /// Run the programs that this project submits with `forge run` (ID or name; repeatable); the project has to allow this agent's provider too

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// Enough to recognise a snapshot.
+/// How many bytes are read from the start of an export to tell whether it begins with a snapshot.
 const START_BYTES: u64 = 32;
 
 /// The batches of an export.

@@ -58,7 +58,7 @@ pub struct TlsFlags {
     pub tls_name: Vec<String>,
 }
 
-/// The paths are stored in `node.toml`, so they must not depend on the working directory.
+/// Makes a path absolute. It is stored in `node.toml`, so it must not depend on the working directory.
 fn absolute(path: &str) -> std::io::Result<PathBuf> {
     std::path::absolute(path)
 }
@@ -152,7 +152,7 @@ pub fn work_memory(text: &str) -> Result<WorkMemory, &'static str> {
 #[derive(Serialize)]
 pub struct Initialized {
     pub node: String,
-    /// Set only for a new cluster.
+    /// The cluster that was created. `None` if the node joins an existing one.
     pub cluster: Option<String>,
     pub data: PathBuf,
     /// Path to the admin key. Set only for a new cluster.
@@ -307,7 +307,7 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
     }
     let again = signal::shutdown().context("installing signal handlers")?;
     tokio::select! { biased;
-        // For a node that is stopping by itself, this would be the first signal.
+        // A second signal exits at once. A removed node stops without a signal, so for it this would be only the first.
         () = again, if !is_removed => exit_now(INTERRUPTED),
         () = node.drain() => tracing::info!("stopped"),
     }

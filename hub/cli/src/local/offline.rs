@@ -61,7 +61,7 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
     lines
 }
 
-/// Names what a valid log leaves open.
+/// Lists what verification does not establish, even for a valid log.
 fn not_checked(report: &Report) -> Vec<String> {
     let mut open = vec!["the contents of files, and whether plausible shard results are correct".to_owned()];
     if report.not_recomputed > 0 {

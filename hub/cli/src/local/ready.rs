@@ -13,7 +13,7 @@ pub struct Ready {
     pub url: String,
     pub urls: Vec<String>,
     pub agents: Vec<String>,
-    /// Set only by `forge dev`.
+    /// The API key. Set only by `forge dev`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// A one-time dashboard login link. Set only by `forge dev`.
@@ -23,7 +23,7 @@ pub struct Ready {
     pub ca: Option<String>,
     pub data: String,
     pub pid: u32,
-    /// Set only by `forge hub start`.
+    /// The node's ID. Set only by `forge hub run`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// The command that adds an agent. Set only when `forge hub start` has created the hub.

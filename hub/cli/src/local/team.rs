@@ -48,7 +48,7 @@ pub async fn create(data: &Path, mut settings: Settings) -> anyhow::Result<()> {
         settings.advertise = Some(own.to_string());
         settings.follow_address = true;
     }
-    // The address would otherwise be recorded in a hub that cannot start.
+    // Check that the port is free first, or the new hub would record an address on which it cannot start.
     let rest = settings.listen.rest;
     std::net::TcpListener::bind(rest)
         .with_context(|| format!("cannot listen on {rest}; choose another address with `--listen`"))?;

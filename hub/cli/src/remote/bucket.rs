@@ -16,12 +16,12 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 
 pub const SCHEME: &str = "s3://";
-/// S3 accepts 10,000 parts, which at this size is more than the largest blob.
+/// Size of each part of an upload. At this size, S3's limit of 10,000 parts exceeds the largest blob.
 const PART_BYTES: usize = 8 << 20;
-/// It includes sending a part, over a thin uplink that several uploads share.
+/// Timeout for a response. It includes sending a part, over a slow uplink that several uploads share.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// By the bucket's name, so that the rows of a table share connections and temporary credentials.
+/// One client per bucket name, so that the rows of a table share connections and temporary credentials.
 static STORES: Mutex<BTreeMap<String, Arc<dyn ObjectStore>>> = Mutex::new(BTreeMap::new());
 
 /// An object or a prefix in a bucket.
@@ -52,7 +52,7 @@ fn client_options() -> ClientOptions {
 }
 
 impl Bucket {
-    /// Sends no request.
+    /// Prepares access to an `s3://` URL, without sending a request.
     pub fn open(url: &str) -> Result<Bucket, Failure> {
         let location = url.trim_start_matches(SCHEME);
         let (name, key) = location.split_once('/').unwrap_or((location, ""));
@@ -78,7 +78,7 @@ impl Bucket {
         self.store.list(Some(&self.key)).try_next().await.map(drop).map_err(|error| failure(&self.url, error))
     }
 
-    /// See [`files`](super::url::files).
+    /// Returns the object at the URL, or all objects below it if it is a prefix. See [`files`](super::url::files).
     pub(super) async fn files(&self) -> Result<Vec<(String, RemoteFile)>, Failure> {
         let file = |ObjectMeta { location, e_tag, last_modified, .. }| {
             let below = location

@@ -45,11 +45,11 @@ type Parts = LocalBoxStream<'static, anyhow::Result<Bytes>>;
 
 /// A file that can be downloaded.
 pub struct RemoteFile {
-    /// For messages. It has no credentials.
+    /// The file's name in messages. It contains no credentials.
     name: String,
-    /// Stays the same only as long as the contents do. Without one, the file is downloaded every time.
+    /// An identifier that changes whenever the contents do. Without one, the file is downloaded every time.
     version: Option<String>,
-    /// In hex.
+    /// The expected SHA-256 of the contents, in hex.
     sha256: Option<String>,
     open: Box<dyn Fn() -> LocalBoxFuture<'static, anyhow::Result<Parts>>>,
 }
@@ -102,7 +102,8 @@ impl RemoteFile {
         self.try_download(path, received).await?
     }
 
-    /// The inner error is about the contents, so another try would have it too.
+    /// Makes one attempt to download the file. The outer error is worth a retry; the inner one is about the contents,
+    /// and is not.
     async fn try_download(&self, path: &Path, received: &AtomicU64) -> anyhow::Result<anyhow::Result<Slice>> {
         let mut parts = (self.open)().await?;
         let mut file = File::create(path)?;
@@ -158,7 +159,8 @@ pub fn private_folder() -> Result<tempfile::TempDir, Failure> {
         .map_err(|error| Failure::usage(format!("cannot create a temporary directory: {error}")).with_fix("set TMPDIR"))
 }
 
-/// Returns the blob of each file, after copying those that the project is not known to have. `noun` is the word for one.
+/// Returns the blob of each file, after copying those that the project is not known to have. Messages call a file
+/// `noun`.
 pub async fn copy_all(session: &Session, files: &[RemoteFile], noun: &str) -> Result<Vec<Slice>, Failure> {
     let mut blobs = Vec::from_iter(files.iter().map(|file| Digests::of_user()?.recall(file.version.as_ref()?)));
     let missing = session.missing_blobs(&Vec::from_iter(blobs.iter().flatten().map(|blob| blob.digest)), true).await?;

@@ -101,11 +101,11 @@ pub struct Line {
     /// The ID of the key or the enrolment token in it.
     pub id: String,
     pub expires_at: Option<String>,
-    /// What its holder can do, and for how long.
+    /// A note on what the holder of the line can do, and for how long.
     pub notice: String,
 }
 
-/// Says how long a line works, to the minute.
+/// Describes when an invitation expires, to the minute.
 pub fn until(expires_at: &Option<String>) -> String {
     let minute = expires_at.as_ref().and_then(|time| time.rsplit_once(':'));
     minute.map_or("until it is revoked".into(), |(minute, _)| format!("until {} UTC", minute.replace('T', " ")))

@@ -60,7 +60,8 @@ impl Session {
         self.notices.as_of.get().copied().unwrap_or_else(now)
     }
 
-    /// Has the command outlast any outage, as soon as the hub has accepted its next request. Call it before submitting or
+    /// Makes the command wait through any outage once the hub has accepted its next request. Call it before submitting
+    /// or
     /// looking up a job that the command waits for, follows or saves.
     pub fn stay_with_job(&self) {
         if self.client.patience() == Patience::Limited {

@@ -85,7 +85,7 @@ pub async fn find(given: &[String], architecture: &str, format: Format) -> Resul
         let name = without_credentials(url);
         let local =
             reqwest::Url::parse(url).ok().filter(|url| url.scheme() == "file").and_then(|url| url.to_file_path().ok());
-        // A list from elsewhere must not have just any file uploaded.
+        // The list may be untrusted, so it must not be able to upload arbitrary local files.
         if !is_package(local.as_deref().unwrap_or(name.as_ref()), architecture) {
             return Err(Failure::usage(format!("{name} is not a package for {}", platform(architecture))));
         }
@@ -93,7 +93,7 @@ pub async fn find(given: &[String], architecture: &str, format: Format) -> Resul
             Some(path) => {
                 RemoteFile::local(path.clone(), 0..path.metadata().map_err(|error| unreadable(&name, error))?.len())
             }
-            // A channel never changes a package.
+            // The URL serves as the version, because a channel never changes a published package.
             None => url::web_file(url, &name, Some(line.clone()))?,
         };
         archives.push(file.with_sha256(fragment.rsplit(['#', ':']).next().filter(|checksum| checksum.len() == 64)));
@@ -160,7 +160,8 @@ fn is_package(path: &Path, architecture: &str) -> bool {
         && path.parent().is_some_and(|folder| folder.ends_with(platform(architecture)) || folder.ends_with("noarch"))
 }
 
-/// Leaves out a file's folder, and a channel's URL, which may have credentials.
+/// Returns a package spec or file name for display, without its folder or its channel's URL, which may have
+/// credentials.
 fn display_name(text: &str) -> &str {
     let spec = if text.contains('/') { text.rsplit("::").next().unwrap_or(text) } else { text };
     spec.split(['?', '[']).next().and_then(|path| path.rsplit(['/', '@']).next()).unwrap_or_default()
@@ -170,7 +171,7 @@ fn platform(architecture: &str) -> &'static str {
     if architecture == "arm64" { "linux-aarch64" } else { "linux-64" }
 }
 
-/// Also removes a token, which anaconda.org takes as `/t/TOKEN/`.
+/// Removes credentials from a URL, including a token that anaconda.org takes as `/t/TOKEN/`.
 fn without_credentials(url: &str) -> String {
     let plain = format!("{}://{}", url.split("://").next().unwrap_or_default(), url::location(url));
     match plain.split_once("/t/").and_then(|(host, rest)| Some((host, rest.split_once('/')?.1))) {
@@ -179,7 +180,7 @@ fn without_credentials(url: &str) -> String {
     }
 }
 
-/// Returns the lines of an explicit list.
+/// Solves the environment with micromamba, and returns the package URLs as the lines of an explicit list.
 async fn solve(given: &[String], architecture: &str) -> Result<Vec<String>, Failure> {
     let program = forge_agent::executors::micromamba().ok_or_else(|| {
         Failure::usage("`--conda` needs micromamba, which is not on the PATH")
@@ -190,7 +191,7 @@ async fn solve(given: &[String], architecture: &str) -> Result<Vec<String>, Fail
     command
         .args(["create", "--dry-run", "--json", "--yes", "--platform", platform(architecture), "--prefix"])
         .arg(folder.path().join("env"));
-    // The agents are not like this machine.
+    // Solve for the agents, whose system may differ from this machine's.
     for (name, default) in [
         ("CONDA_OVERRIDE_GLIBC", GLIBC),
         ("CONDA_OVERRIDE_ARCHSPEC", if architecture == "arm64" { "aarch64" } else { "x86_64" }),

@@ -41,7 +41,7 @@ fn objection(key: &str, value: &Value) -> Option<&'static str> {
     }
 }
 
-/// Docker writes the zero value of many keys that an image does not set.
+/// Returns whether an image's setting has a value. Docker writes a zero value for many keys that an image does not set.
 fn is_set(value: &Value) -> bool {
     match value {
         Value::Null => false,

@@ -13,7 +13,8 @@ use std::process::Stdio;
 use std::time::{Duration, SystemTime};
 use tokio::process::Command;
 
-/// micromamba does not add a folder with such a name to the user's list of environments.
+/// The name of the temporary environment's folder. With this name, micromamba leaves it out of the user's list of
+/// environments.
 const PREFIX: &str = "skeleton_env";
 const STEP_TIME_MAX: Duration = Duration::from_secs(60 * 60);
 /// How much of the end of a failed step's output is quoted.
@@ -119,7 +120,7 @@ fn pin(metadata: &Path) -> anyhow::Result<String> {
     let stem = metadata.file_stem().unwrap_or_default().to_string_lossy();
     let mut parts = stem.split('-');
     let (name, version) = parts.next().zip(parts.next()).with_context(|| format!("{stem} has no version"))?;
-    // Such a package does not say where it came from, and the index may have another of that name.
+    // A package without `.dist-info` does not record its origin, and the index may have another of the same name.
     ensure!(
         metadata.extension().is_some_and(|extension| extension == "dist-info"),
         "pip could not build a wheel of {name}; add `wheel` to the conda packages, or use a newer pip"

@@ -72,7 +72,8 @@ fn locate(name: &str, folder: &Path) -> String {
     path.map_or(name.into(), |path| format!("\"{}\"", path.display()))
 }
 
-/// Also accepts `file:requirements.txt`, which many environment files have.
+/// Returns the local path that `name` refers to, if any. Accepts `file:requirements.txt`, which many environment files
+/// have.
 fn local_path(name: &str) -> Option<&str> {
     let path = name.strip_prefix("file://").or_else(|| name.strip_prefix("file:")).unwrap_or(name);
     (!path.contains("://")).then_some(path)

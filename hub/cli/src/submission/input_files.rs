@@ -105,7 +105,7 @@ pub async fn listed_in(session: &Session, input: &InputFile) -> Result<Vec<Strin
     }
     let text = String::from_utf8_lossy(&manifest);
     let first_words = text.trim_start_matches('\u{feff}').lines().filter_map(|line| line.split_whitespace().next());
-    // Any other line made the job fail, and names no file.
+    // Skip lines without a digest: they made the job fail, and name no file.
     Ok(first_words.filter_map(|word| word.parse::<Digest>().ok()).map(|digest| digest.to_string()).collect())
 }
 

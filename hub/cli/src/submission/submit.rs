@@ -131,7 +131,7 @@ impl Submit {
                 words.extend(each.iter().map(|axis| format!("--each {axis}")));
                 vec![format!("for example: forge submit {} {}", kind.name, words.join(" "))]
             }
-            // The hub writes a missing field as JSON.
+            // Drop the hub's fix for a missing field, because it is written as JSON rather than as an argument.
             None if problem.errors.iter().any(|error| error.code == "missing_field") => Vec::new(),
             None => problem.fixes_for_cli(),
         };

@@ -43,7 +43,7 @@ pub type CommandResult = Result<u8, Failure>;
 #[derive(Debug)]
 pub struct Failure {
     pub exit: u8,
-    /// Empty for a failure that prints nothing.
+    /// The machine-readable error code. Empty for a failure that prints nothing.
     code: String,
     detail: String,
     fixes: Vec<String>,

@@ -18,7 +18,7 @@ use unicode_width::UnicodeWidthStr;
 
 pub use forge_api::readable::shell_word;
 
-/// A longer cell does not widen its column.
+/// Maximum width to which a column is padded. A longer cell does not widen it.
 const COLUMN_WIDTH_MAX: usize = 100;
 
 /// The output format selected with `-o`.
@@ -264,7 +264,7 @@ pub fn list<T>(format: Format, document: &impl Serialize, rows: &[impl Serialize
     }
 }
 
-/// The part of [`list`] that is compiled only once.
+/// The non-generic part of [`list`], which is separate so that it is compiled only once.
 fn print_cells(format: Format, headings: Vec<&str>, rows: &mut dyn Iterator<Item = Vec<String>>) {
     let headings = headings.into_iter();
     let cells = rows.map(Vec::into_iter);

@@ -13,7 +13,7 @@ fn command_line(mut words: impl Iterator<Item = String>, idempotency_key: &str) 
     let mut given = false;
     // What follows `--` belongs to the program of `forge run`.
     while let Some(word) = words.next().filter(|word| word != "--") {
-        // The output may end up in logs.
+        // Leave out the API key, because the printed command may end up in logs.
         if word == "--key" {
             words.next();
         }

@@ -29,7 +29,7 @@ struct Buffer {
 #[derive(Default)]
 struct State {
     lines: VecDeque<Vec<u8>>,
-    /// Includes the line that is being written.
+    /// Total size of the queued lines, including the one that is being written.
     bytes: usize,
     /// Lines dropped since the last report.
     dropped: u64,

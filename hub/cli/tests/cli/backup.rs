@@ -81,7 +81,7 @@ fn backup_taken_under_load_is_restored_on_new_addresses() {
     let mode = fs::metadata(format!("{}/node.key", text(&again["backup"]))).expect("a key").permissions().mode();
     assert_eq!(mode & 0o077, 0);
 
-    // All of this is lost.
+    // Everything that happens from here on is missing from the backup.
     let finish = || {
         home.json(&["job", "resume", &open]);
         home.run(&["job", "wait", &open]).with(0);
@@ -146,7 +146,7 @@ fn damaged_backup_is_reported_and_never_replaces_a_complete_one() {
     home.run(&["backup", "verify", &complete]).with(9).and_error(object.rsplit('/').next().expect("a file name"));
     fs::write(format!("{complete}/entries"), "").expect("truncate the log");
     home.run(&["backup", "verify", &complete]).with(9).and_error("entries is corrupt");
-    // Both lead to a file with the right digest.
+    // Both paths escape from the backup, and lead to a file with the right digest.
     for name in ["../../n1/ca.pem".into(), home.path("n1/ca.pem")] {
         fs::write(&path, manifest.replace("\"ca.pem\"", &format!("{name:?}"))).expect("write the manifest");
         home.run(&["backup", "verify", &complete]).with(9).and_error("not a file of a backup");

@@ -45,7 +45,8 @@ pub fn api_key(event: &LogEntry) -> Markup {
     }
 }
 
-/// A job that spent its whole reservation still logs a release, which is not worth a row.
+/// Returns whether an event releases no credits. A job that spent its whole reservation logs one, which is not worth a
+/// row.
 fn is_empty_release(event: &LogEntry) -> bool {
     matches!(event.payload(), Some(EventData::CreditReleased { amount, .. }) if credits(&amount) == "0")
 }

@@ -19,7 +19,7 @@ use forge_event::ProjectId;
 use maud::{Markup, html};
 use serde::Deserialize;
 
-/// Further files start collapsed.
+/// Maximum number of input files that are shown at first. The rest start collapsed.
 const OPEN_INPUTS_MAX: usize = 10;
 /// Maximum number of files of a tree that a page lists.
 const LISTED_MAX: usize = 500;
@@ -115,7 +115,8 @@ pub fn tree<'e>(entries: impl Iterator<Item = &'e FileEntry>, count: u64, url: i
     }
 }
 
-/// Renders the section that lists a job's input files, if it has any. The files of a manifest take its place.
+/// Renders the section that lists a job's input files, if it has any. A manifest is replaced by the files that it
+/// lists.
 pub async fn inputs(session: &Session, job: &Job) -> Markup {
     let is_manifest = |input: &InputFile| job.tasks().is_some() && matches!(&*input.field, "inputs" | "modules");
     let listed: Option<InputTree> = match job.inputs.iter().any(is_manifest) {

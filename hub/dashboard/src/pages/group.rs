@@ -96,7 +96,7 @@ fn actions(session: &Session, group: &Group, view: &View) -> Markup {
     let covers_all = session.key.credential().reach(Permission::ChangeJobs) == Reach::Everything;
     html! {
         @if session.may_change(Permission::ChangeJobs) && (is_own || covers_all) {
-            // Anyone else's retries would not join this group.
+            // Only the group's owner can retry here: anyone else's retries would not join this group.
             @if due > 0 && is_own {
                 form method="post" action=(url("retry")) {
                     button class="primary" { "Retry " (counted(due, "unsuccessful job")) }
@@ -148,7 +148,7 @@ pub async fn retry(session: Session, Path(id): Path<String>, Query(view): Query<
     back_to(&id, &view)
 }
 
-/// The idempotency key makes a double click harmless.
+/// Resubmits one job. The idempotency key makes a double click harmless.
 async fn retry_job(session: &Session, id: &str) -> Result<IgnoredAny, Problem> {
     session.api.post(format!("/v1/jobs/{id}/retry"), &json!({}), Some(&format!("retry-{id}"))).await
 }
@@ -184,7 +184,8 @@ fn plot(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Markup {
     Sample { noun: "job", columns: &columns.all, rows: &rows, description }.section(view)
 }
 
-/// The API returns a group whole, so it is filtered, sorted and paged here. A page is named by its first row.
+/// Renders the group's table. The API returns all rows, so they are filtered, sorted and paged here. A page is
+/// identified by its first row.
 fn table(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Markup {
     let matching = group.rows.iter().filter(|job| view.state.is_empty() || job.state.name() == view.state);
     let mut rows: Vec<Row> = matching.map(|job| row(columns, job)).collect();

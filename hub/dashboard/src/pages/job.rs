@@ -36,7 +36,7 @@ const EVENTS_MAX: &str = "12";
 /// The events to list: those about the whole job, and failures.
 const EVENT_TYPES: &str = "job.*,stage.planned,shard.requeued,shard.reported_failed,shard.abandoned,lease.*,\
     result.rejected,agent.proven_wrong,spot_check.abandoned,stages.compared";
-/// These are listed too, if credits are shown. A command holds and releases them too often for that.
+/// Credit events, which are listed if credits are shown. They are omitted for jobs with tasks, which have too many.
 const ESCROW_EVENT_TYPES: &str = "credit.reserved,credit.released,credit.refunded";
 /// Time limit for each optional section that scans the job's history.
 pub const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -19,7 +19,7 @@ pub fn menu(job: &Job) -> Markup {
             "Labels, one per line"
             textarea name="labels" rows="4" spellcheck="false" placeholder="team=ocean" { (lines) }
         }
-        // Live updates leave text areas alone, so this one keeps what the other started with.
+        // A hidden copy of the initial labels, to detect edits. Live updates leave text areas alone.
         textarea hidden name="shown" { (lines) }
         button class="primary" { "Save" }
     };

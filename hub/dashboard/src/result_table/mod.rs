@@ -91,7 +91,7 @@ impl<R> Columns<R> {
 #[derive(Clone, Default, Debug)]
 pub struct Cell {
     pub text: String,
-    /// Always finite.
+    /// The value as a finite number, if it is numeric.
     pub number: Option<f64>,
 }
 

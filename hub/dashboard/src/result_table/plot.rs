@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 /// Maximum number of rows in a plot.
 pub const POINTS_MAX: usize = 1000;
-/// In pixels.
+/// Height of the plot, in pixels.
 const HEIGHT: f64 = 320.0;
 /// The value of `series` that draws all rows alike.
 const NO_SERIES: &str = "none";
@@ -21,7 +21,7 @@ pub struct Sample<'s> {
     /// What a row is: `task` or `job`.
     pub noun: &'static str,
     pub columns: &'s [Column],
-    /// At most [`POINTS_MAX`].
+    /// The rows to plot, at most [`POINTS_MAX`].
     pub rows: &'s [Row],
     /// Says which rows these are.
     pub description: String,

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 pub const CPUS: u32 = 8;
-/// Each seat of the fleet has one mishap in this many task durations.
+/// The interval between two faults of the agent in one position of the fleet, in task durations.
 const MISHAP_INTERVAL_TASKS: u32 = 10;
 /// The longest pause before an agent connects again, which is that of a real agent with work.
 const PAUSE_MAX: Duration = Duration::from_secs(3);

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 /// An event has the time at which its batch was opened, which can be up to this much earlier.
 const BATCH_TIME_MAX: DurationMs = DurationMs(5_000);
 
-/// `METRICS.md` describes these metrics.
+/// The counts of lost and repeated tasks in a rehearsal. `METRICS.md` describes each.
 #[derive(Default, Serialize)]
 pub struct Audit {
     lost: usize,

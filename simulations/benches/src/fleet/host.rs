@@ -42,7 +42,7 @@ struct Attempt {
     arrived: Instant,
     /// When the program started.
     started: Arc<OnceLock<Instant>>,
-    /// `None` while the attempt waits for a CPU.
+    /// The async task that emulates the attempt. `None` while the attempt waits for a CPU.
     task: Option<AbortHandle>,
 }
 
@@ -186,7 +186,7 @@ impl Transfers {
         self.download(input, access).await
     }
 
-    /// Downloads a blob. Like a real agent, it waits for the hub only if that says so, or if the session broke too.
+    /// Downloads a blob. Like a real agent, it keeps retrying only if the hub asks it to, or if the session broke too.
     async fn download(&self, digest: Digest, access: &BlobAccess) -> Result<(), Error> {
         let path = format!("/v1/blobs/{digest}?{}", access.read_query.as_deref().unwrap_or_default());
         loop {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// The number of distinct inputs. Emulated agents cache none, so every task downloads its own.
 const INPUTS: usize = 200;
-/// An input is too large for a client's shared connection, so agents open several connections each.
+/// Size of an input. It is too large for a client's shared connection, so agents open several connections each.
 const INPUT_BYTES: usize = 64 << 10;
 const OUTPUT_BYTES: usize = 4 << 10;
 const OUTPUT_PATH: &str = "result";

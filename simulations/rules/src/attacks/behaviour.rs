@@ -26,7 +26,7 @@ pub enum Kind {
     Broken,
     /// Honest, but often loses its connection for a minute.
     Vanishing,
-    /// Adversary independently, so no two wrong results match.
+    /// Falsifies results independently of other agents, so no two wrong results match.
     Independent,
     /// Colludes with other agents of this kind: they return identical wrong results and confirm each other's.
     Colluding,
@@ -130,7 +130,8 @@ impl Adversary {
         if self.should_falsify(assignment) { Response::Wrong(self.rng.between(2, u64::MAX)) } else { Response::Correct }
     }
 
-    /// `may_falsify` controls whether the agent may introduce a wrong result. It always confirms existing ones.
+    /// Returns a colluding agent's response. It always confirms existing wrong results, and introduces one only if
+    /// `may_falsify`.
     fn together(&mut self, assignment: &Assignment, may_falsify: bool) -> Response {
         let shard = (assignment.job, assignment.shard);
         if may_falsify && self.should_falsify(assignment) {

@@ -91,13 +91,13 @@ impl Scenario {
 pub struct Outcome {
     /// Total shards in successful jobs.
     pub shards: u64,
-    /// How many of those shards have a wrong result.
+    /// The number of shards in successful jobs that have a wrong result.
     pub wrong: u64,
     /// Upper bound on `wrong`, summed from the bounds that the hub reported for each job.
     pub reported_wrong_max: f64,
     /// Total attempts that agents computed.
     pub computed: u64,
-    /// How many of those attempts were spot checks.
+    /// The number of computed attempts that were spot checks.
     pub checks: u64,
     /// Spot checks computed by anchors.
     pub checked_by_anchors: u64,

@@ -24,7 +24,7 @@ pub const MACHINE: Resources = Resources { cpus: 4, ..Resources::one_cpu(16 << 3
 #[derive(Clone, Copy, Debug)]
 pub struct Shards {
     pub count: u64,
-    /// The estimated run time of each.
+    /// The estimated run time of each shard.
     pub seconds: u64,
     pub needs: Resources,
 }
@@ -46,9 +46,9 @@ pub struct JobRecord {
 #[derive(Debug)]
 struct Agent {
     epoch: Epoch,
-    /// Whether it has a working connection. The hub notices a broken one only later.
+    /// Whether the agent has a working connection. The hub notices a broken one only later.
     is_connected: bool,
-    /// When its last connection broke, and when it can next reach a hub.
+    /// When the agent's last connection broke, and when it can next reach a hub.
     offline: (Timestamp, Timestamp),
     queue: RunQueue,
     /// The shards that are waiting or running, with the time at which each arrived.
@@ -56,7 +56,7 @@ struct Agent {
     /// The running shards, with the time at which each will finish.
     running: BTreeMap<LeaseId, Timestamp>,
     undelivered: BTreeSet<LeaseId>,
-    /// Whether it never finishes the shards of `Fleet::victim`.
+    /// Whether the agent never finishes the shards of `Fleet::victim`.
     is_staller: bool,
 }
 

@@ -19,7 +19,7 @@ const ONE_CPU: Resources = Resources::one_cpu(0);
 const DISCONNECT: DurationMs = DurationMs(60_000);
 /// A lease's allowance, as a multiple of the shard's estimate.
 const ALLOWANCE_FACTOR: u64 = 16;
-/// Allows for queues of prefetched shards, signatures and the like.
+/// Seconds added to each bound, to allow for queues of prefetched shards, signatures and the like.
 const SLACK_S: u64 = 5;
 
 fn seconds(duration: DurationMs) -> u64 {
@@ -66,7 +66,7 @@ pub fn run_mixed(seed: u64, verify: Verify) -> Mixed {
     let mut rng = SimRng::of(seed, "faults");
     let agents: Vec<AgentId> = (0..AGENT_COUNT).map(|_| fleet.add_agent(false)).collect();
     fleet.tick();
-    // Memory limits them to two per agent, so some have to wait, and CPUs are left for the short ones.
+    // Memory limits the long shards to two per agent, so some have to wait, and CPUs are left for the short ones.
     let needs = Resources::one_cpu(MACHINE.memory_bytes * 2 / 5);
     let long = fleet.submit(None, Shards { count: 2 * AGENT_COUNT + 1, seconds: SIX_HOURS_S, needs });
     let began = fleet.now;
@@ -122,7 +122,7 @@ pub fn run_mixed(seed: u64, verify: Verify) -> Mixed {
 /// A wait and its bound.
 #[derive(Clone, Copy, Debug)]
 pub struct Wait {
-    /// `None` if the simulation gave up, which it does at twice the bound.
+    /// How long the wait took. `None` if the simulation gave up, which it does at twice the bound.
     pub took_s: Option<u64>,
     pub bound_s: u64,
 }
@@ -164,7 +164,8 @@ pub enum Stall {
     OneCpu,
     /// A shard that needs a whole machine, so that no speculative attempt finds room.
     WholeMachine,
-    /// The same, and the agent leaves just before its allowance is used up, which does not count as a failed attempt.
+    /// Like `WholeMachine`, but the agent leaves just before its lease's allowance is used up, which does not count as
+    /// a failed attempt.
     Evasive,
 }
 
@@ -192,7 +193,7 @@ pub fn run_staller(seed: u64, verify: Verify, stall: Stall, shard_s: u64) -> Wai
         Stall::WholeMachine => ALLOWANCE_FACTOR,
         Stall::Evasive => 2 * ALLOWANCE_FACTOR,
     };
-    // It may also be given the spot check, which then has to be run elsewhere.
+    // The stalling agent may also be given the spot check, which then has to be run elsewhere.
     let checked = if verify == Verify::None { 0 } else { 8 + 3 + 3 };
     let bound_s = (stalled + 3 + checked) * shard_s;
     let took_s = Stream::new(&mut fleet, HONEST_COUNT, shard_s).run(&mut fleet, 2 * bound_s, |fleet| {

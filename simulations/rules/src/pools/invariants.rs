@@ -29,7 +29,8 @@ pub fn assert_start_is_needed(world: &World, engine: &Engine) {
     );
 }
 
-/// Checks that no task which has used up an agent's whole life has done so before, and adds those tasks to `seen`.
+/// Checks that no task is cut off twice after running for an agent's whole lifetime. `seen` collects those cut off
+/// once.
 pub fn assert_no_task_outlasts_twice(
     world: &World,
     agent: AgentId,

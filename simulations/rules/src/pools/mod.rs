@@ -34,7 +34,7 @@ const SITES: [Site; 2] = [
     Site { machines_max: 12, delay_s: (30, 150), gpu: None, lifetime_s: None },
     Site { machines_max: 8, delay_s: (10, 30), gpu: None, lifetime_s: None },
 ];
-/// No job needs this pool.
+/// A pool of GPU machines, which no job needs.
 const GPU_SITE: Site = Site { machines_max: 4, delay_s: (10, 30), gpu: Some("a100:8"), lifetime_s: None };
 /// This pool claims any work, and never delivers a machine.
 const HOSTILE_SITE: Site = Site { machines_max: 1000, delay_s: (10 * DAY_S, 10 * DAY_S), gpu: None, lifetime_s: None };
@@ -51,7 +51,7 @@ pub struct Workload {
     pub task_s: u64,
 }
 
-/// What a workload has taken.
+/// The time and the machine time that a workload has taken.
 #[derive(Clone, Copy, Debug)]
 pub struct Figures {
     /// The time from the first submission to the last result.
@@ -212,7 +212,8 @@ impl Simulation {
         self.hub.take_decisions();
     }
 
-    /// Runs jobs until they have finished, and then winds the pools down. This share of them has a `max_concurrency`.
+    /// Runs jobs until they have finished, and then winds the pools down. `capped_permille` of the jobs have a
+    /// `max_concurrency`.
     fn finish(mut self, mut arrivals: Vec<Arrival>, capped_permille: u32) -> Figures {
         arrivals.reverse();
         let mut spans = Vec::new();
@@ -241,7 +242,7 @@ impl Simulation {
         while self.engines.iter().any(|engine| !engine.machines.is_empty()) {
             self.advance(1);
         }
-        // Nothing reduces the jobs here.
+        // This simulation runs no reduce step, so the jobs have to be ended explicitly.
         for job in Vec::from_iter(self.hub.world.jobs.iter().map(|(id, _)| id)) {
             if self.hub.world.jobs[job].ended.is_none() {
                 self.hub.request(JobCancelRequested { job, reason: None }.into());

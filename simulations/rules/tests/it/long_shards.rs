@@ -3,7 +3,7 @@
 use forge_event::Verify;
 use forge_rule_simulations::long_shards::{SPOT_CHECKS, Stall, run_mixed, run_staller, run_whole_machine};
 
-/// Bounds are multiples of a shard's estimate, so shorter shards than those of the full report show the same.
+/// Shard duration in seconds. The bounds scale with it, so it can be shorter than in the full report.
 const SHARD_S: u64 = 120;
 
 #[test]

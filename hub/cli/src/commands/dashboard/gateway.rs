@@ -27,7 +27,8 @@ pub struct Gateway {
     http: reqwest::Client,
     key: HeaderValue,
     address: SocketAddr,
-    /// Keeps out what runs under the user's account without their trust: web pages, and tasks with network access.
+    /// The secret that a browser must present. It keeps out untrusted code that runs under the user's account: web
+    /// pages, and tasks with network access.
     secret: String,
     first_page: String,
 }
@@ -70,7 +71,7 @@ impl Gateway {
         let response = request.send().await?;
         let mut headers = relayed(response.headers().clone());
         for (_, cookie) in headers.iter_mut().filter(|(name, _)| *name == header::SET_COOKIE) {
-            // Not every browser counts loopback as secure.
+            // Drop the `Secure` attribute, because not every browser counts loopback as secure.
             if let Some(Ok(plain)) = cookie.as_bytes().strip_suffix(b"; Secure").map(HeaderValue::from_bytes) {
                 *cookie = plain;
             }
@@ -82,7 +83,7 @@ impl Gateway {
 async fn handle(State(gateway): State<Arc<Gateway>>, request: Request) -> Response {
     let name = format!("{COOKIE}{}=", gateway.address.port());
     if request.uri().path().strip_prefix(ENTRY).is_some_and(|secret| gateway.is_secret(secret)) {
-        // The link may be in a terminal on a web page. The hub refuses the forms of other sites.
+        // `Lax` lets the link work from a web-based terminal. The hub itself rejects cross-site form posts.
         let cookie = format!("{name}{}; Path=/; HttpOnly; SameSite=Lax", gateway.secret);
         let headers = [(header::SET_COOKIE, cookie), (header::LOCATION, gateway.first_page.clone())];
         return (StatusCode::SEE_OTHER, headers).into_response();
@@ -95,7 +96,7 @@ async fn handle(State(gateway): State<Arc<Gateway>>, request: Request) -> Respon
         Ok(response) => return response,
         Err(error) => forge_client::cause_of(&error),
     };
-    // If another node responds, it gets the next request.
+    // Make the client fail over, so that the next request goes to a node that responds.
     let _ = gateway.client.send(forge_client::Request::get("/version")).await;
     let refresh = is_read.then_some([(header::REFRESH, "1")]);
     let advice =

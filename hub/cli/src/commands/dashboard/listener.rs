@@ -1,6 +1,7 @@
 //! A loopback listener that is closed to the machine's other users.
 //!
-//! A secret alone would not do: they can read a browser's arguments, and it sends cookies to their ports too.
+//! A secret alone is not enough: other users can read the browser's command line, and the browser also sends its
+//! cookies to their ports on this host.
 
 use crate::terminal::output;
 use axum::serve::Listener;
@@ -8,7 +9,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use tokio::net::{TcpListener, TcpStream};
 
-/// A read of the table of sockets can miss a row while other sockets come and go.
+/// How many times the kernel's socket table is read. One read can miss a row while other sockets come and go.
 const READS_MAX: usize = 3;
 const ROOT: u32 = 0;
 

@@ -351,7 +351,7 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only:
         }
         return Ok(0);
     }
-    // A table is made from the result's report, which comes with this warning.
+    // Tables need no warning here: they are made from the result's report, which includes it.
     if !session.global.output.is_table() {
         results::warn_if_recalled(&job);
     }

@@ -20,7 +20,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// How the names of the variables begin that a service keeps for batch systems, Kubernetes, SSH and clouds.
+/// Prefixes of the environment variables that a pool's service keeps, for batch systems, Kubernetes, SSH and clouds.
 const ENGINE_VARIABLES: &str =
     "SLURM_CONF SLURM_CLUSTERS SBATCH_ PBS_ LSF_ SGE_ KUBE SSH_AUTH_SOCK KRB5 AWS_ AZURE_ CLOUDSDK_ GOOGLE_ POOL_";
 

@@ -57,7 +57,7 @@ pub fn check(
             "`{path}` matches an output, but it is a read-only input; use `--writable-input` to change it"
         ));
     }
-    // Tasks have these without an input, too.
+    // Volumes, like outputs, exist in a task's folder without being inputs.
     outputs.extend(task.volume_names().map(Pattern::new));
     let checker = Checker { inputs, outputs, first_values, has_dependencies };
     let mut warned = Vec::new();
@@ -86,7 +86,7 @@ impl Checker<'_> {
         for (before, argument) in command.iter().zip(arguments) {
             let value = argument.split_once('=').map(|(_, value)| value);
             mistakes.extend(self.word(argument).or_else(|| self.word(value?)));
-            // In a script, a word is too often something else for a folder to count, or for a file to be certain.
+            // A word in a shell script is often not a path, so folders are ignored and files cause only a warning.
             if before.starts_with('-') && before.ends_with('c') && argument.contains(SEPARATORS) {
                 let words = argument.split(SEPARATORS).filter(|word| !word.starts_with('/'));
                 let found = words.filter_map(|word| self.word(word)).filter(|mistake| mistake.is_certain);

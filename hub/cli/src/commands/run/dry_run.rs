@@ -14,15 +14,15 @@ const SHOWN_MAX: usize = 5;
 #[derive(Serialize)]
 struct Preview {
     tasks: u64,
-    /// Those of the first tasks.
+    /// The commands of the first few tasks.
     commands: Vec<Vec<String>>,
-    /// The largest first.
+    /// The input files, largest first.
     inputs: Vec<Input>,
     /// The size of what the hub does not have yet, including tables and the manifest.
     upload_bytes: u64,
     /// The inputs that are URLs, the image and the conda packages. They are neither looked up nor counted.
     remote: Vec<String>,
-    /// The jobs that it depends on.
+    /// The jobs that the new job would depend on.
     after: Vec<String>,
 }
 

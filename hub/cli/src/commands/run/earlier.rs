@@ -23,9 +23,9 @@ const RUNS_SEARCHED_MAX: usize = 50;
 #[derive(Default)]
 pub struct Earlier {
     pub after: Vec<DependencyRequest>,
-    /// The task inputs that they provide.
+    /// The task inputs that come from earlier jobs.
     pub inputs: Vec<String>,
-    /// The axes that range over them, by the text of their `--each`.
+    /// The axes that range over earlier jobs, keyed by the text of their `--each`.
     pub each: BTreeMap<String, Each>,
 }
 
@@ -109,7 +109,7 @@ impl Earlier {
         }
     }
 
-    /// Returns the dependency on a job. A new one provides no files.
+    /// Returns the dependency on a job, adding one that provides no files if there is none yet.
     async fn depend_on(&mut self, session: &Session, name: &str) -> Result<&mut DependencyRequest, Failure> {
         let job = ids::JOB.find(&session.client, name).await?;
         let at = self.after.iter().position(|known| known.job == job).unwrap_or(self.after.len());
@@ -138,7 +138,8 @@ async fn previous_run(session: &Session, options: &RunOptions, name: &str) -> Re
     Ok(usable.map(|run| run.id.clone()))
 }
 
-/// Has a dependency provide its files, in the task's folder unless `--after` names another. Returns what their paths start with.
+/// Makes a dependency provide its files, in the task's folder unless `--after` names another. Returns the prefix of
+/// their paths.
 fn folder_prefix(dependency: &mut DependencyRequest) -> String {
     dependency.folder.take_if(|folder| folder.is_empty());
     match dependency.folder.get_or_insert_with(|| ".".into()).as_str() {

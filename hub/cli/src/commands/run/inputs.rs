@@ -65,7 +65,7 @@ impl Input {
 #[derive(Default)]
 pub struct Inputs {
     pub files: BTreeMap<String, Input>,
-    /// The outputs that are plain paths. An input in one of them is writable, as it would be here.
+    /// The outputs that are plain paths. An input inside one of them is writable, as it would be in a local run.
     outputs: Vec<String>,
     filter: InputFilter,
     /// The entries that folders have left out, by the path that they would have had.
@@ -150,7 +150,7 @@ impl Inputs {
         self.insert(name, Input::new(Source::Memory(contents.into()), Role::SHARED))
     }
 
-    /// `root` is the name of the folder that the user has named or a link has led to.
+    /// Adds `path` recursively. `root` is the name of the folder that the user has named or a link has led to.
     /// `ancestors` has the device and inode of the folders above `path`.
     fn walk(
         &mut self,
@@ -213,7 +213,7 @@ impl Inputs {
 
     fn insert(&mut self, name: &str, mut input: Input) -> Result<(), Failure> {
         input.role.is_writable |= self.is_output(name);
-        // A folder looks empty if it has left out all that it has.
+        // A parent folder was recorded as empty if all its contents were left out. It is no longer empty.
         for (end, _) in name.match_indices('/') {
             if self.files.get(&name[..end]).is_some_and(|folder| folder.source == Source::Folder) {
                 self.files.remove(&name[..end]);
@@ -304,7 +304,8 @@ fn last_component(path: &str) -> String {
         .into()
 }
 
-/// A path inside the current folder stays as it is, so that the same command works locally. Others lose their folder.
+/// Returns the path at which tasks see an input. A path inside the current folder is kept, so that the same command
+/// works locally. Any other is reduced to its last component.
 pub fn default_name(path: &str) -> String {
     relative(path).unwrap_or_else(|| last_component(path))
 }

@@ -61,7 +61,7 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
 
     if options.is_single() {
         let done = single::run(session, options, &body, save).await;
-        // A slow producer may not have written anything the first time.
+        // Check stdin again: a slow producer may not have written anything before the first check.
         if options.ignores_stdin() && !has_warned {
             arguments::warn_about_stdin();
         }

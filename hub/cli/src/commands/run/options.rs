@@ -147,7 +147,8 @@ impl RunOptions {
         self.each.is_empty() && !self.is_detached() && !self.dry_run
     }
 
-    /// Returns whether it returns at once. Nothing would close an open job while it waits.
+    /// Returns whether `forge run` exits right after submitting. It does so for an open job, which would never end
+    /// while it waits.
     pub fn is_detached(&self) -> bool {
         self.detach || self.add_to.is_some() || self.job.given["open"] == true
     }

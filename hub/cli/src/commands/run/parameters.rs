@@ -14,7 +14,8 @@ use forge_event::Digest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
-/// A longer list of values travels as a table, because the size of a spec is limited.
+/// Maximum size of a list of values inside the spec. A longer list is uploaded as a table, because a spec's size is
+/// limited.
 const INLINE_BYTES_MAX: usize = 2048;
 /// The fix for a placeholder in a job without parameters.
 pub const ADD_EACH: &str =
@@ -33,14 +34,15 @@ pub struct Parameters {
 #[derive(Clone, Copy, PartialEq)]
 pub enum Origin {
     User,
-    /// It may be a colleague's, so its values cannot name private files, or files outside the current folder.
+    /// An earlier job. It may be a colleague's, so its values cannot name private files, or files outside the current
+    /// folder.
     Job,
 }
 
 /// An `--input` with placeholders.
 struct Varying {
     local: TaskInput,
-    /// Where tasks see it.
+    /// The path at which tasks see the input.
     name: TaskInput,
     role: Role,
     /// The path as the user wrote it, if another job supplies values.
@@ -104,7 +106,7 @@ impl Parameters {
             }
             there.push(axis);
         }
-        // A larger grid is rejected with the spec.
+        // Skip a grid that exceeds the limits: validating the spec rejects it later.
         if grid.is_bounded(&there.task_inputs) {
             varying.iter().try_for_each(|input| input.add_files(&grid, &there.grid(), inputs))?;
         }
@@ -149,7 +151,7 @@ impl Parameters {
 }
 
 impl Varying {
-    /// Adds the file of every task. The grids have the values as they were given, and as tasks get them.
+    /// Adds every task's file to `inputs`. `here` has the values as the user gave them, and `there` as tasks get them.
     fn add_files(&self, here: &Grid<'_>, there: &Grid<'_>, inputs: &mut Inputs) -> Result<(), Failure> {
         let used = || self.local.parameters().chain(self.name.parameters());
         let (stride, count) = here.period(used());
@@ -184,7 +186,8 @@ impl Varying {
     }
 }
 
-/// A template outside the current folder loses the folders before its first placeholder.
+/// Returns the path at which tasks see a templated input. A template outside the current folder loses the folders
+/// before its first placeholder.
 fn default_name(template: &str) -> &str {
     let is_remote = is_url(template);
     let template = if is_remote { url::location(template) } else { template };
@@ -215,7 +218,7 @@ fn for_tasks(each: Each, is_path: impl Fn(&String) -> bool) -> Result<Each, Fail
         }
         range => return Ok(range),
     };
-    // A table would accept an invalid name by changing it.
+    // An axis with an invalid name stays inline to be rejected, because a table would silently change the name.
     if values.iter().map(|value| value.len() + 3).sum::<usize>() <= INLINE_BYTES_MAX || !command::is_name(&name) {
         return Ok(Each::Inline(Axis::Values { name, values }));
     }

@@ -57,7 +57,7 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     let tables: Vec<&[u8]> = parameters.csv.iter().map(|table| &table[..]).collect();
     let task_count = command::validate(&spec, &tables, &upload::manifest_without_blobs(&inputs));
     let task_count = task_count.map_err(|faults| rejected(options, faults.into_iter().map(Into::into).collect()))?;
-    // Only the hub can tell whether these exist, once their jobs have finished.
+    // Check only the syntax of inputs from earlier jobs. The hub checks that they exist, once those jobs have finished.
     earlier.inputs.iter().try_for_each(|text| parameters.parse_input(text).map(drop))?;
     parameters.task_inputs.extend(earlier.inputs);
     spec.task_inputs.clone_from(&parameters.task_inputs);
@@ -93,7 +93,8 @@ fn check_options(options: &RunOptions) -> Result<(), Failure> {
     }
 }
 
-/// Leaves it to an open job to set the options that were not given. `job` has those that only a whole job can have.
+/// Removes the options that were not given from `spec`, so that tasks added to an open job inherit them. `job` holds
+/// the given options that apply only to a whole job.
 fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Failure> {
     if !options.software.given().is_empty()
         || job.as_object().is_some_and(|given| given.values().any(|value| *value != json!({})))
@@ -121,7 +122,7 @@ fn column(value: &Value) -> Option<String> {
     arguments::placeholder(value.as_str()?).map(String::from)
 }
 
-/// Removes such a value from the given options.
+/// Removes `field` from the given options if its value is a `{NAME}` placeholder, and returns the name.
 fn take_column(given: Option<&mut Value>, field: &str) -> Option<String> {
     let given = given?.as_object_mut()?;
     column(given.get(field)?).inspect(|_| drop(given.remove(field)))

@@ -30,7 +30,7 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
-/// The pause between two reads of a quiet task doubles from the first to the second.
+/// Initial pause between two reads of a task's output. While the task is quiet, it doubles up to `POLL_INTERVAL_MAX`.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(800);
 const LONG_POLL: Duration = Duration::from_secs(30);
@@ -171,7 +171,8 @@ async fn final_task(session: &Session, id: &str) -> Result<Option<Task>, Failure
     }
 }
 
-/// Saving never deletes, which matters in a folder such as a Git repository.
+/// Warns about input files that the task has deleted. Saving never deletes their local copies, which matters in a
+/// folder such as a Git repository.
 async fn warn_of_deleted_inputs(session: &Session, options: &RunOptions, id: &str, task: &Task) -> Result<(), Failure> {
     if task.outputs.is_empty() || (options.inputs.is_empty() && options.writable_inputs.is_empty()) {
         return Ok(());
@@ -191,7 +192,7 @@ async fn warn_of_deleted_inputs(session: &Session, options: &RunOptions, id: &st
 }
 
 async fn relay_until_finished(session: &Session, id: &str, relays: &mut [Relay]) -> Result<Job, Failure> {
-    // This one long poll learns of the end at once, whichever other request is under way.
+    // A separate long poll notices the job's end at once, whichever other request is under way.
     let finished = async {
         loop {
             let job = session.client.poll_job(id, LONG_POLL).await?.into_inner();
@@ -280,7 +281,8 @@ fn exit_code(job: &Job, task: &Task) -> CommandResult {
     }
 }
 
-/// Running the command again with a higher limit would start over, so a task with a checkpoint is told to retry.
+/// Suggests what to do about a failed task. A task with a checkpoint should be retried, because running the command
+/// again with a higher limit would start over.
 fn remedies(job: &Job, task: &Task, cause: Cause) -> Vec<Suggestion> {
     let raised = command_output::spec(job).and_then(|spec| RaisedLimit::against(cause, job, &spec));
     match raised.filter(|_| task.checkpoint.is_some()) {

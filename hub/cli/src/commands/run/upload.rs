@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A larger file is a blob of its own.
+/// Maximum size of a file that shares a pack with others. A larger file is a blob of its own.
 const PACKED_BYTES_MAX: u64 = 256 << 10;
 /// Average size of a pack, and the multiple of it at which a pack ends whatever its contents.
 const PACK_BYTES_MEAN: u64 = 4 << 20;
@@ -182,7 +182,7 @@ pub async fn missing(session: &Session, Blobs(mut blobs): Blobs, claim: bool) ->
 
 /// Uploads the blobs that the project does not have yet.
 pub async fn all(session: &Session, mut blobs: Blobs) -> Result<(), Failure> {
-    // A few small blobs are sent in the round trip that asking for them would take.
+    // Upload a few small blobs without asking whether the hub has them, which would take as long.
     if blobs.0.len() > UPLOADS_MAX || blobs.bytes() > SMALL_BYTES_MAX {
         blobs = missing(session, blobs, true).await?;
     }

@@ -37,7 +37,7 @@ pub struct View {
     pub jobs: JobSummary,
     /// The most recently submitted running jobs.
     pub running: Vec<Job>,
-    /// The same for jobs that are being planned, queued or paused, and for those that have finished.
+    /// The most recently submitted jobs that are being planned, queued or paused.
     pub queued: Vec<Job>,
     pub finished: Vec<Job>,
     pub usage: ProjectUsage,
@@ -55,7 +55,8 @@ impl View {
             let filters = [("state", Some(crate::terminal::output::text(&states))), ("limit", Some(limit.to_string()))];
             Ok(source.get::<Page<Job>>(&path("/v1/jobs", &filters)).await?.data)
         };
-        // In the order of a job's life, so that one which moves on between two requests is not missed.
+        // Fetch the lists in the order of a job's life, so that a job that changes state between two requests is not
+        // missed.
         let mut queued = jobs(WAITING, ROWS_MAX).await?;
         let mut running = jobs(RUNNING, ROWS_MAX).await?;
         let finished = jobs(FINISHED, FINISHED_MAX).await?;

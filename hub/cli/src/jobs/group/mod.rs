@@ -32,7 +32,7 @@ pub async fn get(client: &Client, id: &str) -> Result<Body<Group>, Failure> {
     Ok(group)
 }
 
-/// Says how many of its jobs a group has, unless it has all of them.
+/// Returns a note if a group has fewer jobs than were meant to be submitted to it.
 pub fn shortfall(group: &Group) -> Option<String> {
     let count = group.rows.len() as u64;
     (count < group.size).then(|| format!("it has {count} of its {}", counted(group.size, "job")))

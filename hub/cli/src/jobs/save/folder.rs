@@ -12,7 +12,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
-/// Before the umask.
+/// The mode of new folders and executable files, before the umask is applied.
 const MODE_ALL: Mode = Mode::from_raw_mode(0o777);
 const MODE_PLAIN: Mode = Mode::from_raw_mode(0o666);
 

@@ -25,7 +25,7 @@ pub struct Links<'a> {
 }
 
 impl<'a> Links<'a> {
-    /// Creates the folders. This has to come before the files, to tell which folders are new.
+    /// Creates the output folders. Call it before saving the files, so that it can tell which folders are new.
     pub fn prepare(save: &'a Save, task: u32, outputs: &'a [TaskOutput]) -> Links<'a> {
         let own_folder = outputs.iter().find_map(TaskOutput::folder);
         let mut this = Links { save, task, own_folder, links: Vec::new(), folders: HashSet::new() };
@@ -78,7 +78,7 @@ impl<'a> Links<'a> {
             self.identity(path)
                 .is_some_and(|found| self.folders.contains(&found) || self.save.tally().saved.contains(&found))
         };
-        // Whoever writes to a broken link creates its target.
+        // A dangling link is risky, because writing to it creates its target.
         let may_dangle = |path: &str| {
             !self.save.folder.has(path)
                 && self.may_be_output(path)

@@ -36,28 +36,29 @@ use unpack::Unpacker;
 
 /// Number of concurrent downloads.
 const DOWNLOADS_MAX: usize = 32;
-/// A file of this size is a blob of its own, which an object store can serve.
+/// Minimum size of a file that is downloaded separately. It is a blob of its own, which an object store can serve.
 const SEPARATE_BYTES_MIN: u64 = 1 << 20;
-/// So many files are synced one by one. Beyond that, it is faster to sync the file system at the end.
+/// Maximum number of files that are synced one by one. For more, it is faster to sync the file system at the end.
 const SYNCED_MAX: usize = 256;
 /// Maximum number of files that are named as not saved.
 const REPORTED_MAX: u64 = 10;
 
 /// What happens to a local file that has the name of an output, and other contents.
 pub enum Existing<'a> {
-    /// It stays, and the output is reported as not saved.
+    /// The local file stays, and the output is reported as not saved.
     Keep,
-    /// It is replaced, as if the program had run here. Only outputs that match these `--output` options are saved.
+    /// The local file is replaced, as if the program had run here. Only outputs that match these `--output` options are
+    /// saved.
     Replace(&'a [String]),
 }
 
-/// A folder that files are being saved to. A file that cannot have its name is reported, and does not stop the others.
+/// A folder that files are being saved to. A file that cannot be saved is reported, and does not stop the others.
 pub struct Save {
     folder: Folder,
     path: PathBuf,
-    /// If `path` is a URL: its bucket, and the temporary directory that `folder` is.
+    /// The destination bucket if `path` is a URL, with the temporary directory in which `folder` stages the files.
     bucket: Option<(Bucket, tempfile::TempDir)>,
-    /// `None` for [`Existing::Keep`].
+    /// The `--output` patterns whose matches may replace local files. `None` for [`Existing::Keep`].
     declared: Option<Vec<Pattern>>,
     /// Whether the folder was new or empty, and so is neither a home directory nor a project.
     was_empty: bool,
@@ -75,11 +76,12 @@ struct Tally {
     replaced: u64,
     skipped: u64,
     has_lost_files: bool,
-    /// The paths that a warning has named.
+    /// The protected paths, such as `.git`, that the user has already been warned about.
     protected: HashSet<String>,
 }
 
-/// A failed task has kept a file that is not among the outputs which are to replace local files.
+/// The error for a file that a failed task has kept, but that matches no `--output`, and so must not replace a local
+/// file.
 #[derive(Debug, thiserror::Error)]
 #[error("nobody has asked for it")]
 struct Unwanted;
@@ -209,7 +211,7 @@ impl Save {
         let files = Vec::from_iter(outputs.iter().filter(|output| output.entry.r#type == FileType::File));
         let links = Links::prepare(self, task.task, outputs);
         let own_url = |file: &TaskOutput| format!("{url}/files/{}{query}", forge_client::encode(&file.entry.path));
-        // Neighbouring small files are one range of the task's files.
+        // Consecutive small files are downloaded together, as one byte range.
         let are_small = |a: &&TaskOutput, b: &&TaskOutput| a.entry.bytes.max(b.entry.bytes) < SEPARATE_BYTES_MIN;
         let groups =
             files.chunk_by(are_small).scan(0, |end, group| Some((std::mem::replace(end, *end + size(group)), group)));
@@ -276,7 +278,7 @@ impl Save {
         }
     }
 
-    /// A file that the cluster has lost does not keep the other tasks' files from being saved.
+    /// Reports files as not saved if the cluster has lost them, so that the other tasks' files are still saved.
     fn skip_if_lost<'n>(
         &self,
         error: forge_client::Error,
@@ -303,7 +305,7 @@ impl Save {
             self.tally().count((found.dev(), found.ino()), found.len());
             return Some(());
         }
-        // It is replaced like any other, because `make` looks at its modification time.
+        // The identical file is still rewritten, because `make` looks at its modification time.
         let files = [file];
         let mut reader = io::BufReader::with_capacity(1 << 20, existing);
         let mut unpacker = Unpacker::new(self, &files, admit);
@@ -324,7 +326,8 @@ impl Save {
         self.note(name, written);
     }
 
-    /// Uploads what has been saved to `root`. A bucket has no links, so one to a file becomes a copy.
+    /// Uploads the files below `root` to the bucket. A bucket has no symbolic links, so a link to a file becomes a
+    /// copy.
     async fn upload(&self, bucket: &Bucket, root: &Path) -> io::Result<()> {
         let mut folders = vec![PathBuf::new()];
         let mut files = Vec::new();

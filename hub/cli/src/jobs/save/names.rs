@@ -5,7 +5,8 @@ use forge_api::private::is_version_control;
 use forge_api::task::TaskOutput;
 use std::io;
 
-/// An output lies where a file may run as the user. That is no failure, since a task may well have cloned a repository.
+/// Why an output is skipped: in its location, a file could be run as the user. This is only a warning, since a task may
+/// well have cloned a repository.
 #[derive(Debug, thiserror::Error)]
 pub enum Protected {
     #[error("not saving `{0}` (version control); to save it, name it as an output when you run the job")]

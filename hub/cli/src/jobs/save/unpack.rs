@@ -15,7 +15,7 @@ pub struct Unpacker<'a> {
     save: &'a Save,
     admit: &'a Admit<'a>,
     rest: &'a [&'a TaskOutput],
-    /// The first of the `rest` once it has been started, or why its bytes are being discarded.
+    /// The file being written, which is the first of `rest`, or the error for which its bytes are being discarded.
     staged: Option<io::Result<Staged>>,
     hasher: blake3::Hasher,
     has_retried: bool,

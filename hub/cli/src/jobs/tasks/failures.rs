@@ -32,7 +32,7 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     let tasks = job.tasks().unwrap_or_default();
     let counts = if tasks.total > 0 { format!(": {}", command_output::counts(&tasks)) } else { String::new() };
     let state = match job.state {
-        // The counts say so.
+        // The task counts already show that the job has succeeded.
         JobState::Succeeded => String::new(),
         state if state.is_final() => format!(" {state}"),
         state => format!(" is {state}"),
@@ -64,7 +64,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     let is_programs_own = |group: &FailureGroup| matches!(group.cause, Cause::Exit | Cause::Signal | Cause::Exception);
     for group in groups.iter().take(GROUPS_MAX) {
         failures.push(heading(group));
-        // Otherwise, the excerpt or the retry command already shows what helps.
+        // Add the hub's suggestions only if neither the stderr excerpt nor the retry command shows what helps.
         if !is_programs_own(group) && raised(group).is_none() {
             help.extend(group.suggestions.iter().map(Suggestion::for_cli));
         }
@@ -112,7 +112,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     {
         help.push(checkpoints::help(id));
     }
-    // Failed tasks speak for themselves, unless they have stopped the others.
+    // The list of failed tasks replaces the job's error, unless the failures caused other tasks to be cancelled.
     let replaces_error = is_own_error && tasks.failed > 0 && tasks.cancelled == 0;
     Ok(Diagnosis { checkpoints, warnings, failures, replaces_error, help, ..Diagnosis::default() })
 }

@@ -65,7 +65,7 @@ impl LogReader {
             _ => return Ok(Part::default()),
         }
         let part = match earlier.next(client).await {
-            // Its agent was gone before it could deliver its logs.
+            // The attempt's agent was lost before it could deliver the logs.
             Err(failure) if failure.code() == forge_api::Code::NotFound.name() => Part::default(),
             part => part?,
         };

@@ -34,13 +34,13 @@ pub struct Selection {
     pub attempt: Option<u16>,
     pub follow: bool,
     pub failed_only: bool,
-    /// Whether all tasks are printed the way a single one is.
+    /// Whether to print every task's output unchanged and without prefixes, as for a single task.
     pub raw: bool,
 }
 
 pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandResult {
     let format = session.global.output;
-    // Like events, lines that never end cannot be one document.
+    // Followed logs have no end, so they are printed as NDJSON rather than as one JSON document.
     let list_format = if selection.follow { output::Format::Ndjson } else { format };
     let style = match (format.is_json(), selection.raw || selection.task.is_some()) {
         (true, _) => Style::Json(JsonList::new(list_format)),
@@ -103,7 +103,7 @@ struct StreamLog {
     reader: LogReader,
     /// The size of the stream, once the task has finished.
     end: Option<u64>,
-    /// The start of a line.
+    /// The start of a line whose end has not been read yet.
     partial: Vec<u8>,
 }
 

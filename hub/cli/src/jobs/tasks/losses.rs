@@ -30,7 +30,7 @@ pub(super) fn discarded(summary: &TaskSummary) -> Option<String> {
     Some(output::escaped_line(&format!("{}; {steps}", discarded.detail)))
 }
 
-/// Says that a retry has had to do without some checkpoints, if it has.
+/// Returns the warning that a retry could not resume from some checkpoints, if there is one.
 pub(super) fn undelivered(job: &Job) -> Option<String> {
     job.resumed.as_ref()?.warning.clone()
 }
@@ -43,7 +43,7 @@ pub async fn warn(session: &Session, job: &Job) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Warns as soon as the first tasks have ended, while cancelling the others is still worth it.
+/// Warns about discarded files as soon as the first tasks have ended, while cancelling the others is still worth it.
 pub async fn warn_early(session: &Session, id: &str, progress: Progress) -> Result<(), Failure> {
     let mut has_failures = false;
     let mut has_undelivered = false;

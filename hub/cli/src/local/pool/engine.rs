@@ -116,7 +116,7 @@ impl Engine {
 
     /// Runs one of the commands, and returns its stdout.
     async fn run(&self, name: &'static str, code: &str, machine: &str, input: &str) -> Result<File, EngineError> {
-        // A pipe would stay open for as long as any process that the command leaves in the background.
+        // Use files for stdio: a pipe would stay open as long as any process that the command leaves in the background.
         let unnamed_file = || tempfile::tempfile_in(forge_agent::machine::temp_dir());
         let stdin = unnamed_file()?;
         let stdout = unnamed_file()?;

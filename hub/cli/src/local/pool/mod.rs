@@ -167,7 +167,8 @@ impl Pool<'_> {
         self.report.error = error;
         self.report.machines = listed.ok();
 
-        // If `list` is wrong, these machines do exist. Reporting them as failed lets the hub have them cancelled.
+        // Unlisted machines may exist if the engine's `list` is wrong. Reporting them as failed makes the hub cancel
+        // them.
         let Some(machines) = &mut self.report.machines else { return };
         for machine in machines.iter() {
             self.unlisted.remove(&machine.name);
@@ -186,7 +187,7 @@ impl Pool<'_> {
             machines.extend_from_slice(&self.failed_starts);
         }
         let orders = poll(self.client, &report).await?;
-        // The pool's owner pays for the machines, and may not be the hub's operator.
+        // Check the hub's orders, because the pool's owner pays for the machines and may not be the hub's operator.
         if !may_start(&orders.start, report.machines.as_deref(), &self.tag, report.max) {
             return Err(anyhow::anyhow!("the hub ordered machines that exceed `--max` or have invalid names").into());
         }

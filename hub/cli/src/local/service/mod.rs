@@ -25,7 +25,8 @@ pub struct Service {
     /// The unit's name, which includes the host's because several may share a home directory.
     pub name: String,
     unit_file: PathBuf,
-    /// May hold secrets, so it is next to the contexts, which no task can read.
+    /// The service's environment file. It may hold secrets, so it is stored next to the contexts, which no task can
+    /// read.
     environment_file: PathBuf,
 }
 

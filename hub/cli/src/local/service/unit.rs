@@ -22,7 +22,7 @@ pub enum Role {
 /// A user service.
 pub struct Unit {
     pub role: Role,
-    /// An absolute path.
+    /// The absolute path of the data directory.
     pub data: PathBuf,
     /// The arguments of the service's command, other than `--data`.
     pub options: Vec<String>,
@@ -33,7 +33,7 @@ impl Unit {
     /// Returns the unit file. `hub` is the name of the hub's service on this `host`, whether or not it is installed.
     pub(super) fn text(&self, program: &Path, host: &str, hub: &str, environment_file: &Path) -> String {
         let (role, order, settings) = match self.role {
-            // A conflict with another node and failed storage need an operator.
+            // Do not restart after a conflict with another node (7) or a storage failure (74): both need an operator.
             Role::Hub => ("hub", String::new(), "ExecReload=kill -HUP $MAINPID\nRestartPreventExitStatus=7 74".into()),
             Role::Agent { drain_timeout } => ("agent", format!("After={hub}.service\n"), agent_settings(drain_timeout)),
             // The SSH sessions of busy machines have to outlive a restart.

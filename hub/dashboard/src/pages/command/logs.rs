@@ -15,7 +15,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use maud::{Markup, html};
 use std::io;
 
-/// A page shows this much of the end of a log, and a list of failures this much.
+/// How much of the end of a log a task's page shows.
 const TAIL_BYTES_MAX: u64 = 64 << 10;
 const EXCERPT_BYTES_MAX: u64 = 1024;
 const EXCERPT_LINES_MAX: usize = 4;

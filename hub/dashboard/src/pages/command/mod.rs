@@ -33,7 +33,8 @@ pub struct Command<'j> {
     spec: Spec,
     python: Option<python::Spec>,
     counts: TaskProgress,
-    /// The page stays useful without it, for example in a historical view.
+    /// The summary of the tasks, or why it could not be loaded. The page works without it, for example in a historical
+    /// view.
     summary: Result<TaskSummary, Problem>,
 }
 

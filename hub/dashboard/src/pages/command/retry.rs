@@ -15,11 +15,11 @@ use serde_json::{Value, json};
 
 /// A limit of each task, as a field of the form.
 struct Limit {
-    /// Why a task fails that exceeds it.
+    /// The cause of failure of a task that exceeds this limit.
     cause: Cause,
     name: &'static str,
     label: &'static str,
-    /// Empty to keep the job's own.
+    /// The field's initial value. Empty to keep the job's current limit.
     value: String,
     /// The new limit in words, if it is higher than the job's.
     raised_to: Option<String>,

@@ -19,7 +19,7 @@ use std::io;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// How long the tasks of a plot may take to load, and how many requests.
+/// Time limit for loading the tasks of a plot.
 const PLOT_TIMEOUT: Duration = Duration::from_secs(4);
 const PLOT_PAGES_MAX: usize = 10;
 

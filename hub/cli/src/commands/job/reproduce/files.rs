@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 pub struct LocalBlobs {
     paths: RefCell<BTreeMap<Digest, PathBuf>>,
-    /// Holds the manifest and the plan.
+    /// The temporary directory that holds the manifest and the plan.
     written: tempfile::TempDir,
 }
 

@@ -30,7 +30,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// The [`TaskInvocation`].
+/// The file that holds the [`TaskInvocation`].
 const DESCRIPTION: &str = "task.json";
 const INPUTS: &str = "inputs";
 /// The output files of the last run.
@@ -74,7 +74,7 @@ pub async fn write(session: &Session, options: &Reproduce) -> CommandResult {
     }
     save.finish_tree()?;
     download_software(session, &task.spec, &root.join(SOFTWARE)).await?;
-    // These come last, so that an incomplete folder cannot be run.
+    // The scripts are written last, so that an incomplete folder cannot be run.
     write_scripts(&root, &task).with_context(|| format!("cannot write to {}", folder.display()))?;
     print(session, &folder, &task);
     Ok(0)

@@ -1,6 +1,6 @@
 //! Runs a reproduced task with an agent's own executor, so that it has the same sandbox, variables and software.
 //!
-//! A task gets nothing of this machine because it asks for it. The user has to offer each secret, volume and the network.
+//! The task's spec alone grants no access to this machine: the user must offer each secret, volume and the network.
 
 use super::files::LocalBlobs;
 use super::{DESCRIPTION, OUTPUTS, needed_options};
@@ -61,7 +61,7 @@ pub struct RunLocal {
     command: Vec<String>,
 }
 
-/// An agent's `container` mode is left out, because it deletes new files in /tmp.
+/// Parses `--sandbox`. An agent's `container` mode is rejected, because it deletes new files in /tmp.
 fn sandbox_mode(text: &str) -> Result<SandboxMode, &'static str> {
     text.parse().ok().filter(|mode| *mode != SandboxMode::Container).ok_or("expected `required`, `auto` or `off`")
 }
