@@ -38,6 +38,8 @@ impl LongShards {
     /// The shortest shards that the hub lets survive a disconnect of a minute.
     pub const SHORTEST: LongShards = LongShards { duration_ms: 6 * MINUTE_MS };
 
+    /// Returns the scenario whose long shards take this many minutes.
+    ///
     /// # Errors
     /// States the permitted range.
     pub fn of_minutes(minutes: u64) -> Result<LongShards, String> {

@@ -27,6 +27,8 @@ pub(crate) struct Tasks {
 }
 
 impl Outcomes {
+    /// Records the tasks that a batch starts and ends.
+    ///
     /// # Errors
     /// If a task is started or ended after its end, or after that of its job.
     pub fn apply(&mut self, batch: &EventBatch) -> Result<(), String> {

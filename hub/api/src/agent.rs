@@ -154,18 +154,22 @@ impl Agent {
         self.unlimited && !self.is_barred()
     }
 
+    /// Returns the CPUs that shards have reserved, and the agent's capacity.
     pub fn reserved_cpus(&self) -> Reserved {
         Reserved::Count(self.reserved.cpus.into(), self.capacity.cpus.into())
     }
 
+    /// Returns the memory that shards have reserved, and the agent's capacity.
     pub fn reserved_memory(&self) -> Reserved {
         Reserved::Bytes(self.reserved.memory_bytes, self.capacity.memory_bytes)
     }
 
+    /// Returns the GPUs that shards have reserved, and the agent's capacity.
     pub fn reserved_gpus(&self) -> Reserved {
         Reserved::Count(self.reserved.gpus, self.capacity.gpus)
     }
 
+    /// Returns the disk space that shards have reserved, and the agent's capacity.
     pub fn reserved_disk(&self) -> Reserved {
         Reserved::Bytes(self.reserved.disk_bytes, self.capacity.disk_bytes)
     }

@@ -179,6 +179,7 @@ codes! {
 }
 
 impl Code {
+    /// Returns the code with this name, if there is one.
     pub fn named(name: &str) -> Option<Code> {
         Code::ALL.iter().copied().find(|c| c.name() == name)
     }

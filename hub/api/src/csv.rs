@@ -2,6 +2,7 @@
 
 use crate::job::Job;
 
+/// The header row of a list of jobs.
 pub const JOB_HEADING: &str =
     "id,name,kind,state,result,value,standard_error,credits,created_at,updated_at,ended_at,labels\n";
 

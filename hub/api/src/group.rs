@@ -100,10 +100,12 @@ impl GroupSummary {
         states.find(|state| self.by_state.contains_key(state)).unwrap_or(Succeeded)
     }
 
+    /// Returns the number of jobs in any state.
     pub fn job_count(&self) -> u64 {
         self.by_state.values().sum()
     }
 
+    /// Returns the number of jobs that have not finished.
     pub fn active_count(&self) -> u64 {
         active_count(&self.by_state)
     }

@@ -5,6 +5,7 @@ use utoipa::{IntoParams, ToSchema};
 
 /// Default number of items in a page.
 pub const LIMIT_DEFAULT: usize = 50;
+/// Maximum number of items in a page.
 pub const LIMIT_MAX: usize = 500;
 /// Length of a [`token`].
 pub const TOKEN_CHARS: usize = 32;

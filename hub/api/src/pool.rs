@@ -107,6 +107,7 @@ impl PoolReport {
         format!("forge-{}", digest::hex(&hash.0[..4]))
     }
 
+    /// Returns how often the pool should poll the hub, which depends on its machines' idle timeout.
     pub fn poll_interval_ms(&self) -> u64 {
         (self.offer.idle_timeout_ms / POLLS_PER_IDLE_TIMEOUT).clamp(POLL_INTERVAL_MS.0, POLL_INTERVAL_MS.1)
     }

@@ -41,6 +41,7 @@ pub struct KindPrice {
 }
 
 impl Prices {
+    /// Describes a price table, including the kinds that it does not list.
     pub fn of(table: &PricesChanged, adapters: &dyn Adapters) -> Prices {
         let kinds = rates(table, adapters).into_iter().map(|(kind, rate)| KindPrice {
             kind,

@@ -65,6 +65,7 @@ pub struct ProblemBody {
 }
 
 impl Problem {
+    /// Creates a problem with the HTTP status of its code.
     pub fn new(code: Code, detail: impl Into<String>) -> Problem {
         Problem {
             code,
@@ -108,6 +109,7 @@ impl Problem {
         problem
     }
 
+    /// Adds a suggestion for fixing the problem.
     pub fn with_fix(mut self, fix: impl Into<String>) -> Problem {
         self.suggestions.push(Suggestion::plain(fix));
         self

@@ -7,6 +7,7 @@ use forge_event::{Recheck, named};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+/// The number of tasks that a recheck runs again by default.
 pub const SAMPLE_DEFAULT: u32 = 20;
 /// Maximum number of differences that are listed for one task.
 pub const DIFFERENCES_MAX: usize = 50;

@@ -39,6 +39,10 @@ request! {
     }
 }
 
+/// Validates the body of a `ProjectRequest`.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn project(body: &Value) -> Validated<ProjectCreated> {
     let ProjectRequest { name, quota, weight } = Request::read(body)?;
     Ok(ProjectCreated { name, quota: quota.as_deref().map(valid), weight: filled(weight) })
@@ -56,6 +60,10 @@ request! {
     }
 }
 
+/// Validates the body of a `ProjectChangeRequest`.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn project_change(body: &Value, project: ProjectId) -> Validated<ProjectChanged> {
     let ProjectChangeRequest { name, weight, unlimited } = Request::read(body)?;
     Ok(ProjectChanged { project, name, weight, is_unlimited: unlimited })
@@ -83,6 +91,10 @@ request! {
     }
 }
 
+/// Validates the body of a `QuotaRequest`.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn quota(body: &Value, project: ProjectId) -> Validated<QuotaSet> {
     let request = QuotaRequest::read(body)?;
     let QuotaRequest { shards, blob_bytes, blob_count, accumulator_bytes, uploads, submissions_per_minute, .. } =
@@ -112,6 +124,10 @@ request! {
     }
 }
 
+/// Validates the body of a `CreditsRequest`.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn credits(body: &Value, project: ProjectId) -> Validated<CreditIssued> {
     let CreditsRequest { amount, reference } = Request::read(body)?;
     Ok(CreditIssued { project, amount: valid(&amount), reference: reference.unwrap_or_default() })
@@ -125,6 +141,10 @@ request! {
     }
 }
 
+/// Validates the body of a `PayoutRequest`.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn payout(body: &Value, provider: ProviderId) -> Validated<PayoutRequested> {
     Ok(PayoutRequested { provider, amount: valid(&PayoutRequest::read(body)?.amount) })
 }
@@ -137,6 +157,10 @@ request! {
     }
 }
 
+/// Validates the body of a `ConfirmRequest`.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn confirm(body: &Value) -> Validated<String> {
     Ok(ConfirmRequest::read(body)?.reference)
 }
@@ -169,6 +193,10 @@ pub struct WantedKey {
     pub user: Option<String>,
 }
 
+/// Validates the body of a `KeyRequest`.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn key(body: &Value) -> Validated<WantedKey> {
     let KeyRequest { project, provider, user, label, scopes, expires_at } = Request::read(body)?;
     let has_default = project.is_some() || user.is_some();
@@ -199,6 +227,10 @@ request! {
     }
 }
 
+/// Validates the body of a `ProviderRequest`.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn provider(body: &Value) -> Validated<ProviderCreated> {
     Ok(ProviderCreated { name: ProviderRequest::read(body)?.name })
 }
@@ -254,6 +286,9 @@ request! {
 }
 
 /// Returns the token's lifetime.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn invite(body: &Value) -> Validated<DurationMs> {
     Ok(valid_duration(&filled(InviteRequest::read(body)?.ttl)))
 }
@@ -266,6 +301,10 @@ request! {
     }
 }
 
+/// Validates the body of a `ReasonRequest`.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn reason(body: &Value) -> Validated<Option<String>> {
     Ok(ReasonRequest::read(body)?.reason)
 }
@@ -278,6 +317,10 @@ request! {
     }
 }
 
+/// Validates the body of a `JustificationRequest`.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn trust_level(body: &Value) -> Validated<String> {
     Ok(JustificationRequest::read(body)?.reason)
 }
@@ -302,6 +345,9 @@ fn head() -> Type {
 const HEAD_EXAMPLE: &str = "blake3:af1349b9f5f9a1a6a0404dea36dcc9499bcb25c9adc112b7cc9a93cae41f3262";
 
 /// Returns the first event, the last event and the head of the export.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn prune(body: &Value) -> Validated<(EventIndex, EventIndex, Digest)> {
     let PruneRequest { first, last, head } = Request::read(body)?;
     Ok((EventIndex(first), EventIndex(last), valid(&head)))
@@ -315,6 +361,10 @@ request! {
     }
 }
 
+/// Validates the body of a `TransferRequest`.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn transfer(body: &Value) -> Validated<NodeId> {
     Ok(valid(&TransferRequest::read(body)?.node))
 }

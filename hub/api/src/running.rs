@@ -19,6 +19,7 @@ impl AttemptProgress {
         (permille > 0).then_some(AttemptProgress { permille: permille.min(999), elapsed_ms })
     }
 
+    /// Returns the progress, from 0 to 1000.
     pub fn permille(self) -> u16 {
         self.permille
     }

@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 
 /// CPU classes, in ascending order of capability within each architecture.
 pub const CPU_CLASSES: [&str; 4] = ["sse2", "avx2", "avx512", "neon"];
+/// The priority of a job that sets none, on the scale from 0 to 9.
 pub const PRIORITY_DEFAULT: u8 = 5;
 
 request! {

@@ -59,6 +59,9 @@ request! {
 }
 
 /// Validates a [`UserChangeRequest`].
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn change(body: &Value, user: UserId) -> Result<UserChanged, Vec<FieldFault>> {
     let UserChangeRequest { name, role } = Request::read(body)?;
     Ok(UserChanged { user, name, role: role_named(role) })
@@ -79,6 +82,9 @@ request! {
 }
 
 /// Validates an [`InvitationRequest`]. The caller fills in the event's project, user and digest.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn invitation(body: &Value, now: Timestamp) -> Result<KeyCreated, Vec<FieldFault>> {
     let InvitationRequest { name, role, scopes, ttl } = Request::read(body)?;
     let scopes = scopes_or_default(scopes);
@@ -105,6 +111,9 @@ request! {
 }
 
 /// Validates an [`AcceptRequest`], and returns the secret.
+///
+/// # Errors
+/// One fault per invalid field.
 pub fn acceptance(body: &Value) -> Result<[u8; key::SECRET_BYTES], Vec<FieldFault>> {
     Ok(parse_secret(&AcceptRequest::read(body)?.secret).expect("the secret passed validation"))
 }

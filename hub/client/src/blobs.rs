@@ -27,6 +27,9 @@ pub struct BlobStat {
 }
 
 /// Computes the digest of a file. Blocks the thread.
+///
+/// # Errors
+/// `Error::File` if the file cannot be read.
 pub fn hash_file(file: &Path) -> Result<Digest> {
     let mut hasher = blake3::Hasher::new();
     File::open(file).and_then(|open| hasher.update_reader(open).map(drop)).map_err(Error::file(file))?;
@@ -62,6 +65,9 @@ fn open_partial(unused: PathBuf, file: &Path, digest: &Digest) -> std::io::Resul
 
 impl Client {
     /// Uploads a file unless the project already has it. Returns its digest and its size in bytes.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or the request fails.
     pub async fn upload(&self, file: &Path, keep: Keep) -> Result<(Digest, u64)> {
         let digest = hash_file(file)?;
         Ok((digest, self.put_file(digest, file, keep, Arc::default()).await?))
@@ -69,6 +75,9 @@ impl Client {
 
     /// Uploads a file under its name, resuming a partial upload if there is one, and counts the bytes in `sent`.
     /// Returns the file's size in bytes.
+    ///
+    /// # Errors
+    /// If the file cannot be read or does not match `digest`, or the request fails.
     pub async fn put_file(&self, digest: Digest, file: &Path, keep: Keep, sent: Arc<AtomicU64>) -> Result<u64> {
         let open = File::open(file).map_err(Error::file(file))?;
         let name = file.file_name().map(|name| name.to_string_lossy());
@@ -88,6 +97,9 @@ impl Client {
     /// Downloads a blob to `file`, which appears only once its digest is verified. Returns its size in bytes.
     ///
     /// An interrupted download leaves a hidden file next to it, from which the next one resumes.
+    ///
+    /// # Errors
+    /// If the request fails, the contents do not match `digest`, or the file cannot be written.
     pub async fn get_blob(&self, digest: &Digest, file: &Path) -> Result<u64> {
         if file.is_file()
             && hash_file(file).is_ok_and(|found| found == *digest)

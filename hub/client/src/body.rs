@@ -63,6 +63,9 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Body<T> {
 }
 
 /// Deserializes a document from the hub.
+///
+/// # Errors
+/// `Error::InvalidResponse` if the document is not a `T`.
 pub fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(bytes).map_err(invalid)
 }

@@ -181,6 +181,9 @@ impl Client {
     }
 
     /// Sends a request, failing over between nodes until one returns a definitive response or time runs out.
+    ///
+    /// # Errors
+    /// `Error::Problem` if the hub rejects the request, and `Error::Unavailable` if time runs out.
     pub fn send(&self, mut request: Request) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
             let needs_key = !request.method.is_safe() && request.idempotency_key.is_none();

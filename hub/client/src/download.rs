@@ -37,6 +37,9 @@ impl Client {
     ///
     /// The caller has to verify the bytes. If they are wrong, see [`Client::avoid_store`] and
     /// [`Client::receive_with`].
+    ///
+    /// # Errors
+    /// If the request fails, or `sink` does.
     pub fn receive<'a>(&'a self, path: &'a str, range: Range<u64>, sink: Sink<'a>) -> BoxFuture<'a, Result<u64>> {
         self.receive_with(path, range, Caches::Use, sink)
     }

@@ -28,6 +28,9 @@ pub struct Frame {
 
 impl Frame {
     /// Deserializes the data.
+    ///
+    /// # Errors
+    /// `Error::InvalidResponse` if the data is not a `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         parse_json(self.data.as_bytes())
     }
@@ -48,6 +51,9 @@ impl EventStream {
     }
 
     /// Returns the next frame, skipping comments, or `None` at the end of the response.
+    ///
+    /// # Errors
+    /// If the connection is lost, or a frame is too large.
     pub async fn next(&mut self) -> Result<Option<Frame>> {
         while self.partial.len() <= FRAME_BYTES_MAX {
             if self.unread.is_empty() {

@@ -51,6 +51,7 @@ impl Client {
         self.outage.state().patience = patience;
     }
 
+    /// Returns how long calls currently wait for an unreachable hub.
     pub fn patience(&self) -> Patience {
         self.outage.state().patience
     }

@@ -30,6 +30,7 @@ pub struct Request {
 }
 
 impl Request {
+    /// Creates a `GET` request.
     pub fn get(path: impl Into<String>) -> Request {
         Request {
             method: Method::GET,
@@ -42,18 +43,22 @@ impl Request {
         }
     }
 
+    /// Creates a `POST` request with a JSON body.
     pub fn post(path: impl Into<String>, body: &impl Serialize) -> Request {
         Request { method: Method::POST, body: Some(json!(body)), ..Request::get(path) }
     }
 
+    /// Creates a `PUT` request with a JSON body.
     pub fn put(path: impl Into<String>, body: &impl Serialize) -> Request {
         Request { method: Method::PUT, ..Request::post(path, body) }
     }
 
+    /// Creates a `PATCH` request with a JSON body.
     pub fn patch(path: impl Into<String>, body: &impl Serialize) -> Request {
         Request { method: Method::PATCH, ..Request::post(path, body) }
     }
 
+    /// Creates a `DELETE` request.
     pub fn delete(path: impl Into<String>) -> Request {
         Request { method: Method::DELETE, ..Request::get(path) }
     }
@@ -69,6 +74,9 @@ pub struct Response {
 
 impl Response {
     /// Reads a response to its end, whatever its status.
+    ///
+    /// # Errors
+    /// If the connection breaks before the end of the body.
     pub async fn read(response: reqwest::Response) -> reqwest::Result<Response> {
         let status = response.status().as_u16();
         let headers = response.headers().clone();
@@ -76,6 +84,9 @@ impl Response {
     }
 
     /// Deserializes the body.
+    ///
+    /// # Errors
+    /// `Error::InvalidResponse` if the body is not a `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         parse_json(&self.bytes)
     }

@@ -38,6 +38,7 @@ pub enum Upload {
 }
 
 impl Upload {
+    /// Returns the size of the contents.
     pub fn bytes(&self) -> u64 {
         match self {
             Upload::Memory(bytes) => bytes.len() as u64,
@@ -46,6 +47,9 @@ impl Upload {
     }
 
     /// Reads a range within the contents. Blocks the thread.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
     pub fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
         match self {
             Upload::Memory(bytes) => Ok(bytes.slice(range.start as usize..range.end as usize)),

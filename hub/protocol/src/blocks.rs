@@ -11,6 +11,7 @@ use forge_event::Digest;
 /// The size of every block of a blob but the last.
 pub const BLOCK_BYTES: u64 = 256 << 10;
 
+/// The hash of one block of a blob.
 pub type BlockHash = [u8; 32];
 
 /// Hashes consecutive blocks of a blob.
@@ -39,6 +40,7 @@ impl BlockHasher {
         BlockHasher { offset, block: blake3::Hasher::new(), hashes: Vec::new() }
     }
 
+    /// Hashes the next bytes of the blob.
     pub fn update(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let filled = self.offset % BLOCK_BYTES;

@@ -31,6 +31,7 @@ pub enum CloseCode {
 }
 
 impl CloseCode {
+    /// Every close code.
     pub const ALL: [CloseCode; 12] = [
         CloseCode::Done,
         CloseCode::Protocol,
@@ -51,6 +52,7 @@ impl CloseCode {
         CloseCode::ALL.into_iter().find(|c| u64::from(c.number()) == number)
     }
 
+    /// Returns the number that is sent on the wire.
     pub fn number(self) -> u32 {
         self as u32
     }

@@ -93,6 +93,7 @@ pub struct Assembler {
 }
 
 impl Assembler {
+    /// Creates an assembler with an empty buffer.
     pub fn new() -> Self {
         Self::default()
     }

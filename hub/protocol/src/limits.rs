@@ -17,6 +17,7 @@ pub const RETIRE_TIMEOUT_MS: u64 = WORKER_EXIT_MS_MAX + 2_000;
 pub const CONTROL_STREAMS_MAX: u32 = 2;
 /// Maximum number of leases and results listed in a [`crate::Hello`].
 pub const PRESENTED_MAX: usize = 4 * forge_event::limits::CPUS_MAX as usize;
+/// Maximum number of node addresses that an agent is given.
 pub const HUB_ADDRESSES_MAX: usize = 64;
 /// Maximum size of a failed attempt's error output, matching what the log stores.
 pub const DETAIL_BYTES_MAX: usize = forge_event::limits::ATTEMPT_LOG_BYTES_MAX;

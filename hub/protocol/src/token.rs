@@ -21,6 +21,7 @@ const VERSION: u8 = 2;
 /// Maximum length of an encoded token.
 const TOKEN_BYTES_MAX: usize = 32 * 1024;
 
+/// What a token lets its holder join the cluster as.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TokenKind {
     /// Enrols an agent. Contains the nodes' agent addresses.

@@ -26,6 +26,8 @@ pub struct Agents {
     count: usize,
 }
 
+/// Runs the benchmark with its data in `dir`, and returns its metrics.
+///
 /// # Errors
 /// Fails if a process crashes, or an agent is disconnected at the end of the run.
 pub async fn run(options: &Agents, dir: &Path) -> Result<Value> {

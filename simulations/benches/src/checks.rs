@@ -23,6 +23,8 @@ pub struct Checks {
     rounds: usize,
 }
 
+/// Runs the benchmark with its data in `dir`, and returns its metrics.
+///
 /// # Errors
 /// Fails if a process crashes, a job does not succeed, or log verification fails.
 pub async fn run(options: &Checks, dir: &Path) -> Result<Value> {

@@ -144,6 +144,8 @@ impl BenchCluster {
         self.nodes.nodes.keys().map(|node| machine::cpu_us(self.pid(node)?)).sum()
     }
 
+    /// Returns the process ID of a node.
+    ///
     /// # Errors
     /// Fails if the node is not running.
     pub fn pid(&self, node: &str) -> Result<u32> {

@@ -24,6 +24,8 @@ pub struct Dispatch {
     cpus: u32,
 }
 
+/// Runs the benchmark with its data in `dir`, and returns its metrics.
+///
 /// # Errors
 /// Fails if a process crashes, the job does not succeed, or log verification fails.
 pub async fn run(options: &Dispatch, dir: &Path) -> Result<Value> {

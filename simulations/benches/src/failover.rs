@@ -49,6 +49,8 @@ pub struct Failover {
     trials: usize,
 }
 
+/// Runs the benchmark with its data in `dir`, and returns its metrics.
+///
 /// # Errors
 /// Fails if a process crashes on its own, the cluster does not recover, or log verification fails.
 pub async fn run(options: &Failover, dir: &Path) -> Result<Value> {

@@ -58,6 +58,8 @@ pub struct Rehearsal {
     forge: Option<PathBuf>,
 }
 
+/// Runs the benchmark with its data in `dir`, and returns its metrics.
+///
 /// # Errors
 /// Fails if a task is lost or repeated without cause, log verification fails, or the ratio exceeds [`CPU_RATIO_MAX`].
 pub async fn run(options: &Rehearsal, dir: &Path) -> Result<Value> {

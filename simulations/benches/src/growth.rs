@@ -43,6 +43,8 @@ struct Measured {
     projection_bytes: u64,
 }
 
+/// Runs the benchmark with its data in `dir`, and returns its metrics.
+///
 /// # Errors
 /// Fails if the node does not start, reports the wrong number of jobs, or uses too much memory per job.
 pub async fn run(options: &Growth, dir: &Path) -> Result<Value> {

@@ -34,6 +34,8 @@ pub struct LogBench {
     separate_process: bool,
 }
 
+/// Runs the benchmark with its data in `dir`, and returns its metrics.
+///
 /// # Errors
 /// Fails if a process crashes or an event is not committed.
 pub async fn run(options: &LogBench, dir: &Path) -> Result<Value> {

@@ -65,6 +65,8 @@ struct Measured {
     lossy: Vec<f64>,
 }
 
+/// Runs the benchmark with its data in `dir`, and returns its metrics.
+///
 /// # Errors
 /// Fails if a process crashes, a job does not succeed, or log verification fails.
 pub async fn run(options: &Loss, dir: &Path) -> Result<Value> {

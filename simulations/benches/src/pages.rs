@@ -56,6 +56,8 @@ pub struct Pages {
     dashboards: usize,
 }
 
+/// Runs the benchmark with its data in `dir`, and returns its metrics.
+///
 /// # Errors
 /// Fails if a process crashes, a page cannot be fetched, or log verification fails.
 pub async fn run(options: &Pages, dir: &Path) -> Result<Value> {

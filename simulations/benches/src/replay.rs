@@ -30,6 +30,8 @@ pub struct Replay {
     shards: Option<u64>,
 }
 
+/// Runs the benchmark with its data in `dir`, and returns its metrics.
+///
 /// # Errors
 /// Fails if the log cannot be generated, read or verified.
 pub async fn run(options: &Replay, dir: &Path) -> Result<Value> {

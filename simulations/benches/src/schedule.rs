@@ -57,6 +57,8 @@ pub struct Schedule {
     requests: Option<usize>,
 }
 
+/// Runs the benchmark with its data in `dir`, and returns its metrics.
+///
 /// # Errors
 /// Fails if a fact is rejected, which indicates a bug in the benchmark.
 pub async fn run(options: &Schedule, dir: &Path) -> Result<Value> {

@@ -184,6 +184,8 @@ impl Commands {
         Ok(AllowedCommands { projects, network: self.allow_network, unconfined, secrets, volumes })
     }
 
+    /// Applies these options to an agent's configuration.
+    ///
     /// # Errors
     /// A usage error if there are too many projects, or a volume or an interpreter is unsuitable.
     pub fn configure(self, config: &mut AgentConfig) -> Result<(), Failure> {

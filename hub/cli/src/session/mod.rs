@@ -25,6 +25,8 @@ pub struct Session {
 }
 
 impl Session {
+    /// Creates the client for a context, without connecting yet.
+    ///
     /// # Errors
     /// Fails if a URL is invalid or the CA file cannot be loaded.
     pub fn new(context: &Context, global: Global) -> Result<Session, Failure> {
