@@ -10,7 +10,7 @@ pub struct PayWithinCpuTime {
     jobs: BTreeSet<JobId>,
     /// Micro-credits per CPU-second, by version.
     prices: BTreeMap<u32, u128>,
-    /// The agents that held tasks after the last batch, and the time of that.
+    /// The agents that held tasks after the last batch, each as its provider and its number of CPUs.
     busy: Vec<(ProviderId, u32)>,
     at: Clocks,
     /// When each lease was last revoked. Its agent may be working on it, and get it back.

@@ -23,7 +23,7 @@ pub struct Ready {
     pub ca: Option<String>,
     pub data: String,
     pub pid: u32,
-    /// The node's ID. Set only by `forge hub run`.
+    /// The node's ID. Set only by `forge hub start`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// The command that adds an agent. Set only when `forge hub start` has created the hub.

@@ -150,7 +150,7 @@ async fn for_person(
     let ca_pem = context.ca.as_ref().map(std::fs::read_to_string).transpose().context("reading the CA certificate")?;
     let users = client.list::<User>("/v1/users", usize::MAX).await?.data;
     let known = users.iter().find(|user| user.name == name && user.state != UserState::Removed);
-    // A second Chris must not become the first by accident.
+    // Require `--again` for a name in use, so that a namesake does not get that user's account by accident.
     if !options.again && known.is_some_and(|user| user.state == UserState::Active && user.id != own.id) {
         let fix = "choose another name or, for the same person, add `--again`";
         return Err(Failure::usage(format!("{name} has already joined")).with_fix(fix));
@@ -161,7 +161,7 @@ async fn for_person(
         );
     }
     let mut scopes = options.operator.then(|| Scope::ALL.to_vec());
-    // Your other computer can do what this one can.
+    // A user who invites themselves, for another computer, gets the scopes of their current key.
     if scopes.is_none() && known.is_some_and(|user| user.id == own.id) {
         let id = key::parse(context.key.as_deref().unwrap_or_default()).map_err(Failure::usage)?.id;
         scopes = Some(client.json::<Key>(Request::get(format!("/v1/keys/{id}"))).await?.scopes);

@@ -61,7 +61,7 @@ struct Prepared {
     session: Session,
     engine: pool::Engine,
     report: forge_api::pool::PoolReport,
-    /// The project that stands in for `--allow-project`.
+    /// The project whose commands the agents allow by default.
     project: Option<String>,
 }
 
