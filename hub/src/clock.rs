@@ -44,6 +44,7 @@ impl Clock {
         Clock { now: Arc::new(move || at), ..Clock::system() }
     }
 
+    /// Returns a clock that gets the time from `now` and random bytes from `fill`, for tests and simulations.
     pub fn supplied(now: Arc<Now>, fill: Arc<Fill>) -> Clock {
         Clock { now, fill, correction_ms: Arc::default() }
     }
@@ -72,6 +73,7 @@ impl Clock {
         }
     }
 
+    /// Returns `N` random bytes.
     pub fn random<const N: usize>(&self) -> [u8; N] {
         let mut bytes = [0; N];
         (self.fill)(&mut bytes);

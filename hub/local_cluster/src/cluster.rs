@@ -155,6 +155,8 @@ impl LocalCluster {
         self.directory.join(format!("{name}{}", self.directory_count))
     }
 
+    /// Looks up a node by its ID.
+    ///
     /// # Errors
     /// Fails if the node is unknown.
     pub fn node(&self, node: &str) -> Result<&LocalNode> {

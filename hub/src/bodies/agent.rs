@@ -9,6 +9,7 @@ use forge_projections::explain::Explainer;
 use forge_projections::ledger::Account;
 use forge_projections::scheduler::{TimingProfile, TimingProfileKey};
 
+/// Describes an agent in full, as its provider and operators see it.
 pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
     let capabilities = &agent.capabilities;
     let reputation = &world.verification.trust()[id];
@@ -101,6 +102,7 @@ fn measured_rate(key: &TimingProfileKey, profile: &TimingProfile) -> MeasuredRat
     }
 }
 
+/// Describes a provider and its earnings.
 pub fn provider(id: ProviderId, name: &str, world: &World) -> Provider {
     let earnings = world.ledger.earnings(id);
     Provider {

@@ -8,11 +8,13 @@ use forge_event::{TransferId, VerificationSetting};
 use forge_projections::World;
 use forge_projections::ledger::{Payout as PayoutRecord, Settlement};
 
+/// Describes the cluster's settings for finished jobs.
 pub fn retention(world: &World) -> Retention {
     let period = world.tenants.cluster_retention().map(show_period);
     Retention { retire_after: text::show_duration(world.jobs.retire_after()), period }
 }
 
+/// Lists each verification setting with its value, its default and its meaning.
 pub fn verification_settings(world: &World) -> Settings {
     let shown = |setting: VerificationSetting| Setting {
         name: setting.name().into(),
@@ -23,6 +25,7 @@ pub fn verification_settings(world: &World) -> Settings {
     Settings { data: VerificationSetting::ALL.map(shown).into() }
 }
 
+/// Describes a payout and how it was settled.
 pub fn payout(id: TransferId, payout: &PayoutRecord) -> Payout {
     let (state, reference, reason) = match &payout.settled {
         None => (PayoutState::Pending, None, None),

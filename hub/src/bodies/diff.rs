@@ -7,6 +7,7 @@ use forge_event::{AgentId, JobId, ProjectId, ProviderId};
 use forge_projections::ledger::Account;
 use forge_projections::{Adapters, World};
 
+/// Returns the index and the time of a state's last event.
 pub fn log_position(world: &World) -> LogPosition {
     LogPosition { index: world.head.events, at: world.at.to_string() }
 }
@@ -49,6 +50,7 @@ impl Value {
 type Snapshot = (Option<String>, Vec<(DiffField, Value)>);
 
 impl Subject {
+    /// Returns the subject's ID as the API shows it.
     pub fn id(self) -> String {
         match self {
             Subject::Project(id) => id.to_string(),

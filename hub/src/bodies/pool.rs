@@ -4,6 +4,7 @@ use forge_api::pool::Pool;
 use forge_event::{EventIndex, Timestamp};
 use forge_projections::World;
 
+/// Describes a pool and its machines at time `now`.
 pub fn pool(id: EventIndex, world: &World, now: Timestamp) -> Pool {
     let pool = &world.agents.pools()[id];
     let clocks = world.clocks();

@@ -33,6 +33,7 @@ pub fn project(id: ProjectId, project: &ProjectRecord, world: &World, used_bytes
     }
 }
 
+/// Describes a project's quota and how much of it is in use.
 pub fn quota(id: ProjectId, project: &ProjectRecord, world: &World) -> Quota {
     let set = &project.quota;
     let load = world.jobs.load(id);
@@ -77,6 +78,7 @@ fn quota_body(set: &forge_event::Quota) -> QuotaRequest {
     }
 }
 
+/// Describes an API key at time `at`, without its secret.
 pub fn key(id: KeyId, key: &KeyRecord, world: &World, at: Timestamp) -> Key {
     let state = match () {
         () if key.revoked.is_some() => KeyState::Revoked,

@@ -79,10 +79,12 @@ impl Crashes {
         Some(self.dir.as_ref()?.join(format!("{job}.{}.{crashes}", digest.hex())))
     }
 
+    /// Returns the work that was running when this node crashed.
     pub fn suspects(&self) -> Vec<WorkId> {
         self.known().keys().copied().collect()
     }
 
+    /// Returns whether the node has crashed so often during this work that the work is taken to be the cause.
     pub fn is_guilty(&self, work: WorkId) -> bool {
         self.crashes(work) >= CRASHES_MAX
     }

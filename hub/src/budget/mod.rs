@@ -114,18 +114,22 @@ pub struct Budget {
 }
 
 impl Budget {
+    /// Returns a budget of this size, with no record of earlier crashes.
     pub fn new(memory: WorkMemory) -> Budget {
         Budget { queue: Arc::new(Queue::new(memory.shared_bytes())), memory, crashes: Arc::default() }
     }
 
+    /// Adds the record of the work that was running when this node crashed.
     pub fn with_crashes(self, crashes: Crashes) -> Budget {
         Budget { crashes: crashes.into(), ..self }
     }
 
+    /// Returns the record of the work that was running when this node crashed.
     pub fn crashes(&self) -> &Crashes {
         &self.crashes
     }
 
+    /// Returns the configured size of the budget.
     pub fn memory(&self) -> WorkMemory {
         self.memory
     }

@@ -110,6 +110,7 @@ async fn acquire(semaphore: &Arc<Semaphore>, permits: u64) -> OwnedSemaphorePerm
 }
 
 impl Queue {
+    /// Returns an empty queue whose running work shares `shared_bytes` of memory.
     pub fn new(shared_bytes: u64) -> Queue {
         let shared_units = shared_bytes / UNIT_BYTES;
         Queue {

@@ -40,10 +40,13 @@ pub struct NodeDirectory {
 }
 
 impl NodeDirectory {
+    /// Returns a directory that reads the committed state, and falls back to the `seeds` and the operator's address
+    /// `hints`.
     pub fn new(committed: Arc<CommittedWorld>, seeds: Vec<SeedNode>, hints: Vec<String>) -> NodeDirectory {
         NodeDirectory { committed, seeds, hints, log: OnceLock::new() }
     }
 
+    /// Connects the directory to the log once that is open, so that it can see Raft's members.
     pub fn set_log(&self, log: &Arc<dyn Log>) {
         let _ = self.log.set(Arc::downgrade(log));
     }

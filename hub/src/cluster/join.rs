@@ -36,6 +36,7 @@ pub struct JoinResponse {
     pub ca_key_pem: String,
 }
 
+/// Why a node could not join the cluster.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum JoinError {
     #[error("the join token has already been used; create a new one with `forge invite --node`")]

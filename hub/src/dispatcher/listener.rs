@@ -115,6 +115,7 @@ pub struct Tunnels {
 }
 
 impl Tunnels {
+    /// Returns a tunnel server that authenticates with the node's `identity`.
     pub fn new(identity: &Identity, dispatcher: Arc<Dispatcher>) -> Tunnels {
         let mut config = server_config(identity);
         config.max_incoming(1).incoming_buffer_size(tunnel::BUFFER_BYTES as u64);

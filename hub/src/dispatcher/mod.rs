@@ -55,6 +55,7 @@ pub struct Dispatcher {
 }
 
 impl Dispatcher {
+    /// Returns a dispatcher with no sessions. Its background tasks have to be spawned separately.
     pub fn new(
         hub: Hub,
         blobs: BlobStore,
@@ -65,6 +66,7 @@ impl Dispatcher {
         Arc::new(Dispatcher { hub, blobs, budget, metrics, rest, sessions: Sessions::default() })
     }
 
+    /// Returns the registry of agents connected to this node.
     pub fn sessions(&self) -> &Sessions {
         &self.sessions
     }

@@ -113,6 +113,7 @@ impl Sessions {
         self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the number of agents connected to this node.
     pub fn count(&self) -> usize {
         self.lock().entries.len()
     }

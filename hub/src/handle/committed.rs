@@ -94,6 +94,7 @@ impl CommittedWorld {
         CommittedWorld { world: RwLock::new(world), applied, ..CommittedWorld::default() }
     }
 
+    /// Returns the database of finished jobs that have left the in-memory state.
     pub fn retired(&self) -> &RetiredJobs {
         &self.retired
     }

@@ -184,6 +184,7 @@ impl Hub {
         self.0.committed.read_jobs(ids, query)
     }
 
+    /// Returns the database of finished jobs that have left the in-memory state.
     pub fn retired(&self) -> &RetiredJobs {
         self.0.committed.retired()
     }
@@ -252,10 +253,12 @@ impl Hub {
         self.0.committed.subscribe()
     }
 
+    /// Returns the adapters that implement the job kinds.
     pub fn adapters(&self) -> &'static dyn Adapters {
         self.0.adapters
     }
 
+    /// Returns this node's ID.
     pub fn node(&self) -> NodeId {
         self.0.node
     }
@@ -265,6 +268,7 @@ impl Hub {
         self.read(|w| w.genesis)
     }
 
+    /// Returns the node that this node believes to be the leader, if any.
     pub fn leader(&self) -> Option<NodeId> {
         self.0.log.role().borrow().leader
     }
@@ -293,6 +297,7 @@ impl Hub {
         &self.0.progress
     }
 
+    /// Returns the latest health report of this node's blob storage.
     pub fn blob_health(&self) -> BlobHealth {
         self.0.blob_health.borrow().clone()
     }
@@ -301,18 +306,22 @@ impl Hub {
         self.0.blob_health.send_modify(change);
     }
 
+    /// Returns the current Raft term, as this node knows it.
     pub fn term(&self) -> Term {
         self.0.log.role().borrow().term
     }
 
+    /// Returns whether this node believes that it is the leader.
     pub fn is_leader(&self) -> bool {
         self.0.log.role().borrow().leads().is_some()
     }
 
+    /// Returns the node's source of time and randomness.
     pub fn clock(&self) -> &Clock {
         &self.0.clock
     }
 
+    /// Returns the replicated log.
     pub fn log(&self) -> &Arc<dyn Log> {
         &self.0.log
     }

@@ -4,6 +4,7 @@ use forge_event::NodeId;
 use forge_projections::{Command, CommandError, Committed};
 use tokio::sync::{mpsc, oneshot};
 
+/// The outcome of submitting a command to the leader.
 pub type CommandResult = Result<Committed, CommandError>;
 
 /// A command for the local sequencer.

@@ -14,10 +14,12 @@ const REPORTED_FOR: DurationMs = DurationMs(24 * 3_600_000);
 pub struct HaltFlag(Arc<AtomicBool>);
 
 impl HaltFlag {
+    /// Records whether the sequencer has halted.
     pub fn set(&self, is_halted: bool) {
         self.0.store(is_halted, Ordering::Relaxed);
     }
 
+    /// Returns whether the sequencer has halted.
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }

@@ -29,6 +29,7 @@ struct Entry {
     arrived: Instant,
 }
 
+/// The latest resource usage that agents have reported for each running task.
 #[derive(Debug, Default)]
 pub struct Samples(BTreeMap<LeaseId, Entry>);
 

@@ -14,6 +14,7 @@ use tokio_util::either::Either;
 /// The first byte of a TLS connection. No HTTP method starts with it.
 const HANDSHAKE: u8 = 0x16;
 
+/// Admits a TCP connection to the REST server, and performs its TLS handshake if it has one.
 #[derive(Clone)]
 pub struct Acceptor {
     pub connections: Connections,

@@ -23,6 +23,7 @@ pub struct Access {
 }
 
 impl Access {
+    /// Returns what is visible to a key whose user has this role.
     pub fn of(key: &Key, role: Option<UserRole>) -> Access {
         Access {
             project: key.project,
@@ -32,6 +33,7 @@ impl Access {
         }
     }
 
+    /// Returns whether the key belongs to this project or administers the cluster.
     pub fn sees_project(self, id: ProjectId) -> bool {
         self.is_admin || self.project == Some(id)
     }

@@ -24,6 +24,10 @@ pub async fn authenticate(hub: &Hub, presented: &key::ApiKey) -> Result<Key, Api
     Ok(hub.read(|world| check_key(world, presented, hub.clock().now())).map_err(unauthenticated)?)
 }
 
+/// Parses the API key in the `Authorization` header, without checking its secret.
+///
+/// # Errors
+/// 401 if it is missing or malformed.
 pub fn presented_key(headers: &HeaderMap) -> Result<key::ApiKey, ApiError> {
     let value = headers.get(header::AUTHORIZATION);
     let missing = || Problem::new(Code::Unauthenticated, "missing API key; send `Authorization: Bearer fk_…`");

@@ -15,6 +15,7 @@ const HISTORY_READS_MAX: usize = 64;
 /// One project may use at most 1/N of each limit.
 const PROJECT_DIVISOR: usize = 4;
 
+/// Limits the long-running requests on this node, in total and for each project.
 pub struct ConcurrencyLimits {
     node: Limits,
     /// The limits of each project. All cluster-wide API keys share the `None` entry.

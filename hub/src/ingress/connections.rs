@@ -59,6 +59,7 @@ struct Open {
     candidates: VecDeque<(Instant, u64)>,
 }
 
+/// The state of one open connection to the REST server.
 pub struct Connection {
     number: u64,
     address: IpAddr,
@@ -113,6 +114,7 @@ pub struct BusyGuard {
 }
 
 impl BusyGuard {
+    /// Marks a connection as busy, so that it is not closed as idle.
     pub fn new(connection: Arc<Connection>) -> BusyGuard {
         let mut guard = BusyGuard { connection, is_busy: false };
         guard.set(true);

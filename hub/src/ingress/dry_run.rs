@@ -15,6 +15,7 @@ pub struct DryRun<'b> {
 }
 
 impl<'b> DryRun<'b> {
+    /// Wraps `blobs` for a dry run that has written nothing yet.
     pub fn new(blobs: &'b dyn Blobs) -> DryRun<'b> {
         DryRun { blobs, written: RefCell::default() }
     }

@@ -47,6 +47,7 @@ pub enum RequestKind {
 }
 
 impl RequestKind {
+    /// Classifies a request by its path, query and `Prefer` header.
     pub fn of(uri: &Uri, headers: &HeaderMap) -> RequestKind {
         let mut preferences = headers.get_all("prefer").iter().filter_map(|p| p.to_str().ok());
         let mut parameters = uri.query().unwrap_or_default().split('&');
@@ -128,14 +129,17 @@ impl Caller {
         self.state().connection.map(BusyGuard::new)
     }
 
+    /// Returns the URL at which the caller has reached this node.
     pub fn origin(&self) -> Option<Origin> {
         self.state().origin
     }
 
+    /// Records the caller's remaining quota, for the `RateLimit` header.
     pub fn set_rate_limit(&self, remaining: Remaining) {
         self.set(|state| state.remaining = Some(remaining));
     }
 
+    /// Returns whether the request had a valid API key or signed URL.
     pub fn is_authenticated(&self) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).is_authenticated
     }
@@ -390,6 +394,7 @@ pub fn truncated(path: &str) -> &str {
     &path[..path.floor_char_boundary(PATH_LOGGED_BYTES_MAX)]
 }
 
+/// Responds with 404 to a request that matches no route.
 pub async fn unknown_path(uri: Uri) -> Response {
     ApiError::from(Problem::not_found(truncated(uri.path()))).into_response()
 }

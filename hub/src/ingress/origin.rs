@@ -14,6 +14,7 @@ pub struct Origin {
 }
 
 impl Origin {
+    /// Derives a request's origin from its `X-Forwarded-*` and `Host` headers. Returns `None` if it has no valid host.
     pub fn of(uri: &Uri, headers: &HeaderMap, serves_tls: bool) -> Option<Origin> {
         // In a chain of proxies, the first value is the client's.
         let header = |name: &str| Some(headers.get(name)?.to_str().ok()?.split(',').next()?.trim());

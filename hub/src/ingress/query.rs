@@ -30,6 +30,7 @@ struct Parameter {
 pub struct Operations(HashMap<String, HashMap<Method, Operation>>);
 
 impl Operations {
+    /// Indexes the operations in an OpenAPI document.
     pub fn of(description: &Value) -> Operations {
         let paths = description["paths"].as_object().into_iter().flatten();
         let operations = |item: &Value| {

@@ -22,6 +22,7 @@ const POLL_KIB_PER_SECOND: NonZeroU32 = NonZeroU32::new(2).unwrap();
 /// The burst that is allowed beyond `POLL_KIB_PER_SECOND`. It has room for several polls of the largest size.
 const POLL_BURST_KIB: NonZeroU32 = NonZeroU32::new(2048).unwrap();
 
+/// This node's rate limiters: for requests by key and by project, and for pool polls by provider.
 pub struct RateLimits {
     limits: RestLimits,
     keys: Limiter<KeyId>,

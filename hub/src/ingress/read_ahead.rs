@@ -20,6 +20,7 @@ pub struct ReadAhead {
 }
 
 impl ReadAhead {
+    /// Reads from `socket` into `out`, through the buffer if more data is probably waiting.
     pub fn poll_read(
         &mut self,
         mut socket: Pin<&mut impl AsyncRead>,

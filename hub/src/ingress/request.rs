@@ -152,6 +152,7 @@ async fn read_body(body: Body, timeout: Duration) -> Result<Vec<u8>, ApiError> {
 }
 
 impl ApiRequest {
+    /// Returns the handle for reading the state and submitting commands.
     pub fn hub(&self) -> &Hub {
         &self.rest.hub
     }
@@ -186,6 +187,8 @@ impl ApiRequest {
         self.parameters.iter().filter_map(move |(n, v)| Some((n.strip_prefix(prefix)?, v.as_str())))
     }
 
+    /// Parses a query parameter. Returns `None` if it is absent or empty.
+    ///
     /// # Errors
     /// 400 with the error from `parse`.
     pub fn parse_parameter<T, E: std::fmt::Display>(
@@ -196,6 +199,7 @@ impl ApiRequest {
         self.parameter(name).map(parse).transpose().map_err(|e| Problem::bad_parameter(name, e).into())
     }
 
+    /// Returns the key's scopes and its user's role, which together decide its permissions.
     pub fn credential(&self) -> Credential<'_> {
         self.key_record.credential(self.role)
     }
@@ -205,6 +209,8 @@ impl ApiRequest {
         self.credential().may(permission)
     }
 
+    /// Checks that the key has a permission.
+    ///
     /// # Errors
     /// 403 if the key lacks the permission.
     pub fn require(&self, permission: Permission) -> Result<(), ApiError> {
@@ -343,6 +349,7 @@ impl ApiRequest {
         Err(Problem::new(Code::ReplicaBehind, detail).into())
     }
 
+    /// Returns the API key that the caller sent, including its secret.
     pub fn presented_key(&self) -> key::ApiKey {
         presented_key(&self.headers).unwrap_or_else(|_| unreachable!("the request is authenticated"))
     }
@@ -374,6 +381,8 @@ impl ApiRequest {
         self.view().await?.respond(read)
     }
 
+    /// Reads the request's body and parses it as JSON.
+    ///
     /// # Errors
     /// 400 if the body is not valid JSON, 413 if it exceeds 1 MiB, or 415 for any other content type.
     pub async fn json_body(&self, body: Body) -> Result<Value, ApiError> {
@@ -456,6 +465,8 @@ impl ApiRequest {
         }
     }
 
+    /// Checks the `If-Match` header, if there is one, against the resource's current `etag`.
+    ///
     /// # Errors
     /// 412 if `If-Match` does not match `etag`.
     pub fn check_if_match(&self, etag: &str) -> Result<(), ApiError> {

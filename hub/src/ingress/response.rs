@@ -32,6 +32,7 @@ pub const PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-a
 #[derive(Debug)]
 pub struct ApiError(pub Box<Problem>);
 
+/// The return type of a REST handler.
 pub type ApiResult = Result<Response, ApiError>;
 
 impl From<Problem> for ApiError {
@@ -111,6 +112,7 @@ pub fn history_problem(error: &ReadError) -> Problem {
     }
 }
 
+/// Builds a response with a JSON body.
 pub fn json(status: StatusCode, body: &impl Serialize) -> Response {
     let bytes = serde_json::to_vec(body).expect("bodies have string keys and finite numbers");
     with_type(status, "application/json", bytes)

@@ -85,6 +85,7 @@ impl Services {
 #[derive(Clone)]
 pub struct RestState(Arc<Shared>);
 
+/// The services and limits that all clones of a `RestState` share.
 pub struct Shared {
     services: Services,
     /// Cancelled when the node shuts down.
@@ -119,6 +120,7 @@ impl Deref for RestState {
 }
 
 impl RestState {
+    /// Creates the state of a REST server. `description` is its OpenAPI document.
     pub fn new(services: Services, limits: RestLimits, shutdown: CancellationToken, description: &Value) -> RestState {
         RestState(Arc::new(Shared {
             services,

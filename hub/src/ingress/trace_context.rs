@@ -9,6 +9,7 @@ pub fn traceparent(headers: &HeaderMap) -> Option<&str> {
     headers.get(TRACEPARENT)?.to_str().ok().filter(|text| trace_and_span(text).is_some())
 }
 
+/// Extracts the trace ID from a `traceparent` value, if it is well-formed.
 pub fn trace_id(traceparent: &str) -> Option<&str> {
     trace_and_span(traceparent).map(|(trace, _)| trace)
 }

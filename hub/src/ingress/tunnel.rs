@@ -15,6 +15,7 @@ use forge_network::tunnel::{BUFFER_BYTES, MESSAGE_BYTES_MAX};
 use futures::future::{ok, ready};
 use futures::{SinkExt, StreamExt};
 
+/// Upgrades a request to a WebSocket, and serves an agent's QUIC connection through it.
 pub async fn open(
     State(rest): State<RestState>,
     Extension(caller): Extension<Caller>,

@@ -23,6 +23,7 @@ pub enum Uploader {
     Task,
 }
 
+/// The upload queues of all projects on this node.
 #[derive(Default)]
 pub struct UploadQueues(Mutex<HashMap<(ProjectId, Uploader), Arc<Queue>>>);
 

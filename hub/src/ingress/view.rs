@@ -106,6 +106,7 @@ impl View {
         Ok(self)
     }
 
+    /// Returns whether this is a past state, selected with `?at=`.
     pub fn is_past(&self) -> bool {
         self.past.is_some()
     }

@@ -27,6 +27,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Secret = [u8; key::SECRET_BYTES];
 
+/// Why an admin key could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminKeyError {
     #[error(transparent)]

@@ -104,6 +104,7 @@ pub(super) struct Certificates {
 }
 
 impl Certificates {
+    /// Loads the CA and the server certificate of the node in `dir`.
     pub fn open(dir: &Path, file: &NodeFile, metrics: Arc<Metrics>) -> Result<Certificates, CertificateError> {
         let ca = data_dir::load_ca(dir)?;
         let certificate = load(file, &ca)?;

@@ -15,6 +15,7 @@ pub const REST_PORT: u16 = 7400;
 pub const AGENTS_PORT: u16 = 7401;
 pub const PEERS_PORT: u16 = 7402;
 
+/// The addresses on which a node listens: TCP for REST, and UDP for agents and for other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Listen {
     pub rest: SocketAddr,
@@ -108,6 +109,7 @@ fn is_default<T: Default + PartialEq>(table: &T) -> bool {
     *table == T::default()
 }
 
+/// Why `node.toml` could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The directory has not been initialised.
@@ -131,10 +133,13 @@ pub enum ConfigError {
 }
 
 impl NodeFile {
+    /// Returns the path of `node.toml` in a data directory.
     pub fn path(dir: &Path) -> PathBuf {
         dir.join("node.toml")
     }
 
+    /// Reads `node.toml` from a data directory.
+    ///
     /// # Errors
     /// Fails if the file is missing, unreadable or invalid, or if the data directory is in another format.
     pub fn load(dir: &Path) -> Result<NodeFile, ConfigError> {
@@ -160,6 +165,8 @@ impl NodeFile {
         toml::from_str(&text).map_err(malformed)
     }
 
+    /// Writes `node.toml` atomically, readable only by its owner.
+    ///
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn save(&self, dir: &Path) -> Result<(), ConfigError> {
@@ -168,6 +175,8 @@ impl NodeFile {
         write_private(&path, text.as_bytes()).map_err(|source| ConfigError::Write { path, source })
     }
 
+    /// Parses the node's ID. `dir` is used only in the error.
+    ///
     /// # Errors
     /// Fails if `node` is not a valid node id.
     pub fn node(&self, dir: &Path) -> Result<NodeId, ConfigError> {

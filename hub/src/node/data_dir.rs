@@ -40,6 +40,7 @@ const REQUIRED_FILES: [(&str, &str); 5] = [
 ];
 const SECRETS: [&str; 4] = [IDENTITY_FILE, CA_KEY_FILE, ADMIN_KEY_FILE, "node.toml"];
 
+/// Why a node cannot use its data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     #[error("{path} is missing; {what}")]

@@ -43,6 +43,7 @@ pub struct Settings {
     pub ca: CaFiles,
 }
 
+/// The identity and the initial credentials of a new cluster.
 #[derive(Clone, Debug)]
 pub struct Founded {
     pub cluster: Digest,
@@ -51,6 +52,7 @@ pub struct Founded {
     pub ca_pem: String,
 }
 
+/// Why a data directory could not be initialised.
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
     #[error("{0} already contains a node; choose an empty directory")]
@@ -222,6 +224,8 @@ pub(super) struct NewDir {
 }
 
 impl NewDir {
+    /// Records what exists at `dir`, so that a failed initialisation removes only what it has added.
+    ///
     /// # Errors
     /// Fails if the directory already contains a node or cannot be listed.
     pub fn new(dir: &Path) -> Result<NewDir, InitError> {
@@ -238,6 +242,7 @@ impl NewDir {
         Ok(NewDir { dir: dir.to_owned(), before, created, keep: false })
     }
 
+    /// Keeps the directory's new contents, because the initialisation has succeeded.
     pub fn keep(mut self) {
         self.keep = true;
     }

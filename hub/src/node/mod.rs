@@ -64,6 +64,7 @@ const JOINERS_MAX: usize = 16;
 /// Maximum number of concurrent inbound blob transfers.
 const BLOB_LINKS_MAX: usize = 128;
 
+/// Why a node could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error(transparent)]

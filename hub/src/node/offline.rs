@@ -20,6 +20,7 @@ use tokio::time::timeout;
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Why a stopped node's log could not be opened, replayed or appended to.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
     #[error("failed to open the log")]
@@ -75,6 +76,7 @@ impl OfflineLog {
         }
     }
 
+    /// Returns whether no other node is a voter, so that this node can commit by itself.
     pub fn is_sole_voter(&self) -> bool {
         let status = self.log.status();
         status.members.iter().all(|member| !member.voter || member.node == status.node)

@@ -47,6 +47,7 @@ pub struct Recovered {
     pub history_missing: bool,
 }
 
+/// Why a cluster could not be recovered from this node.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     #[error(transparent)]

@@ -27,6 +27,7 @@ use std::path::{Path, PathBuf};
 /// Size of the reads with which a blob is copied.
 const COPY_BYTES: usize = 1 << 20;
 
+/// Why a backup could not be verified or restored.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error(transparent)]

@@ -34,12 +34,16 @@ pub(crate) struct SideRuntime {
 }
 
 impl SideRuntime {
+    /// Starts the single-threaded runtime for Raft, the sequencer and peer links.
+    ///
     /// # Errors
     /// Fails if a thread cannot be spawned.
     pub fn for_log() -> io::Result<SideRuntime> {
         SideRuntime::start("forge-log", &mut Builder::new_current_thread())
     }
 
+    /// Starts the multi-threaded runtime for agent sessions.
+    ///
     /// # Errors
     /// Fails if a thread cannot be spawned.
     pub fn for_sessions() -> io::Result<SideRuntime> {

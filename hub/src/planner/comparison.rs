@@ -16,6 +16,7 @@ use std::sync::Arc;
 const TASK_BYTES: u64 = 80;
 const REUSE: MemoryCause = MemoryCause { pointer: "/after", fix: "split the job, or run all of its tasks" };
 
+/// Matches a new job's tasks with an earlier job's, to find the results that can be reused.
 pub struct Comparison<'a> {
     context: Context<'a>,
     reader: &'a Reader,

@@ -26,6 +26,7 @@ pub struct Planner {
 }
 
 impl Planner {
+    /// Returns a planner whose effects run within `budget`. It does nothing until it is run.
     pub fn new(hub: Hub, blobs: BlobStore, budget: Budget) -> Planner {
         Planner { hub, blobs, budget }
     }

@@ -7,6 +7,8 @@ use forge_event::{EffectFailure, Fact, JobId, Run, StagePlanned};
 use forge_projections::adapter::{Plan, PlanHints};
 use forge_projections::demand::Demand;
 
+/// Plans one stage of a job, and returns the fact that records the plan.
+///
 /// # Errors
 /// A failure that becomes the job's `error`.
 pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Result<Fact, EffectFailure> {

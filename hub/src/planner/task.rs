@@ -12,6 +12,7 @@ use tracing::{Instrument, debug, info_span};
 /// Maximum time between polls of the state.
 const INTERVAL: Duration = Duration::from_millis(200);
 
+/// Starts the effects that are due whenever this node is the leader, until the log shuts down.
 pub async fn run(planner: &Planner) {
     let hub = &planner.hub;
     let mut machine = Machine::default();

@@ -103,6 +103,7 @@ impl<T> Machine<T> {
         self.open.is_some()
     }
 
+    /// Returns whether an append has failed, so that the speculative state can no longer be trusted.
     pub fn is_broken(&self) -> bool {
         self.broken
     }

@@ -72,6 +72,7 @@ pub struct History {
 }
 
 impl History {
+    /// Returns a reader of the log that uses the segment index in `kv`, if there is one.
     pub fn new(hub: Hub, kv: Option<Arc<Kv>>) -> History {
         History { hub, kv }
     }

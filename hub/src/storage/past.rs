@@ -190,6 +190,7 @@ impl Cache {
 }
 
 impl PastStates {
+    /// Returns an empty cache of past states, whose size limit comes from `budget`.
     pub fn new(hub: Hub, budget: Budget) -> Arc<PastStates> {
         let cache = Mutex::new(Cache::new(budget.memory().past_bytes()));
         Arc::new(PastStates { hub, cache, budget, replays: Arc::new(Semaphore::new(REPLAYS_MAX)) })

@@ -18,6 +18,7 @@ pub enum Stop {
 }
 
 impl Stop {
+    /// Returns a shard failure with this code and a message for the user.
     pub fn failed(code: FailureCode, detail: impl Into<String>) -> Stop {
         Stop::Failed { code, detail: detail.into() }
     }

@@ -19,6 +19,7 @@ pub struct Generator {
 }
 
 impl Generator {
+    /// Returns the generator for one seed and stream.
     pub fn new(seed: u64, stream: u64) -> Generator {
         let key = |half: usize, round: usize| {
             WEYL[half].wrapping_mul(round as u32).wrapping_add((seed >> (32 * half)) as u32)

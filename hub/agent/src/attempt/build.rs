@@ -40,6 +40,7 @@ impl BuildWait {
         *state != State::NotWaiting
     }
 
+    /// Returns whether the task has given up its resources while it waits for its environment to be built.
     pub fn is_set_aside(&self) -> bool {
         *self.state() == State::SetAside
     }

@@ -24,6 +24,7 @@ impl Logs {
         Logs(Arc::new([Log::new(bytes_max, folder), Log::new(bytes_max, folder)]))
     }
 
+    /// Returns the log of stdout or of stderr.
     pub fn of(&self, stream: Stream) -> &Log {
         &self.0[stream as usize]
     }

@@ -2,6 +2,7 @@
 
 const ASTERISK_COUNT: usize = 3;
 
+/// A streaming filter that hides secrets in a task's output.
 #[derive(Clone, Default)]
 pub struct Mask {
     /// The byte strings to mask, longest first. None of them is empty.
@@ -12,6 +13,7 @@ pub struct Mask {
 }
 
 impl Mask {
+    /// Returns a filter for these secrets, and for each of their lines that is long enough to be revealing.
     pub fn new<'a>(secrets: impl Iterator<Item = &'a str>) -> Mask {
         // Programs often print a key file line by line. Its short lines, such as braces, give nothing away.
         let parts =
@@ -27,6 +29,7 @@ impl Mask {
         Mask { secrets: self.secrets.clone(), held: Vec::new(), keeps_length: true }
     }
 
+    /// Returns whether there are no secrets to mask.
     pub fn is_empty(&self) -> bool {
         self.secrets.is_empty()
     }

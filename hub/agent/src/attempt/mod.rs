@@ -127,6 +127,7 @@ pub enum Contents {
 }
 
 impl Contents {
+    /// Returns the size of the contents.
     pub fn bytes(&self) -> u64 {
         match self {
             Contents::Bytes(bytes) => bytes.len() as u64,
@@ -136,6 +137,7 @@ impl Contents {
 }
 
 impl Attempt {
+    /// Returns an attempt that has no logs or outputs yet.
     pub fn new(lease: LeaseId, blobs: Option<ShardBlobs>) -> Attempt {
         let placement = Placement::default();
         let logs = OnceLock::new();
@@ -154,6 +156,7 @@ impl Attempt {
         }
     }
 
+    /// Sets the hub's terms for the task, such as its time limit, and the agent's shutdown signal.
     pub fn with_terms(self, terms: Option<TaskTerms>, shutdown: Shutdown) -> Attempt {
         Attempt { terms, shutdown, ..self }
     }
@@ -284,10 +287,12 @@ impl Attempt {
         Some(AttemptStatus { lease: self.lease, phase, ran, batch_size, transferred_bytes })
     }
 
+    /// Sets the placement that the hub has chosen for the attempt, which includes its GPUs.
     pub fn placed(self, placement: Placement) -> Attempt {
         Attempt { placement, ..self }
     }
 
+    /// Returns the placement that the hub has chosen for the attempt, which includes its GPUs.
     pub fn placement(&self) -> Placement {
         self.placement
     }
@@ -297,6 +302,7 @@ impl Attempt {
         host.extension()?.downcast_ref()
     }
 
+    /// Returns the lease under which the attempt runs.
     pub fn lease(&self) -> LeaseId {
         self.lease
     }

@@ -58,10 +58,12 @@ impl Transfers {
         self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Sets the URL of the node that transfers try first.
     pub fn prefer(&self, url: Option<String>) {
         self.clients().preferred_url = url;
     }
 
+    /// Returns the rate of recent large downloads, in bytes per second.
     pub fn bandwidth(&self) -> Option<u64> {
         self.clients().cached.iter().find_map(|(.., client)| client.bandwidth())
     }
@@ -136,6 +138,7 @@ impl Transfers {
         Ok(contents)
     }
 
+    /// Uploads a blob with an attempt's signed URL.
     pub async fn upload(&self, access: &BlobAccess, digest: &Digest, contents: &Upload) -> Result<(), Fault> {
         let path = format!("/v1/blobs/{digest}?{}", access.write_query);
         let options = UploadOptions::default();

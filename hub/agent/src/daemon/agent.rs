@@ -89,6 +89,7 @@ pub struct AgentHandle {
 }
 
 impl AgentHandle {
+    /// Returns the ID that the hub gave this agent at its enrolment.
     pub fn agent_id(&self) -> AgentId {
         self.agent
     }

@@ -176,10 +176,12 @@ impl DataDir {
         Ok(())
     }
 
+    /// Returns the path of the data directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
+    /// Returns whether the directory is deleted on drop.
     pub fn is_ephemeral(&self) -> bool {
         self.is_ephemeral
     }

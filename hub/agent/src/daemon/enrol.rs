@@ -31,6 +31,7 @@ pub struct Enrolled {
     pub provider: ProviderId,
 }
 
+/// Why an agent could not enrol.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrolError {
     #[error(transparent)]

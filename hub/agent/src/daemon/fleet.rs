@@ -13,6 +13,7 @@ use forge_protocol::HubAddress;
 use quinn::Connection;
 use std::sync::Arc;
 
+/// Why an agent could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]

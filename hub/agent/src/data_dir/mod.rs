@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 pub(crate) const KEY_FILE: &str = "agent.key";
 pub(crate) const FILE: &str = "agent.toml";
 
+/// Why `agent.toml` could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error(

@@ -39,7 +39,8 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     forge_kernels::climate_pca::run_with(payload, host, &SimdGemm::default(), &mut read)
 }
 
-/// Each slab is a task of its own, so that disk space and time are bounded without knowing the variable's size.
+/// Extracts one slab (a range of samples) of a NetCDF-4 variable. Each slab is a separate run in the sandbox, so that
+/// scratch space and time are bounded without knowing the variable's size.
 fn read_slab(
     scratch: &Scratch,
     action: Action,

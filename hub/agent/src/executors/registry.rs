@@ -108,6 +108,7 @@ impl Registry {
         self.0.iter().for_each(|executor| executor.retire_workers(group));
     }
 
+    /// Returns the executor for exactly this kind and version.
     pub fn find(&self, kind: &str, version: u16) -> Option<&Arc<dyn Executor>> {
         self.0.iter().find(|e| e.version() == version && e.kind() == kind)
     }

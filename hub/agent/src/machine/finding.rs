@@ -27,18 +27,22 @@ pub struct Finding {
 }
 
 impl Finding {
+    /// Returns a finding that needs no action.
     pub fn ok(summary: impl Into<String>) -> Finding {
         Finding { level: Level::Ok, summary: summary.into(), remedy: None }
     }
 
+    /// Returns a finding about something optional that is absent.
     pub fn note(summary: impl Into<String>, remedy: impl Into<String>) -> Finding {
         Finding { level: Level::Note, summary: summary.into(), remedy: Some(remedy.into()) }
     }
 
+    /// Returns a finding about something that makes tasks run less safely or less well.
     pub fn warning(summary: impl Into<String>, remedy: impl Into<String>) -> Finding {
         Finding { level: Level::Warning, summary: summary.into(), remedy: Some(remedy.into()) }
     }
 
+    /// Returns a finding about something that the agent's owner expects to work, but that does not.
     pub fn error(summary: impl Into<String>, remedy: impl Into<String>) -> Finding {
         Finding { level: Level::Error, summary: summary.into(), remedy: Some(remedy.into()) }
     }

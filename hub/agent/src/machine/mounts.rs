@@ -77,6 +77,7 @@ pub struct FileSystem {
 }
 
 impl FileSystem {
+    /// Returns whether the file system is mounted with an option, such as `noexec`.
     pub fn has_option(&self, option: &str) -> bool {
         self.options.split(',').any(|own| own == option)
     }

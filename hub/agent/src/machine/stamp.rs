@@ -48,6 +48,7 @@ struct Answer<T> {
 }
 
 impl<T: Clone> Memo<T> {
+    /// Returns a memo that has no cached value yet.
     pub const fn empty() -> Memo<T> {
         Memo(Mutex::new(None))
     }

@@ -67,6 +67,7 @@ impl Controller {
     }
 }
 
+/// The Linux control group that enforces one sandbox's resource limits.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Cgroup {
     /// The cgroup's folder for each controller. With cgroup v2, they are all the same.

@@ -21,6 +21,7 @@ struct Shared {
 pub struct SharedFolders(());
 
 impl SharedFolders {
+    /// Registers a sandbox as a user of the shared folders. The first user records which entries cleanup must spare.
     pub fn join() -> SharedFolders {
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         if shared.user_count == 0 {

@@ -111,6 +111,7 @@ impl Held {
         Ok(())
     }
 
+    /// Returns the memory that the task holds in kernel objects, such as pipes and sockets, and in shared memory.
     pub fn memory(&self) -> HeldMemory {
         let buffers = PIPE_BYTES * self.pipes.len() as u64 + self.sockets.values().sum::<u64>();
         HeldMemory {

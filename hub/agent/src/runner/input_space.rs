@@ -27,6 +27,7 @@ pub(super) struct Claim {
 }
 
 impl InputSpace {
+    /// Returns an empty space with room for `bytes_max` of inputs.
     pub fn new(bytes_max: u64) -> InputSpace {
         InputSpace { bytes_max, copied_bytes: Arc::default(), shared_copies: Arc::default() }
     }

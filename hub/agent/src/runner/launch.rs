@@ -58,6 +58,7 @@ impl Sandbox {
         &self.program
     }
 
+    /// Returns the sandbox's isolation level.
     pub fn isolation(&self) -> Isolation {
         self.isolation
     }

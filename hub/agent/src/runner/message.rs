@@ -55,6 +55,7 @@ pub struct Profile {
     pub cgroup: Option<super::cgroup::Cgroup>,
 }
 
+/// The part of a sandbox's profile that applies only if it runs users' own programs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CommandProfile {
     pub has_network: bool,
@@ -79,6 +80,7 @@ pub struct Mount {
 }
 
 impl Mount {
+    /// Returns a mount that has the same path inside the sandbox as outside.
     pub fn in_place(path: String, is_writable: bool) -> Mount {
         Mount { source: path.clone(), target: path, is_writable }
     }
@@ -93,6 +95,7 @@ impl Profile {
 /// Whether the runner has confined itself, or else why not.
 pub type Ready = Result<(), String>;
 
+/// The agent's message that tells a runner to start a task.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Order {
     pub action: Action,
@@ -117,6 +120,7 @@ pub enum Request<O = Order> {
     Terminate(Duration),
 }
 
+/// A runner's message about its current task.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Status {
     /// What the task has used since the last status, and how long to wait before the next [`Request::Measure`].
@@ -202,11 +206,16 @@ pub fn parent_socket() -> io::Result<UnixStream> {
     Ok(io::stdin().as_fd().try_clone_to_owned()?.into())
 }
 
+/// Writes a message, prefixed with its length.
 pub fn send(mut socket: &UnixStream, message: &impl Serialize) -> io::Result<()> {
     let body = encode(message);
     socket.write_all(&[&(body.len() as u32).to_le_bytes(), body.as_slice()].concat())
 }
 
+/// Reads a length-prefixed message.
+///
+/// # Errors
+/// If the socket fails or closes, or the message is too large or malformed.
 pub fn receive<T: Serialize + DeserializeOwned>(mut socket: &UnixStream) -> io::Result<T> {
     let mut length = [0; 4];
     socket.read_exact(&mut length)?;

@@ -23,6 +23,7 @@ pub enum SandboxMode {
 impl SandboxMode {
     const ALL: [SandboxMode; 4] = [SandboxMode::Required, SandboxMode::Auto, SandboxMode::Container, SandboxMode::Off];
 
+    /// Returns whether tasks may run even if their access to files cannot be confined.
     pub fn allows_unconfined(self) -> bool {
         matches!(self, SandboxMode::Auto | SandboxMode::Off)
     }

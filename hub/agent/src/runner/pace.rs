@@ -10,6 +10,7 @@ const QUIET_TIME_DIVISOR: u32 = 10;
 /// Memory or disk space has to change by this much to count as activity.
 pub const ACTIVITY_BYTES_MIN: u64 = 1 << 20;
 
+/// Chooses how often a task is sampled: often after activity, and less often the longer it has been quiet.
 #[derive(Debug)]
 pub struct Pace {
     active_at: Instant,
@@ -18,14 +19,17 @@ pub struct Pace {
 }
 
 impl Pace {
+    /// Starts at the shortest sampling interval.
     pub fn start() -> Pace {
         Pace { active_at: Instant::now(), memory_bytes: 0 }
     }
 
+    /// Returns to the shortest sampling interval.
     pub fn note_activity(&mut self) {
         self.active_at = Instant::now();
     }
 
+    /// Records a sample of the task's memory. A large enough change counts as activity.
     pub fn note_memory(&mut self, bytes: u64) {
         if bytes.abs_diff(self.memory_bytes) >= ACTIVITY_BYTES_MIN {
             self.memory_bytes = bytes;
@@ -33,10 +37,12 @@ impl Pace {
         }
     }
 
+    /// Returns how long to wait before the next sample.
     pub fn interval(&self) -> Duration {
         (self.active_at.elapsed() / QUIET_TIME_DIVISOR).clamp(INTERVAL_MIN, INTERVAL_MAX)
     }
 
+    /// Returns whether the sampling interval has reached its maximum.
     pub fn is_slowest(&self) -> bool {
         self.interval() == INTERVAL_MAX
     }

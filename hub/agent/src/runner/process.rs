@@ -287,6 +287,7 @@ fn forward_stdin() -> io::Result<OwnedFd> {
     Ok(reader.into())
 }
 
+/// Returns the failure of a shard whose sandbox does not work.
 pub fn unavailable(reason: String) -> Stop {
     Stop::failed(FailureCode::SandboxUnavailable, reason)
 }
@@ -301,6 +302,7 @@ pub(crate) fn killed(name: &str, signal: i32) -> Stop {
     Stop::failed(FailureCode::Killed, detail)
 }
 
+/// Returns the failure of a shard whose runner has exited without a report.
 pub fn lost(error: io::Error) -> Stop {
     unavailable(format!("the runner exited without a report: {error}"))
 }

@@ -44,10 +44,12 @@ impl Isolation {
         }
     }
 
+    /// Returns whether tasks get their own mount, PID and IPC namespaces.
     pub fn has_namespaces(self) -> bool {
         matches!(self, Isolation::Full | Isolation::Namespaces)
     }
 
+    /// Returns whether Landlock restricts the files that tasks can access.
     pub fn has_landlock(self) -> bool {
         matches!(self, Isolation::Full | Isolation::Landlock | Isolation::Container)
     }
@@ -57,6 +59,7 @@ impl Isolation {
         self.has_namespaces() || self.has_landlock()
     }
 
+    /// Returns whether a seccomp filter restricts the system calls of tasks.
     pub fn has_seccomp(self) -> bool {
         !matches!(self, Isolation::Process | Isolation::Host)
     }

@@ -154,6 +154,8 @@ impl Scratch {
         }
     }
 
+    /// Renames a file, replacing any file named `to`.
+    ///
     /// # Errors
     /// See [`Scratch::new`].
     pub fn rename(&self, from: &str, to: &str) -> Result<(), Stop> {

@@ -59,6 +59,7 @@ pub struct SharedInputs<'a> {
     pub has_other_tasks: bool,
 }
 
+/// A sandboxed directory with a job's shared inputs, in which its tasks run one after another.
 #[derive(Debug)]
 pub struct Workspace {
     /// Declared first, so that the runner's processes are gone before the directory is removed.
@@ -337,10 +338,12 @@ impl Workspace {
         self.runner.as_ref().is_some_and(Runner::is_alive)
     }
 
+    /// Returns whether tasks run in a container image instead of with the machine's own software.
     pub fn has_image(&self) -> bool {
         self.profile.commands.as_ref().is_some_and(|commands| commands.image.is_some())
     }
 
+    /// Returns the isolation level at which tasks run.
     pub fn isolation(&self) -> Isolation {
         self.profile.isolation
     }

@@ -61,6 +61,7 @@ impl Throttle {
 pub(crate) struct FailureLog(Throttle);
 
 impl FailureLog {
+    /// Logs a shard's outcome. Only the first few failures of each minute are warnings.
     pub fn record(&mut self, lease: LeaseId, outcome: &AttemptOutcome) {
         match outcome {
             AttemptOutcome::Failed { code, detail } if self.0.allows(FAILURES_LOGGED_MAX, Instant::now()) => {
@@ -77,6 +78,7 @@ impl FailureLog {
 pub(crate) struct OutageLog(BTreeMap<String, Throttle>);
 
 impl OutageLog {
+    /// Logs that `action` has failed and will be retried. It is a warning at most once a minute for each address.
     pub fn cannot(&mut self, action: &str, address: &str, why: &str) {
         if self.0.entry(address.into()).or_default().allows(1, Instant::now()) {
             tracing::warn!("cannot {action}, will keep trying: {why}");

@@ -295,7 +295,8 @@ impl Work {
         None
     }
 
-    /// Frees the CPU of a task that waits for a build. An agent that is shutting down has no use for that build.
+    /// Frees the resources of a task that waits for its software environment to be built. If the agent is shutting
+    /// down, the task is handed back to the hub instead.
     fn set_aside(&mut self, lease: LeaseId) {
         if !self.running.get(&lease).is_some_and(|host| host.is_set_aside() && !host.is_cancelled()) {
             return;

@@ -12,7 +12,8 @@ pub(crate) enum Report {
         cells: u64,
         result: Vec<u8>,
     },
-    /// A task waits for a build, and has given up its CPU. It is repeated until `Ended` follows.
+    /// A task waits for its software environment to be built, and its resources can be freed. This report is repeated
+    /// until `Ended` follows.
     SetAside(LeaseId),
     /// A task's program has ended, and its thread is uploading its logs and files. `Ended` follows.
     Uploading(LeaseId),

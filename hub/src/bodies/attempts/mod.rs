@@ -57,6 +57,7 @@ struct Lease {
 }
 
 impl AttemptHistory {
+    /// Returns an empty history for some of a job's shards.
     pub fn new(job: JobId, shards: Run, tasks: Option<&'static dyn TaskAdapter>, is_complete: bool) -> AttemptHistory {
         AttemptHistory {
             job,

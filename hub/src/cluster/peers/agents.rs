@@ -36,6 +36,7 @@ impl AgentRequests {
         Arc::new(AgentRequests { ask_local, remote_turns: Semaphore::new(REMOTE_REQUESTS_MAX) })
     }
 
+    /// Returns a handler that answers every request as if the agent were not connected.
     pub fn without_agents() -> Arc<AgentRequests> {
         AgentRequests::new(Box::new(|_, _| Box::pin(async { None })))
     }

@@ -29,6 +29,7 @@ const FAREWELL_TIMEOUT: Duration = forge_network::round_trips(1);
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct RunId(pub(super) [u8; 16]);
 
+/// A node's message to its peers that identifies its process and says where it can be reached.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Announcement {
     run: RunId,

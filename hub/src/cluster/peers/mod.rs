@@ -46,6 +46,7 @@ pub struct Peers {
 }
 
 impl Peers {
+    /// Returns a node's interface to its peers, with a new random ID for this run of the process.
     pub fn new(hub: Hub, transport: Arc<dyn Transport>, log_dir: Option<PathBuf>) -> Peers {
         let run = RunId(hub.clock().random());
         Peers {
@@ -58,6 +59,7 @@ impl Peers {
         }
     }
 
+    /// Returns the transport that opens links to other nodes.
     pub fn transport(&self) -> &Arc<dyn Transport> {
         &self.transport
     }

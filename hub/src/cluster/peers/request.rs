@@ -22,6 +22,7 @@ pub const RESPONSE_TIMEOUT: Duration = forge_network::round_trips(2);
 /// Timeout for an announcement. It is longer because the receiver contacts the sender and may read or write the log.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A request from one node to another.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum PeerRequest {
     /// Asks for the node's version, condition and wall-clock time.
@@ -76,6 +77,7 @@ pub struct MemberStatus {
     pub lag: Option<u64>,
 }
 
+/// A node's report on its own version, condition and time.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct NodeInfo {
     pub run: RunId,

@@ -6,6 +6,7 @@ use super::{RetiredJobs, guarded, lock};
 use std::io::{self, ErrorKind, Write};
 use std::sync::{Arc, Mutex};
 
+/// The health of the database of retired jobs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Condition {
     #[default]
@@ -21,6 +22,7 @@ pub enum Condition {
 pub(super) struct Alarm(Arc<Mutex<Condition>>);
 
 impl Alarm {
+    /// Marks an intact database as damaged if `error` indicates corruption.
     pub fn note(&self, error: &io::Error) {
         let is_damage = matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof);
         if let (true, condition @ Condition::Intact) = (is_damage, &mut *lock(&self.0)) {
@@ -28,6 +30,7 @@ impl Alarm {
         }
     }
 
+    /// Returns a callback that marks the database as damaged if a read has failed because of corruption.
     pub fn watcher<T>(&self) -> impl Fn(&io::Result<T>) + use<T> {
         let alarm = self.clone();
         move |read| {
@@ -39,6 +42,7 @@ impl Alarm {
 }
 
 impl RetiredJobs {
+    /// Returns the health of the database.
     pub fn condition(&self) -> Condition {
         lock(&self.0.alarm.0).clone()
     }
@@ -47,6 +51,7 @@ impl RetiredJobs {
         *lock(&self.0.alarm.0) = condition;
     }
 
+    /// Returns whether the database has known damage, whether or not a repair has been tried.
     pub fn is_damaged(&self) -> bool {
         self.condition() != Condition::Intact
     }

@@ -18,6 +18,7 @@ pub struct Member {
 }
 
 impl Member {
+    /// Extracts the fields of a job that its group's summary needs.
     pub fn of(id: JobId, job: &Job) -> Member {
         let retried = job.submitted.labels.iter().find(|(name, _)| name == RETRY_OF);
         Member {

@@ -61,6 +61,7 @@ impl Reader {
         Ok(Reader { jobs: transaction.open_table(JOBS).map_err(failure)?, transaction, alarm })
     }
 
+    /// Returns the record of a retired job, if there is one.
     pub fn get(&self, id: JobId) -> io::Result<Option<RetiredJob>> {
         self.jobs.get(id.0).map_err(failure)?.map(|bytes| decode(bytes.value())).transpose()
     }

@@ -128,6 +128,7 @@ impl BlobRequest {
     }
 }
 
+/// Returns the problem for a blob that has no intact copy, with its remedies.
 pub fn lost(detail: String) -> Problem {
     Problem::new(Code::BlobLost, detail).with_remedies(forge_api::remedy::of_code(FailureCode::BlobLost))
 }
@@ -144,6 +145,7 @@ pub async fn read_slice(
     rest.blobs.read(digest, Some((offset, offset + bytes - 1)), size).await.map_err(blob_error)
 }
 
+/// Converts a blob storage error to the problem that the client sees.
 pub fn blob_error(error: BlobError) -> ApiError {
     match error {
         BlobError::Missing { unreachable: 0, .. } => lost(error.to_string()).into(),

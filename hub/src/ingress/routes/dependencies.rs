@@ -231,6 +231,7 @@ impl Resolver<'_> {
     }
 }
 
+/// Converts an error reading or storing a file to a problem. `pointer` is the request's field that refers to the file.
 pub fn failure(pointer: &str, Fault { code, detail, .. }: Fault) -> Problem {
     match code {
         FailureCode::PathCollision => invalid(pointer, code.name(), detail, None),

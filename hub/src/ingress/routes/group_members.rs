@@ -12,6 +12,7 @@ use std::io;
 /// Maximum number of a group's retired jobs that one request considers.
 pub const MEMBERS_MAX: usize = 100_000;
 
+/// Returns the 404 problem for an unknown group.
 pub fn not_found(id: &str) -> Problem {
     Problem::not_found(format!("group {}", excerpt(id)))
 }
@@ -24,6 +25,7 @@ pub struct Groups<'w> {
 }
 
 impl<'w> Groups<'w> {
+    /// Indexes a project's jobs in `world` by their group.
     pub fn of(world: &'w World, project: ProjectId) -> Groups<'w> {
         let mut in_state: BTreeMap<GroupId, Vec<JobId>> = BTreeMap::new();
         for id in world.jobs.of_project_from(project, JobId(0)) {

@@ -100,6 +100,8 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
     Ok(view.mark(response::with_log_index(response, head)))
 }
 
+/// Checks that the log still covers a period that starts at `time`.
+///
 /// # Errors
 /// 410 if events at or after `time` have been pruned.
 fn check_not_pruned(request: &ApiRequest, time: Timestamp) -> Result<(), Problem> {

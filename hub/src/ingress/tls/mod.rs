@@ -251,6 +251,7 @@ pub struct ServerCertificate {
 pub struct RestTls(pub(super) RustlsConfig);
 
 impl RestTls {
+    /// Returns a TLS configuration that presents `certificate`.
     pub fn new(certificate: &ServerCertificate) -> RestTls {
         RestTls(RustlsConfig::from_config(certificate.config.clone()))
     }

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
+/// An export file, presented as a log that can only be read.
 pub struct ExportedLog {
     /// The snapshot that the export of a pruned log begins with, and its last event.
     snapshot: Option<(Bytes, EventIndex)>,
@@ -32,6 +33,8 @@ pub struct ExportedLog {
 }
 
 impl ExportedLog {
+    /// Indexes the batches in `file`. `snapshot` is empty unless the exported log had been pruned.
+    ///
     /// # Errors
     /// Fails if the file is corrupt.
     pub fn open(snapshot: Bytes, file: Bytes) -> Result<ExportedLog, ArchiveError> {

@@ -19,6 +19,7 @@ const OBJECTS_DIR: &str = "objects";
 const INCOMPLETE_DIR: &str = ".incomplete";
 const LOCK_FILE: &str = ".lock";
 
+/// Why a backup could not be received, read or deleted.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("cannot access {path}")]

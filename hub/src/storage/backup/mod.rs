@@ -105,6 +105,7 @@ pub struct BackupSource {
 }
 
 impl BackupSource {
+    /// Returns the source of backups for the node whose data directory is `dir`.
     pub fn new(hub: Hub, dir: PathBuf, log_dir: PathBuf, metrics: Arc<Metrics>) -> BackupSource {
         BackupSource { hub, dir, log_dir, metrics, running: Arc::new(Semaphore::new(BACKUPS_MAX)) }
     }

@@ -44,6 +44,7 @@ impl<F: FnMut(Bytes) -> io::Result<()>> Sender<F> {
         self.hashers.iter().map(|(name, hasher)| (name.clone(), Digest(hasher.finalize().into()).to_string())).collect()
     }
 
+    /// Sends any buffered data, and then the record that marks the backup as complete.
     pub fn finish(&mut self) -> io::Result<()> {
         self.flush()?;
         self.record(END, &[])

@@ -50,6 +50,7 @@ pub enum Denied {
     Contended,
 }
 
+/// The quota that writes in progress and interrupted uploads take on this node.
 #[derive(Debug, Default)]
 pub struct Claims {
     write_count: u64,
@@ -87,6 +88,7 @@ impl Claims {
         Ok(free.bytes - wanted.bytes)
     }
 
+    /// Releases the quota that a write has claimed.
     pub fn release(&mut self, account: Account, write: u64) {
         self.active.remove(&(account, write));
     }
@@ -98,6 +100,7 @@ impl Claims {
         uploads.extend((bytes > 0).then_some((upload, bytes)));
     }
 
+    /// Returns the interrupted uploads of all projects.
     pub fn interrupted(&self) -> impl Iterator<Item = Partial> {
         self.interrupted.values().flatten().map(|(upload, _)| *upload)
     }

@@ -52,6 +52,7 @@ pub const BLOB_BYTES_MAX: u64 = 64 << 30;
 /// Why an agent's URL is rejected.
 pub const LEASE_ENDED: &str = "the URL's lease has ended";
 
+/// Why a blob could not be read, replicated or recorded.
 #[derive(Debug, thiserror::Error)]
 pub enum BlobError {
     #[error("this node has no blob storage")]

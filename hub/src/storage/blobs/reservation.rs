@@ -19,6 +19,7 @@ pub enum Writer {
     Upload(Partial),
 }
 
+/// Why space for a blob could not be reserved.
 #[derive(Debug, thiserror::Error)]
 pub enum LimitError {
     #[error(

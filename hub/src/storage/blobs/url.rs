@@ -4,6 +4,7 @@ use forge_event::{AgentId, Digest, KeyId, LeaseId, NodeId, ProjectId, Timestamp}
 use forge_network::Signature;
 use std::fmt;
 
+/// The operation that a signed URL allows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Operation {
     /// Read a blob or a range of it.

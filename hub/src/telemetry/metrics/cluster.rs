@@ -144,6 +144,7 @@ impl Counts {
         }
     }
 
+    /// Converts the counts to gauges.
     pub fn readings(self) -> Readings {
         let mut all = Readings::default();
         let jobs = self.jobs.into_iter().map(|((kind, state), n)| ([kind, state.name().into()], n as f64));

@@ -30,6 +30,7 @@ const FLOWS: [&str; 11] = [
     "paid",
 ];
 
+/// The counters and histograms that committed events update.
 #[derive(Debug)]
 pub struct EventCounters {
     jobs: Family<[Label; 2], Counter>,
@@ -108,6 +109,7 @@ impl EventCounters {
         }
     }
 
+    /// Counts the credits that were refunded or taken back because results were voided.
     pub fn count_voided(&self, voided: Voided) {
         self.credit("refunded", voided.refunded);
         self.credit("voided", voided.unearned);

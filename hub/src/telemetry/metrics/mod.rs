@@ -52,6 +52,7 @@ impl Durations {
         Durations(Histogram::new(buckets))
     }
 
+    /// Adds a duration to the histogram.
     pub fn record(&self, took: Duration) {
         self.0.observe(took.as_secs_f64());
     }

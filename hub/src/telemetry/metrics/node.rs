@@ -23,6 +23,7 @@ pub(super) struct NodeState<'a> {
 }
 
 impl<'a> NodeState<'a> {
+    /// Samples a node's state. `dir` selects the disk whose usage is reported.
     pub fn of(hub: &Hub, dir: Option<&'a Path>) -> NodeState<'a> {
         NodeState {
             cluster: hub.cluster(),
@@ -36,6 +37,7 @@ impl<'a> NodeState<'a> {
         }
     }
 
+    /// Converts the node's state to gauges.
     pub fn readings(&self) -> Readings {
         let mut all = Readings::default();
         let labels = ["version", "rules_version", "node", "cluster"];

@@ -17,6 +17,7 @@ enum Values {
 pub struct Readings(Vec<(&'static str, &'static str, Values)>);
 
 impl Readings {
+    /// Adds a gauge with a single, unlabelled value.
     pub fn add(&mut self, name: &'static str, help: &'static str, value: f64) {
         self.0.push((name, help, Values::One(value)));
     }

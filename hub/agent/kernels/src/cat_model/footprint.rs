@@ -27,6 +27,7 @@ const PROGRESS_INTERVAL: usize = 16_384;
 
 type Progress<'a> = &'a mut dyn FnMut() -> Result<(), Stop>;
 
+/// Accumulates a storm's peak wind at each exposed point, from which its losses follow.
 #[derive(Debug)]
 pub struct Footprint<'a> {
     simd: Simd,
@@ -44,6 +45,7 @@ pub struct Footprint<'a> {
 }
 
 impl<'a> Footprint<'a> {
+    /// Returns a footprint with no wind at any point.
     pub fn new(simd: Simd, portfolio: &'a Portfolio, hazard: &'a Hazard) -> Footprint<'a> {
         let least = hazard.threshold.max(f64::from_bits(1));
         let leaves = portfolio.leaves.len();

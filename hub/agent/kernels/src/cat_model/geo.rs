@@ -7,6 +7,7 @@ use forge_adapters::cat_model::geo::{DEGREE_KM, wrapped};
 
 const RADIANS: f64 = PI / 180.0;
 
+/// Converts degrees to radians.
 #[inline]
 pub fn radians(degrees: f64) -> f64 {
     degrees * RADIANS

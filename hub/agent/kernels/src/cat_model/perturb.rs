@@ -55,6 +55,7 @@ pub struct Walk {
 }
 
 impl Walk {
+    /// Prepares the random perturbation of the track with these nodes.
     pub fn new(nodes: &[Node], perturb: Perturb) -> Walk {
         let leg = |pair: &[Node]| {
             let from = (pair[0].lat, pair[0].lon);

@@ -77,6 +77,7 @@ impl Subtree {
     }
 }
 
+/// The exposed points, in a k-d tree, with the steps that compute their losses.
 #[derive(Debug)]
 pub struct Portfolio {
     pub leaves: Vec<Leaf>,
@@ -85,6 +86,8 @@ pub struct Portfolio {
 }
 
 impl Portfolio {
+    /// Loads a parsed exposure from its blob.
+    ///
     /// # Errors
     /// Fails if the host does, or with `blob_unreadable` if the blob does not match its description.
     pub fn read(exposure: &ExposureBlob, host: &mut dyn Host) -> Result<Portfolio, Stop> {
@@ -150,10 +153,12 @@ impl Portfolio {
         edges
     }
 
+    /// Returns the subtree that contains all leaves.
     pub fn root(&self) -> Subtree {
         Subtree { index: 0, leaves: 0..self.leaves.len() }
     }
 
+    /// Returns the bounding box of a subtree.
     pub fn area(&self, tree: &Subtree) -> &Area {
         &self.areas[tree.index]
     }

@@ -13,6 +13,7 @@ pub fn add_scaled(sums: &mut [f64], factor: f64, values: &[f64]) {
     sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += factor * value);
 }
 
+/// Returns the Euclidean norm of a vector.
 pub fn norm(vector: &[f64]) -> f64 {
     libm::sqrt(dot(vector, vector))
 }
@@ -41,6 +42,7 @@ pub fn transpose(matrix: &[f64], columns: usize, out: &mut Vec<f64>) {
     }
 }
 
+/// Returns the transpose of a matrix with `columns` columns.
 pub fn transposed(matrix: &[f64], columns: usize) -> Vec<f64> {
     let mut out = Vec::new();
     transpose(matrix, columns, &mut out);

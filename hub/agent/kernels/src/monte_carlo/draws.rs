@@ -28,6 +28,7 @@ pub struct Draws {
 }
 
 impl Draws {
+    /// Returns the source of random variates for one seed and stream.
     pub fn new(seed: u64, stream: u64, simd: Simd) -> Draws {
         let words = [[0; BLOCKS_MAX]; 2];
         let pairs = [[0.0; 2]; BLOCKS_MAX];

@@ -27,6 +27,7 @@ pub trait Engine: Debug {
     fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]);
 }
 
+/// Computes a model's sample values, one batch at a time.
 #[derive(Debug)]
 pub struct Evaluator {
     engine: Box<dyn Engine>,
@@ -60,6 +61,7 @@ impl Evaluator {
         Evaluator { engine, draws, antithetic }
     }
 
+    /// Returns the instruction set that the evaluator runs on.
     pub fn simd(&self) -> Simd {
         self.draws.simd
     }

@@ -18,6 +18,7 @@ pub struct Machine {
 }
 
 impl Machine {
+    /// Returns a machine whose stack is deep enough for `program`.
     pub fn new(program: Program) -> Machine {
         Machine { stack: vec![[0.0; LANES]; program.stack()], program }
     }

@@ -11,6 +11,7 @@ use alloc::vec::Vec;
 use forge_adapters::monte_carlo::expr::Variable;
 use forge_adapters::monte_carlo::model::{Model, volume};
 
+/// The engine of the `expr` and `integral` models.
 #[derive(Debug)]
 pub struct Formula {
     variables: Vec<Variable>,

@@ -21,16 +21,19 @@ fn shifted_sine(x: f64, shift: f64) -> f64 {
     if x.abs() < 1e6 { f64::from_bits(sine.to_bits() ^ (rounded.to_bits() << 63)) } else { f64::NAN }
 }
 
+/// Returns the sine of `x` radians, or NaN unless |x| < 10⁶.
 #[inline(always)]
 pub fn sin(x: f64) -> f64 {
     shifted_sine(x, 0.0)
 }
 
+/// Returns the cosine of `x` radians, or NaN unless |x| < 10⁶.
 #[inline(always)]
 pub fn cos(x: f64) -> f64 {
     shifted_sine(x, 0.5)
 }
 
+/// Returns the hyperbolic tangent of `x`.
 #[inline(always)]
 pub fn tanh(x: f64) -> f64 {
     let size = x.abs();

@@ -75,6 +75,7 @@ impl Step {
     }
 }
 
+/// Prices a European option by simulating paths of the Heston model.
 #[derive(Clone, Copy, Debug)]
 pub struct HestonPaths {
     payoff: Payoff,
@@ -86,6 +87,7 @@ pub struct HestonPaths {
 }
 
 impl HestonPaths {
+    /// Precomputes the payoff and the coefficients of a time step.
     pub fn new(heston: &Heston) -> HestonPaths {
         let payoff = Payoff::new(&heston.option());
         let step = Step::new(heston);

@@ -55,6 +55,7 @@ impl Step {
     }
 }
 
+/// Estimates π from random points in the unit square.
 #[derive(Debug)]
 pub struct Pi;
 
@@ -71,6 +72,7 @@ impl Engine for Pi {
     }
 }
 
+/// Prices a European option, with a single time step to maturity.
 #[derive(Clone, Copy, Debug)]
 pub struct European {
     payoff: Payoff,
@@ -95,6 +97,7 @@ impl Engine for European {
     }
 }
 
+/// Prices an Asian option, whose payoff depends on the average price along the path.
 #[derive(Clone, Copy, Debug)]
 pub struct Asian {
     payoff: Payoff,
@@ -104,6 +107,7 @@ pub struct Asian {
 }
 
 impl Asian {
+    /// Returns the engine for the arithmetic or `geometric` average over `steps` time steps.
     pub fn new(gbm: &Gbm, steps: u32, geometric: bool) -> Asian {
         Asian { payoff: Payoff::new(gbm), step: Step::new(gbm, steps), steps, geometric }
     }

@@ -8,6 +8,7 @@ use super::evaluator::Engine;
 use crate::math::sqrt;
 use forge_adapters::monte_carlo::covariance::{factor, triangle_index};
 
+/// The mean and standard deviation of a portfolio's normally distributed return.
 #[derive(Debug)]
 pub struct Portfolio {
     mean: f64,

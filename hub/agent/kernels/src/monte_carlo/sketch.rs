@@ -65,6 +65,7 @@ impl SketchBuilder {
         }
     }
 
+    /// Returns the sketch of the values added so far.
     pub fn sketch(&self) -> Sketch {
         let mut sketch = Sketch::default();
         let subnormal = self.subnormal.buckets().map(|(value, count)| (value / SUBNORMAL_SCALE, count));

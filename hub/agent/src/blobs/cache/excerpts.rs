@@ -21,6 +21,7 @@ const EXCERPT_BYTES_MAX: u64 = 2 * BLOCK_BYTES * WASTE_DIVISOR;
 const TINY_BYTES: u64 = 4 << 10;
 const EXTENDED_BYTES: u64 = 32 << 10;
 
+/// A byte range of a blob that is downloaded and cached without the rest.
 #[derive(Debug)]
 pub struct Excerpt {
     pub range: Range<u64>,

@@ -34,6 +34,7 @@ pub const CHUNK_BYTES: u64 = 16 * BLOCK_BYTES;
 const KEPT_DIVISOR: u64 = 4;
 const PARTIAL: &str = "part";
 
+/// The agent's size-limited disk cache of blobs.
 #[derive(Debug)]
 pub struct Cache {
     folder: PathBuf,
@@ -101,6 +102,7 @@ struct Partial {
 }
 
 impl Cache {
+    /// Opens the cache in `folder`, and indexes the files that an earlier process left there.
     pub fn open(folder: PathBuf, bytes_max: u64) -> Cache {
         let mut index = Index::default();
         for file in fs::read_dir(&folder).into_iter().flatten().flatten() {
@@ -123,6 +125,7 @@ impl Cache {
         self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the size limit of the cache.
     pub fn bytes_max(&self) -> u64 {
         self.bytes_max
     }

@@ -53,10 +53,12 @@ pub(super) struct Uses {
 }
 
 impl Uses {
+    /// Returns whether the cached blob has been verified for any job. Returns `false` instead of waiting for the lock.
     pub fn is_verified(&self) -> bool {
         self.verified_for.try_lock().is_ok_and(|jobs| !jobs.is_empty())
     }
 
+    /// Loads the record of who last used the cached blob at this path.
     pub fn of(blob: &Path) -> Uses {
         Uses { last: User::load(blob).map(Arc::new).into(), verified_for: Mutex::default() }
     }
@@ -130,6 +132,7 @@ impl Entry {
         user.save(&self.path)
     }
 
+    /// Forgets all verifications of the cached blob, so that its next use verifies it again.
     pub fn distrust(&self) {
         self.uses.verified_for.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }

@@ -10,6 +10,7 @@ use forge_api::readable::counted;
 use forge_contract::units::size;
 use std::path::Path;
 
+/// Adds the standard probes to a survey. Probes that need files create them in `scratch`.
 pub fn add_all(survey: &mut Survey, scratch: &Path) {
     // The sandbox claims its cgroup, which has to happen before any probe starts a process.
     let sandbox = survey.config.task_sandbox();

@@ -24,6 +24,7 @@ pub struct Storage {
 }
 
 impl Storage {
+    /// Returns the monitor of a data directory, which counts as usable until it is examined.
     pub fn new(data: &Path) -> Storage {
         Storage { data: Location::new(data), is_usable: watch::Sender::new(true) }
     }

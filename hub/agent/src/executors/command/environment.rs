@@ -61,6 +61,7 @@ pub struct Environment {
 }
 
 impl Environment {
+    /// Collects the variables that tasks inherit from this process. `launcher` is prepended to each command line.
     pub fn new(launcher: Vec<String>) -> Environment {
         let mut variables = BTreeMap::from(DEFAULTS.map(|(name, value)| (name.to_owned(), value.to_owned())));
         variables.extend(readable::software_variables());

@@ -71,6 +71,8 @@ impl Sandboxes {
         }
     }
 
+    /// Checks that this agent allows network access, if the task wants it.
+    ///
     /// # Errors
     /// `network_not_allowed`.
     pub fn check_network(&self, is_wanted: bool) -> Result<(), Stop> {
@@ -80,6 +82,8 @@ impl Sandboxes {
         Ok(())
     }
 
+    /// Checks that a task's failure cannot be due to the agent's disk being full.
+    ///
     /// # Errors
     /// `agent_disk_full` if that may be why a task has failed.
     pub fn check_disk(&self, outcome: &Outcome) -> Result<(), Stop> {
@@ -89,6 +93,7 @@ impl Sandboxes {
         Ok(())
     }
 
+    /// Returns the sandbox limits of a task with these reserved resources and this time limit.
     pub fn limits(&self, reserved: Resources, time: Duration, options: &TaskOptions) -> Limits {
         let limits =
             Limits { grace_period: Duration::from_millis(options.grace_period.0), ..Limits::new(reserved, time) };
@@ -146,6 +151,8 @@ impl Sandboxes {
         access
     }
 
+    /// Downloads a job's shared inputs, and creates a workspace with them.
+    ///
     /// # Errors
     /// See [`Workspace::new`].
     pub fn workspace(

@@ -45,6 +45,7 @@ pub struct Builder {
 }
 
 impl Builder {
+    /// Returns a builder that installs environments into the agent's data directory, inside `sandbox`.
     pub fn new(config: &TaskConfig, sandbox: Sandbox) -> Builder {
         Builder {
             sandbox,
@@ -58,6 +59,7 @@ impl Builder {
         geteuid().is_root() && !self.sandbox.isolation().has_namespaces()
     }
 
+    /// Returns the folder that caches a project's downloaded packages.
     pub fn downloads(&self, project: ProjectId) -> PathBuf {
         self.data.join(DOWNLOADS).join(project.to_string())
     }
@@ -174,6 +176,7 @@ impl Build<'_> {
         Ok(installed)
     }
 
+    /// Returns the action that runs `argv` with the build's environment variables.
     pub fn program(&self, argv: &[&str]) -> Action {
         Action::Exec(ProcessSpec {
             name: argv[0].into(),
@@ -247,10 +250,12 @@ pub fn tree_bytes(root: &Path) -> u64 {
     crate::runner::disk_bytes(&[root], &BTreeSet::new())
 }
 
+/// Returns the failure of a task whose software cannot be installed.
 pub fn failed(reason: &str) -> Stop {
     Stop::failed(FailureCode::EnvironmentFailed, format!("cannot install the job's software: {reason}"))
 }
 
+/// Converts an error writing an environment's directory to a shard failure.
 pub fn unwritable(error: io::Error) -> Stop {
     disk::fault(FailureCode::ScratchUnwritable, "the directory of an environment", &error).into()
 }

@@ -16,6 +16,10 @@ use std::io::{self, Read};
 const ACTIVATE: &str = include_str!("activate.sh");
 const VARIABLES_BYTES_MAX: u64 = 1 << 20;
 
+/// Builds a job's conda environment.
+///
+/// # Errors
+/// If the agent has no micromamba, or a package cannot be downloaded or installed.
 pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mut dyn Host) -> Result<Installed, Stop> {
     tracing::info!(packages = conda.name, "building a conda environment");
     let micromamba = super::micromamba()

@@ -25,6 +25,10 @@ struct Execution {
     env: Option<Vec<String>>,
 }
 
+/// Unpacks a job's container image.
+///
+/// # Errors
+/// If the image is invalid, or cannot be downloaded or written.
 pub fn install(builder: &Builder, image: &Software, host: &mut dyn Host) -> Result<Installed, Stop> {
     tracing::info!(image = image.name, "unpacking an image");
     let configuration: Configuration = serde_json::from_slice(&host.blobs().whole(&image.config, CONFIG_BYTES_MAX)?)

@@ -118,6 +118,7 @@ fn each_segment<T: Serialize>(
     Ok(encoding::encode(&encoded))
 }
 
+/// Runs ffmpeg to encode segments of one source video.
 pub struct Encoder<'a> {
     spec: &'a Spec,
     outline: &'a Outline,

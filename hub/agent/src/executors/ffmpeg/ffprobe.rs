@@ -28,6 +28,7 @@ struct Format {
 /// An item of side data, such as HDR metadata.
 pub type SideData = BTreeMap<String, Value>;
 
+/// One stream of a media file, as ffprobe describes it.
 #[derive(Deserialize, Default, Clone)]
 #[serde(default)]
 pub struct Stream {
@@ -75,10 +76,12 @@ pub fn ratio(text: &str) -> Option<(u32, u32)> {
 }
 
 impl Stream {
+    /// Returns the stream's seconds per tick, or 1 if ffprobe reported none.
     pub fn time_base(&self) -> TimeBase {
         ratio(&self.time_base).unwrap_or((1, 1))
     }
 
+    /// Returns the audio sample rate in Hz, or 0 if it is unknown.
     pub fn sample_rate(&self) -> u32 {
         self.sample_rate.parse().unwrap_or(0)
     }
@@ -92,10 +95,12 @@ impl Stream {
             .map(|(_, decoder)| decoder)
     }
 
+    /// Returns whether the stream is cover art.
     pub fn is_cover(&self) -> bool {
         self.disposition.get("attached_pic") == Some(&1)
     }
 
+    /// Returns whether the stream is video other than cover art.
     pub fn is_video(&self) -> bool {
         self.codec_type == "video" && !self.is_cover()
     }
@@ -157,6 +162,7 @@ impl Media {
         self.format.start_time.replace('.', "").parse().unwrap_or(0).clamp(-TICKS_MAX, TICKS_MAX)
     }
 
+    /// Returns the first video frame that ffprobe decoded from a stream.
     pub fn first_frame(&self, stream: u16) -> Option<&Frame> {
         self.frames.iter().find(|frame| frame.media_type == "video" && frame.stream_index == stream)
     }

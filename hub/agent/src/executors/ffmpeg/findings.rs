@@ -6,12 +6,14 @@ use forge_adapters::results::format::counted;
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 
+/// The warnings about one transcode, without duplicates.
 pub struct Findings {
     is_strict: bool,
     warnings: Vec<String>,
 }
 
 impl Findings {
+    /// Returns an empty list. If `is_strict` is set, a defect in the source is an error instead of a warning.
     pub fn new(is_strict: bool) -> Findings {
         Findings { is_strict, warnings: Vec::new() }
     }
@@ -35,6 +37,7 @@ impl Findings {
         Ok(())
     }
 
+    /// Returns at most `WARNINGS_MAX` warnings. If there were more, the last one says how many were omitted.
     pub fn into_warnings(mut self) -> Vec<String> {
         if self.warnings.len() > WARNINGS_MAX {
             let omitted = self.warnings.split_off(WARNINGS_MAX - 1).len();

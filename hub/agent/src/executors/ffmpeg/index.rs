@@ -49,6 +49,7 @@ struct Entry {
     is_shown: bool,
 }
 
+/// The video packets of the source, from which the frame times and the seek points are derived.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Index {
     pub time_base: TimeBase,
@@ -60,6 +61,7 @@ pub struct Index {
 }
 
 impl Index {
+    /// Builds the index of a video stream from its packets.
     pub fn new(packets: &[Packet], stream: &Stream, demuxer: &str) -> Index {
         let timed = packets.iter().filter(|packet| packet.pts.or(packet.dts).is_some()).count();
         // The second field of a frame may have no timestamps.
@@ -92,6 +94,7 @@ impl Index {
         Index { time_base: stream.time_base(), access, has_pts, entries }
     }
 
+    /// Returns whether every timestamp is within ±`TICKS_MAX`.
     pub fn is_valid(&self) -> bool {
         self.entries.iter().all(|entry| (-TICKS_MAX..=TICKS_MAX).contains(&entry.time))
     }
@@ -103,6 +106,7 @@ impl Index {
         times
     }
 
+    /// Converts ticks of the stream's time base to microseconds.
     pub fn us(&self, ticks: i64) -> i64 {
         rescale(ticks, self.time_base, MICROSECONDS)
     }

@@ -20,6 +20,7 @@ pub struct Build {
     pub demuxers: OnceLock<String>,
 }
 
+/// Why this machine has no usable ffmpeg.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Missing {
     #[error("ffmpeg is not on the PATH")]

@@ -30,12 +30,14 @@ const EQUIVALENT: [&[&str]; 8] = [
     &["yuv444p", "yuvj444p"],
 ];
 
+/// Returns whether a pixel format has an alpha channel.
 pub fn has_alpha(format: &str) -> bool {
     ["yuva", "ayuv", "gbrap", "rgba", "bgra", "argb", "abgr", "ya8", "ya16"]
         .iter()
         .any(|start| format.starts_with(start))
 }
 
+/// Returns whether a pixel format is RGB or has a palette.
 pub fn is_rgb(format: &str) -> bool {
     ["rgb", "bgr", "gbr", "pal8"].iter().any(|name| format.contains(name))
 }

@@ -37,6 +37,7 @@ pub struct Occurrences {
 }
 
 impl Occurrences {
+    /// Counts an occurrence, and remembers its time if it is the first.
     pub fn add(&mut self, at_us: i64) {
         self.first_us = if self.count == 0 { at_us } else { self.first_us };
         self.count += 1;
@@ -120,6 +121,7 @@ impl Listing {
         })
     }
 
+    /// Returns the packets of one stream.
     pub fn of(&self, stream: &Stream) -> &StreamPackets {
         &self.streams[&stream.index]
     }

@@ -5,6 +5,7 @@ use forge_adapters::ffmpeg::outline::Outline;
 use forge_adapters::ffmpeg::rate_control::{BITRATE_MAX, BITRATE_MIN, Buffer};
 use forge_adapters::ffmpeg::spec::Video;
 
+/// The rate control settings of an encode.
 #[derive(Clone, Copy)]
 pub struct Rate<'a> {
     codec: VideoCodec,
@@ -48,6 +49,7 @@ impl<'a> Rate<'a> {
         Rate { bitrate: Some((bitrate.min(cap.into()) as u32).max(BITRATE_MIN)), ..self }
     }
 
+    /// Returns these settings for pass 1 or 2 of a two-pass encode.
     pub fn in_pass(self, pass: u8) -> Rate<'a> {
         Rate { pass: Some(pass), ..self }
     }
@@ -61,6 +63,7 @@ impl<'a> Rate<'a> {
         (self.codec == VideoCodec::Vp9 && major < 61).then(|| format!("-ticks_per_frame {}", ticks.clamp(1, 1 << 20)))
     }
 
+    /// Returns these settings as ffmpeg options.
     pub fn options(&self) -> impl Iterator<Item = String> {
         // In VP9, a bitrate next to a rate factor selects constrained quality.
         let ceiling = self.buffer.filter(|_| self.codec == VideoCodec::Vp9).map_or(0, |buffer| buffer.rate);

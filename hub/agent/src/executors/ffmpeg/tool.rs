@@ -62,6 +62,7 @@ pub const OUTPUT_DEMUXERS: &str = "mov,matroska";
 /// File name of the source in the scratch directory.
 pub const INPUT: &str = "in";
 
+/// Returns whether a format cannot refer to other files or URLs, as a playlist does.
 pub fn is_self_contained(demuxer: &str) -> bool {
     !REFERENCING_DEMUXERS.contains(&demuxer)
 }
@@ -164,6 +165,7 @@ impl Meter {
     /// A meter that reports no progress, for a run that is short compared with its shard.
     pub const NONE: Meter = Meter { total: 0, span: 0..0 };
 
+    /// Returns a meter that maps `total` frames onto this `span` of the shard's progress, in permille.
     pub fn frames(total: u64, span: Range<u64>) -> Meter {
         Meter { total, span }
     }

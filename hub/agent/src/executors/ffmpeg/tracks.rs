@@ -25,6 +25,7 @@ impl Wanted<'_> {
         Track { stream: *index, number: *number, codec: Word::or_unknown(codec_name), role: role.clone() }
     }
 
+    /// Returns the output track in its most preferred form.
     pub fn preferred(&self) -> Track {
         self.track(&self.roles[0])
     }

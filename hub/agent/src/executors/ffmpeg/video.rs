@@ -29,6 +29,7 @@ pub struct Properties {
 }
 
 impl Properties {
+    /// Reads the properties from a video stream and its first frame.
     pub fn of(stream: &Stream, frame: &Frame) -> Properties {
         let side_data = || frame.side_data_list.iter().chain(&stream.side_data_list);
         let colour = [&frame.color_range, &frame.color_space, &frame.color_primaries, &frame.color_transfer];

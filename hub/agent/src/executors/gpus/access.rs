@@ -70,6 +70,7 @@ impl Assigned {
         Vec::from_iter(self.0.iter().enumerate().map(name)).join(",")
     }
 
+    /// Returns the device files that the task needs: those of its GPUs, and NVIDIA's control devices.
     pub fn devices(&self) -> Vec<String> {
         let control = self.0.iter().take(1).flat_map(|gpu| CONTROL_DEVICES.map(|name| gpu.device.with_file_name(name)));
         let paths = self.0.iter().map(|gpu| gpu.device.clone()).chain(control);

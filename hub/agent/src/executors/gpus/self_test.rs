@@ -28,12 +28,14 @@ const ARGUMENTS: [&str; 5] = ["-I", "-S", "-u", "-c", SCRIPT];
 const NO_LIBRARY: &str = "cannot load libcuda.so.1";
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
+/// Whether the CUDA self-test ran inside or outside the sandbox.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Place {
     Outside,
     Sandbox,
 }
 
+/// The outcome of the CUDA self-test.
 #[derive(PartialEq, Debug)]
 pub enum Verdict {
     Passed(Place),

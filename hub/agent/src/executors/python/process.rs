@@ -70,6 +70,7 @@ impl Process {
         [interpreter.program.as_str(), "-u", "-c", SCRIPT].map(String::from)
     }
 
+    /// Wraps a Python worker that has not run any call yet.
     pub fn new(worker: Worker, interpreter: Arc<Interpreter>) -> Process {
         Process {
             worker,
@@ -145,6 +146,7 @@ impl Process {
         Ok((tag, u64::from_le_bytes(length)))
     }
 
+    /// Reads exactly enough bytes from the worker to fill `buffer`.
     pub fn fill(&mut self, buffer: &mut [u8], deadline: Instant, observer: &mut dyn Observer) -> Result<(), Halt> {
         let mut filled = 0;
         while filled < buffer.len() {

@@ -12,6 +12,7 @@ use std::path::Path;
 /// Records beyond this size go to an unnamed file.
 pub const MEMORY_BYTES_MAX: usize = 1 << 20;
 
+/// Collects the results of a batch of Python calls, in memory at first and in a file once they are large.
 #[derive(Debug)]
 pub struct Records<'a> {
     folder: &'a Path,
@@ -22,14 +23,18 @@ pub struct Records<'a> {
 }
 
 impl<'a> Records<'a> {
+    /// Returns an empty buffer that spills to a file in `folder`.
     pub fn new(folder: &'a Path) -> Records<'a> {
         Records { folder, file: None, spilled: 0, memory: Vec::new() }
     }
 
+    /// Returns the size of the records so far.
     pub fn bytes(&self) -> u64 {
         self.spilled + self.memory.len() as u64
     }
 
+    /// Appends bytes, and moves the buffer to disk if it has grown too large.
+    ///
     /// # Errors
     /// `agent_disk_full` or `scratch_unwritable`.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), Fault> {
@@ -54,6 +59,8 @@ impl<'a> Records<'a> {
         Ok(())
     }
 
+    /// Returns all records, in memory or as a file.
+    ///
     /// # Errors
     /// See [`Records::append`].
     pub fn finish(mut self) -> Result<Contents, Fault> {

@@ -66,6 +66,7 @@ impl Purpose {
 pub struct Warm(Arc<Idle<(Purpose, Process)>>);
 
 impl Warm {
+    /// Returns a pool that keeps up to `count_max` idle Python workers.
     pub fn new(count_max: usize) -> Warm {
         Warm(Idle::new(count_max, |(_, process), idle| {
             let stays = may_stay(process, idle);

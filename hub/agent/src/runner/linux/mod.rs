@@ -24,7 +24,8 @@ const DEVICES: [&str; 5] = ["/dev/full", "/dev/null", "/dev/random", "/dev/urand
 const SHARED_MEMORY: &str = "/dev/shm";
 /// What a task may read of `/proc` outside a PID namespace, where the rest would expose the user's other processes.
 const PROC_FILES: [&str; 3] = ["/proc/cpuinfo", "/proc/meminfo", "/proc/stat"];
-/// The default of `nice`, which gives a task a tenth of a CPU that it has to share.
+/// The niceness of tasks, which is the default of `nice`. A task gets about 10% of a CPU that a normal process also
+/// wants.
 const NICENESS: i32 = 10;
 /// The newest Landlock version that the rules were written for. An older kernel enforces the part that it knows.
 const LANDLOCK: ABI = ABI::V6;
@@ -153,7 +154,7 @@ fn allowed_calls(profile: &Profile, was_root: bool, has_sockets: bool, may_set_g
     }
 }
 
-/// Lets the machine's own users go first, for the disk as well as for the CPUs.
+/// Lowers this process's CPU and I/O priority, so that the machine's other users go first.
 fn lower_priority() {
     let _ = process::nice(NICENESS);
     // Without a CPU cgroup, the kernel divides time among sessions first. Source: sched(7), "The autogroup feature".

@@ -56,6 +56,7 @@ impl Waiting {
 }
 
 impl Packs {
+    /// Adds a finished task to its job's next pack.
     pub fn add(&mut self, member: Member) {
         let waiting = self.jobs.entry(member.lease.job).or_default();
         let due = member.started + WAIT;

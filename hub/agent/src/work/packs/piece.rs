@@ -11,12 +11,14 @@ use std::os::unix::fs::FileExt;
 
 type Part = Result<Vec<u8>, Fault>;
 
+/// Where the bytes of a piece come from.
 #[derive(Clone, Copy)]
 pub enum Source<'a> {
     Log(&'a Log),
     Contents(&'a Contents),
 }
 
+/// One log, output file or value that is uploaded as a slice of a blob.
 pub struct Piece<'a> {
     pub source: Source<'a>,
     /// The digest of this piece alone, not of its blob. [`concatenate`] sets it and the slice's offset.
@@ -25,6 +27,7 @@ pub struct Piece<'a> {
 }
 
 impl Piece<'_> {
+    /// Returns a piece whose digest and offset are not known yet.
     pub fn new(source: Source<'_>) -> Piece<'_> {
         let bytes = match source {
             Source::Log(log) => log.written() - (log.omitted().end - log.omitted().start),
@@ -33,6 +36,7 @@ impl Piece<'_> {
         Piece { source, digest: Digest::of(&[]), slice: Slice { bytes, ..Slice::default() } }
     }
 
+    /// Returns the size of the piece.
     pub fn bytes(&self) -> u64 {
         self.slice.bytes
     }

@@ -52,6 +52,10 @@ pub fn blobs(
     })
 }
 
+/// Writes a consistent dump of the database to `out`.
+///
+/// # Errors
+/// On I/O errors, or with the first error that `on_damage` returns.
 pub fn export(database: &Database, out: &mut dyn Write, on_damage: OnDamage<'_>) -> io::Result<()> {
     let transaction = database.begin_read().map_err(failure)?;
     let end = frame(VERSION, &[]);

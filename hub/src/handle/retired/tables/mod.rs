@@ -91,6 +91,7 @@ pub fn listed_row(rows: &impl ReadableTable<(u64, u64), &'static [u8]>, key: (u6
     decode(bytes.value())
 }
 
+/// Returns the error that reports corruption in the database.
 pub fn corrupt(reason: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{FILE} is corrupt ({reason})"))
 }
@@ -120,6 +121,7 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     postcard::from_bytes(payload(bytes)?).map_err(|error| error.to_string())
 }
 
+/// Decodes a stored record, and reports a malformed one as corruption.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     parse(bytes).map_err(corrupt)
 }
@@ -134,6 +136,7 @@ pub fn prepare(database: &Database) -> io::Result<Position> {
     position(database)
 }
 
+/// Returns the point in the log up to which the database is current.
 pub fn position(database: &Database) -> io::Result<Position> {
     position_in(&database.begin_read().map_err(failure)?.open_table(POSITION).map_err(failure)?)
 }

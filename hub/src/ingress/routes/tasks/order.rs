@@ -20,12 +20,14 @@ const PAGE_BYTES_MAX: usize = 2 << 20;
 /// Text is sorted by at most this many leading bytes.
 const KEY_BYTES_MAX: usize = 256;
 
+/// The order of a list of tasks: by number, by completion, or by the value in a column.
 pub enum Order {
     Task,
     Finished,
     By(Column),
 }
 
+/// A column of the table of tasks by which it can be sorted.
 pub enum Column {
     /// One of the [`SORT_COLUMNS`].
     Common(&'static str),
@@ -170,6 +172,7 @@ struct Filled {
 }
 
 impl Listing {
+    /// Returns the requested page of a job's tasks.
     pub fn page(&self, rows: Rows<'_>) -> Result<Page<Task>, Problem> {
         let PageRequest { after, descending, .. } = self.paging;
         let filled = match &self.order {

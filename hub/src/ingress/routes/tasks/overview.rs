@@ -19,6 +19,7 @@ const EXAMPLES_MAX: usize = 10;
 /// Once there are this many groups of failures, all further exception types share one group.
 const EXCEPTION_GROUPS_MAX: usize = 64;
 
+/// Scans a job's finished tasks, and summarises their states, failures and result fields.
 pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
     // The position of each field, and whether its values are numbers. That is unknown while all of them are null.
     let mut fields: BTreeMap<String, (usize, Option<bool>)> = BTreeMap::new();

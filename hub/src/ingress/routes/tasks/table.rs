@@ -106,6 +106,7 @@ impl TaskTable {
         ends.map_or(0..0, |(first, last)| u64::from(*first)..u64::from(*last) + 1)
     }
 
+    /// Returns the parameters that vary between the job's tasks. There are none until it has been planned.
     pub fn parameters(&self) -> &[Parameter] {
         self.tasks.as_ref().map_or(&[], TaskList::parameters)
     }
@@ -173,6 +174,7 @@ impl Entry {
         }
     }
 
+    /// Returns the task's decoded result, if it has one.
     pub fn result(&self) -> Option<TaskResult> {
         self.row.as_ref().and_then(bodies::task_result)
     }
@@ -193,6 +195,7 @@ pub struct Rows<'a> {
     pub blobs: &'a dyn Blobs,
 }
 
+/// Converts an error reading a job's files to the problem that the client sees.
 pub fn blob_problem(Fault { code, detail, .. }: Fault) -> Problem {
     let detail = format!("failed to read the job's files: {detail}");
     match code {
@@ -203,6 +206,7 @@ pub fn blob_problem(Fault { code, detail, .. }: Fault) -> Problem {
 }
 
 impl<'a> Rows<'a> {
+    /// Looks up one task, finished or not.
     pub fn entry(self, task: ShardIndex) -> Result<Entry, Problem> {
         let row = self.reader.row(self.table.id, task).map_err(retired_problem)?;
         Ok(Entry { task, row: row.filter(|row| row.recorded <= self.table.index) })
@@ -263,6 +267,7 @@ impl<'a> Rows<'a> {
         Ok(rows.filter(move |row| !matches!(row, Ok(row) if row.recorded > self.table.index)))
     }
 
+    /// Returns a task's state as the API shows it.
     pub fn state(self, entry: &Entry) -> TaskState {
         let TaskTable { job, leases, .. } = self.table;
         match &entry.row {
@@ -320,6 +325,7 @@ impl<'a> Rows<'a> {
         Ok(files.into_iter().flatten().map(|file| file.entry).collect())
     }
 
+    /// Returns a task's output files. An unfinished task has none.
     pub fn outputs(self, entry: &Entry) -> Result<Vec<TreeEntry>, Problem> {
         entry.result().unwrap_or_default().outputs.load(self.blobs).map_err(blob_problem)
     }

@@ -58,6 +58,7 @@ impl Cursor {
     }
 }
 
+/// One page of a Python job's return values, encoded as binary frames.
 pub struct ValuePage {
     pub frames: Vec<u8>,
     /// The value of the last frame, if it is too large to be part of `frames`.

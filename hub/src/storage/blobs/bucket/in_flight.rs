@@ -9,6 +9,7 @@ const LARGE_BUDGET_BYTES: usize = 256 << 20;
 /// An upload counts as at least this size, which also limits the number of connections.
 const CHARGED_BYTES_MIN: u64 = 256 << 10;
 
+/// The budgets for bytes being uploaded to the object store: one for small uploads, and one for large ones.
 pub struct InFlight {
     small: Semaphore,
     large: Semaphore,

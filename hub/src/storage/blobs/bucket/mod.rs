@@ -80,6 +80,7 @@ fn default_cache_bytes() -> u64 {
     16 << 30
 }
 
+/// Why the object store could not be configured or used.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("invalid [blobs] table in node.toml: {0}")]

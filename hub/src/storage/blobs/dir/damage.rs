@@ -26,10 +26,12 @@ impl BlobDir {
         self.incidents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns whether a file has been quarantined, or the disk has failed, since the incidents were last taken.
     pub fn has_incidents(&self) -> bool {
         !matches!(*self.incidents(), Incidents { quarantined_count: 0, failure: None })
     }
 
+    /// Returns the disk problems since the last call, and resets them.
     pub fn take_incidents(&self) -> Incidents {
         std::mem::take(&mut self.incidents())
     }

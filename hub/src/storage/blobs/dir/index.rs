@@ -52,6 +52,7 @@ impl Indexer {
         self.blocks.offset()
     }
 
+    /// Hashes the next bytes of the blob.
     pub fn update(&mut self, bytes: &[u8]) {
         let mut room = (PAGE_BYTES - self.bytes() % PAGE_BYTES) as usize;
         let mut rest = bytes;
@@ -69,6 +70,7 @@ impl Indexer {
         self.checksums.push(std::mem::take(&mut self.page).finalize().to_le_bytes());
     }
 
+    /// Returns the blob's digest, block hashes and page checksums.
     pub fn finish(mut self) -> Index {
         if !self.bytes().is_multiple_of(PAGE_BYTES) {
             self.finish_page();
@@ -88,6 +90,7 @@ pub struct Index {
 }
 
 impl Index {
+    /// Writes the index file, unless the blob has only one block.
     pub fn save(&self, path: &Path) -> io::Result<()> {
         if self.hashes.is_empty() {
             return Ok(());

@@ -41,6 +41,7 @@ pub struct BlobDir {
     is_synced: bool,
 }
 
+/// Why an upload could not be written to the blob directory.
 #[derive(Debug, thiserror::Error)]
 pub enum UploadError {
     #[error("checksum mismatch: the uploaded data hashes to {found}")]
@@ -325,6 +326,8 @@ impl NewBlob<'_> {
         self.indexer.bytes()
     }
 
+    /// Writes and hashes the next bytes of the blob.
+    ///
     /// # Errors
     /// Fails on I/O errors.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -373,6 +376,8 @@ pub struct Upload<'f> {
 }
 
 impl Upload<'_> {
+    /// Writes and hashes the next bytes of the upload.
+    ///
     /// # Errors
     /// Fails on I/O errors.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {

@@ -57,11 +57,13 @@ impl Drop for SweepPause {
 }
 
 impl BlobDir {
+    /// Keeps the sweeper from deleting any file until shortly after the returned guard is dropped.
     pub fn pause_sweeps(self: &Arc<BlobDir>) -> SweepPause {
         self.pins().pauses.0 += 1;
         SweepPause(self.clone())
     }
 
+    /// Returns whether a backup is keeping the sweeper from deleting files.
     pub fn is_sweep_paused(&self) -> bool {
         let (count, ended) = self.pins().pauses;
         count > 0 || ended.is_some_and(|ended| ended.elapsed() < SWEEP_GRACE)

@@ -35,6 +35,10 @@ fn verify(is_intact: bool) -> io::Result<()> {
 }
 
 impl BlobFile {
+    /// Opens the local copy of a blob.
+    ///
+    /// # Errors
+    /// `NotFound` if there is no intact copy.
     pub fn open(dir: &Arc<BlobDir>, digest: Digest) -> io::Result<BlobFile> {
         let file = File::open(dir.path(&digest)).map_err(|error| condemn(dir, &digest, error))?;
         let bytes = file.metadata()?.len();
@@ -69,6 +73,7 @@ impl BlobFile {
         Ok(index.hashes)
     }
 
+    /// Returns the size of the blob.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -10,6 +10,7 @@ const PREFIXES: [&str; 7] =
 /// Variables that are not passed on, because a build has its own cache and configuration file.
 const REPLACED: [&str; 2] = ["UV_CACHE_DIR", "UV_CONFIG_FILE"];
 
+/// The package installer settings of the agent's owner, which builds of Python environments inherit.
 #[derive(Serialize)]
 pub struct Settings {
     pub variables: BTreeMap<String, String>,
@@ -21,6 +22,7 @@ impl Settings {
     /// The folder in the build's home directory that takes the place of `/etc`.
     pub const SYSTEM: &str = "etc";
 
+    /// Reads the settings from this process's environment and the owner's configuration files.
     pub fn read() -> Settings {
         let all = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         let is_wanted = |name: &str| PREFIXES.iter().any(|start| name.starts_with(start)) && !REPLACED.contains(&name);
