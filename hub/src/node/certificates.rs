@@ -105,6 +105,9 @@ pub(super) struct Certificates {
 
 impl Certificates {
     /// Loads the CA and the server certificate of the node in `dir`.
+    ///
+    /// # Errors
+    /// If a file cannot be read, or clients would reject the certificate.
     pub fn open(dir: &Path, file: &NodeFile, metrics: Arc<Metrics>) -> Result<Certificates, CertificateError> {
         let ca = data_dir::load_ca(dir)?;
         let certificate = load(file, &ca)?;

@@ -50,6 +50,9 @@ pub struct OfflineLog {
 
 impl OfflineLog {
     /// Opens the log, and waits until the entries that are known to be committed have been applied.
+    ///
+    /// # Errors
+    /// If the node is running, or its log cannot be opened or replayed in time.
     pub async fn open(node: NodeId, dir: &Path) -> Result<OfflineLog, OfflineError> {
         let committed = Arc::new(CommittedWorld::new(RetiredJobs::open(dir).map_err(OpenError::Store)?));
         let (_links, inbox) = mpsc::channel(1);
@@ -83,6 +86,9 @@ impl OfflineLog {
     }
 
     /// Waits until the sole voter has elected itself and applied its whole log, and returns the state.
+    ///
+    /// # Errors
+    /// If the log fails, or on a timeout.
     pub async fn lead(&self) -> Result<World, OfflineError> {
         let mut role = self.log.role();
         let lead = async {
@@ -97,6 +103,9 @@ impl OfflineLog {
     /// Commits one batch on top of the state that [`OfflineLog::lead`] returned, and returns its first index.
     ///
     /// Log time stands still, so no deadline passes before the next leader has extended it.
+    ///
+    /// # Errors
+    /// If the log fails, or on a timeout.
     pub async fn commit(&self, mut world: World, facts: Vec<Fact>) -> Result<EventIndex, OfflineError> {
         let derived = world.derive_batch(world.clocks(), Clock::system().random(), facts, &Registry);
         let batch = derived.map_err(OfflineError::Rejected)?;

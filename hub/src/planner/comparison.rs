@@ -115,6 +115,9 @@ impl<'a> Comparison<'a> {
 
     /// Returns the earlier result that a task can reuse, or the change that prevents it. Call it once for each task, in
     /// order.
+    ///
+    /// # Errors
+    /// If the task rows or the blobs that they refer to cannot be read.
     pub fn compare(&mut self, task: ShardIndex) -> Result<Result<TaskRow, Change>, Fault> {
         let blobs = self.context.blobs;
         let runs = |change| Ok(Err((change, None)));

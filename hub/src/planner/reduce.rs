@@ -8,6 +8,8 @@ use forge_projections::RowOutcome;
 use forge_projections::adapter::{Fault, TaskAdapter};
 use std::io;
 
+/// Builds and publishes a job's result document, and returns the fact that records it.
+///
 /// # Errors
 /// A failure that becomes the job's `error`.
 pub fn run(context: Context<'_>, job: JobId, try_number: u8) -> Result<Fact, EffectFailure> {

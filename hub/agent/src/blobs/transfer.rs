@@ -94,6 +94,9 @@ impl Transfers {
     }
 
     /// Asks for the size of a blob.
+    ///
+    /// # Errors
+    /// If the hub rejects the request, or the transfer fails.
     pub async fn size(&self, access: &BlobAccess, digest: Digest, query: &str) -> Result<u64, Fault> {
         let found = async { self.client(access)?.stat(&format!("/v1/blobs/{digest}?{query}"), digest).await };
         let found = found.await.map_err(|error| fault(&format!("blob {digest}"), error))?;
@@ -103,6 +106,9 @@ impl Transfers {
     }
 
     /// Writes whole blocks of a blob to the same offset in `file`, and verifies them. `hashes` caches those of all blocks.
+    ///
+    /// # Errors
+    /// If the transfer fails, a block does not match its hash, or the file cannot be written.
     pub async fn download(
         &self,
         access: &BlobAccess,
@@ -125,6 +131,9 @@ impl Transfers {
     }
 
     /// Downloads a range of a blob into memory, without verifying it.
+    ///
+    /// # Errors
+    /// If the hub rejects the request, or the transfer fails.
     pub async fn excerpt(&self, access: &BlobAccess, grant: &BlobGrant, range: Range<u64>) -> Result<Vec<u8>, Fault> {
         let path = format!("/v1/blobs/{}?{}", grant.digest, grant.query);
         let mut contents = Vec::new();
@@ -139,6 +148,9 @@ impl Transfers {
     }
 
     /// Uploads a blob with an attempt's signed URL.
+    ///
+    /// # Errors
+    /// If the hub rejects the request, or the transfer fails.
     pub async fn upload(&self, access: &BlobAccess, digest: &Digest, contents: &Upload) -> Result<(), Fault> {
         let path = format!("/v1/blobs/{digest}?{}", access.write_query);
         let options = UploadOptions::default();

@@ -46,6 +46,9 @@ impl Drop for Running {
 }
 
 /// Runs a program, and returns the end of what it printed to stdout and stderr.
+///
+/// # Errors
+/// If the program cannot start, fails, or runs for longer than `time_max`.
 pub fn run(command: &mut Command, time_max: Duration) -> Result<String, ToolError> {
     // Unlike a pipe, a file never blocks the program.
     let log = tempfile::tempfile_in(super::temp_dir())?;

@@ -64,6 +64,9 @@ pub fn is_inside() -> bool {
 }
 
 /// Checks that neither the shared folders nor `/proc` would give away anything of the agent's or its owner's.
+///
+/// # Errors
+/// A message that names the problem and its fix.
 pub fn check(volumes: &[PathBuf]) -> Result<(), String> {
     if !is_inside() {
         return Err(

@@ -58,6 +58,9 @@ pub fn link(entry: &TreeEntry, path: &Path, host: &dyn Host) -> Result<bool, Sto
 }
 
 /// Copies a file out of its blob, and verifies it against its own digest.
+///
+/// # Errors
+/// If the blob cannot be read, the file cannot be written, or the digest does not match.
 pub fn copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn Host) -> Result<File, Stop> {
     if let Some(file) = try_copy(entry, path, has_write_bit, host)? {
         return Ok(file);

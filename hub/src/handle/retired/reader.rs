@@ -62,11 +62,17 @@ impl Reader {
     }
 
     /// Returns the record of a retired job, if there is one.
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
     pub fn get(&self, id: JobId) -> io::Result<Option<RetiredJob>> {
         self.jobs.get(id.0).map_err(failure)?.map(|bytes| decode(bytes.value())).transpose()
     }
 
     /// Returns the records of a blob that tasks have uploaded, newest job first. Some of the jobs may have been deleted.
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
     pub fn blobs(&self, digest: &Digest) -> io::Result<impl Iterator<Item = io::Result<TaskBlob>> + use<>> {
         let table = self.transaction.open_table(BLOBS).map_err(failure)?;
         let digest = digest.0;
@@ -95,11 +101,17 @@ impl Reader {
     }
 
     /// Returns the row of a task, or `None` if the task has not finished. The job may be open, finished or retired.
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
     pub fn row(&self, job: JobId, task: ShardIndex) -> io::Result<Option<TaskRow>> {
         self.rows(job, task.into()..u64::from(task) + 1, false)?.next().transpose()
     }
 
     /// Returns a job's rows for a range of tasks, ordered by task. `0..u64::MAX` scans them all.
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
     pub fn rows(&self, job: JobId, tasks: Range<u64>, descending: bool) -> io::Result<Rows> {
         if tasks.is_empty() || !self.has_rows(job)? {
             return Ok(Box::new(std::iter::empty()));
@@ -112,12 +124,18 @@ impl Reader {
 
     /// Returns a job's rows for a range of [`TaskRow::sequence`], in order of completion. A row that is added later has
     /// a higher number than all of these, so `last + 1..u64::MAX` resumes after the row `last`.
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
     pub fn rows_by_completion(&self, job: JobId, sequences: Range<u64>, descending: bool) -> io::Result<Rows> {
         Ok(each_task(self.stored_rows(job, sequences.clone())?, sequences, |row| row.sequence, descending))
     }
 
     /// Like [`Reader::rows_by_completion`], but a row may cover several tasks. The first row may start before the
     /// range.
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
     pub fn stored_rows(&self, job: JobId, sequences: Range<u64>) -> io::Result<StoredRows> {
         if sequences.is_empty() || !self.has_rows(job)? {
             return Ok(Box::new(std::iter::empty()));
@@ -150,6 +168,9 @@ impl Reader {
     }
 
     /// Returns the addition that a task belongs to, or `None` if no such task has been added to the job.
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
     pub fn addition(&self, job: JobId, task: ShardIndex) -> io::Result<Option<Addition>> {
         let table = self.transaction.open_table(ADDITIONS).map_err(failure)?;
         let found = table.get(floor(&table, job.0, task.into())?).map_err(failure)?;
@@ -172,6 +193,9 @@ impl Reader {
     }
 
     /// Returns the classes that have jobs, of one project or of all.
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
     pub fn classes(&self, project: Option<ProjectId>) -> io::Result<Vec<Class>> {
         let (first, end) = project.map_or((0, u64::MAX), |project| (project.0, project.0 + 1));
         let table = self.transaction.open_table(CLASSES).map_err(failure)?;
@@ -187,6 +211,9 @@ impl Reader {
     }
 
     /// Returns, for each class, the ids of its jobs within `ids`. [`merge`] combines them.
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
     pub fn ids(&self, classes: &[Class], ids: Range<u64>, descending: bool) -> io::Result<Vec<Ids<'static>>> {
         let table = self.transaction.open_table(BY_CLASS).map_err(failure)?;
         let of_class = |class: &Class| -> io::Result<Ids<'static>> {
@@ -198,6 +225,9 @@ impl Reader {
     }
 
     /// Returns the id from which all jobs were created at or after `time`. Earlier ones were created before it.
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
     pub fn first_id_since(&self, time: Timestamp) -> io::Result<u64> {
         let last = self.jobs.last().map_err(failure)?.map_or(0, |(id, _)| id.value());
         let mut low = 0;
@@ -214,6 +244,9 @@ impl Reader {
     }
 
     /// Returns the totals of the jobs within `ids` that have retired from `world`, for each of `classes` that has any.
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
     pub fn totals(&self, world: &World, classes: Vec<Class>, ids: Range<u64>) -> io::Result<BTreeMap<Class, Totals>> {
         let ids = ids.start..ids.end.min(world.head.events + 1);
         let mut totals = BTreeMap::new();
@@ -266,6 +299,9 @@ impl Reader {
     }
 
     /// Returns the jobs of a project's group within `ids`, oldest first.
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
     pub fn members(
         &self,
         project: ProjectId,
@@ -279,6 +315,9 @@ impl Reader {
     }
 
     /// Returns up to `limit` of a project's jobs that ended at or before `time` with their end times, oldest first.
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
     pub fn ended_by(&self, project: ProjectId, time: Timestamp, limit: usize) -> io::Result<Vec<(Timestamp, JobId)>> {
         let table = self.transaction.open_table(BY_END).map_err(failure)?;
         let entries = table.range((project.0, 0, 0)..=(project.0, time.0, u64::MAX)).map_err(failure)?;

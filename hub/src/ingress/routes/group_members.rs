@@ -42,6 +42,9 @@ impl<'w> Groups<'w> {
     }
 
     /// Returns a group's jobs, oldest first. Of the retired ones, it has the newest [`MEMBERS_MAX`].
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
     pub fn members(&self, group: GroupId, retired: &Reader) -> io::Result<Vec<Member>> {
         let jobs = &self.world.jobs;
         let stored = retired.members(self.project, group, 0..self.world.head.events + 1)?;

@@ -60,6 +60,9 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
 }
 
 /// Commits a submission and returns the job as submitted. A retry gets the same job, regardless of later changes.
+///
+/// # Errors
+/// The leader's rejection, or a failure to reach it.
 pub async fn submit_fact(
     request: &ApiRequest,
     body: &Value,

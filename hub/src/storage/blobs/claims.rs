@@ -68,6 +68,9 @@ impl Claims {
     }
 
     /// Sets a write's claim, if it fits into `room` along with the others. Returns the bytes that remain unclaimed.
+    ///
+    /// # Errors
+    /// Whether the write is too large by itself, or only together with the others.
     pub fn claim(
         &mut self,
         account: Account,

@@ -32,6 +32,9 @@ pub type Hdf5Reader<'a> = &'a mut dyn FnMut(&Input, &Selection, u64, &mut dyn Ho
 type Slabs<'a> = Box<dyn FnMut(u64, &mut dyn Host) -> Result<Vec<u8>, Stop> + 'a>;
 
 /// Converts the files of one shard.
+///
+/// # Errors
+/// If the shard is cancelled, or a file is unreadable or invalid.
 pub fn run(
     conversion: &Conversion,
     shard: usize,

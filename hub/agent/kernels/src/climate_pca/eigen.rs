@@ -17,6 +17,9 @@ const SWEEPS_MAX: u32 = 60;
 /// Returns the `count` largest eigenvalues in descending order, and their unit eigenvectors as rows.
 ///
 /// Only the lower triangle of the `order` × `order` matrix is read.
+///
+/// # Errors
+/// If the host cancels the shard.
 pub fn leading(
     mut matrix: Vec<f64>,
     order: usize,

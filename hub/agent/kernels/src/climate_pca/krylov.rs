@@ -28,6 +28,9 @@ pub struct Stopping {
 /// Returns up to `size.modes` eigenvectors of length `size.order()`, without those whose eigenvalue is negligible.
 ///
 /// The vectors may not have converged, so the caller must check their residuals.
+///
+/// # Errors
+/// If the host cancels the shard, or a multiplication fails.
 pub fn leading(
     size: Size,
     multiply: Multiply<'_>,

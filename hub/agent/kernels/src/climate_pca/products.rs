@@ -26,6 +26,9 @@ fn len(range: &Range<u64>) -> usize {
 }
 
 /// Computes a tile of Y Yᵀ or Yᵀ Y, whichever is smaller.
+///
+/// # Errors
+/// If the shard is cancelled, or a blob is unavailable.
 pub fn gram_tile(
     y: &Anomalies<'_>,
     [rows, columns]: &[Range<u64>; 2],
@@ -77,6 +80,9 @@ impl Products<'_> {
     }
 
     /// Returns Y v for each vector v over the points, and the sum of the squares of Y.
+    ///
+    /// # Errors
+    /// If the shard is cancelled, or a blob is unavailable.
     pub fn series(&self, patterns: &[f64], host: &mut dyn Host) -> Result<(Vec<f64>, f64), Stop> {
         let size = self.y.matrix.size;
         let count = patterns.len() / size.points as usize;
@@ -93,6 +99,9 @@ impl Products<'_> {
     }
 
     /// Returns Yᵀ u for each vector u over the samples.
+    ///
+    /// # Errors
+    /// If the shard is cancelled, or a blob is unavailable.
     pub fn patterns(&self, series: &[f64], host: &mut dyn Host) -> Result<Vec<f64>, Stop> {
         let size = self.y.matrix.size;
         let count = series.len() / size.samples as usize;

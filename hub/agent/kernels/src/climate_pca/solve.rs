@@ -18,6 +18,9 @@ const WITHOUT_GRAM: Stopping = Stopping { tolerance: 1e-7, iterations_max: 100 }
 const SIGN_BITS: u32 = 30;
 
 /// Runs the solve stage. `gram` has the tile size and the tiles of the Gram matrix, if one was computed.
+///
+/// # Errors
+/// If the shard is cancelled, or a blob is unavailable.
 pub fn run(
     y: &Anomalies<'_>,
     gram: Option<&(u64, Vec<Digest>)>,

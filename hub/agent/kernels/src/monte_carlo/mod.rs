@@ -66,6 +66,9 @@ impl ShardRun {
     }
 
     /// Like [`ShardRun::new`], on the given instruction set.
+    ///
+    /// # Errors
+    /// As for `ShardRun::new`.
     pub fn with_simd(payload: &[u8], host: &mut dyn Host, simd: Simd) -> Result<ShardRun, Stop> {
         let mut payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let mut column = Vec::new();

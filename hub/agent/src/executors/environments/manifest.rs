@@ -55,6 +55,9 @@ pub fn write(folder: &Path, depth: Depth) -> io::Result<()> {
 }
 
 /// Checks that a folder still has everything that was recorded. Additional files are no damage.
+///
+/// # Errors
+/// The first file that is missing or has changed.
 pub fn verify(folder: &Path, depth: Depth) -> Result<(), Damage> {
     let entries = fs::read(path(folder)).ok().and_then(|bytes| decode::<Vec<Entry>>(&bytes));
     for entry in entries.ok_or_else(|| Damage(path(folder)))? {

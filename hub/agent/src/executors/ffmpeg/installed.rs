@@ -45,6 +45,9 @@ impl From<Stop> for Missing {
 }
 
 /// Returns the current build.
+///
+/// # Errors
+/// If ffmpeg is not installed, or does not run in the sandbox.
 pub fn build() -> Result<Arc<Build>, Missing> {
     try_in(&crate::machine::temp_dir())
 }

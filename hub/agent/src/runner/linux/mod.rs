@@ -36,6 +36,9 @@ pub fn own_executable() -> io::Result<PathBuf> {
 }
 
 /// Makes this process adopt orphaned descendants, and its next child the first process of a PID namespace.
+///
+/// # Errors
+/// If the kernel refuses a step. The process must then run no task.
 pub fn prepare_supervisor(isolation: Isolation) -> io::Result<()> {
     process::set_child_subreaper(Some(process::getpid())).context("become a subreaper")?;
     if isolation.has_seccomp() {
@@ -72,6 +75,9 @@ fn unshare(namespaces: UnshareFlags) -> io::Result<()> {
 /// Confines this process and its future children, and moves it from the base of the scratch directory to [`WORK`].
 ///
 /// Paths are opened before the user changes, so the data directory may be anywhere and may be private.
+///
+/// # Errors
+/// If the kernel refuses a step. The process must then run no task.
 pub fn confine(profile: &Profile) -> io::Result<()> {
     let isolation = profile.isolation;
     // If the machine runs out of memory, the kernel should kill a task rather than the agent.

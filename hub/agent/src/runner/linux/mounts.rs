@@ -27,6 +27,9 @@ const DEVICE_LINKS: [(&str, &str); 4] = [
 /// [`MOUNTED_BASE`]. The root has the profile's paths and devices at their usual places, and a private `/proc`.
 ///
 /// The directories above those paths are new, so a task reaches a program even in a home directory that is private.
+///
+/// # Errors
+/// If the kernel refuses a step. The process must then run no task.
 pub fn enter_private_root(profile: &Profile) -> io::Result<()> {
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).context("make mounts private")?;
     let mount_points = mount_points().context("list the mounts")?;

@@ -114,6 +114,9 @@ pub fn export(database: &Database, out: &mut dyn Write, on_damage: OnDamage<'_>)
 }
 
 /// Replaces the contents with a dump, unless they are at least as new, and returns the resulting position.
+///
+/// # Errors
+/// If the dump is malformed, or on I/O errors.
 pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> {
     let position: Position = parse(&read_frame(dump)?).map_err(malformed)?;
     let (transaction, stored) = begin(database, true)?;

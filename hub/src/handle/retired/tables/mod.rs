@@ -137,6 +137,9 @@ pub fn prepare(database: &Database) -> io::Result<Position> {
 }
 
 /// Returns the point in the log up to which the database is current.
+///
+/// # Errors
+/// If `jobs.redb` is unreadable or corrupt.
 pub fn position(database: &Database) -> io::Result<Position> {
     position_in(&database.begin_read().map_err(failure)?.open_table(POSITION).map_err(failure)?)
 }

@@ -19,6 +19,9 @@ const PARTIAL_STDOUT: &str = "files and fields are identical, but a resumed run 
     checkpoint; keep stdout as a file, or print progress to stderr";
 
 /// Compares a task of a recheck, which `rows` belong to, with the same task of the `original` job.
+///
+/// # Errors
+/// If the task rows or the blobs that they refer to cannot be read.
 pub fn compare(rows: Rows<'_>, original: &TaskTable, task: ShardIndex) -> Result<RecheckedTask, Problem> {
     let first = rows.reader.row(original.id, task).map_err(retired_problem)?;
     let first = first.ok_or_else(|| Problem::not_found(format!("task {task} of job {}", original.id)))?;

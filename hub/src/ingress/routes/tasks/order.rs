@@ -38,6 +38,9 @@ pub enum Column {
 
 impl Order {
     /// Parses the `sort` parameter. The name of a parameter is enough unless it is one of the [`SORT_COLUMNS`].
+    ///
+    /// # Errors
+    /// If `sort` is not an order that this job supports.
     pub fn parse(sort: Option<&str>, table: &TaskTable) -> Result<Order, Problem> {
         let sort = match sort {
             None | Some("task") => return Ok(Order::Task),

@@ -20,6 +20,9 @@ const EXAMPLES_MAX: usize = 10;
 const EXCEPTION_GROUPS_MAX: usize = 64;
 
 /// Scans a job's finished tasks, and summarises their states, failures and result fields.
+///
+/// # Errors
+/// If the task rows or the blobs that they refer to cannot be read.
 pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
     // The position of each field, and whether its values are numbers. That is unknown while all of them are null.
     let mut fields: BTreeMap<String, (usize, Option<bool>)> = BTreeMap::new();

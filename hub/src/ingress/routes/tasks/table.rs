@@ -55,6 +55,9 @@ impl TaskTable {
     }
 
     /// Like [`TaskTable::open`], for a request that has already waited for its `view`.
+    ///
+    /// # Errors
+    /// 404 if the key cannot see such a job, or if its kind has no tasks.
     pub fn in_view(request: &ApiRequest, view: View, id: &str) -> Result<(View, TaskTable), ApiError> {
         let view = view.fixed().with_job(id)?;
         let table = TaskTable::of(request, &view, id)?;
@@ -62,6 +65,9 @@ impl TaskTable {
     }
 
     /// Reads a job from a fixed view that has it.
+    ///
+    /// # Errors
+    /// 404 if the key cannot see such a job, or if its kind has no tasks.
     pub fn of(request: &ApiRequest, view: &View, id: &str) -> Result<TaskTable, Problem> {
         view.read(|world| {
             let (id, job) = request.job(world, id)?;
@@ -339,6 +345,9 @@ impl<'a> Rows<'a> {
     }
 
     /// Returns a task's outputs, or the files of its last checkpoint.
+    ///
+    /// # Errors
+    /// 404 if the task has no checkpoint to list, or any error reading the list.
     pub fn files(self, entry: &Entry, of_checkpoint: bool) -> Result<Vec<TreeEntry>, Problem> {
         if !of_checkpoint {
             return self.outputs(entry);
@@ -359,6 +368,9 @@ impl<'a> Rows<'a> {
     }
 
     /// Returns a task with all its outputs and, if asked, with the files of its checkpoint.
+    ///
+    /// # Errors
+    /// If the task rows or the blobs that they refer to cannot be read.
     pub fn whole_task(self, entry: &Entry, lists_checkpoint: bool) -> Result<Task, Problem> {
         let mut task = self.task(entry, usize::MAX)?;
         if let Some(checkpoint) = task.checkpoint.as_mut().filter(|_| lists_checkpoint) {
@@ -370,6 +382,9 @@ impl<'a> Rows<'a> {
     }
 
     /// Returns a task, with its outputs unless it has more than `outputs_max`.
+    ///
+    /// # Errors
+    /// If the task rows or the blobs that they refer to cannot be read.
     pub fn task(self, entry: &Entry, outputs_max: usize) -> Result<Task, Problem> {
         let tasks = &*self.plan_of(entry.task)?;
         let values = self.values(entry.task)?;

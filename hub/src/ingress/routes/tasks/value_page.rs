@@ -69,6 +69,9 @@ pub struct ValuePage {
 
 impl ValuePage {
     /// Reads the page that follows `after`.
+    ///
+    /// # Errors
+    /// If the task rows or the blobs that they refer to cannot be read.
     pub fn read(rows: Rows<'_>, after: Cursor) -> Result<ValuePage, Problem> {
         let mut frames = Vec::new();
         let mut streamed = None;
