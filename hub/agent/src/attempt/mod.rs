@@ -287,12 +287,12 @@ impl Attempt {
         Some(AttemptStatus { lease: self.lease, phase, ran, batch_size, transferred_bytes })
     }
 
-    /// Sets the placement that the hub has chosen for the attempt, which includes its GPUs.
+    /// Sets the attempt's project, its GPUs, and the resources that idle processes may keep meanwhile.
     pub fn placed(self, placement: Placement) -> Attempt {
         Attempt { placement, ..self }
     }
 
-    /// Returns the placement that the hub has chosen for the attempt, which includes its GPUs.
+    /// Returns the attempt's project, its GPUs, and the resources that idle processes may keep meanwhile.
     pub fn placement(&self) -> Placement {
         self.placement
     }

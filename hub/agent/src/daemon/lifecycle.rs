@@ -195,7 +195,18 @@ async fn supervise(
             }
         }
     };
+    drain(agent, options, schedule, stop_requests, summary, why).await
+}
 
+/// Drains an agent for the reason `why`. Abandons its shards at the deadline, or after further stop requests.
+async fn drain(
+    agent: &AgentHandle,
+    options: &RunOptions,
+    schedule: Schedule,
+    stop_requests: &mut (impl Stream<Item = ()> + Unpin),
+    mut summary: Summary,
+    why: &str,
+) -> Result<(), RunError> {
     match agent.shard_counts().running {
         0 => tracing::info!("draining: {why}"),
         running => tracing::info!(running, "draining: {why}; SIGTERM or Ctrl-C now abandons the running shards"),

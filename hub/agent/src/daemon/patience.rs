@@ -24,7 +24,7 @@ impl Patience {
         self.timeout = self.timeout.map(|timeout| timeout.max(DELIVERY_DEADLINE));
     }
 
-    /// Returns whether the agent has been cut off for its whole connect timeout, and should give up.
+    /// Returns whether the deadline has passed, so that the agent should stop trying to reach the hub.
     pub fn is_exhausted(&self, now: Instant) -> bool {
         self.timeout.is_some_and(|timeout| now - self.since >= timeout)
     }

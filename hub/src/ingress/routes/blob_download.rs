@@ -2,7 +2,7 @@
 
 use super::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error};
 use super::blobs::digest_in;
-use crate::ingress::response::{self, ApiResult};
+use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::storage::blobs::BlobStore;
 use axum::body::Body;
 use axum::extract::Path;
@@ -37,14 +37,7 @@ const DIRECT_TTL: Duration = Duration::from_secs(60);
 pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult {
     let digest = digest_in(&digest)?;
     let Some(Blob { bytes, name, media_type, .. }) = request.blob(&digest)? else {
-        if request.method != Method::HEAD {
-            return Err(Problem::not_found(format!("blob {digest}")).into());
-        }
-        let uploaded =
-            request.blobs.dir().map_or(0, |dir| dir.uploaded(&request.partial(digest, None).owner(), &digest));
-        let mut missing = response::with_type(StatusCode::NOT_FOUND, "application/octet-stream", Body::empty());
-        missing.headers_mut().insert(UPLOAD_OFFSET, uploaded.into());
-        return Ok(missing);
+        return missing_blob(&request, digest);
     };
     if request.method == Method::GET && request.grant.as_ref().is_some_and(|g| !g.operation.allows("GET")) {
         return Err(Problem::new(Code::BadSignature, "the URL was signed for a different method").into());
@@ -71,17 +64,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
         return Ok(redirect);
     }
     let is_head = request.method == Method::HEAD;
-    let body = if is_head {
-        // Agents use HEAD only to get the size. If the blob is lost, their GET reports that, with an error body.
-        if request.lease().is_none() {
-            request.blobs.check_readable(digest).await.map_err(blob_error)?;
-        }
-        Body::empty()
-    } else {
-        let chunks = request.blobs.read(digest, range, bytes).await.map_err(blob_error)?;
-        let ended = || io::Error::from(io::ErrorKind::PermissionDenied);
-        Body::from_stream(chunks.map(move |chunk| if request.has_lost_access() { Err(ended()) } else { chunk }))
-    };
+    let body = body_of(request, digest, range, bytes).await?;
     let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
     let mut response = response::with_type(status, "application/octet-stream", body);
     let length = range.map_or(bytes, |(first, last)| last - first + 1);
@@ -102,6 +85,36 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
         response::set_header(headers, header::CONTENT_RANGE, &format!("bytes {first}-{last}/{bytes}"));
     }
     Ok(with_cache_headers(response, &etag))
+}
+
+/// Responds with 404. The response to a HEAD request also has the offset at which an upload of the blob can resume.
+fn missing_blob(request: &BlobRequest, digest: Digest) -> ApiResult {
+    if request.method != Method::HEAD {
+        return Err(Problem::not_found(format!("blob {digest}")).into());
+    }
+    let uploaded = request.blobs.dir().map_or(0, |dir| dir.uploaded(&request.partial(digest, None).owner(), &digest));
+    let mut missing = response::with_type(StatusCode::NOT_FOUND, "application/octet-stream", Body::empty());
+    missing.headers_mut().insert(UPLOAD_OFFSET, uploaded.into());
+    Ok(missing)
+}
+
+/// Streams a blob of size `bytes`, or an inclusive range of it, for as long as the caller has access.
+async fn body_of(
+    request: BlobRequest,
+    digest: Digest,
+    range: Option<(u64, u64)>,
+    bytes: u64,
+) -> Result<Body, ApiError> {
+    if request.method == Method::HEAD {
+        // Agents use HEAD only to get the size. If the blob is lost, their GET reports that, with an error body.
+        if request.lease().is_none() {
+            request.blobs.check_readable(digest).await.map_err(blob_error)?;
+        }
+        return Ok(Body::empty());
+    }
+    let chunks = request.blobs.read(digest, range, bytes).await.map_err(blob_error)?;
+    let ended = || io::Error::from(io::ErrorKind::PermissionDenied);
+    Ok(Body::from_stream(chunks.map(move |chunk| if request.has_lost_access() { Err(ended()) } else { chunk })))
 }
 
 /// Returns the hashes with which ranges of a blob can be verified.

@@ -19,13 +19,15 @@ const EXAMPLES_MAX: usize = 10;
 /// Once there are this many groups of failures, all further exception types share one group.
 const EXCEPTION_GROUPS_MAX: usize = 64;
 
+/// Each result field's position, and whether its values are numbers, which is unknown while all of them are null.
+type Fields = BTreeMap<String, (usize, Option<bool>)>;
+
 /// Scans a job's finished tasks, and summarises their states, failures and result fields.
 ///
 /// # Errors
 /// If the task rows or the blobs that they refer to cannot be read.
 pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
-    // The position of each field, and whether its values are numbers. That is unknown while all of them are null.
-    let mut fields: BTreeMap<String, (usize, Option<bool>)> = BTreeMap::new();
+    let mut fields = Fields::new();
     // The number of groups is bounded: exit codes and signals have 8 bits, and `EXCEPTION_GROUPS_MAX` limits
     // exceptions.
     let mut groups = BTreeMap::new();
@@ -76,6 +78,13 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
     }
     let mut failures: Vec<FailureGroup> = groups.into_values().collect();
     failures.sort_by_key(|group| Reverse(group.count));
+    let counts = bodies::task_progress(&rows.table.job).unwrap_or_default();
+    let discarded = discards.summarize(rows, counts.succeeded)?;
+    Ok(TaskSummary { counts, failures, discarded, columns: columns(rows, fields), complete })
+}
+
+/// Returns the columns of a job's table: its parameters, and then its result fields in order of appearance.
+fn columns(rows: Rows<'_>, fields: Fields) -> Vec<TaskColumn> {
     let mut fields: Vec<_> = fields.into_iter().collect();
     fields.sort_by_key(|(_, (position, _))| *position);
     let column = |source, name, numeric| TaskColumn { source, name, numeric };
@@ -83,9 +92,7 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
         rows.table.parameters().iter().map(|known| column(ColumnSource::Params, known.name.clone(), known.is_numeric));
     let fields =
         fields.into_iter().map(|(name, (_, is_numeric))| column(ColumnSource::Fields, name, is_numeric == Some(true)));
-    let counts = bodies::task_progress(&rows.table.job).unwrap_or_default();
-    let discarded = discards.summarize(rows, counts.succeeded)?;
-    Ok(TaskSummary { counts, failures, discarded, columns: parameters.chain(fields).collect(), complete })
+    parameters.chain(fields).collect()
 }
 
 /// The tasks that have discarded files.
