@@ -44,7 +44,7 @@ FENCE = re.compile(
     re.MULTILINE | re.DOTALL,
 )
 DIRECTIVE = re.compile(r"given( \w+)+|exit \d+|eventually|skip \(.+\)")
-SERVER = re.compile(r"(\w+=\S+ )*forge (dev|hub start|hub run|agent run)\b[^&]*")
+SERVER = re.compile(r"(\w+=\S+ )*forge (dev|hub start|agent run)\b[^&]*")
 VOLATILE = {
     "<id>": r"\b([ajkptv]\d+|s[0-9a-f]{10})\b",
     "<amount>": r"\b[\d.]+ (µs|ms|s|B|[kMG]B|[KMG]iB|credits)\b",

@@ -76,7 +76,7 @@ own_address() {
 }
 
 pasted_line() {
-    serve FORGE_AGENT_TOKEN="$(printed_token)" forge agent run --allow-commands default
+    serve FORGE_AGENT_TOKEN="$(printed_token)" forge agent run --allow-project default
 }
 
 team_hub() {
@@ -98,8 +98,8 @@ stopped_hub() {
 }
 
 team_agent() {
-    serve forge agent run --allow-commands default --hostname node17 --cpus 16 --memory 64GiB
-    stand_in a37 "$(forge agents list -o id | tail -n 1)"
+    serve forge agent run --allow-project default --hostname node17 --cpus 16 --memory 64GiB
+    stand_in a37 "$(forge agent list -o id | tail -n 1)"
 }
 
 ocean_project() {
@@ -108,12 +108,12 @@ ocean_project() {
 
 lab_provider() {
     forge provider create lab
-    forge agents invite --provider lab -o id > token
+    forge invite --provider lab -o id > token
 }
 
 rest_variables() {
     FORGE_URL=$(grep -oE 'http://[0-9.:]+' "$server_log" | head -n 1)
-    FORGE_KEY=$(forge context show --show-key -o json | field "['key']")
+    FORGE_KEY=$(forge context list --current --show-key -o json | field "['key']")
 }
 
 client_generator() {
@@ -125,16 +125,16 @@ first_machine() {
 }
 
 second_machine() {
-    serve forge hub run --data node1
+    serve forge hub start --data node1
     cp node1/ca.pem .
-    forge context add operator --url "https://$NETWORK.21:7400" --ca ca.pem --key "$(cat node1/admin.key)"
+    forge context set operator --url "https://$NETWORK.21:7400" --ca ca.pem --key "$(cat node1/admin.key)"
     forge project credits default 1000000
-    stand_in TOKEN "$(forge cluster add -o id)"
+    stand_in TOKEN "$(forge invite --node -o id)"
     machine 2
 }
 
 agent_machine() {
-    stand_in TOKEN "$(forge agents invite --provider acme -o id)"
+    stand_in TOKEN "$(forge invite --provider acme -o id)"
     stand_in DIR agent
 }
 
@@ -149,7 +149,7 @@ service_key() {
 }
 
 operator_context() {
-    forge context add operator --url "https://$NETWORK.21:7400" --ca ca.pem --key "$(cat node1/admin.key)"
+    forge context set operator --url "https://$NETWORK.21:7400" --ca ca.pem --key "$(cat node1/admin.key)"
 }
 
 acme_provider() {
@@ -167,14 +167,14 @@ campus_key() {
 
 # The provider `acme` has credits to pay out, and has asked for one of them.
 earnings() {
-    serve forge agent run --data anchor --token-file <(forge agents invite --provider acme --anchor -o id)
-    forge ledger prices --set 1000000
-    until forge provider payout acme 60 -o id > payout; do
-        forge submit monte_carlo model=pi samples=1e7 --wait
+    serve forge agent run --data anchor --token-file <(forge invite --provider acme --anchor -o id)
+    forge ledger prices --set 9999
+    until forge payout request acme 3 -o id > payout; do
+        forge submit monte_carlo model=pi samples=1e8
     done
-    forge provider reject "$(cat payout)" --reason 'only a probe'
-    stand_in t1900 "$(forge provider payout acme 1 -o id)"
-    stand_in t1901 "$(forge provider payout acme 1 -o id)"
+    forge payout return "$(cat payout)" --reason 'only a probe'
+    stand_in t1900 "$(forge payout request acme 0.1 -o id)"
+    stand_in t1901 "$(forge payout request acme 0.1 -o id)"
 }
 
 interpreters() {
@@ -225,7 +225,7 @@ new_token() {
 trace_collector() {
     serve python3 "$tests/manual/servers.py" collector "$NETWORK.21" 4318
     stand_in localhost "$NETWORK.21"
-    stand_in "forge job trace --to" "exports_traces forge job trace --to"
+    stand_in "forge job events --trace-to" "exports_traces forge job events --trace-to"
 }
 
 # exports_traces COMMAND…: leaves it running, and runs jobs until it has sent a trace.
@@ -260,7 +260,7 @@ finished_job() {
 
 two_finished_jobs() {
     finished_job
-    stand_in j1843 "$(forge submit monte_carlo model=pi samples=1e3 --wait -o id)"
+    stand_in j1843 "$(forge submit monte_carlo model=pi samples=1e3 -o id)"
 }
 
 running_job() {
@@ -281,7 +281,7 @@ starved_job() {
 
 # The job fails after its first checkpoint.
 checkpointed_job() {
-    forge job cancel last
+    forge cancel last
     forge run --checkpoint state.json -- sh -c 'test -e state.json && exit 1; echo 1 > state.json; exit 85' || [ $? = 1 ]
     stand_in j1841 "$(forge job show last -o id)"
 }
@@ -291,7 +291,7 @@ retried_task() {
     local script='[ "$0" = 17 ] || exit 0; [ "$FORGE_ATTEMPT" = 2 ] && echo again && sleep 600'
     local job
     job=$(forge run --detach -o id --retries 1 --each n=0..17 -- sh -c "$script" {n})
-    eventually prints again forge job logs "$job.17"
+    eventually prints again forge logs "$job.17"
     stand_in j1842 "$job"
     forge run --detach --label run=7 -- sleep 600
 }
@@ -310,7 +310,7 @@ failed_pipeline() {
     forge job close "$first"
     forge job wait "$second" || [ $? = 3 ]
     # The retry has to be active when the next step is pointed at it.
-    forge agents drain "$(forge agents list -o id)" --reason 'holds the retry'
+    forge agent drain "$(forge agent list -o id)" --reason 'holds the retry'
     stand_in j12 "$first"
     stand_in j13 "$second"
     stand_in j57 '$(forge job show last -o id)'
@@ -331,12 +331,12 @@ export_folder() {
 
 # A new hub has no whole segment to prune, so its log is split by hand.
 previous_audit() {
-    forge log export audit/1.forge
+    forge audit export audit/1.forge
     local report
-    report=$(forge log verify audit/1.forge -o json)
+    report=$(forge audit verify audit/1.forge -o json)
     forge project create later
     stand_in blake3:41c7… "$(field "['head']" <<< "$report")"
-    stand_in 'export rest.forge' "export rest.forge --from $(field "['events'] + 1" <<< "$report")"
+    stand_in 'export rest.forge' "export rest.forge --from-event $(field "['events'] + 1" <<< "$report")"
 }
 
 # ---- Files ----
@@ -378,7 +378,7 @@ conda_files() {
 
 workflow() {
     mkdir -m 777 workflow
-    serve forge agent run --allow-commands default --volume "lab=$PWD/workflow:rw"
+    serve forge agent run --allow-project default --volume "lab=$PWD/workflow:rw"
     cd workflow
     printf 'rule greet:\n    output: "hello.txt"\n    shell: "echo hello > {output}"\n' > Snakefile
 }
