@@ -69,7 +69,7 @@ fn main() -> ExitCode {
             | TopLevel::Dev(_)
     );
     let _output = is_daemon.then(stdio::detach);
-    let format = cli.global.output;
+    let format = cli.global.format;
     // A daemon's stderr is its log.
     if format.is_json() && !is_daemon {
         diagnostics::use_json();

@@ -11,9 +11,9 @@ const GLOBAL: &str = "Global options";
 pub struct Global {
     /// Output format: table, wide (more columns), json, ndjson, csv, or id (only IDs)
     // Listing the values with their descriptions would double the length of the page.
-    #[arg(short = 'o', long = "format", global = true, value_enum, default_value_t, help_heading = GLOBAL)]
+    #[arg(short = 'o', long, global = true, value_enum, default_value_t, help_heading = GLOBAL)]
     #[arg(value_name = "FORMAT", hide_possible_values = true)]
-    pub output: Format,
+    pub format: Format,
     /// Saved context to use
     #[arg(long, global = true, env = "FORGE_CONTEXT", help_heading = GLOBAL)]
     pub context: Option<String>,

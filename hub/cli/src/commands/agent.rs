@@ -146,11 +146,11 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
         Verb::Manage(agents::Verb::Show { id: None, data }) => {
             let data = agent::enrolled_directory(data)?;
             let status = block(forge_agent::Fleet::default().status(&data))?.map_err(anyhow::Error::from)?;
-            output::object(global.output, &parse_json::<Body<AgentStatus>>(status.as_bytes())?, agents::STATUS);
+            output::object(global.format, &parse_json::<Body<AgentStatus>>(status.as_bytes())?, agents::STATUS);
             Ok(0)
         }
         Verb::Run(options) => run_agent(options),
-        Verb::Install { name, options } => service::install_agent(global.output, &name, options),
+        Verb::Install { name, options } => service::install_agent(global.format, &name, options),
         Verb::Manage(_) => unreachable!("handled with a client"),
     }
 }

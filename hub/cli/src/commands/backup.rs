@@ -94,14 +94,14 @@ fn report(global: &Global, backup: &Backup, fields: Value, lines: &[(&str, Strin
     }
     let Manifest { cluster, node, time, last_index, head, damaged, .. } = &backup.manifest;
     let path = backup.dir.display().to_string();
-    if global.output.is_json() {
+    if global.format.is_json() {
         let mut document = json!({
             "backup": path, "cluster": cluster, "node": node, "time": time, "last_index": last_index, "head": head,
             "blobs": blobs, "blob_bytes": blob_bytes,
         });
         fields.as_object().into_iter().flatten().for_each(|(name, value)| document[name] = value.clone());
         output::json(&document);
-    } else if global.output == Format::Id {
+    } else if global.format == Format::Id {
         output::out(&format!("{path}\n"));
     } else {
         let summary = [
@@ -259,7 +259,7 @@ pub fn restore(global: &Global, path: &Path, data: &Path, settings: Settings, al
         output::warn("blobs are now on this node's disk; add `[blobs]` to node.toml once the old cluster is gone");
     }
     let agents = "then, on each agent, if the address has changed:".into();
-    output::next_steps(global.output, &[run_command(data), agents, format!("forge agent run --data DIR --hub {hub}")]);
+    output::next_steps(global.format, &[run_command(data), agents, format!("forge agent run --data DIR --hub {hub}")]);
     Ok(0)
 }
 

@@ -97,7 +97,7 @@ const COLUMNS: &[Column<BlobStat>] =
     &[field!("digest", digest), field!("bytes", bytes), field!("name", name), field!("media type", media_type)];
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
-    let format = session.global.output;
+    let format = session.global.format;
     match verb {
         Verb::Put { file } => {
             let (digest, bytes) = session.client.upload(&file, Keep::UntilDeleted).await?;

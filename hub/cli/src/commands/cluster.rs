@@ -100,7 +100,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             if replace {
                 return node::invite(session, REPLACEMENT_TTL).await;
             }
-            output::object::<NodeRemoval>(session.global.output, &removed, &[field!("removed", id)]);
+            output::object::<NodeRemoval>(session.global.format, &removed, &[field!("removed", id)]);
             Ok(0)
         }
     }
@@ -118,7 +118,7 @@ async fn status(session: &Session, local: bool) -> CommandResult {
         }
         response => response?,
     };
-    let format = session.global.output;
+    let format = session.global.format;
     if format.is_table() {
         output::out(&format!(
             "cluster {:.12}  leader {} (term {})  committed {}  tolerates {}\n",
@@ -157,7 +157,7 @@ async fn status(session: &Session, local: bool) -> CommandResult {
 async fn remove(session: &Session, node: &str, force: bool) -> Result<Body<NodeRemoval>, Failure> {
     let url = path(&format!("/v1/cluster/members/{node}"), &[("force_i_understand", force.then(|| "true".into()))]);
     let client = &session.client;
-    let mut progress = Progress::new(session.global.output);
+    let mut progress = Progress::new(session.global.format);
     let look = async || {
         client
             .json::<Cluster>(Request { retry_for: LEADER_WAIT, ..Request::get("/v1/cluster?consistency=local") })

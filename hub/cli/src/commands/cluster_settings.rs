@@ -61,7 +61,7 @@ const RETENTION: &[Column<Retention>] =
 
 /// Prints the retention and verification settings.
 pub async fn show(session: &Session) -> CommandResult {
-    let format = session.global.output;
+    let format = session.global.format;
     let response = session.client.json::<Body<Retention>>(Request::get("/v1/cluster/retention")).await;
     let retention = match response.map_err(Failure::from) {
         // More keys may read the verification settings than the retention.
@@ -96,7 +96,7 @@ pub async fn set(session: &Session, changes: Changes) -> CommandResult {
     if !verification.is_empty() {
         let request = Request::patch("/v1/verification", &BTreeMap::from_iter(verification));
         let settings: Body<Settings> = session.client.json(request).await?;
-        output::list(session.global.output, &settings, &settings.data, SETTINGS);
+        output::list(session.global.format, &settings, &settings.data, SETTINGS);
     }
     if let Some(node) = leader {
         let request = Request::post("/v1/cluster/leader/transfer", &TransferRequest { node });

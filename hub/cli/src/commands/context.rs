@@ -66,7 +66,7 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
         Verb::List { name: None, current: false, show_key: false } => {
             let rows =
                 Vec::from_iter(contexts.contexts.iter().map(|(name, context)| redacted(contexts.view(name, context))));
-            output::list(global.output, &json!({"data": rows}), &rows, LIST);
+            output::list(global.format, &json!({"data": rows}), &rows, LIST);
         }
         Verb::List { name, show_key, .. } => {
             let (name, context) = match name {
@@ -75,7 +75,7 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
             };
             let view = contexts.view(&name, &context);
             let view = if show_key { view } else { redacted(view) };
-            output::object(global.output, &view, DETAILS);
+            output::object(global.format, &view, DETAILS);
         }
         Verb::Use { name } => {
             contexts.named(&name)?;
@@ -129,6 +129,6 @@ fn set_urls(global: &Global, contexts: &Contexts) -> Result<(), Failure> {
     let urls = global.url.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();
     let moved = Context { urls, discovered: Vec::new(), ..contexts.named(&name)?.clone() };
     Contexts::change(|contexts| contexts.contexts.insert(name.clone(), moved).is_some())?;
-    output::note(global.output, &format!("context \"{name}\" now uses {}", global.url.join(", ")));
+    output::note(global.format, &format!("context \"{name}\" now uses {}", global.url.join(", ")));
     Ok(())
 }

@@ -30,7 +30,7 @@ pub async fn delete(session: &Session, resource: &str, id: &str) -> Result<(), F
 }
 
 fn print_deleted(session: &Session, id: &str) {
-    match session.global.output {
+    match session.global.format {
         format if format.is_json() => output::json(&Deleted { deleted: id }),
         format if format.is_table() => output::out(&format!("deleted {id}\n")),
         _ => output::out(&format!("{id}\n")),
@@ -40,7 +40,7 @@ fn print_deleted(session: &Session, id: &str) {
 /// Deletes jobs and groups by their IDs and, `with_inputs`, those of their inputs that nothing else holds.
 pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> CommandResult {
     let client = &session.client;
-    let format = session.global.output;
+    let format = session.global.format;
     let get = async |id: &str| client.json::<Body<Job>>(Request::get(format!("/v1/jobs/{id}"))).await;
     // A group is represented by its row in a collapsed list.
     let mut jobs: Vec<Body<Job>> = Vec::new();

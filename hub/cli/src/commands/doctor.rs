@@ -80,7 +80,7 @@ pub fn run(global: &Global, Options { agent: options }: Options) -> CommandResul
     // Several agents may have the same hub.
     let mut seen = BTreeSet::new();
     checks.retain(|check| seen.insert(check.clone()));
-    print(global.output, &checks);
+    print(global.format, &checks);
     Ok(exit_code(&checks))
 }
 

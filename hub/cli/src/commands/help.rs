@@ -171,7 +171,7 @@ mod tests {
             ["forge -o id job show j1", "forge job -o id show j1", "forge job show j1 -o id", "forge run -o id -- x"]
         {
             let matches = command().try_get_matches_from(line.split(' ')).expect(line);
-            assert_eq!(Cli::from_arg_matches(&matches).expect(line).global.output, Format::Id, "{line}");
+            assert_eq!(Cli::from_arg_matches(&matches).expect(line).global.format, Format::Id, "{line}");
         }
     }
 

@@ -88,7 +88,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             let scopes = Some(scopes).filter(|scopes| !scopes.is_empty());
             let request = Request::post("/v1/keys", &KeyRequest { project, provider, user, label, scopes, expires_at });
             session.print::<NewKey>(request, &[field!("id", id), field!("key", key)]).await?;
-            output::hint(session.global.output, "store this key now; it will not be shown again");
+            output::hint(session.global.format, "store this key now; it will not be shown again");
             Ok(0)
         }
         Verb::Revoke { id } => {
@@ -121,7 +121,7 @@ async fn name_what_remains(session: &Session, key: &Key) -> Result<(), Failure> 
         }
     }
     if !user.keys.is_empty() || !jobs.is_empty() {
-        output::hint(session.global.output, &format!("to end those as well, run `forge user remove {id}`"));
+        output::hint(session.global.format, &format!("to end those as well, run `forge user remove {id}`"));
     }
     Ok(())
 }

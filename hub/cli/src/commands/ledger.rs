@@ -86,7 +86,7 @@ fn main_account(text: &str) -> String {
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let client = &session.client;
-    let format = session.global.output;
+    let format = session.global.format;
     match verb {
         Verb::Balance { all, trial: false } => {
             let path = path("/v1/ledger/accounts", &[("all", all.then(|| "true".into()))]);

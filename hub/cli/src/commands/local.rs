@@ -132,7 +132,7 @@ fn block_on<T>(runtime: io::Result<Runtime>, work: impl Future<Output = T>) -> R
 
 pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
     init_logging("warn", global.verbose);
-    let output = global.output;
+    let output = global.format;
     let pythons = agent::pythons(&options.python)?;
     block(async move {
         let context_name = dev_context(global.context.as_deref()).await?;
@@ -254,18 +254,18 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
         HubVerb::Init { data, cluster_name, join, flags } => {
             let node =
                 block(hub::init(&data, &cluster_name, join.as_deref(), flags.settings()))?.map_err(init_failure)?;
-            output::object(global.output, &node, if join.is_some() { JOINED } else { INITIALIZED });
+            output::object(global.format, &node, if join.is_some() { JOINED } else { INITIALIZED });
             let mut next = vec![run_command(&data)];
             if join.is_none() {
                 next.extend(["then, in another terminal:".into(), add_context(&data, &cluster_name)?]);
                 // Jobs fail if their project has no credits.
                 next.push(format!("forge project credits {DEFAULT_PROJECT} 1000"));
             }
-            output::next_steps(global.output, &next);
+            output::next_steps(global.format, &next);
             Ok(0)
         }
         HubVerb::Start { data, no_create, flags } => start(global, data, no_create, flags),
-        HubVerb::Install { data, addresses, name } => service::install_hub(global.output, &name, data, addresses),
+        HubVerb::Install { data, addresses, name } => service::install_hub(global.format, &name, data, addresses),
         HubVerb::Recover { data, force_i_understand } => {
             let recovered = block(recover::recover(&data, force_i_understand))?.map_err(recover_failure)?;
             let recovery = Recovery {
@@ -277,8 +277,8 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
                 blobs_missing: recovered.blobs_missing,
                 history_missing: recovered.history_missing,
             };
-            output::object(global.output, &recovery, RECOVERY);
-            output::next_steps(global.output, &[run_command(&data)]);
+            output::object(global.format, &recovery, RECOVERY);
+            output::next_steps(global.format, &[run_command(&data)]);
             Ok(0)
         }
     }
@@ -295,7 +295,7 @@ fn start(global: &Global, data: Option<PathBuf>, no_create: bool, mut flags: Run
         team::check_not_missing(&data)?;
         block(hub::create_if_missing(&data, &mut flags))?.map_err(init_failure)?;
     }
-    block_on(forge_hub::node::runtimes::node_runtime(), hub::run(&data, &flags, global.output, is_for_team))?
+    block_on(forge_hub::node::runtimes::node_runtime(), hub::run(&data, &flags, global.format, is_for_team))?
 }
 
 /// Creates and prints an admin key, using write access to a node's data directory.
@@ -303,7 +303,7 @@ pub fn create_admin_key(global: &Global, data: &Path) -> CommandResult {
     init_logging("warn", global.verbose);
     let key = block(admin_key::create(data))?.map_err(anyhow::Error::from)?;
     let created = AdminKey { key, admin_key: data.join(ADMIN_KEY_FILE) };
-    output::object::<AdminKey>(global.output, &created, &[field!("key", key), field!("saved to", admin_key)]);
+    output::object::<AdminKey>(global.format, &created, &[field!("key", key), field!("saved to", admin_key)]);
     Ok(0)
 }
 

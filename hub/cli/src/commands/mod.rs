@@ -55,18 +55,18 @@ pub fn run(cli: Cli) -> CommandResult {
         TopLevel::Demo(options) => local::run_demo(&options),
         TopLevel::Hub(verb) => local::run_hub(&global, verb),
         TopLevel::Audit(audit::Verb::Verify { files, head, results, to_event }) => {
-            offline::run(global.output, &files, head, to_event.map(EventIndex), results)
+            offline::run(global.format, &files, head, to_event.map(EventIndex), results)
         }
         TopLevel::Backup(backup::Verb::Verify { backup }) => backup::verify(&global, &backup),
         TopLevel::Backup(backup::Verb::Restore { backup, data, allow_incomplete, flags }) => {
             backup::restore(&global, &backup, &data, flags.settings(), allow_incomplete)
         }
-        TopLevel::Audit(audit::Verb::Serve { file, listen }) => serve::run(global.output, &file, listen),
+        TopLevel::Audit(audit::Verb::Serve { file, listen }) => serve::run(global.format, &file, listen),
         TopLevel::Key(key::Verb::Create { data: Some(data), .. }) => local::create_admin_key(&global, &data),
         TopLevel::Agent(verb) if verb.is_local() => agent::run(&global, verb),
         TopLevel::Pool(pool::Verb::Run(options)) => pool::run(&global, &options),
         TopLevel::Pool(pool::Verb::Install(options)) => pool::install(&global, &options),
-        TopLevel::Uninstall(options) => service::uninstall(global.output, &options),
+        TopLevel::Uninstall(options) => service::uninstall(global.format, &options),
         TopLevel::Job(job::Verb::Reproduce(job::reproduce::Reproduce { run: Some(options), .. })) => {
             local::block(job::reproduce::run(options))?
         }

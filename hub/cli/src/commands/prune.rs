@@ -36,7 +36,7 @@ pub struct Args {
 }
 
 pub async fn run(session: &Session, args: Args) -> CommandResult {
-    let format = session.global.output;
+    let format = session.global.format;
     let mut status = wait_until_pruned(session, Some(args.older_than)).await?;
     let mut file = None;
     if let (Some(prunable), Some(dir), false) = (status.prunable.clone(), &args.export, args.dry_run) {

@@ -24,11 +24,11 @@ const EXPORTED: &[Column<UserUsage>] = &[
 
 pub async fn run(session: &Session) -> CommandResult {
     let usage: Body<ProjectUsage> = session.client.get("/v1/usage").await?;
-    if session.global.output.is_table() {
+    if session.global.format.is_table() {
         let sections = [vec![free(&usage)], agents(&usage), users(&usage, &usage.users), waiting(&usage, usize::MAX)];
         output::out(&join(sections.iter().filter(|lines| !lines.is_empty()), "\n", |lines| lines.join("\n") + "\n"));
     } else {
-        output::list(session.global.output, &usage, &usage.users, EXPORTED);
+        output::list(session.global.format, &usage, &usage.users, EXPORTED);
     }
     Ok(0)
 }

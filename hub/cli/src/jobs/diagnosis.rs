@@ -19,10 +19,10 @@ pub async fn of(session: &Session, job: &Job) -> Diagnosis {
 
 /// Prints a job, with its diagnosis if the output is for a person.
 pub async fn print(session: &Session, job: &Body<Job>) {
-    let diagnosis = if session.global.output.is_table() { of(session, job).await } else { Diagnosis::default() };
+    let diagnosis = if session.global.format.is_table() { of(session, job).await } else { Diagnosis::default() };
     job_output::print_with(session, job, diagnosis);
     // A CSV row has the value of the result, but no column for its warnings.
-    if session.global.output == Format::Csv && results::print_warnings(&session.client, job).await.is_err() {
+    if session.global.format == Format::Csv && results::print_warnings(&session.client, job).await.is_err() {
         output::warn(&format!("failed to read the result of {}, which may have warnings", job.id));
     }
 }

@@ -205,7 +205,7 @@ pub fn print(session: &Session, job: &Body<Job>) {
 }
 
 pub fn print_with(session: &Session, job: &Body<Job>, diagnosis: Diagnosis) {
-    match session.global.output {
+    match session.global.format {
         Format::Csv => output::out(&format!("{}{}", csv::JOB_HEADING, csv::job_row(job))),
         format => output::object(format, &View { diagnosis, ..View::new(session, job) }, DETAILS),
     }
@@ -213,20 +213,20 @@ pub fn print_with(session: &Session, job: &Body<Job>, diagnosis: Diagnosis) {
 
 /// Returns the detail view as names and values.
 pub fn rows(session: &Session, job: &Body<Job>, diagnosis: Diagnosis) -> Vec<(String, String)> {
-    output::rows(session.global.output, &View { diagnosis, ..View::new(session, job) }, DETAILS)
+    output::rows(session.global.format, &View { diagnosis, ..View::new(session, job) }, DETAILS)
 }
 
 /// Prints the detail view without the result's summary and digest.
 pub fn print_without_result(session: &Session, job: &Body<Job>) {
-    output::object(session.global.output, &View { hide_result: true, ..View::new(session, job) }, DETAILS);
+    output::object(session.global.format, &View { hide_result: true, ..View::new(session, job) }, DETAILS);
 }
 
 pub fn print_list(session: &Session, page: &Page<Body<Job>>) {
-    if session.global.output == Format::Csv {
+    if session.global.format == Format::Csv {
         return output::out(&format!("{}{}", csv::JOB_HEADING, join(&page.data, "", |job| csv::job_row(job))));
     }
     let rows: Vec<Row> = page.data.iter().map(|job| Row::of(View::new(session, job))).collect();
-    output::list(session.global.output, page, &rows, LIST);
+    output::list(session.global.format, page, &rows, LIST);
 }
 
 /// Formats the progress of an active job for a narrow terminal: `44/71 shards, elapsed 12 s, ETA 9 s`.

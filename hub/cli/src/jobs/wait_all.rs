@@ -46,7 +46,7 @@ pub async fn wait(session: &Session, mut jobs: Vec<Body<Job>>) -> CommandResult 
 async fn until_finished(session: &Session, jobs: &mut [Body<Job>]) -> Result<(), Failure> {
     let started = Instant::now();
     let total = jobs.len();
-    let mut progress = Progress::new(session.global.output);
+    let mut progress = Progress::new(session.global.format);
     let active = jobs.iter().enumerate().filter(|(_, job)| exit_of_state(job.state).is_none());
     let active: Vec<(usize, String)> = active.map(|(at, job)| (at, job.id.clone())).collect();
     let mut left = active.len();

@@ -80,7 +80,7 @@ pub async fn wait(session: &Session, id: &str) -> CommandResult {
 /// Waits for a job and prints it or, if it is a command, the table of its tasks.
 pub async fn finish(session: &Session, id: &str) -> CommandResult {
     let job = until_finished(session, id).await?;
-    if job.tasks().is_some() && session.global.output != Format::Id {
+    if job.tasks().is_some() && session.global.format != Format::Id {
         return tasks::finish(session, &job, None).await;
     }
     diagnosis::print(session, &job).await;
@@ -93,7 +93,7 @@ pub fn timed_out(id: &str) -> Failure {
 
 /// Shows progress until a job finishes or the command times out, and returns the job's latest state.
 pub async fn until_finished(session: &Session, id: &str) -> Result<Body<Job>, Failure> {
-    let mut progress = Progress::new(session.global.output);
+    let mut progress = Progress::new(session.global.format);
     // Only a progress bar needs frequent updates.
     let poll = if progress.has_bar() { POLL_INTERVAL } else { LONG_POLL };
     // If this fails, the warning still comes at the end.
@@ -148,7 +148,7 @@ pub async fn watch(session: &Session, id: &str) -> CommandResult {
 
 /// Handles Ctrl-C while following a job.
 pub fn detached(session: &Session, id: &str) -> Failure {
-    if !session.global.output.is_json() {
+    if !session.global.format.is_json() {
         output::err(&format!(
             "detached from {id}; reattach with `forge watch {id}`, or cancel it with `forge cancel {id}`"
         ));

@@ -167,14 +167,14 @@ pub async fn copy_all(session: &Session, files: &[RemoteFile], noun: &str) -> Re
     let needed =
         Vec::from_iter((0..files.len()).filter(|at| blobs[*at].is_none_or(|blob| missing.contains(&blob.digest))));
     if !needed.is_empty() {
-        output::note(session.global.output, &format!("copying {} to the hub", counted(needed.len() as u64, noun)));
+        output::note(session.global.format, &format!("copying {} to the hub", counted(needed.len() as u64, noun)));
     }
     let received = AtomicU64::new(0);
     let sent = Vec::from_iter(files.iter().map(|_| Arc::<AtomicU64>::default()));
     let copies =
         stream::iter(&needed).map(async |at| (*at, files[*at].copy(session, &received, sent[*at].clone()).await));
     let mut copies = copies.buffer_unordered(TRANSFERS_MAX);
-    let mut progress = Progress::new(session.global.output);
+    let mut progress = Progress::new(session.global.format);
     let mut done = 0;
     while done < needed.len() {
         if let Ok(Some((at, copied))) = tokio::time::timeout(PROGRESS_INTERVAL, copies.next()).await {

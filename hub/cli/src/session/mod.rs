@@ -31,7 +31,7 @@ impl Session {
     /// Fails if a URL is invalid or the CA file cannot be loaded.
     pub fn new(context: &Context, global: Global) -> Result<Session, Failure> {
         let nodes = context.nodes();
-        let notices = Arc::new(Notices::new(global.output, global.verbose));
+        let notices = Arc::new(Notices::new(global.format, global.verbose));
         let ca = context.ca.as_ref().map(|path| {
             std::fs::read(path).map_err(|e| {
                 Failure::usage(format!("failed to read CA file {}: {e}", path.display())).with_fix(
@@ -92,7 +92,7 @@ impl Session {
     /// Sends a request and prints the object that it returns.
     pub async fn print<T: DeserializeOwned>(&self, request: Request, columns: &[Column<T>]) -> CommandResult {
         let body: Body<T> = self.client.json(request).await?;
-        output::object(self.global.output, &body, columns);
+        output::object(self.global.format, &body, columns);
         Ok(0)
     }
 
@@ -104,9 +104,9 @@ impl Session {
         columns: &[Column<T>],
     ) -> CommandResult {
         let page = self.client.list::<T>(path, limit).await?;
-        output::list(self.global.output, &page, &page.data, columns);
+        output::list(self.global.format, &page, &page.data, columns);
         if page.next_page_token.is_some() {
-            output::hint(self.global.output, &format!("showing the first {limit}; use --limit to see more"));
+            output::hint(self.global.format, &format!("showing the first {limit}; use --limit to see more"));
         }
         Ok(0)
     }

@@ -120,7 +120,7 @@ impl SoftwareOptions {
         let found = match &self.image {
             None if self.conda.is_empty() => return Ok(None),
             _ if self.check_files()? => return read_resolved(&given).map(|software| Some((field, software))),
-            None => conda::find(&self.conda, architecture, session.global.output).await?,
+            None => conda::find(&self.conda, architecture, session.global.format).await?,
             Some(image) if let Some(path) = archive::path(image) => archive::find(path, architecture)?,
             Some(image) => registry::find(image, architecture).await?,
         };

@@ -79,7 +79,7 @@ async fn validate(session: &Session, request: &Submit) -> Result<Vec<Member>, Fa
         }
         let plan = session.client.json(Request::post("/v1/plans", &body)).await.map_err(|failure| {
             let context = format!("job {} of {size} ({combination}) was rejected, so none was submitted", at + 1);
-            request.with_fixes(failure.into(), session.global.output).with_context(&context)
+            request.with_fixes(failure.into(), session.global.format).with_context(&context)
         })?;
         Ok(Member { params: combination.values().collect(), combination, body, plan })
     };
@@ -90,13 +90,13 @@ async fn validate(session: &Session, request: &Submit) -> Result<Vec<Member>, Fa
 /// `forge submit --dry-run --each`
 pub async fn plan(session: &Session, request: &Submit) -> CommandResult {
     let members = validate(session, request).await?;
-    output::list(session.global.output, &BTreeMap::from([("data", &members)]), &members, PLANS);
+    output::list(session.global.format, &BTreeMap::from([("data", &members)]), &members, PLANS);
     Ok(0)
 }
 
 /// `forge submit --each`
 pub async fn submit(session: &Session, request: &Submit) -> CommandResult {
-    let format = session.global.output;
+    let format = session.global.format;
     let members = validate(session, request).await?;
     if request.should_wait() {
         session.stay_with_job();

@@ -38,7 +38,7 @@ pub struct Options {
 
 pub async fn run(session: &Session, options: &Options) -> CommandResult {
     let client = &session.client;
-    let format = session.global.output;
+    let format = session.global.format;
     let page = match options.id.as_deref() {
         None => None,
         Some(id) if id.parse::<AgentId>().is_ok() => Some(format!("agents/{id}")),

@@ -107,7 +107,7 @@ pub async fn invite(session: &Session, mut options: Invite) -> CommandResult {
 /// Prints the command line with which a colleague, or the team's machines, join the hub.
 async fn print_line(session: &Session, options: Invite) -> CommandResult {
     let client = &session.client;
-    let format = session.global.output;
+    let format = session.global.format;
     let (_, context) = contexts::resolve(&session.global)?;
     let own: User = client.json(Request::get("/v1/users/self")).await?;
     let project = select_project(session, options.project.clone(), &own).await?;
@@ -183,7 +183,7 @@ async fn for_person(
 }
 
 pub async fn join(global: Global, invitation: &str) -> CommandResult {
-    let format = global.output;
+    let format = global.format;
     let base = global.context.clone().unwrap_or(TEAM.into());
     let invitation = Invitation::decode(invitation)?;
     let id = key::parse(&invitation.key).map_err(Failure::usage)?.id;

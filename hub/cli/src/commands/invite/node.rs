@@ -16,7 +16,7 @@ pub const DEFAULT_TTL: &str = "15m";
 pub async fn invite(session: &Session, ttl: &str) -> CommandResult {
     let request = Request::post("/v1/cluster/members", &InviteRequest { ttl: Some(ttl.into()) });
     let invite: Body<NodeInvite> = session.client.json(request).await?;
-    let format = session.global.output;
+    let format = session.global.format;
     output::object::<NodeInvite>(format, &invite, &[field!("token", token), field!("expires", expires_at)]);
     let token = invite.token.as_deref().unwrap_or_default();
     if !format.is_json() && token.parse().is_ok_and(|token| is_local_only(&token)) {

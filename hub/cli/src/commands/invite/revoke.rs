@@ -44,7 +44,7 @@ async fn revoke_invitation(session: &Session, id: &str, dry_run: bool) -> Comman
         return Err(Failure::usage(format!("{id} is not an open invitation")).with_fix(fix));
     }
     if dry_run {
-        output::object(session.global.output, &invitation, key::COLUMNS);
+        output::object(session.global.format, &invitation, key::COLUMNS);
         return Ok(0);
     }
     key::run(session, key::Verb::Revoke { id }).await
@@ -74,7 +74,7 @@ async fn revoke_token(session: &Session, id: u64, with_agents: bool, dry_run: bo
         removed.await.map_err(|error| {
             Failure::from(error).with_fix("the token is revoked; repeat the command to remove its agents")
         })?;
-        output::note(session.global.output, &format!("removed {}", describe(&agents)));
+        output::note(session.global.format, &format!("removed {}", describe(&agents)));
         if !agents.is_empty() {
             output::warn("their earlier results are kept; do not load Python results from a machine that you distrust");
         }

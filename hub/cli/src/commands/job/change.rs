@@ -24,7 +24,7 @@ pub async fn set(session: &Session, id: &str, changes: &Changes) -> CommandResul
     let id = ids::JOB.find(&session.client, id).await?;
     let request = Request::patch(format!("/v1/jobs/{id}"), &changes.given);
     let mut job: Body<Job> = session.client.json(request).await?;
-    if session.global.output.is_table() {
+    if session.global.format.is_table() {
         // Only the job's details have its limits. The change stands even if they cannot be read.
         job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await.unwrap_or(job);
     }
@@ -84,13 +84,13 @@ pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
     if let Some(resumed) = &job.resumed {
         let note =
             format!("tasks resume from their checkpoints in {}, if any; `--from-start` ignores those", resumed.job);
-        output::note(session.global.output, &note);
+        output::note(session.global.format, &note);
     }
     if !*detach {
-        output::hint(session.global.output, &format!("submitted {}", job.id));
+        output::hint(session.global.format, &format!("submitted {}", job.id));
         return watch::finish(session, &job.id).await;
     }
     job_output::print(session, &job);
-    output::hint(session.global.output, &format!("follow its progress with `forge watch {}`", job.id));
+    output::hint(session.global.format, &format!("follow its progress with `forge watch {}`", job.id));
     Ok(0)
 }

@@ -53,5 +53,5 @@ async fn list(session: &Session, id: &str, types: Option<String>, follow: bool) 
         return session.print_list(&events, usize::MAX, watch::EVENT_COLUMNS).await;
     }
     let path = path(&events, &[("until", Some("terminal".into()))]);
-    watch::events(session, &path, &mut |event| watch::print_event(session.global.output, event)).await
+    watch::events(session, &path, &mut |event| watch::print_event(session.global.format, event)).await
 }

@@ -55,7 +55,7 @@ pub async fn run(session: &Session, Logs { id, task, follow, failed, raw }: Logs
 }
 
 async fn print(session: &Session, id: &str, selection: Selection) -> CommandResult {
-    let format = session.global.output;
+    let format = session.global.format;
     if let Ok(LeaseId { job, shard, attempt }) = id.parse() {
         let known: Job = session.client.json(Request::get(format!("/v1/jobs/{job}"))).await?;
         let history: Shard = session.client.json(Request::get(format!("/v1/shards/{job}.{shard}"))).await?;

@@ -233,7 +233,7 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
     if request.dry_run {
         return plan::run(session, request).await;
     }
-    let format = session.global.output;
+    let format = session.global.format;
     session.client.set_timeout(request.timeout);
     if !request.each.is_empty() {
         return crate::submission::sweep::submit(session, &request).await;
@@ -273,7 +273,7 @@ pub async fn list(session: &Session, List { filters, limit, all, expand, summary
     }
     let limit = if all { usize::MAX } else { limit };
     // A script that deletes the failed jobs must not be handed their whole groups.
-    let collapses = session.global.output.is_table() && !expand && !filters.is_search();
+    let collapses = session.global.format.is_table() && !expand && !filters.is_search();
     let url = filters.apply(if collapses { "/v1/jobs?collapse=true" } else { "/v1/jobs" })?;
     let page = session.client.list::<Job>(&url, limit).await?;
     job_output::print_list(session, &page);
@@ -281,10 +281,10 @@ pub async fn list(session: &Session, List { filters, limit, all, expand, summary
         output::warn(&format!("`{name}` means your own group; for a colleague's, add --owner NAME or use its ID"));
     }
     if let Some((group, _)) = page.data.iter().find_map(|job| job.collapsed()) {
-        output::hint(session.global.output, &format!("list a group's jobs with `forge jobs --group {}`", group.id));
+        output::hint(session.global.format, &format!("list a group's jobs with `forge jobs --group {}`", group.id));
     }
     if page.next_page_token.is_some() {
-        output::hint(session.global.output, &format!("showing the {limit} most recent jobs; use --all to see more"));
+        output::hint(session.global.format, &format!("showing the {limit} most recent jobs; use --all to see more"));
     }
     Ok(0)
 }
@@ -333,7 +333,7 @@ pub async fn watch(session: &Session, id: &str) -> CommandResult {
     if ids::is_group(&id) {
         return group::wait(session, &id, None).await;
     }
-    if session.global.output.is_json() { watch::watch(session, &id).await } else { watch::finish(session, &id).await }
+    if session.global.format.is_json() { watch::watch(session, &id).await } else { watch::finish(session, &id).await }
 }
 
 async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only: bool) -> CommandResult {
@@ -352,14 +352,14 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only:
         return Ok(0);
     }
     // Tables need no warning here: they are made from the result's report, which includes it.
-    if !session.global.output.is_table() {
+    if !session.global.format.is_table() {
         results::warn_if_recalled(&job);
     }
     // These formats print the document, which has all other warnings.
-    if matches!(session.global.output, Format::Json | Format::Ndjson | Format::Wide) {
+    if matches!(session.global.format, Format::Json | Format::Ndjson | Format::Wide) {
         forge_api::report::unsent_warning(&job).iter().for_each(|warning| output::warn(warning));
     }
-    match session.global.output {
+    match session.global.format {
         Format::Json | Format::Ndjson => {
             let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
             output::raw(&response.bytes);
@@ -380,7 +380,7 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only:
 async fn print_result(session: &Session, id: &str) -> Result<(), Failure> {
     let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
     let (report, inputs) = results::report(&session.client, id, &response.bytes).await?;
-    let mut lines = match session.global.output {
+    let mut lines = match session.global.format {
         Format::Wide => results::all_fields(&response.json()?),
         _ => results::describe(&report, &inputs),
     };
@@ -388,7 +388,7 @@ async fn print_result(session: &Session, id: &str) -> Result<(), Failure> {
     output::lines(&lines);
     if !report.files.is_empty() {
         output::hint(
-            session.global.output,
+            session.global.format,
             &format!("download the output files with `forge job result {id} --save DIR`"),
         );
     }

@@ -44,7 +44,7 @@ const COLUMNS: &[Column<RecheckedTask>] = &[
 ];
 
 pub async fn run(session: &Session, options: &Recheck) -> CommandResult {
-    let format = session.global.output;
+    let format = session.global.format;
     let mut id = ids::JOB.find(&session.client, &options.id).await?;
     let named: Job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
     if named.tasks().is_none() {

@@ -64,7 +64,7 @@ pub async fn follow(session: &Session, collector: &str) -> CommandResult {
                 // An admin key receives the events of all projects, but can only read the jobs of its own.
                 Err(failure) if failure.exit == NOT_FOUND => {}
                 Err(failure) => {
-                    failure.print(session.global.output);
+                    failure.print(session.global.format);
                     report_unsent(id);
                 }
             }
@@ -87,7 +87,7 @@ async fn read(session: &Session, id: &str) -> Result<Value, Failure> {
     let page = session.client.list(&format!("/v1/jobs/{id}/shards"), SHARDS_MAX).await?;
     if page.next_page_token.is_some() {
         output::hint(
-            session.global.output,
+            session.global.format,
             &format!("the trace of {id} is truncated to its first {SHARDS_MAX} shards"),
         );
     }

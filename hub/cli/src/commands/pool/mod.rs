@@ -118,9 +118,9 @@ pub fn install(global: &Global, given: &Options) -> CommandResult {
     let unit = Unit { role: Role::Pool, data: pool::root()?, options, variables: variables(global, given)? };
 
     enable_linger()?;
-    output::note(global.output, &format!("starting {}", service.name));
+    output::note(global.format, &format!("starting {}", service.name));
     service.install(&unit)?;
-    if global.output.is_json() {
+    if global.format.is_json() {
         output::json(&json!({"service": service.name, "pool": name}));
     } else {
         output::err(&format!("The pool {name} is running; `forge pool list` shows its machines."));

@@ -18,7 +18,7 @@ pub async fn run(session: &Session, name: &str, spec: &Value) -> CommandResult {
     }
     let id = ids::JOB.find(&session.client, name).await?;
     let AddedTasks { first, count } = append(&session.client, &id, spec).await?;
-    match session.global.output {
+    match session.global.format {
         Format::Id => (first..first + count).for_each(|task| output::out(&format!("{id}.{task}\n"))),
         format if format.is_json() => output::json(&json!({"id": id, "first": first, "count": count})),
         _ if count == 1 => output::out(&format!("added task {first} to {id}\n")),

@@ -89,7 +89,7 @@ pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -
     inputs.sort_by_key(|input| std::cmp::Reverse(input.bytes));
     let upload_bytes = upload::missing(session, job.blobs, false).await?.bytes();
     output::object(
-        session.global.output,
+        session.global.format,
         &Preview { tasks: job.task_count, commands, inputs, upload_bytes, remote, after },
         DETAILS,
     );

@@ -27,7 +27,7 @@ use request::Prepared;
 use serde_json::json;
 
 pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
-    let format = session.global.output;
+    let format = session.global.format;
     if options.save.is_some() && options.all_outputs().is_empty() {
         return Err(Failure::usage("`--save` would have nothing to download, because the job has no outputs")
             .with_fix("name what the program writes with `--output PATH`, or keep all of it with `--output '*'`"));

@@ -170,7 +170,7 @@ mod tests {
         for line in ["forge run --output a.png -o json -- x -o y", "forge -o json run --output a.png -- x -o y"] {
             let cli = Cli::try_parse_from(line.split(' ')).expect(line);
             let TopLevel::Run(run) = cli.command else { panic!("{line}") };
-            assert_eq!(cli.global.output, Format::Json, "{line}");
+            assert_eq!(cli.global.format, Format::Json, "{line}");
             assert_eq!((run.outputs.join(" "), run.command.join(" ")), ("a.png".into(), "x -o y".into()));
         }
     }

@@ -61,7 +61,7 @@ pub async fn update_inputs(session: &Session, id: &str, options: &[String]) -> R
         [only] => note += &format!(", and adding `{only}`"),
         [first, others @ ..] => note += &format!(", and adding `{first}` and {} more", others.len()),
     }
-    output::note(session.global.output, &note);
+    output::note(session.global.format, &note);
 
     let mut blobs = Blobs::default();
     let mut manifest = blobs.add_inputs(&inputs)?;

@@ -90,7 +90,7 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
         }
     };
     match cancelled {
-        Ok(_) if exit != BROKEN_PIPE => output::note(session.global.output, &format!("cancelled {id}")),
+        Ok(_) if exit != BROKEN_PIPE => output::note(session.global.format, &format!("cancelled {id}")),
         // A conflict means that the job has just finished.
         Err(failure) if failure.exit != crate::terminal::fail::CONFLICT => {
             output::warn(&format!("{id} may still be running; cancel it with `forge cancel {id}`"));
@@ -101,7 +101,7 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
 }
 
 async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool, save: Option<Save>) -> CommandResult {
-    let format = session.global.output;
+    let format = session.global.format;
     // Any other format asks for the task's row in place of its output.
     let streams = if format.is_table() { &LogStream::ALL[..] } else { &[] };
     let mut relays: Vec<Relay> = streams.iter().map(|stream| Relay::new(id, *stream, resumes)).collect();
@@ -248,7 +248,7 @@ async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) 
         }
         if let Some(reason) = job.waiting_reason.as_ref().filter(|_| explain_at.is_some_and(|at| Instant::now() >= at))
         {
-            output::note(session.global.output, &format!("{id} is waiting: {}", reason.text));
+            output::note(session.global.format, &format!("{id} is waiting: {}", reason.text));
             explain_at = None;
         }
         if job.state.is_final() {

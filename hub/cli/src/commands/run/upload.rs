@@ -194,7 +194,7 @@ pub async fn all(session: &Session, mut blobs: Blobs) -> Result<(), Failure> {
     if total < PROGRESS_BYTES_MIN || !std::io::stderr().is_terminal() {
         return uploads.await;
     }
-    let mut progress = Progress::new(session.global.output);
+    let mut progress = Progress::new(session.global.format);
     let mut uploads = std::pin::pin!(uploads);
     loop {
         if let Ok(uploaded) = tokio::time::timeout(PROGRESS_INTERVAL, &mut uploads).await {

@@ -24,7 +24,7 @@ const LIST_KEYS: &str = "↑↓ select   Enter details   q quit";
 const DETAILS_KEYS: &str = "↑↓ other jobs   Esc back   q quit";
 
 pub async fn run(session: &Session) -> CommandResult {
-    match session.global.output {
+    match session.global.format {
         Format::Table | Format::Wide if std::io::stdout().is_terminal() => follow(session).await,
         Format::Json | Format::Ndjson => {
             output::json(&View::read(&session.client, RETRY_FOR).await?);

@@ -42,7 +42,7 @@ pub fn shortfall(group: &Group) -> Option<String> {
 pub async fn show(session: &Session, id: &str, save_to: Option<&Path>) -> CommandResult {
     let group = get(&session.client, id).await?;
     let Some(directory) = save_to else {
-        table::print(session.global.output, &group, &group);
+        table::print(session.global.format, &group, &group);
         return Ok(0);
     };
     table::print_warnings(&group);
@@ -55,7 +55,7 @@ pub async fn show(session: &Session, id: &str, save_to: Option<&Path>) -> Comman
 /// Waits until all jobs have finished or the command times out, then prints the table. In the exit code, a failed job
 /// takes precedence over a cancelled one.
 pub async fn wait(session: &Session, id: &str, save_to: Option<&Path>) -> CommandResult {
-    let format = session.global.output;
+    let format = session.global.format;
     let mut progress = Progress::new(format);
     let group = tokio::select! { biased;
         _ = tokio::signal::ctrl_c() => None,
@@ -125,7 +125,7 @@ pub async fn cancel(session: &Session, id: &str, reason: Option<String>) -> Comm
     confirm(session.global.yes, &format!("Cancel {}", describe(&row(client, id).await?.data[0])))?;
     let body = ReasonRequest { reason };
     change(client, || Request::post(format!("/v1/groups/{id}/cancel"), &body)).await?;
-    if !session.global.output.is_table() {
+    if !session.global.format.is_table() {
         return show(session, id, None).await;
     }
     job_output::print_list(session, &row(client, id).await?);
@@ -167,7 +167,7 @@ pub async fn retry(session: &Session, id: &str, body: &Value, failed_only: bool,
         joined = post(session, row, "retry", &body).await?.group;
     }
     let id = joined.as_ref().map_or(id, |group| &group.id);
-    output::hint(session.global.output, &format!("retrying {}", counted(due.len() as u64, "job")));
+    output::hint(session.global.format, &format!("retrying {}", counted(due.len() as u64, "job")));
     if should_wait { wait(session, id, None).await } else { show(session, id, None).await }
 }
 

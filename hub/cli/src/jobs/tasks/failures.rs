@@ -25,7 +25,7 @@ const EXCERPT_LINES_MAX: usize = 3;
 
 /// Prints the counts and the diagnosis below a table of tasks: to stderr, unless the format is JSON.
 pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
-    if session.global.output.is_json() {
+    if session.global.format.is_json() {
         return Ok(());
     }
     let id = &job.id;

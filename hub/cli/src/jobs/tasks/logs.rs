@@ -39,7 +39,7 @@ pub struct Selection {
 }
 
 pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandResult {
-    let format = session.global.output;
+    let format = session.global.format;
     // Followed logs have no end, so they are printed as NDJSON rather than as one JSON document.
     let list_format = if selection.follow { output::Format::Ndjson } else { format };
     let style = match (format.is_json(), selection.raw || selection.task.is_some()) {
@@ -183,7 +183,7 @@ impl Printer<'_> {
                 let page: Page<Task> = client.json(Request::get(&running)).await?;
                 if page.data.len() == LIVE_TASKS_MAX && page.next_page_token.is_some() && !has_warned {
                     let note = format!("following {LIVE_TASKS_MAX} running tasks; the others appear when they finish");
-                    output::note(self.session.global.output, &note);
+                    output::note(self.session.global.format, &note);
                     has_warned = true;
                 }
                 for tasks in page.data.chunks(READS_MAX) {

@@ -27,7 +27,7 @@ use std::path::Path;
 /// Prints the table of a job that has finished, saves its outputs and explains its failures. The exit code reflects its
 /// state.
 pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> CommandResult {
-    let format = session.global.output;
+    let format = session.global.format;
     if format != Format::Id {
         table::print(session, job, false).await?;
     }
@@ -69,7 +69,7 @@ pub async fn result(session: &Session, job: &Job, failed_only: bool, save: Optio
         Some(save) => {
             save_all(session, job, save, if failed_only { TaskState::Failed } else { TaskState::Succeeded }).await?
         }
-        None => hint_at_outputs(session.global.output, job),
+        None => hint_at_outputs(session.global.format, job),
     }
     Ok(0)
 }
@@ -87,7 +87,7 @@ pub async fn save_all(session: &Session, job: &Job, save: Save, state: TaskState
 async fn conclude(session: &Session, job: &Job, save: &Save, reason_if_empty: &str) -> Result<(), Failure> {
     save.finish(&job.id).await?;
     if !save.warn_if_empty(reason_if_empty) {
-        output::note(session.global.output, &save.summary());
+        output::note(session.global.format, &save.summary());
     }
     Ok(())
 }

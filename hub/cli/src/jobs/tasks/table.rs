@@ -23,7 +23,7 @@ const TERMINAL_CELL_CHARS_MAX: usize = 40;
 /// Prints all of a job's tasks, or those that have failed.
 pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<(), Failure> {
     let client = &session.client;
-    let format = session.global.output;
+    let format = session.global.format;
     let id = &job.id;
     let mut pages = Pages::new(id, failed_only.then_some(TaskState::Failed));
     if format.is_json() {

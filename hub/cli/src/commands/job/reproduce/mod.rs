@@ -102,7 +102,7 @@ fn create_private(folder: &Path) -> std::io::Result<PathBuf> {
 
 async fn download_software(session: &Session, spec: &Spec, folder: &Path) -> Result<(), Failure> {
     let Some((_, software)) = spec.options.software() else { return Ok(()) };
-    output::note(session.global.output, &format!("downloading {}", software.name));
+    output::note(session.global.format, &format!("downloading {}", software.name));
     fs::create_dir(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     let download = async |digest: Digest| session.client.get_blob(&digest, &folder.join(digest.hex())).await.map(drop);
     let downloads = stream::iter(BTreeSet::from_iter(software.blobs())).map(download);
@@ -144,7 +144,7 @@ fn needed_options(spec: &Spec) -> Vec<String> {
 }
 
 fn print(session: &Session, folder: &Path, task: &TaskInvocation) {
-    let format = session.global.output;
+    let format = session.global.format;
     let mut needs = needed_options(&task.spec);
     needs.extend(task.spec.options.network.then(|| "--allow-network".to_owned()));
     if format.is_json() {
