@@ -12,7 +12,15 @@ from schemathesis.core.parameters import ParameterLocation
 # Fields whose validity depends on other fields or on the hub's state (objects, blobs, agents), or whose syntax is
 # described only in words.
 JOB = ("#/after", "#/requirements/gpu")
-TASK_OPTIONS = ("#/inputs", "#/time_limit", "#/retries", "#/max_failures", "#/max_memory_bytes", "#/network", "#/log_limit_bytes")
+TASK_OPTIONS = (
+    "#/inputs",
+    "#/time_limit",
+    "#/retries",
+    "#/max_failures",
+    "#/max_memory_bytes",
+    "#/network",
+    "#/log_limit_bytes",
+)
 RELATED = {
     "submitJob": (*JOB, "#/spec", "#/shard_cells", "#/verify"),
     "planJob": (*JOB, "#/spec", "#/shard_cells", "#/verify"),
@@ -46,7 +54,9 @@ def known_parameters(method, path):
     """Returns path parameters that refer to an existing object."""
     collection = path.split("/")[2]
     if collection == "blobs":
-        return {"digest": requests.post(f"{URL}/v1/blobs", data=b"a blob", headers=HEADERS, timeout=10).json()["digest"]}
+        return {
+            "digest": requests.post(f"{URL}/v1/blobs", data=b"a blob", headers=HEADERS, timeout=10).json()["digest"]
+        }
     if collection == "shards":
         return {"id": oldest("jobs") + ".0", "n": 1}
     if collection == "ledger":
@@ -96,5 +106,7 @@ def rejections_are_described(ctx, response, case):
     if response.status_code != 422 or not case.meta or not case.meta.generation.mode.is_positive:
         return
     operation = case.operation.definition.raw.get("operationId")
-    faults = [fault for fault in response.json()["errors"] if not fault["pointer"].startswith(RELATED.get(operation, ()))]
+    faults = [
+        fault for fault in response.json()["errors"] if not fault["pointer"].startswith(RELATED.get(operation, ()))
+    ]
     assert not faults, f"the description allows a request that the hub rejects: {faults}"

@@ -125,7 +125,7 @@ named! {
         Attempts = "agent_retries",
         FullDisks = "full disks",
         Preemptions = "preemptions",
-        HandBacks = "hand_backs",
+        HandBacks = "handbacks",
         Moves = "moves",
         Unlimited = "nothing",
     }
