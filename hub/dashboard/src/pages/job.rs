@@ -126,7 +126,6 @@ fn heading(session: &Session, job: &Job, command: Option<&Command<'_>>) -> Marku
 
 /// Loads and renders the job's latest events, or a note if loading them times out.
 async fn recent_events(session: &Session, job: &Job) -> Result<Markup, Problem> {
-    let id = &job.id;
     let types = if job.tasks().is_some() || !session.shows_credits() {
         EVENT_TYPES.into()
     } else {
