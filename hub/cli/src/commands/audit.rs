@@ -5,7 +5,7 @@ use super::prune;
 use crate::arguments::time::point_in_time;
 use crate::jobs::watch;
 use crate::session::{Session, ids};
-use crate::terminal::fail::CommandResult;
+use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, Format, field};
 use clap::{Args, Subcommand};
 use forge_api::diff::{Change, Diff};

@@ -6,7 +6,6 @@ use super::retry_command::retry_command;
 use super::systemd;
 use forge_api::job::JobState;
 use forge_api::remedy::Suggestion;
-use forge_api::remedy::Suggestion;
 use forge_api::{Code, Problem};
 use forge_client::{Error, FailedAttempts, Misconfiguration};
 use owo_colors::Style;

@@ -150,7 +150,6 @@ class Watch:
     def note(self, status: Mapping[str, Any]) -> str:
         """Return what to say next to the bar about a job. Without a bar, log once why the job is stuck."""
         reason = status.get("waiting_reason")
-        tasks = _task_counts(status)
         is_long = time.monotonic() - self._started >= QUIET_BUILD_SECONDS
         notable = (*_STUCK, "building_software") if is_long else _STUCK
         if reason and reason["code"] in notable and not self.bar.enabled:
@@ -161,6 +160,7 @@ class Watch:
                 _log.warning("Job %s is waiting: %s", self.job_id, plain(reason["text"]))
         if reason and not status["progress"]["running"]:
             return str(reason["text"])
+        tasks = _task_counts(status)
         counts = [f"{tasks[state]:,} {state}" for state in ("running", "failed") if tasks and tasks[state]]
         return ", ".join(counts) or str(status["state"])
 
