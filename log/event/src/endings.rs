@@ -135,11 +135,12 @@ impl AttemptLimit {
     /// Returns the count that the limit allows, or `None` if that is not the same for all jobs.
     pub const fn fixed_count(self) -> Option<u16> {
         match self {
-            // With their backoff, these take about five minutes, in which other shards may free the space.
+            // With their backoff, this many attempts take about five minutes, in which other shards may free the space.
             AttemptLimit::FullDisks => Some(16),
             AttemptLimit::Preemptions => Some(20),
             AttemptLimit::HandBacks => Some(32),
-            // Estimates can be wrong, as when the hub's own link is the bottleneck.
+            // Few moves are allowed, because download estimates can be wrong, as when the hub's own link is the
+            // bottleneck.
             AttemptLimit::Moves => Some(2),
             _ => None,
         }

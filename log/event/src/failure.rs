@@ -25,7 +25,8 @@ pub enum Failure {
     NoPrice(String),
     /// A limit does not allow reserving `cost`.
     Credits { project: ProjectId, expense: Expense, cost: Credits, limit: CreditLimit },
-    /// The job's accumulators exceed the project's quota. If they do so only with those of `others`, it waits instead.
+    /// The job's accumulators exceed the project's quota. If they exceed it only together with other jobs' accumulators
+    /// (`others`), the job waits instead of failing.
     AccumulatorQuota { project: ProjectId, bytes: u64, quota: u64, others: Option<u64> },
     /// Work on the hub failed.
     Effect(EffectId, EffectFailure),

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub(crate) enum Kept {
     Until(Deadline),
-    /// At least until this job, which may refer to it, has finished.
+    /// At least until this job, which may refer to the agent, has finished.
     ForJob(JobId),
 }
 

@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 
 /// Agents that disconnect within this window count as lost at the same time.
 const WINDOW_MS: u64 = 10_000;
-/// How long a pause lasts after an agent has connected, which shows that the hub can be reached.
+/// How long the pause of all leases lasts after an agent has connected, which shows that the hub can be reached.
 const RETURN_TIME: DurationMs = DurationMs(15_000);
-/// How long a pause lasts at most while some agents stay connected, and could take over.
+/// How long the pause of all leases lasts at most while some agents stay connected, and could take over.
 const PARTIAL_PAUSE_MAX: DurationMs = DurationMs(300_000);
-/// How long a pause lasts at most while no agent is connected.
+/// How long the pause of all leases lasts at most while no agent is connected.
 const PAUSE_MAX: DurationMs = DurationMs(7 * 86_400_000);
 /// While some agents stay connected, leases run for this long between two pauses. Otherwise a provider with many agents
 /// could keep them paused.

@@ -40,12 +40,12 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
-    /// Returns the resources that such a machine offers.
+    /// Returns the resources that a machine like this sample offers.
     pub fn capacity(&self) -> Resources {
         self.capabilities.resources(self.cpus)
     }
 
-    /// Returns whether such a machine runs for at least `time`.
+    /// Returns whether a machine like this sample runs for at least `time`.
     pub fn stays_for(&self, time: DurationMs) -> bool {
         self.capabilities.time_left.is_none_or(|lifetime| time <= lifetime)
     }
@@ -117,7 +117,7 @@ impl Pool {
         }
     }
 
-    /// Returns whether the pool's loop is running.
+    /// Returns whether the process that runs the pool is still polling.
     pub fn is_live(&self) -> bool {
         matches!(self.state(), PoolState::Active | PoolState::Failing)
     }
@@ -139,7 +139,8 @@ impl Pool {
         self.setback.as_ref().map(|setback| setback.retry_at).filter(|at| now < *at)
     }
 
-    /// Returns the event since which the pool has to show that it works, unless a machine has connected since.
+    /// If no machine has connected since the pool's last failure or change of settings, returns the event of that
+    /// failure or change.
     pub(crate) fn unproven_since(&self) -> Option<EventIndex> {
         let failure = self.setback.as_ref().filter(|setback| setback.trouble != Trouble::NoWork);
         failure.map(|setback| setback.since).or(self.samples.is_empty().then_some(self.declared))
@@ -172,7 +173,7 @@ impl Pool {
     }
 
     fn learn(&mut self, machine: EventIndex, mut sample: Sample, now: Now) {
-        // One broken machine must not convince the hub that the pool is of no use.
+        // A machine that lacks the declared GPU counts as a failure, and not as evidence that the pool has no GPUs.
         if self.spec.gpu.is_some() && sample.capabilities.gpu.is_none() {
             self.set_back(machine, Trouble::NoGpu, now);
         } else if !self.spec.commands.projects.is_empty() && sample.capabilities.commands.projects.is_empty() {
@@ -181,7 +182,8 @@ impl Pool {
             self.set_back(machine, Trouble::NoVolume, now);
         } else if machine > self.declared {
             self.setback.take_if(|setback| machine > setback.since && setback.trouble != Trouble::NoWork);
-            // Free space varies. One full disk must not rule out the work that would start the next machine.
+            // Free disk space varies between machines. One full disk must not make the pool seem too small for the
+            // waiting work.
             if let Some(known) = self.samples.iter().find(|known| known.key() == sample.key()) {
                 let offer = &mut sample.capabilities;
                 offer.disk_bytes = offer.disk_bytes.max(known.capabilities.disk_bytes);
@@ -358,7 +360,8 @@ impl Pools {
                 }
                 MachineEnd::Unused => pool.set_back(e.machine, failure.map_or(Trouble::NoWork, Trouble::Engine), now),
                 MachineEnd::Exited => match &mut pool.setback {
-                    // One dead host must not keep a good one, which has just become free, from the next job.
+                    // End the backoff, so that one dead host does not keep a good one, which has just become free, from
+                    // the next job.
                     Some(setback) if e.machine < setback.since => setback.retry_at = now.elapsed,
                     setback => *setback = None,
                 },

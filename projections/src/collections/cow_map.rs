@@ -380,7 +380,8 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
     }
 
     /// Returns a bounded part of the items whose keys are at most `last`, in ascending order, and whether it leaves any
-    /// out. It has the first `count` items, and up to as many from a random one on, so every item gets its turn.
+    /// out. The sample has the first `count` items, and up to as many from a random one on, so every item gets its
+    /// turn.
     pub fn sample(&self, last: &K, count: usize, mut random: Random) -> (Vec<(K, V)>, bool) {
         let (whole, rest) = self.chunks.split_at(self.chunk_of(last));
         let in_last_chunk = rest.first().map_or(0, |chunk| chunk.items.keys.partition_point(|key| key <= last));

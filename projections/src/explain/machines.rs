@@ -37,7 +37,8 @@ impl Explainer<'_> {
         pools
     }
 
-    /// Explains a shard that waits for a pool, or for an agent that stays longer. `stop` is where its funnel ends.
+    /// Explains a shard that waits for a pool, or for an agent that stays longer. `stop` is the reason why no existing
+    /// agent can take it.
     pub(super) fn why_no_machine(
         &self,
         job: &Job,

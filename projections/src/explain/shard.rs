@@ -154,7 +154,8 @@ impl Explainer<'_> {
         if let Some(why) = self.why_no_machine(job, work, id.shard, funnel.stop) {
             return why;
         }
-        // If no agent has room, nothing is logged when a wait ends, so the log's clock may stand still before that.
+        // If no agent has room, the end of a backoff causes no event, so the log's clock cannot tell whether the
+        // backoff is over.
         let has_room = retry.is_some() && funnel.stop.is_none();
         if let Some(retry) = retry.filter(|wait| has_room && wait.ready_at > self.elapsed()) {
             let left = time_left(self.at, self.clocks().date_of(retry.ready_at));

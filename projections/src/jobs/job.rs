@@ -402,7 +402,8 @@ impl Job {
 
     /// Returns how many tasks to batch into each of the job's next leases.
     pub(crate) fn batch_size(&self) -> u32 {
-        // If a batch is lost, nobody knows which of its tasks have had an attempt.
+        // A job that limits `agent_retries` is not batched: if a batch is lost, nobody knows which of its tasks have
+        // had an attempt.
         let tasks = self.tasks().filter(|_| self.submitted.limits.get::<u16>(JobLimit::AgentRetries).is_none());
         tasks.map_or(1, |tasks| tasks.times.batch_size().min(tasks.policy.batch_size_max))
     }

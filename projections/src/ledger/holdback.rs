@@ -89,7 +89,8 @@ impl Holdback {
     ) {
         let tranches = self.tranches.get_or_default(agent);
         let is_first = tranches.is_empty();
-        // `confirmations` drops when a spot check ends without one. That opens no tranche, which keeps the list short.
+        // `confirmations` drops when a spot check ends without a confirmation. Such a drop opens no tranche, which
+        // keeps the list short.
         let is_open =
             |last: &Tranche| last.confirmations >= confirmations && now.elapsed < last.opened.after(TRANCHE_TIME);
         if !tranches.last().is_some_and(is_open) {

@@ -22,8 +22,8 @@ impl World {
             && !self.verification.trust().is_removed(agent)
     }
 
-    /// Returns the `shard.assigned` event of a lease under which an agent may upload. For the logs of an interrupted
-    /// task, that outlasts the lease.
+    /// Returns the `shard.assigned` event of a lease under which an agent may upload. An interrupted task may still
+    /// upload its logs after its lease has ended.
     pub fn upload_grant(&self, agent: AgentId, lease: LeaseId) -> Option<EventIndex> {
         let live = self.scheduler.leases().find(agent, lease).filter(|_| self.jobs.unfinished(lease.job).is_some());
         let interrupted = || {
