@@ -324,8 +324,8 @@ impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> io::Result<openraft::alias::SnapshotOf<Types, SnapshotFile>> {
         let freeze = self.freeze.get_mut().unwrap_or_else(PoisonError::into_inner).take();
         let freeze = freeze.ok_or_else(|| io::Error::other("the snapshot has already been built"))?;
-        // Entries can be applied before this node has written them. If it restarted with a snapshot that is ahead of its
-        // log, openraft would purge the whole log, including what has not been archived.
+        // Entries can be applied before this node has written them. If it restarted with a snapshot that is ahead of
+        // its log, openraft would purge the whole log, including what has not been archived.
         self.store.wait_durable().await?;
         let SnapshotMeta { last_log_id: log_id, last_membership: members } = self.meta.clone();
         let head = SnapshotHead::new(self.rules_version, self.head, log_id, members);

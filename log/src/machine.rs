@@ -20,8 +20,8 @@ pub struct CommittedBatch {
     pub term: Term,
 }
 
-/// An immutable copy of a [`Machine`]'s state, which serializes itself when called. The writer is buffered. It is called
-/// again if the disk was full.
+/// An immutable copy of a [`Machine`]'s state, which serializes itself when called. The writer is buffered. It is
+/// called again if the disk was full.
 pub type FrozenState = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// The replicated state, implemented by the hub.

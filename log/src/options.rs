@@ -46,8 +46,8 @@ pub struct Options {
     pub files: Arc<dyn Files>,
     pub executor: Executor,
     pub on_fsync: Option<FsyncObserver>,
-    /// The disk space that is preallocated, so that votes and deletions can still be written on a full disk. With 0, free
-    /// space is not monitored.
+    /// The disk space that is preallocated, so that votes and deletions can still be written on a full disk. With 0,
+    /// free space is not monitored.
     pub reserve_bytes: u64,
     /// Events per archive segment; `SEGMENT_EVENTS` except in tests.
     pub segment_events: u64,

@@ -32,7 +32,8 @@ pub use losses::Losses;
 pub(crate) use pools::Sample;
 pub use pools::{Machine, Pool, Pools};
 
-/// A reusable token enrols no more agents while its provider has this many, so that a leaked one cannot fill the memory.
+/// A reusable token enrols no more agents while its provider has this many, so that a leaked one cannot fill the
+/// memory.
 pub const PROVIDER_AGENTS_MAX: u32 = 100_000;
 
 /// A live connection between an agent and a node.

@@ -1,7 +1,7 @@
 //! The archive file format of exports.
 //!
 //! ```text
-//! header    frame, version 5: [`Header`]
+//! header    frame, version HEADER_VERSION: [`Header`]
 //! batches   one frame each, exactly as appended
 //! trailer   frame, version 255: [`Trailer`]
 //! ```

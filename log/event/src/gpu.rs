@@ -12,8 +12,8 @@ const GIB: &str = "GiB";
 pub const WHOLE_PERMILLE: u32 = 1000;
 /// Maximum number of GPUs of one agent.
 pub const COUNT_MAX: u32 = u64::BITS;
-/// The parts of a GPU that a shard can reserve, largest first. There are few, because the scheduler keeps a class of agents
-/// for each amount that can be free.
+/// The parts of a GPU that a shard can reserve, largest first. There are few, because the scheduler keeps a class of
+/// agents for each amount that can be free.
 const SHARES_PERMILLE: [u32; 3] = [500, 250, 125];
 
 /// Thousandths of a GPU, written as a decimal number of GPUs: `2`, or `0.25`.
@@ -45,8 +45,8 @@ impl fmt::Display for Amount {
 
 /// A number of GPUs of one model, or a share of one.
 ///
-/// Written `MODEL[:COUNT[:MEMORY]]`, as in Slurm: `a100`, `a100:0.25`, or `a100:4:80GiB` for four GPUs with 80 GiB each.
-/// Without the model, as in `2` or `0.5:40GiB`, it is [`Gpus::ANY`].
+/// Written `MODEL[:COUNT[:MEMORY]]`, as in Slurm: `a100`, `a100:0.25`, or `a100:4:80GiB` for four GPUs with 80 GiB
+/// each. Without the model, as in `2` or `0.5:40GiB`, it is [`Gpus::ANY`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Gpus<'a> {
     /// In a requirement, [`Gpus::ANY`] matches every model.

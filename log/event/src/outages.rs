@@ -3,7 +3,8 @@
 use crate::{NodeId, named};
 use serde::{Deserialize, Serialize};
 
-/// The leader is working again after a stall. As after an election, the time since the last batch counts against no lease.
+/// The leader is working again after a stall. As after an election, the time since the last batch counts against no
+/// lease.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct LeaderResumed {
     pub node: NodeId,

@@ -46,8 +46,8 @@ pub struct ShardAssigned {
 
 /// Every bounded search of the scheduler looks at no more than `limit` items from now on.
 ///
-/// No limit may starve any work. Simulations record this event to establish that on a small cluster; the API has no route
-/// for it.
+/// No limit may starve any work. Simulations record this event to establish that on a small cluster; the API has no
+/// route for it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct SearchesLimited {
     pub limit: u16,

@@ -90,14 +90,15 @@ impl AttemptSaving {
     }
 }
 
-/// Part of the checkpoints that a retry takes over from the dependency that it [resumes](crate::Dependency::resumes). All
-/// parts precede its plan.
+/// Part of the checkpoints that a retry takes over from the dependency that it [resumes](crate::Dependency::resumes).
+/// All parts precede its plan.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TasksResumed {
     pub job: JobId,
     /// The checkpoints, in ascending order of tasks across all parts.
     pub checkpoints: Vec<TaskCheckpoint>,
-    /// The number of tasks whose newest checkpoint has not arrived, so that they go back to an older one or to the start.
+    /// The number of tasks whose newest checkpoint has not arrived, so that they go back to an older one or to the
+    /// start.
     pub undelivered_count: u32,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! CUBIC treats every lost packet as congestion and shrinks its window by about a third. On a path with a constant 2%
 //! loss, such as a radio link, the window stays at a handful of packets and a 32 KiB result takes several round trips.
-//! This controller reacts to a loss only if the round-trip time shows a queue, as TCP Veno does, or if more than 1/16 of
-//! recent bytes have been lost, as when a shallow queue overflows.
+//! This controller reacts to a loss only if the round-trip time shows a queue, as TCP Veno does, or if more than 1/16
+//! of recent bytes have been lost, as when a shallow queue overflows.
 
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::RttEstimator;

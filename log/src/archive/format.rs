@@ -1,7 +1,7 @@
 //! Writes and reads segment files.
 //!
 //! ```text
-//! header     frame, version 6: as in an export
+//! header     frame, version SEGMENT_VERSION: as in an export
 //! blocks     frames, version 1: the chain head after the block, then the frames of its batches, compressed with DEFLATE
 //! trailer    frame, version 255: as in an export
 //! ```

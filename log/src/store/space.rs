@@ -1,7 +1,7 @@
 //! Monitors free disk space so that the log stops accepting batches before the disk fills up.
 //!
-//! A preallocated reserve keeps a full disk from being a dead end, since deleting anything takes a log entry. It is spent
-//! in portions and on demand, because the program that has filled the disk may take whatever is released.
+//! A preallocated reserve keeps a full disk from being a dead end, since deleting anything takes a log entry. It is
+//! spent in portions and on demand, because the program that has filled the disk may take whatever is released.
 
 use crate::files::{Files, RESERVE_FILE, is_disk_full};
 use std::io;

@@ -1,7 +1,7 @@
 //! The hub's side of each job kind: spec validation, planning, result checks and reduction.
 //!
-//! The crate is pure: bytes in, bytes out. The kernels that compute shards are in `forge-kernels`, which the hub does not
-//! depend on.
+//! The crate is pure: bytes in, bytes out. The kernels that compute shards are in `forge-kernels`, which the hub does
+//! not depend on.
 //!
 //! # Examples
 //!

@@ -313,7 +313,8 @@ pub trait Adapter: Sync + Send + Debug {
         Vec::new()
     }
 
-    /// Returns an upper bound on what one attempt of a shard uploads, including its checkpoints. The hub accepts no more.
+    /// Returns an upper bound on what one attempt of a shard uploads, including its checkpoints. The hub accepts no
+    /// more.
     fn shard_uploads(&self, _spec: &[u8], _plan: &[u8], _shard: ShardIndex) -> UploadLimit {
         UploadLimit::default()
     }

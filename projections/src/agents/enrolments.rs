@@ -115,7 +115,8 @@ impl Enrolments {
 
     pub(super) fn admit_new(&self, e: &EnrolmentCreated, at: Timestamp) -> Admitted {
         e.name.iter().try_for_each(|name| check_name("/name", name))?;
-        // A reusable token ends up in machine images and job scripts, and whoever has an anchor decides what is correct.
+        // A reusable token ends up in machine images and job scripts, and whoever has an anchor decides what is
+        // correct.
         ensure(!e.anchor || e.uses_max == Some(1), || {
             Rejection::out_of_range("/anchor", "a reusable token cannot enrol anchors; create a token for each anchor")
         })?;

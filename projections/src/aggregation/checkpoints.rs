@@ -1,8 +1,8 @@
 //! Checkpoints, and shards that are partly done.
 //!
-//! A checkpoint is the result of the first cells of an attempt, checked and signed like any other result. The latest one
-//! is kept while the attempt runs. If the attempt is lost, `shard.resumed` folds the checkpoint and the next attempt
-//! starts after it.
+//! A checkpoint is the result of the first cells of an attempt, checked and signed like any other result. The latest
+//! one is kept while the attempt runs. If the attempt is lost, `shard.resumed` folds the checkpoint and the next
+//! attempt starts after it.
 
 use crate::collections::CowMap;
 use crate::digest::impl_root;

@@ -1,8 +1,8 @@
 //! The accumulators of each stage, partitioned by agent.
 //!
-//! A result cannot be subtracted from an accumulator: a minimum does not say what it would be without one of its values.
-//! A stage therefore has several accumulators, called partitions, and all of an agent's results go into one of them.
-//! Recalling an agent's results drops its partition, and every shard in that partition is run again.
+//! A result cannot be subtracted from an accumulator: a minimum does not say what it would be without one of its
+//! values. A stage therefore has several accumulators, called partitions, and all of an agent's results go into one of
+//! them. Recalling an agent's results drops its partition, and every shard in that partition is run again.
 
 use super::stored_accumulator::StoredAccumulator;
 use crate::adapter::Accumulator;
@@ -184,7 +184,8 @@ impl Accumulators {
         contributions.map(|(agent, contribution)| (agent, contribution.shard_count)).collect()
     }
 
-    /// Folds one result for each of `shards`. If `is_resumed`, there is one shard, and it goes where its earlier cells are.
+    /// Folds one result for each of `shards`. If `is_resumed`, there is one shard, and it goes where its earlier cells
+    /// are.
     pub(super) fn fold(
         &mut self,
         id: StageId,
@@ -235,8 +236,8 @@ impl Accumulators {
 
     /// Drops every accumulator that holds results of an agent, and returns their shards and authors.
     ///
-    /// The shards are `None` if that was the stage's only accumulator, which does not record its shards. `is_leaving` marks the
-    /// agent's partition as vacant.
+    /// The shards are `None` if that was the stage's only accumulator, which does not record its shards. `is_leaving`
+    /// marks the agent's partition as vacant.
     pub(crate) fn recall(
         &mut self,
         id: StageId,

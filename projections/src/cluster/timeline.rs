@@ -116,8 +116,8 @@ impl Timeline {
 
     /// Sets the lease clock back, for the time that it takes to notice an outage and to reconnect.
     ///
-    /// This undoes at most half of what has run since the last reprieve, so the leases of a dead agent end however often
-    /// the leader stalls.
+    /// This undoes at most half of what has run since the last reprieve, so the leases of a dead agent end however
+    /// often the leader stalls.
     fn reprieve(&mut self) {
         let run_ms = self.deadline(self.now.at).0.saturating_sub(self.reprieved.0);
         self.stopped_ms += (run_ms / 2).min(REPRIEVE_MS_MAX);

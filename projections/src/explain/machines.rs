@@ -13,7 +13,8 @@ use forge_event::{EventIndex, JobId, ShardIndex};
 const POOLS_MAX: usize = 20;
 
 impl Explainer<'_> {
-    /// Returns the pools that `are_visible`, each with the condition that keeps it from serving a waiting shard, if any.
+    /// Returns the pools that `are_visible`, each with the condition that keeps it from serving a waiting shard, if
+    /// any.
     ///
     /// The default is the job's next shard. Returns nothing if the shard is not waiting for an agent.
     pub fn pools(

@@ -68,8 +68,8 @@ pub struct Cost {
     pub planned: Credits,
     /// Upper bound on the total cost. `None` for an unfinished job with several stages and no credit limit.
     pub max: Option<Credits>,
-    /// Whether the job has tasks. An unfinished one then has no price, and `planned` is what it has spent and reserved. For one
-    /// task, `planned` and `max` are what an attempt costs if it reaches the time limit.
+    /// Whether the job has tasks. An unfinished one then has no price, and `planned` is what it has spent and reserved.
+    /// For one task, `planned` and `max` are what an attempt costs if it reaches the time limit.
     pub is_metered: bool,
 }
 

@@ -1,7 +1,7 @@
 //! The tasks that clients add to an open job.
 //!
-//! An addition is a [`Stage`] only until its last task has a row. What lasts is its record on disk, and a summary of all
-//! additions whose size does not depend on their number.
+//! An addition is a [`Stage`] only until its last task has a row. What lasts is its record on disk, and a summary of
+//! all additions whose size does not depend on their number.
 
 use super::{Job, Jobs, Stage};
 use crate::adapter::Parameter;
@@ -64,13 +64,14 @@ impl Job {
 
     /// Returns the stage whose limits apply to a late upload or result of a planned shard.
     ///
-    /// An attempt can outlive its task, as when a cancelled one delivers its logs. If its addition has left the state by
-    /// then, the job's first stage stands in, because it has the same options.
+    /// An attempt can outlive its task, as when a cancelled one delivers its logs. If its addition has left the state
+    /// by then, the job's first stage stands in, because it has the same options.
     pub fn stage_or_first(&self, shard: ShardIndex) -> Option<&Stage> {
         self.stage_of(shard).or_else(|| self.stages.first().filter(|_| u64::from(shard) < self.shard_count))
     }
 
-    /// Counts the tasks of one row against their addition, if they were added, and drops the addition with its last task.
+    /// Counts the tasks of one row against their addition, if they were added, and drops the addition with its last
+    /// task.
     pub(super) fn finish_added_tasks(&mut self, tasks: Run) {
         let position = usize::from(self.stage_number_of(tasks.first));
         let stage = &mut self.stages[position];

@@ -128,7 +128,8 @@ pub struct Job {
     pub state: JobState,
     /// The event that paused the job, while it is unfinished and paused.
     pub paused: Option<EventIndex>,
-    /// An unfinished job's unmet dependencies, in the order of `submitted.after`. It is not planned while there are any.
+    /// An unfinished job's unmet dependencies, in the order of `submitted.after`. It is not planned while there are
+    /// any.
     pub awaited: Arc<[JobId]>,
     /// Whether [`EffectId::List`] has yet to read the job's manifest.
     pub needs_listing: bool,
@@ -322,7 +323,8 @@ impl Job {
         self.stages.last().is_none_or(|stage| !stage.last)
     }
 
-    /// Returns the number of shards that agents are working on. Spot checks are excluded, since clients must not see them.
+    /// Returns the number of shards that agents are working on. Spot checks are excluded, since clients must not see
+    /// them.
     pub fn running_count(&self) -> u64 {
         self.in_flight_count.min(self.started_count)
     }
@@ -350,12 +352,14 @@ impl Job {
         self.turnaround_16ms / 16
     }
 
-    /// Returns the stages that have not been discarded, with their numbers. Later plans and the result derive from these.
+    /// Returns the stages that have not been discarded, with their numbers. Later plans and the result derive from
+    /// these.
     pub fn valid_stages(&self) -> impl Iterator<Item = (u16, &Stage)> {
         (0..).zip(&self.stages).filter(|(_, stage)| !stage.discarded)
     }
 
-    /// Returns a shard's stage, or `None` if the shard has not been planned or belongs to an addition that has finished.
+    /// Returns a shard's stage, or `None` if the shard has not been planned or belongs to an addition that has
+    /// finished.
     pub fn stage_of(&self, shard: ShardIndex) -> Option<&Stage> {
         self.stages.get(usize::from(self.stage_number_of(shard))).filter(|stage| stage.shards.first <= shard)
     }

@@ -54,7 +54,8 @@ impl Split {
 
     /// Returns the entries that change what `payer` has paid from `self` to `after`.
     ///
-    /// The hub pays for its own spot checks and reruns from [`Account::HubVerification`], and then only the payout moves.
+    /// The hub pays for its own spot checks and reruns from [`Account::HubVerification`], and then only the payout
+    /// moves.
     pub fn entries_to(self, after: Split, payer: Account, provider: ProviderId) -> Vec<Entry> {
         let change = |part: fn(&Split) -> u128| signed(part(&after)) - signed(part(&self));
         let payout = change(|split| split.payout);

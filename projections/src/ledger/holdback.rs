@@ -1,7 +1,7 @@
 //! Holdback: earnings that an agent can still forfeit.
 //!
-//! Results are paid on acceptance, but spot checks come later. Earnings are therefore held until independent agents have
-//! confirmed two later results of the same agent, or until they have gone unchallenged for a day.
+//! Results are paid on acceptance, but spot checks come later. Earnings are therefore held until independent agents
+//! have confirmed two later results of the same agent, or until they have gone unchallenged for a day.
 
 use crate::cluster::Now;
 use crate::collections::CowMap;

@@ -94,8 +94,8 @@ pub struct Ledger {
     costs_so_far: CowMap<(JobId, u16), CostSoFar>,
     /// The part of a job's escrow that is left for the spot checks that its client ordered.
     spot_check_funds: CowMap<JobId, Credits>,
-    /// For each unfinished job with discarded stages, what it paid for them and has not got back. Its next stages cost that
-    /// much less.
+    /// For each unfinished job with discarded stages, what it paid for them and has not got back. Its next stages cost
+    /// that much less.
     prepaid: CowMap<JobId, Credits>,
     /// The hub's share of each project's payments for signed results, plus what agents have forfeited or shared, less
     /// what the hub has spent on the project's spot checks, reruns and refunds.
@@ -274,8 +274,8 @@ impl Ledger {
         Some(Credits(self.price_of(job)?.of_stage(costs)))
     }
 
-    /// Returns the charge for a typical shard of an admitted job's current stage, in micro-credits. For a task, it is that
-    /// for one of its CPUs.
+    /// Returns the charge for a typical shard of an admitted job's current stage, in micro-credits. For a task, it is
+    /// that for one of its CPUs.
     pub(crate) fn typical_charge(&self, job: &Job) -> u64 {
         let cost_ns =
             job.tasks().map_or(job.shard_cost_ns(), |tasks| tasks.times.typical().0.saturating_mul(1_000_000));
@@ -307,7 +307,8 @@ impl Ledger {
 
     /// Returns the entries of a transfer, given any state from the event onwards.
     ///
-    /// Returns `None` for events that move no credits, and for `credit.voided`, whose entries depend on the state before it.
+    /// Returns `None` for events that move no credits, and for `credit.voided`, whose entries depend on the state
+    /// before it.
     pub(crate) fn entries_of(&self, event: &Event) -> Option<Vec<Entry>> {
         use Account::*;
         Some(match event {

@@ -32,8 +32,8 @@ pub const SOURCE_BYTES_MIN: usize = 2 * BATCH_BYTES_MAX;
 
 /// An archive file that is read from start to end.
 pub trait Source {
-    /// Returns the bytes from `offset`: at least [`SOURCE_BYTES_MIN`], or all that remain. `offset` never decreases, and
-    /// never passes the end of what was returned before.
+    /// Returns the bytes from `offset`: at least [`SOURCE_BYTES_MIN`], or all that remain. `offset` never decreases,
+    /// and never passes the end of what was returned before.
     fn bytes_from(&mut self, offset: usize) -> &[u8];
 }
 

@@ -1,8 +1,8 @@
 //! Agents arriving, leaving and being forgotten.
 //!
-//! Invariant: an agent is forgotten only once no unfinished job, lease, unsigned result or holdback refers to it, so the rules
-//! may index every agent that they find there. A finished job can outlive its agents, and needs only the verdicts
-//! against them, which are kept.
+//! Invariant: an agent is forgotten only once no unfinished job, lease, unsigned result or holdback refers to it, so
+//! the rules may index every agent that they find there. A finished job can outlive its agents, and needs only the
+//! verdicts against them, which are kept.
 
 use super::decide::Decider;
 use crate::agents::{Kept, Lost};

@@ -166,8 +166,8 @@ pub(super) fn listed(world: &mut World, e: &JobInputsListed) {
     }
 }
 
-/// Forgets the uploads of leases that are about to end. The blob quota does not limit these records, because any number of
-/// attempts can upload the same blob.
+/// Forgets the uploads of leases that are about to end. The blob quota does not limit these records, because any number
+/// of attempts can upload the same blob.
 pub(super) fn forget_uploads(world: &mut World, end: LeaseEnd<'_>) {
     let LeaseEnd { agent, job, attempt, shards, .. } = end;
     if !world.tenants.blobs().has_uploads(job) {

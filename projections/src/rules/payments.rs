@@ -1,8 +1,8 @@
 //! Paying for results, returning unused escrow, and releasing or forfeiting holdback.
 //!
-//! A job pays for what its price includes. Other spot checks and reruns are paid from the project's verification budget.
-//! If that falls short, the agent that recomputed a result and the one that was first paid for it each bear half of the
-//! shortfall.
+//! A job pays for what its price includes. Other spot checks and reruns are paid from the project's verification
+//! budget. If that falls short, the agent that recomputed a result and the one that was first paid for it each bear
+//! half of the shortfall.
 
 use super::decide::Decider;
 use super::jobs::funding;
@@ -195,7 +195,8 @@ pub(super) fn hold_back(world: &mut World, agent: AgentId, accrual: TransferId, 
     }
 }
 
-/// Pays for the results accepted in this batch, for one job or for all, with one event per job, provider, purpose and rate.
+/// Pays for the results accepted in this batch, for one job or for all, with one event per job, provider, purpose and
+/// rate.
 ///
 /// Hardly any two tasks cost the same, so they share an event at their mean rate.
 pub(super) fn pay(d: &mut Decider<'_>, only: Option<JobId>) {
@@ -278,7 +279,8 @@ pub(super) fn forfeit_holdback(d: &mut Decider<'_>) {
     }
 }
 
-/// Makes held earnings payable once later results have been confirmed, or once they have gone unchallenged for long enough.
+/// Makes held earnings payable once later results have been confirmed, or once they have gone unchallenged for long
+/// enough.
 pub(super) fn release_holdback(d: &mut Decider<'_>) {
     let release = |d: &mut Decider<'_>, agent, reason| {
         let reputation = &d.world.verification.trust()[agent];

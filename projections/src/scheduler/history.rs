@@ -13,7 +13,8 @@ pub(crate) const AVOID_COUNT_MAX: usize = 4;
 /// The first backoff of a shard. Each further one is twice as long.
 const BACKOFF_MS: u64 = 250;
 const BACKOFF_MS_MAX: u64 = 30_000;
-/// A checkpoint that saves this much work restarts the count of preemptions. The time limit bounds how often that happens.
+/// A checkpoint that saves this much work restarts the count of preemptions. The time limit bounds how often that
+/// happens.
 const PROGRESS_MIN: DurationMs = DurationMs(60_000);
 
 /// The summary of a shard's ended attempts. The attempts themselves are kept on disk.
@@ -161,8 +162,8 @@ impl Setbacks {
         !self.crashed.is_empty()
     }
 
-    /// Returns the agents that may be stalling the shard: those that failed it if it has ever run out of time, and those
-    /// that were lost with it more than once.
+    /// Returns the agents that may be stalling the shard: those that failed it if it has ever run out of time, and
+    /// those that were lost with it more than once.
     pub fn stallers(&self) -> impl Iterator<Item = AgentId> {
         let lost = || self.lost.iter().map(|(agent, _)| *agent);
         let lost_again = lost().filter(move |agent| lost().filter(|other| other == agent).count() > 1);

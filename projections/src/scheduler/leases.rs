@@ -82,8 +82,8 @@ pub(super) struct Released {
 
 /// All live leases.
 ///
-/// They are kept as one list of grants per agent, because every event that ends a lease names its agent. A map entry per
-/// lease would cost several searches per shard.
+/// They are kept as one list of grants per agent, because every event that ends a lease names its agent. A map entry
+/// per lease would cost several searches per shard.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Leases {
     /// Each agent's grants, oldest first. An idle agent keeps its entry.

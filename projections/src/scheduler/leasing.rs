@@ -145,7 +145,8 @@ impl Scheduler {
     }
 
     /// Reserves the resources of an agent's prefetched tasks, some of which have turned out to be long. Nothing is then
-    /// assigned to wait behind them. This can exceed the agent's capacity, until it hands back those that have not started.
+    /// assigned to wait behind them. This can exceed the agent's capacity, until it hands back those that have not
+    /// started.
     pub(crate) fn reserve_prefetched_tasks(&mut self, agent: AgentId, jobs: &Jobs) {
         let mut reservations = BTreeMap::new();
         for grant in self.leases.of(agent).iter().filter(|grant| grant.are_tasks && grant.reserved == Resources::NONE) {

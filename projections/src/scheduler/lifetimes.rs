@@ -23,7 +23,8 @@ impl Worker {
         self.leaves_at = time_left.map(|left| now.after(left));
     }
 
-    /// Returns how long the next agent has to stay, if this one's time limit has cut off an attempt that began at `start`.
+    /// Returns how long the next agent has to stay, if this one's time limit has cut off an attempt that began at
+    /// `start`.
     ///
     /// The time doubles until the task has had a whole lifetime. From then on, only a longer-lived agent will do.
     pub(crate) fn stay_needed_after(&self, start: Elapsed, now: Elapsed) -> Option<DurationMs> {

@@ -1,8 +1,8 @@
 //! The scheduler: which shards are waiting, who holds which lease, and who is served next.
 //!
 //! [`shards`] has the state of each shard, and [`history`] what follows from its earlier attempts. [`queue`] orders the
-//! waiting work, [`workers`] ranks agents, and [`placement`] picks the agent for a shard. [`leasing`] grants and ends leases,
-//! [`terms`] says how long they last, and [`speculation`] watches for stragglers. [`classes`], [`consent`] and
+//! waiting work, [`workers`] ranks agents, and [`placement`] picks the agent for a shard. [`leasing`] grants and ends
+//! leases, [`terms`] says how long they last, and [`speculation`] watches for stragglers. [`classes`], [`consent`] and
 //! [`exclusions`] decide which agents can and may run a shard. [`attempts`] has what agents report about running tasks.
 
 mod attempts;
@@ -184,7 +184,8 @@ impl Scheduler {
         &mut self.workers
     }
 
-    /// Returns an unfinished job that an agent may have worked on. If there is none, no unfinished job refers to the agent.
+    /// Returns an unfinished job that an agent may have worked on. If there is none, no unfinished job refers to the
+    /// agent.
     pub(crate) fn unfinished_job_known_to(&self, agent: AgentId) -> Option<JobId> {
         let (oldest, newest) = self.workers[agent].jobs?;
         self.work.floor(&newest).map(|(job, _)| *job).filter(|job| *job >= oldest)

@@ -1,8 +1,8 @@
 //! The queue, in which new work and retries wait together.
 //!
-//! The order is hierarchical start-time fair queueing (Goyal, Vin and Cheng 1996): between projects, between the people in
-//! a project, and between one person's jobs. Virtual time advances by the work received divided by the weight, and the
-//! lowest virtual time is served next. People weigh the same, and a job's weight is 2 to the power of its priority.
+//! The order is hierarchical start-time fair queueing (Goyal, Vin and Cheng 1996): between projects, between the people
+//! in a project, and between one person's jobs. Virtual time advances by the work received divided by the weight, and
+//! the lowest virtual time is served next. People weigh the same, and a job's weight is 2 to the power of its priority.
 //!
 //! The queue is indexed by [shape](Demand::shape) and by size, so a search does not visit work that cannot fit.
 

@@ -24,11 +24,11 @@
 //!     Done      --> Untouched: recall (a distrusted built-in result)
 //! ```
 //!
-//! Each arrow is a method of [`JobWork`]. For a task, `Done` is final. A running task is cancelled or abandoned by being
-//! requeued first. [`RequeueReason::ending`] says which endings of an attempt lead to a backoff.
+//! Each arrow is a method of [`JobWork`]. For a task, `Done` is final. A running task is cancelled or abandoned by
+//! being requeued first. [`RequeueReason::ending`] says which endings of an attempt lead to a backoff.
 //!
-//! A job of 10⁸ shards has to stay small, so untouched and finished shards are kept as ranges. Every other shard has one
-//! [`Record`]. The most common record, `Leased` with an empty history, is implied instead of being stored.
+//! A job of 10⁸ shards has to stay small, so untouched and finished shards are kept as ranges. Every other shard has
+//! one [`Record`]. The most common record, `Leased` with an empty history, is implied instead of being stored.
 
 use super::history::{self, History, Setbacks};
 use super::queue::{Part, Smallest};
@@ -62,8 +62,8 @@ pub enum ShardState {
     Batched(Run),
     /// The shard was straggling, and has been leased to more than one agent.
     Racing(Race),
-    /// The task's result has been accepted, but calls for another run. The state lasts only until an event batch has room
-    /// to requeue the task.
+    /// The task's result has been accepted, but calls for another run. The state lasts only until an event batch has
+    /// room to requeue the task.
     Rerunning(Rerun),
     /// The shard has been requeued, and may not start before [`Wait::ready_at`].
     Backoff(Wait),
@@ -242,7 +242,8 @@ impl JobWork {
         assert!(self.done.insert(shards) == shards.count(), "a shard must be accepted only once");
     }
 
-    /// `Leased`, `Untouched`, `Queued` or `Backoff` → `Done`, for tasks that have their row and shards that are given up.
+    /// `Leased`, `Untouched`, `Queued` or `Backoff` → `Done`, for tasks that have their row and shards that are given
+    /// up.
     pub(crate) fn finish(&mut self, job: &Job, shards: Run) {
         if self.untouched.run_of(shards.first).is_some() {
             self.untouched.take(job, shards);
@@ -267,8 +268,8 @@ impl JobWork {
 
     /// `Leased`, `Rerunning` or, for a result that was not signed in time, `Done` → `Queued` or `Backoff`.
     ///
-    /// A batch is shortened to its first task beforehand. `agent` had the attempt that ended, and `has_alternative` tells
-    /// whether it is worth waiting for an agent other than the given ones.
+    /// A batch is shortened to its first task beforehand. `agent` had the attempt that ended, and `has_alternative`
+    /// tells whether it is worth waiting for an agent other than the given ones.
     pub(crate) fn requeue(
         &mut self,
         job: &Job,
@@ -309,7 +310,8 @@ impl JobWork {
         }
     }
 
-    /// `Queued` → `Leased`. An agent that was lost can get its own attempt back. Returns the event that had requeued it.
+    /// `Queued` → `Leased`. An agent that was lost can get its own attempt back. Returns the event that had requeued
+    /// it.
     pub(super) fn retry(&mut self, job: &Job, shard: ShardIndex, agent: AgentId, attempt: AttemptNumber) -> EventIndex {
         let ShardState::Queued(wait) = *self.state(shard) else { panic!("only a queued shard can be retried") };
         self.edit(job, shard, |Record { state, history }| {
@@ -322,7 +324,8 @@ impl JobWork {
         wait.origin
     }
 
-    /// `Done` → `Untouched`, for shards of one stage whose results are not trusted any more. Their history starts afresh.
+    /// `Done` → `Untouched`, for shards of one stage whose results are not trusted any more. Their history starts
+    /// afresh.
     pub(super) fn recall(&mut self, job: &Job, shards: Run, origin: EventIndex) {
         assert!(self.done.remove(shards) == shards.count(), "only accepted shards can be recalled");
         for shard in self.recorded(shards) {

@@ -37,7 +37,8 @@ const TRANSFER_BYTES_PER_MS_MIN: u64 = 16;
 /// is waiting and spot checks have no speculative attempts.
 const SPOT_CHECK_FACTOR: u64 = 8;
 const SPOT_CHECK_MS_MIN: u64 = 5_000;
-/// Each unanswered spot check multiplies the next one's allowance by this, in case the shard takes longer than expected.
+/// Each unanswered spot check multiplies the next one's allowance by this, in case the shard takes longer than
+/// expected.
 const SPOT_CHECK_GROWTH: u64 = 4;
 
 /// How long a new attempt is expected to take, and how long it may take.
@@ -107,8 +108,8 @@ impl Scheduler {
         role: Role,
         overruns: u32,
     ) -> Terms {
-        // The cost model is a floor: a dishonest agent that responds instantly must not be able to shorten the leases of
-        // its own spot checks until they expire.
+        // The cost model is a floor: a dishonest agent that responds instantly must not be able to shorten the leases
+        // of its own spot checks until they expire.
         let assumed_ms = |job: &Job, shard: ShardIndex| {
             if let Some(tasks) = job.tasks() {
                 return tasks.times.typical().0;
@@ -162,7 +163,8 @@ impl Scheduler {
         is_due.then(|| LeasesRenewed { agent, epoch, grants: running().map(|grant| grant.assigned).collect() })
     }
 
-    /// Admits a renewal only if one is due, so that an agent cannot fill the log. Grants that have just ended are ignored.
+    /// Admits a renewal only if one is due, so that an agent cannot fill the log. Grants that have just ended are
+    /// ignored.
     pub(crate) fn admit_renewal(&self, e: &LeasesRenewed, cluster: &Cluster, at: Timestamp) -> Admitted {
         ensure(e.grants.is_sorted_by(|a, b| a < b), || Rejection::internal("grants must be sorted and unique"))?;
         let mut grants = e.grants.iter().filter_map(|assigned| self.leases.granted(e.agent, *assigned));

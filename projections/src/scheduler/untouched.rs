@@ -6,7 +6,8 @@ use crate::jobs::Job;
 use forge_event::{EventIndex, Resources, Run, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// While a job has fewer runs than this, they are cut wherever the tasks' needs change. That lets a task pass larger ones.
+/// While a job has fewer runs than this, they are cut wherever the tasks' needs change. That lets a task pass larger
+/// ones.
 const CUT_RUNS_MAX: u64 = 1024;
 
 /// Consecutive untouched shards of one stage, which start in order.

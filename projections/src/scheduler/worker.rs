@@ -277,7 +277,8 @@ impl Worker {
     /// Records accepted results, and adapts the window. Call it before their leases are freed.
     ///
     /// `accepted_in_batch` counts the agent's results in the current batch. If that is more than half its window, the
-    /// agent computes shards faster than the hub commits batches. `task_time` is given for tasks that are known to be short.
+    /// agent computes shards faster than the hub commits batches. `task_time` is given for tasks that are known to be
+    /// short.
     pub(super) fn record_success(
         &mut self,
         count: u64,

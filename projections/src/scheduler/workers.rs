@@ -56,8 +56,8 @@ pub struct Workers {
     classes: Interner<AgentClass>,
     /// The number of each provider's agents in each class.
     provider_classes: CowMap<(ProviderId, u32), u32>,
-    /// The free resources and the capacity of the agents with room, by class and rank. An agent with GPUs in use is listed
-    /// under the class that has only its free GPUs, so that no search has to skip agents whose GPUs are taken.
+    /// The free resources and the capacity of the agents with room, by class and rank. An agent with GPUs in use is
+    /// listed under the class that has only its free GPUs, so that no search has to skip agents whose GPUs are taken.
     ready: CowMap<(u32, Rank), (Resources, Resources), Vacancy>,
     /// The number of entries of `ready` in each class.
     ready_counts: Vec<u32>,
@@ -133,7 +133,8 @@ impl Workers {
         self.ready_classes(demand, u32::MAX).map(|class| u64::from(self.ready_counts[class as usize])).sum()
     }
 
-    /// Returns the classes that have agents with room, and that meet a demand whose GPUs are capped at `gpu_permille_max`.
+    /// Returns the classes that have agents with room, and that meet a demand whose GPUs are capped at
+    /// `gpu_permille_max`.
     fn ready_classes(&self, demand: &Demand, gpu_permille_max: u32) -> impl Iterator<Item = u32> {
         let matches = move |class: &AgentClass| {
             class.meets_with_gpus(demand, gpu_permille_max) && self.class_refusal(class, demand).is_none()

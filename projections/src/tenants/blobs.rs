@@ -38,7 +38,8 @@ pub struct Blob {
     pub stored_by: Option<UserId>,
     /// Whether an upload holds the blob.
     pub is_uploaded: bool,
-    /// The user who has uploaded the blob, unless several have. An implicit upload does not count beside an explicit one.
+    /// The user who has uploaded the blob, unless several have. An implicit upload does not count beside an explicit
+    /// one.
     pub owner: Option<UserId>,
     /// Whether the blob has ever been uploaded implicitly.
     pub is_implicit: bool,
@@ -138,7 +139,8 @@ impl Blobs {
         self.get(project, digest).filter(|blob| blob.is_visible())
     }
 
-    /// Returns a blob that is visible or private. The node that takes a request keeps clients from naming a private one.
+    /// Returns a blob that is visible or private. The node that takes a request keeps clients from naming a private
+    /// one.
     pub(crate) fn usable(&self, project: ProjectId, digest: &Digest) -> Option<&Blob> {
         self.get(project, digest).filter(|blob| blob.is_visible() || blob.is_private)
     }

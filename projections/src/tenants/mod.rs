@@ -142,7 +142,8 @@ impl Tenants {
         })
     }
 
-    /// Returns the [tenant](Key::tenant) within which an API key's idempotency keys are unique; `p0` for cluster-wide keys.
+    /// Returns the [tenant](Key::tenant) within which an API key's idempotency keys are unique; `p0` for cluster-wide
+    /// keys.
     pub fn idempotency_scope(&self, key: Option<KeyId>) -> ProjectId {
         key.and_then(|id| self.key(id)?.tenant()).unwrap_or_default()
     }

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 pub const BLOB_BYTES_MAX: u64 = 256 << 30;
 /// Default quota for the number of a project's blobs.
 pub const BLOB_COUNT_MAX: u64 = 4_000_000;
-/// Default quota for the accumulators of a project's unfinished jobs. Partitions may use as much again, but never keep a job
-/// from starting.
+/// Default quota for the accumulators of a project's unfinished jobs. Partitions may use as much again, but never keep
+/// a job from starting.
 pub const ACCUMULATOR_BYTES_MAX: u64 = 256 << 20;
 
 const MINUTE_MS: u64 = 60_000;

@@ -1,7 +1,7 @@
 //! The totals of the blobs that tasks have uploaded: their logs, output files and values.
 //!
-//! A job can have millions of these. No rule needs to tell them apart, because they all live as long as their job and the
-//! jobs that reuse it. Each one is therefore only a [`TaskBlob`](crate::TaskBlob) in the projection on disk.
+//! A job can have millions of these. No rule needs to tell them apart, because they all live as long as their job and
+//! the jobs that reuse it. Each one is therefore only a [`TaskBlob`](crate::TaskBlob) in the projection on disk.
 
 use super::BlobUsage;
 use crate::collections::CowMap;

@@ -1,7 +1,7 @@
 //! Verification: spot checks, trust levels and recalls. See `hub/docs/explanation/verification.md`.
 //!
-//! This module holds the state. The rules that need other subsystems, such as choosing an agent for a spot check, are in
-//! `rules/verification`.
+//! This module holds the state. The rules that need other subsystems, such as choosing an agent for a spot check, are
+//! in `rules/verification`.
 
 mod recalls;
 mod report;
@@ -130,7 +130,8 @@ impl Verification {
         let ordered = ordered_checks_percent(verify);
         let wanted = self.checks_percent(verify).min(100);
         let is_adaptive = matches!(verify, None | Some(Verify::Standard | Verify::High | Verify::Critical));
-        // A provider's agents tend to be wrong together, and one that rarely lies can pass the few checks of quarantine.
+        // A provider's agents tend to be wrong together, and one that rarely lies can pass the few checks of
+        // quarantine.
         let is_watched =
             !agent.anchor && self.trust.strikes(agent.provider) > 0 && reputation.confirmed_in_row < WATCHED_FOR;
         match reputation.trust_level {

@@ -49,8 +49,8 @@ impl Recall {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Recalls {
     recalls: CowMap<JobId, Recall>,
-    /// Finished stages that are being partly rerun, with the digest of the results that the next stage was planned from.
-    /// It is `None` once a later shard has been skipped, which forces the later stages to be planned again.
+    /// Finished stages that are being partly rerun, with the digest of the results that the next stage was planned
+    /// from. It is `None` once a later shard has been skipped, which forces the later stages to be planned again.
     doubted: CowMap<(JobId, u16), Option<Digest>>,
     /// The number of each agent's results that were recalled or discarded, and that no rerun has replaced yet.
     replaced: CowMap<(JobId, AgentId), u64>,

@@ -50,8 +50,8 @@ pub struct JobChecks {
 }
 
 impl JobChecks {
-    /// Returns the assurance that a succeeded job actually got, and the 95% upper confidence bound on its share of wrong
-    /// results as a decimal. An unverified job has `none` and 1.
+    /// Returns the assurance that a succeeded job actually got, and the 95% upper confidence bound on its share of
+    /// wrong results as a decimal. An unverified job has `none` and 1.
     ///
     /// The bound comes from all recent checks in the cluster, so it assumes that the job's agents are no worse than the
     /// rest. Missed checks count as failed, because an agent may have evaded them.

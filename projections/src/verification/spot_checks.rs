@@ -10,7 +10,8 @@ use alloc::vec::Vec;
 use forge_event::{AgentId, AttemptNumber, Digest, DurationMs, Elapsed, EventIndex, JobId, LeaseId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of results per job and witness that are rechecked if the witness is discredited. Older ones are forgotten.
+/// Maximum number of results per job and witness that are rechecked if the witness is discredited. Older ones are
+/// forgotten.
 const WITNESSED_MAX: u64 = 1024;
 
 /// A result that its agent has signed.

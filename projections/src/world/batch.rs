@@ -81,7 +81,8 @@ pub(crate) struct BatchContext {
     pub metadata: EventMetadata,
     /// The job that the rules worked on last, which is the suspect if they panic. No rule reads it.
     pub current_job: Option<JobId>,
-    /// Whether decisions may have been left for the next batch. The log does not record this, so it is set after a fold.
+    /// Whether decisions may have been left for the next batch. The log does not record this, so it is set after a
+    /// fold.
     pub has_backlog: bool,
     /// When a scheduling search of the last batch should be repeated. Like `has_backlog`, this only wakes the leader.
     pub wait_ends_at: Option<Timestamp>,
@@ -194,7 +195,8 @@ impl BatchContext {
         u64::from_le_bytes(*self.salt.first_chunk().expect("the salt has 32 bytes"))
     }
 
-    /// Returns random numbers for the current event. They derive from the leader's salt, which no agent knows when it signs.
+    /// Returns random numbers for the current event. They derive from the leader's salt, which no agent knows when it
+    /// signs.
     pub fn random(&self) -> Random {
         let seed = blake3::keyed_hash(&self.salt, &self.index.0.to_le_bytes());
         Random(u64::from_le_bytes(*seed.as_bytes().first_chunk().expect("a hash has 32 bytes")))

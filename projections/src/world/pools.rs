@@ -66,7 +66,8 @@ impl World {
         })
     }
 
-    /// Returns the machines that an engine still lists although they have ended. None of them is at work, or ever will be.
+    /// Returns the machines that an engine still lists although they have ended. None of them is at work, or ever will
+    /// be.
     pub fn machines_to_cancel(&self, poll: &PoolPolled) -> BTreeSet<EventIndex> {
         let pools = self.agents.pools();
         let Some(id) = pools.named(poll.provider, &poll.name) else { return BTreeSet::new() };

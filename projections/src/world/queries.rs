@@ -188,7 +188,8 @@ impl World {
             .fold(0, |sum, session| sum.saturating_add(session.cpus))
     }
 
-    /// Estimates the run time of a shard that the cost model puts at `cost_ns`, averaged over the matching agents' CPUs.
+    /// Estimates the run time of a shard that the cost model puts at `cost_ns`, averaged over the matching agents'
+    /// CPUs.
     ///
     /// A CPU class without a timing profile counts at the cost model's time. Returns `None` if no class has a profile.
     pub fn estimated_shard_ns(&self, kind: &str, adapter_version: u16, demand: &Demand, cost_ns: u64) -> Option<u64> {
@@ -230,7 +231,8 @@ impl World {
         used
     }
 
-    /// Returns a shard's stage and its remaining cells, if its job is unfinished and it can be resumed from a checkpoint.
+    /// Returns a shard's stage and its remaining cells, if its job is unfinished and it can be resumed from a
+    /// checkpoint.
     pub(crate) fn remaining_cells<'w>(
         &'w self,
         id: JobId,
@@ -257,7 +259,8 @@ impl World {
         self.remaining_cells(job, shard, adapters).map(|(stage, cells)| ShardPart::new(stage, shard, cells))
     }
 
-    /// Returns the part of a shard that a checkpoint of `cells` cells covers, or `None` if there can be no such checkpoint.
+    /// Returns the part of a shard that a checkpoint of `cells` cells covers, or `None` if there can be no such
+    /// checkpoint.
     pub fn checkpoint_part<'w>(
         &'w self,
         lease: LeaseId,

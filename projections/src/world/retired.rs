@@ -1,4 +1,5 @@
-//! What each node keeps in a projection on disk rather than in the state: retired jobs, and the rows and blobs of tasks.
+//! What each node keeps in a projection on disk rather than in the state: retired jobs, and the rows and blobs of
+//! tasks.
 
 use super::World;
 use crate::jobs::{Addition, EndedAttempt, Job, TaskRow};

@@ -1,4 +1,5 @@
-//! Keeps the manual's page on attempts in step with the code. `UPDATE_REFERENCE=1` regenerates its diagram and its table.
+//! Keeps the manual's page on attempts in step with the code. `UPDATE_REFERENCE=1` regenerates its diagram and its
+//! table.
 
 use forge_event::{AttemptLimit, Ending, RequeueReason};
 

@@ -1,4 +1,5 @@
-//! Tests that the hub's trouble costs a job nothing, that a dead agent's work moves anyway, and how the two clocks differ.
+//! Tests that the hub's trouble costs a job nothing, that a dead agent's work moves anyway, and how the two clocks
+//! differ.
 
 use crate::harness::Hub;
 use crate::harness::cluster::Cluster;

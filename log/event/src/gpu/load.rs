@@ -62,7 +62,8 @@ impl GpuLoad {
         }
     }
 
-    /// Returns the GPUs for a shard that fits. A share goes to the fullest GPU that has room, which keeps the others whole.
+    /// Returns the GPUs for a shard that fits. A share goes to the fullest GPU that has room, which keeps the others
+    /// whole.
     pub fn choose(&self, capacity: Resources, needed: Resources) -> GpuSet {
         if needed.gpu_permille == 0 {
             return GpuSet::default();

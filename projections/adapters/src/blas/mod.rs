@@ -2,8 +2,8 @@
 //!
 //! All arithmetic is in f64, whatever the types of the operands. A block of [`payload::SUM_TERMS`] terms starts as
 //! `s = +0` and is updated as `s = RN(s + a_ik·b_kj)` for ascending `k`, where `RN` rounds to nearest. The blocks are
-//! added in order, and the entry finishes as `RN(RN(alpha·sum) + RN(beta·c))`, rounded to the output's dtype. Each shard
-//! computes one tile of the output, and reads the client's files as they are.
+//! added in order, and the entry finishes as `RN(RN(alpha·sum) + RN(beta·c))`, rounded to the output's dtype. Each
+//! shard computes one tile of the output, and reads the client's files as they are.
 
 mod assemble;
 mod caveats;

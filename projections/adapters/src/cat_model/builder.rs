@@ -205,7 +205,8 @@ impl Builder {
         Ok(())
     }
 
-    /// Returns the tracks in file order, each with the line on which it starts. An unusable storm is a single calm node.
+    /// Returns the tracks in file order, each with the line on which it starts. An unusable storm is a single calm
+    /// node.
     ///
     /// An item fails with `too_many_nodes`, or with `out_of_range` if a step is too long.
     pub fn tracks(&mut self) -> impl Iterator<Item = Result<Track, Fault>> + '_ {

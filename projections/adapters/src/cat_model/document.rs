@@ -111,7 +111,8 @@ fn losses(spec: &Spec, Perspective { events, years }: Perspective) -> (Losses, O
     (losses, curve.rate_of_largest())
 }
 
-/// Standard error of the AAL, `√Σ λ² s² / n`, treating the cells of a track as random draws. NaN with one cell per track.
+/// Standard error of the AAL, `√Σ λ² s² / n`, treating the cells of a track as random draws. NaN with one cell per
+/// track.
 fn standard_error(spec: &Spec, losses: &[f64]) -> f64 {
     let n = spec.cells_per_track() as usize;
     if n < 2 {

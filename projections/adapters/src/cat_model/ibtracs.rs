@@ -182,8 +182,8 @@ impl Columns {
 
     /// Converts an agency's wind to a 1-minute sustained wind, with the factors that CLIMADA uses.
     ///
-    /// Source: K. R. Knapp and M. C. Kruk, "Quantifying interagency differences in tropical cyclone best-track wind speed
-    /// estimates", MWR 138 (2010) 1459, table 1.
+    /// Source: K. R. Knapp and M. C. Kruk, "Quantifying interagency differences in tropical cyclone best-track wind
+    /// speed estimates", MWR 138 (2010) 1459, table 1.
     fn one_minute(&self, row: &Row<'_>, (knots, column): (f64, &Column), position: Option<(f64, f64)>) -> f64 {
         let named = self.agency.map(|at| plain(row.field(at))).filter(|agency| !is_missing(agency));
         let agency = match (column.base.strip_suffix("_wind"), named, position) {

@@ -1,8 +1,8 @@
 //! A streaming CSV parser that accepts what spreadsheets and data tools write. Never panics on malformed input.
 //!
 //! Quoting follows RFC 4180. The delimiter is whichever of comma, semicolon, tab and pipe is most frequent in the first
-//! line, or else any run of spaces. The encoding is UTF-8, UTF-16 with a byte order mark, or Latin-1. Blank lines and `#`
-//! comments are skipped, except that one directly above a numeric first row is the header, as from `numpy.savetxt`.
+//! line, or else any run of spaces. The encoding is UTF-8, UTF-16 with a byte order mark, or Latin-1. Blank lines and
+//! `#` comments are skipped, except that one directly above a numeric first row is the header, as from `numpy.savetxt`.
 
 use super::decode::Decoder;
 use alloc::borrow::Cow;

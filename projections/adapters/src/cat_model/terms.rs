@@ -1,8 +1,8 @@
 //! Policy terms: deductibles, limits and the insurer's share, per location and event.
 //!
 //! A location's terms compile to a list of [`Step`]s that turn its damage ratio into a gross loss. The columns are
-//! those of CLIMADA (`deductible`, `cover`) or of an Open Exposure Data (OED) location file, which has terms for each of
-//! four coverages, then for property damage (the first three), then for all four.
+//! those of CLIMADA (`deductible`, `cover`) or of an Open Exposure Data (OED) location file, which has terms for each
+//! of four coverages, then for property damage (the first three), then for all four.
 
 use super::elt::floats;
 use super::header::Header;

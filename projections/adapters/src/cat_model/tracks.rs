@@ -1,8 +1,8 @@
 //! Storm tracks and their binary encoding.
 //!
-//! The blob holds the nodes of all tracks, followed by each track's exclusive end index as a little-endian `u32`. A node
-//! is seven little-endian `i32`: its time step in seconds, then its other fields in millionths. Numbers with up to six
-//! decimals therefore decode to exactly what was written. The blob ends with each track's storm ID.
+//! The blob holds the nodes of all tracks, followed by each track's exclusive end index as a little-endian `u32`. A
+//! node is seven little-endian `i32`: its time step in seconds, then its other fields in millionths. Numbers with up to
+//! six decimals therefore decode to exactly what was written. The blob ends with each track's storm ID.
 
 use super::geo::wrapped;
 

@@ -158,7 +158,8 @@ impl<'a> Anomalies<'a> {
         Ok(sums)
     }
 
-    /// Reads one coefficient, such as a group's mean, from the results of the mean stage. It is not finite at masked points.
+    /// Reads one coefficient, such as a group's mean, from the results of the mean stage. It is not finite at masked
+    /// points.
     ///
     /// # Errors
     /// If a blob cannot be read.

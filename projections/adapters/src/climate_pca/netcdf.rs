@@ -13,8 +13,8 @@ use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 
 pub const HEADER_BYTES_MAX: u64 = 4 << 20;
-/// Upper bound on the memory of a parsed header. Each empty attribute grows from 12 bytes to 56, in a list that grows by
-/// doubling.
+/// Upper bound on the memory of a parsed header. Each empty attribute grows from 12 bytes to 56, in a list that grows
+/// by doubling.
 pub(super) const HEADER_MEMORY_BYTES: u64 = 20 * HEADER_BYTES_MAX;
 /// A header up to this size is parsed without reserving memory.
 const SMALL_HEADER_BYTES_MAX: u64 = 128 * 1024;

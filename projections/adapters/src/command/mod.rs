@@ -1,7 +1,7 @@
 //! The `command` kind: the user's own program, run once for each combination of parameters. Task n is shard n.
 //!
-//! A client writes a [`Spec`] and a manifest of [`InputFile`]s, and can [`validate`] them before it uploads anything. An
-//! agent gets a [`Payload`], loads the job's [`Program`] once, runs the task's [`Invocation`] and returns a
+//! A client writes a [`Spec`] and a manifest of [`InputFile`]s, and can [`validate`] them before it uploads anything.
+//! An agent gets a [`Payload`], loads the job's [`Program`] once, runs the task's [`Invocation`] and returns a
 //! [`TaskResult`]. The REST API combines those results with the parameters, which it finds through [`Tasks`].
 
 pub mod checkpoint;

@@ -26,7 +26,8 @@ pub fn check_path(path: &str) -> Result<(), &'static str> {
     })
 }
 
-/// Returns the path that a link at `path` points to, which is empty for the root, or `None` if it may be outside the tree.
+/// Returns the path that a link at `path` points to, which is empty for the root, or `None` if it may be outside the
+/// tree.
 ///
 /// `..` is accepted only at the start of a target. After a name, which may be another link, it could lead anywhere.
 ///

@@ -25,7 +25,8 @@ const PART_BYTES: usize = 1 << 20;
 
 /// Runs all of the hub's checks on a spec whose files have not been uploaded yet, and returns its number of tasks.
 ///
-/// `tables` has the contents of each of [`Spec::tables`], and `files` the entries of the manifest. No digest is looked at.
+/// `tables` has the contents of each of [`Spec::tables`], and `files` the entries of the manifest. No digest is looked
+/// at.
 ///
 /// # Errors
 /// The faults that a submission would be rejected with.
@@ -140,7 +141,8 @@ pub(super) fn listed_inputs(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<Di
 /// whose blobs the job must already hold.
 ///
 /// # Errors
-/// The first fault in the spec's files or in `more`, such as `path_collision` or `too_many_inputs`, or any from `blobs`.
+/// The first fault in the spec's files or in `more`, such as `path_collision` or `too_many_inputs`, or any from
+/// `blobs`.
 pub fn plan(spec: &[u8], more: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Plan, Fault> {
     let spec: Spec = parse_checked(spec);
     let checked = Checked::read(&spec, more, blobs).map_err(|mut faults| {

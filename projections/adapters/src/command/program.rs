@@ -132,7 +132,8 @@ impl Program {
         self.tasks.count()
     }
 
-    /// Returns the read-only files that every task gets, sorted by path. Their paths are safe, and collide with no other input.
+    /// Returns the read-only files that every task gets, sorted by path. Their paths are safe, and collide with no
+    /// other input.
     pub fn shared_inputs(&self) -> &[InputFile] {
         &self.shared
     }

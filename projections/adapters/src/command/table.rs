@@ -1,6 +1,7 @@
 //! Tables of parameters, read from CSV files as spreadsheets, pandas and R write them.
 //!
-//! Values reach the user's program exactly as they are written, so nothing is trimmed, transcoded or treated as a comment.
+//! Values reach the user's program exactly as they are written, so nothing is trimmed, transcoded or treated as a
+//! comment.
 
 use super::fields::{NAME_BYTES_MAX, PARAMETERS_MAX, TASKS_MAX, is_name};
 use crate::faults::{FileFault, excerpt};

@@ -269,8 +269,8 @@ impl Tasks {
 
     /// Returns where each of a task's `outputs` goes among those of the whole job, given the task's [`Tasks::values`].
     ///
-    /// That is its own path if it matches a pattern that differs between all tasks, and `folder/path` otherwise. Patterns
-    /// that differ can still overlap, as `1*` and `10*` do, so whoever collects the files must look for a
+    /// That is its own path if it matches a pattern that differs between all tasks, and `folder/path` otherwise.
+    /// Patterns that differ can still overlap, as `1*` and `10*` do, so whoever collects the files must look for a
     /// [`collision`](super::collision).
     pub fn saved_paths(&self, task: u32, values: &[String], folder: &str, outputs: &[TreeEntry]) -> Vec<String> {
         if outputs.is_empty() {

@@ -154,7 +154,8 @@ fn placeholder(inner: &str, names: &[String]) -> Result<Option<Part>, Unknown> {
     let unknown = |fix: String| Err(Unknown { detail: format!("unknown placeholder `{{{inner}}}`"), fix });
     let (name, modifier) = inner.split_once('.').map_or((inner, None), |(name, modifier)| (name, Some(modifier)));
     if !is_identifier(name) || !modifier.is_none_or(is_identifier) {
-        // `{n:04d}` and `{n+1}` are meant as placeholders. Code, as in `awk '{n++}'` or `jq '{n: .size}'`, is left alone.
+        // `{n:04d}` and `{n+1}` are meant as placeholders. Code, as in `awk '{n++}'` or `jq '{n: .size}'`, is left
+        // alone.
         let (word, rest) = inner.split_at(inner.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(0));
         let is_code = rest.contains([' ', '\n', '$', '"', '\'', ',', ';', '=', '{']) || matches!(rest, "++" | "--");
         let is_known = matches!(word, "task" | "seed") || names.iter().any(|name| name == word);

@@ -57,10 +57,11 @@ pub(super) fn check<T>(items: &[T], entry: impl Fn(&T) -> &TreeEntry) -> Result<
     Err(FileFault::new(FailureCode::PathCollision, detail, "give each file its own path"))
 }
 
-/// Returns the content digest of a tree whose entries are sorted by path. Modification times and packing do not affect it.
+/// Returns the content digest of a tree whose entries are sorted by path. Modification times and packing do not affect
+/// it.
 ///
-/// It is the BLAKE3 hash of one line for each entry, with tabs between its path, its type (`file`, `executable`, `folder` or
-/// `link`) and its digest or target.
+/// It is the BLAKE3 hash of one line for each entry, with tabs between its path, its type (`file`, `executable`,
+/// `folder` or `link`) and its digest or target.
 pub fn tree_digest<'e>(entries: impl IntoIterator<Item = &'e TreeEntry>) -> Digest {
     let line = |TreeEntry { path, kind, .. }: &TreeEntry| match kind {
         EntryKind::File { digest, is_executable: false, .. } => format!("{path}\tfile\t{digest}\n"),

@@ -1,5 +1,5 @@
-//! Checks of a task's result. Nobody can tell what a program should have produced, so they only make sure that the result
-//! is safe to store, to show and to save.
+//! Checks of a task's result. Nobody can tell what a program should have produced, so they only make sure that the
+//! result is safe to store, to show and to save.
 
 use super::task_result::{INLINE_VALUE_BYTES_MAX, Log, TaskResult, TaskValue, parse_fields};
 use super::tasks::PlanHead;

@@ -15,8 +15,8 @@ pub type TrialSizes = [u64; 3];
 
 /// Divides `budget` bytes among the segments so that all have about the same quality, and none exceeds its cap.
 ///
-/// Sizes are interpolated linearly between the trials, and extrapolated in proportion beyond them. So a still scene gets
-/// no more than it can use, and what a capped segment cannot take goes to the others.
+/// Sizes are interpolated linearly between the trials, and extrapolated in proportion beyond them. So a still scene
+/// gets no more than it can use, and what a capped segment cannot take goes to the others.
 ///
 /// # Examples
 /// ```

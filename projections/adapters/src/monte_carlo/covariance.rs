@@ -118,7 +118,8 @@ pub fn factor(covariance: &[f64], count: usize) -> Result<Vec<f64>, usize> {
     Ok(l)
 }
 
-/// Returns a dot product, summed in four interleaved parts so that the additions overlap. Every shard factors the matrix.
+/// Returns a dot product, summed in four interleaved parts so that the additions overlap. Every shard factors the
+/// matrix.
 fn dot(a: &[f64], b: &[f64]) -> f64 {
     let (a, a_rest) = a.as_chunks::<4>();
     let (b, b_rest) = b.as_chunks::<4>();

@@ -1,7 +1,7 @@
 //! Detects jobs whose result is probably not what the user wants, or less accurate than its standard error suggests.
 //!
-//! [`of_spec`] needs only the spec, so `strict` turns its warnings into errors before any credit is spent. [`of_samples`]
-//! judges the finished job.
+//! [`of_spec`] needs only the spec, so `strict` turns its warnings into errors before any credit is spent.
+//! [`of_samples`] judges the finished job.
 
 use super::model::{Gbm, Heston, Model, Right};
 use super::params::{Covariance, Params};
@@ -191,8 +191,8 @@ fn argument(value: f64) -> String {
 
 /// Returns the time from which the squared price has infinite expectation.
 ///
-/// Source: L. Andersen and V. Piterbarg, "Moment explosions in stochastic volatility models", Finance and Stochastics 11
-/// (2007) 29-50, proposition 3.1.
+/// Source: L. Andersen and V. Piterbarg, "Moment explosions in stochastic volatility models", Finance and Stochastics
+/// 11 (2007) 29-50, proposition 3.1.
 fn second_moment_explosion(heston: &Heston) -> f64 {
     let b = 2.0 * heston.rho * heston.xi - heston.kappa;
     let discriminant = b * b - 2.0 * heston.xi * heston.xi;

@@ -2,8 +2,8 @@
 //! a lease.
 //!
 //! It is the [`command`] kind with another way to start a task, and has the same [`TaskResult`], limits
-//! and manifest. An agent gets a [`Payload`], loads the job's [`Spec`] once, and reads only the [`Payload::calls`] of each
-//! task. It returns a [`record`] for each call. Pickles are opaque bytes here and everywhere else in the hub.
+//! and manifest. An agent gets a [`Payload`], loads the job's [`Spec`] once, and reads only the [`Payload::calls`] of
+//! each task. It returns a [`record`] for each call. Pickles are opaque bytes here and everywhere else in the hub.
 
 pub(crate) mod fields;
 mod items;

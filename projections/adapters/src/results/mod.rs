@@ -43,8 +43,8 @@ pub trait Document: Serialize + DeserializeOwned {
         Vec::new()
     }
 
-    /// Returns the rest of the report; the caller sets its `summary`. `spec` and `metadata` are the job's, as returned by
-    /// the REST API; details that depend on them are omitted if they cannot be read.
+    /// Returns the rest of the report; the caller sets its `summary`. `spec` and `metadata` are the job's, as returned
+    /// by the REST API; details that depend on them are omitted if they cannot be read.
     fn report(&self, spec: &Value, metadata: &Metadata) -> Report;
 
     /// Serializes the document as canonical JSON, starting with `kind` and `format`.

@@ -1,4 +1,5 @@
-//! Every invalid input yields exactly one fault with a pointer, a code and a fix. Also covers `monte_carlo` faults in detail.
+//! Every invalid input yields exactly one fault with a pointer, a code and a fix. Also covers `monte_carlo` faults in
+//! detail.
 
 use crate::bad_input::Cases;
 use forge_adapters::Registry;

@@ -80,8 +80,8 @@ pub struct TaskPolicy {
     pub retries: u16,
     /// The job stops once this many tasks have failed. At least 1.
     pub max_failures: Option<u64>,
-    /// A task that runs out of memory is run again with twice as much, up to this many bytes. Those attempts do not count
-    /// as `retries`.
+    /// A task that runs out of memory is run again with twice as much, up to this many bytes. Those attempts do not
+    /// count as `retries`.
     pub max_memory_bytes: Option<u64>,
     /// How many short tasks may share a lease. At least 1.
     pub batch_size_max: u32,

@@ -1,7 +1,7 @@
 //! File trees: the inputs and the outputs of tasks, and the files that one job passes on to another.
 //!
-//! The model is that of Bazel's remote execution API (`Directory` in `remote_execution.proto`), flattened into a list that is
-//! sorted by path. Folders follow from the paths, so only empty ones have an entry.
+//! The model is that of Bazel's remote execution API (`Directory` in `remote_execution.proto`), flattened into a list
+//! that is sorted by path. Folders follow from the paths, so only empty ones have an entry.
 
 use alloc::string::String;
 use forge_event::Digest;

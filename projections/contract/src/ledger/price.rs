@@ -1,7 +1,7 @@
 //! Prices: CPU time according to the adapter's cost model, multiplied by the price of a CPU-second.
 //!
-//! A job costs the same however it is sharded, except that each shard is rounded up to a whole micro-credit. Tasks have no
-//! cost model, and are charged for the time that they take.
+//! A job costs the same however it is sharded, except that each shard is rounded up to a whole micro-credit. Tasks have
+//! no cost model, and are charged for the time that they take.
 
 use crate::adapter::ShardCosts;
 use forge_event::{Credits, DurationMs, PricesChanged, Rate};

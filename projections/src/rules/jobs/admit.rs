@@ -25,12 +25,13 @@ use forge_event::{
     JobReduced, JobSubmitted, ProjectId, RequestOrigin, Run, StagePlanned, Timestamp, UserId, Verify, limits,
 };
 
-/// The number of unfinished jobs that every project may have. It may have more while fewer than this are waiting for a plan.
+/// The number of unfinished jobs that every project may have. It may have more while fewer than this are waiting for a
+/// plan.
 pub const UNFINISHED_JOBS_MIN: u64 = 100;
 /// The number of unfinished jobs that every user may have, whatever their colleagues have submitted.
 const USER_UNFINISHED_JOBS_MIN: usize = 20;
-/// Beyond [`UNFINISHED_JOBS_MIN`] jobs, a project may submit only while fewer shards than this remain. The limit is on their
-/// number rather than their length, because the number determines the hub's own load.
+/// Beyond [`UNFINISHED_JOBS_MIN`] jobs, a project may submit only while fewer shards than this remain. The limit is on
+/// their number rather than their length, because the number determines the hub's own load.
 pub const REMAINING_SHARDS_MAX: u64 = 200_000;
 /// Maximum number of stages of a job, not counting discarded ones.
 const STAGES_MAX: usize = 1024;
@@ -244,7 +245,8 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
 /// A job that `may_wait` needs neither credits nor memory yet.
 ///
 /// # Errors
-/// [`Rejection::TooManyJobs`] if other jobs are in the way, or [`Rejection::QuotaExceeded`] if waiting for them would not help.
+/// [`Rejection::TooManyJobs`] if other jobs are in the way, or [`Rejection::QuotaExceeded`] if waiting for them would
+/// not help.
 pub fn check_project_limits(
     world: &World,
     id: ProjectId,

@@ -1,7 +1,8 @@
 //! Machines on demand: which machines a pool starts and withdraws in answer to a poll.
 //!
-//! Invariants: a start never takes a pool beyond its maximum, counting all that either the hub or the engine knows of, and
-//! only a machine without an agent is withdrawn. That ends its token, so it cannot become busy before it is cancelled.
+//! Invariants: a start never takes a pool beyond its maximum, counting all that either the hub or the engine knows of,
+//! and only a machine without an agent is withdrawn. That ends its token, so it cannot become busy before it is
+//! cancelled.
 
 mod need;
 

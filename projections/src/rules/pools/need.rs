@@ -1,8 +1,8 @@
 //! How many more machines of a pool the waiting work could use.
 //!
 //! The count reads the scheduler's queue, which has no work that is paused, starved, capped or waiting for another job.
-//! Alike shards are counted together, and the search is bounded. It can only understate the need, and what it leaves out
-//! comes into view as the work before it starts.
+//! Alike shards are counted together, and the search is bounded. It can only understate the need, and what it leaves
+//! out comes into view as the work before it starts.
 
 use crate::agents::{Pool, PoolState, Sample};
 use crate::demand::{Demand, Sharing};

@@ -1,7 +1,7 @@
 //! Worker affinity: a job with warm workers gets back the CPUs that it has just freed, even if it is not first in line.
 //!
-//! In strict fair-share order, CPUs would change hands after almost every task, and each time a worker would have to load
-//! its model again. The job is charged as usual and its lead is bounded, so shares still even out over time.
+//! In strict fair-share order, CPUs would change hands after almost every task, and each time a worker would have to
+//! load its model again. The job is charged as usual and its lead is bounded, so shares still even out over time.
 
 use crate::demand::Sharing;
 use crate::jobs::Job;

@@ -1,7 +1,8 @@
 //! Shards that crash their agent.
 //!
 //! An agent that restarts after a crash reports the shards that it was running. Each is then retried alone, so that a
-//! second crash can be blamed on it. That fails its job or, if it is a task, only the task, which gets one more chance first.
+//! second crash can be blamed on it. That fails its job or, if it is a task, only the task, which gets one more chance
+//! first.
 
 use super::apply::{amend_history, end_without_result};
 use super::retry::uncorroborated;

@@ -41,7 +41,8 @@ pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
 
 /// Returns an idle agent that is expected to start a task in less than half the time that its holder still needs.
 ///
-/// `unplaceable` collects the demands for which no agent is idle, because finding that out can take a search of them all.
+/// `unplaceable` collects the demands for which no agent is idle, because finding that out can take a search of them
+/// all.
 fn better_agent(
     d: &Decider<'_>,
     lease: LeaseId,

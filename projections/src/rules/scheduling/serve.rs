@@ -3,8 +3,8 @@
 //! When shards do not fit, agents are withheld for them: work further back in line may not reserve anything there, or a
 //! stream of small shards would starve a large one. Prefetched shards may still use the idle CPUs.
 //!
-//! The search has no limit. Instead, each miss narrows it to the sizes that the remaining agents could still take, and the
-//! queue's index skips everything else.
+//! The search has no limit. Instead, each miss narrows it to the sizes that the remaining agents could still take, and
+//! the queue's index skips everything else.
 
 use super::affinity::FreedCpus;
 use super::assign::{

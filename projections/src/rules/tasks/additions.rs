@@ -1,7 +1,7 @@
 //! Open jobs, to which clients add tasks while they run.
 //!
-//! An addition names its first task, and is admitted only if that is the job's next one. A repeated or concurrent request
-//! can therefore never add tasks twice, although the state remembers no request.
+//! An addition names its first task, and is admitted only if that is the job's next one. A repeated or concurrent
+//! request can therefore never add tasks twice, although the state remembers no request.
 
 use crate::adapter::{Adapters, TaskAdapter};
 use crate::jobs::{AddedStage, Addition, AdditionSummary, Job, Stage, patched_spec};

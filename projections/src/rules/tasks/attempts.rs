@@ -1,7 +1,8 @@
 //! Attempts at tasks that end without a result: telling a broken agent from a task that no agent can run.
 //!
-//! An agent that keeps failing a job's tasks is excluded from the job for a while, as long as another one is not. A task
-//! is abandoned only once the agents that remain have failed it, so it cannot use up its attempts on a broken machine.
+//! An agent that keeps failing a job's tasks is excluded from the job for a while, as long as another one is not. A
+//! task is abandoned only once the agents that remain have failed it, so it cannot use up its attempts on a broken
+//! machine.
 
 use super::rows;
 use crate::jobs::Progress;
@@ -33,9 +34,11 @@ pub fn abandon(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     }
 }
 
-/// Returns whether a job's remaining tasks are not worth trying, because its first ones were abandoned and none has run.
+/// Returns whether a job's remaining tasks are not worth trying, because its first ones were abandoned and none has
+/// run.
 ///
-/// The first tasks are those with the lowest numbers. The first to finish could be a few bad rows among long tasks that are running well.
+/// The first tasks are those with the lowest numbers. The first to finish could be a few bad rows among long tasks that
+/// are running well.
 fn cannot_start(world: &World, id: JobId) -> bool {
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("only tasks of unfinished jobs are abandoned");

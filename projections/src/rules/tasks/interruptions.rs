@@ -65,8 +65,8 @@ pub fn record(
     }
 }
 
-/// Makes a task wait for an agent that stays longer, if its agent's time limit is what has interrupted it. Call it while
-/// the lease is live.
+/// Makes a task wait for an agent that stays longer, if its agent's time limit is what has interrupted it. Call it
+/// while the lease is live.
 pub(super) fn note_if_outlasting(world: &mut World, agent: AgentId, lease: LeaseId) {
     // A prefetched task may not have started.
     let grant = world.scheduler.leases().find(agent, lease).filter(|grant| grant.reserved != Resources::NONE);

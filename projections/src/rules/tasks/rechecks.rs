@@ -1,7 +1,7 @@
 //! Rechecks: jobs that run a sample of another job's tasks again, so that their outputs can be compared.
 //!
-//! No rule looks at that comparison, because honest machines can give different bits. A recheck is metered like any job,
-//! and is a dead end: no other job can be made from it or can read its results.
+//! No rule looks at that comparison, because honest machines can give different bits. A recheck is metered like any
+//! job, and is a dead end: no other job can be made from it or can read its results.
 
 use crate::adapter::Adapter;
 use crate::jobs::Job;

@@ -1,7 +1,7 @@
 //! Jobs that take over results from an earlier job, which is one of their dependencies.
 //!
-//! The rules cannot read rows, so the planner chooses the results and records them as ranges. The job then shares the rows
-//! and the blobs of the jobs that ran those tasks, and keeps them when those jobs are deleted.
+//! The rules cannot read rows, so the planner chooses the results and records them as ranges. The job then shares the
+//! rows and the blobs of the jobs that ran those tasks, and keeps them when those jobs are deleted.
 
 use crate::adapter::Adapter;
 use crate::rejection::{Admitted, Rejection, ensure};

@@ -1,7 +1,7 @@
 //! Choosing the agent that carries out a spot check.
 //!
-//! The choice is random. If it went to whichever agent is free first, a dishonest agent's idle accomplices would get most
-//! of its checks.
+//! The choice is random. If it went to whichever agent is free first, a dishonest agent's idle accomplices would get
+//! most of its checks.
 
 use super::outsiders::{available, demand_of_check, is_outsider};
 use super::verdicts::abandon;

@@ -1,9 +1,9 @@
 //! Spot checks from sampling to verdict, and their consequences. See `hub/docs/explanation/verification.md`.
 //!
-//! In the order in which they act: [`sampling`] chooses results, [`spot_checks`] opens and closes checks, [`assign`] finds
-//! agents for them, [`verdicts`] compares the answers, [`trust`] promotes and demotes agents, and [`recall`] takes a
-//! discredited agent's results out of unfinished jobs. [`outsiders`] says who can confirm a result, and [`doubts`] traces a
-//! failure to the results that may have caused it.
+//! In the order in which they act: [`sampling`] chooses results, [`spot_checks`] opens and closes checks, [`assign`]
+//! finds agents for them, [`verdicts`] compares the answers, [`trust`] promotes and demotes agents, and [`recall`]
+//! takes a discredited agent's results out of unfinished jobs. [`outsiders`] says who can confirm a result, and
+//! [`doubts`] traces a failure to the results that may have caused it.
 
 pub(super) mod assign;
 pub(super) mod doubts;

@@ -91,8 +91,8 @@ pub fn acceptable_builds<'d>(d: &'d Decider<'_>, id: JobId, demand: &Demand) -> 
 
 /// Returns the most of a resource that a shard can reserve without coming to depend on one provider.
 ///
-/// The provider of the agent that asks for more is not counted until another has failed the shard too. Otherwise it could
-/// leave too few others to overrule it.
+/// The provider of the agent that asks for more is not counted until another has failed the shard too. Otherwise it
+/// could leave too few others to overrule it.
 pub fn confirmable_capacity(
     world: &World,
     (id, shard): (JobId, ShardIndex),

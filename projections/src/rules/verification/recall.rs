@@ -118,7 +118,8 @@ fn mark_recalled(world: &mut World, id: JobId, shards: &Runs) {
     spot_checks::forget(world, id, shards);
 }
 
-/// Of some shards whose results have just been signed, restarts those whose first cells were recalled. Returns the rest.
+/// Of some shards whose results have just been signed, restarts those whose first cells were recalled. Returns the
+/// rest.
 pub fn restart_orphans(world: &mut World, id: JobId, mut shards: Vec<ShardIndex>) -> Vec<ShardIndex> {
     let orphans: Vec<ShardIndex> =
         shards.extract_if(.., |shard| world.verification.recalls_mut().take_orphan(id, *shard)).collect();
@@ -173,7 +174,8 @@ pub fn skipped(world: &mut World, e: &ShardSkipped) {
 
 /// Compares stages that were partly rerun with their earlier results, once their job has nothing else left to do.
 ///
-/// If one has changed, the later stages are discarded. What the job paid for them is refunded or counts towards the new ones.
+/// If one has changed, the later stages are discarded. What the job paid for them is refunded or counts towards the new
+/// ones.
 pub fn compare_stages(d: &mut Decider<'_>) {
     for id in d.world.verification.recalls().jobs_with_doubted_stages() {
         d.working_on(id);

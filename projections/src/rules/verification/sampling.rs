@@ -11,8 +11,8 @@ use forge_event::{LeaseId, TrustLevel};
 /// A result is implausible if its mean is more than this many standard errors from that of other agents.
 const IMPLAUSIBLE_ERRORS: f64 = 6.0;
 
-/// Chooses among results of unfinished jobs that one agent has just signed: those that need confirmation, a random sample
-/// of the others, and those that look wrong.
+/// Chooses among results of unfinished jobs that one agent has just signed: those that need confirmation, a random
+/// sample of the others, and those that look wrong.
 ///
 /// Tasks are never chosen. Their client could get an honest agent removed with a program whose results differ.
 pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dyn Adapters) {

@@ -181,8 +181,8 @@ fn is_due_for_suspension(world: &World, id: AgentId) -> bool {
     trust.suspension(agent.provider).is_some() && !agent.anchor && trust[id].lease_limit() > 0
 }
 
-/// Suspends the agents of suspended providers as they connect. Otherwise such a provider would carry on with new agents,
-/// or with some that it had enrolled in advance.
+/// Suspends the agents of suspended providers as they connect. Otherwise such a provider would carry on with new
+/// agents, or with some that it had enrolled in advance.
 pub fn suspend_arrivals(d: &mut Decider<'_>) {
     for agent in d.world.batch.arrivals.clone().into_keys() {
         if is_due_for_suspension(d.world, agent) {

@@ -125,7 +125,8 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_prove
     let (right, wrong): (Vec<&SignedResult>, Vec<&SignedResult>) =
         check.results().partition(|result| result.digest == correct);
     let by_anchor = right.iter().any(|result| d.world.agents[result.agent].anchor);
-    // Builds with the same name may still differ in their libraries, so a differing result of such a kind proves nothing.
+    // Builds with the same name may still differ in their libraries, so a differing result of such a kind proves
+    // nothing.
     let is_reproducible = d.world.jobs[job].is_reproducible();
     for &SignedResult { agent, received, .. } in wrong {
         if d.world.verification.trust().is_removed(agent) {

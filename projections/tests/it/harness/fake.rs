@@ -24,7 +24,8 @@ pub static LISTING: Fake = Fake { version: 4 };
 /// A version whose shards are tasks. Its spec may have the numbers in [`TASK_OPTIONS`].
 pub static TASKS: Fake = Fake { version: 5 };
 
-/// The options of a job with tasks, in canonical order. `limit` is in seconds, 60 by default, and the last three are 0 or 1.
+/// The options of a job with tasks, in canonical order. `limit` is in seconds, 60 by default, and the last three are 0
+/// or 1.
 pub const TASK_OPTIONS: [&str; 9] =
     ["limit", "retries", "max_failures", "max_memory_gib", "batch", "network", "speculate", "secret", "mixed"];
 

@@ -89,7 +89,8 @@ impl Fixture {
         job
     }
 
-    /// Has a second agent and the anchor prove `dishonest_agent` wrong. Returns the job in which that happened, and that agent.
+    /// Has a second agent and the anchor prove `dishonest_agent` wrong. Returns the job in which that happened, and
+    /// that agent.
     fn prove_wrong(&mut self, dishonest_agent: AgentId) -> (JobId, AgentId) {
         let honest = self.agent();
         let job = self.start_checked_job(dishonest_agent, WRONG, &[honest]);

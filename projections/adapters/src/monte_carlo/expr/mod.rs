@@ -1,8 +1,8 @@
 //! The expression language of the `integral` and `expr` models, compiled to typed code for a stack machine.
 //!
 //! Operators from lowest to highest precedence: `||`, `&&`, `== !=`, `< <= > >=`, `+ -`, `* /`, unary `-`, `^`. All are
-//! left-associative except `^`: `-2^2` is −4, `2^3^2` is 512 and `2^-1` is 0.5. Numbers and booleans are distinct types,
-//! so `a < b < c` is an error. Both branches of an `if` are evaluated.
+//! left-associative except `^`: `-2^2` is −4, `2^3^2` is 512 and `2^-1` is 0.5. Numbers and booleans are distinct
+//! types, so `a < b < c` is an error. Both branches of an `if` are evaluated.
 //!
 //! `+ - * /` and `sqrt` follow IEEE 754, and `exp ln sin cos tanh pow` have a relative error below 10⁻¹⁴. `min` and
 //! `max` propagate NaN and order −0 below +0. `^` uses repeated squaring if its exponent is an integer constant below
