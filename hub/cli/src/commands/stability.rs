@@ -26,7 +26,6 @@ pub const STABLE_COMMANDS: &[&str] = &[
     "join",
     "context",
     "invite",
-    "key",
     "hub",
     "agent",
     "uninstall",
