@@ -25,7 +25,15 @@ MANUAL = ROOT / "hub/docs"
 PAGES = [ROOT / "README.md", ROOT / "hub/python/README.md", *sorted(MANUAL.rglob("*.md"))]
 LINK = re.compile(r"\]\((?!\w+://)([^)#]*)#?([^)]*)\)")
 IS_FULL = os.environ.get("FORGE_FULL") == "1"
-SLOW = {"guides/data.md", "guides/snakemake.md", "guides/software.md", "reference/rest.md"}
+SLOW = {
+    "guides/fleets.md",
+    "guides/interruption.md",
+    "guides/operating.md",
+    "guides/data.md",
+    "guides/snakemake.md",
+    "guides/software.md",
+    "reference/rest.md",
+}
 # The programs that a page needs, other than those of any machine that can build `forge`.
 PROGRAMS = {
     "data.md": ["curl", "weed"],

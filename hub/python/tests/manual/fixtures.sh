@@ -165,7 +165,7 @@ campus_key() {
     stand_in fk_… "\$(forge key create test --provider campus -o json | field \"['key']\")"
 }
 
-# The provider `acme` has credits to pay out, and has asked for one of them.
+# The provider `acme` has credits to pay out.
 earnings() {
     serve forge agent run --data anchor --token-file <(forge invite --provider acme --anchor -o id)
     forge ledger prices --set 9999
@@ -173,8 +173,8 @@ earnings() {
         forge submit monte_carlo model=pi samples=1e8
     done
     forge payout return "$(cat payout)" --reason 'only a probe'
-    stand_in t1900 "$(forge payout request acme 0.1 -o id)"
-    stand_in t1901 "$(forge payout request acme 0.1 -o id)"
+    stand_in t1900 '$(forge payout list -o id | sort -V | tail -n 1)'
+    stand_in t1901 '$(forge payout request acme 0.1 -o id)'
 }
 
 interpreters() {
