@@ -10,7 +10,7 @@ pub mod dump;
 
 use super::{FILE, Member, Position};
 use forge_api::group::GroupId;
-use forge_event::codec::{FRAME_HEADER_BYTES, frame, unframe};
+use forge_event::codec::{frame, unframe};
 use forge_event::{AttemptNumber, ShardIndex};
 use forge_projections::jobs::Addition;
 use forge_projections::{EndedAttempt, Relabelling, RetiredChange, RetiredJob, TaskBlob, TaskRow};
@@ -20,7 +20,7 @@ use redb::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::VecDeque;
-use std::io::{self, Read, Write};
+use std::io;
 use std::ops::RangeInclusive;
 
 /// The version of each frame. Increment it when the encoding of [`RetiredJob`], [`TaskRow`] or a table changes.
