@@ -141,10 +141,10 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Events(options) if options.diff.is_empty() => list_events(session, options).await,
         Verb::Events(options) => show_changes(session, options).await,
         Verb::Export { file, from_event, to_event } => {
-            let format = if session.global.output == Format::Ndjson { "ndjson" } else { "forge" };
+            let format = if session.global.format == Format::Ndjson { "ndjson" } else { "forge" };
             export(session, &file, (from_event, to_event), format, |chunk| chunk.to_vec()).await?;
             if format == "forge" && file.as_os_str() != "-" {
-                output::hint(session.global.output, &format!("verify it with `forge audit verify {}`", file.display()));
+                output::hint(session.global.format, &format!("verify it with `forge audit verify {}`", file.display()));
             }
             Ok(0)
         }
@@ -157,13 +157,13 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
 async fn show_event(session: &Session, index: u64) -> CommandResult {
     let page = session.client.list::<LogEntry>(&format!("/v1/log?from={index}&to={index}"), 1).await?;
     let event = page.data.first().ok_or_else(|| Failure::not_found(format!("event {index} not found")))?;
-    output::object(session.global.output, event, ENTRY);
+    output::object(session.global.format, event, ENTRY);
     Ok(0)
 }
 
 async fn list_events(session: &Session, options: Events) -> CommandResult {
     let Events { after_event, types, subject, limit, follow, .. } = options;
-    let format = session.global.output;
+    let format = session.global.format;
     let subject = ids::subject(&session.client, subject).await?;
     let events = path("/v1/events", &[("type", types), ("subject", subject)]);
     let events_after = |index: u64| path(&events, &[("after", Some(index.to_string()))]);
@@ -195,9 +195,9 @@ async fn show_changes(session: &Session, options: Events) -> CommandResult {
     let subject = ids::subject(&session.client, options.subject).await?;
     let parameters = [("from", from), ("to", to), ("subject", subject), ("limit", Some(limit.to_string()))];
     let diff: Body<Diff> = session.client.json(Request::get(path("/v1/diff", &parameters))).await?;
-    output::list(session.global.output, &diff, &diff.data, CHANGES);
+    output::list(session.global.format, &diff, &diff.data, CHANGES);
     if diff.next_page_token.is_some() {
-        output::hint(session.global.output, &format!("showing the first {limit}; use --limit to see more"));
+        output::hint(session.global.format, &format!("showing the first {limit}; use --limit to see more"));
     }
     Ok(0)
 }
