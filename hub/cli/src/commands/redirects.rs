@@ -14,7 +14,7 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["sacct", "history"], "forge jobs --since 7d"),
     (&["sacct", "scontrol", "sstat", "seff", "status", "info"], "forge job show JOB"),
     (&["scontrol", "update"], "forge job set JOB --time-limit 2h"),
-    (&["audit", "events", "cat"], "forge logs JOB"),
+    (&["log", "tail", "cat"], "forge logs JOB"),
     (&["download", "results"], "forge job result JOB --save DIR"),
     (&["plan"], "forge submit KIND --dry-run"),
 ];
