@@ -1,6 +1,6 @@
 //! The user's own cell areas, and detrending, against `tests/oracles/climate_pca.py`.
 
-use super::files::*;
+use super::files::{DOUBLE, FLOAT, Variable, field, latitudes, masked, netcdf, npy};
 use super::oracle::{check, committed};
 use super::{bench, outcome, spec_of};
 use forge_adapters::climate_pca::source::{Format, PlainFile};

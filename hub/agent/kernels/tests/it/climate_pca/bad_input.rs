@@ -1,6 +1,6 @@
 //! Error messages for invalid inputs and corrupt files.
 
-use super::files::*;
+use super::files::{DOUBLE, FLOAT, GRID, SHORT, Variable, field, latitudes, netcdf, north, npy, variable};
 use forge_adapters::climate_pca::ClimatePca;
 use forge_conformance::MemoryBlobs;
 use forge_contract::adapter::{Adapter, SpecFault};

@@ -1,6 +1,6 @@
 //! Blob checks detect wrong results, and invalid input values fail the job with a useful message.
 
-use super::files::*;
+use super::files::{GRID, SHORT, field, masked, netcdf, npy, npy_f32, variable};
 use super::{outcome, run, spec_of};
 use forge_adapters::climate_pca::ClimatePca;
 use forge_adapters::climate_pca::source::Format;

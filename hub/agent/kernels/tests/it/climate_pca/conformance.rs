@@ -1,6 +1,6 @@
 //! The result does not depend on the sharding or on how the input values are stored.
 
-use super::files::*;
+use super::files::{DOUBLE, FLOAT, INT, SHORT, Variable, field, latitudes, masked, netcdf, npy, npy_f32};
 use super::{array, bench, outcome};
 use forge_conformance::{MemoryBlobs, TestJob};
 use serde_json::{Value, json};

@@ -2,7 +2,7 @@
 
 use super::bench;
 use super::checks::stages;
-use super::files::*;
+use super::files::npy;
 use forge_adapters::climate_pca::ClimatePca;
 use forge_adapters::climate_pca::convert::PIECES_MAX;
 use forge_adapters::climate_pca::map::{CELLS_MAX, Coordinates, Outline};

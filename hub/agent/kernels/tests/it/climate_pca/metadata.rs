@@ -1,6 +1,6 @@
 //! The metadata of input files is either applied or reported. All files hold the oracle's first field.
 
-use super::files::*;
+use super::files::{DOUBLE, FLOAT, GRID, Variable, field, latitudes, masked, netcdf, north, npy, variable};
 use super::oracle::{check, committed};
 use super::{outcome, spec_of};
 use forge_adapters::climate_pca::ClimatePca;

@@ -1,6 +1,6 @@
 //! Compares results with `eofs` and NumPy (`tests/oracles/climate_pca.py`).
 
-use super::files::*;
+use super::files::{DOUBLE, INT, Variable, field, latitudes, masked, netcdf, npy};
 use super::{array, bench, outcome, spec_of};
 use forge_adapters::climate_pca::calendar::Times;
 use forge_adapters::npy::{Dtype, Header};
