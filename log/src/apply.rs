@@ -40,10 +40,12 @@ pub struct AppliedProgress {
     pub index: watch::Sender<u64>,
     /// Wakes the archive task when a segment is complete or a snapshot has been installed.
     pub due: watch::Sender<u64>,
+    /// The target number of events in an archive segment.
     pub segment_events: u64,
 }
 
 impl AppliedProgress {
+    /// Starts with nothing applied. `segment_events` is the target number of events in an archive segment.
     pub fn new(segment_events: u64) -> Self {
         let applied = watch::Sender::new(AppliedPosition::default());
         let index = watch::Sender::new(0);

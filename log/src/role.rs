@@ -56,10 +56,15 @@ impl Role {
 pub struct Status {
     pub node: NodeId,
     pub role: Role,
+    /// Index of the last entry in the node's Raft log.
     pub last_log: Option<u64>,
+    /// Index of the last Raft entry that this node knows to be committed.
     pub committed: Option<u64>,
+    /// Index of the last Raft entry that this node has applied.
     pub applied: Option<u64>,
+    /// Index of the last Raft entry that the newest snapshot includes.
     pub snapshot: Option<u64>,
+    /// Index of the last entry that has been deleted from the start of the Raft log.
     pub purged: Option<u64>,
     /// All members including this node, ordered by ID.
     pub members: Vec<PeerStatus>,

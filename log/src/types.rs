@@ -36,11 +36,17 @@ impl openraft::RaftTypeConfig for Types {
     type ErrorSource = BoxedErrorSource;
 }
 
+/// An entry of the Raft log.
 pub type Entry = openraft::alias::EntryOf<Types>;
+/// The term and the index that identify a Raft entry.
 pub type LogId = openraft::alias::LogIdOf<Types>;
+/// A Raft vote: a term, the node voted for, and whether a quorum has granted it.
 pub type Vote = openraft::alias::VoteOf<Types>;
+/// The cluster's voters and learners, with their addresses.
 pub type Membership = openraft::Membership<u64, BasicNode>;
+/// A membership, with the ID of the Raft entry that introduced it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<Types>;
+/// Raft's description of a snapshot, including its last entry and its membership.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
 
 /// An encoded batch.

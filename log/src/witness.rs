@@ -46,6 +46,9 @@ impl Record {
     }
 
     /// Replaces the file atomically. Blocks.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
     pub fn save(&self, files: &dyn Files) -> io::Result<()> {
         let body = to_bytes(self);
         let mut file = files.create(WITNESS_FILE)?;
@@ -74,18 +77,22 @@ impl Witness {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns a copy of the state that the witness file stores.
     pub fn record(&self) -> Record {
         self.lock().clone()
     }
 
+    /// Returns, for each member, the exclusive end of the committed entries that it is known to have stored.
     pub fn held(&self) -> Held {
         self.lock().held.clone()
     }
 
+    /// Returns the exclusive end of the committed entries that `node` is known to have stored, or 0 if unknown.
     pub fn held_by(&self, node: NodeId) -> u64 {
         self.lock().held.get(&node.0).copied().unwrap_or(0)
     }
 
+    /// Whether this node's log was found to be rolled back, and has not been repaired yet.
     pub fn is_repairing(&self) -> bool {
         self.lock().is_repairing
     }
@@ -122,6 +129,7 @@ impl Witness {
         }
     }
 
+    /// Marks the rolled-back log as repaired, so that this node votes again.
     pub fn repaired(&self) {
         self.lock().is_repairing = false;
         tracing::info!(node = %self.node, "repaired the rolled-back log; this node votes again");

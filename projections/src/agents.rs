@@ -73,7 +73,9 @@ pub struct Lost {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Agent {
     pub provider: ProviderId,
+    /// Whether the agent is a trust anchor.
     pub anchor: bool,
+    /// The Ed25519 key that verifies the agent's signatures.
     pub public_key: [u8; 32],
     /// The token with which the agent enrolled. The token may have been removed from the state since.
     pub enrolment: EventIndex,
@@ -208,6 +210,7 @@ impl Agents {
         self.sessions.len()
     }
 
+    /// Returns the agents that were lost recently and have not reconnected.
     pub fn losses(&self) -> &Losses {
         &self.losses
     }

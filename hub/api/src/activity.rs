@@ -20,5 +20,6 @@ pub struct Minute {
 pub struct Activity {
     /// Oldest first; the last minute is still in progress. Covers less than an hour if the node started recently.
     pub data: Vec<Minute>,
+    /// Index of the last event that this data reflects.
     pub as_of_index: u64,
 }

@@ -73,6 +73,7 @@ pub struct Agent {
     pub id: String,
     pub provider: String,
     pub provider_name: String,
+    /// Whether the agent is a trust anchor.
     pub anchor: bool,
     /// The host name that the agent reports. It is not verified, and is empty until the agent first connects.
     #[schema(example = "node17")]
@@ -133,11 +134,13 @@ pub struct Agent {
     pub tunnelled: bool,
     /// The share of its CPUs that are running shards, to within about a quarter. 0 while it is idle or offline.
     pub load_permille: u16,
+    /// Moving average of the share of the agent's attempts that succeeded, from 0 to 1000.
     pub reliability_permille: u16,
     pub accepted: u64,
     pub failed: u64,
     /// Length of the agent's result chain.
     pub position: u64,
+    /// Position of the last signed result in the agent's result chain.
     pub signed: u64,
     /// Measured speeds of the agent's CPU class, one per job kind. Empty for a project's members.
     pub rates: Vec<MeasuredRate>,
@@ -244,6 +247,7 @@ pub struct AgentSummary {
     /// Number of connected agents that are at least twice as slow as their class.
     pub slow: u64,
     pub groups: Vec<AgentGroup>,
+    /// Index of the last event that this data reflects.
     pub as_of_index: u64,
 }
 
@@ -274,6 +278,7 @@ pub struct Enrolment {
     pub name: Option<String>,
     pub provider: String,
     pub provider_name: Option<String>,
+    /// Whether agents that enrol with the token become trust anchors.
     pub anchor: bool,
     #[schema(value_type = schema::EnrolmentState)]
     pub state: EnrolmentState,

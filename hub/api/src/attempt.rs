@@ -68,6 +68,7 @@ pub struct Attempt {
     pub queue_ms: Option<u64>,
     /// Time from assignment to completion, including transfers. Null while the attempt runs.
     pub run_ms: Option<u64>,
+    /// Index of the event that assigned the attempt.
     pub assigned_index: u64,
 }
 

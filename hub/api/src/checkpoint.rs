@@ -32,6 +32,7 @@ pub struct Resumption {
 }
 
 impl Resumption {
+    /// Creates the response, with a warning if the last checkpoints of `undelivered` tasks did not arrive.
     pub fn new(job: JobId, tasks: u32, undelivered: u32) -> Resumption {
         let warning = (undelivered > 0).then(|| {
             let tasks = counted(undelivered.into(), "task");

@@ -54,7 +54,9 @@ pub struct Member {
     /// The number of voters is kept odd. A non-voting follower is promoted when a voter is lost.
     pub voter: bool,
     pub state: MemberState,
+    /// Index of the last entry in the node's Raft log.
     pub last_log: Option<u64>,
+    /// Number of Raft entries by which the node is behind the leader.
     pub lag: Option<u64>,
     /// Milliseconds since the node last responded to a heartbeat.
     pub last_contact_ms: Option<u64>,
@@ -134,6 +136,7 @@ pub struct Cluster {
     /// The node that served the request.
     pub node: String,
     pub leader: Option<String>,
+    /// The Raft term.
     pub term: u64,
     /// Index of the last event that this node knows to be committed.
     pub committed: u64,
@@ -280,6 +283,7 @@ pub struct NodeRemoval {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Leadership {
     pub leader: String,
+    /// The Raft term.
     pub term: u64,
 }
 

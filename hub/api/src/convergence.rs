@@ -19,5 +19,6 @@ pub struct Estimate {
 pub struct Convergence {
     /// Estimates after 1, 2, 4, … results and after all of them. Empty if the job kind has no running estimate.
     pub data: Vec<Estimate>,
+    /// Index of the last event that this data reflects.
     pub as_of_index: u64,
 }

@@ -14,6 +14,7 @@ pub use forge_contract::states::{Reason, Verdict};
 pub struct Explanation {
     /// ID of the job, shard or agent.
     pub subject: String,
+    /// Index of the last event that this data reflects.
     pub as_of_index: u64,
     pub state: String,
     /// Human-readable form of the reason.
@@ -47,6 +48,7 @@ pub struct Explanation {
 pub struct FunnelStep {
     #[schema(example = "gpu=a100")]
     pub filter: String,
+    /// Number of agents that pass this filter and all earlier ones.
     pub remaining: u64,
 }
 

@@ -33,6 +33,7 @@ pub struct GroupId {
 }
 
 impl GroupId {
+    /// Derives a group's ID from its owner and a hash of its name.
     pub fn new(owner: UserId, name: &str) -> GroupId {
         let digest = Digest::of(name.as_bytes());
         GroupId { owner, hash: std::array::from_fn(|at| digest.0[at]) }
@@ -166,6 +167,7 @@ pub struct Group {
     pub results: Vec<String>,
     /// In order of submission. A retry takes the place of the job that it repeats.
     pub rows: Vec<GroupRow>,
+    /// Index of the last event that this data reflects.
     pub as_of_index: u64,
 }
 

@@ -191,6 +191,7 @@ pub struct Job {
     /// the job finishes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wrong_results: Option<u64>,
+    /// Index of the event that created the job.
     pub created_index: u64,
     pub updated_index: u64,
     /// Absent until the job finishes.
@@ -340,6 +341,7 @@ pub struct JobSummary {
     /// matching job that was created after this time, but not all earlier ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub complete_after: Option<String>,
+    /// Index of the last event that this data reflects.
     pub as_of_index: u64,
 }
 

@@ -44,6 +44,7 @@ pub struct Statement {
     pub closing: String,
     /// Oldest first.
     pub entries: Vec<LedgerEntry>,
+    /// Index of the last event that this data reflects.
     pub as_of_index: u64,
 }
 
@@ -74,6 +75,7 @@ pub struct TrialBalance {
     #[schema(example = "0.000000")]
     pub sum: String,
     pub accounts: u64,
+    /// Index of the last event that this data reflects.
     pub as_of_index: u64,
 }
 

@@ -148,5 +148,6 @@ pub struct Plan {
     /// Up to 100 agents that cannot run the job, each with the reason.
     pub rejected_agents: Vec<RejectedAgent>,
     pub warnings: Vec<String>,
+    /// Index of the last event that this data reflects.
     pub as_of_index: u64,
 }

@@ -32,6 +32,7 @@ pub struct FieldError {
 #[derive(Clone, PartialEq, Debug)]
 pub struct Problem {
     pub code: Code,
+    /// The HTTP status code.
     pub status: u16,
     pub detail: String,
     pub errors: Vec<FieldError>,
@@ -48,6 +49,7 @@ pub struct ProblemBody {
     #[schema(example = "/docs/errors/quota_exceeded")]
     pub r#type: String,
     pub title: String,
+    /// The HTTP status code.
     pub status: u16,
     /// The machine-readable cause. `type` is the path of its documentation.
     #[schema(example = "quota_exceeded")]

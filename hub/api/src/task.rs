@@ -134,6 +134,7 @@ pub struct Task {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub suggestions: Vec<Suggestion>,
     pub exit_code: Option<u8>,
+    /// Number of the signal that killed the task's process.
     pub signal: Option<u8>,
     /// The task's parameters, in the order of the spec. Every value is a string.
     #[schema(value_type = BTreeMap<String, String>)]
@@ -207,12 +208,14 @@ impl Task {
 pub struct TaskFailure {
     pub cause: Cause,
     pub exit_code: Option<u8>,
+    /// Number of the signal that killed the task's process.
     pub signal: Option<u8>,
     /// One line without control characters.
     pub detail: String,
 }
 
 impl TaskFailure {
+    /// Creates a failure without an exit code or a signal. `detail` is reduced to one line.
     pub fn new(cause: Cause, detail: &str) -> TaskFailure {
         TaskFailure { cause, exit_code: None, signal: None, detail: one_line(detail) }
     }

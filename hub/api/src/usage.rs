@@ -32,6 +32,7 @@ pub struct ProjectUsage {
     pub waiting_job_count: u64,
     /// Up to 20 groups of waiting jobs: first the caller's own, then the oldest.
     pub waiting: Vec<WaitingJobs>,
+    /// Index of the last event that this data reflects.
     pub as_of_index: u64,
 }
 
@@ -123,6 +124,7 @@ pub enum Measure {
 }
 
 impl Measure {
+    /// Returns the resource's name as it is written in a sentence.
     pub fn name(self) -> &'static str {
         match self {
             Measure::Cpus => "CPUs",
@@ -131,6 +133,7 @@ impl Measure {
         }
     }
 
+    /// Returns the amount of this resource in `resources`. Memory is in bytes.
     pub fn of(self, resources: Resources) -> f64 {
         match self {
             Measure::Cpus => resources.cpus.into(),

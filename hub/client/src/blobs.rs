@@ -89,6 +89,9 @@ impl Client {
     }
 
     /// Uploads an input of a job from memory.
+    ///
+    /// # Errors
+    /// If the hub rejects the upload, or no node responds in time.
     pub async fn put_bytes(&self, digest: &Digest, name: Option<&str>, contents: Bytes) -> Result<()> {
         let options = UploadOptions { name, ..UploadOptions::default() };
         self.put(&format!("/v1/blobs/{digest}"), &Upload::Memory(contents), options).await
@@ -111,6 +114,9 @@ impl Client {
     }
 
     /// Like [`Client::get_blob`], for any `path` that serves the contents with this digest.
+    ///
+    /// # Errors
+    /// If the request fails, the contents do not match `digest`, or the file cannot be written.
     pub async fn download(&self, path: &str, digest: &Digest, file: &Path) -> Result<u64> {
         let failed = Error::file(file);
         let (partial, out) = open_partial(partial_path(file)?, file, digest).map_err(failed)?;
@@ -145,11 +151,17 @@ impl Client {
     }
 
     /// Describes a blob, or returns `None` if the project does not have it.
+    ///
+    /// # Errors
+    /// If the hub rejects the request, no node responds in time, or the response is malformed.
     pub async fn stat_blob(&self, digest: Digest) -> Result<Option<BlobStat>> {
         self.stat(&format!("/v1/blobs/{digest}"), digest).await
     }
 
     /// Like [`Client::stat_blob`], for the `path` of a signed URL.
+    ///
+    /// # Errors
+    /// If the hub rejects the request, no node responds in time, or the response is malformed.
     pub async fn stat(&self, path: &str, digest: Digest) -> Result<Option<BlobStat>> {
         let mut transfer = Transfer::new(self, path);
         loop {

@@ -87,6 +87,9 @@ fn frame(block: &[u8]) -> Option<Frame> {
 
 impl Client {
     /// Passes each event at `path` to `handle` until the hub ends the stream. Resumes if the connection drops.
+    ///
+    /// # Errors
+    /// If the stream cannot be opened or reopened, or is malformed.
     pub async fn follow(&self, path: &str, handle: &mut dyn FnMut(&Body<LogEntry>)) -> Result<()> {
         let mut last: Option<String> = None;
         loop {

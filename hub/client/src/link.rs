@@ -37,6 +37,7 @@ const LONG_DELAY_MIN: Duration = Duration::from_millis(20);
 const SAMPLE_TIME: Duration = Duration::from_secs(2);
 const SAMPLE_BYTES: u64 = 32 << 20;
 
+/// The client's HTTP connections, with its limits on concurrent transfers and its measurements of the network.
 pub struct Link {
     pub shared: reqwest::Client,
     pool: reqwest::Client,
@@ -73,6 +74,9 @@ fn builder() -> ClientBuilder {
 }
 
 /// Returns an HTTP client for the hub that leaves redirects to its caller.
+///
+/// # Errors
+/// `Error::Config` if the CA certificate is invalid.
 pub fn without_redirects(config: &Config) -> Result<reqwest::Client> {
     for_hub(config, || builder().redirect(Policy::none()))
 }
@@ -92,6 +96,10 @@ fn for_hub(config: &Config, builder: fn() -> ClientBuilder) -> Result<reqwest::C
 }
 
 impl Link {
+    /// Creates the HTTP clients for the hub, without connecting yet.
+    ///
+    /// # Errors
+    /// `Error::Config` if the CA certificate is invalid.
     pub fn new(config: &Config) -> Result<Link> {
         Ok(Link {
             shared: for_hub(config, builder)?,
@@ -133,6 +141,7 @@ impl Link {
         self.delay() >= Some(LONG_DELAY_MIN)
     }
 
+    /// Updates the latency estimate with the response time of one request.
     pub fn record_delay(&self, time: Duration) {
         let delay = &mut self.seen().delay;
         // The estimate rises slowly, because a response can be late for reasons other than latency.
@@ -155,6 +164,7 @@ impl Link {
         }
     }
 
+    /// Whether transfers may go directly to the object store, which is avoided for `STORE_PAUSE` after a failure.
     pub fn accepts_store(&self) -> bool {
         self.seen().store_failed_at.is_none_or(|at| at.elapsed() > STORE_PAUSE)
     }

@@ -67,6 +67,7 @@ impl Request {
 /// A response with its whole body.
 #[derive(Clone, Debug)]
 pub struct Response {
+    /// The HTTP status code.
     pub status: u16,
     pub headers: HeaderMap,
     pub bytes: Bytes,

@@ -14,6 +14,9 @@ use std::time::Duration;
 
 impl Client {
     /// Like [`Client::send`], but deserializes the response.
+    ///
+    /// # Errors
+    /// If the hub rejects the request, no node responds in time, or the response is malformed.
     pub async fn json<T: DeserializeOwned>(&self, request: Request) -> Result<T> {
         self.send(request).await?.json()
     }
@@ -29,6 +32,9 @@ impl Client {
     }
 
     /// Fetches up to `count` items of the list at `path`, following page tokens, and returns them as one page.
+    ///
+    /// # Errors
+    /// If the hub rejects the request, no node responds in time, or the response is malformed.
     pub async fn list<T: DeserializeOwned>(&self, path: &str, count: usize) -> Result<Page<Body<T>>> {
         let Page { data, next_page_token, as_of_index } = self.list_json(path, count).await?;
         let data = data.into_iter().map(Body::new).collect::<serde_json::Result<_>>().map_err(invalid)?;
@@ -52,11 +58,17 @@ impl Client {
     }
 
     /// Submits a job and returns its ID.
+    ///
+    /// # Errors
+    /// If the hub rejects the job, no node responds in time, or the response is malformed.
     pub async fn submit(&self, job: impl Serialize) -> Result<String> {
         Ok(self.post::<Body<Job>>("/v1/jobs", &job).await?.into_inner().id)
     }
 
     /// Returns a job as soon as it has finished, or as it is after `wait`.
+    ///
+    /// # Errors
+    /// If the hub rejects the request, no node responds in time, or the response is malformed.
     pub async fn poll_job(&self, id: &str, wait: Duration) -> Result<Body<Job>> {
         // Make the first poll return at once, so that the client knows the hub to be reachable and waits through later
         // outages.
@@ -69,12 +81,18 @@ impl Client {
     }
 
     /// Allows a provider's agents to run a project's commands.
+    ///
+    /// # Errors
+    /// If the hub rejects the request, or no node responds in time.
     pub async fn allow_provider(&self, project: &str, provider: &str) -> Result<()> {
         let path = format!("/v1/projects/{project}/providers/{provider}");
         self.send(Request { method: Method::PUT, ..Request::get(path) }).await.map(drop)
     }
 
     /// Returns the whole log in the archive format. Use [`Client::stream`] for one that may not fit in memory.
+    ///
+    /// # Errors
+    /// If the hub rejects the request, or no node responds in time.
     pub async fn export_log(&self) -> Result<Vec<u8>> {
         Ok(self.send(Request::get("/v1/log/export?format=forge")).await?.bytes.into())
     }

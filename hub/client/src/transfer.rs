@@ -40,6 +40,7 @@ pub(crate) struct Transfer<'a> {
 }
 
 impl<'a> Transfer<'a> {
+    /// Prepares a transfer of `path`, starting at the client's current node.
     pub fn new(client: &'a Client, path: &'a str) -> Transfer<'a> {
         let node = client.current.load(Ordering::Relaxed);
         let stay_until = Instant::now();
@@ -64,11 +65,15 @@ impl<'a> Transfer<'a> {
         self.request_on(&self.client.link.shared, method)
     }
 
+    /// Builds a request for this transfer's node and path on the given HTTP client.
     pub fn request_on(&self, http: &reqwest::Client, method: Method) -> RequestBuilder {
         self.client.request_on(http, self.url(), method, self.path)
     }
 
     /// Sends a request once, and returns the response whatever its status. `sent` counts the bytes of its body.
+    ///
+    /// # Errors
+    /// If the connection fails or stalls before a response arrives.
     pub async fn send(&self, request: RequestBuilder, sent: impl Fn() -> u64) -> Result<Response> {
         let stalled = async {
             let mut before = sent();
@@ -90,6 +95,9 @@ impl<'a> Transfer<'a> {
     }
 
     /// Like [`Transfer::send`], for a request without a body, which measures the delay.
+    ///
+    /// # Errors
+    /// If the connection fails or stalls before a response arrives.
     pub async fn ask(&self, request: RequestBuilder) -> Result<Response> {
         let started = Instant::now();
         self.send(request, || 0).await.inspect(|_| self.client.link.record_delay(started.elapsed()))
@@ -112,6 +120,7 @@ impl<'a> Transfer<'a> {
 
     /// Prepares the next attempt after a failed one.
     ///
+    /// # Errors
     /// Returns `error` if it is final, or if time is up and every node has been tried.
     pub async fn retry(&mut self, error: Error) -> Result<()> {
         let (is_transient, must_wait) = match &error {
@@ -172,6 +181,9 @@ pub(crate) fn header<'r>(response: &'r Response, name: &str) -> Option<&'r str> 
 
 impl Client {
     /// Opens a streaming response on the first available node. The stream fails after `idle_timeout` without data.
+    ///
+    /// # Errors
+    /// If the hub rejects the request, or no node responds in time.
     pub async fn stream(&self, path: &str, headers: &[(&str, &str)], idle_timeout: Duration) -> Result<ByteStream> {
         let mut transfer = Transfer::new(self, path);
         loop {

@@ -45,7 +45,9 @@ pub enum AssignAction {
 /// A chain position that the agent must now sign and send to the hub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SignatureDue {
+    /// The last position of the agent's result chain that the signature covers.
     pub upto: u64,
+    /// The hash of the agent's result chain at position `upto`.
     pub head: [u8; 32],
 }
 

@@ -129,6 +129,7 @@ pub struct Hello {
     pub capabilities: Capabilities,
     /// The length of the agent's own result chain; `chain` is its hash.
     pub position: u64,
+    /// The hash of the agent's result chain at `position`.
     pub chain: [u8; 32],
     /// Leases that have no result yet, in ascending order.
     pub held: Vec<LeaseId>,
@@ -149,6 +150,7 @@ pub struct Welcome {
     pub epoch: Epoch,
     /// The length of the agent's result chain in the log; `chain` is its hash.
     pub position: u64,
+    /// The hash of the agent's result chain at `position`.
     pub chain: [u8; 32],
     /// The position of the last signed result.
     pub signed: u64,
@@ -320,6 +322,7 @@ pub struct Checkpoint {
 pub struct Signature {
     /// The last position covered.
     pub upto: u64,
+    /// The hash of the agent's result chain at position `upto`.
     pub head: [u8; 32],
     /// Ed25519 signature of [`forge_event::signing::message`], in two halves.
     pub signature: [[u8; 32]; 2],

@@ -28,6 +28,7 @@ pub struct RunQueue {
 pub struct TooLarge;
 
 impl RunQueue {
+    /// Creates an empty queue for an agent whose total resources are `capacity`.
     pub fn new(capacity: Resources) -> RunQueue {
         RunQueue {
             capacity,

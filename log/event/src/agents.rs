@@ -18,6 +18,7 @@ pub struct ProviderCreated {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct EnrolmentCreated {
     pub provider: ProviderId,
+    /// Whether agents that enrol with the token become trust anchors.
     pub anchor: bool,
     pub name: Option<String>,
     pub expires_at: Option<Timestamp>,
@@ -51,7 +52,9 @@ pub struct EnrolmentForgotten {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentEnrolled {
     pub provider: ProviderId,
+    /// Whether the agent is a trust anchor.
     pub anchor: bool,
+    /// The Ed25519 key that verifies the agent's signatures.
     pub public_key: [u8; 32],
     /// The `enrolment.created` event whose token was redeemed.
     pub enrolment: EventIndex,
@@ -254,6 +257,7 @@ impl AgentLink {
 pub struct Observation {
     pub agent: AgentId,
     pub link: AgentLink,
+    /// The share of the agent's CPUs that are running shards, from 0 to 1000, coarsely rounded.
     pub load_permille: u16,
 }
 

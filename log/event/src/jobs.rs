@@ -115,6 +115,7 @@ pub struct JobSubmitted {
     pub requirements: Requirements,
     pub limits: Limits,
     pub priority: u8,
+    /// Whether the job may wait for a matching agent if no enrolled agent meets its requirements.
     pub allow_wait: bool,
     pub after: Vec<Dependency>,
     pub verify: Option<Verify>,
@@ -239,6 +240,7 @@ pub struct EffectStarted {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct EffectFailed {
     pub effect: EffectId,
+    /// The `try_number` of the `effect.started` whose run failed.
     pub try_number: u8,
     pub failure: crate::EffectFailure,
 }

@@ -84,7 +84,9 @@ pub struct ResultRejected {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ResultsSigned {
     pub agent: AgentId,
+    /// The last position of the agent's result chain that the signature covers.
     pub upto: u64,
+    /// The hash of the agent's result chain at position `upto`.
     pub head: [u8; 32],
     /// Ed25519 signature of [`crate::signing::message`], in two halves.
     pub signature: [[u8; 32]; 2],

@@ -45,6 +45,10 @@ pub struct SegmentWriter {
 }
 
 impl SegmentWriter {
+    /// Creates the segment file `name` and writes its header. `before` is the log's head before the first batch.
+    ///
+    /// # Errors
+    /// If the file cannot be created or written.
     pub fn create(files: &Arc<dyn Files>, name: String, cluster: Digest, before: Head) -> io::Result<Self> {
         let file = files.create(&name)?;
         let hasher = blake3::Hasher::new();
@@ -56,6 +60,9 @@ impl SegmentWriter {
     }
 
     /// Appends the next batch.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
     pub fn push(&mut self, read: &ReadBatch) -> io::Result<()> {
         assert_eq!(read.batch.expected, self.sealed.head, "batches must be consecutive");
         self.sealed.head = read.head;
@@ -73,6 +80,9 @@ impl SegmentWriter {
     }
 
     /// Finishes the file, then reads it back to verify it. The caller writes the sidecar.
+    ///
+    /// # Errors
+    /// If the file cannot be written or read back, or fails verification.
     pub fn finish(mut self, files: &Arc<dyn Files>, raft_index: u64) -> Result<SegmentFile, ReadError> {
         let trailer = encode_trailer(&Trailer::between(&self.sealed.before, self.sealed.head));
         self.write_block().and_then(|()| self.write(&trailer)).map_err(|error| io_error(&self.name, error))?;
@@ -92,6 +102,9 @@ impl SegmentWriter {
 }
 
 /// Fully verifies a segment: frames, hash chain, trailer and digest.
+///
+/// # Errors
+/// If the file cannot be read, or any of the checks fails.
 pub fn verify(files: &Arc<dyn Files>, segment: &SegmentFile) -> Result<(), ReadError> {
     let mut reader = SegmentReader::open(files.clone(), segment)?;
     while reader.next()?.is_some() {}
@@ -99,12 +112,18 @@ pub fn verify(files: &Arc<dyn Files>, segment: &SegmentFile) -> Result<(), ReadE
 }
 
 /// Verifies a segment's digest.
+///
+/// # Errors
+/// If the file cannot be read, or its digest differs from the recorded one.
 pub fn read_back(files: &Arc<dyn Files>, segment: &SegmentFile) -> Result<(), ReadError> {
     let found = digest_of(files, &segment.name, segment.sealed.bytes)?;
     if found == segment.sealed.digest { Ok(()) } else { Err(corrupt(&segment.name)) }
 }
 
 /// Hashes the first `bytes` bytes of a file.
+///
+/// # Errors
+/// If the file cannot be read.
 pub fn digest_of(files: &Arc<dyn Files>, name: &str, bytes: u64) -> Result<Digest, ReadError> {
     let mut hasher = blake3::Hasher::new();
     let mut at = 0;
@@ -136,6 +155,10 @@ pub struct SegmentReader {
 }
 
 impl SegmentReader {
+    /// Opens a segment for reading from its first batch.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or its header has another version, cluster or starting point than expected.
     pub fn open(files: Arc<dyn Files>, file: &SegmentFile) -> Result<Self, ReadError> {
         let head = file.sealed.before;
         let buffer = BytesMut::new();
@@ -159,6 +182,9 @@ impl SegmentReader {
     }
 
     /// Returns the next batch, or `None` after a valid trailer.
+    ///
+    /// # Errors
+    /// If the file cannot be read, is malformed, or breaks the hash chain.
     pub fn next(&mut self) -> Result<Option<ReadBatch>, ReadError> {
         while self.block.is_empty() {
             if self.done {

@@ -47,6 +47,9 @@ impl History {
     }
 
     /// Returns the next batch, with its Raft index if it came from the Raft log, or `None` at the end.
+    ///
+    /// # Errors
+    /// If this node does not have the next batch, or the batch is unreadable or corrupt.
     pub fn next(&mut self) -> Result<Option<(ReadBatch, Option<u64>)>, ReadError> {
         let mut was_gone = false;
         loop {
@@ -134,6 +137,10 @@ impl RaftLogBatches {
         RaftLogBatches { next, head, entries: VecDeque::new() }
     }
 
+    /// Returns the next applied batch up to `end`, or `NextBatch::Gone` if the Raft log no longer holds it.
+    ///
+    /// # Errors
+    /// If an entry is unreadable or corrupt, or no entry up to `end` continues the hash chain.
     pub fn next(&mut self, archive: &Archive, end: AppliedPosition) -> Result<NextBatch, ReadError> {
         let last = end.log_id.map_or(0, |id| id.index);
         loop {

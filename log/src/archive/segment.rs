@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+/// The folder that holds the archive's segments and their sidecars.
 pub const FOLDER: &str = "archive";
 const PARTIAL_SUFFIX: &str = ".stub";
 const BASE_SUFFIX: &str = ".base";
@@ -35,6 +36,9 @@ impl SegmentFile {
     }
 
     /// Writes the sidecar of a verified segment, which makes it visible to [`list`].
+    ///
+    /// # Errors
+    /// If the file cannot be written.
     pub fn write_sidecar(&self, files: &Arc<dyn Files>) -> io::Result<()> {
         let mut note = files.create(&format!("{}.note", self.name))?;
         note.write(&frame(SIDECAR_VERSION, &to_bytes(&self.sealed)))?;
@@ -42,12 +46,16 @@ impl SegmentFile {
     }
 
     /// Removes the sidecar, then the segment.
+    ///
+    /// # Errors
+    /// If either file cannot be removed.
     pub fn discard(&self, files: &Arc<dyn Files>) -> io::Result<()> {
         files.remove(&format!("{}.note", self.name))?;
         files.remove(&self.name)
     }
 }
 
+/// Returns the relative path of the segment that starts at event `first`. Paths sort in log order.
 pub fn segment_name(first: EventIndex) -> String {
     format!("{FOLDER}/{:020}.segment", first.0)
 }
@@ -63,6 +71,9 @@ pub fn base_name(last: EventIndex) -> String {
 }
 
 /// Removes the segments and earlier bases that `base` replaces.
+///
+/// # Errors
+/// If the archive cannot be listed, or a file cannot be removed.
 pub fn remove_pruned(files: &Arc<dyn Files>, base: &SegmentFile) -> io::Result<()> {
     for name in files.list(FOLDER)? {
         let event = name.split('.').next().and_then(|digits| digits.parse::<u64>().ok());

@@ -16,6 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 type Change = ChangeMembers<u64, BasicNode>;
 
+/// Forms a new cluster whose only member is `node`.
+///
+/// # Errors
+/// If this node already belongs to a cluster, or Raft rejects the membership or has stopped.
 pub async fn bootstrap(raft: Raft<Types, Applier>, node: NodeId, address: String) -> Result<(), MembershipError> {
     let members = BTreeMap::from([(node.0, BasicNode::new(address))]);
     raft.initialize(members).await.map_err(|error| match error {
@@ -25,6 +29,10 @@ pub async fn bootstrap(raft: Raft<Types, Applier>, node: NodeId, address: String
     })
 }
 
+/// Adds `node` as a non-voting member, or updates its address if it is already a member.
+///
+/// # Errors
+/// If Raft does not commit the change, for example because this node is not the leader.
 pub async fn add_learner(raft: Raft<Types, Applier>, node: NodeId, address: String) -> Result<(), MembershipError> {
     let known = member(&raft.metrics(), node);
     let nodes = BTreeMap::from([(node.0, BasicNode::new(address.clone()))]);
@@ -37,6 +45,10 @@ pub async fn add_learner(raft: Raft<Types, Applier>, node: NodeId, address: Stri
     outcome(node, raft.change_membership(change, true).await)
 }
 
+/// Replaces the set of voters. Former voters remain as learners.
+///
+/// # Errors
+/// If `voters` is empty or names a non-member, this node is not the leader, or Raft does not commit the change.
 pub async fn set_voters(raft: Raft<Types, Applier>, voters: BTreeSet<NodeId>) -> Result<(), MembershipError> {
     let Some(first) = voters.first().copied() else {
         return Err(MembershipError::Rejected { reason: "a cluster needs at least one voter".into() });
@@ -53,6 +65,10 @@ pub async fn set_voters(raft: Raft<Types, Applier>, voters: BTreeSet<NodeId>) ->
     outcome(*unknown.unwrap_or(&first), raft.change_membership(Change::ReplaceAllVoters(wanted), true).await)
 }
 
+/// Removes a voter or a learner from the cluster. Does nothing if `node` is not a member.
+///
+/// # Errors
+/// If this node is not the leader, or Raft does not commit the change.
 pub async fn remove(raft: Raft<Types, Applier>, node: NodeId) -> Result<(), MembershipError> {
     let change = match member(&raft.metrics(), node) {
         None => return not_leading(&raft).map_or(Ok(()), Err),
@@ -62,6 +78,10 @@ pub async fn remove(raft: Raft<Types, Applier>, node: NodeId) -> Result<(), Memb
     outcome(node, raft.change_membership(change, false).await)
 }
 
+/// Starts a transfer of leadership to `node`, without waiting for it to complete.
+///
+/// # Errors
+/// If this node is not the leader, `node` is not a voter, or Raft has stopped.
 pub async fn transfer(raft: Raft<Types, Applier>, node: NodeId) -> Result<(), MembershipError> {
     if let Some(error) = not_leading(&raft) {
         return Err(error);

@@ -119,6 +119,9 @@ impl PeerClient {
     }
 
     /// Sends a request and waits for its response.
+    ///
+    /// # Errors
+    /// If the connection fails, `deadline` passes, or the peer reports a failure.
     pub async fn request(&mut self, request: RaftRequest, deadline: Duration) -> io::Result<RaftResponse> {
         let kind = if matches!(request, RaftRequest::ReadIndex) { LinkKind::Read } else { LinkKind::Vote };
         let encode = |number| to_bytes(&Numbered { number, body: request });
@@ -335,6 +338,9 @@ async fn wait_for_updates(ends: &mut watch::Receiver<LogEnds>, next: u64) {
 }
 
 /// Runs `work` with a timeout.
+///
+/// # Errors
+/// `TimedOut` if `deadline` passes first, and otherwise the error of `work`.
 pub async fn within<T>(deadline: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(deadline, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

@@ -250,6 +250,9 @@ async fn wait_for_space<T>(entries: &[T], space: &Space) -> io::Result<()> {
 }
 
 /// Returns the Raft index that a linearizable read must wait for, or `Err(leader)` if this node is not the leader.
+///
+/// # Errors
+/// If a quorum does not confirm the leadership in time, or Raft has stopped.
 pub async fn read_index(raft: &Raft<Types, Applier>) -> io::Result<Result<u64, Option<u64>>> {
     // The heartbeat that confirms the read has to wait for the one in flight.
     let confirmed = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(forge_network::round_trips(2));

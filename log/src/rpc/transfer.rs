@@ -25,6 +25,9 @@ const WRITE_BYTES: usize = 4 << 20;
 const INSTALL_BYTES_PER_DEADLINE: u64 = 64 << 20;
 
 /// Sends a snapshot and returns the receiver's vote. `deadline` applies to each step, so any size can be sent.
+///
+/// # Errors
+/// If the snapshot cannot be read, the connection fails or times out, or the receiver reports a failure.
 pub async fn send(
     mut link: Link,
     vote: Vote,
@@ -47,6 +50,9 @@ pub async fn send(
 }
 
 /// Stores an incoming snapshot as `name`, without verifying it, and returns the sender's vote.
+///
+/// # Errors
+/// If the connection fails, a message is malformed, the snapshot exceeds 1 TiB, or the disk is full or fails.
 pub async fn receive(
     receiver: &mut dyn FrameReceiver,
     files: &Arc<dyn Files>,

@@ -82,6 +82,7 @@ pub enum RaftRequest {
 pub struct EncodedVoteRequest {
     pub vote: EncodedVote,
     pub last: Option<LogId>,
+    /// Whether the election results from a leadership transfer.
     pub transfer: bool,
     /// How many committed entries the candidate has seen the receiver hold.
     pub held: u64,
@@ -144,6 +145,7 @@ pub enum AppendResponse {
     Failed(String),
 }
 
+/// Encodes an AppendEntries request with its request number and the log lengths that members are known to hold.
 pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>, held: Held) -> Vec<u8> {
     let pieces: Vec<(Vec<u8>, &[u8])> = request.entries.iter().map(entry_pieces).collect();
     let length = |(head, rest): &(Vec<u8>, &[u8])| head.len() + rest.len();

@@ -14,6 +14,7 @@ use forge_event::EventIndex;
 use std::io::{self, Write};
 use std::sync::Arc;
 
+/// The folder that holds the snapshot files.
 pub const FOLDER: &str = "snapshots";
 /// Limits on the number and total size of the snapshots retained for historical queries.
 const HISTORY_MAX: usize = 16;
@@ -48,6 +49,7 @@ impl SnapshotFile {
         self.name.starts_with(FOLDER)
     }
 
+    /// Returns a reader of the file's raw bytes.
     pub fn bytes(&self) -> FileReader {
         FileReader::new(self.files.clone(), self.name.clone())
     }
@@ -69,6 +71,9 @@ impl SnapshotFile {
     }
 
     /// Writes this snapshot together with the machine's projection.
+    ///
+    /// # Errors
+    /// If the snapshot or the projection cannot be read, or `out` cannot be written.
     pub fn export(&self, machine: &dyn Machine, out: &mut dyn Write) -> io::Result<()> {
         let mut reader = self.open()?;
         let mut writer = SnapshotWriter::with_head(out, &reader.header)?;
@@ -89,6 +94,9 @@ fn list(files: &Arc<dyn Files>) -> io::Result<Vec<SnapshotFile>> {
 }
 
 /// The newest snapshot on disk.
+///
+/// # Errors
+/// If the snapshots cannot be listed.
 pub fn newest(files: &Arc<dyn Files>) -> io::Result<Option<SnapshotFile>> {
     Ok(list(files)?.pop())
 }
@@ -127,6 +135,9 @@ fn older(files: &Arc<dyn Files>, keep: &SnapshotFile) -> io::Result<Vec<String>>
 
 /// Thins out the snapshots before `keep` to fit the history limits. The survivors are spread across the log, so that
 /// any past state can be replayed from a nearby one.
+///
+/// # Errors
+/// If the snapshots cannot be listed, or one cannot be removed.
 pub fn remove_older(files: &Arc<dyn Files>, keep: &SnapshotFile) -> io::Result<()> {
     let mut names = older(files, keep)?;
     // Pruning may remove a snapshot at any time.
@@ -149,6 +160,9 @@ fn most_redundant(names: &[String]) -> usize {
 }
 
 /// Deletes the historical snapshots if disk space would be low after writing another `bytes`.
+///
+/// # Errors
+/// If the snapshots cannot be listed, or one cannot be removed.
 pub fn make_room(files: &Arc<dyn Files>, bytes: u64) -> io::Result<()> {
     let free = files.free_bytes().unwrap_or(u64::MAX);
     match newest(files)? {
@@ -160,6 +174,9 @@ pub fn make_room(files: &Arc<dyn Files>, bytes: u64) -> io::Result<()> {
 }
 
 /// Deletes the snapshots that precede event `pruned`, except the newest snapshot.
+///
+/// # Errors
+/// If the snapshots cannot be listed, or one cannot be removed.
 pub fn remove_before(files: &Arc<dyn Files>, pruned: EventIndex) -> io::Result<()> {
     for file in list(files)?.iter().rev().skip(1) {
         // A snapshot with an unreadable header is of no use either.
@@ -171,6 +188,9 @@ pub fn remove_before(files: &Arc<dyn Files>, pruned: EventIndex) -> io::Result<(
 }
 
 /// Returns the newest snapshot whose last event is after `after` and at most `upto`.
+///
+/// # Errors
+/// If the snapshots cannot be listed, or one cannot be opened.
 pub fn between(files: &Arc<dyn Files>, after: EventIndex, upto: EventIndex) -> io::Result<Option<SnapshotFile>> {
     for file in list(files)?.into_iter().rev() {
         let events = file.open()?.head().events;

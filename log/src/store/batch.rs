@@ -38,6 +38,7 @@ pub enum Step {
 pub struct Batch(Vec<u8>);
 
 impl Batch {
+    /// Creates an empty batch with capacity for `bytes` bytes after its header.
     pub fn with_capacity(bytes: usize) -> Batch {
         let mut all = Vec::with_capacity(HEADER_BYTES + bytes);
         all.resize(HEADER_BYTES, 0);
@@ -53,6 +54,7 @@ impl Batch {
         self.0.len() == HEADER_BYTES
     }
 
+    /// Appends the encoding of `step`.
     pub fn push(&mut self, step: &Step) {
         let bytes = postcard::to_extend(step, std::mem::take(&mut self.0));
         self.0 = bytes.expect("steps are serializable");
@@ -72,6 +74,7 @@ impl Batch {
         (number > 0).then_some(number)
     }
 
+    /// Returns the batch's bytes, including the space for its header.
     pub fn written(&self) -> &[u8] {
         &self.0
     }

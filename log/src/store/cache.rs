@@ -42,6 +42,7 @@ impl LogCache {
         self.cache.front().map_or(self.end(), |c| c.entry.index())
     }
 
+    /// Caches an appended entry. The cache is emptied first if the entry does not follow the last cached one.
     pub fn push(&mut self, entry: Entry, append: u64) {
         let id = entry.log_id();
         if self.cache.back().is_some_and(|c| c.entry.index() + 1 != id.index()) {

@@ -15,6 +15,7 @@ pub const HALF_BYTES_VIRTUAL: usize = 64 << 10;
 
 const JOURNAL_BYTES_VIRTUAL: u64 = 2 * HALF_BYTES_VIRTUAL as u64;
 
+/// Returns the path of the journal that belongs to the database file `redb`.
 pub fn journal_path(redb: &Path) -> PathBuf {
     redb.with_extension("journal")
 }
@@ -28,6 +29,9 @@ pub fn named(path: &Path, error: &io::Error) -> io::Error {
 ///
 /// Blocks are written one at a time. Linux caches a single large write as one large folio and then scans all of it on
 /// every block write, which costs 10% of the writer's time.
+///
+/// # Errors
+/// If the file cannot be written.
 pub fn create_journal(path: &Path) -> io::Result<()> {
     let mut file = File::create(path)?;
     for _ in 0..2 * HALF_BYTES / BLOCK_BYTES {
@@ -62,6 +66,9 @@ pub struct AfterJournal(Arc<dyn StorageBackend>);
 
 impl AfterJournal {
     /// Reserves space for the journal if the disk is new.
+    ///
+    /// # Errors
+    /// If the disk cannot be measured, extended or synced.
     pub fn on(disk: Arc<dyn StorageBackend>) -> io::Result<AfterJournal> {
         if disk.len()? < JOURNAL_BYTES_VIRTUAL {
             disk.set_len(JOURNAL_BYTES_VIRTUAL)?;

@@ -27,6 +27,9 @@ pub enum Flusher {
 
 impl Flusher {
     /// Starts the flush thread, which exits when this value is dropped.
+    ///
+    /// # Errors
+    /// If the thread cannot be spawned.
     pub fn start(shared: Arc<Shared>) -> io::Result<Flusher> {
         // The writer waits for each flush before it starts the next.
         let (requests, queue) = mpsc::sync_channel::<PendingBatches>(1);
@@ -46,6 +49,9 @@ impl Flusher {
     }
 
     /// Waits for the running flush, if any, and returns the number of its last batch.
+    ///
+    /// # Errors
+    /// If the flush failed, or the flush thread has stopped.
     pub fn wait(&mut self) -> io::Result<Option<u64>> {
         match self {
             Flusher::Thread { flushed, busy, .. } if *busy => {
@@ -57,6 +63,9 @@ impl Flusher {
     }
 
     /// Like [`Flusher::wait`], but returns `None` immediately if the flush is still running.
+    ///
+    /// # Errors
+    /// If the flush failed, or the flush thread has stopped.
     pub fn poll(&mut self) -> io::Result<Option<u64>> {
         let Flusher::Thread { flushed, busy, .. } = self else { return Ok(None) };
         match flushed.try_recv() {
@@ -69,11 +78,15 @@ impl Flusher {
         }
     }
 
+    /// Whether a flush has started whose outcome has not been collected yet.
     pub fn is_busy(&self) -> bool {
         matches!(self, Flusher::Thread { busy: true, .. })
     }
 
     /// Starts a flush; the previous one must have finished. Returns the last batch's number if it completes inline.
+    ///
+    /// # Errors
+    /// If the flush thread has stopped, or an inline flush fails.
     pub fn start_flush(&mut self, shared: &Shared, pending: PendingBatches) -> io::Result<Option<u64>> {
         match self {
             Flusher::Thread { requests, busy, .. } => {
@@ -91,6 +104,9 @@ impl Flusher {
 }
 
 /// Writes batches to redb. An error fails the store immediately, because the writer may be idle and not notice.
+///
+/// # Errors
+/// If the transaction fails or panics.
 pub fn flush(shared: &Shared, pending: PendingBatches) -> io::Result<()> {
     let started = Instant::now();
     let done = catch_panic(|| shared.table.flush(&pending.batches, pending.upto));

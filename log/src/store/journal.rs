@@ -147,6 +147,9 @@ impl Journal {
 
     /// Makes a batch durable.
     ///
+    /// # Errors
+    /// If the device cannot be written or synced.
+    ///
     /// # Panics
     /// If the batch does not fit in the current half.
     pub fn write(&mut self, batch: &mut Batch) -> io::Result<()> {

@@ -132,10 +132,12 @@ impl LogStore {
         Ok(LogStore { shared, commands })
     }
 
+    /// Returns the monitor of free disk space.
     pub fn space(&self) -> Arc<Space> {
         self.shared.space.clone()
     }
 
+    /// Subscribes to the end indices of the written and the committed entries.
     pub fn ends(&self) -> watch::Receiver<LogEnds> {
         self.shared.ends.subscribe()
     }

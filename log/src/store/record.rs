@@ -21,6 +21,7 @@ const DIGESTS_BYTES: usize = 64;
 /// Maximum size of a record.
 const RECORD_BYTES_MAX: usize = 1 << 20;
 
+/// Returns the chain digest after `entry`: the BLAKE3 hash of the previous digest followed by the entry.
 pub fn chain(before: &ChainDigest, entry: &[u8]) -> ChainDigest {
     let mut hasher = blake3::Hasher::new();
     hasher.update(before).update(entry);

@@ -45,10 +45,12 @@ impl Space {
         space
     }
 
+    /// Subscribes to changes of `is_degraded`.
     pub fn degraded(&self) -> watch::Receiver<bool> {
         self.degraded.subscribe()
     }
 
+    /// Whether the node is short of disk space.
     pub fn is_degraded(&self) -> bool {
         *self.degraded.borrow()
     }
@@ -97,6 +99,9 @@ impl Space {
 
     /// Blocks until a file of `bytes` fits alongside the reserve, then writes it. Failing is not an option, because
     /// openraft treats a failed snapshot as fatal.
+    ///
+    /// # Errors
+    /// Any error of `write` except a full disk, after which the write is retried.
     pub fn write<T>(&self, bytes: u64, write: impl Fn() -> io::Result<T>) -> io::Result<T> {
         let mut is_logged = false;
         loop {

@@ -165,6 +165,9 @@ impl Table {
     }
 
     /// Applies batches in one transaction. `upto` is the sequence number of the last one.
+    ///
+    /// # Errors
+    /// If a batch is malformed, the journal's metadata is missing, or the transaction fails.
     pub fn flush(&self, batches: &[Batch], upto: u64) -> io::Result<()> {
         self.commit(|change| {
             for step in batches.iter().flat_map(Batch::steps) {
@@ -206,6 +209,9 @@ impl Table {
 
     /// Reads and verifies the records in `first..end`. Stops after `bytes_max`, but returns at least one record unless
     /// `first` is missing.
+    ///
+    /// # Errors
+    /// If the database cannot be read, or a record is corrupt.
     pub fn read(&self, first: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         self.with(|database| {
             let transaction = database.begin_read().map_err(io::Error::other)?;
@@ -237,6 +243,9 @@ impl Table {
     }
 
     /// Returns the chain digest after the record at `index`, if that record exists.
+    ///
+    /// # Errors
+    /// If the database cannot be read, or a record is corrupt.
     pub fn digest_after(&self, index: u64) -> io::Result<Option<ChainDigest>> {
         self.with(|database| {
             let transaction = database.begin_read().map_err(io::Error::other)?;
@@ -357,6 +366,9 @@ fn open_file(builder: &redb::Builder, path: &Path) -> io::Result<Database> {
 }
 
 /// Creates an empty store. The database file is renamed into place last, so a crash never leaves a partial store.
+///
+/// # Errors
+/// If `path` has no parent folder, or the database or its journal cannot be written.
 pub fn create(path: &Path, node: u64, public_key: Option<PublicKey>) -> io::Result<()> {
     let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(folder)?;

@@ -16,6 +16,7 @@ const ENDED_KEPT: DurationMs = DurationMs(86_400_000);
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct Enrolment {
     pub provider: ProviderId,
+    /// Whether agents that enrol with the token become trust anchors.
     pub anchor: bool,
     pub name: Option<String>,
     pub expires_at: Option<Timestamp>,

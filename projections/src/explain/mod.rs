@@ -42,6 +42,7 @@ const SUGGESTIONS_MAX: usize = 8;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Step {
     pub filter: String,
+    /// Number of agents that pass this filter and all earlier ones.
     pub remaining: u64,
 }
 
@@ -78,6 +79,7 @@ pub struct Cost {
 pub struct Explanation {
     /// ID of the job, shard or agent.
     pub subject: String,
+    /// Index of the last event that this data reflects.
     pub as_of_index: u64,
     pub state: &'static str,
     /// One sentence, capitalised and without a final full stop.

@@ -48,6 +48,7 @@ impl Exclusions {
         self.readmissions.first_key().copied()
     }
 
+    /// Extends the agent's streak of failures on this job by one.
     pub fn count_failure(&mut self, job: JobId, agent: AgentId) {
         let streak = self.streaks.get_or_default((job, agent));
         streak.failure_count = streak.failure_count.saturating_add(1);

@@ -38,6 +38,7 @@ pub(super) struct Locality {
 impl_root!(Locality { holders, cached, by_region });
 
 impl Locality {
+    /// Adds `count` to the job's assignments in `region`. Does nothing without a region.
     pub fn record_assignment(&mut self, job: JobId, region: Option<u32>, count: u64) {
         if let Some(region) = region {
             *self.by_region.get_or_default((job, region)) += count;

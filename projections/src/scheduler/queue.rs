@@ -75,6 +75,7 @@ pub(crate) struct Room(Cow<'static, [Resources]>);
 impl Room {
     pub const UNLIMITED: Room = Room(Cow::Borrowed(&[Resources::MAX]));
 
+    /// Whether one of the listed sizes covers `size` in every resource.
     pub fn fits(&self, size: Resources) -> bool {
         self.0.iter().any(|largest| largest.covers(size))
     }
@@ -289,6 +290,7 @@ struct Search<'a> {
 }
 
 impl Queue {
+    /// Returns the distinct demands that queued work makes on agents.
     pub fn shapes(&self) -> &Interner<Demand> {
         &self.shapes
     }
@@ -298,6 +300,7 @@ impl Queue {
         self.jobs.get(&job).into_iter().flat_map(|member| &member.entries).map(|entry| entry.shape)
     }
 
+    /// Whether the project has reached its quota of running shards.
     pub fn is_throttled(&self, project: ProjectId) -> bool {
         self.throttled.contains(&project)
     }

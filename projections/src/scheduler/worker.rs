@@ -49,6 +49,7 @@ pub struct Worker {
     /// How the agent's reservations are spread over its GPUs.
     pub(super) gpu_load: GpuLoad,
     pub link: AgentLink,
+    /// The share of the agent's CPUs that are running shards, from 0 to 1000, coarsely rounded.
     pub load_permille: u16,
     /// Moving average of the share of the agent's attempts that succeeded.
     pub reliability_permille: u16,

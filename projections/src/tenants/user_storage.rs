@@ -15,6 +15,7 @@ pub(super) struct UserStorage {
 impl_root!(UserStorage { bytes });
 
 impl UserStorage {
+    /// Returns the number of bytes that each user stores in `project`.
     pub fn of(&self, project: ProjectId) -> impl Iterator<Item = (Option<UserId>, u64)> {
         self.bytes.of(project).map(|(user, bytes)| (*user, *bytes))
     }
@@ -25,6 +26,7 @@ impl UserStorage {
         }
     }
 
+    /// Subtracts `bytes` from what the user stores in `project`. Panics if the user stores less.
     pub fn free(&mut self, project: ProjectId, user: Option<UserId>, bytes: u64) {
         let before = self.bytes.remove(&(project, user)).unwrap_or(0);
         self.add(project, user, before.checked_sub(bytes).expect("only what a user has stored is freed"));

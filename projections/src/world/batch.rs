@@ -146,6 +146,7 @@ pub(crate) struct BatchContext {
 const DIGEST_BYTES: usize = 32;
 
 impl BatchContext {
+    /// Returns the context after a snapshot is loaded, which assumes that decisions may still be pending.
     pub fn after_snapshot() -> Self {
         BatchContext { has_backlog: true, ..BatchContext::default() }
     }

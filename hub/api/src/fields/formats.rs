@@ -21,6 +21,7 @@ pub fn valid_duration(text: &str) -> DurationMs {
     text::duration(text).expect("the duration passed validation")
 }
 
+/// Returns the type of the strings that `accepts` allows. `keywords` describes them in JSON Schema.
 pub fn format(expected: &'static str, example: &'static str, keywords: Value, accepts: fn(&str) -> bool) -> Type {
     Type::Formatted(Format { expected, example, accepts, keywords })
 }
@@ -51,11 +52,13 @@ pub fn labels(nullable: bool) -> Type {
     Type::Map(Box::new(Entries { key: line("team"), value, count_max: LABELS_MAX, nullable }))
 }
 
+/// Returns the type of a credit amount: a decimal string with at most 6 decimal places.
 pub fn credits() -> Type {
     let keywords = json!({"pattern": r"^[0-9]{1,24}(\.[0-9]{1,6})?$"});
     format("a credit amount with at most 6 decimal places", "25.000000", keywords, |s| s.parse::<Credits>().is_ok())
 }
 
+/// Returns the type of a credit amount that is greater than zero.
 pub fn positive_credits() -> Type {
     let keywords = json!({"pattern": r"^(?!0*(\.0*)?$)[0-9]{1,24}(\.[0-9]{1,6})?$"});
     let accepts = |s: &str| s.parse::<Credits>().is_ok_and(|credits| credits.0 > 0);
@@ -68,10 +71,12 @@ pub fn id<T: FromStr>(expected: &'static str, example: &'static str) -> Type {
     format(expected, example, keywords, |s| s.parse::<T>().is_ok())
 }
 
+/// Returns the type of an RFC 3339 timestamp.
 pub fn time() -> Type {
     format("an RFC 3339 timestamp", "2026-11-23T10:14:03Z", json!({"format": "date-time"}), |s| text::time(s).is_ok())
 }
 
+/// Returns the type of a duration with a unit, such as `300s`.
 pub fn duration() -> Type {
     let keywords = json!({"pattern": "^[0-9]{1,11}(ms|s|m|h|d)$"});
     format("an integer followed by ms, s, m, h or d", "300s", keywords, |s| text::duration(s).is_ok())

@@ -31,6 +31,7 @@ const SIDES: [u64; 2] = [512, 2048];
 pub struct CholeskyStage {
     pub dtype: Dtype,
     pub a: MatrixView,
+    /// Number of rows, and of columns, of the matrix.
     pub order: u64,
     pub side: u64,
     /// Index of the tile column.

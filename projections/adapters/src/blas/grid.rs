@@ -12,6 +12,7 @@ use forge_event::FailureCode;
 use serde::{Deserialize, Serialize};
 
 pub const TILES_MAX: u64 = 65_536;
+/// Maximum number of matrix entries in one tile.
 pub const TILE_ENTRIES_MAX: u64 = 1 << 23;
 /// Target run time per shard, in picoseconds.
 const SHARD_PS: u64 = 1_000_000_000_000;

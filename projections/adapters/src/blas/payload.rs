@@ -51,7 +51,9 @@ impl Payload {
 pub struct Product {
     /// The type of the output.
     pub dtype: Dtype,
+    /// The scalar α in α·A·B + β·C.
     pub alpha: f64,
+    /// The scalar β in α·A·B + β·C.
     pub beta: f64,
     /// Terms per entry. 0 if `alpha` is 0, so that A and B are not read and their NaNs do not propagate.
     pub inner: u64,

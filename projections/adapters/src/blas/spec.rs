@@ -48,6 +48,7 @@ pub struct Spec {
     pub trans_a: bool,
     #[serde(rename = "transB")]
     pub trans_b: bool,
+    /// The scalar α in α·A·B + β·C.
     pub alpha: f64,
     /// See [`Spec::beta`].
     beta: Option<f64>,

@@ -63,6 +63,7 @@ struct Storm {
 
 /// Memory per row, and per storm with its entry in the index.
 pub const RECORD_BYTES: u64 = size_of::<Record>() as u64;
+/// Memory budgeted for each storm while tracks are parsed, in addition to its rows and its ID.
 pub const STORM_BYTES: u64 = 160;
 
 /// Returns the maximum number of rows in a track file of this size. Real rows are longer than 16 bytes.

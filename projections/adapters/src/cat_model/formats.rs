@@ -37,6 +37,7 @@ pub struct Files {
     pub tracks_columns: Mapping,
     pub exposure: Digest,
     pub wind: Wind,
+    /// The time step, in hours, that tracks are resampled to. See `Spec::dt_h`.
     pub dt_h: Option<f64>,
     pub strict: bool,
 }

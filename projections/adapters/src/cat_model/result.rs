@@ -40,6 +40,7 @@ pub struct Losses {
 /// A point on an exceedance curve: the loss for a return period in years.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Loss {
+    /// The return period, in years.
     #[serde(serialize_with = "integer_if_whole")]
     pub return_period: f64,
     pub loss: Float,
@@ -48,6 +49,7 @@ pub struct Loss {
 /// The AEP loss for a return period, with its 95% confidence interval.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct AggregateLoss {
+    /// The return period, in years.
     #[serde(serialize_with = "integer_if_whole")]
     pub return_period: f64,
     pub loss: Float,
@@ -58,6 +60,7 @@ pub struct AggregateLoss {
 /// The TVaR for a return period, with its standard error.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct TailLoss {
+    /// The return period, in years.
     #[serde(serialize_with = "integer_if_whole")]
     pub return_period: f64,
     pub loss: Float,

@@ -22,6 +22,7 @@ use alloc::vec::Vec;
 use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
 
+/// Minimum number of fields in a row of a STORM file, excluding leading index columns.
 pub const FIELDS_MIN: usize = 10;
 /// Maximum number of index columns before the year.
 pub const INDEXES_MAX: usize = 2;

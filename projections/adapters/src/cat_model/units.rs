@@ -26,6 +26,7 @@ pub struct Quantity {
     range: (f64, f64),
 }
 
+/// Accepted units of wind speed, and its valid range in knots.
 pub const WIND: Quantity = Quantity {
     units: &[
         (&["kn", "kt", "kts", "knot", "knots"], 1.0),
@@ -35,8 +36,10 @@ pub const WIND: Quantity = Quantity {
     ],
     range: (0.0, VMAX_KN_MAX),
 };
+/// Accepted units of air pressure, and its valid range in hPa.
 pub const AIR_PRESSURE: Quantity =
     Quantity { units: &[(&["mb", "mbar", "hpa"], 1.0), (&["pa"], 100.0), (&["kpa"], 0.1)], range: PRESSURE };
+/// Accepted units of the radius of maximum wind, and its valid range in nautical miles.
 pub const RADIUS: Quantity = Quantity {
     units: &[
         (&["nm", "nmi", "nmile"], 1.0),

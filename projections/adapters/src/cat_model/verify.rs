@@ -12,15 +12,23 @@ use super::terms::VALUE_MAX;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::ShardIndex;
 
-/// Bit flags for failed checks.
+/// Failed check: the result is malformed. Each check has one bit, so that failures can be combined.
 pub const FORM: u32 = 1;
+/// Failed check: the number of cells differs from the plan, or the parsed totals are implausible.
 pub const COUNT: u32 = 1 << 1;
+/// Failed check: a blob has the wrong size.
 pub const LENGTH: u32 = 1 << 2;
+/// Failed check: a row names the wrong track or ensemble member.
 pub const CELLS: u32 = 1 << 3;
+/// Failed check: a loss is negative, not finite, or inconsistent with the exposure or the ground-up loss.
 pub const LOSS: u32 = 1 << 4;
+/// Failed check: a peak wind is negative, not finite, or above the bound for the tracks.
 pub const WIND: u32 = 1 << 5;
+/// Failed check: the number of points hit is inconsistent with the exposure, the peak wind or the loss.
 pub const HITS: u32 = 1 << 6;
+/// Failed check: a ground-up loss exceeds the damage that the peak wind can cause.
 pub const DAMAGE: u32 = 1 << 7;
+/// Failed check: the gross or ground-up loss of a simulated year is impossible.
 pub const YEAR: u32 = 1 << 8;
 
 /// Maximum size of the result of parsing, which must fit into the next plan. Its warnings take a few KiB at most.

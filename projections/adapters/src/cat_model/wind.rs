@@ -10,6 +10,7 @@ pub const REACH_KM: f64 = 300.0;
 pub const TRANSLATION_MS_MAX: f64 = 30.0 * KNOT_MS;
 /// Valid range of the Holland B parameter in the 1980 and 2008 models.
 pub const B_1980: (f64, f64) = (1.0, 2.5);
+/// Lower and upper bound of the shape parameter B in Holland's 2008 model.
 pub const B_2008: (f64, f64) = (0.81, 2.025);
 
 /// One knot in m/s. The exact ratio matches CLIMADA to 2·10⁻¹⁴, whereas 0.514444 would not.

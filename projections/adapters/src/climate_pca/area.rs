@@ -18,6 +18,7 @@ use forge_contract::adapter::{Blobs, Fault, SpecFault};
 use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 
+/// The JSON pointer that errors in the spec's `area` refer to.
 pub const POINTER: &str = "/spec/area";
 /// The largest valid cell area. It exceeds the Earth's surface in cm², so a larger value is an undeclared fill value.
 const AREA_MAX: f64 = 1e19;

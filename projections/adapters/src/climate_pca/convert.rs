@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 pub const PIECE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of converted blobs (pieces) per job, whose plan lists them all, and per conversion shard.
 pub const PIECES_MAX: usize = 1400;
+/// Maximum number of pieces that one shard of the conversion stage may produce.
 pub const RUN_PIECES_MAX: usize = 512;
 /// Maximum total size of the input files.
 pub const INPUT_BYTES_MAX: u64 = 48 << 30;

@@ -24,8 +24,11 @@ const RANK_MAX: u64 = 1024;
 /// Block size for reading the header.
 const PIECE_BYTES: u64 = 4096;
 
+/// The tag that starts the list of dimensions in a classic NetCDF header.
 pub const TAG_DIMENSION: u32 = 10;
+/// The tag that starts the list of variables in a classic NetCDF header.
 pub const TAG_VARIABLE: u32 = 11;
+/// The tag that starts a list of attributes in a classic NetCDF header.
 pub const TAG_ATTRIBUTE: u32 = 12;
 
 fn malformed(what: &str) -> FileFault {

@@ -21,8 +21,9 @@ use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, ShardCosts};
 use forge_event::{Digest, FailureCode};
 
-/// Maximum number of shards in the mean stage, and of tiles along a side of the Gram matrix. Plans list their results.
+/// Maximum number of shards in the mean stage. Later plans list their results.
 pub const MEAN_SHARDS_MAX: u64 = 64;
+/// Maximum number of tiles along a side of the Gram matrix. Later plans list their results.
 pub const TILES_MAX: u64 = 16;
 /// Maximum number of means per shard.
 const SHARD_MEANS_MAX: u64 = 1 << 23;

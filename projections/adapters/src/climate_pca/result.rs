@@ -20,14 +20,18 @@ const PC_LABELS: [&str; Heatmaps::SLICES_MAX] = ["PC 1", "PC 2", "PC 3", "PC 4",
 /// The result document of a `climate_pca` job.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct ClimatePcaResult {
+    /// Number of time steps.
     pub n: u64,
+    /// Number of grid points.
     pub p: u64,
+    /// Number of grid points without missing values.
     pub p_valid: u64,
     pub eigenvalues: Vec<Float>,
     pub variance_fraction: Vec<Float>,
     pub north_error: Vec<Float>,
     pub residual: Vec<Float>,
     pub total_variance: Float,
+    /// Pairs of adjacent modes, numbered from 1, whose eigenvalues differ by less than their sampling error.
     pub degenerate: Vec<[usize; 2]>,
     pub eofs: Option<File>,
     pub pcs: Option<File>,

@@ -100,6 +100,7 @@ pub struct Spec {
     pub center: Center,
     pub deseasonalize: Deseasonalize,
     pub detrend: bool,
+    /// Delta degrees of freedom, subtracted from the covariance's divisor (once per member if centered by member).
     pub ddof: u64,
     pub modes: Option<u64>,
     pub mask: Mask,

@@ -10,6 +10,7 @@ use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 
+/// The placeholder for an environment variable's value in a recorded spec.
 pub const HIDDEN: &str = "<hidden>";
 
 /// The contents of the private blob that holds a job's environment variables.

@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 pub const TRIAL_CRF_PERCENTS: [u64; 3] = [100, 55, 15];
 /// The lowest bitrate, in bits per second. Encoders take whole kbit/s.
 pub const BITRATE_MIN: u32 = 2_000;
+/// Maximum bitrate, in bits per second.
 pub const BITRATE_MAX: u32 = 2_000_000_000;
 
 /// The size of a segment at each of [`TRIAL_CRF_PERCENTS`], in bytes.

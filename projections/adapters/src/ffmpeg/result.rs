@@ -18,10 +18,14 @@ pub struct FfmpegResult {
     pub output: File,
     pub container: String,
     pub frames: u32,
+    /// Width and height, in pixels.
     pub resolution: (u32, u32),
     pub pix_fmt: String,
+    /// The unit of timestamps, in seconds, as numerator and denominator.
     pub time_base: (u32, u32),
+    /// Presentation timestamp of the first frame, in units of `time_base`.
     pub first_pts: u64,
+    /// Presentation timestamp of the last frame, in units of `time_base`.
     pub last_pts: u64,
     pub audio: Vec<AudioSummary>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -23,8 +23,11 @@ pub enum Right {
 pub struct Gbm {
     pub spot: f64,
     pub strike: f64,
+    /// Continuously compounded risk-free rate, as a fraction per year.
     pub rate: f64,
+    /// Continuous dividend yield, as a fraction per year.
     pub dividend_yield: f64,
+    /// Annualized volatility, as a fraction.
     pub volatility: f64,
     /// In years.
     pub maturity: f64,
@@ -36,7 +39,9 @@ pub struct Gbm {
 pub struct Heston {
     pub spot: f64,
     pub strike: f64,
+    /// Continuously compounded risk-free rate, as a fraction per year.
     pub rate: f64,
+    /// Continuous dividend yield, as a fraction per year.
     pub dividend_yield: f64,
     /// In years.
     pub maturity: f64,

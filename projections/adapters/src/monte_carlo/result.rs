@@ -20,7 +20,9 @@ const SUGGESTED_BINS: u32 = 20;
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct MonteCarloResult {
     pub samples: u64,
+    /// Number of samples that are NaN.
     pub nan: u64,
+    /// Number of infinite samples of either sign.
     pub inf: u64,
     pub mean: Float,
     pub variance: Option<Float>,
@@ -38,8 +40,11 @@ pub struct MonteCarloResult {
 pub struct Histogram {
     pub edges: Vec<Float>,
     pub counts: Vec<u64>,
+    /// Number of samples below the first bin.
     pub under: u64,
+    /// Number of samples above the last bin.
     pub over: u64,
+    /// Number of samples that are NaN.
     pub nan: u64,
 }
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// Number of fraction bits in a bucket's key.
 pub(super) const FRACTION_BITS: u32 = 7;
+/// Number of buckets between consecutive powers of two, at the sketch's full resolution.
 pub const BUCKETS_PER_OCTAVE: usize = 1 << FRACTION_BITS;
 /// Number of octaves spanned by finite doubles, starting at 2⁻¹⁰⁷⁴.
 const OCTAVES: usize = 1074 + 1024;

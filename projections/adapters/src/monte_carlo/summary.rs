@@ -44,6 +44,7 @@ pub struct Summary {
     pub format: u8,
     /// Number of samples, including NaN and infinities.
     pub count: u64,
+    /// Number of samples that are NaN.
     pub nan: u64,
     pub positive_infinite: u64,
     pub negative_infinite: u64,

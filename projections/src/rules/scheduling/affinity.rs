@@ -17,6 +17,7 @@ const LEAD_MS_MAX: u128 = 20_000;
 pub struct FreedCpus(BTreeMap<AgentId, BTreeMap<JobId, u64>>);
 
 impl FreedCpus {
+    /// Counts the results that `decisions` accept, by agent and job, for jobs with warm workers.
     pub fn new(world: &World, decisions: &[Event]) -> FreedCpus {
         let mut freed: BTreeMap<AgentId, BTreeMap<JobId, u64>> = BTreeMap::new();
         for decision in decisions {

@@ -141,6 +141,7 @@ impl Companion {
         self.attributes.bytes() + self.values.as_ref().map_or(0, bytes_of)
     }
 
+    /// Whether the variable has at least one of the grid's axes.
     pub fn is_on_grid(&self) -> bool {
         self.axes.iter().any(|axis| matches!(axis, Axis::Grid(_)))
     }
