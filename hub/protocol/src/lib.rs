@@ -35,7 +35,7 @@ pub const ALPN_ENROL: &[u8] = b"forge-enrol/1";
 /// The ALPN identifier for an agent's status query.
 pub const ALPN_STATUS: &[u8] = b"forge-status/1";
 /// Value of [`Hello::protocol`].
-pub const PROTOCOL_VERSION: u16 = 16;
+pub const PROTOCOL_VERSION: u16 = 17;
 /// The path on a node's REST port at which a WebSocket carries the datagrams of one connection.
 pub const TUNNEL_PATH: &str = "/tunnel";
 

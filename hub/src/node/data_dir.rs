@@ -15,7 +15,7 @@ use tracing::warn;
 ///
 /// Increment it for any incompatible change to the layout, the events or the snapshots. Directories in any other format
 /// are rejected.
-pub const FORMAT: u32 = 18;
+pub const FORMAT: u32 = 19;
 
 /// The node's private key.
 pub const IDENTITY_FILE: &str = "node.key";

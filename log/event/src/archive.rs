@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 /// The first field of every archive header.
 pub const MAGIC: [u8; 8] = *b"FORGELOG";
 /// The archive format version, stored as the version byte of the header frame.
-pub const HEADER_VERSION: u8 = 16;
+pub const HEADER_VERSION: u8 = 17;
 /// The version byte that distinguishes the trailer from a batch.
 pub const TRAILER_VERSION: u8 = 255;
 /// Maximum payload size of a header or trailer.

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 /// The batch format version. Raise it whenever the encoding of any event changes.
-pub const BATCH_VERSION: u8 = 18;
+pub const BATCH_VERSION: u8 = 19;
 /// Size of the frame header that precedes the payload.
 pub const FRAME_HEADER_BYTES: usize = 9;
 

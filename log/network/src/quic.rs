@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 /// The ALPN identifier of the peer protocol, which includes its version.
-const PROTOCOL: &[u8] = b"forge-peer/11";
+const PROTOCOL: &[u8] = b"forge-peer/12";
 /// Timeout for a handshake, and for opening a link.
 pub(crate) const CONNECT_DEADLINE: Duration = round_trips(2);
 /// Timeout for opening a bulk link. It is long because the link may have to wait for another transfer to end.

@@ -25,7 +25,7 @@ const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 const META_VERSION: u8 = 1;
 /// Format version of the whole data directory. Raise it whenever the format of anything in it changes.
-const STORE_FORMAT: u8 = 16;
+const STORE_FORMAT: u8 = 17;
 const META_BYTES_MAX: usize = 4096;
 /// Size of redb's page cache. It is small because recent entries are served from [`super::cache`].
 const PAGE_CACHE_BYTES: usize = 8 << 20;

@@ -60,7 +60,7 @@ use forge_event::{
 ///
 /// A replay derives each decision again and compares it byte for byte. So raise this with any change to a decision or
 /// to the digest of the state. A build supports exactly one version.
-pub const RULES_VERSION: RulesVersion = RulesVersion(28);
+pub const RULES_VERSION: RulesVersion = RulesVersion(29);
 
 /// Why this build cannot continue a log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

@@ -24,7 +24,7 @@ use std::io;
 use std::ops::RangeInclusive;
 
 /// The version of each frame. Increment it when the encoding of [`RetiredJob`], [`TaskRow`] or a table changes.
-const VERSION: u8 = 15;
+const VERSION: u8 = 16;
 /// The number of job ids, which are event indexes, that one entry of [`BUCKETS`] covers.
 pub const BUCKET_IDS: u64 = 1 << 16;
 
