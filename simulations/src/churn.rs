@@ -122,7 +122,7 @@ impl Run {
                 self.replace(node).await;
             }
             7 if self.members.len() > 2 && !killable.is_empty() => {
-                // This may be the leader.
+                // The leader is deliberately among the nodes that can be removed.
                 let node = *self.rng.pick(&killable);
                 self.remove(node).await;
             }

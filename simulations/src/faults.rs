@@ -95,7 +95,8 @@ impl FaultInjector {
             Fault::CrashMidWrite { target, operations, down_ms } => {
                 let node = self.node(target);
                 self.cluster.storage(node).cut_power_after(operations);
-                // Even an idle disk usually writes within this time.
+                // Give the node time to reach the disk operation that cuts its power. Even an idle node usually does
+                // within 300 ms.
                 tokio::time::sleep(Duration::from_millis(300)).await;
                 self.crash(node, down_ms).await;
             }
@@ -124,7 +125,8 @@ impl FaultInjector {
             }
             Fault::PowerCut { down_ms } => {
                 self.trace.count_fault("power cut of all nodes");
-                // Fast disks would rarely have a write in flight.
+                // Slow each sync down to 100–200 ms first, so that the power is likely to fail in the middle of a
+                // write.
                 (1..=NODES).for_each(|node| self.cluster.storage(node).set_sync((100, 200)));
                 tokio::time::sleep(Duration::from_millis(500)).await;
                 (1..=NODES).for_each(|node| self.cluster.crash(node));
@@ -319,7 +321,8 @@ impl FaultInjector {
         for node in 1..=NODES {
             let Some(log) = self.cluster.log(node) else { continue };
             let Some(purged) = log.status().purged.map(|entry| self.oracle.batch_upto(entry)) else { continue };
-            // The state at the pruned point stands in for the segments before it.
+            // `own` is how far this node has archived. If all its segments have been pruned, that is the point up to
+            // which it has pruned.
             let own = log.segments(EventIndex(0)).last().map_or(self.oracle.entry_of(log.pruned()), |s| s.raft_index);
             self.oracle.observe(&Observation::Purged { node, purged, own, majority });
             self.trace.count_fault("purged log seen");

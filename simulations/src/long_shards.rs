@@ -22,10 +22,11 @@ const MINUTES_MAX: u64 = 12 * 60;
 const UNDERESTIMATE_MS: u64 = 3_000;
 /// Earliest time of a disconnect. From this age on, the grace period of any shard's lease covers one.
 const DISCONNECTS_FROM_MS: u64 = 280_000;
-/// A disconnect starts at least this long before the shards end, so that the hub has their signed results or none.
+/// A disconnect starts at least this long before the long shards end, so that it never falls between the delivery of a
+/// result and its signature.
 const DISCONNECTS_UNTIL_MS: u64 = 20_000;
-/// Each period has two leader kills, and one disconnect per agent. It exceeds the longest term of 30 minutes, because
-/// reconnecting starts a new term too.
+/// The period in which two leaders are killed and each agent is disconnected once. Reconnecting extends a lease, so the
+/// period must exceed the longest lease term, 30 minutes, for leases to depend on being renewed.
 const FAULT_PERIOD_MS: u64 = 120 * MINUTE_MS;
 
 /// The run time of the long shards.
@@ -65,7 +66,8 @@ impl LongShards {
         let last_ms = self.duration_ms - DISCONNECTS_UNTIL_MS;
         for from_ms in (0..last_ms).step_by(FAULT_PERIOD_MS as usize) {
             let until_ms = last_ms.min(from_ms + FAULT_PERIOD_MS);
-            // The first term of an underestimated shard passes undisturbed, so that only a renewal can extend it.
+            // No leader is killed in the first minute. A leader change extends all leases, which would hide a failure
+            // to renew the short first lease term of an underestimated shard.
             for earliest_ms in [MINUTE_MS, DISCONNECTS_FROM_MS] {
                 let kill = Fault::Crash { target: Target::Leader, down_ms: rng.between(1_000, 20_000) };
                 schedule.push((rng.between(from_ms.max(earliest_ms), until_ms), kill));

@@ -289,7 +289,8 @@ impl Machine for ObservedMachine {
         let alive = self.alive.clone();
         Box::new(move |out| {
             write(out)?;
-            // The node may crash right now, and restart from this snapshot.
+            // The node could crash now and restart from this snapshot. Check that the retired jobs that would survive
+            // the crash are consistent with it.
             if alive.load(Ordering::Relaxed) {
                 let retired = &retired.after_crash()?;
                 oracle.observe(&Observation::Projection { node, world: &world, retired, is_final: false });

@@ -154,7 +154,8 @@ pub async fn agents(
         let is_dishonest = *kind == AgentKind::Dishonest;
         let stolen_leases = is_dishonest.then(BTreeSet::new);
         cluster.add_agent(number, KnownAgent { id, public_key: identity.public_key(), stolen_leases });
-        // One reliable agent can run any job, and a long shard must leave a CPU for short ones.
+        // Agent 2, an honest anchor, has the most CPUs, so that every job fits on a reliable agent. With long shards
+        // all agents do, so that short shards can run beside them.
         let is_large = number == 2 || plan.long_shards.is_some();
         let cpus = if is_large { AGENT_CPUS_MAX } else { rng.between(1, AGENT_CPUS_MAX.into()) as u32 };
         all.push(SimAgent {

@@ -239,7 +239,7 @@ impl Client {
             request = request.header(name, HeaderValue::from_str(value).expect("valid header value"));
         }
         match body {
-            // The content type of a blob is stored with it.
+            // Blob uploads get no JSON content type, because the hub would store it as the blob's media type.
             Some(body) if path.contains("/v1/blobs/blake3:") || path.ends_with("/v1/blobs") => request.body(body),
             Some(body) => request.header("content-type", "application/json").body(body),
             None => request,

@@ -159,7 +159,8 @@ impl LocalCluster {
 
     /// Recovers a stopped node as a single-node cluster. Returns the IDs of the removed nodes, or the error message.
     pub async fn recover(&self, node: &str, force: bool) -> Result<Vec<String>, String> {
-        // In this process, a background thread could keep the files locked after the recovery has returned.
+        // Recover in a child process. In the test's own, a background thread could keep the node's files locked
+        // afterwards.
         let mut command = tokio::process::Command::new(&self.cluster.program.path);
         command.args(["hub", "recover"]).args(force.then_some("--force")).args(["--data", self.data_dir(node)]);
         let output = command.kill_on_drop(true).output().await.expect("start the recovery");

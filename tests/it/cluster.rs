@@ -49,7 +49,8 @@ async fn one_node_grows_to_three_and_keeps_its_log() {
     cluster.add_node().await;
     assert_eq!(cluster.running_nodes(), ["n1", "n2", "n3"]);
     let grown = cluster.export(&cluster.client_of("n3")).await;
-    // The trailer differs because it contains the event count.
+    // The earlier export must be a prefix of the new one, except for its trailer, which contains the event count and
+    // lies within the last 128 bytes.
     let kept = log.len() - 128;
     assert_eq!(grown[..kept], log[..kept]);
     cluster.start_agents(2, 2).await;
@@ -142,7 +143,8 @@ async fn every_node_reports_lost_members_and_its_readiness() {
     for node in cluster.running_nodes().into_iter().filter(|node| *node != last) {
         cluster.kill_node(&node).await;
     }
-    // Raft still considers this node the leader.
+    // Raft still considers the surviving node the leader, so the readiness check has to notice the lost majority
+    // itself.
     until("a leader without a majority is not ready", async || {
         (cluster.client_of(&last).get("/readyz").await.status == 503).then_some(())
     })
@@ -199,7 +201,8 @@ async fn persistent_condition_is_logged_once() {
     let output = &read_log()[before..];
     let count = |what: &str| output.lines().filter(|line| line.contains(what)).count();
     assert_eq!(count("node is unreachable"), 2, "{output}");
-    // The condition may recur on a slow disk, but each occurrence is logged only once.
+    // On a slow disk, the leader may become unable to commit several times. It must log that once each time, so every
+    // such line but the last is followed by a recovery.
     assert!(count("leader cannot commit batches") <= count("leader is committing batches again") + 1, "{output}");
     assert!(output.lines().count() < 30, "{output}");
 }
@@ -419,7 +422,7 @@ async fn new_leader_detects_a_node_that_died_with_its_agents() {
     let mut cluster = LocalCluster::start_three().await;
     let leader = cluster.leader().await;
     let mut on_node = Vec::new();
-    // Agents choose their node at random.
+    // Agents choose their node at random, so keep starting agents until one is connected to the leader.
     while on_node.is_empty() {
         cluster.start_agents(1, 1).await;
         let agents = cluster.client().get("/v1/agents").await.is(200).json();

@@ -84,7 +84,8 @@ async fn all_nodes_are_replaced_in_turn_while_jobs_run() {
         cluster.leader().await;
         remove(&cluster.client(), &old).await;
         cluster.add_node().await;
-        // The agent has to hear of a new node before the last one that it knows is gone.
+        // Run a job before replacing the next node. The agent has to be connected for that, and so learns the new
+        // node's address before all the nodes that it knows are gone.
         Job::submit(&cluster.client(), command("touch out", 1)).await.finished(&cluster.client()).await;
     }
     let client = cluster.client();

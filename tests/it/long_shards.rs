@@ -79,7 +79,8 @@ async fn furthest_work_attempt_counts_and_spot_checks_do_not() {
     done.response().await;
     let stalled = agent.attempt().await;
 
-    // The anchor gets a spot check of the first once it is signed, and a speculative attempt at the second.
+    // The anchor gets two attempts: a spot check of the finished shard once its result is signed, and a speculative
+    // attempt at the stalled shard.
     let mut anchor = ManualAgent::connect(&anchor_dir, 2).await;
     agent.sign(checked, &digest).await;
     let mut attempts: Vec<Attempt> = Vec::new();

@@ -87,7 +87,8 @@ async fn pruned_history_is_gone_from_every_node_and_the_rest_is_intact() {
         let shards = client.get(&format!("/v1/jobs/{}/shards", job.id)).await.is(200).json();
         assert_eq!(shards["data"][0]["attempts_complete"], false, "{shards}");
         assert_eq!(job.result(&client).await, result);
-        // The job's events were gone before the last node joined, so it can only have come with the snapshot.
+        // The retired job's events were pruned before the last node joined. That node can serve its result only if
+        // snapshots include retired jobs.
         assert_eq!(retired.result(&client).await, retired_result, "{node}");
         let path = format!("/v1/events?subject={}&until=terminal", job.id);
         EventStream::open(&client, &path, None).await.until("end").await;

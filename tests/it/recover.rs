@@ -14,7 +14,8 @@ async fn sole_survivor_is_recovered_and_its_log_verifies() {
     let survivor = cluster.follower().await;
     let mut lost = cluster.running_nodes();
     lost.retain(|node| *node != survivor);
-    // The survivor falls behind, so the agent has results that it lacks.
+    // Stop the node that will survive, and run another job without it. After the recovery, the agent has then delivered
+    // results that the cluster knows nothing of.
     cluster.client_of(&survivor).get("/v1/jobs").await.is(200);
     cluster.kill_node(&survivor).await;
     cluster.leader().await;

@@ -47,7 +47,8 @@ async fn prune(client: &Client) {
     let first = &status["prunable"]["first"];
     let last = &status["prunable"]["last"];
     if !last.is_null() {
-        // This replays the log at a low priority, which times out on a busy machine.
+        // Reading an old event makes the node replay its log at a low priority. On a busy machine that can time out
+        // with a 503, so retry.
         let read = async || {
             Some(client.get(&format!("/v1/log?from={last}&limit=1")).await).filter(|event| event.status != 503)
         };
@@ -82,7 +83,8 @@ async fn data_directory_stops_growing() {
     }
     println!("peak bytes in each phase: {peaks:?}");
     for (name, [_, second, third]) in &peaks {
-        // Steady growth would add half. A database file doubles whenever it needs one more page, so that says little.
+        // With steady growth, the third phase's peak would be 50% above the second's, so only 25% is allowed. A
+        // database file may double, because that is how it grows when it needs even one more page.
         let allowed = if name.ends_with(".redb") { *second } else { second / 4 };
         assert!(*third <= second + allowed + SLACK_BYTES, "{name} keeps growing: {peaks:?}");
     }

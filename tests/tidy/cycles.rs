@@ -98,7 +98,8 @@ fn hub_modules_are_acyclic() {
     assert_none(violations(&TREE.sources, "hub/src/"));
 }
 
-/// `explain` re-exports the messages, and the rules cannot import it without a cycle. This test closes the direct path.
+/// The rules must not use the wording of messages. The test for cycles already stops them from importing it through
+/// `explain`. This one stops them from importing it directly from `forge_contract`.
 #[test]
 fn rules_do_not_import_messages() {
     let sources = TREE.of_crate("projections").filter(|source| !source.path.contains("/explain/"));

@@ -88,7 +88,7 @@ fn cli_syntax_is_found_in_the_other_columns() {
 fn python_messages_name_no_cli_command() {
     let mut violations = Vec::new();
     for file in TREE.files.iter().filter(|file| file.path.starts_with("hub/python/forge_hub/")) {
-        // Every other part is a docstring.
+        // Splitting at triple quotes yields code and docstrings in turn. Only the code is checked.
         let code = file.text.split("\"\"\"").step_by(2).flat_map(str::lines);
         let messages = code.filter(|line| line.contains('"') && !line.contains("re.compile"));
         violations.extend(messages.filter(|line| has_cli_syntax(line)).map(|line| Violation::of(&file.path, line)));

@@ -97,7 +97,8 @@ impl Panels {
     }
 }
 
-/// The elements that were read along with the header, and then the rest.
+/// A reader of an array's elements: first the bytes that were buffered while reading the header, then the rest of the
+/// file.
 type Elements<R> = Chain<Cursor<Vec<u8>>, R>;
 
 /// Reads the header of a `.npy` file, and returns it with a reader of the elements.
@@ -216,13 +217,14 @@ fn colour(value: f64) -> [u8; 4] {
 
 /// Draws an image that covers `bounds` at `width` pixels, with coastlines and a graticule.
 fn map([west, bottom, east, top]: [f64; 4], width: f64, image_url: &str, coast_url: &str) -> Markup {
-    // Cells centred on a pole extend beyond it.
+    // A grid cell that is centred on a pole extends beyond it, so the map is cropped to valid latitudes.
     let south = bottom.max(-90.0);
     let north = top.min(90.0);
     let scale = width / (east - west);
     let x = |longitude: f64| px((longitude - west) * scale);
     let y = |latitude: f64| px((north - latitude) * scale);
-    // The coastlines span −180° to 180°, and a map may extend beyond that.
+    // The coastlines span −180° to 180°, but a map may cover other longitudes, such as 0° to 360°. They are therefore
+    // drawn once for each turn of the globe that the map overlaps.
     let copies = [-360.0, 0.0, 360.0].into_iter().filter(|centre| west < centre + 180.0 && east > centre - 180.0);
     html! {
         image href=(image_url) y=(y(top)) width="100%" height=(px((top - bottom) * scale)) preserveAspectRatio="none" {}

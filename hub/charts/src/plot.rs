@@ -98,7 +98,9 @@ impl Axes {
         let outline: Vec<String> = upper.chain(lower).map(corner).collect();
         let points: Vec<[f64; 2]> = finite(&series.points).collect();
         html! {
-            // Polygons cannot use percentages, so the band is stretched instead. That would distort a stroke.
+            // SVG polygons cannot have coordinates in percent, so the band is drawn 1000 units wide and stretched to
+            // fit. Stretching would distort a stroke, so the curve consists of `line` elements, which accept
+            // percentages.
             @if !outline.is_empty() {
                 svg width="100%" height=(self.baseline) viewBox={ "0 0 1000 " (self.baseline) } preserveAspectRatio="none" {
                     polygon points=(outline.join(" ")) opacity="0.16" {}

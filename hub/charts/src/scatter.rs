@@ -99,7 +99,7 @@ impl Scatter {
         }
         let labelled = self.categories.iter().enumerate().step_by(self.categories.len().div_ceil(LABELS_MAX));
         let chars_max = LABEL_CHARS / labelled.len();
-        // File names often differ only at the end.
+        // A long label is shortened at its start, because categories are often file names that differ only at the end.
         let label = |name: &String| match name.chars().count() {
             count if count <= chars_max => name.clone(),
             count => "…".chars().chain(name.chars().skip(count + 1 - chars_max)).collect(),

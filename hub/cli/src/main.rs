@@ -70,7 +70,7 @@ fn main() -> ExitCode {
     );
     let _output = is_daemon.then(stdio::detach);
     let format = cli.global.format;
-    // A daemon's stderr is its log.
+    // With JSON output, warnings on stderr become JSON too. Daemons are exempt, because their stderr is a text log.
     if format.is_json() && !is_daemon {
         diagnostics::use_json();
     }

@@ -112,7 +112,8 @@ pub async fn stream(State(site): State<Arc<Site>>, session: Session) -> PageResu
         applied.mark_unchanged();
         progress.mark_unchanged();
         sleep(page.site.throttle.interval()).await;
-        // A cached response can miss events applied during the sleep, so leave them unseen to trigger another refresh.
+        // Use `borrow`, which does not mark the events of the sleep as seen. The page may refresh from a cached
+        // response that lacks them, so they have to trigger one more refresh.
         let index = applied.borrow().0;
         Some((Ok::<_, Infallible>(Event::default().data(index.to_string())), (applied, progress, page)))
     });

@@ -133,8 +133,8 @@ fn page(headers: &HeaderMap, next: &str, error: Option<&str>) -> Response {
     )
 }
 
-/// Ends the session. It sends no request with the session's API key, because a thief could keep that key at its rate
-/// limit.
+/// Ends the session without using its API key. Someone who has stolen the session could exhaust that key's rate limit,
+/// and so prevent the logout.
 pub async fn log_out(State(node): State<Arc<Site>>, headers: HeaderMap, context: Extensions) -> PageResult {
     let name = Cookies::of(&Api::new(node.clone(), "", &context)?.get("/version").await?).session;
     node.sessions.remove(cookie(&headers, &name).unwrap_or_default());

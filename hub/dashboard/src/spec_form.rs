@@ -61,7 +61,8 @@ fn collect(
         let is_required = is_parent_required && matches!(field.presence, Presence::Required);
         match &field.value {
             Type::Object(inner) => collect(variants, &pointer, inner, is_required, output),
-            // Whether this object may be omitted depends only on the variant's own fields.
+            // The variant's fields ignore whether their enclosing object is declared optional: if one of them is
+            // required, the object has to be given too.
             Type::Variants => {
                 if let Some(variant) = variants.iter().find(|variant| variant.object == pointer) {
                     collect(variants, &pointer, &variant.fields, is_parent_required, output);

@@ -177,7 +177,8 @@ async fn echo_streams(connection: Connection) {
     while let Ok((mut send, mut recv)) = connection.accept_bi().await {
         tokio::spawn(async move {
             let Ok(bytes) = recv.read_to_end(STREAM_BYTES).await else { return };
-            // The client closes the connection while streams are open.
+            // Errors are expected here, because the client ends the measurement by closing the connection with streams
+            // still open.
             if send.write_all(&bytes).await.is_ok() {
                 let _ = send.finish();
             }

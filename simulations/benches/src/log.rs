@@ -56,7 +56,8 @@ pub async fn run(options: &LogBench, dir: &Path) -> Result<Value> {
     let fsyncs = after.0 - fsyncs;
     let events = after.1 - events;
     let batches = after.2 - batches;
-    // The hub may append a few events of its own.
+    // The log may grow by more than the acknowledged events, because the hub appends some of its own, but never by
+    // less.
     if events < report.events {
         bail!("{} events were acknowledged, but the log grew by only {events}", report.events);
     }

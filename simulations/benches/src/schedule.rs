@@ -416,7 +416,8 @@ mod tests {
         let mut hub = Hub::bootstrap(agents).expect("genesis succeeds");
         hub.enrol(agents, capabilities).expect("agents enrol");
         hub.submit().expect("jobs are submitted");
-        // Leases expire before their agent delivers.
+        // Advance the clock by 100 s per batch, so that leases expire before it is their agent's turn to deliver
+        // results.
         hub.batch_ms = DurationMs(100_000);
         for _ in 0..16 {
             hub.deliver_batch(DELIVERING_MAX).expect("every fact is admitted");

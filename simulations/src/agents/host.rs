@@ -195,7 +195,8 @@ impl SimHost {
 
 impl Host for SimHost {
     fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
-        // The estimate for some shards is too low.
+        // Imitate a memory estimate that is too low: in jobs with even IDs, a shard runs out of memory if it has
+        // reserved some, but less than a quarter of the agent's.
         let job = assign.lease.job.0;
         let too_little = 1..crate::plan::AGENT_MEMORY_BYTES / 4;
         if assign.task.is_none() && job.is_multiple_of(2) && too_little.contains(&assign.resources.memory_bytes) {

@@ -5,7 +5,7 @@ use forge_adapters::command::{self, EarlierCalls, Outcome, TaskResult, TaskValue
 use forge_adapters::python::record::{self, Status};
 use forge_protocol::Assign;
 
-/// A batch ends after a call that takes longer than this.
+/// A simulated Python worker stops working through its batch of calls after one that takes longer than this.
 const SHORT_MS_MAX: u64 = 2;
 
 /// Returns the record of a Python call.
@@ -30,7 +30,8 @@ pub(super) fn result(assign: &Assign) -> Option<TaskResult> {
         _ => Outcome::Exited(0),
     };
     if assign.kind == command::KIND {
-        // Every agent claims that this task was preempted, until the hub has refused that a few times.
+        // In one job out of eight, the first 23 attempts of task 0 report a preemption. That exceeds the hub's limit of
+        // 20 preemptions, and so exercises it.
         if lease.shard == 0 && lease.job.0.is_multiple_of(8) && lease.attempt <= 23 {
             return Some(TaskResult { outcome: Outcome::Interrupted, duration_ms: 1, ..TaskResult::default() });
         }

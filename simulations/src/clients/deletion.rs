@@ -13,7 +13,8 @@ impl Client {
         let Some(one) = pick(&mut self.rng, acked) else { return };
         let job = JobId::from_event(one.index);
         let Some(ended_at) = self.read_job(job).await.map(|job| job.ended_at) else { return };
-        // The REST handler would stop at an unfinished job. The rules must not depend on that.
+        // Request the deletion even if the job is unfinished. The REST handler would refuse to, but the rules must
+        // reject it themselves.
         let deleted = JobDeleted { project: PROJECT, job, ended_at: ended_at.unwrap_or_default() };
         match self.send(&format!("delete {}", one.name), &deleted.into()).await {
             Response::Done(_) => drop(self.read_job(job).await),

@@ -68,7 +68,8 @@ impl Client {
         (cluster, network, oracle, trace): (&Cluster, &Network, &Oracle, &Trace),
     ) -> Client {
         let is_beside_long_shards = plan.long_shards.is_some();
-        // The pauses of a long run must not add up to much more than the faults, or the last requests would time out.
+        // `span_ms` scales the client's pauses between jobs. Together they must not last much longer than the period of
+        // faults, or the simulation would time out waiting for the last requests.
         let span_ms = if plan.has_only_hub_faults {
             SUBMISSIONS_MS
         } else if is_beside_long_shards {

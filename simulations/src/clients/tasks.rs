@@ -82,7 +82,8 @@ impl Client {
         if known.additions().is_some() || known.shard_count < 2 {
             return;
         }
-        // Placement is covered by the rules' scripts, so no agent is avoided.
+        // A recheck names the agent that first ran each task, so that the scheduler can avoid it. The rules' own tests
+        // cover that, so a dummy ID is enough here.
         let tasks = [0, known.shard_count as ShardIndex - 1].map(|task| (task, AgentId::default())).into();
         let plain = JobSubmitted { after: Vec::new(), is_open: false, ..JobSubmitted::clone(&known.submitted) };
         let recheck = JobSubmitted { recheck: Some(Recheck { job, tasks }), ..plain.clone() };
@@ -117,7 +118,8 @@ impl Client {
             spec["volumes"] = json!(["grids"]);
         }
         let mut job = submission(kind, &spec, None);
-        // From a few seconds of one CPU, to more than the job needs.
+        // The credit limit, in micro-credits, ranges from a few CPU-seconds to more than the job needs, so only some
+        // jobs reach it.
         let limits =
             [(JobLimit::MaxCredits, rng.between(40_000, 250_000)), (JobLimit::MaxConcurrency, rng.between(1, 3))];
         job.limits = Limits(
@@ -133,7 +135,8 @@ impl Client {
         (job, spec)
     }
 
-    /// Adds calls to a job, and then sends a copy of that request and a rival for the same task numbers.
+    /// Adds calls to an open job. Then repeats that request, and sends it as a new request for the same task
+    /// numbers.
     async fn add_tasks(&mut self, name: &str, job: JobId, spec: &Value) {
         let Some(known) = self.read_job(job).await else { return };
         let mut spec = spec.clone();

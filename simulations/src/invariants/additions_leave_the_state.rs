@@ -24,7 +24,8 @@ impl Invariant for AdditionsLeaveTheState {
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         match observation {
             Observation::Committed { batch, world, .. } => {
-                // `one_outcome_per_task` reports any error.
+                // An error is ignored here, because the invariant `one_outcome_per_task` makes the same call and
+                // reports it.
                 let _ = self.outcomes.apply(&batch.batch);
                 self.additions.retain(|id, _| self.outcomes.jobs.contains_key(id));
                 for (index, event) in batch.batch.events() {

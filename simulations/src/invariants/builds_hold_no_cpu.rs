@@ -36,7 +36,8 @@ impl Invariant for BuildsHoldNoCpu {
             let reserved = scheduler.workers()[agent].reserved;
             ensure(reserved == expected, || format!("{agent} has reserved {reserved:?} instead of {expected:?}"))?;
         }
-        // An agent that returns gets back the attempts that it still has.
+        // Skip the check of assignments if an agent has joined in this batch. A reconnecting agent is assigned the
+        // attempts that it still has, which would look like new tasks.
         if batch.batch.events().any(|(_, event)| matches!(event, Event::AgentJoined(_))) {
             return Ok(());
         }

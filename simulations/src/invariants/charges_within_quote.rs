@@ -31,7 +31,8 @@ impl Quote {
         let JobSubmitted { kind, adapter_version, spec, verify, .. } = &self.submitted;
         let adapter = Registry.adapter(kind, *adapter_version).expect("clients submit built-in kinds");
         let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
-        // As documented in the job reference.
+        // The price of each verification mode, in percent of the base price. The figures come from the manual's job
+        // reference, so that this check is independent of the hub's code.
         let percent = match *verify {
             None | Some(Verify::None | Verify::Standard) => 100,
             Some(Verify::High) => 120,

@@ -30,7 +30,8 @@ fn is_loss(event: &Event) -> bool {
         Event::LeaseRevoked(e) => e.reason == RevokeReason::Lost,
         Event::ShardRequeued(e) => matches!(e.reason, Crashed | Expired | Failed | Rejected | Revoked | Voided),
         Event::JobFailed(e) => match &*e.failure {
-            // Clients delete jobs, and name failed ones as arguments.
+            // Simulated clients cause two failures themselves: by deleting a dependency, and by naming a failed job as
+            // an argument (`UnknownJob`). Neither is the hub's fault.
             Failure::Effect(_, EffectFailure::DependencyDeleted(_)) => false,
             Failure::Effect(..) => e.failure.code() != FailureCode::UnknownJob,
             Failure::Attempts { .. } | Failure::Permanent { .. } => true,

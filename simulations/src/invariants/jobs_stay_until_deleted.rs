@@ -28,7 +28,8 @@ impl Invariant for JobsStayUntilDeleted {
             }
             Observation::ReadBack { node, job, applied, found } => {
                 let deleted = self.lifecycles.jobs.get(job).and_then(|job| job.deleted);
-                // The node's projection may be ahead of its state.
+                // A node that has applied the deletion must not find the job. It may stop finding it earlier, because
+                // its store of retired jobs can be ahead of its state.
                 let is_valid =
                     if *found { deleted.is_none_or(|deleted| deleted > *applied) } else { deleted.is_some() };
                 ensure(is_valid, || format!("n{node} at event {applied}: {job} found: {found}, deleted: {deleted:?}"))
@@ -46,7 +47,8 @@ impl JobsStayUntilDeleted {
                 Event::JobDeleted(JobDeleted { job, .. }) => {
                     let end = self.lifecycles.jobs.get(job).and_then(|job| job.end);
                     let end = end.ok_or_else(|| format!("{job} was deleted before it finished"))?;
-                    // No run is long enough to confirm a jump of the date, so both clocks must agree.
+                    // The job's age is the smaller of those by the date and by the elapsed time. The hub trusts a jump
+                    // of the date only after longer than any simulation runs, so a jump must not expire a job.
                     let age = batch.at.since(end.at).min(batch.elapsed.since(end.elapsed));
                     let has_expired = self.retention.is_some_and(|period| age >= period);
                     let is_requested = origin.is_some_and(|origin| origin.key.is_some());

@@ -19,7 +19,8 @@ impl Invariant for LongShardsRunOnce {
             Observation::Committed { batch, .. } => {
                 for (index, event) in batch.batch.events() {
                     let job = match event {
-                        // A speculative attempt may start once the first shards are done, and must then lose its race.
+                        // Only first attempts must keep their leases. A later one is speculative, and is rightly
+                        // revoked when the first attempt finishes.
                         Event::LeaseRevoked(e) if e.attempt > 1 => continue,
                         Event::LeaseRevoked(LeaseRevoked { job, .. })
                         | Event::LeaseExpired(LeaseExpired { job, .. })

@@ -16,7 +16,8 @@ impl Invariant for NoSuccessLost {
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         match observation {
             Observation::Committed { batch, world, .. } => {
-                // `one_outcome_per_task` reports any error.
+                // An error is ignored here, because the invariant `one_outcome_per_task` makes the same call and
+                // reports it.
                 let _ = self.0.apply(&batch.batch);
                 self.0.jobs.iter().try_for_each(|(id, tasks)| {
                     let found =

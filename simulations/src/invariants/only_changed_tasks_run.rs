@@ -22,7 +22,7 @@ impl Invariant for OnlyChangedTasksRun {
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Committed { batch, .. } = observation else { return Ok(()) };
-        // `one_outcome_per_task` reports any error.
+        // An error is ignored here, because the invariant `one_outcome_per_task` makes the same call and reports it.
         let _ = self.outcomes.apply(&batch.batch);
         for (index, event) in batch.batch.events() {
             match event {
@@ -43,7 +43,8 @@ impl Invariant for OnlyChangedTasksRun {
                 Event::StagePlanned(e) if let Some((earlier, found)) = self.reused.get(&e.job) => {
                     let new = &self.specs[&e.job];
                     let old = &self.specs[earlier];
-                    // The client adds at most one value, at the start of a grid whose other axis has two.
+                    // When the simulated client changes the grid, it prepends one value to an axis. The other axis has
+                    // two values, so every old task's number rises by 2.
                     let shift = if new["each"] == old["each"] { 0 } else { 2 };
                     let is_alike = new["argv"] == old["argv"] && (shift == 0 || new["unnumbered"] == true);
                     let unchanged = self.outcomes.jobs[earlier].with(End::Succeeded).filter(|_| is_alike);

@@ -49,7 +49,8 @@ impl ProjectionMatchesLog {
         ensure(!is_applied(job.deleted), || format!("deleted job {id} is still there"))?;
         let RetiredJob { retired, job: stored, .. } = record;
         let result = stored.result.as_ref().filter(|_| stored.state == JobState::Succeeded).map(|result| result.digest);
-        // A retired job keeps only its dates.
+        // A retired job records the date of its end but not the elapsed time. Use the expected value for that, so that
+        // it does not affect the comparison.
         let elapsed = job.end.map(|end| end.elapsed).unwrap_or_default();
         let end = stored.ended.zip(stored.ended_at).map(|(index, at)| End {
             index,

@@ -25,7 +25,7 @@ impl Invariant for RetriesResume {
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Committed { batch, .. } = observation else { return Ok(()) };
-        // `one_outcome_per_task` reports any error.
+        // An error is ignored here, because the invariant `one_outcome_per_task` makes the same call and reports it.
         let _ = self.outcomes.apply(&batch.batch);
         for (index, event) in batch.batch.events() {
             match event {

@@ -36,7 +36,8 @@ impl Invariant for RunnableWorkStarts {
             let suitable = runnable.iter().filter(|(job, _, demand)| {
                 world.scheduler.workers().meets(agent, demand) && !world.scheduler.is_building(agent, *job)
             });
-            // An agent can be held only for work that it could run once it is emptier.
+            // The scheduler may leave an agent's CPUs idle to make room for a larger shard or a waiting spot check. The
+            // agent is exempt from the check while there is such work.
             let may_be_held = suitable.clone().any(|(.., demand)| !fits(world, agent, demand))
                 || world.scheduler.workers()[agent].leases > 0 && world.verification.spot_checks().any_waiting();
             for &(job, shard, _) in

@@ -298,7 +298,8 @@ impl TestJob<'_> {
             flipped_count += 1;
             flagged += u32::from(bits(&flipped) != 0);
         }
-        // A few plain numbers have no structure to check. Another provider has to confirm them instead.
+        // A result of only a few numbers has no structure that would reveal a flipped bit. It is exempt if the adapter
+        // marks it as decisive, which makes the hub have another provider confirm it.
         let is_plain = result.len() < 32 && self.adapter.reliance(spec, &plan.body) == Reliance::Decisive;
         assert!(is_plain || flagged * 2 >= flipped_count, "only {flagged} of {flipped_count} bit flips were detected");
     }

@@ -37,7 +37,8 @@ pub fn event_batch(input: &Input<'_>) -> bool {
     assert_eq!(codec::encode_batch(&batch), framed, "{batch:?}");
     assert_eq!(codec::assemble_batch(&batch, spans.events(&framed)), framed, "{batch:?}");
 
-    // Whoever writes an export also chooses where its chain starts.
+    // The header of an export is untrusted too, and can claim any start of the hash chain. Give it the one that this
+    // batch expects, so that the reader gets as far as the batch.
     let header = archive::Header { magic: archive::MAGIC, cluster: Digest::default(), before: batch.expected };
     let export = [archive::encode_header(&header), framed].concat();
     let read = archive::Reader::new(&export).expect("a valid header").next().expect("a frame").expect("a valid batch");

@@ -71,7 +71,7 @@ async fn results_of_every_kind_are_unaffected_by_a_dishonest_agent() {
         let changed: Value =
             events["data"].as_array().expect("a list").iter().map(|e| e["data"]["changed"].clone()).collect();
         let expected = match *name {
-            // A large product has a second stage.
+            // With `FORGE_FULL=1`, the matrix product is large enough to have two stages, so it has a comparison too.
             "gemm" if is_full() => json!([null]),
             "monte_carlo" | "gemm" => json!([]),
             "cat_model" => json!([0]),

@@ -163,7 +163,8 @@ async fn results_of_every_kind_are_unaffected_by_crashes() {
 
     let client = three.client();
     for Case { name, jobs } in &cases {
-        // The first two shardings ran above.
+        // The first two shardings of each job have been run already. Submit the last one now, or all with
+        // `FORGE_FULL=1`.
         let variant_count = if is_full() { jobs.len() } else { 1 };
         for job in jobs.iter().rev().take(variant_count) {
             submitted.push((*name, Job::submit(&client, job.clone()).await));

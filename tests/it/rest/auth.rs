@@ -69,7 +69,8 @@ async fn every_route_reports_the_missing_scope() {
     for (method, path, required) in
         protected_routes(&cluster).await.into_iter().filter(|(_, _, scopes)| !scopes.is_empty())
     {
-        // `cluster:admin` also allows some reads.
+        // The key has every scope that the route does not list, except `cluster:admin`, which also allows some reads
+        // that do not list it.
         let others: Vec<&str> =
             all.into_iter().filter(|s| !required.iter().any(|w| w == s) && *s != "cluster:admin").collect();
         let key = cluster.key("p4", &others).await;

@@ -100,7 +100,7 @@ async fn blobs_are_shared_between_nodes(cluster: &LocalCluster, store: &S3Server
 }
 
 async fn uploads_resume_and_corrupt_bytes_are_discarded(store: &S3Server, client: &Client) {
-    // The nodes write other objects whenever they like.
+    // Compare only the blobs in the bucket, because the nodes write other objects to it in the background.
     let blobs = async || Vec::from_iter(store.keys().await.into_iter().filter(|key| key.contains("/blob/")));
     let before = blobs().await;
     let blob = bytes(300_000, 3);
@@ -185,7 +185,7 @@ async fn agents_read_from_the_store(cluster: &mut LocalCluster, store: &S3Server
     let digest = document["C"]["digest"].as_str().expect("the result references its matrix");
     assert_eq!(digest, Digest::of(&product).to_string());
     assert!(client.get(&format!("/v1/blobs/{digest}")).await.is(200).bytes == product, "the product is wrong");
-    // There are two matrices, and two CPUs may fetch the same one concurrently.
+    // The agent downloads each of the two input matrices once, or twice if both of its CPUs fetch it at the same time.
     assert!((2..=4).contains(&(store.presigned_downloads() - before)), "the agent should read directly from the store");
 }
 

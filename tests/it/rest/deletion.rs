@@ -160,7 +160,7 @@ async fn deleted_blob_leaves_every_disk_unless_it_is_uploaded_again() {
     let mut cluster = LocalCluster::start_three().await;
     let client = cluster.client_of(&cluster.leader().await);
     let absent = cluster.follower().await;
-    // Both blobs are large enough to have block hashes.
+    // At 5 MiB, each blob also has a `.blocks` file of block hashes, which has to be deleted with it.
     let blob = |byte: u8| vec![byte; 5 << 20];
     let gone = upload(&client, blob(1)).await;
     let back = upload(&client, blob(2)).await;

@@ -66,7 +66,8 @@ async fn payout_is_requested_then_confirmed() {
     let client = cluster.client();
     let mut body = call_option_job(4_000, json!(200));
     body["verify"] = json!({"mode": "critical"});
-    // Earnings are released once two later results have been confirmed, and spot checks are drawn at random.
+    // Earnings become payable only once spot checks have confirmed two later results. Those checks are random, so run
+    // jobs until some provider has payable earnings.
     let mut seeds = 1..=20;
     let provider = loop {
         body["spec"]["seed"] = json!(seeds.next().expect("twenty jobs release some earnings"));

@@ -190,7 +190,8 @@ async fn diff_pages_cover_the_same_index_range() {
     let to = page["to"].clone();
     let mut changes = page["data"].as_array().cloned().expect("a list");
     while let Some(token) = page["next_page_token"].as_str() {
-        // The newest jobs come first, so this one would shift all the others.
+        // Submit a job between pages. The newest jobs are listed first, so it would shift all later pages if the page
+        // token did not pin the end of the comparison.
         Job::submit(&client, null_job(1, 0)).await;
         page = client.get(&format!("{path}&page_token={token}")).await.is(200).json();
         assert_eq!(page["to"], to);

@@ -68,7 +68,8 @@ async fn provider_key_cannot_flood_the_log_with_polls() {
     let mut body = report(&provider, json!([]));
     let tag = owner.post("/v1/pools/poll", body.clone()).await.is(200).text("tag");
 
-    // Each of these polls takes 196 KiB, so ten fit into the burst.
+    // A provider's polls are rate-limited by size. With 10,000 machines, each counts as 196 KiB, so ten fit into the
+    // permitted burst and the eleventh is refused.
     let machines = (0..10_000).map(|number| json!({"name": format!("{tag}-{}", u64::MAX - number), "failed": true}));
     body["machines"] = machines.collect();
     for number in 1..=11 {

@@ -26,7 +26,8 @@ async fn every_node_shows_what_a_task_uses_and_a_raised_limit_outlives_the_leade
     cluster.start_command_agents(1, 1).await;
     let leader = cluster.leader().await;
     let client = cluster.client_of(&cluster.follower().await);
-    // `dd` holds its block for as long as nobody reads it.
+    // `sleep` never reads the pipe, so `dd` blocks with its buffer allocated. The task thus uses 64 MiB and almost no
+    // CPU.
     let job = Job::submit(&client, shell("dd if=/dev/zero bs=64M count=1 | sleep 600", "10m")).await;
     for node in cluster.running_nodes() {
         let is_settled = |live: &LiveUsage| live.memory_bytes >= Some(64 << 20) && live.cpus < Some(0.2);

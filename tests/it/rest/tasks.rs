@@ -92,7 +92,8 @@ async fn finished_tasks_are_filtered_sorted_summarized_and_downloaded() {
         ["content-type", "content-disposition", "x-content-type-options"].map(|name| file.header(name)),
         [Some("application/octet-stream"), Some("attachment; filename=\"a b.html\""), Some("nosniff")]
     );
-    // The range must not reach the neighbours in the same blob.
+    // A range that extends past the file's end must be cut off there, or it would expose other files that are stored in
+    // the same blob.
     let end = client.send(Method::GET, &path, &[("range", "bytes=7-99")], None).await.is(206);
     assert_eq!((&end.bytes[..], end.header("content-range")), (&b">2"[..], Some("bytes 7-8/9")));
     assert!(client.get(&format!("{tasks}/2/files/out%2Fempty")).await.is(200).bytes.is_empty());

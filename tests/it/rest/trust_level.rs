@@ -207,7 +207,7 @@ async fn jobs_report_wrong_results_and_later_verdicts_against_their_agents() {
     let config = AgentConfig { registry: Registry::dishonest(), ..config };
     let _dishonest = Fleet::default().start(config).await.expect("the agent starts");
     let client = cluster.client();
-    // The verdict has to reach a job that is no longer in the state.
+    // Retire jobs at once, to check that proving an agent wrong also recalls a job that has already left the state.
     super::retirement::retire_at_once(&client).await;
     // No other agent is connected, so nothing can be checked.
     let spoilt = Job::submit(&client, call_option_job(4_000, json!(1_000))).await;

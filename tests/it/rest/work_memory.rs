@@ -71,7 +71,8 @@ async fn result_check_that_can_never_fit_fails_its_job() {
     let mut cluster = small_node().await;
     cluster.start_agents(1, 1).await;
     let client = cluster.client();
-    // The catalog fits, but not together with the means of all points.
+    // With this many grid points, the catalog of the job's input fits into the node's work memory. Checking a result
+    // also needs the mean of every point, which exceeds it.
     let points = 2_100_000;
     let mut job = pca(vec![upload(&client, Number::BigI16, false, &[2, points], |at| (at % 7) as u8).await]);
     job["shard_cells"] = points.into();

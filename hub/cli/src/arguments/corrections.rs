@@ -49,7 +49,8 @@ pub fn corrected(kind: &Kind, pairs: &[String], errors: &[FieldError]) -> Option
             _ => return None,
         }
     }
-    // A field may have been missing only because it was misspelled.
+    // The hub reports a misspelled required field as missing. Its spelling is corrected by now, so it must not be added
+    // a second time from the example.
     missing.retain(|key| given.iter().all(|(name, _)| *name != key.name));
     let given = given
         .iter()

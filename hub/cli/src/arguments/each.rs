@@ -110,7 +110,8 @@ fn lines(text: Vec<u8>) -> Result<Vec<String>, Invalid> {
 
 /// Splits at commas, except those written as `\,`.
 fn split(text: &str) -> Vec<String> {
-    // An argument cannot contain NUL.
+    // Escaped commas are replaced by NUL during the split. That is safe because a command-line argument cannot contain
+    // NUL.
     text.replace("\\,", "\0").split(',').map(|item| item.replace('\0', ",")).collect()
 }
 

@@ -59,7 +59,8 @@ impl InputFilter {
             return Ok(Some(reason));
         }
         let names = Vec::from_iter(path.iter().map(|name| name.to_str().unwrap_or_default()));
-        // As in Git, the nearest file decides, and within it the last line.
+        // As in Git, the ignore file that is closest to the path takes precedence, and within one file the last
+        // matching rule.
         for (depth, folder) in path.ancestors().enumerate().skip(1) {
             if !self.rules.contains_key(folder) {
                 self.rules.insert(folder.into(), read_rules(&folder.join(IGNORE_FILE))?);

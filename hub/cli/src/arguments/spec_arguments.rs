@@ -14,7 +14,8 @@ use std::path::Path;
 /// prefix (`spot=100`).
 pub fn spec(kind: &str, pairs: &[String]) -> Result<Map<String, Value>, Failure> {
     let mut spec = given(kind, pairs)?;
-    // If parameters are given, a missing model is a mistake, which the hub will report.
+    // The model defaults to `pi` only if no model parameters are given. With parameters, the user has forgotten to name
+    // their model, which the hub will report.
     if kind == "monte_carlo" && !spec.contains_key("params") {
         spec.entry("model").or_insert_with(|| "pi".into());
     }
@@ -55,7 +56,7 @@ pub fn given(kind: &str, pairs: &[String]) -> Result<Map<String, Value>, Failure
         };
         let is_text = |(_, field): &(&str, &Field)| field.name == key && matches!(field.value, Type::Formatted(_));
         let mut value = match parsed {
-            // The version 3.10 is not the number 3.1.
+            // A text field keeps what was typed even if it looks like a number, or the version 3.10 would become 3.1.
             Value::Number(_) if fields.iter().any(is_text) => text.into(),
             _ if text == "none" && fields.iter().any(may_be_empty) => Value::Array(Vec::new()),
             // The comma in a formula such as `max(z0, 0)` is not a list separator.
@@ -234,7 +235,8 @@ pub fn value_text(value: &Value) -> String {
 /// Formats `key=value`, shell-quoted if necessary.
 pub fn argument(key: &str, value: &Value) -> String {
     let pair = format!("{key}={}", value_text(value));
-    // An abbreviated digest is only for display.
+    // The `…` of an abbreviated digest is no reason to quote, because such a value cannot be pasted into a shell
+    // anyway.
     if shell_word(&pair.replace('…', "")).starts_with('\'') { shell_word(&pair).into_owned() } else { pair }
 }
 

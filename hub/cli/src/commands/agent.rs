@@ -166,7 +166,7 @@ fn run_agent(options: Options) -> CommandResult {
     let is_ephemeral = options.ephemeral || location::is_batch_allocation();
     let claim = |chosen| agent::data_directory(chosen, is_ephemeral, lifecycle.token.as_ref());
     let (mut config, mut data) = if let Some(chosen) = options.data.clone() {
-        // A mistake in the options leaves the owner's directory untouched.
+        // Check the options before claiming the directory, so that an invalid command leaves it untouched.
         let config = configure(options, &chosen)?;
         (config, claim(Some(chosen))?)
     } else {

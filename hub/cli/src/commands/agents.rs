@@ -190,7 +190,7 @@ fn trust_level(agent: &Agent) -> String {
 }
 
 fn trust_level_with_limit(agent: &Agent) -> String {
-    // A trusted agent's lease limit is far above what its CPUs can use.
+    // The limit is not shown for a trusted agent, because it is far above what the agent's CPUs can use.
     let limit = agent.lease_limit.filter(|_| agent.trust_level != TrustLevel::Trusted);
     trust_level(agent) + &join(limit, "", |limit| format!(" (limited to {} at a time)", counted(limit.into(), "shard")))
 }

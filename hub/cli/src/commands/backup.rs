@@ -174,7 +174,8 @@ async fn take(
         }
         let backup = folder.check(receiver)?;
         let gone = download(session, &backup, query, downloads).await?;
-        // An object that was deleted is not listed again, so one that is gone twice has been lost.
+        // An object can be deleted between being listed and being downloaded, but then the next round no longer lists
+        // it. One that is missing in two consecutive rounds has been lost, so further rounds would not help.
         if gone.is_subset(&gone_before) {
             return Ok((backup, gone));
         }

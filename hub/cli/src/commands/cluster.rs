@@ -175,7 +175,8 @@ async fn remove(session: &Session, node: &str, force: bool) -> Result<Body<NodeR
         match look().await {
             Ok(cluster) if cluster.members.iter().all(|member| member.id != node) => break,
             Ok(cluster) => show_copying(&mut progress, &cluster),
-            // The only node that this client knows may be the one that has left.
+            // The removal was accepted, so this is only a warning. The status request can fail simply because the
+            // removed node was the only one that this client knew.
             Err(_) => {
                 output::warn(&format!(
                     "could not confirm that {node} has handed over its files; keep its data until it has exited by itself"

@@ -64,7 +64,7 @@ pub async fn show(session: &Session) -> CommandResult {
     let format = session.global.format;
     let response = session.client.json::<Body<Retention>>(Request::get("/v1/cluster/retention")).await;
     let retention = match response.map_err(Failure::from) {
-        // More keys may read the verification settings than the retention.
+        // Some API keys may read the verification settings but not the retention. They get the part that they may read.
         Err(failure) if failure.exit == AUTH => None,
         response => Some(response?),
     };

@@ -42,7 +42,8 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
     let client = &session.client;
     let format = session.global.format;
     let get = async |id: &str| client.json::<Body<Job>>(Request::get(format!("/v1/jobs/{id}"))).await;
-    // A group is represented by its row in a collapsed list.
+    // `jobs` has one entry for each job or group to delete. A group's entry is the summary row that stands for it in
+    // job lists.
     let mut jobs: Vec<Body<Job>> = Vec::new();
     let mut files = Vec::new();
     let mut seen = BTreeSet::new();

@@ -96,7 +96,8 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             let key: Key = session.client.json(Request::get(format!("/v1/keys/{id}"))).await?;
             confirm(session.global.yes, &format!("Revoke {id} \"{}\"", key.label))?;
             session.print(Request::delete(format!("/v1/keys/{id}")), COLUMNS).await?;
-            // The revoked key may have been this session's own.
+            // Errors are ignored: if the user has just revoked the key that this command uses, all further requests
+            // fail.
             let _ = name_what_remains(session, &key).await;
             Ok(0)
         }

@@ -246,7 +246,7 @@ const RECOVERY: &[Column<Recovery>] = &[
 ];
 
 pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
-    // The log level of `start` depends on the node.
+    // `start` sets up logging itself, because its level depends on whether the node is a team's hub.
     if !matches!(verb, HubVerb::Start { .. }) {
         init_logging("warn", global.verbose);
     }
@@ -289,7 +289,8 @@ fn start(global: &Global, data: Option<PathBuf>, no_create: bool, mut flags: Run
     let data = data.map_or_else(team::default_directory, Ok)?;
     let is_from_init = NodeFile::load(&data).is_ok_and(|file| file.cluster_name != TEAM);
     let is_for_team = !no_create && !is_from_init;
-    // Operators need to see elections and membership changes, which would bury the instructions for a team.
+    // A cluster's operator needs to see elections and membership changes. A team's hub logs only warnings, so that the
+    // printed instructions for joining it stay visible.
     init_logging(if is_for_team { "warn" } else { "info" }, global.verbose);
     if is_for_team {
         team::check_not_missing(&data)?;

@@ -81,7 +81,8 @@ pub fn run(cli: Cli) -> CommandResult {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime
                 .map_err(|e| Failure::new(OTHER, "runtime", format!("failed to start the async runtime: {e}")))?;
-            // After Ctrl-C, a single run still completes its submission, so that it can name the job.
+            // `forge run` without `--each` handles Ctrl-C itself: it first completes its submission, so that it can
+            // tell the user the job's ID.
             let is_single_run = matches!(&remote, TopLevel::Run(options) if options.is_single());
             runtime.block_on(async {
                 tokio::select! { biased;
@@ -98,7 +99,7 @@ async fn run_with_client(global: Global, command: TopLevel) -> CommandResult {
     let (name, context) = contexts::resolve(&global)?;
     let session = Session::new(&context, global)?;
     let done = run_command(&session, command).await;
-    // URLs given on the command line may belong to a different cluster than the context.
+    // Save the discovered node URLs in the context, unless `--url` was given, which may point to a different cluster.
     if session.global.url.is_empty() {
         // Best effort: a read-only configuration must not fail the command.
         let _ = Contexts::save_nodes(&name, session.client.discovered());

@@ -68,7 +68,8 @@ pub fn install_hub(format: Format, name: &Name, data: Option<PathBuf>, addresses
     let data = absolute(&data.or(service.data()).map_or_else(team::default_directory, Ok)?)?;
     team::check_not_missing(&data)?;
     service::enable_linger()?;
-    // A new hub saves its addresses in `node.toml`.
+    // The service needs the address flags only for an existing hub. A new hub saves them in `node.toml` when it is
+    // created.
     let options = if holds_a_node(&data) { given_options::<ListenFlags>(&own_matches())? } else { Vec::new() };
     let mut flags = RunFlags { addresses, ..RunFlags::default() };
     block(hub::create_if_missing(&data, &mut flags))?.map_err(init_failure)?;
@@ -77,7 +78,8 @@ pub fn install_hub(format: Format, name: &Name, data: Option<PathBuf>, addresses
     output::note(format, &format!("starting {}", service.name));
     service.install(&Unit { role: Role::Hub, data: data.clone(), options, variables })?;
 
-    // The set-up runs in this process, which keeps the token for machines out of the journal.
+    // The team is set up here rather than in the service, which would print the agents' enrolment token to the system
+    // journal.
     let file = hub::settings(&data, &flags)?;
     let url = file.url().map_err(anyhow::Error::from)?;
     let set_up = block(team::set_up(&data, file.listen.rest, url.clone()))??;
@@ -104,7 +106,7 @@ pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResu
     let token = lifecycle.token.as_ref();
     service::enable_linger()?;
     let data = match chosen {
-        // The service itself has locked this directory.
+        // When reinstalling, the running service holds the lock on this directory, so use it without trying to lock it.
         Some(chosen) if Some(&chosen) == installed.as_ref() && chosen.exists() => chosen,
         chosen => agent::data_directory(chosen, false, token)?.path().to_owned(),
     };

@@ -104,7 +104,8 @@ async fn remove(session: &Session, name: &str, is_dry_run: bool) -> CommandResul
     if !remaining.is_empty() {
         output::err(&format!("What they issued to others stays valid: {}", some_of(&remaining, "API key")));
     }
-    // Only operators see the tokens, but anyone may have a copy of one.
+    // The user may have kept a copy of an enrolment token, so name those that are still active. Only operators can list
+    // them, so a failure is ignored.
     let tokens = client.list::<Enrolment>("/v1/agents/enrolments?state=active", usize::MAX).await;
     let tokens = Vec::from_iter(tokens.iter().flat_map(|page| &page.data).map(|token| token.id.clone()));
     if !tokens.is_empty() {

@@ -381,7 +381,7 @@ pub fn outcome(job: &Job) -> String {
 fn verification(job: &Job) -> String {
     let wrong = job.wrong_results.filter(|count| *count > 0);
     let wrong = wrong.map(|count| format!("{} caught and discarded", counted(count, "wrong result")));
-    // The tasks of a command are never computed twice.
+    // Jobs with tasks are never spot-checked, so they get no summary of their verification.
     let Some(result) = job.result.as_ref().filter(|_| job.tasks().is_none()) else { return wrong.unwrap_or_default() };
     let checked = result.verification.spot_checked;
     let total = checked + result.verification.structural;
@@ -396,7 +396,8 @@ fn verification(job: &Job) -> String {
     if result.skipped_checks > 0 {
         lines.push(format!("{} skipped: no eligible agent", counted(result.skipped_checks, "spot check")));
     }
-    // On a new hub, there have been too few spot checks for the bound to be informative.
+    // The statistical bound on the error rate is shown only if it is at most 1%, and some shards were not checked. A
+    // higher bound usually just means that the hub has made few spot checks so far.
     let bound = result.error_bound.parse::<f64>().ok().filter(|bound| *bound <= 0.01 && checked < total);
     if result.recalled_index.is_some() {
         let reason = "recalled: contains unchecked results from an agent that was later proven wrong";

@@ -96,7 +96,8 @@ pub async fn until_finished(session: &Session, id: &str) -> Result<Body<Job>, Fa
     let mut progress = Progress::new(session.global.format);
     // Only a progress bar needs frequent updates.
     let poll = if progress.has_bar() { POLL_INTERVAL } else { LONG_POLL };
-    // If this fails, the warning still comes at the end.
+    // While waiting, warn early about files that tasks have discarded. Errors are ignored, because the same warning is
+    // printed when the job ends.
     let warnings = tasks::losses::warn_early(session, id, progress.clone()).then(|_| std::future::pending());
     let job = tokio::select! { biased;
         _ = tokio::signal::ctrl_c() => None,
@@ -119,7 +120,8 @@ pub async fn poll_until_finished(
     loop {
         let poll = deadline.map_or(poll, |d| d.saturating_duration_since(Instant::now())).min(poll);
         let job = match session.client.poll_job(id, poll).await {
-            // Only the user's timeout ends a wait for the hub.
+            // With unlimited patience, the client gives up on an unavailable hub only when `--timeout` expires, so
+            // report a timeout.
             Err(forge_client::Error::Unavailable(_)) if session.client.patience() == Patience::Unlimited => {
                 return Err(timed_out(id));
             }

@@ -84,7 +84,8 @@ impl Watcher {
         let follows = file.follow_address && file.listen.rest.ip().is_unspecified() && file.tls.certificate.is_none();
         let usual = file.advertise.as_ref().and_then(|host| host.parse::<IpAddr>().ok()).filter(|_| follows);
         let host = forge_agent::machine::host_name();
-        // Tokens carry this name, so agents that can resolve it find the hub at any address.
+        // Add the host name to the certificate. Enrolment tokens contain it, so agents that can resolve it still reach
+        // the hub after its IP address has changed.
         if usual.is_some() && host.parse::<HostPort>().is_ok() {
             file.tls.names.push(host);
         }
@@ -115,7 +116,8 @@ impl Watcher {
                 self.file.listen.rest.port()
             );
         }
-        // An address without a route may be that of a container bridge, while the real network is down.
+        // Save a new address only if it is on the default route. Any other may belong to a container bridge that was
+        // chosen only because the real network is down.
         if self.usual.is_some_and(|usual| usual != current) && network.routed == Some(current) {
             self.usual = Some(current);
             let advertise = self.file.advertise.clone();

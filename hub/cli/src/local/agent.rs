@@ -95,7 +95,8 @@ fn read_token(
     let text = match token_file.map(|file| (std::fs::read_to_string(&file), file)) {
         None => token,
         Some((Ok(text), _)) => Some(text),
-        // It is good practice to delete the token once the agent has enrolled.
+        // A missing token file is fine if the agent has enrolled, since its owner may well have deleted the token
+        // afterwards.
         Some((Err(error), _))
             if error.kind() == std::io::ErrorKind::NotFound && enrolled_directory(data.map(PathBuf::from)).is_ok() =>
         {

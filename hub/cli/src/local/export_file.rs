@@ -52,7 +52,8 @@ impl Source for ExportFile<'_> {
     fn bytes_from(&mut self, offset: usize) -> &[u8] {
         if self.offset + self.window.len() < offset + SOURCE_BYTES_MIN && self.failure.is_none() {
             let read = (&mut self.input).take(2 * SOURCE_BYTES_MIN as u64).read_to_end(&mut self.window);
-            // At the end of the file, do not move the same bytes again for every batch.
+            // Drop the consumed bytes only if more were read. Near the end of the file, every batch gets here, and each
+            // would otherwise shift the rest of the buffer again.
             if !matches!(read, Ok(0)) {
                 self.window.drain(..offset - self.offset);
                 self.offset = offset;

@@ -258,7 +258,8 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
         Node::start(data, watcher.file.clone()).await
     };
     let node = tokio::select! { biased;
-        // Replaying a long log takes a while, and nothing is being served yet.
+        // A signal during startup exits at once: replaying a long log takes a while, and there are no requests to drain
+        // yet.
         () = &mut shutdown => exit_now(0),
         node = start => node.map_err(|error| startup_failure(error.into(), &name, data))?,
     };
@@ -307,7 +308,8 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
     }
     let again = signal::shutdown().context("installing signal handlers")?;
     tokio::select! { biased;
-        // A second signal exits at once. A removed node stops without a signal, so for it this would be only the first.
+        // A second signal skips the drain and exits at once. A node that was removed from the cluster began to drain
+        // without any signal, so one signal does not cut its drain short.
         () = again, if !is_removed => exit_now(INTERRUPTED),
         () = node.drain() => tracing::info!("stopped"),
     }

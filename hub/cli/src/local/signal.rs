@@ -19,7 +19,7 @@ const REBOOT_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// # Errors
 /// Fails if the signal handlers cannot be installed.
 pub fn hangups() -> std::io::Result<Signal> {
-    // Tokio never restores a signal's default action.
+    // Tokio keeps a signal's handler installed after its stream is dropped, so this ignores both signals for good.
     drop((signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?));
     signal(SignalKind::hangup())
 }
@@ -39,8 +39,9 @@ pub fn shutdown() -> std::io::Result<impl Future<Output = ()>> {
     })
 }
 
-/// Yields on every SIGTERM and SIGINT, and twice more if the machine is shutting down, since no drain can finish then.
-/// From this call on, SIGHUP, SIGUSR1 and SIGUSR2 no longer end the process.
+/// Returns a stream of requests to stop the agent, one for each SIGTERM or SIGINT. If the machine is shutting down, a
+/// drain cannot finish, so two more requests follow as if the signal had been repeated. From this call on, SIGHUP,
+/// SIGUSR1 and SIGUSR2 no longer end the process.
 ///
 /// # Errors
 /// Fails if the signal handlers cannot be installed.

@@ -91,7 +91,8 @@ pub async fn set_up(data: &Path, listen: SocketAddr, url: String) -> Result<Opti
     let key = adopt_first_user(&client).await?;
     let mut context = Invitation { urls, ca_pem: Some(ca_pem), key }.into_context()?;
     context.discovered = vec![url];
-    // The default directory is mounted together with the contexts, so it can only be missing on purpose.
+    // Record a custom data directory, so that a later start can detect that its disk is not mounted. The default
+    // directory is in the home directory like the contexts, so if only it is missing, it was deleted on purpose.
     context.hub_data = std::path::absolute(data).ok().filter(|data| default_directory().ok().as_ref() != Some(data));
     context.project = Some(project.id.clone());
     let context = Contexts::add(TEAM, context)?;

@@ -106,7 +106,8 @@ impl Bucket {
         ensure!(listed.len() <= TREE_ENTRIES_MAX, "it has more than {TREE_ENTRIES_MAX} objects");
         let mut objects = Vec::new();
         for object in listed {
-            // A folder marker ends with a slash, which the listing drops.
+            // Skip folder markers, which are empty objects whose keys end with a slash. The listing drops that slash,
+            // so an empty object is a real file only if it can be found under its listed name.
             if object.size > 0 || self.find(&object.location).await?.is_some() {
                 objects.push(object);
             }

@@ -42,7 +42,8 @@ pub async fn files(url: &str) -> Result<Vec<(String, RemoteFile)>, Failure> {
     if url.starts_with(bucket::SCHEME) {
         return Bucket::open(url)?.files().await;
     }
-    // A presigned URL allows only GET, so a failure is left to the download.
+    // The HEAD request only supplies a version for caching. Its failure is ignored, because a presigned URL allows only
+    // GET. If the URL is really broken, the download reports that.
     let head = client(url)?.head(url).send().await.and_then(reqwest::Response::error_for_status).ok();
     let version = head.and_then(|head| {
         let tag = head.headers().get(header::ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/"))?;

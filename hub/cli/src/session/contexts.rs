@@ -207,7 +207,8 @@ pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
         let trimmed = url.trim().trim_end_matches('/');
         *url = if trimmed.contains("://") { trimmed.into() } else { format!("http://{trimmed}") };
     }
-    // A CA makes the client use TLS even for an `http` URL, so the saved one applies only to its own cluster and key.
+    // With a CA certificate, the client uses TLS even for an `http` URL. So drop the saved CA if the user has given
+    // both a key and `http` URLs that the context does not know, which indicates another hub.
     let is_foreign = |url: &String| {
         url.starts_with("http://")
             && !known.contains(url)

@@ -107,7 +107,9 @@ impl Resource {
         // Jobs often share a name, which then means the newest. For anything else, a guess could misdirect credits.
         let count = if is_job { 1 } else { usize::MAX };
         let mut found = newest(self.name_filter.ok_or_else(not_found)?, Some(text), count).await?;
-        // A machine without a data directory is a new agent after each restart, and a replaced key has the same label.
+        // Prefer connected agents and valid keys over obsolete ones of the same name. Those are common: a machine
+        // without a data directory is a new agent after each restart, and a new key often has the label of the one it
+        // replaces.
         if found.iter().any(|object| object.is_current()) {
             found.retain(|object| object.is_current());
         }

@@ -133,7 +133,8 @@ pub async fn for_machines(client: &Client, project: &Project, ttl: Option<String
         ..EnrolmentRequest::default()
     };
     let Enrolment { id, token, expires_at, .. } = client.post("/v1/agents/enrolments", &request).await?;
-    // Other users of that machine could read an argument, but not a variable.
+    // The command passes the token in an environment variable, because other users of the agent's machine can see
+    // arguments in `ps`.
     let token = token.context("the hub returned no token")?;
     let command = format!("FORGE_AGENT_TOKEN={token} forge agent run --allow-project {}", shell_word(&project.name));
     let notice = format!(

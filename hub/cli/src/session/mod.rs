@@ -50,7 +50,8 @@ impl Session {
             ..Config::default()
         })?;
         global.in_project.iter().for_each(|project| client.select_project(project));
-        // A workflow engine sets this for the commands that it starts, since they belong to work that is under way.
+        // Workflow engines set this variable so that their `forge` commands wait through a hub outage, instead of
+        // failing a workflow that is under way.
         if std::env::var_os("FORGE_WAIT_FOR_HUB").is_some_and(|value| value == "1") {
             client.set_patience(Patience::Unlimited);
         }
@@ -63,8 +64,7 @@ impl Session {
     }
 
     /// Makes the command wait through any outage once the hub has accepted its next request. Call it before submitting
-    /// or
-    /// looking up a job that the command waits for, follows or saves.
+    /// or looking up a job that the command waits for, follows or saves.
     pub fn stay_with_job(&self) {
         if self.client.patience() == Patience::Limited {
             self.client.set_patience(Patience::OnceAccepted);

@@ -73,7 +73,8 @@ impl EnvironmentFile {
                         value.as_sequence().and_then(|lines| lines.iter().map(scalar).collect());
                     self.pip.extend(lines.context("`pip` must be a list of strings")?);
                 }
-                // micromamba evaluates selectors.
+                // A platform selector such as `sel(linux): gcc` needs no handling here, because micromamba evaluates
+                // it.
                 key if key.starts_with("sel(") && value.as_str().is_some() => {}
                 key => bail!("`dependencies` has a section `{key}`, which cannot be installed; expected `pip`"),
             }

@@ -103,7 +103,8 @@ impl Rehearsal<'_> {
 
     /// Returns the metadata folder of each installed Python package, and when it was written.
     fn distributions(&self) -> anyhow::Result<BTreeSet<(PathBuf, SystemTime)>> {
-        // conda links `python3.1` to `python3.12`.
+        // Paths are canonicalized because conda links `lib/python3.1` to `lib/python3.12`, so the pattern finds each
+        // package twice.
         let stamp = |path: PathBuf| Ok((path.canonicalize()?, path.metadata()?.modified()?));
         self.find(&format!("{PREFIX}/lib/py*/site-packages/*.*-info"))?.into_iter().map(stamp).collect()
     }

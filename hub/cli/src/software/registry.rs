@@ -55,7 +55,8 @@ async fn pull(reference: &Reference, architecture: &str, protocol: ClientProtoco
         let client = client.clone();
         let reference = reference.clone();
         let digest = layer.digest.clone();
-        // Only the digest is passed on, because a descriptor can name other servers.
+        // Request the layer by its digest alone. Its full descriptor can list URLs on other servers, which the registry
+        // client would contact.
         let open = async move || Ok(client.pull_blob_stream(&reference, digest.as_str()).await?);
         RemoteFile::new(format!("layer {}", layer.digest), None, open).with_sha256(layer.digest.strip_prefix("sha256:"))
     };

@@ -67,7 +67,8 @@ pub async fn check_can_succeed(client: &Client, id: &str) -> Result<(), Failure>
         Err(failure) if matches!(failure.exit, AUTH | NOT_FOUND) => return Ok(()),
         job => job?,
     };
-    // The hub rejects a recheck in any state, and says what to use instead.
+    // No job may depend on a recheck, so the advice below would be wrong for one. The hub rejects it with the right
+    // advice.
     if !is_unsuccessful(job.state) || job.recheck_of.is_some() {
         return Ok(());
     }

@@ -73,7 +73,8 @@ impl Buffer {
             state.drop_line();
         } else if state.dropped > 0 && state.lines.is_empty() {
             let dropped = std::mem::take(&mut state.dropped);
-            // The report is a line too. It is queued before this one counts as written, so `flush` waits for it.
+            // `report` logs a line, possibly to this buffer, so the lock is released meanwhile. It runs before `bytes`
+            // is reduced, so that `flush` cannot see an empty buffer and return before the report is written.
             drop(state);
             report(dropped);
             state = self.state();

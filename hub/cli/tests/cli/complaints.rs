@@ -261,7 +261,7 @@ fn task_reaches_no_key_and_no_file_outside_its_folder() {
         return skip("this machine has no full sandbox");
     }
     lab.write("private", "secret");
-    // File permissions alone must not be what protects these.
+    // Make the secret files accessible to everyone, so that only the sandbox can keep the task from them.
     let paths = ["client/private", "agent/agent.key", "hub/n1/admin.key"].map(|name| lab.home.path(name));
     Command::new("chmod").args(["-R", "a+rwX", &lab.home.path("")]).status().expect("chmod runs");
     assert!(paths.iter().all(|path| fs::metadata(path).is_ok()), "{paths:?}");
@@ -324,7 +324,8 @@ fn shared_input_reaches_an_agent_once() {
     let script = format!(r#"[ $(wc -c < model.bin) = {bytes} ] && echo '{{"n": {{n}} }}'"#);
     lab.run(&format!("--each n=0..{} --input model.bin", count - 1), &script).with(0);
     assert_complete(&lab.rows("last"), count);
-    // Whatever the agent downloads, it writes to its cache. Each of its two CPUs needs at most one copy of that.
+    // The agent's total writes show that it does not download the input for every task. It may write the input once to
+    // its cache, and once more for each of its two CPUs, which stays below four times the input's size.
     let io = fs::read_to_string(format!("/proc/{}/io", agent.child.id())).expect("the agent's I/O counters");
     let written = io.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<usize>().ok()).expect("wchar");
     assert!((bytes..4 * bytes).contains(&written), "the agent wrote {written} bytes for an input of {bytes}");
@@ -338,7 +339,8 @@ fn examples_of_the_guide_run() {
     let lab = Lab::start();
     let _agent = lab.agent("agent");
     let programs = std::path::Path::new(env!("CARGO_BIN_EXE_forge")).parent().expect("the binary's folder");
-    // The closed forms: the orbit's period for r = 3.5, 3 + 4 + 2 words, and the sum of the first 400 squares.
+    // The expected outputs are known independently. In the parameter study, the orbit for r = 3.5 has period 4. The
+    // three files have 3, 4 and 2 words. The pipeline sums the first 400 squares.
     for (example, expected) in
         [("parameter_study", "3.5,0.2,4"), ("folder_of_files", "9 words"), ("pipeline", "21413400")]
     {

@@ -37,7 +37,8 @@ fn tree_survives_the_round_trip_and_its_digest_ignores_times() {
     let first = first_task(&home);
     assert_eq!(first["outputs"][2]["digest"], Digest::of(b"a\n").to_string(), "{first}");
 
-    // The log shares the pack, so this also moves the files within it.
+    // A task's log is stored in the same blob as its small outputs, so printing more shifts their offsets. The digest
+    // of the outputs must not change with that.
     forge(&home, "run --input src --output copy", "echo more; cp -a src copy").with(0);
     assert_eq!(first_task(&home)["outputs_digest"], first["outputs_digest"]);
     forge(&home, "run --after last=before", "cd before/copy && test -L link -a -d empty -a -x run && cmp big twin")
@@ -157,7 +158,7 @@ fn files_keep_their_names() {
     let mut dev = home.start_dev(1);
     dev.line();
     let header = forge_adapters::npy::Header::c_order(forge_adapters::npy::Dtype::F64, &[1, 1]).encode();
-    // The second upload sends only the name.
+    // Both files have the same contents, so the second is not uploaded again. Its job must still show the new name.
     for name in ["draft.npy", "Föhn 1.npy"] {
         std::fs::write(home.path(name), [&header[..], &2f64.to_le_bytes()].concat()).expect("the file is written");
         let input = format!("A=@{}", home.path(name));

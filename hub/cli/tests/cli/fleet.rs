@@ -81,7 +81,7 @@ fn agent_that_the_hub_does_not_know_enrols_again() {
     let Fleet { home, hub: _hub, token, .. } = Fleet::start();
     let data = home.path("agent");
     let first = home.json(&["agent", "enrol", &token, "--data", &data])["agent"].clone();
-    // With a new key, the agent is as unknown to the hub as a forgotten one.
+    // Replace the agent's key with one that the hub has never seen, to imitate an agent that the hub has forgotten.
     let key = std::path::Path::new(&data).join("agent.key");
     std::fs::remove_file(&key).expect("the key can be removed");
     forge_agent::Identity::generate().save(&key).expect("the key can be saved");
@@ -153,7 +153,8 @@ fn token_leads_agents_along_the_route_of_whoever_created_it() {
 
 #[test]
 fn task_gets_a_share_of_a_declared_gpu() {
-    // A real driver would contradict the declaration.
+    // The test declares a fictitious GPU. It is skipped on a machine with an NVIDIA driver, which would report other
+    // GPUs.
     if std::path::Path::new("/proc/driver/nvidia").exists() {
         return;
     }

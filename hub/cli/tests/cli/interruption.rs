@@ -45,11 +45,13 @@ fn await_log(home: &Home, id: &str, text: &str) {
 
 #[test]
 fn checkpointing_program_outlives_its_agents() {
-    // On a busy machine, starting takes most of a short life, so each agent lives longer than the last.
+    // The program runs `steps` steps of one second on a series of short-lived agents. On a busy machine, an agent may
+    // spend most of its lifetime starting, so each one lives `growth_s` longer than the one before.
     let (steps, lifetime_s, growth_s) = if forge_test_support::is_full() { (600, 60, 0) } else { (7, 8, 4) };
     let home = Home::new();
     let (_hub, start_agent) = fleet(&home);
-    // SIGTERM ends the outer shell at once, and interrupts a step.
+    // The program counts in a subshell, which saves its count on SIGTERM. The outer shell dies at once, as a user's
+    // wrapper script would, and the checkpoint must be kept all the same.
     let script = format!(
         "(n=$(cat saved/n || echo 0); trap 'echo $n > saved/n; exit 85' TERM; \
          while [ $n -lt {steps} ]; do sleep 1 && echo $((n += 1)); done); exit $?"
@@ -169,7 +171,8 @@ fn agent_works_through_a_tunnel_and_says_goodbye_through_it() {
     let url = home.json(&["context", "list", "--current"])["url"].take();
     let agent = start_agent(&["--hub", url.as_str().expect("a URL")]);
     home.wait_for(&["agent", "list"], "a tunnelled agent", |agents| agents["data"][0]["tunnelled"] == true);
-    // The task outlasts the time for which an unauthenticated connection stays open.
+    // The task runs for longer than the hub keeps an unauthenticated connection open. If that timeout closed the
+    // tunnel, the agent would have to start a second session.
     assert_eq!(forge(&home, "run", "sleep 11; echo $FORGE_ATTEMPT").with(0).stdout, "1\n");
     assert_eq!(home.json(&["agent", "list"])["data"][0]["epoch"], 1);
     assert_eq!(agent.stop_with("-TERM"), Some(0));

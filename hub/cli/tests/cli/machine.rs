@@ -85,7 +85,7 @@ fn volume_comes_and_goes_without_disturbing_its_task() {
     fs::rename(&volume, shared.path("away")).expect("move the volume");
     wait_for_offer(false);
     fs::write(shared.path("away/go"), "").expect("write a file");
-    // A second attempt would find no agent with the volume.
+    // No agent offers the volume any more, so the job can succeed only if its running attempt was allowed to finish.
     home.run(&["job", "wait", "last", "--timeout", "2m"]).with(0);
     assert_eq!(fs::read(&key).ok(), Some(identity), "the deleted key should have been restored");
 }

@@ -307,7 +307,7 @@ fn tampered_log_fails_verification() {
     let third = frames[2].clone();
     let fourth = frames[3].clone();
     let mut flipped = log.clone();
-    // Any byte inside the frame.
+    // Flip a bit in the middle of the third frame. The exact position does not matter.
     flipped[(third.start + third.end) / 2] ^= 1;
     let swapped = [&log[..third.start], &log[fourth.clone()], &log[third.clone()], &log[fourth.end..]].concat();
     let removed = [&log[..third.start], &log[third.end..]].concat();

@@ -16,7 +16,7 @@ fn outputs_pass_between_commands_and_built_in_kinds() {
     let id_of = |arguments: &[&str]| home.run(arguments).with(0).stdout.trim().to_owned();
     let matrix = [Header::c_order(Dtype::F64, &[1, 1]).encode(), 3f64.to_le_bytes().into()].concat();
     let octal: String = matrix.iter().map(|byte| format!("\\{byte:03o}")).collect();
-    // The log shares a blob with the output.
+    // The task also prints a line, so that `a.npy` shares a blob with the log, and later jobs must read only its part.
     let script = format!("echo log; printf '{octal}' > a.npy");
     let first = id_of(&["run", "--detach", "-o", "id", "--output", "a.npy", "--", "sh", "-c", &script]);
     let second = id_of(&[

@@ -224,7 +224,8 @@ fn task_gets_the_software_of_its_agent_but_not_the_credentials() {
 fn reuse_runs_only_what_has_changed_and_says_why() {
     let home = Home::new();
     let _daemons = start(&home, "");
-    // Returns the samples that ran, and the explanation.
+    // This closure runs a two-step pipeline on the given samples. It returns those that were computed rather than
+    // reused, and the hub's explanation of why.
     let pipeline = |samples: &str| {
         let align = "--unnumbered --input {s}.fq step.sh --stdout {s}.bam -- sh step.sh {s}";
         let job = sh(&home, &format!("forge run --detach -o id --name align --reuse align --each s={samples} {align}"))
@@ -260,7 +261,8 @@ fn reuse_runs_only_what_has_changed_and_says_why() {
     sh(&home, &format!("for m in 100MiB 200MiB; do {limited}; done")).with(0);
     assert_eq!(home.json(&["explain", "m"])["reuse"].as_array().map(Vec::len), Some(2));
 
-    // The retry's first row is from the script that it has replaced.
+    // Task 0 succeeds with the old script, and a retry with a new script takes over its result. A run that reuses the
+    // retry must notice that this result came from the old script, and compute it again.
     let run = "forge run --name fit --reuse fit --each n=0,1 --input fit.sh -- sh fit.sh {n}";
     sh(&home, &format!("echo 'exit $1' > fit.sh; {run}")).with(3);
     sh(&home, &format!("echo true > fit.sh; forge job retry fit --failed --input fit.sh; {run}")).with(0);

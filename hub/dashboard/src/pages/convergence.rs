@@ -26,7 +26,8 @@ pub async fn show(session: &Session, job: &Job) -> Result<Option<Markup>, Proble
         points: estimates.iter().map(|one| [one.samples as f64, one.value]).collect(),
         band: estimates.iter().map(band).collect(),
     };
-    // The first interval can be wide enough to flatten the rest, so it is clipped.
+    // The y axis covers all confidence intervals but the first, which has few samples and can be so wide that the rest
+    // of the curve would look flat.
     let reach = estimates[1..].iter().map(|one| (one.value - last.value).abs() + Z_95 * one.error).fold(0.0, f64::max);
     let so_far = format!("{} after {} samples", estimate(last.value, last.error), grouped(last.samples));
     let chart = Chart {

@@ -11,7 +11,7 @@ const COLUMNS: [(&str, &str); 4] = [("Index", "hide-sm"), ("Time", ""), ("Type",
 
 pub fn table(session: &Session, events: &[LogEntry]) -> Markup {
     let rows = events.iter().filter(|event| !is_empty_release(event)).map(|event| {
-        // The job's page states the cause at its top.
+        // The row of a failure omits the cause, which the job's page already shows at its top.
         let text = if event.r#type == "job.failed" { "Job failed".into() } else { describe(event) };
         html! { tr id={ "e" (event.index) } { (leading_cells(session, event)) td { (text) (api_key(event)) } } }
     });

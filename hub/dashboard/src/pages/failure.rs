@@ -26,7 +26,7 @@ pub fn section(session: &Session, job: &Job, error: &JobError, explanation: Opti
                 h2 { "Cause" }
                 p { (sentence(&error.detail)) }
                 @if !error.detail.contains(&error.code) { p class="muted small" { "Error code " code { (error.code) } } }
-                // The error quotes the start of this output.
+                // The error above quotes only the start of the failed attempt's output, so offer all of it.
                 @if let Some(last) = explanation.and_then(|explanation| explanation.last_failure.as_ref()) {
                     details class="advanced" {
                         summary { "Full output of attempt " (last.attempt) }

@@ -83,7 +83,8 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         (table(&group, &columns, &view))
     };
     let command = format!("forge job result {id}");
-    // A workflow, which has no parameters, may submit its next job at any time.
+    // The page updates itself while jobs are active or still to be submitted. A group without parameters is not a sweep
+    // of known size, and may get another job at any time.
     let is_live = active > 0 || count < group.size || group.parameters.is_empty();
     Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
 }

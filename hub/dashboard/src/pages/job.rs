@@ -185,7 +185,8 @@ fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
                 @if let Some(menu) = command.and_then(Command::retry_menu) {
                     (menu)
                 } @else if job.result.as_ref().is_none_or(|result| result.recalled_index.is_some()) {
-                    // A failure has its own suggestion, which is seldom to retry unchanged.
+                    // The button is not highlighted for a failed job. Its page suggests a specific remedy, which is
+                    // seldom an unchanged retry.
                     (button("retry", if job.state == JobState::Failed { "" } else { "primary" }))
                 }
             }

@@ -19,7 +19,8 @@ pub fn menu(job: &Job) -> Markup {
             "Labels, one per line"
             textarea name="labels" rows="4" spellcheck="false" placeholder="team=ocean" { (lines) }
         }
-        // A hidden copy of the initial labels, to detect edits. Live updates leave text areas alone.
+        // This hidden copy of the initial labels lets `save` tell what the user has edited. It is a text area because
+        // live updates of the page do not overwrite those.
         textarea hidden name="shown" { (lines) }
         button class="primary" { "Save" }
     };

@@ -50,7 +50,8 @@ pub struct Params {
 
 pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageResult {
     if session.may(Permission::ReadLog) || params.subject.trim().parse::<JobId>().is_ok() {
-        // Node and agent events belong to no project, and a job may belong to another.
+        // Do not filter by the selected project. That would hide node and agent events, which have no project, and the
+        // events of another project's job.
         session.api.project = None;
     }
     let Params { r#type: types, subject, page, comparison } = &params;

@@ -168,7 +168,8 @@ fn page(session: &Session, draft: &Draft) -> Response {
     let fields = spec_form::fields(kind, &request.spec);
     let (prominent, advanced): (Vec<_>, Vec<_>) = fields.iter().partition(|field| field.is_prominent);
     let is_unknown = problem.as_ref().is_some_and(|problem| problem.code == Code::OutcomeUnknown);
-    // The index is part of the idempotency key, so keeping it makes the next submission a safe retry.
+    // The form's hidden log index is part of its idempotency key. If the outcome of the last submission is unknown,
+    // keep the old index, so that submitting again cannot create a second job.
     let index = if is_unknown { form.get("index").into() } else { session.index.to_string() };
     let base = json!(JobRequest { spec: json!({}), ..request.clone() });
     let main = html! {

@@ -78,7 +78,8 @@ pub async fn show(session: Session) -> PageResult {
     issues.extend(balance_issue(project));
     let usage = usage::load(&session).await?;
     let health = match issues.len() as u64 {
-        // A key that cannot see the nodes and the agents finds no issues with them.
+        // Do not claim "Healthy" if there are no agents, or if the key cannot see nodes and agents and so could not
+        // have found their issues.
         0 if usage.agent_count == 0 || cluster.is_none() || agents.is_none() => html! {},
         0 => html! { span class="status ok" { "Healthy" } },
         count => html! { span class="status warn" { (counted(count, "issue")) } },

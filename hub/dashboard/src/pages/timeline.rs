@@ -25,7 +25,8 @@ pub async fn section(session: &Session, job: &Job) -> Result<Option<Markup>, Pro
     if job.progress.total == 0 || job.ended_index.unwrap_or(job.updated_index) - job.created_index > EVENTS_MAX {
         return Ok(None);
     }
-    // Most shards of a running job have not started yet.
+    // The last shards of a running job have usually not started and have nothing to draw, so ask only for those that
+    // have.
     let started_only = if job.state.is_final() { "" } else { "&begun=true" };
     let path = format!("/v1/jobs/{}/shards?order=desc&limit={SHARDS_MAX}{started_only}", job.id);
     let shards = session.api.get_if_allowed::<page::Page<Shard>>(path).await?;

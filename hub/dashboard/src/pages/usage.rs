@@ -55,7 +55,8 @@ fn shares(usage: &ProjectUsage) -> Vec<Share> {
     let active = usage.users.iter().filter(|user| user.in_use.cpus > 0);
     let (own, mut colleagues): (Vec<&UserUsage>, Vec<&UserUsage>) = active.partition(|user| user.own);
     let rest = colleagues.split_off(colleagues.len().min(COLORS.len()));
-    // A person keeps their color when another overtakes them.
+    // Assign colors in order of name rather than usage, so that two colleagues do not swap colors when their usage
+    // changes.
     colleagues.sort_by(|a, b| a.name.cmp(&b.name));
     let named = own.into_iter().zip(["series-0"]).chain(colleagues.into_iter().zip(COLORS));
     let named = named.map(|(user, color)| Share { name: name_of(user), color, parts: vec![user.in_use] });

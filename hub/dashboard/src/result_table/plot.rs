@@ -202,7 +202,8 @@ impl<'s> Sample<'s> {
 }
 
 fn menu(name: &str, label: &str, options: &[(&str, &str)], selected: &str) -> Markup {
-    // A live update leaves a menu alone unless its id changes, which it must when the first results bring new columns.
+    // A live update replaces a `select` only if its ID has changed. The ID therefore includes the selected position and
+    // the number of options, which change when the first results add columns.
     let position = options.iter().position(|(value, _)| *value == selected).unwrap_or(0);
     html! {
         label {

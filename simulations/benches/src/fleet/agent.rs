@@ -64,7 +64,8 @@ impl Arrivals {
         self.killed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps an agent in one seat of the fleet after `delay`. Returns only if the hub turns an agent away for good.
+    /// Starts an agent after `delay`, and replaces it whenever it leaves. `seat` is its position in the fleet. Returns
+    /// only if the hub turns an agent away for good.
     ///
     /// Mishaps begin once all seats are filled and cease after `churn_time`, so that the job's last tasks can finish.
     pub async fn fill_seat(self: Arc<Self>, seat: usize, delay: Duration, churn_time: Duration, fleet: Fleet) -> Error {

@@ -69,7 +69,8 @@ fn busy_cluster(agent_count: usize, request_count: usize) -> Result<Hub> {
             let amount = Credits(u128::from(SHARD_COUNT) * 1_000_000);
             hub.batch(vec![fact_of(CreditIssued { project, amount, reference: "bench".into() })])?;
         }
-        // An odd factor scatters the sizes over the upper half of an agent's memory, without repeating any.
+        // Give each job a different size in the upper half of an agent's memory. Multiplying by a large odd number
+        // modulo a power of two scatters the sizes without repeating any.
         let half = AGENT_MEMORY_BYTES / 2;
         let memory_bytes = half + 1 + number as u64 * 10_617_743_077 % half;
         let requirements = Requirements { memory_bytes, ..Requirements::default() };

@@ -70,7 +70,7 @@ pub struct Assignment {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Response {
     Correct,
-    /// A wrong result. Two wrong results are identical if their marks are equal.
+    /// A wrong result. The number stands for its contents, so agents that return the same number agree with each other.
     Wrong(u64),
     Failed,
     Nothing,

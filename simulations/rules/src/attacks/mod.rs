@@ -334,7 +334,8 @@ impl Simulation {
         let ms = self.rng.between(SHARD_MS * 4 / 5, SHARD_MS * 6 / 5);
         let ms = match worker.kind {
             Kind::Slow => ms * 10,
-            // Once a job's shard duration is known, a lease lasts 16 times as long.
+            // A lease lasts 16 times a shard's usual duration. Taking 12 times as long delays the check without losing
+            // the lease.
             Kind::DelaysChecks if assignment.is_check => ms * 12,
             _ => ms,
         };

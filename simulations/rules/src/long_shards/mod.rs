@@ -93,7 +93,8 @@ pub fn run_mixed(seed: u64, verify: Verify) -> Mixed {
             fleet.disconnect(*rng.pick(&agents), DISCONNECT);
             disconnect_count += 1;
         }
-        // The worst moment is between the delivery of a result and its signature.
+        // Disconnect all agents right after the long job's first result. That is the worst moment: the result is not
+        // signed yet, and is voided if its signature comes too late.
         if fleet.jobs[&long].result_count > 0 && std::mem::take(&mut is_first_result) {
             agents.iter().for_each(|agent| fleet.disconnect(*agent, DISCONNECT));
             disconnect_count += AGENT_COUNT;
@@ -187,7 +188,8 @@ pub fn run_staller(seed: u64, verify: Verify, stall: Stall, shard_s: u64) -> Wai
         fleet.add_agent(false);
     }
 
-    // In multiples of the estimate: what the staller gets, and then what it takes to find room and to run the shard.
+    // The bound is a multiple of the shard's estimated run time. `stalled` is how long the stalling agent can hold the
+    // job up. A further 3 are allowed for finding room on an honest agent and running the shard there.
     let stalled = match stall {
         Stall::OneCpu => 4,
         Stall::WholeMachine => ALLOWANCE_FACTOR,
@@ -220,7 +222,8 @@ pub fn run_whole_machine(seed: u64, verify: Verify, small_s: u64, is_same_projec
     let project = is_same_project.then_some(stream.project);
     let job = fleet.submit(project, Shards { count: 1, seconds: SIX_HOURS_S, needs: MACHINE });
 
-    // It takes one round of small shards to become first in line, and one to empty an agent.
+    // The large shard waits for at most two run times of a small shard: one to reach the head of the queue, and one for
+    // the shards on some agent to finish.
     let bound_s = 2 * (small_s * (100 + JITTER_PERCENT) / 100) + SLACK_S;
     let took_s = stream.run(&mut fleet, 2 * bound_s, |fleet| fleet.jobs[&job].started.is_some());
     Wait { took_s, bound_s }

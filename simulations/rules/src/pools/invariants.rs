@@ -14,7 +14,8 @@ pub fn assert_start_is_needed(world: &World, engine: &Engine) {
         let is_suitable = required.cpus <= CPUS && required.gpu.is_some() == engine.site.gpu.is_some();
         is_suitable && job.paused.is_none() && !job.is_awaiting_dependencies()
     });
-    // While leases are paused, a machine may be needed to take over from lost agents.
+    // While the hub has paused the expiry of leases, tasks on lost agents still count as running. They may need a new
+    // machine, so running tasks then count as demand too.
     let is_stuck = world.agents.losses().paused_by().is_some();
     let task_count: u64 = runnable
         .map(|job| {

@@ -87,7 +87,8 @@ fn jobs_finish_when_no_agent_is_eligible_for_spot_checks() {
 
 #[test]
 fn spot_check_rate_is_constant_whether_or_not_agents_are_honest() {
-    // Probation adds four checks to each agent's 200 results, which is 2%.
+    // The scenario has 20,000 results, of which about 8% are spot-checked. Probation adds four checks to each agent's
+    // 200 results, which is another 2%.
     let checked = |scenario| run(scenario).checks as f64 / 20_000.0;
     let honest = checked(small(Kind::Honest, 0, 0));
     let attacked = checked(small(Kind::Independent, 20, 40));

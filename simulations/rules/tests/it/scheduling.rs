@@ -86,7 +86,8 @@ fn job_progresses_when_half_of_the_agents_leave() {
     cluster.add_agents(100, FAST);
     cluster.run();
     let took = cluster.jobs[&job].took_ms();
-    // 10,000 shards on 100 agents, then 20 s on 50, and the rest on 150.
+    // The ideal duration at one second per shard: 100 agents compute the first 10,000 shards in 100 s, then 50 agents
+    // work for 20 s, and 150 agents compute the rest.
     let bound = 100_000 + 20_000 + (10_000 - 50 * 20) * 1_000 / 150;
     println!("{took} ms; at full utilisation {bound} ms");
     assert!(took * 100 <= bound * 115, "{took} ms instead of {bound} ms");

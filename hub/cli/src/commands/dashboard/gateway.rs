@@ -56,7 +56,8 @@ impl Gateway {
 
     async fn relay(&self, request: Request) -> reqwest::Result<Response> {
         let (parts, body) = request.into_parts();
-        // The browser also sends the cookies of other programs on this host.
+        // Browsers share cookies across all ports of a host, so the request also has those of other local programs and
+        // the gateways' secrets. Only the dashboard's own cookies are passed to the hub.
         let settings = cookies(&parts.headers).filter(|one| one.starts_with("forge-") && !one.starts_with(COOKIE));
         let settings = Vec::from_iter(settings).join("; ");
         let mut headers = relayed(parts.headers);

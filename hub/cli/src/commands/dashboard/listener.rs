@@ -56,7 +56,7 @@ impl Listener for OwnConnections {
 
 /// Returns the user whose socket at `local` is connected to `remote`. Source: proc_net(5).
 fn socket_owner(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
-    // A socket that has been closed is listed as root's.
+    // Only established connections are matched. The kernel lists a closed socket as owned by root, whom we trust.
     const ESTABLISHED: &str = "01";
     let spell = |address| match address {
         SocketAddr::V4(address) => {

@@ -187,7 +187,8 @@ pub async fn join(global: Global, invitation: &str) -> CommandResult {
     let base = global.context.clone().unwrap_or(TEAM.into());
     let invitation = Invitation::decode(invitation)?;
     let id = key::parse(&invitation.key).map_err(Failure::usage)?.id;
-    // The invitation must not be used up if the key cannot be saved.
+    // An invitation works only once. Rewrite the contexts file unchanged first, to be sure that the new key can be
+    // saved.
     Contexts::change(|_| true)?;
     let invited = invitation.into_context()?;
     let secret: [u8; key::SECRET_BYTES] = rand::random();
@@ -195,7 +196,8 @@ pub async fn join(global: Global, invitation: &str) -> CommandResult {
     let session = Session::new(&invited, global)?;
     let accepted = session.client.post::<NewKey>("/v1/invitations/accept", &request).await.map_err(Failure::from);
 
-    // The hub may have accepted the secret even if its response was lost.
+    // The hub may have accepted the invitation even if its response was lost. So try the new key, and report a failure
+    // of the request above only if the key does not work.
     let mut context = Context { key: Some(key::compose(TEAM, id, &secret)), ..invited };
     let session = Session::new(&context, session.global)?;
     let key = session.client.json::<Key>(Request::get(format!("/v1/keys/{id}"))).await.ok();

@@ -64,7 +64,8 @@ async fn revoke_token(session: &Session, id: u64, with_agents: bool, dry_run: bo
     confirm(session.global.yes, &format!("Revoke enrolment token {id}"))?;
     session.print(Request::delete(format!("/v1/agents/enrolments/{id}")), TOKENS).await?;
     if with_agents {
-        // More agents may have enrolled until the revocation, but none can after it.
+        // List the token's agents again, because more may have enrolled since the first listing. Now that the token is
+        // revoked, this list is complete.
         let agents = agents_of(client, id).await?;
         let request = JustificationRequest { reason: format!("enrolment token {id} was revoked") };
         let removals =

@@ -89,7 +89,7 @@ pub async fn run(session: &Session, Cancel { ids: names, task, reason, filters }
             outcome = outcome.and(client.send(request).await.map(drop));
         }
         let job: Body<Job> = client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
-        // Of many jobs, some may finish in the meantime.
+        // When several jobs are cancelled, some may finish before their turn. A failed request is ignored for those.
         if is_single || !job.state.is_final() {
             outcome?;
         }

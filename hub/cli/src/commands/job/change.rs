@@ -25,7 +25,8 @@ pub async fn set(session: &Session, id: &str, changes: &Changes) -> CommandResul
     let request = Request::patch(format!("/v1/jobs/{id}"), &changes.given);
     let mut job: Body<Job> = session.client.json(request).await?;
     if session.global.format.is_table() {
-        // Only the job's details have its limits. The change stands even if they cannot be read.
+        // The response to the change omits the job's limits, so fetch the full job for display. The change has been
+        // applied either way, so a failure of this request is ignored.
         job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await.unwrap_or(job);
     }
     diagnosis::print(session, &job).await;
@@ -63,7 +64,7 @@ pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
         body["after"] = to_json(&after);
     }
     let id = ids::job_or_group(&session.client, id).await?;
-    // Only the failed jobs of a group are ever retried.
+    // Retrying a group resubmits only its unsuccessful jobs, with or without `--failed`.
     if ids::is_group(&id) {
         if !inputs.is_empty() {
             let failure = Failure::usage(format!("`--input` needs a command job, but {id} is a group"));

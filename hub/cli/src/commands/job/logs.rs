@@ -61,7 +61,8 @@ async fn print(session: &Session, id: &str, selection: Selection) -> CommandResu
         let history: Shard = session.client.json(Request::get(format!("/v1/shards/{job}.{shard}"))).await?;
         let found = history.attempts.into_iter().find(|found| found.n == attempt);
         if known.tasks().is_some() {
-            // A task keeps its logs even if its history has been pruned, or belongs to the job that it was reused from.
+            // An attempt is missing from the history if the log has been pruned, or if the task was reused from another
+            // job. Its output still exists, so also accept any number up to the task's latest attempt.
             let task: Task = session.client.json(Request::get(format!("/v1/jobs/{job}/tasks/{shard}"))).await?;
             if found.is_none() && !(1..=task.attempt.unwrap_or(0)).contains(&attempt) {
                 return Err(Failure::not_found(format!("task {shard} of {job} has had no attempt {attempt}")));

@@ -245,7 +245,8 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
     let job = session.client.json(Request::post("/v1/jobs", &body)).await;
     let job: Body<Job> = job.map_err(|failure| request.with_fixes(failure.into(), format))?;
     let id = &job.id;
-    // Nothing would close an open job while this command waits.
+    // An open job accepts more tasks until somebody closes it, so waiting for it could block for ever. The command does
+    // so only if `--save` asks for the results.
     if !request.should_wait() || (job.open && request.save.is_none()) {
         job_output::print(session, &job);
         output::hint(format, &format!("follow its progress with `forge watch {id}`"));
@@ -272,7 +273,8 @@ pub async fn list(session: &Session, List { filters, limit, all, expand, summary
         return session.print(Request::get(filters.apply("/v1/jobs/summary")?), SUMMARY).await;
     }
     let limit = if all { usize::MAX } else { limit };
-    // A script that deletes the failed jobs must not be handed their whole groups.
+    // Only tables show a group as one row. Other formats feed scripts, and one that deletes the failed jobs must get
+    // those jobs rather than their whole groups.
     let collapses = session.global.format.is_table() && !expand && !filters.is_search();
     let url = filters.apply(if collapses { "/v1/jobs?collapse=true" } else { "/v1/jobs" })?;
     let page = session.client.list::<Job>(&url, limit).await?;
@@ -355,7 +357,8 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only:
     if !session.global.format.is_table() {
         results::warn_if_recalled(&job);
     }
-    // These formats print the document, which has all other warnings.
+    // These formats print the raw result document. It contains most warnings, but not this one, which is derived from
+    // the job and so goes to stderr.
     if matches!(session.global.format, Format::Json | Format::Ndjson | Format::Wide) {
         forge_api::report::unsent_warning(&job).iter().for_each(|warning| output::warn(warning));
     }

@@ -87,7 +87,7 @@ async fn owner(session: &Session, options: &Options) -> Result<(String, Option<S
     let client = &session.client;
     let user = match client.json::<User>(Request::get("/v1/users/self")).await.map_err(Failure::from) {
         Ok(user) if options.provider.is_none() => user,
-        // A provider key has no user.
+        // A provider key has no user, so these two errors are expected, and fall through to its own provider.
         Err(failure) if !matches!(failure.exit, AUTH | NOT_FOUND) => return Err(failure),
         _ => return Ok((ids::provider(client, options.provider.as_deref()).await?, None)),
     };
@@ -105,7 +105,8 @@ pub fn install(global: &Global, given: &Options) -> CommandResult {
     let name = &report.name;
     let service = Service::pool(name)?;
     let mut options = service::given_options::<Options>(&service::own_matches())?;
-    // With the defaults spelled out, a restart never renews a consent that the project has withdrawn.
+    // Pass the provider and the project to the service explicitly. Resolving their defaults also gives the project's
+    // consent to the provider, so each restart would otherwise restore a consent that the project has withdrawn.
     options.extend(given.provider.is_none().then(|| format!("--provider={}", report.provider)));
     options.extend(project.map(|project| format!("--allow-project={project}")));
     options.push(match Templates::is_built_in(&given.engine) {

@@ -130,7 +130,8 @@ impl Options {
         if let Some((flag, ..)) = flags.iter().find(|(_, is_given, variable)| *is_given && !templates.uses(variable)) {
             return Err(Failure::usage(format!("the engine `{engine}` does not use `{flag}`")));
         }
-        // Slurm reads a plain number as megabytes.
+        // Slurm users write `4000` for megabytes, but here it means bytes. A size below 1 MiB is rejected as a
+        // forgotten unit.
         for (flag, size) in [("--memory", self.agent.memory), ("--disk", self.agent.disk)] {
             if let Some(size) = size.filter(|size| *size < ByteSize::mib(1)) {
                 return Err(Failure::usage(format!("`{flag}` is only {} bytes", size.as_u64()))

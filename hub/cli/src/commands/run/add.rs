@@ -40,7 +40,8 @@ async fn append(client: &Client, id: &str, spec: &Value) -> Result<AddedTasks, E
                 conflict_count += 1;
             }
             Err(Error::Unavailable(mut failed)) => {
-                // Running the command again would choose another number, so it must not be suggested as safe.
+                // The tasks may have been added, and repeating the command would add them again under new numbers.
+                // Without the idempotency key, the error message does not offer that as a safe retry.
                 failed.idempotency_key = None;
                 return Err(Error::Unavailable(failed));
             }

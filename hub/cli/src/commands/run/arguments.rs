@@ -36,7 +36,7 @@ pub fn placeholder(text: &str) -> Option<&str> {
     text.strip_prefix('{')?.strip_suffix('}').filter(|name| is_name(name))
 }
 
-/// Rejects a command that names a local file which is not an input, and warns if it only may.
+/// Rejects a command that names a local file which is not an input. If the word may mean something else, it only warns.
 ///
 /// Other jobs can supply any file, so a job that `has_dependencies` is never rejected.
 pub fn check(
@@ -149,7 +149,8 @@ impl Checker<'_> {
                 is_certain: true,
             });
         }
-        // Other absolute paths, such as /usr/bin/env, are probably meant to be the agent's.
+        // An absolute path counts as a forgotten input only if it is inside the current folder. Any other, such as
+        // /usr/bin/env, probably refers to a file on the agent.
         let is_users = |folder: std::path::PathBuf| folder.parent().is_some() && local.starts_with(folder);
         if renamed.is_empty() || local.is_absolute() && !std::env::current_dir().is_ok_and(is_users) {
             return None;

@@ -104,7 +104,8 @@ fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Fa
         )
         .with_fix("set those when you open the job, or use a column, as in `--each n=4 --cpus '{n}'`"));
     }
-    // A null would remove an inherited column, such as `cpus_from`.
+    // The spec is merged into that of the open job, where a null deletes a setting such as `cpus_from`. Drop the nulls
+    // so that the new tasks inherit those settings.
     spec.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
     let names = TaskOptions::fields()
         .into_iter()
@@ -161,7 +162,8 @@ fn variable(text: &str) -> Result<(String, String), Failure> {
     let value = std::env::var(text).map_err(|error| {
         Failure::usage(format!("`--env {text}`: {error}")).with_fix(format!("give it a value: `--env {text}=VALUE`"))
     })?;
-    // Only what the user has typed can contain placeholders.
+    // This value comes from the user's environment, so its braces are literal text. Escape them, or they would be read
+    // as placeholders.
     Ok((text.into(), escape_braces(&value)))
 }
 

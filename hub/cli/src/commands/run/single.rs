@@ -58,7 +58,8 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
         session.client.set_patience(Patience::Limited);
         Failure::silent(exit)
     };
-    // After a signal, the submission still gets its usual time, so that there is a job to name or to cancel.
+    // A signal does not abort the submission, which the hub may already have accepted. Wait for the response, to get
+    // the ID of the job that has to be reported or cancelled.
     let mut submission = std::pin::pin!(session.client.submit(body));
     let (id, done) = tokio::select! {
         biased;
@@ -102,7 +103,8 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
 
 async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool, save: Option<Save>) -> CommandResult {
     let format = session.global.format;
-    // Any other format asks for the task's row in place of its output.
+    // Only the table formats relay the task's stdout and stderr. With `-o json` and the like, the task's row is printed
+    // instead.
     let streams = if format.is_table() { &LogStream::ALL[..] } else { &[] };
     let mut relays: Vec<Relay> = streams.iter().map(|stream| Relay::new(id, *stream, resumes)).collect();
     // Each request in turn would cost a distant user a round trip, so the outputs are saved while the logs are read.
@@ -144,7 +146,8 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
     job.advice.iter().for_each(|advice| output::hint(format, &advice.for_cli()));
     let expects_repeats = ["retries", "max_memory_bytes"].iter().any(|name| options.task.given.get(name).is_some());
     let is_damaged = |stdout: &Relay| stdout.has_gap || (stdout.has_repeat && !expects_repeats);
-    // A pipeline must not take a damaged result for a good one.
+    // If the relayed stdout has a gap or repeated output, fail although the task succeeded. A program that reads it
+    // from a pipe or a file could not tell otherwise.
     if code == 0 && relays.first().is_some_and(is_damaged) && !std::io::stdout().is_terminal() {
         let detail = format!("{id} succeeded, but its stdout was not relayed exactly");
         return Err(
@@ -227,7 +230,8 @@ async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) 
     loop {
         let job = session.client.poll_job(id, interval).await?.into_inner();
         interval = (2 * interval).min(POLL_INTERVAL_MAX);
-        // Each reason is reported once it has lasted a while. A pool's error arrives later, under the same code.
+        // Tell the user why the job waits, once the same reason has lasted a while. For `WaitingForMachines`, a new
+        // text also counts as a new reason, because a pool's error changes only the text.
         let news = job
             .waiting_reason
             .as_ref()
@@ -355,7 +359,8 @@ impl Relay {
 #[derive(Default)]
 struct Shown {
     bytes: blake3::Hasher,
-    /// What a new attempt has printed, until it has caught up.
+    /// The hash of what a new attempt has printed so far. It is set until that attempt has printed as many bytes as
+    /// were already shown, when the two hashes are compared.
     replay: Option<blake3::Hasher>,
 }
 

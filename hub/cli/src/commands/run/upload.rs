@@ -101,7 +101,9 @@ impl Blobs {
                 pack.files.push((name.clone(), digest, Slice { digest, offset: pack.hasher.count(), bytes }));
                 pack.hasher.update(&contents);
                 pack.parts.push(input.source.clone());
-                // The contents decide where a pack ends, so editing one file leaves the other packs as they were.
+                // This is content-defined chunking: a file ends its pack with probability `bytes / mean_bytes`, as
+                // decided by its digest. Editing one file thus leaves most other packs unchanged, and they need not be
+                // uploaded again.
                 let random = u64::from(u32::from_le_bytes([digest.0[0], digest.0[1], digest.0[2], digest.0[3]]));
                 if random % mean_bytes < bytes || pack.hasher.count() >= PACK_FACTOR_MAX * mean_bytes {
                     self.add_pack(std::mem::take(&mut pack), &mut places);
@@ -233,7 +235,7 @@ mod tests {
     const FILES: usize = 400;
 
     fn contents(file: usize) -> Vec<u8> {
-        // The first two are empty, and the last hundred repeat earlier ones.
+        // Files 0 and 1 are empty. From file 300 on, the contents repeat, to exercise deduplication.
         format!("{:08}", file % 300).repeat(if file < 2 { 0 } else { 8 }).into_bytes()
     }
 

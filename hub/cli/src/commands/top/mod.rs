@@ -71,7 +71,8 @@ async fn follow(session: &Session) -> CommandResult {
         let ids: Vec<&str> = view.listed().map(|job| job.id.as_str()).collect();
         let update = {
             let mut read = std::pin::pin!(read(session, opened.as_deref(), delay));
-            // Keys do not restart the read, or holding one down would freeze the figures.
+            // The same pending request is kept while the user moves the selection. If each key press restarted it,
+            // holding a key down would stop all updates.
             loop {
                 let frame = |width, height| match opened {
                     Some(_) => draw::details(&details, width),

@@ -159,7 +159,8 @@ pub async fn retry(session: &Session, id: &str, body: &Value, failed_only: bool,
         let detail = format!("group {id} has no failed, cancelled or recalled jobs");
         return Err(Failure::new(CONFLICT, forge_api::Code::InvalidTransition.name(), detail));
     }
-    // The retries of a colleague's jobs form a group of the caller's own.
+    // A group has a single owner, so retries of a colleague's jobs go into a group of the caller's. `joined` is the
+    // group that the retries are in, which is the one to follow.
     let mut joined = None;
     for row in &due {
         let mut body = body.clone();

@@ -64,7 +64,7 @@ impl Folder {
             return Ok(());
         }
         if may_replace {
-            // Whatever remains in the way is reported below.
+            // The error is ignored: if the old entry could not be removed, creating the link fails and reports that.
             let _ = rustix::fs::unlinkat(&directory, &name, AtFlags::empty());
         }
         Ok(rustix::fs::symlinkat(target, &directory, &name)?)

@@ -78,7 +78,8 @@ impl<'a> Links<'a> {
             self.identity(path)
                 .is_some_and(|found| self.folders.contains(&found) || self.save.tally().saved.contains(&found))
         };
-        // A dangling link is risky, because writing to it creates its target.
+        // Writing to a dangling link creates its target. So such a link is accepted only if its target could be an
+        // output itself, and lies next to the link or in an output folder.
         let may_dangle = |path: &str| {
             !self.save.folder.has(path)
                 && self.may_be_output(path)

@@ -149,7 +149,8 @@ impl Save {
     /// Checks that an output of a task may be saved in this folder.
     fn admit(&self, task: u32, output: &TaskOutput) -> io::Result<()> {
         check(self.declared.as_deref(), task, output)?;
-        // Someone else may have chosen the job's outputs, such as `.ssh/authorized_keys`.
+        // The job may be someone else's, with an output such as `.ssh/authorized_keys`. Hidden top-level names are
+        // therefore refused, unless this user declared the outputs or the folder was empty.
         let outermost = output.saved_path.split('/').next().unwrap_or_default();
         if self.declared.is_none() && !self.was_empty && outermost.starts_with('.') {
             return Err(io::Error::other(Protected::Hidden(outermost.into())));
@@ -388,7 +389,8 @@ impl Tally {
         let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
         let mut saved = identity(&staged.file)?;
         let bytes = staged.file.metadata()?.len();
-        // The user may delete the job next, which makes this the only copy.
+        // Saved files must be durable, because the user may delete the job next. The first ones are synced
+        // individually, and any further ones together at the end.
         if self.saved.len() < SYNCED_MAX {
             staged.file.sync_all()?;
         }

@@ -53,7 +53,8 @@ pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandR
         Some(task) => printer.one(task, selection.attempt, selection.follow).await?,
         None if selection.follow => printer.follow(state).await?,
         None => {
-            // Without prefixes, nothing else shows that tasks are missing.
+            // Raw output does not name the task on each line, so the user could not see that some tasks are missing.
+            // Warn if they are.
             let is_complete = job.state.is_final() && job.tasks().is_none_or(|tasks| tasks.cancelled == 0);
             if selection.raw && !is_complete {
                 output::warn(&format!("not all tasks of {} have finished, so the output is incomplete", job.id));

@@ -58,7 +58,8 @@ pub async fn warn_early(session: &Session, id: &str, progress: Progress) -> Resu
             has_undelivered = true;
         }
         let tasks = job.tasks().unwrap_or_default();
-        // A task that has failed may not have got as far as writing its results.
+        // Look for discarded files after the first failed task, and again after the first successful one. The failed
+        // task may have stopped before it wrote any, so only a success ends the search.
         let has_succeeded = tasks.succeeded > tasks.reused;
         if (has_succeeded || (tasks.failed > 0 && !has_failures))
             && let Some(warning) = discarded(&summary(session, &job).await?)

@@ -23,7 +23,8 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// Creates and locks the folder. The hub refuses a second process only if it has another user or host.
+    /// Creates and locks the folder, so that this user cannot run the same pool twice on this host. The hub detects a
+    /// second process only if its user or host differs.
     pub fn claim(tag: &str) -> Result<Folder, Failure> {
         let path = root()?.join(tag);
         let lock = forge_log::files::private_folder(&path).and_then(|_| File::create(path.join("pool.lock")));

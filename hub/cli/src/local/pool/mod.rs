@@ -112,7 +112,8 @@ impl Pool<'_> {
         loop {
             if Instant::now() >= list_at {
                 self.list().await;
-                // A shared scheduler is asked less and less often while nothing happens.
+                // The longer nothing has changed, the less often machines are listed, to spare a batch system that
+                // others use too.
                 list_at = Instant::now() + (changed_at.elapsed() / 4).min(LISTING_AGE_MAX);
             }
             let orders = match self.send_report().await {

@@ -36,7 +36,8 @@ impl Unit {
             // Do not restart after a conflict with another node (7) or a storage failure (74): both need an operator.
             Role::Hub => ("hub", String::new(), "ExecReload=kill -HUP $MAINPID\nRestartPreventExitStatus=7 74".into()),
             Role::Agent { drain_timeout } => ("agent", format!("After={hub}.service\n"), agent_settings(drain_timeout)),
-            // The SSH sessions of busy machines have to outlive a restart.
+            // `KillMode=process` stops only the pool itself, so the SSH sessions of its busy machines survive a
+            // restart. Exit code 6 is an authorization failure, which a restart would not fix.
             Role::Pool => {
                 ("pool", format!("After={hub}.service\n"), "RestartPreventExitStatus=6\nKillMode=process".into())
             }

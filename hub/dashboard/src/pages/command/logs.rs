@@ -35,7 +35,8 @@ fn api_path(job: &str, task: u32) -> String {
 async fn tail(api: &Api, path: &str, stream: LogStream, bytes_max: u64) -> Result<Tail, Problem> {
     let from = |offset: u64| format!("{path}?stream={}&offset={offset}", stream.name());
     let mut last: LogChunk = api.get(from(0)).await?;
-    // A short beginning is all that `log_limit_bytes` has left of it, so it is shown along with the end.
+    // If the first chunk is too long to show, skip to the end of the log. A short first chunk is either the whole log
+    // or the part before the gap that `log_limit_bytes` has cut out, so it is shown along with what follows.
     let is_cut = last.next_offset > bytes_max;
     if is_cut {
         last = api.get(from(last.written_bytes.saturating_sub(bytes_max))).await?;

@@ -59,7 +59,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
     let next = Some(number + 1).filter(|next| job.tasks().is_some_and(|tasks| u64::from(*next) < tasks.total));
     let neighbours = html! {
         @for (name, other) in [("Previous task", number.checked_sub(1)), ("Next task", next)] {
-            // The tasks of a recheck are not consecutive.
+            // A recheck has only a sample of the task numbers, so it gets no links to neighbours, which may not exist.
             @if let Some(other) = other.filter(|_| job.recheck_of.is_none()) {
                 a class="btn" href={ "/jobs/" (id) "/tasks/" (other) } { (name) }
             }

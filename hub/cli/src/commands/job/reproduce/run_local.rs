@@ -143,7 +143,8 @@ impl RunLocal {
     fn executor(&self, folder: &Path, reserved: Resources) -> Result<Commands, Failure> {
         let data = folder.join(RUNNER);
         fs::create_dir_all(&data).with_context(|| format!("cannot create {}", data.display()))?;
-        // Otherwise a task with a writable volume around this folder could replace `run.sh`.
+        // Hide the folder from the task. If it lay inside a writable volume, the task could replace `run.sh`, which the
+        // user runs outside the sandbox.
         runner::hide(folder);
         self.sandbox_read.iter().for_each(|path| runner::grant(path));
         let sandbox = self.sandbox.select(runner::sandbox(&data).map_err(failure)?);
@@ -153,7 +154,8 @@ impl RunLocal {
         }
         let projects = [Placement::default().project.to_string()];
         let mut config = AgentConfig::new(&data);
-        // A result can depend on the number of threads, so that stays the same on a smaller machine.
+        // Give the task its original number of CPUs even if this machine has fewer, because its result can depend on
+        // the number of threads.
         config.cpus = reserved.cpus;
         config.commands.network = self.allow_network;
         config.secrets = Secrets::read(&self.secret, &projects).map_err(Failure::usage)?;
