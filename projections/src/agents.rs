@@ -326,7 +326,8 @@ impl Agents {
                 let AgentEnrolled { provider, anchor, public_key, enrolment } = e.clone();
                 let is_fleet = self.enrolments.record_use(enrolment, at);
                 let mut agent = Agent { provider, anchor, public_key, enrolment, is_fleet, ..Agent::default() };
-                // A pool's agent may die before its first session.
+                // Mark a pool's agent as ephemeral now instead of when it connects, so that it is forgotten promptly
+                // even if it dies before its first session.
                 agent.capabilities.is_ephemeral = self.pools.record_enrolment(enrolment, id);
                 self.agents.insert(id, Arc::new(agent));
                 self.by_key.insert(public_key, id);

@@ -270,7 +270,8 @@ impl Cluster {
             Event::LeaderStarted(LeaderStarted { node, .. })
             | Event::NodeMoved(NodeMoved { node, .. })
             | Event::NodeLost(NodeLost { node, .. }) => self.require_member(*node).map(drop),
-            // A leader that has been removed goes on until it has handed over.
+            // These facts need no membership check, because a leader that has been removed from the cluster keeps
+            // working until it has handed over.
             Event::LeaderResumed(_) | Event::ClockRead(_) => Ok(()),
             Event::StorageChanged(e) => {
                 ensure(e.fault != self.storage_fault(), || Rejection::internal("the storage has not changed"))
@@ -357,7 +358,8 @@ impl Cluster {
             Event::SegmentArchived(e) => self.node_mut(e.node).archived_upto = e.last,
             Event::LogPruned(e) => {
                 self.pruned = Pruned { last: e.last, at: e.at };
-                // A node that is behind may never have these segments, and reports the ones after them.
+                // Count the pruned events as archived on every node. A node that lags behind may never receive them,
+                // and its next report starts after them.
                 let behind = self.members().filter(|(_, node)| node.archived_upto < e.last);
                 for id in behind.map(|(id, _)| id).collect::<Vec<_>>() {
                     self.node_mut(id).archived_upto = e.last;

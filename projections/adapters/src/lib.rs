@@ -22,7 +22,8 @@
 
 extern crate alloc;
 
-// Cargo reads `.cargo/config.toml` only if it is started inside the repository.
+// Fail the build unless `TARGET_CPU` is set, because the binary would not be portable. `.cargo/config.toml` sets it,
+// but Cargo reads that file only if it is started inside the repository.
 const _: &str = env!(
     "TARGET_CPU",
     "this binary would run only on CPUs like this one; run Cargo inside the repository, or set TARGET_CPU=x86-64"

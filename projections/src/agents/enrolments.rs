@@ -116,8 +116,8 @@ impl Enrolments {
 
     pub(super) fn admit_new(&self, e: &EnrolmentCreated, at: Timestamp) -> Admitted {
         e.name.iter().try_for_each(|name| check_name("/name", name))?;
-        // A reusable token ends up in machine images and job scripts, and whoever has an anchor decides what is
-        // correct.
+        // Only a single-use token may enrol an anchor. Reusable tokens leak through machine images and job scripts, and
+        // whoever controls an anchor decides which results count as correct.
         ensure(!e.anchor || e.uses_max == Some(1), || {
             Rejection::out_of_range("/anchor", "a reusable token cannot enrol anchors; create a token for each anchor")
         })?;
@@ -175,7 +175,8 @@ impl Enrolments {
     }
 
     pub(super) fn forget(&mut self, id: EventIndex) {
-        // A machine can outlive its token.
+        // The token may be gone already: a pool's machine removes its token when it ends, which can be after the token
+        // has expired and been forgotten.
         let Some(enrolment) = self.enrolments.remove(&id) else { return };
         *self.counts.get_or_default(enrolment.provider) -= 1;
         self.by_token.remove(&enrolment.token_digest);

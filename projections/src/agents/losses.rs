@@ -102,7 +102,8 @@ impl Losses {
         self.pause = Some(Pause { started: now, first_return: None });
     }
 
-    /// Ends the pause, and stops waiting for the agents that have had their time. Later losses can start another one.
+    /// Ends the pause of the lease clock, and stops waiting for the agents that were lost before the hub was reachable
+    /// again. Agents that were lost since then can start another pause.
     pub(crate) fn resume(&mut self, now: Now) {
         let pause = self.pause.take().expect("only paused leases are resumed");
         let reachable_since = pause.first_return.unwrap_or(now).index;

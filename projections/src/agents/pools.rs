@@ -35,7 +35,7 @@ pub(crate) struct Sample {
     pub cpus: u32,
     /// The agent's capabilities, with its whole lifetime as `time_left`.
     pub capabilities: Capabilities,
-    /// Whether the sample is only a guess from the pool's settings.
+    /// Whether this description is only a guess from the pool's settings, rather than what a real agent has offered.
     pub is_assumed: bool,
 }
 
@@ -99,7 +99,8 @@ pub struct Pool {
     /// The distinct machine types that the pool has started under its current `spec`, newest first.
     pub(crate) samples: Vec<Sample>,
     setback: Option<Setback>,
-    /// Since when the pool would have started more machines, if other pools had none pending.
+    /// Since when the pool has held off starting machines because other pools already have some pending for the same
+    /// work.
     pub(crate) deferring_since: Option<Elapsed>,
 }
 
@@ -360,8 +361,8 @@ impl Pools {
                 }
                 MachineEnd::Unused => pool.set_back(e.machine, failure.map_or(Trouble::NoWork, Trouble::Engine), now),
                 MachineEnd::Exited => match &mut pool.setback {
-                    // End the backoff, so that one dead host does not keep a good one, which has just become free, from
-                    // the next job.
+                    // A machine from before the pool's last failure has exited normally. That does not clear the
+                    // failure, but it ends the backoff, so that one dead host does not keep this working one idle.
                     Some(setback) if e.machine < setback.since => setback.retry_at = now.elapsed,
                     setback => *setback = None,
                 },

@@ -221,7 +221,8 @@ impl ResultChains {
     /// Voids an accepted result, and returns the event that received it.
     pub(crate) fn void(&mut self, agent: AgentId, position: u64) -> EventIndex {
         let result = self.chain_mut(agent).result_mut(position);
-        // The void takes the result out of its accrual, which a late signature must not do a second time.
+        // Clear the link to the payment. Voiding already removes the result from the payment's count of unsigned
+        // results, and a late signature must not remove it again.
         result.outcome = Outcome::Voided;
         result.inline = None;
         result.accrual = None;

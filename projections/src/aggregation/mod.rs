@@ -44,7 +44,8 @@ impl Aggregation {
         &self.accumulators
     }
 
-    // The three parts share no invariants, so each guards its own fields.
+    // The chains, partial shards and accumulators are exposed for mutation, because no invariant spans them and each
+    // keeps its own fields private.
     pub(crate) fn chains_mut(&mut self) -> &mut ResultChains {
         &mut self.chains
     }

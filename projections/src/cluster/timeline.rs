@@ -82,7 +82,8 @@ impl Timeline {
             if now.elapsed >= self.confirms_at {
                 self.confirmed_offset_ms = self.now.offset_ms();
             }
-            // Objects that were timestamped while the wall clock was behind must not expire as soon as it is corrected.
+            // The wall clock has jumped. The confirmed date follows a backward jump at once, but a forward jump only
+            // after a delay. Otherwise data stamped by a slow clock would expire as soon as the clock is corrected.
             self.confirmed_offset_ms = self.confirmed_offset_ms.min(now.offset_ms());
             self.confirms_at = now.elapsed.after(CONFIRMATION_TIME);
         }

@@ -134,7 +134,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
     fn chunk_of(&self, key: &K) -> usize {
         match self.firsts.last() {
             None => 0,
-            // Most inserts append.
+            // Try the last chunk before a binary search, because most inserts append to the map.
             Some(last) if last <= key => self.firsts.len() - 1,
             Some(_) => self.firsts.partition_point(|first| first <= key).saturating_sub(1),
         }
@@ -272,7 +272,8 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         Arc::make_mut(&mut self.firsts).remove(at);
         let chunks = Arc::make_mut(&mut self.chunks);
         let removed = chunks.remove(at);
-        // A group of the previous chunk may have reached into this one. If there is none, another key is first now.
+        // Invalidate a neighbour's cached digests. The previous chunk's last digest may have covered items of the
+        // removed chunk. If the first chunk was removed, the new first key now has to start a digest group.
         if let Some(neighbour) = chunks.get_mut(at.saturating_sub(1)) {
             neighbour.groups = None;
         }
@@ -387,7 +388,8 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         let in_last_chunk = rest.first().map_or(0, |chunk| chunk.items.keys.partition_point(|key| key <= last));
         let total = whole.iter().map(Chunk::len).sum::<usize>() + in_last_chunk;
         let is_partial = total > 2 * count;
-        // The windows do not overlap, so that each item has the same chance.
+        // Divide the items into consecutive windows of `count`, and take the first window and a random other one. They
+        // do not overlap, so all items beyond the first window are equally likely to be chosen.
         let window = if is_partial { 1 + random.below(((total - 1) / count) as u32) as usize } else { 1 };
         let items = || self.iter().take(total);
         let sample = items().take(count).chain(items().skip(window * count).take(count));
@@ -425,7 +427,8 @@ impl<K: Ord + Clone + Serialize, V: Clone + Serialize, S: Bound<V>> CowMap<K, V,
     /// whose hash is a multiple of [`GROUP_ITEMS_MEAN`]. The root is the BLAKE3 hash of the groups' digests.
     pub fn root(&mut self) -> Digest {
         let chunks = Arc::make_mut(&mut self.chunks);
-        // Whether the last group of the current chunk may reach into a chunk that changed.
+        // Whether the last digest group of the current chunk may include items of a later chunk that has changed. If
+        // so, the current chunk's cached digests are stale too.
         let mut reaches_change = false;
         for at in (0..chunks.len()).rev() {
             let changed = chunks[at].groups.is_none();

@@ -159,7 +159,8 @@ impl Explainer<'_> {
         let fits: Vec<JobId> = pending.iter().copied().filter(|job| workers.meets(id, &required(*job))).collect();
         let has_room = |job: &&JobId| worker.room_for(&required(**job)) > 0;
         let now = fits.iter().filter(has_room).count();
-        // An agent that runs commands has room for those even at its lease limit.
+        // Blame the trust level's lease limit only if the agent has room for none of the matching jobs. Tasks are
+        // exempt from that limit, so reaching it does not always stop the agent.
         if now == 0
             && !fits.is_empty()
             && worker.lease_room(false) == 0

@@ -28,9 +28,11 @@ impl Explainer<'_> {
             Some(hold) if !self.jobs.is_unfunded(id) => hold.amount,
             hold => Credits(hold.map_or(0, |hold| hold.amount.0) + stage_price(self, id)?.0),
         };
-        // Payments for discarded stages may exceed the price of the stages that have been planned since.
+        // Never report less than has been charged. What the job paid for discarded stages may exceed the price of the
+        // stages that have replaced them so far.
         let planned = planned.max(Credits(job.charged));
-        // Even the last of several stages can be planned again, at another price, if an earlier one proves wrong.
+        // The price is final only for a finished job or one with a single stage. With several stages, even the last can
+        // be planned again, at another price, if an earlier one proves wrong.
         let is_final = job.ended.is_some() || job.is_single_stage();
         let max = if is_final { Some(planned) } else { job.submitted.limits.max_credits() };
         Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: job.has_tasks() })
@@ -91,7 +93,8 @@ impl Explainer<'_> {
     /// Returns a sentence about the dependencies that a job is waiting for.
     pub fn awaited_jobs(&self, job: &Job) -> String {
         let named = job.awaited.iter().take(NAMED_DEPENDENCIES_MAX).map(|id| {
-            // A dependency that did not succeed may retire before all of its dependents have failed.
+            // A dependency that is missing from the state is shown as finished. One that did not succeed can retire
+            // before all of the jobs that wait for it have been failed.
             format!("{id} ({})", self.jobs.get(*id).map_or("finished", |job| job.reported_state().name()))
         });
         let more = job.awaited.len().checked_sub(NAMED_DEPENDENCIES_MAX).filter(|count| *count > 0);

@@ -154,8 +154,8 @@ impl Explainer<'_> {
         if let Some(why) = self.why_no_machine(job, work, id.shard, funnel.stop) {
             return why;
         }
-        // If no agent has room, the end of a backoff causes no event, so the log's clock cannot tell whether the
-        // backoff is over.
+        // Report a backoff only if some agent has room for the shard. Otherwise the end of the backoff causes no event,
+        // so the log's clock may be stale and the backoff long over.
         let has_room = retry.is_some() && funnel.stop.is_none();
         if let Some(retry) = retry.filter(|wait| has_room && wait.ready_at > self.elapsed()) {
             let left = time_left(self.at, self.clocks().date_of(retry.ready_at));
@@ -192,7 +192,7 @@ impl Explainer<'_> {
             Some(Reason::AllAgentsDraining) => {
                 (Reason::AllAgentsDraining, format!("{} draining", all_matching(funnel.draining)))
             }
-            // A retried shard already counts towards the project's limit.
+            // The project's quota of running shards holds back only first attempts. A retry already counts towards it.
             Some(_) | None if retry.is_none() && self.scheduler.queue().is_throttled(job.project()) => {
                 self.why_limited(job.project(), unit)
             }

@@ -44,7 +44,7 @@ impl Explainer<'_> {
                 relax(format!("add {region} to requirements.regions"), &|r| r.regions.push(region.clone()));
             }
         }
-        // A client's own code does not run without the software that it needs, such as its interpreter.
+        // Never suggest dropping a software requirement from a job with tasks, whose code would not run without it.
         for software in required.software.iter().filter(|_| demand.consent.is_none()) {
             relax(format!("remove {software} from requirements.software"), &|r| r.software.retain(|s| s != software));
         }

@@ -420,7 +420,7 @@ impl Jobs {
     pub(crate) fn discard_stages_after(&mut self, id: JobId, last_valid: u16, held: Option<Credits>) {
         self.update(id, |job| {
             for stage in &mut job.stages[usize::from(last_valid) + 1..] {
-                // New stages will follow, even if this one was meant to be the last.
+                // Clear `last` as well, so that the job plans new stages to replace the discarded ones.
                 stage.discarded = true;
                 stage.last = false;
                 job.accumulator_bytes -= core::mem::take(&mut stage.accumulator_bytes);

@@ -205,7 +205,7 @@ impl Jobs {
             return None;
         };
         let Some(running) = job.running else { return Some((effect, 1)) };
-        // An effect dies with the leader that started it.
+        // An effect runs on the leader, so it has to be started again if the leader has changed since it began.
         let was_interrupted = cluster.leader().is_some_and(|leader| running.started < leader.started);
         was_interrupted.then_some((effect, running.try_number.wrapping_add(1)))
     }

@@ -77,7 +77,8 @@ impl TaskTimes {
         let task_us = (time.0 * 1000).saturating_sub(ROUNDING_US) / u64::from(task_count);
         self.task_us = mean(self.task_us, task_us);
         if !self.are_known() {
-            // A worker's first call also loads the function, which says nothing about the calls that follow.
+            // While there are few samples, drop straight to a faster one. A Python worker's first call also loads the
+            // function, and would otherwise inflate the estimate for later calls.
             self.task_us = self.task_us.min(task_us);
         }
         self.count += 1;

@@ -123,7 +123,8 @@ impl Ledger {
     fn void(&mut self, e: &CreditVoided, job: &Job) -> Vec<Entry> {
         let count = e.results.iter().map(|results| results.shards.count()).sum();
         let accrual = self.resolve(e.of, count, true);
-        // The difference of two charges, unlike the charge for `count` results, leaves no rounding remainder.
+        // Reverse the difference between the payment's totals before and after voiding. Pricing the `count` voided
+        // results on their own could round differently, and leave a remainder.
         let before = self.split(&accrual, accrual.count);
         let after = self.split(&accrual, accrual.count - count);
         self.earnings.get_or_default(accrual.provider).earned -= before.payout - after.payout;

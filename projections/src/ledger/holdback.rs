@@ -19,7 +19,8 @@ const TRANCHE_TIME: DurationMs = DurationMs(86_400_000);
 /// What an agent earned between two independent confirmations, within one day.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 struct Tranche {
-    /// The agent's independent confirmations when the tranche opened, plus its spot checks that were under way.
+    /// The baseline for releasing these earnings: how many of the agent's results had been independently confirmed, or
+    /// were being checked, when the tranche opened. Only confirmations beyond this number count.
     confirmations: u64,
     opened: Elapsed,
     /// The event that signed the tranche's last result.
@@ -89,8 +90,8 @@ impl Holdback {
     ) {
         let tranches = self.tranches.get_or_default(agent);
         let is_first = tranches.is_empty();
-        // `confirmations` drops when a spot check ends without a confirmation. Such a drop opens no tranche, which
-        // keeps the list short.
+        // Add to the newest tranche unless it is too old or `confirmations` has risen since it opened. That number can
+        // also fall, when a spot check ends unconfirmed. A fall opens no tranche, which keeps the list short.
         let is_open =
             |last: &Tranche| last.confirmations >= confirmations && now.elapsed < last.opened.after(TRANCHE_TIME);
         if !tranches.last().is_some_and(is_open) {

@@ -288,7 +288,7 @@ impl Ledger {
             return BTreeMap::new();
         };
         let charge = |shard| price.of_shard(self.shard_cost_ns(id, job, shard));
-        // Usually all shards are in one stage, and all shards of that stage cost the same.
+        // Take a shortcut in the usual case, in which all shards are in one stage and cost the same.
         let number = job.stage_number_of(first.first);
         let is_uniform = self.shard_costs.get(&(id, number)).is_none_or(|costs| costs.runs().nth(1).is_none());
         if is_uniform && number == job.stage_number_of(last.last) {

@@ -113,7 +113,7 @@ impl Report {
             first_at: self.first_at,
             last_at: self.world.at,
             expected_head_index: self.expected_head_at,
-            // A decision that differs is a fault.
+            // `differ` is always 0, because the replay stops at a differing decision and reports it as a fault.
             decisions: Decisions { rederived: self.rederived, differ: 0 },
             ledger_sum: signed(self.ledger_sum()),
             results_rechecked: self.rechecked,

@@ -233,7 +233,8 @@ impl<'a> Verifier<'a> {
     }
 
     fn recheck_results(&mut self, e: &ResultReceived) -> Checked {
-        // A result that arrives after its job has retired is rejected whatever it contains.
+        // There is nothing to check if the job has retired, because its late results are rejected whatever they
+        // contain.
         let Some(job) = self.report.world.jobs.get(e.job) else { return Ok(()) };
         let submitted = &job.submitted;
         let adapter = self.adapters.adapter(&submitted.kind, submitted.adapter_version);

@@ -67,7 +67,8 @@ pub(super) fn disconnect_all(world: &mut World, node: NodeId) {
 /// Restarts the countdown after which an offline agent is removed from the state.
 pub(super) fn restart_absence(world: &mut World, id: AgentId) {
     let agent = &world.agents[id];
-    // Losing the last anchor would silently lower the standard of proof, so only an operator ends an anchor.
+    // An anchor gets no countdown, and stays until an operator removes it. Forgetting the last anchor would silently
+    // weaken the evidence that it takes to prove a result wrong.
     let kept = (agent.session.is_none() && !world.agents.is_anchor(id)).then(|| {
         let is_routine = agent.drain.is_none() && !world.verification.trust()[id].is_suspect();
         let absence_max = match is_routine {
@@ -111,14 +112,16 @@ pub(super) fn forget_expired(d: &mut Decider<'_>) {
         let world = &*d.world;
         let due = world.agents.absences().next_to_forget().filter(|(at, _)| world.cluster.time_of(*at) <= world.at);
         let Some((_, agent)) = due else { break };
-        // An agent that has been offline this long has work only if earlier decision steps have a backlog.
+        // An agent cannot be forgotten while it has leases or unsigned results. After so long offline, it has any only
+        // if earlier decision steps have a backlog, so leave it to a later batch.
         let has_work = has_work(world, agent);
         let provider = world.agents[agent].provider;
         let held = world.ledger.holdback().releasable(agent, 0, Elapsed(u64::MAX));
         if has_work || d.is_full() {
             break;
         }
-        // These earnings are recent or frozen, but the agent's jobs have ended, so no verdict can take them.
+        // Release any earnings that are still held before forgetting the agent. All of its jobs have ended, so no spot
+        // check can make it forfeit them any more.
         if let Some(amount) = held {
             d.emit(CreditPosted { agent, provider, amount, reason: PostReason::Forgotten });
         }

@@ -191,7 +191,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         | Event::PayoutReturned(_) => payments::apply(world, event, adapters),
     }
 
-    // A result can arrive after its job has retired.
+    // Skip a job that has retired from the state. Events can still name it, as when a result arrives late.
     if let Some(job) = job.filter(|job| !world.jobs.may_be_retired(*job)) {
         world.jobs.touch(job, now);
         jobs::funding::refresh_job(world, job);

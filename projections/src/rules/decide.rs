@@ -16,7 +16,8 @@ const ASSIGNED_SHARDS_MAX: u64 = 8192;
 /// Once its decisions take this much space, a batch defers everything that can wait. Facts may take up half a batch,
 /// and the decisions about them cannot wait.
 const DECISION_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
-/// How soon a search that has seen only a sample of its candidates is repeated, if nothing else happens.
+/// Some scheduling searches examine only a random sample of the waiting items. This is how soon such a search is
+/// repeated with a new sample, if no other event triggers it.
 const RESAMPLE_AFTER: DurationMs = DurationMs(250);
 /// How often an idle leader decides while a step is suspended.
 const POLL_INTERVAL: DurationMs = DurationMs(100);
@@ -78,7 +79,8 @@ impl Decider<'_> {
         self.wait_ends_at.update(|earlier| Some(earlier.map_or(at, |earlier| earlier.min(at))));
     }
 
-    /// Returns the candidates for a bounded search, and makes sure that those which it leaves out get their turn.
+    /// Returns the items that a search of limited size should examine in this batch. If some are left out, it asks for
+    /// a later batch, which draws again.
     ///
     /// `draw` takes a [sample](crate::collections::CowMap::sample) with the given size and random numbers.
     pub fn sample<T>(&self, seen_max: usize, draw: impl FnOnce(usize, Random) -> (Vec<T>, bool)) -> Vec<T> {
@@ -178,7 +180,8 @@ fn assign_work(d: &mut Decider<'_>) {
             d.step(Step::Speculation, scheduling::stragglers::assign_speculative);
         });
     });
-    // A job's last untouched shard may have gone to an agent that is known to be slow.
+    // Look for stragglers once more. Serving the queue may just have given a job's last unassigned shard to an agent
+    // that is known to be slow, which calls for a speculative attempt at once.
     d.step(Step::Speculation, scheduling::stragglers::assign_speculative);
     d.step(Step::Moves, scheduling::moves::move_unstarted_tasks);
     d.step(Step::Pools, super::pools::decide);
@@ -192,7 +195,8 @@ fn follow_up(d: &mut Decider<'_>) {
     spot_checks::open_chosen(d);
     // This follows the other steps, because any step may close a job's last spot check.
     d.step(Step::Recalls, recall::compare_stages);
-    // Any step may also fail a job. Its dependents have neither leases nor credits, so nothing has to follow this.
+    // Fail dependent jobs this late because any earlier step may have failed their dependency. They have neither leases
+    // nor credits yet, so no earlier step has to run again for them.
     d.step(Step::Dependencies, jobs::dependencies::fail_unmet);
     jobs::retirement::retire_deleted(d);
     d.step(Step::Retirement, jobs::retirement::retire_due);
@@ -210,7 +214,8 @@ fn record_roots(d: &mut Decider<'_>) {
 /// is what wakes an idle leader.
 pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
     let World { at, cluster, jobs, scheduler, .. } = world;
-    // The work of a suspended step stays due, which would hide all later times.
+    // Poll at a fixed interval while a decision step is suspended after a panic. That step's work stays overdue, so the
+    // earliest due time would lie in the past and hide all later ones.
     if !world.batch.has_backlog && cluster.suspended_steps(*at).next().is_some() {
         return Some(at.after(POLL_INTERVAL));
     }

@@ -108,7 +108,8 @@ pub(super) fn admit_project(world: &World, e: &ProjectDeleted, at: Timestamp) ->
     if let count @ 1.. = world.jobs.load(e.project).unfinished_count {
         return reject(format!("it has unfinished jobs ({count}); wait for them or cancel them"));
     }
-    // Voiding a payment would put credits back into the closed account.
+    // Wait until all of the project's paid results are signed. An unsigned one can still be voided, and its refund
+    // would go to the closed account.
     if world.ledger.has_unsigned_payments(e.project) {
         return reject("payments for its last jobs are still being settled; try again in a minute".into());
     }

@@ -184,12 +184,14 @@ fn void_results(world: &mut World, e: &CreditVoided) {
 /// Moves the pay for `count` results that an agent has just signed into its holdback.
 pub(super) fn hold_back(world: &mut World, agent: AgentId, accrual: TransferId, count: u64) {
     let reputation = &world.verification.trust()[agent];
-    // Spot checks that are already under way say nothing about these results.
+    // The pay is released once later results of the agent are confirmed. Spot checks that are already under way concern
+    // earlier results, so add them to the baseline from which confirmations are counted.
     let confirmations = reputation.independent_count + u64::from(world.verification.spot_checks().count_of(agent));
     let is_frozen = reputation.is_holdback_frozen();
     let now = world.now();
     world.ledger.hold_back(agent, accrual, count, confirmations, is_frozen, now);
-    // A signature can arrive after its session has ended, and the agent must outlast the holdback.
+    // A signature can arrive after its agent has disconnected. Restart the countdown to forgetting the agent, so that
+    // it stays in the state while these earnings are held.
     if world.agents[agent].session.is_none() {
         super::agents::restart_absence(world, agent);
     }

@@ -15,7 +15,7 @@ use forge_event::{
 pub(super) fn authorise(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
     let permission = permission_for(fact);
     let Some(id) = fact.origin.and_then(|by| by.key) else {
-        // The first batch creates the first key.
+        // While no API key exists, facts are allowed without one, so that the first batch can create the first key.
         let is_allowed = permission.is_none() || world.tenants.keys().next().is_none();
         return ensure(is_allowed, || Rejection::internal("this fact requires an API key"));
     };

@@ -8,7 +8,8 @@ use crate::jobs::Job;
 use forge_event::{AgentId, EventIndex, JobId, LeaseId, Phase, Runs, is_set_aside_by_build};
 
 impl Scheduler {
-    /// Frees the CPU of a live lease that the event `reported` has shown to be building, unless it may keep it.
+    /// Frees the resources that a lease has reserved, because the event `reported` shows that its agent is still
+    /// building the job's software. Does nothing for an attempt that keeps its reservation during a build.
     pub(crate) fn set_aside(&mut self, agent: AgentId, lease: LeaseId, reported: EventIndex) {
         let grant = self.leases.find(agent, lease).expect("only live leases are observed");
         if grant.set_aside.contains(lease.shard) || !is_set_aside_by_build(lease, grant.number) {

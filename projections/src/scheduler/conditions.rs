@@ -95,7 +95,8 @@ impl Workers {
             Test::Meets(part) => !self.would_meet(provider, offer, cpus, part),
             Test::Lacks(lacked) => refusal == Some(*lacked),
         };
-        // The kind is among the conditions only if some agent restricts it.
+        // Test the job's kind separately. `conditions_of` lists it only if a known agent restricts its kinds, and this
+        // agent is not known yet.
         let kind = demand.kind.as_ref().filter(|kind| !offer.kinds.is_empty() && !offer.kinds.contains(kind));
         let failed = self.conditions_of(demand).into_iter().find(fails);
         failed.map(|condition| condition.name).or(kind.map(|kind| format!("kind={kind}")))

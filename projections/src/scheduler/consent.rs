@@ -65,7 +65,8 @@ impl Workers {
 impl Scheduler {
     /// Makes an agent's leases due for revocation if either side no longer consents to them, because of event `cause`.
     pub(crate) fn withdraw_unconsented(&mut self, agent: AgentId, jobs: &Jobs, cause: EventIndex) {
-        // Quarantine ends no leases, whatever their kind. Nor does a missing volume, whose server may only be slow.
+        // Two refusals block only new leases, and leave running ones alone: quarantine, and a missing volume, whose
+        // file server may only be slow.
         let is_refused = |id: &JobId| {
             self.workers
                 .refusal(agent, &jobs[*id].demand(0))

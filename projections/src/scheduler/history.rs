@@ -112,7 +112,8 @@ impl History {
     pub(super) fn add(&mut self, agent: AgentId, attempt: AttemptNumber, reason: RequeueReason) -> DurationMs {
         let ending = reason.ending();
         self.counts[ending.limit as usize] = self.count(ending.limit).saturating_add(1);
-        // A speculative attempt may have been shown with a later number, which must not be used twice.
+        // A lease that never started is left out of the attempt numbers that users see. The exception is when a later,
+        // speculative attempt exists: its number has been shown already, and would be used twice.
         if !reason.is_attempt() && attempt >= self.last_attempt {
             self.unstarted_count += 1;
         }
@@ -134,8 +135,8 @@ impl History {
         DurationMs(backoff_ms.min(BACKOFF_MS_MAX))
     }
 
-    /// Makes the shard a suspect in the crash of an agent. A sandboxed shard is suspected only from its second crash,
-    /// because the first is more likely to be a reboot.
+    /// Records that an agent crashed while running this shard, so that further attempts run alone. For a sandboxed
+    /// shard, that applies only from the second crash, because the first is more likely to be a reboot.
     pub(crate) fn add_crash(&mut self, agent: AgentId, is_sandboxed: bool) {
         if self.has_seen_crash || !is_sandboxed {
             remember(&mut self.setbacks.crashed, agent);

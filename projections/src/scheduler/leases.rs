@@ -172,7 +172,8 @@ impl Leases {
         let grants = Arc::make_mut(self.held.get_or_default(agent));
         if let Some(grant) = grants.iter_mut().find(|grant| grant.assigned == assigned && grant.withdrawn.is_none()) {
             grant.limit = Deadline(grant.limit.0.saturating_add(extra.0));
-            // The old allowance may have cut the current term short of its middle.
+            // Allow a renewal at once. The old limit may have shortened the current term, so that the lease would
+            // expire before its usual renewal time.
             grant.renew_at = grant.renew_at.min(now);
         }
     }

@@ -67,7 +67,8 @@ impl Scheduler {
         let is_first = e.role == Role::Work && work.wait(first).is_none();
         let reserved = self.workers[e.agent].reservation_for(&work.demand(job, first));
         work.last_attempt = work.last_attempt.max(e.attempt);
-        // An agent that was lost can get the very same attempt back.
+        // If this assignment gives a reconnected agent its interrupted attempt back, take the record of that attempt,
+        // so that the new lease keeps the original start time.
         let restored = self.attempts.take_interrupted(LeaseId { job: e.job, shard: first, attempt: e.attempt });
         self.start_shards(e, job, is_first, because);
 
@@ -85,7 +86,8 @@ impl Scheduler {
         });
         let mut renew_at = halfway(cluster, now.at, terms.first_term(cluster));
         if are_tasks && reserved == Resources::NONE {
-            // An early renewal is how the hub learns that prefetched tasks occupy their CPUs.
+            // These tasks were sent ahead without a reservation because they seemed short. Make the renewal due early:
+            // if the agent still has them by then, the hub learns that they are long and occupy their CPUs.
             let patience = job.task_times().patience(self.workers[e.agent].link);
             renew_at = renew_at.min(cluster.deadline(now.at.after(patience)));
         }
@@ -112,7 +114,8 @@ impl Scheduler {
         if e.role.is_work() {
             self.watch_stragglers(e.job, job, Some(e.agent).filter(|_| !is_first), cluster);
         }
-        // A shard of a built-in kind reports no phases and never moves, so the next one can share its download.
+        // For a built-in kind, count the inputs as cached on the agent from the assignment on. Unlike a task, such a
+        // shard neither reports the end of its download nor moves to another agent before it starts.
         if !are_tasks {
             self.locality.record_download(job, first, e.agent);
         }
@@ -205,7 +208,8 @@ impl Scheduler {
     /// Returns the time from which other agents get a grant's shards as well.
     fn straggler_time(&self, job: &Job, agent: AgentId, grant: &Grant) -> Elapsed {
         if let Some(limit) = job.time_limit(grant.shards.0[0].first) {
-            // Until some tasks have finished, nothing but the time limit says what is slow.
+            // A task is a straggler after a multiple of the job's usual task time. Until enough tasks have finished for
+            // that to be known, half of the time limit is used.
             let (factor, min_ms) = STRAGGLER_AFTER;
             let usual_ms = job.task_times().typical().0.max(job.turnaround_ms());
             let ms = if job.task_times().are_known() { usual_ms * factor } else { limit.0 / 2 };
@@ -221,7 +225,8 @@ impl Scheduler {
         } else if worker.has_been_slow() {
             return grant.assigned_at.elapsed;
         } else {
-            // The median may stem from an earlier stage with much shorter shards.
+            // For a long shard, expect at least the cost model's time. The job's median turnaround, which is used
+            // below, may stem from an earlier stage with much shorter shards.
             (if is_prefetched { 0 } else { modelled_ms }, STRAGGLER_AFTER)
         };
         grant
@@ -284,14 +289,15 @@ impl Scheduler {
         let mut slowdown = None;
         let mut losers = Vec::new();
         if released.is_work {
-            // None of these transitions affects the queue.
+            // Change the shards' states directly instead of through `update`, because these changes do not affect the
+            // queue.
             let work = self.work.get_mut(&e.job).expect("only results of unfinished jobs are accepted");
             for run in &e.shards.0 {
                 for shard in work.recorded(*run) {
                     let lost = work.end_race(job, shard, e.attempt).into_iter();
                     losers.extend(lost.map(|(agent, attempt)| (agent, LeaseId { job: e.job, shard, attempt })));
                 }
-                // Whether a task is done depends on what its result says.
+                // A task is not marked as done here, because its result may call for another run.
                 if !released.are_tasks {
                     work.accept(job, *run, e.attempt);
                 }

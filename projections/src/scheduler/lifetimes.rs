@@ -17,7 +17,8 @@ impl Worker {
     }
 
     pub(super) fn set_time_left(&mut self, time_left: Option<DurationMs>, now: Elapsed) {
-        // An agent that reconnects reports only the rest of its lifetime.
+        // Keep the lifetime that is already known if the same process reconnects, because it then reports only the time
+        // that it has left.
         let earlier = self.lifetime.filter(|_| self.leaves_at > Some(now) || time_left == Some(DurationMs(0)));
         self.lifetime = time_left.map(|left| left.max(earlier.unwrap_or_default()));
         self.leaves_at = time_left.map(|left| now.after(left));

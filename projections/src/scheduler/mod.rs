@@ -310,8 +310,8 @@ impl Scheduler {
         let now = cluster.timeline().now().elapsed;
         let was_queued = self.queue.shapes_of(id).next().is_some();
         let work = self.work.get_mut(&id).expect("the job is unfinished and admitted");
-        // An escrow is routinely topped up in the batch in which it runs low. Such a job has not been idle, so it keeps
-        // the share that it is owed.
+        // A job that returns to the queue normally gets no fair-share credit for the time that it was away. One that
+        // ran out of escrow and was topped up in the same batch was never idle, so it keeps its place.
         let is_arrival = work.starved_at != Some(now);
         work.starved_at = (was_queued && job.is_starved()).then_some(now);
         work.is_paused = is_paused;

@@ -12,7 +12,8 @@ use alloc::vec::Vec;
 use forge_event::{AgentId, Digest, JobId, LeaseId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of agents with cached inputs that are considered for a shard. They only add to the candidates.
+/// Maximum number of agents that are considered for a shard because they have its inputs cached. The best-ranked agent
+/// of each class is considered regardless, so this limit cannot leave a shard unplaced.
 const CACHE_HOLDERS_SEEN_MAX: usize = 64;
 /// The number of shared inputs that an agent is assumed to keep in its cache.
 const CACHED_INPUTS_MAX: usize = 16;
@@ -102,13 +103,15 @@ impl Scheduler {
         let holders =
             holders.filter(|id| workers.meets(*id, demand) && workers[*id].room_for(demand) > 0 && is_eligible(*id));
         candidates.extend(holders.filter_map(|id| workers[id].rank()));
-        // Work that needs no GPU would take the CPUs and memory without which a machine's GPUs are useless.
+        // Avoid agents with GPUs if an idle agent without any can run the shard. The shard would take the CPUs and
+        // memory that GPU work needs, and leave the GPUs unusable.
         let has_gpus = |id: AgentId| workers[id].capacity.gpu_permille > 0;
         let is_alternative = |id: AgentId| !has_gpus(id) && workers[id].is_idle_for(demand) && !workers[id].is_slow();
         if candidates.iter().any(|(.., id)| has_gpus(*id)) && candidates.iter().any(|(.., id)| is_alternative(*id)) {
             candidates.retain(|(.., id)| !has_gpus(*id));
         }
-        // The expected cost favours emptier agents, which would keep a pool's spare machines from leaving.
+        // Choosing by expected time would spread work over a pool's machines, and none would become idle and shut down.
+        // So drop the pooled agents other than the best-ranked idle one, unless their cache saves enough time.
         let is_idle = |(.., id): &&Rank| workers[*id].is_idle_for(demand) && !workers[*id].is_slow();
         if candidates.iter().any(|(.., id)| workers[*id].is_pooled)
             && let Some(&(.., first)) = candidates.iter().filter(is_idle).min()

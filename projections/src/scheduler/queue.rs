@@ -144,7 +144,8 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
     fn first(&self, shape: Shape, group: G, find: impl Fn(u128, M) -> Option<Place>) -> Option<Place> {
         let mut best: Option<((u128, M), Place)> = None;
         for listed @ (_, member) in self.members(shape, group) {
-            // Virtual time only advances, so no member is ahead of where it is listed.
+            // Members are sorted by the virtual time at which they were listed, and their current time can only be
+            // higher. Once the listed time exceeds the best one found, no later member can win.
             if best.is_some_and(|(lowest, _)| lowest < listed) {
                 break;
             }
@@ -173,7 +174,8 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
         }
     }
 
-    /// Advances a member to the virtual time of its first rival or, if it has none, to its group's clock.
+    /// Raises the virtual time of a member that starts waiting, so that it gains nothing from having been idle. The
+    /// floor is `rival_time`, that of the first competing member, or else the time at which the group was last served.
     fn catch_up(&mut self, group: G, member: M, rival_time: Option<u128>) {
         let floor = rival_time.or(self.clocks.get(&group).copied()).unwrap_or(0);
         if self.time(group, member) < floor {
@@ -398,7 +400,8 @@ impl Queue {
             let entry = Entry { part, shape: self.shapes.acquire(demand.shape()), size };
             if is_arrival {
                 let floor = self.catch_up(&old, &entry);
-                // Among new jobs, the higher priority goes first.
+                // A new job (virtual time 0) starts slightly behind the floor. The offset shrinks with its priority, so
+                // that of several new jobs, the one with the highest priority is served first.
                 new.time = if new.time == 0 { floor + (STRIDE >> new.priority) } else { new.time.max(floor) };
             }
             new.entries.push(entry);
@@ -445,8 +448,9 @@ impl Queue {
         if has_had_turn {
             return floor;
         }
-        // Jobs that need only one turn leave before their charge has any effect, so a stream of them would stop virtual
-        // time. A new job therefore waits behind the first one that has had a turn, unless it has a higher priority.
+        // A new job waits behind its owner's first job that has already been served, unless it has a higher priority.
+        // Otherwise a stream of tiny jobs would starve that job: each leaves after one assignment, so the virtual time
+        // at which new jobs enter would never advance.
         let started = Search { progress: &[Progress::Retrying, Progress::Continuing], ..search };
         let first_started = self
             .first_of_owner(&started, project, owner)

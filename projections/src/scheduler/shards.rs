@@ -228,7 +228,8 @@ impl JobWork {
     pub(super) fn accept(&mut self, job: &Job, shards: Run, attempt: AttemptNumber) {
         for shard in self.recorded(shards) {
             assert!(*self.state(shard) == ShardState::Leased, "only a leased shard can have a result");
-            // A spot check needs the same resources, and an attempt number that has not been used.
+            // Keep the shard's record only if a later spot check would need it: to reserve the same raised resources,
+            // or to choose an attempt number that has not been used.
             let history = self.history(shard);
             if history.raised.is_some() || history.last_attempt > attempt {
                 self.edit(job, shard, |record| {
@@ -393,7 +394,8 @@ impl Record {
             ShardState::Rerunning(_) => Some(Awaited::Requeue),
             ShardState::Backoff(wait) => Some(Awaited::Time(wait.ready_at)),
             ShardState::Queued(wait) => {
-                // The additions to a job with tasks all have the shape of its first stage.
+                // All retries of a job with tasks are queued under stage 0. Tasks that were added later have their own
+                // stages, but are scheduled with the requirements of the first.
                 let stage = if job.has_tasks() { 0 } else { job.stage_number_of(shard) };
                 let part = Part::Retries {
                     stage,

@@ -121,7 +121,8 @@ impl Scheduler {
         let shard_ms = assumed_ms(job, shards.0[0].first);
         let expected_ms = job.turnaround_ms().max(shard_ms);
         if let Some(limit) = job.time_limit(shards.0[0].first) {
-            // The agent enforces the time limit, so an attempt that overruns was held up by something else.
+            // A task is allowed its time limit plus time for transfers. Only the latter doubles after each overrun: the
+            // agent enforces the time limit, so the program itself cannot have caused the delay.
             let transfers_ms = TASK_TRANSFERS_MS.saturating_mul(2u64.saturating_pow(overruns)).min(ALLOWANCE_MS.1);
             let allowance = DurationMs(limit.0.saturating_add(transfers_ms));
             return Terms { expected: DurationMs(expected_ms), allowance };
@@ -244,7 +245,8 @@ impl Scheduler {
     pub(crate) fn connect(&mut self, e: &AgentJoined, cluster: &Cluster, now: crate::cluster::Now) {
         let before = &self.workers[e.agent];
         let capacity = e.capabilities.resources(e.cpus);
-        // The loss of a GPU ends only the leases that are on it.
+        // GPUs are left out of this comparison, and checked for each lease below, so that losing a GPU ends only the
+        // leases that use it.
         let has_room = capacity.covers(Resources { cpus: before.capacity.cpus, gpu_permille: 0, ..before.reserved });
         self.workers.connect(e, now);
         self.leases.retime(e.agent, |grant| match has_room && grant.gpus.is_within(capacity) {

@@ -6,8 +6,8 @@ use crate::jobs::Job;
 use forge_event::{EventIndex, Resources, Run, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// While a job has fewer runs than this, they are cut wherever the tasks' needs change. That lets a task pass larger
-/// ones.
+/// Ranges of waiting tasks are split wherever the tasks' resource needs change, until a job has this many ranges.
+/// Splitting lets a small task start ahead of larger ones that do not fit yet.
 const CUT_RUNS_MAX: u64 = 1024;
 
 /// Consecutive untouched shards of one stage, which start in order.
@@ -93,7 +93,8 @@ impl Untouched {
                 return origin;
             }
             self.runs.remove(&run.last);
-            // There may now be room to cut the last run once more.
+            // Runs are split where the tasks' resource needs change, but only up to `CUT_RUNS_MAX` runs. One has just
+            // been removed, so insert the last run again, which splits it further if necessary.
             if let Some((_, &last)) = self.runs.last() {
                 self.insert(job, last.shards, last.origin);
             }

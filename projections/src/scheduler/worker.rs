@@ -24,7 +24,8 @@ const HUB_BOUND_WINDOW_MIN: u32 = 16;
 const TASK_WINDOW_MS: u64 = 200;
 /// Links are ranked by the time that a download of this size takes.
 const RANKED_BYTES: u64 = 32 << 10;
-/// Caps a sample of the slowdown, so that an outage does not dominate the mean.
+/// The highest slowdown, as a percentage of the usual run time, that one measurement can record. The cap keeps a single
+/// outage from dominating an agent's mean.
 const SLOWDOWN_PERCENT_MAX: u32 = 3_200;
 /// The slowdown from which an agent counts as slow.
 const SLOW_PERCENT: u32 = 200;
@@ -124,7 +125,8 @@ impl Worker {
     fn prefetch_room(&self, running: u32) -> u32 {
         let Some(cpus) = self.cpus().filter(|_| !self.is_draining) else { return 0 };
         let window = (self.window * running).div_ceil(cpus);
-        // An agent must not be able to collect any number of leases by claiming to build.
+        // Leases that wait for a software build count against the maximum. Otherwise an agent could collect any number
+        // of leases by claiming to be building.
         let window_max = self.window_max().saturating_sub(self.set_aside_count);
         window.min(window_max).saturating_sub(self.prefetched)
     }
@@ -296,7 +298,8 @@ impl Worker {
             true => (HUB_BOUND_TURNAROUND_TARGET_MS, self.window_min().max(HUB_BOUND_WINDOW_MIN)),
             false => (TURNAROUND_TARGET_MS, self.window_min()),
         };
-        // Shards and results in transit keep no CPU busy, so the window has to allow for the link's delay.
+        // An agent on a slow link needs more prefetched shards, because those in transit keep no CPU busy. For short
+        // tasks, the link's delay raises the minimum window. For other shards, it raises the turnaround targets.
         let delay_ms = self.link.delay_ms();
         let transit_ms = if task_time.is_some() { 0 } else { 3 * delay_ms as u32 };
         let short_ms = short_ms + transit_ms;

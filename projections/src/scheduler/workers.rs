@@ -177,7 +177,8 @@ impl Workers {
                 continue;
             }
             let vacancy = Vacancy::of(&(worker.free(), worker.capacity));
-            // An agent with free resources still has no room for a shard that has to run alone.
+            // Skip an agent that can neither be withheld for this shape nor take a shard of it now. Its free resources
+            // do not settle the latter, because a shard that has to run alone needs an entirely idle agent.
             if vacancy.suits_any(blocked) && worker.room_for(shape) == 0 {
                 continue;
             }
@@ -222,9 +223,11 @@ impl Workers {
         agents
     }
 
-    /// Identifies an agent's region by its first class. Returns `None` while all agents are in one region.
+    /// Returns a number for an agent's region: that of the first agent class in the region. Returns `None` while all
+    /// agents are in one region.
     ///
-    /// If that number is reused, running jobs may mix up two regions, which only nudges their placement.
+    /// Class numbers can be reused. Running jobs may then confuse two regions, which only slightly affects their
+    /// placement.
     pub(super) fn region_of(&self, id: AgentId) -> Option<u32> {
         let region = &self.class_of(id)?.region;
         let first = self.classes.iter().find(|(_, class)| class.region == *region).map(|(number, _)| number);
@@ -352,7 +355,8 @@ impl Workers {
         {
             return;
         }
-        // An agent's own class is referenced by the agent, and a class with fewer GPUs by its entry in `ready`.
+        // Remove the old entry from `ready`. If the agent had GPUs in use, it was listed under a class with fewer GPUs,
+        // and the entry held a reference to that class, which has to be released.
         if let Some((class, rank)) = worker.ready.take() {
             self.ready.remove(&(class, rank));
             self.ready_counts[class as usize] -= 1;

@@ -64,7 +64,8 @@ impl Tenants {
         if let Some(known) = self.blobs.get(e.project, &e.digest) {
             return ensure(known.bytes == e.bytes, || Rejection::internal("the blob is recorded with another size"));
         }
-        // The blob has been deleted since the request found it, and its contents may be gone.
+        // A request that skipped its upload relied on the project having the blob. It has been deleted since and its
+        // contents may be gone, so reject the request.
         ensure(!e.is_reused, || Rejection::not_found(alloc::format!("blob {}", e.digest)))
     }
 

@@ -278,7 +278,8 @@ mod tests {
         let mut tenants = Tenants::default();
         let (_, other) = create_project(&mut tenants, 1);
         let (full, key) = create_project(&mut tenants, 3);
-        // The other project's keys expire first, and keep the sweep busy.
+        // Each submission evicts only two expired keys, oldest first. These 20 older keys of another project ensure
+        // that this eviction does not reach the keys of the project that is at its limit.
         (0..20).for_each(|n| submit(&mut tenants, other, n, 0).expect("the key is accepted"));
         tenants.request_counts.insert(full, IDEMPOTENCY_COUNT_MAX - 3);
         for (n, at_ms) in [(0, 10), (1, 10), (2, 20)] {

@@ -115,7 +115,8 @@ impl Verification {
         let ordered = ordered_checks_percent(verify);
         match verify {
             None | Some(Verify::Standard) => standard,
-            // A client that pays for more checks gets more, even if the operator has raised the standard rate.
+            // If the operator has raised the standard rate, add the increase to the ordered rate too, so that a client
+            // who pays for extra checks still gets more than the standard.
             Some(Verify::High | Verify::Critical) => {
                 (ordered + standard.saturating_sub(setting.default_value())).min(100)
             }
@@ -136,7 +137,7 @@ impl Verification {
             !agent.anchor && self.trust.strikes(agent.provider) > 0 && reputation.confirmed_in_row < WATCHED_FOR;
         match reputation.trust_level {
             TrustLevel::Quarantined | TrustLevel::Removed => 100,
-            // Anchors are the reference that others are compared with.
+            // An anchor's results are not sampled, because they are the reference that others are compared with.
             TrustLevel::Trusted if agent.anchor && is_adaptive && ordered < 100 => 0,
             TrustLevel::Probation if ordered == HIGH_PERCENT => 100,
             _ if is_watched && wanted > 0 => wanted.max(WATCHED_PERCENT),
@@ -144,7 +145,8 @@ impl Verification {
         }
     }
 
-    // These three parts share no invariants, so each guards its own fields.
+    // Trust, spot checks and recalls are exposed for mutation, because no invariant spans them and each keeps its own
+    // fields private.
     pub(crate) fn trust_mut(&mut self) -> &mut Trust {
         &mut self.trust
     }
@@ -190,7 +192,8 @@ impl Verification {
         checks.confirmed_count = checks.confirmed_count.min(job.shard_count);
         checks.provider_count = provider_count;
         checks.is_unconfirmed = is_unconfirmed;
-        // Checks elsewhere say nothing about a kind whose results may legitimately differ.
+        // Copy the cluster's recent check statistics, from which the job's error bound is computed. They do not apply
+        // to a job that had no checks of its own and whose results may legitimately differ between agents.
         if job.is_reproducible() || checks.confirmed_count + checks.missed_count > 0 {
             checks.recent = self.recent;
         }

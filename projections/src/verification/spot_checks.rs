@@ -72,7 +72,8 @@ pub struct SpotCheck {
     pub by_anchor: bool,
     /// Seeds the choice of agents.
     pub seed: u32,
-    /// Whether the result's agent can still be made to share its payment, which it does with one answer at most.
+    /// Whether the checked agent can still be made to help pay for this check if the verification budget runs short. It
+    /// pays towards one recomputation at most.
     pub may_share: bool,
 }
 
@@ -88,7 +89,7 @@ impl SpotCheck {
         asked - self.answers.len()
     }
 
-    /// Returns the candidate from which this check can be opened again.
+    /// Returns the checked result with the details that are needed to open a new spot check of it.
     pub(crate) fn candidate(&self) -> Candidate {
         Candidate { result: self.result, last_attempt: self.attempt, is_required: self.is_required }
     }
@@ -115,8 +116,8 @@ pub struct SpotChecks {
     waiting: CowMap<(Elapsed, JobId, ShardIndex), ()>,
     /// Results that a single agent confirmed, by that witness and in the order of confirmation.
     witnessed: CowMap<(JobId, AgentId), CowMap<u64, Candidate>>,
-    /// Results that later work reads, until an outsider confirms them or they are doubted. Each also has an entry in
-    /// an accumulator, so the project's quota bounds them.
+    /// Results that later work reads, and that no anchor or other provider has confirmed. If that work fails, they are
+    /// checked. Each also has an entry in an accumulator, so the project's quota bounds their number.
     unconfirmed: CowMap<(JobId, ShardIndex), Candidate>,
 }
 
@@ -246,7 +247,8 @@ impl SpotChecks {
         is_current
     }
 
-    /// Returns the agent that shares its payment with an answer to a check. Later answers get `None`.
+    /// Returns the agent whose result is being checked, if it has to help pay for this recomputation when the
+    /// verification budget runs short. It pays only once, so later calls return `None`.
     pub(crate) fn take_partner(&mut self, job: JobId, shard: ShardIndex) -> Option<AgentId> {
         let check = Arc::make_mut(self.open.get_mut(&(job, shard))?);
         core::mem::take(&mut check.may_share).then_some(check.result.agent)

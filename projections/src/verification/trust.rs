@@ -224,7 +224,8 @@ impl Trust {
         }
     }
 
-    /// Makes a probe of a shard whose result failed the structural checks.
+    /// Records that an agent's result for a shard was invalid. If the shard then succeeds elsewhere, that agent is to
+    /// blame.
     pub(crate) fn record_invalid_result(&mut self, id: AgentId, shard: (JobId, ShardIndex)) {
         self.probes.insert(shard, (id, TrustReason::InvalidResult));
     }
@@ -235,7 +236,8 @@ impl Trust {
         }
     }
 
-    /// Records that a shard can be computed. If it was a probe, returns the agent that failed it.
+    /// Records that a shard has been computed successfully. If an agent's earlier failure of that shard was awaiting
+    /// this evidence, returns the agent, which is now to blame.
     pub(crate) fn resolve_probe(&mut self, job: JobId, shard: ShardIndex) -> Option<(AgentId, TrustReason)> {
         self.probes.remove(&(job, shard))
     }

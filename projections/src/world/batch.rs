@@ -127,7 +127,8 @@ pub(crate) struct BatchContext {
     pub confirmed: BTreeSet<AgentId>,
     /// Agents that forfeit their holdback, with the verdicts.
     pub forfeits: VecDeque<(AgentId, EventIndex)>,
-    /// Agents that failed a probe, with the events that showed that the shard can be computed.
+    /// Agents that have failed a shard which then succeeded elsewhere, each with the event that showed the success and
+    /// the reason to quarantine it.
     pub failing: BTreeMap<AgentId, (EventIndex, TrustReason)>,
     /// Agents of suspended providers that have just connected, with their `agent.joined` events.
     pub arrivals: BTreeMap<AgentId, EventIndex>,

@@ -74,7 +74,8 @@ impl World {
         let listed = poll.listed.iter().flatten().copied();
         let mut ended = BTreeSet::from_iter(listed.filter(|machine| pools.machine(id, *machine).is_none()));
         if !ended.is_empty() {
-            // An agent outlives the record of its machine if the pool was forgotten, or if a listing was incomplete.
+            // Do not cancel a machine that has an enrolled agent, unless it has failed and is disconnected. It may
+            // still be working although its record is gone, as when the pool was forgotten or a listing was incomplete.
             for (_, agent) in self.agents.iter().filter(|(_, agent)| agent.provider == poll.provider) {
                 if agent.session.is_some() || poll.failed.binary_search(&agent.enrolment).is_err() {
                     ended.remove(&agent.enrolment);

@@ -91,7 +91,8 @@ fn agents_keep_their_work_through_a_day_without_a_network() {
 
 #[test]
 fn work_moves_from_agents_that_stay_silent() {
-    // The cases: one of three agents is lost; two are lost while one stays; all are lost before a new one connects.
+    // Each case gives how many of the three agents are lost, the seconds for which their work must stay with them, and
+    // the seconds by which it must have moved. If all three are lost, a new agent connects an hour later.
     for (lost_count, kept_s, moved_s) in [(1, 9, 10), (2, 300, 320), (3, 15, 35)] {
         let (mut cluster, agents, job) = Cluster::busy::<3>();
         agents[..lost_count].iter().for_each(|agent| cluster.lose(*agent));

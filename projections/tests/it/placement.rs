@@ -363,7 +363,8 @@ fn people_get_equal_shares_whatever_their_jobs_keys_and_priorities() {
     for priority in 6..=9 {
         submit(&mut fixture, "anna", priority);
     }
-    // Ben gets nothing for the time in which he had no job.
+    // Anna runs 100 shards before Ben submits. Ben earns no credit for that time, and Anna none for having more jobs,
+    // so he should get about half of the next 200.
     finish(&mut fixture.hub, 100);
     let bens = submit(&mut fixture, "ben", 0);
     finish(&mut fixture.hub, 200);

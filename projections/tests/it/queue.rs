@@ -87,7 +87,8 @@ fn job_that_is_too_large_gives_newcomers_no_advantage() {
 #[test]
 fn each_agent_is_held_for_the_first_work_that_it_could_run() {
     let mut cluster = Cluster::new();
-    // The two agents are in one class, and the smaller has the better rank.
+    // Agents with 16 and 24 GiB fall into the same scheduling class, because classes round memory down to a power of
+    // two. Within the class, the smaller agent is considered first.
     let medium_agent = cluster.agent(4, 16);
     let large_agent = cluster.agent(4, 24);
     cluster.job(100, 1);

@@ -140,7 +140,8 @@ fn mirror<const N: usize>(
             let width = length(&shared) as usize;
             for group in pieces(top.max(filled)..top + band.height, GROUP) {
                 let mut held = vec![[0; N]; length(&group) as usize * width];
-                // Whole rows of the tile are contiguous.
+                // If all of the tile's columns are needed, the rows of the group are contiguous in the blob, and one
+                // read fetches them all. Otherwise each row takes its own read.
                 let per_read = if shared == *cols { held.len() } else { width };
                 for (below, part) in group.clone().zip(held.chunks_exact_mut(per_read)) {
                     let first = (below - top) * length(cols) + shared.start - cols.start;

@@ -80,7 +80,8 @@ pub fn asymmetry(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Opti
     let tolerance = if Dtype::of(view.number) == Some(Dtype::F32) { 1e-4 } else { 1e-8 };
     let mut lower = view.reader();
     let mut upper = view.transpose().reader();
-    // Rounding errors scale with the diagonal, not with an entry, which may be the result of cancellation.
+    // The tolerance for an entry is scaled by the diagonal entries of its row and column. The entry's own size is no
+    // guide to its rounding error, because it may be the result of cancellation.
     let mut scales = Vec::new();
     for rows in pieces(0..view.shape()[1], BLOCK_SIDE) {
         for cols in [rows.clone()].into_iter().chain(pieces(0..rows.start, BLOCK_SIDE)) {
@@ -138,7 +139,8 @@ pub fn of_product(
     let largest = |view| Census::of(view, blobs).map(|census| census.largest);
     let mut has_underflow = findings.has_underflow;
     if !findings.is_nonzero && product.inner > 0 {
-        // Terms that underflow in f64 also vanish from the check.
+        // The output is all zeros. If that is because every product underflowed, the check underflowed too and noticed
+        // nothing, so test whether even the operands' largest entries have a product that underflows.
         let a = largest(product.a)?;
         let b = largest(product.b)?;
         has_underflow |= a > 0.0 && b > 0.0 && a * b * product.alpha.abs().min(1.0) < f64::MIN_POSITIVE;

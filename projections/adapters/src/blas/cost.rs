@@ -29,7 +29,7 @@ pub fn product_entry_ps(product: &Product) -> u64 {
 
 /// Returns the picoseconds per entry in column `col` of a Cholesky factor, which is a sum of `col` terms.
 pub fn factor_entry_ps(input: Number, dtype: Dtype, col: u64) -> u64 {
-    // The entry is stored, and fetched again by later stages.
+    // The output's size counts twice, because the entry is stored once and then fetched by later stages.
     col * TERM_PS + (input.bytes() + 2 * dtype.bytes()) * BYTE_PS
 }
 

@@ -95,7 +95,8 @@ pub fn factor(work: &FactorTile, tile: MatrixView, blobs: &dyn Blobs) -> Result<
     let [_, height, cols] = work.shape();
     let dtype = work.dtype;
     let mut a = work.a.reader();
-    // The entries of column j are at most √(a_ii·a_jj).
+    // In a positive definite matrix, |a_ij| is at most √(a_ii·a_jj). So √a_jj serves as the magnitude of column j when
+    // the random vector is scaled to give all columns the same weight.
     let magnitude = |col: u64| Ok(libm::sqrt(a.block(0, [&(col..col + 1); 2], blobs)?[0].abs()));
     let x = Probe::new(tile).balanced(&work.cols.clone().map(magnitude).collect::<Result<Vec<f64>, Fault>>()?);
     let [mut right, mut sum, mut found]: [Probe; 3] = Default::default();
@@ -108,7 +109,8 @@ pub fn factor(work: &FactorTile, tile: MatrixView, blobs: &dyn Blobs) -> Result<
     }
     found.reset(&work.rows, 0.0);
     found.add(&mut work.a.reader(), 0, [&work.rows, &work.cols], &x, blobs)?;
-    // The residual multiplies the underflow error of a quotient by its divisor, which is part of a size in `right`.
+    // An entry of L is a quotient, which may have underflowed. Forming L·Lᵀ multiplies that error by the divisor, a
+    // diagonal entry of L. `right.sizes` includes those divisors, so its sum bounds the effect.
     let underflow = dtype.min_normal() * right.sizes.iter().sum::<f64>();
     let mut verdict = Verdict::Right;
     for at in (0..height as usize).filter(|at| found.sizes[*at] < CEILING) {
@@ -133,7 +135,8 @@ pub fn factor(work: &FactorTile, tile: MatrixView, blobs: &dyn Blobs) -> Result<
 
 /// Returns the relative rounding error of a row of `cols` sums of `inner` terms.
 fn gamma(inner: u64, cols: u64) -> f64 {
-    // The unit roundoff is half of `EPSILON`, and every term is rounded once by a shard and once here.
+    // Each term is rounded twice, by the shard and by this check, and each rounding errs by at most half of `EPSILON`.
+    // That makes one `EPSILON` per term. The 1.01 and the 8 are safety margins.
     1.01 * f64::EPSILON * (inner + cols + 8) as f64
 }
 
@@ -186,7 +189,8 @@ fn each_row(
         let place = [&within(&rows, &tile.rows), &within(&cols, &tile.cols)];
         let magnitudes = column_magnitudes(&mut target, at, place, blobs)?;
         let limit = IMBALANCE_MAX * smallest(&magnitudes);
-        // An entry that has legitimately overflowed cannot be scaled with the rest of its column.
+        // If the columns differ widely in magnitude, a second pass scales them to equal weight. That pass skips columns
+        // with a non-finite entry, which may be a legitimate overflow and cannot be scaled.
         let skipped = || magnitudes.iter().map(|magnitude| !magnitude.is_finite()).collect();
         let mut balanced = magnitudes
             .iter()

@@ -145,8 +145,8 @@ impl Grid {
 
 /// Number of entries on and below the matrix diagonal.
 pub fn lower_entries(rows: &Range<u64>, cols: &Range<u64>) -> u64 {
-    // In closed form, because every replica computes this for each tile. The first `end` rows hold a triangle, and full
-    // rows below it.
+    // `up_to` counts the entries in the rows before `end`, which form a triangle with full rows below it. It uses a
+    // formula instead of a loop, because every replica computes this for every tile.
     let up_to = |end: u64| {
         let height = u128::from(end.saturating_sub(cols.start));
         let width = u128::from(length(cols));
@@ -169,7 +169,8 @@ fn target_entries(product: &Product, cpus: u32) -> u64 {
 fn choose_tile(product: &Product, entries: u64) -> [u64; 2] {
     let [_, rows, cols] = product.shape();
     let side = entries.isqrt().max(SIDE_MIN);
-    // The panels of a long, narrow tile must still be deep enough to be read efficiently.
+    // A shard holds only a limited number of entries of A and B at a time, so the longer its tile, the less of the
+    // inner dimension it can read at once. Cap the tile's length to keep those reads efficient.
     let longest = PANEL_ENTRIES_MAX / (2 * product.inner.clamp(1, SIDE_MIN));
     let along = |length: u64, other: u64| {
         let wanted = (entries / other.min(side)).min(longest).max(side);

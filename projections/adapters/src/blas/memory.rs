@@ -2,7 +2,7 @@
 
 use crate::npy::Dtype;
 
-/// Maximum number of entries in the panels of A and B that a shard holds at a time.
+/// Maximum number of entries of the operands A and B that a shard holds in memory at a time.
 pub const PANEL_ENTRIES_MAX: u64 = 1 << 21;
 
 /// Returns how much of the inner dimension a shard reads at a time, for a tile of `rows` × `cols` entries.
@@ -13,8 +13,8 @@ pub fn panel_length(rows: u64, cols: u64) -> u64 {
 /// Returns the memory for a tile of a product.
 pub fn product_bytes(dtype: Dtype, [count, rows, cols]: [u64; 3], inner: u64) -> u64 {
     let panels = (rows + cols) * panel_length(rows, cols).min(inner);
-    // Memory for the running sums, and for either the current block's sums or C. An operand is copied if it has to be
-    // transposed.
+    // The first term is the encoded output. The second counts 8-byte doubles: the running sums and working copies of
+    // the tile, and the slices of A and B, twice because transposing them takes a copy.
     dtype.bytes() * count * rows * cols + 8 * (3 * rows * cols + 2 * panels)
 }
 

@@ -11,7 +11,8 @@ use alloc::vec;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Runs;
 
-/// Maximum number of rows of tiles that one check names. Finding one agent's error recalls all of its tiles.
+/// Maximum number of rows of tiles that a failed check reports as possibly wrong. A few are enough, because once one
+/// tile is proven wrong, all tiles from the same agent are recomputed.
 const SUSPECT_BANDS_MAX: usize = 16;
 
 /// Checks the array that the tiles of `grid` form.

@@ -45,7 +45,8 @@ impl MatrixView {
             [rows, cols] => (1, rows, cols),
             _ => (1, header.count(), 1),
         };
-        // A single row or column is one line in either order.
+        // A single row or column has the same bytes in C order and in Fortran order. Choose the order in which it is
+        // one contiguous line.
         let is_column_major = cols == 1 || (header.fortran && rows > 1);
         let (lines, line_length) = if is_column_major { (cols, rows) } else { (rows, cols) };
         let number = header.number;

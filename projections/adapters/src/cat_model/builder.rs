@@ -15,7 +15,8 @@ use forge_event::{Digest, FailureCode};
 
 /// Steps longer than this many hours produce a warning.
 const GAP_H: f64 = 12.0;
-/// Stands in for an unusable storm, because rates and the ELT refer to tracks by index.
+/// A windless node that replaces the track of an unusable storm. The track cannot be dropped, because rates and the
+/// event loss table refer to tracks by their index.
 const CALM: Node = Node { dt_h: 0.0, lat: 0.0, lon: 0.0, vmax_kn: 0.0, pcen: 1010.0, penv: 1010.0, rmax_nm: f64::NAN };
 
 /// A parser for one track file format.

@@ -42,7 +42,8 @@ impl Exceedance {
     /// Returns the smallest loss, possibly 0, whose exceedance rate satisfies `rare`.
     fn smallest(&self, rare: impl Fn(f64) -> bool) -> f64 {
         let count = largest_fit(self.events.len() as u64 + 1, |count| rare(self.rate_of_first(count as usize)));
-        // Only the first `count` events can exceed the loss of the next one.
+        // The `count` largest events are together still rare enough, and one more would not be. The answer is therefore
+        // the loss of the next largest event, which only those events can exceed.
         self.events.get(count as usize).map_or(0.0, |(loss, _)| *loss)
     }
 

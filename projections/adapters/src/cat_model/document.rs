@@ -51,7 +51,8 @@ pub fn document(
     let lines = records::<ROW_BYTES>(&results, blobs).map(|piece| {
         let piece = piece?;
         let mut text = String::new();
-        // The checks ensure that the rows are in the order of their tracks.
+        // Validation has ensured that the rows are sorted by track, so the first and the last row give the range of
+        // storm IDs to read.
         let [first, last] = [0, piece.len() - 1].map(|at| Row::decode(&piece[at]).track);
         let ids = elt::storm_ids(blobs, &parsed.tracks, first..last + 1)?;
         for row in piece.iter().map(Row::decode) {
@@ -137,7 +138,8 @@ fn record_warning(spec: &Spec, parsed: &Parsed) -> Option<String> {
         (None, Some(span)) => {
             Some(format!("{}, which is taken as the length of the record; else set `years`", spanned(span)))
         }
-        // Seasons may straddle calendar years, and the first and last few may have no storm.
+        // Warn only about a clear mismatch. `years` may be one less than the span, because seasons straddle calendar
+        // years, and 10% more, because the first and last years of a record may have no storm.
         (Some(years), Some(span)) if years < span - 1.0 || (span >= SPAN_YEARS_MIN && years > 1.1 * span) => {
             Some(format!("`years` is {years}, but {}; all rates are proportional to 1/`years`", spanned(span)))
         }

@@ -189,7 +189,8 @@ impl Columns {
         let agency = match (column.base.strip_suffix("_wind"), named, position) {
             _ if column.averaging.is_some() => "",
             (Some("wmo"), Some(agency), _) => agency,
-            // The agency that is responsible for the region. The South Atlantic has none.
+            // If the row names no agency, infer the agency's convention from the position. The South Atlantic (70°W to
+            // 10°E) is left out, because no agency is responsible for it.
             (Some("wmo"), None, Some((..0.0, lon))) if !(-70.0..10.0).contains(&wrapped(lon)) => "bom",
             (Some("wmo"), None, Some((0.0.., lon))) if wrapped(lon) >= 100.0 => "tokyo",
             (agency, ..) => agency.unwrap_or(""),
@@ -244,13 +245,14 @@ impl Reader {
         let is_numbered = matches!(self.columns.clock, Clock::StepNumber(_));
         match (self.columns.id.map(|at| plain(row.field(at))), step_h) {
             (Some(id), _) if builder.is_current(id) && (!is_numbered || step_h > Some(0.0)) => Ok(false),
-            // Without dates, the rows of two storms that share an ID would be mixed up.
+            // The ID is unchanged but the step number has not increased, so two storms may share an ID. Without dates
+            // their rows cannot be told apart, so this is an error.
             (Some(id), _) if is_numbered && builder.is_current(id) => {
                 let detail = "the time step does not increase; each storm needs its own ID, and its rows in order";
                 Err(fault(row.line, FailureCode::NotAscending, detail))
             }
             (Some(id), _) if is_numbered => builder.start(row.line, id).map(|()| true),
-            // Storms are interleaved in files that are sorted by time.
+            // An ID that was seen before continues its track, because a file that is sorted by time interleaves storms.
             (Some(id), _) => builder.resume(row.line, id),
             (None, None) => builder.start_labelled(row.line, "").map(|()| true),
             (None, Some(hours)) if hours.abs() > STEP_H_MAX => Err(self.columns.header.missing(&["track", "sid"])),

@@ -32,10 +32,12 @@ pub fn parsed_max([tracks, exposure]: [u64; 2]) -> (TrackBlob, ExposureBlob) {
 /// Returns the memory for parsing files of these sizes, one after the other.
 fn parse_bytes(file_bytes: [u64; 2]) -> u64 {
     let (tracks, exposure) = parsed_max(file_bytes);
-    // Each location may be a repeat, whose line goes into a list that grows by doubling.
+    // The extra 12 bytes per location are for the list of line numbers of repeated locations: 4 bytes each, times 3
+    // because the list grows by doubling.
     let locations = (size_of::<Location>() as u64 + 12) * u64::from(exposure.points);
     let steps = size_of::<Step>() as u64 * u64::from(exposure.steps);
-    // The IDs are one string that grows by doubling. Decoding Latin-1 may double their size.
+    // The storm IDs are one string, which takes up to 3 times its length while it grows by doubling. That length is at
+    // most 2 times the file's size, because a Latin-1 byte can become two in UTF-8.
     let ids = 3 * (2 * file_bytes[0]).min((ID_BYTES as u64 + 1) * u64::from(tracks.count));
     let tracks = ids + RECORD_BYTES * rows_max(file_bytes[0]) + STORM_BYTES * u64::from(tracks.count);
     TABLES_BYTES + tracks.max(locations + steps)
@@ -46,7 +48,7 @@ fn parse_bytes(file_bytes: [u64; 2]) -> u64 {
 /// # Errors
 /// If the hub cannot provide that much memory now.
 pub fn reserve_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Fault> {
-    // The parser reports a file that cannot be read, at its own field.
+    // An unreadable file counts as empty here. The parser reports the error later, at the file's spec field.
     let file_bytes = [spec.tracks, spec.exposure].map(|digest| blobs.bytes(&digest).unwrap_or(0).min(HUB_BYTES_MAX));
     blobs.reserve(parse_bytes(file_bytes) + rates_bytes(spec), FILES)
 }

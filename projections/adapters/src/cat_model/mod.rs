@@ -174,7 +174,8 @@ impl Adapter for CatModel {
             return UploadLimit { bytes: tracks.bytes() + exposure.bytes(), blobs: 2 };
         }
         let cells = stage.range(shard).map_or(0, |(_, count)| count);
-        // Each checkpoint repeats all cells so far.
+        // An attempt uploads one blob per checkpoint, and one for its result. A checkpoint holds all cells computed so
+        // far, so any of these blobs can be as large as the result.
         let blobs = forge_event::limits::CHECKPOINT_STEPS_MAX + 1;
         UploadLimit { bytes: blobs * cells * stage.cell_bytes(), blobs }
     }
@@ -232,7 +233,8 @@ impl Reducer for CatModel {
         if matches!(plan::stage(&plan.body), Stage::Parse { .. }) {
             return (64 + ENTRY_BYTES + verify::PARSED_BYTES_MAX) as u64;
         }
-        // Allow two partial results per shard. More than that is rare.
+        // Allow two results per shard, because a shard that resumes from a checkpoint has one for each part. More than
+        // two parts are rare.
         64 + plan.shard_count * 2 * (ENTRY_BYTES as u64 + RESULT_BYTES_MAX)
     }
 

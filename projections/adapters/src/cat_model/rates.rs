@@ -44,7 +44,7 @@ impl Rates {
         let bytes = blobs.whole(&digest, TRACKS_MAX as u64 * 8 + HEADER_BYTES_MAX)?;
         let mut rates = vec![0.0; header.count() as usize];
         header.number.decode(&bytes[header.data_start as usize..], &mut rates);
-        // Normalize -0 to 0.
+        // Adding 0 turns -0 into 0, and changes no other value.
         rates.iter_mut().for_each(|rate| *rate += 0.0);
         if let Some(at) = rates.iter().position(|rate| !(0.0..=RATE_MAX).contains(rate)) {
             let detail =

@@ -81,7 +81,8 @@ impl<'a> Survey<'a> {
         }
         let mut reached = vec![0; CELLS];
         for (at, cell) in &exposure {
-            // A wind field reaches 2.7° from anywhere in its cell. Counting less would leave some work unpriced.
+            // Count these points for every cell within 3.2°: the 2.7° that a wind field reaches, plus half a cell
+            // because the storm can be anywhere in its cell. A smaller radius would leave some work unpriced.
             around(*at, 3.2).for_each(|near| reached[near] += cell.points);
         }
         Survey {
@@ -153,7 +154,8 @@ impl<'a> Survey<'a> {
             );
             self.warnings.add(FailureCode::UnknownUnit, text);
         }
-        // A track is within half a cell of a sample, and rounding to whole cells can add one more.
+        // Find the exposure that no storm comes near. Tracks were marked only on the 1° grid, so the wind field's reach
+        // gets a margin of 1.2° to avoid a false warning.
         let reach = REACH_KM / DEGREE_KM + 1.2;
         let missed = self.exposure.iter().filter(|(at, _)| !around(**at, reach).any(|near| self.is_visited[near]));
         let missed = missed.map(|(_, cell)| *cell).reduce(|a, b| Cell {

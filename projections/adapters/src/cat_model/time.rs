@@ -67,7 +67,7 @@ mod tests {
             "1992-08-16T17:59:59.999986688",
             "1992-08-16 18:00:00+00:00",
             "1992-08-16 18:00:00 UTC",
-            // SQL Server and PostgreSQL.
+            // The next two are the formats that SQL Server and PostgreSQL export.
             "1992-08-16 18:00:00.0000000 +00:00",
             "1992-08-16 18:00:00.001+00",
         ] {

@@ -70,6 +70,6 @@ pub fn bound(wind: Wind, nodes: &[Node]) -> f64 {
             most(|n| n.vmax_kn, 0.0) * KNOT_MS + OMEGA * radius
         }
     };
-    // Allow for rounding.
+    // The last factor is a margin for rounding errors, so that no honest result exceeds the bound.
     (rotation + 2.0 * TRANSLATION_MS_MAX) * (1.0 + 1e-9)
 }

@@ -134,7 +134,7 @@ impl Stored<'_> {
             Number::BigI8 | Number::BigI16 | Number::BigI32 | Number::BigI64 => (-power(bits - 1), power(bits - 1)),
             _ => (0.0, power(bits)),
         };
-        // The largest 64-bit integers round up to 2⁶³ and 2⁶⁴.
+        // `high` is exclusive, except for 64-bit types, whose largest integers round up to `high` as doubles.
         let fits = value >= low && (value < high || (value == high && bits == 64));
         let whole = fits && value as i128 as f64 == value;
         whole.then_some(if self.unsigned && value < 0.0 { value + power(bits) } else { value })
@@ -147,7 +147,7 @@ impl Stored<'_> {
             _ => None,
         };
         let default = match self.number {
-            // With `_Unsigned`, the default fill value is ordinary data.
+            // With `_Unsigned`, there is no default fill value, because its bit pattern is a valid unsigned number.
             _ if self.unsigned => None,
             Number::BigI8 => Some(-127.0),
             Number::BigI16 => Some(-32767.0),
@@ -179,7 +179,8 @@ impl Stored<'_> {
                 AttributeValue::Numbers(_, numbers) if numbers.len() == count => numbers.as_slice(),
                 _ => &[],
             };
-            // Limits that are not exactly representable refer to unpacked values or to another precision.
+            // Use a limit only if the stored type represents it exactly. Any other limit was meant for the unpacked
+            // values or for another precision, and would mask the wrong values.
             let exact = |value: &f64| {
                 let signed = Stored { unsigned: false, ..*self }.stored(*value);
                 signed.filter(|stored| stored == value).and_then(|_| self.stored(*value))
@@ -237,7 +238,8 @@ fn packing(variable: &Variable, stored: Number) -> Result<Option<Packing>, FileF
     let product = match scale {
         None => stored,
         Some((kind, _)) if single(stored, kind) => Number::BigF32,
-        // With scale 1 and offset 0, netCDF4-python only casts to the attribute's type.
+        // With scale 1 and offset 0, netCDF4-python does no arithmetic, and only casts to the type of `scale_factor`.
+        // The result is then in single precision whatever the stored type is.
         Some((Number::BigF32, _)) if packing == (1.0, 0.0) && offset.is_some() => Number::BigF32,
         Some(_) => Number::BigF64,
     };

@@ -141,7 +141,8 @@ impl Times {
         };
         let time = |value: &f64| {
             let months = Some(value * unit_months).filter(|months| months.abs() < 1e7)?;
-            // A month that is stored as a fraction of a year may fall just short of its start.
+            // Add 0.01 months before rounding down. A time that is stored as a fraction of a year, such as 0.0833, can
+            // fall just short of the start of its month.
             let whole = libm::floor(months + 0.01);
             let index = year * 12 + month - 1 + whole as i64;
             let start = calendar.start_of(index.div_euclid(12), index.rem_euclid(12) + 1, day);

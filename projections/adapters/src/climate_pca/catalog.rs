@@ -273,7 +273,7 @@ fn weights(
         }
         return Ok(vec![1.0; grid.points() as usize]);
     };
-    // Ocean models leave the coordinates of land points undefined.
+    // NaN is allowed in two-dimensional latitudes, because ocean models leave those of land points undefined.
     let is_invalid =
         |north: &&f64| north.abs() > 90.0 + ROUNDING_DEGREES || (north.is_nan() && latitude.axes.len() < 2);
     if let Some(invalid) = latitude.values.iter().find(is_invalid) {

@@ -278,7 +278,8 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     })
 }
 
-/// Returns the distance within a sample between a value's ERA5 and ERA5T versions, if the variable has both.
+/// ERA5 files can hold each value twice, as final and as preliminary (ERA5T) data. If this variable does, returns how
+/// many elements apart the two versions of a value are within one time step.
 fn version_stride(field: &Field<'_>, variable: &Variable, sample: Option<usize>) -> Option<u64> {
     let versions = variable.dimensions.iter().position(|dimension| is_versions(field.dimension(*dimension)));
     versions.map(|at| {
@@ -450,7 +451,8 @@ impl<'a> Field<'a> {
         let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == fixed);
         let bytes = self.file.read(variable, axis.map(|axis| (axis, 0..1)))?;
         let mut values = vec![0.0; bytes.len() / decoding.number.bytes() as usize];
-        // Coordinates often lie outside a `valid_range` that was copied from a file with other conventions.
+        // Ignore `valid_range` for coordinates. It is often copied from a file with other conventions, and would mark
+        // good values as missing.
         Decoding { valid: None, ..decoding }.decode(&bytes, f64::NAN, &mut values);
         Ok(values)
     }
@@ -467,7 +469,8 @@ impl<'a> Field<'a> {
         let long = |dimension: &usize| self.length(*dimension) > 1;
         let fits = |other: &&Variable| other.dimensions.iter().copied().filter(long).eq(sample.filter(long));
         let dated = self.candidates.iter().copied().filter(fits).filter(|other| has_dates(other));
-        // In files converted from GRIB, `time` is the start of the forecast, and `valid_time` is declared as the time.
+        // Prefer a variable whose attributes declare it as the time to one that only has a matching name. In files
+        // converted from GRIB, `time` is the start of the forecast, and `valid_time` is the one that we need.
         dated.min_by_key(|other| (!TIME.is_declared_by(other), !TIME.matches(other)))
     }
 

@@ -193,7 +193,8 @@ pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
     Catalog::new(spec, &members, grid, &files, areas, blobs).map(drop)
 }
 
-/// Splits the members into stages, and those into runs. There are at most 2 · [`RUN_SHARES`] + 1 runs.
+/// Given the sizes of the input files, returns for each conversion stage the range of files that each of its shards
+/// converts. There are at most 2 · [`RUN_SHARES`] + 1 such ranges in all.
 fn schedule(sizes: &[u64]) -> Vec<Vec<Range<usize>>> {
     let files_max = sizes.len().div_ceil(RUN_SHARES).max(RUN_FILES);
     let bytes_max = sizes.iter().sum::<u64>().div_ceil(RUN_SHARES as u64).max(RUN_BYTES);

@@ -107,7 +107,8 @@ impl Grid {
             let steps = coordinate.values.windows(2).map(|pair| (wrap(pair[1] - pair[0] + 180.0) - 180.0).abs());
             let mut steps: Vec<f64> = steps.collect();
             steps.sort_by(f64::total_cmp);
-            // The largest step may be the gap in a region that is split at the edge of the grid.
+            // Compare the second largest step with the smallest. The largest is ignored, because a region that wraps
+            // around the edge of the grid has one large gap.
             matches!(steps[..], [] | [_]) || steps[steps.len() - 2] <= STRETCH_MAX * steps[0]
         };
         let north = self.latitude.as_ref();

@@ -64,8 +64,8 @@ pub fn solver_bytes(size: Size) -> u64 {
     let order = size.order();
     let basis = size.basis_max().min(order);
     let (matrix, width) = if order <= ORDER_MAX { (order * order, size.modes) } else { (0, size.block()) };
-    // The terms are: the basis, its image and two working copies; the projected eigenproblem; the vectors on the long
-    // side of Y.
+    // After the Gram matrix, the terms count: the eigensolver's basis with its image and working copies; the
+    // eigenproblem projected onto that basis; vectors along the longer side of the data; and read buffers.
     let doubles = matrix + 5 * basis * order + 5 * basis * basis + 4 * width * size.terms() + 2 * BLOCK_ENTRIES;
     DOUBLE * doubles + GEMM_BYTES + catalog_bytes(size.samples, size.points)
 }
@@ -91,7 +91,7 @@ pub fn resources(stage: &Stage) -> Resources {
     let largest = (0..stage.shards() as usize).map(|shard| result_bytes(stage, shard)).max().unwrap_or(0);
     let catalog = catalog_bytes(size.samples, size.points);
     let blocks = 3 * DOUBLE * BLOCK_ENTRIES.min(size.samples * size.points);
-    // A result that is uploaded in parts passes through the scratch space.
+    // Stages that upload their result in parts write it to disk first, so they also reserve disk space for it.
     let spooled = |bytes| Resources { disk_bytes: largest, ..shard_resources(bytes) };
     match step {
         Step::Mean => shard_resources(catalog + 3 * largest),
@@ -107,10 +107,12 @@ fn conversion_resources(conversion: &Conversion) -> Resources {
     /// Memory for the manifest, and for the timestamps in one shard's files.
     const LISTS_BYTES: u64 = 32 << 20;
     let inputs = (0..conversion.runs.len()).flat_map(|shard| conversion.inputs(shard));
-    // The areas have a grid of their own, and both grids are copied to match them.
+    // A file of cell areas needs extra memory per grid point: it has its own grid, and matching that with the field's
+    // grid copies both.
     let area_bytes = conversion.area_of(0).map_or(0, |_| POINT_BYTES * POINTS_MAX.min(conversion.runs[0].1[0].bytes));
     let needs = inputs.map(|input| match input.format {
-        // A slab is in memory raw and decoded, and a chunk compressed, decompressed and unshuffled.
+        // The pair is memory and disk space. Memory holds five buffers of the largest read: the values being read (raw
+        // and decoded), and an HDF5 chunk (compressed, decompressed and unshuffled).
         Format::Hdf5 => [5, 1].map(|copies| HDF5_BYTES + copies * hdf5_slab_bytes_max(input.bytes)),
         Format::Classic | Format::Npy => {
             let header = HEADER_MEMORY_BYTES.min(20 * input.bytes);

@@ -164,7 +164,7 @@ impl Adapter for ClimatePca {
         let mut known =
             json::object([("stage", plans.last().map_or("convert", |plan| Stage::decode(plan).name()).into())]);
         known.extend(spec.members.as_ref().map(|members| ("members".into(), members.len().into())));
-        // The solve stage is the last or the one before it.
+        // Search only the last two plans for the solve stage, since at most a reconstruction follows it.
         for plan in plans.iter().rev().take(2) {
             let Stage::Compute(matrix, step) = Stage::decode(plan) else { continue };
             let size = matrix.size;

@@ -39,7 +39,8 @@ pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs
         return Err(Fault::new(FailureCode::NotConverged, detail));
     }
     warnings.extend(unconverged(RESIDUAL_WARNING));
-    // The largest eigenvalue of uniform rounding errors alone is at the edge of the Marchenko-Pastur distribution.
+    // Warn about modes that the files' rounding alone could explain. Uniform rounding errors have the variance
+    // resolution² / 12, so by the Marchenko-Pastur law their largest eigenvalue is about `spread`² / 12.
     let spread = catalog.resolution * (libm::sqrt(size.samples as f64) + libm::sqrt(size.points as f64));
     if let Some(at) = pairs.iter().position(|(value, _)| *value < spread * spread / 12.0) {
         let mode = at + 1;

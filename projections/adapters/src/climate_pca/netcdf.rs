@@ -170,7 +170,7 @@ impl Header {
                 sizes.push(self.part_bytes(variable).ok_or_else(too_large)?);
             }
         }
-        // A single record variable is stored without padding.
+        // The format pads each variable's part of a record, except when the file has only one record variable.
         self.record_bytes = match sizes.as_slice() {
             [size] => *size,
             all => {

@@ -85,7 +85,8 @@ fn matrix(spec: &Spec, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blo
     let converted: Vec<ShardResult> = past.stages.iter().flat_map(results).collect();
     let convert::Combined { catalog, pieces, .. } = convert::combine(spec, &converted, blobs)?;
     let size = catalog.size;
-    // The hub does not parse NetCDF-4 files, so the number of their values was unknown when the conversion was priced.
+    // The conversion was priced by file size, because the hub does not parse NetCDF-4 files. Now that the number of
+    // values is known, add up the decompression time that went unpaid, for the next stage to charge.
     let runs = past.stages.iter().flat_map(|done| match Stage::decode(done.plan) {
         Stage::Convert(conversion) => conversion.runs,
         Stage::Compute(..) => Vec::new(),
@@ -107,7 +108,7 @@ fn matrix(spec: &Spec, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blo
     })
 }
 
-/// Returns the lower limit on the extent of a shard, which is `usual` unless a client splits a small problem.
+/// Returns the minimum shard size: `usual`, or 1 if the client has chosen a shard size and the problem is small.
 fn least(usual: u64, size: Size, hints: PlanHints) -> u64 {
     if hints.shard_cells.is_some() && size.samples * size.points <= SMALL_ENTRIES_MAX { 1 } else { usual }
 }

@@ -35,7 +35,8 @@ pub fn join(members: &Members, files: &[Member], warnings: &mut Vec<String>) -> 
 fn irregularities(members: &Members, files: &[Member], times: &Times) -> Vec<String> {
     let all = &times.seconds;
     let owners: Vec<u32> = (0..).zip(files).flat_map(|(index, file)| (0..file.samples).map(move |_| index)).collect();
-    // A file that starts over at the first time begins another ensemble member, if all of them are equally long.
+    // The runs of an ensemble all have the same times, which is no irregularity. If a later file starts again at the
+    // first time and the whole sequence repeats exactly, check only its first occurrence.
     let restart = (1..all.len()).find(|at| all[*at] == all[0] && owners[*at] != owners[at - 1]);
     let length = restart.filter(|length| all.chunks(*length).all(|run| *run == all[..*length])).unwrap_or(all.len());
     let mut sorted: Vec<usize> = (0..length).collect();
@@ -125,7 +126,8 @@ pub fn trend_times(
     if size.trends == 0 {
         return Ok(Vec::new());
     }
-    // A `.npy` file never has dates, so warn about those only if one trend spans several files.
+    // Warn if there are no dates. `.npy` files, which have no variable name, never have any, so for them warn only if
+    // one trend spans several files.
     if times.is_none() && (files.len() as u64 > size.trends || !files[0].variable.is_empty()) {
         warnings.push("without dates, the trend assumes that the samples are consecutive and equally spaced".into());
     }

@@ -70,7 +70,8 @@ pub fn check_blobs(stage: &Stage, shard: ShardIndex, result: &[u8], blobs: &dyn 
 fn check_listing(conversion: &Conversion, shard: usize, result: &[Digest], blobs: &dyn Blobs) -> Result<u32, Fault> {
     let files = &conversion.runs[shard].1;
     let is_complete = |listing: &Listing| {
-        // Later stages are priced by the number of values, each of which takes a byte unless the file is compressed.
+        // Later stages are priced by the number of values, so an agent must not be able to inflate it. An uncompressed
+        // file cannot have more values than bytes.
         let fits = |(member, file): (&Member, &Input)| {
             file.format == Format::Hdf5 || member.samples * listing.grid.points() <= file.bytes
         };
@@ -182,12 +183,14 @@ impl Check<'_> {
             column_rest -= value * eof[point as usize] * eof[point as usize];
             slack += 2.0 * residual;
         }
-        // No omitted eigenvalue exceeds the last one, and modes may be missing only if the others are negligible.
+        // Check that these are the leading modes. If so, no omitted eigenvalue exceeds the last reported one or, if
+        // there are fewer modes than requested, a negligible level. That bounds the unexplained variance.
         let omitted_max = if solution.modes == size.modes { previous } else { 2.0 * NEGLIGIBLE * sum };
         let is_leading = total - sum <= (size.order() - solution.modes) as f64 * omitted_max + slack
             && row_rest.max(column_rest) <= omitted_max.min(total - sum) + slack;
         bits |= fails(is_leading, CHECK_MODES);
-        // Squares that underflow have an absolute error.
+        // The eigenvalues must not add up to more than the total variance. `MIN_POSITIVE` allows for squares that
+        // underflow, whose error the relative tolerance does not cover.
         Ok(bits | fails(sum <= total * (1.0 + NORM_TOLERANCE) + f64::MIN_POSITIVE, CHECK_MODES))
     }
 

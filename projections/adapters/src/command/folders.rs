@@ -52,13 +52,14 @@ impl Folders {
         }
         let pair = |at: &usize| format!("{}-{}", word(&parameters[*at].name), word(&values[*at]));
         let name = self.parameters.iter().map(pair).collect::<Vec<_>>().join("_");
-        // A value that contains the start of another pair could imitate the name of another task.
+        // If a value contains `_NAME-` for one of the parameters, different values could produce the same folder name.
+        // Such a name is prefixed with the task's number.
         let is_ambiguous = self.parameters[1..].iter().any(|at| {
             let start = format!("_{}-", word(&parameters[*at].name)).to_lowercase();
             name.to_lowercase().matches(&start).count() > 1
         });
         if self.are_numbered || is_ambiguous || name.len() > NAME_BYTES_MAX {
-            // The name of a parameter never starts with a digit.
+            // A numbered name cannot collide with an unnumbered one, because no parameter's name starts with a digit.
             return format!("{task}_{}", &name[..name.floor_char_boundary(NAME_BYTES_MAX)]);
         }
         name

@@ -47,8 +47,8 @@ impl Dimension<'_> {
         }
     }
 
-    /// Returns the rows that must be checked to validate a path. Two suffice for a range, whose integers all behave
-    /// alike.
+    /// Returns the rows of this axis for which a path with placeholders has to be validated. For a range of integers
+    /// two rows are enough, because one integer is as safe in a path as another.
     fn telling_rows(&self) -> Range<u64> {
         0..if matches!(self.axis, Axis::Range { .. }) { self.rows.min(2) } else { self.rows }
     }
@@ -434,7 +434,7 @@ impl Checker<'_> {
                 return None;
             }
             let own = named.iter().filter(|file| !file.is_shared).map(|file| file.entry.bytes());
-            // Many rows may name the same large folder.
+            // Cache the total size of these files, because many rows may name the same large folder.
             let bytes = *sizes
                 .entry((named.first().map(InputFile::path), named.len()))
                 .or_insert_with(|| own.fold(0, u64::saturating_add));

@@ -185,7 +185,8 @@ pub(crate) fn sorted(mut files: Vec<InputFile>) -> Result<Vec<InputFile>, FileFa
         return Err(FileFault::new(FailureCode::TooManyInputs, detail, "put small files into an archive"));
     }
     files.sort_by(|a, b| a.path().cmp(b.path()));
-    // Trees that are merged may have the same empty folder, or fill each other's.
+    // Only empty folders have entries. After trees are merged, such an entry may be a duplicate, or another tree may
+    // have put files into the folder. Drop the entry in both cases.
     files.dedup_by(|a, b| {
         a.path() == b.path() && a.entry.kind == EntryKind::Folder && b.entry.kind == EntryKind::Folder
     });

@@ -146,7 +146,8 @@ fn start(path: &[char]) -> Vec<bool> {
 /// Given the positions in `path` at which a match of the tokens so far can end, returns those after one more token.
 /// Unlike backtracking, this takes linear time whatever the pattern.
 fn advance(mut ends: Vec<bool>, token: &Token, path: &[char]) -> Vec<bool> {
-    // Whether the previous position, or any earlier one, was an end before this token.
+    // `ends` is updated in place, so remember its old values: `previous` is the one at the preceding position, and
+    // `earlier` says whether any up to that position was true.
     let mut previous = ends[0];
     let mut earlier = ends[0];
     ends[0] &= !matches!(token, Token::Char(_) | Token::Class { .. });

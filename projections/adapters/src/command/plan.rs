@@ -91,13 +91,14 @@ impl Checked {
 
     /// Reads the spec's tables and manifest, and adds `more` to the latter.
     fn read(spec: &Spec, more: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Checked, Vec<SpecFault>> {
-        // A blob that is missing is reported when it is read.
+        // A missing blob counts as empty here. The error is reported below, when the blob is read.
         let size = |digest: Digest| blobs.bytes(&digest).unwrap_or(0);
         let table_bytes = spec.tables().map(size).fold(0, u64::saturating_add);
         check_table_bytes(table_bytes)?;
         let listed_bytes = spec.inputs.map_or(0, size).min(TREE_BYTES_MAX);
         let more_bytes: usize = more.iter().flatten().map(|file| size_of::<InputFile>() + file.path().len()).sum();
-        // A table needs its text twice and its offsets, and the longest one a hash for each row.
+        // The first two terms cover the tables: two copies of their text, and an offset and a hash for each row. A row
+        // has at least 2 bytes, which bounds the number of rows. The last term covers the list of input files.
         let bytes =
             4 * table_bytes + 12 * (table_bytes / 2).min(TASKS_MAX) + TREE_FACTOR * (listed_bytes + more_bytes as u64);
         blobs.reserve(bytes, FILES).map_err(|fault| vec![FileFault::from(fault).at("/spec")])?;

@@ -59,7 +59,7 @@ impl Table {
         let headings = named.map(|(heading, _)| heading.trim().into()).collect();
         let mut table = Table { columns, headings, text: String::with_capacity(csv.len()), starts: vec![0] };
         while let Some((line, fields)) = records.next_record()? {
-            // Spreadsheets write rows of bare delimiters for cells that once had contents.
+            // Skip a row whose fields are all empty. Spreadsheets write such rows for cells that once had contents.
             if fields.len() == 1 || fields.iter().any(|field| !field.is_empty()) {
                 table.push(line, &names, &fields)?;
             }
@@ -104,7 +104,7 @@ impl Table {
         }
         for (at, (name, field)) in names.iter().zip(fields).enumerate() {
             if name.is_some() {
-                // The first column always has a name.
+                // Column 0 always has a name and is always stored, so every later field needs a separator before it.
                 self.text.extend((at > 0).then_some(SEPARATOR));
                 self.text.push_str(field);
             } else if !field.is_empty() {
@@ -236,7 +236,8 @@ impl<'t> Records<'t> {
         let text = core::str::from_utf8(&self.fields[..written]).expect("only ASCII was removed from UTF-8 text");
         let starts = core::iter::once(0).chain(self.ends.iter().copied());
         let fields: Vec<&str> = starts.zip(&self.ends[..count]).map(|(start, end)| &text[start..*end]).collect();
-        // The parser forgives a stray quote, which would swallow the rows after it.
+        // A field with a line break must have been properly quoted. The CSV parser accepts a stray quote, and would
+        // silently merge the following rows into one field.
         let is_quoted = |field: &str| raw.contains(&format!("\"{}\"", field.replace('"', "\"\"")));
         if fields.iter().any(|field| field.contains(['\r', '\n']) && !is_quoted(field)) {
             let fix = "close the quote, and write a quote inside a value as two";

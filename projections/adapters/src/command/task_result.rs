@@ -180,7 +180,7 @@ pub struct TaskResult {
     pub duration_ms: u64,
     /// User and system time of all of the task's processes.
     pub cpu_ms: u64,
-    /// 0 if the task ended before the first sample.
+    /// The highest memory use that the agent measured, or 0 if the task ended before the first measurement.
     pub peak_memory_bytes: u64,
     /// 0 if there was no limit.
     pub memory_limit_bytes: u64,

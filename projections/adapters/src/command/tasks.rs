@@ -239,7 +239,7 @@ impl Tasks {
         let values = self.placeholders(task, parameters);
         let patterns = [self.patterns(&values)?, self.checkpoint_patterns(&values)?].concat();
         let mut entries = super::checkpoint::load(checkpoint, blobs)?;
-        // An agent has written the index, and nothing has checked it yet.
+        // Sort and validate the checkpoint's file list, because it comes from an agent and has not been checked yet.
         entries.sort_by(|a, b| a.path.cmp(&b.path));
         super::tree::check(&entries, |entry| entry)?;
         for entry in &entries {

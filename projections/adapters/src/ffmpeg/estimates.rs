@@ -115,7 +115,7 @@ pub fn uncompressed_bytes(video: &Video, outline: &Outline) -> u64 {
 pub fn other_bytes_max(outline: &Outline, source_bytes: u64) -> u64 {
     let encoded = outline.audio().map(|(_, audio)| match audio.codec {
         AudioCodec::Copy => 0,
-        // These encoders stay below 48 kB/s per channel, whatever the sample rate.
+        // Lossy encoders stay below 48 kB/s per channel whatever the sample rate, so allow at least that much.
         codec if codec.has_bitrate() => {
             samples(audio).max(48_000 * u64::from(audio.seconds) * u64::from(audio.channels))
         }
@@ -145,7 +145,8 @@ pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
                 video.args.preset = Word::new(video.codec.analysis_preset());
                 runs = TRIAL_CRF_PERCENTS.len() as u64;
             }
-            // The output is taken to be as large as the source.
+            // The transfer time per frame has a factor of 2 for download and upload, assuming that the output is as
+            // large as the source.
             let transfer = 2 * BYTE_NS * summary.source_bytes / summary.frame_count;
             let frame = runs * frame_ns(&video, &summary.source, &summary.output);
             // Each segment starts ffmpeg and ffprobe, and decodes from the previous keyframe.
@@ -211,7 +212,7 @@ fn filter_bytes(video: &Video, mut size: (u32, u32)) -> u64 {
 
 /// Returns an upper bound on the size of a segment's file.
 fn segment_bytes(video: &Video, summary: &Summary, frames: u32) -> u64 {
-    // Noise can make a frame larger than it was before encoding.
+    // Allow twice the uncompressed size, because encoding can make a noisy frame larger.
     let frame = u64::from(video.frames_per_frame()) * (2 * bytes_of(&summary.output) + FRAME_HEADER_BYTES);
     frame.saturating_mul(frames.into()).saturating_add(BASE_FILE_BYTES).min(OUTPUT_BYTES_MAX)
 }
@@ -231,7 +232,8 @@ pub fn resources(video: &Video, stage: &Stage) -> Resources {
         Stage::Probe(source) => {
             let assumed = if source.bytes <= SMALL_SOURCE_BYTES { (1920, 1080) } else { (3840, 2160) };
             let size = source.frame.unwrap_or(assumed);
-            // The header states the display size, which may be less than the coded size.
+            // Allow at least 4 MiB per frame, because the header states only the display size, and the frames that are
+            // decoded may be larger.
             let decoded = frame_bytes(size, ASSUMED_FORMAT).max(4 * MIB);
             // With one side given, allow for an aspect ratio of 2:1.
             let width = video.width.or(video.height.map(|h| 2 * h));
@@ -245,7 +247,8 @@ pub fn resources(video: &Video, stage: &Stage) -> Resources {
                 held.min(TRIAL_FRAMES)
             };
             let frames = DECODER_FRAMES * decoded + filter_bytes(video, size) + held * encoded;
-            // The sample tables and the packet list grow with the source, and so do the attachments in the trial.
+            // ffmpeg's index of the source, our list of its packets and its attachments all grow with the file. Allow
+            // 16 times the file's size for them, with one cap for memory and another for disk space.
             let tables = 16 * source.bytes;
             (frames + tables.min(768 * MIB), tables.min(2048 * MIB) + 16 * encoded + 2 * remuxed_bytes(source))
         }
@@ -261,7 +264,8 @@ pub fn resources(video: &Video, stage: &Stage) -> Resources {
             let inputs = (summary.track_count + 1) * (INPUT_BYTES + PACKET_BYTES * summary.packet_count);
             let frames = DECODER_FRAMES * bytes_of(&summary.source).max(bytes_of(&summary.output));
             let output = output_bytes(summary, files);
-            // The muxer buffers up to 10 s of all tracks while it waits for a sparse one, and holds the attachments.
+            // The muxer buffers up to 10 s of all tracks while it waits for a sparse one, such as subtitles. Allow for
+            // 20 s of output at the average bitrate, plus 256 MiB for attachments.
             let queued = output.min(output / (summary.duration_us / 20_000_000).max(1) + 256 * MIB).min(2048 * MIB);
             (inputs + frames + queued, 2 * output + FRAME_ENTRY_BYTES * summary.frame_count)
         }

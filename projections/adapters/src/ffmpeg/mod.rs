@@ -231,7 +231,7 @@ impl Reducer for Ffmpeg {
     }
 
     fn accumulator_bytes_max(&self, _spec: &[u8], plan: &Plan) -> u64 {
-        // A segment takes up to 128 bytes of a result.
+        // Allow 128 bytes for each shard's result, plus 128 for each of the `group_len` video segments in it.
         let group_len =
             if let Stage::Encode { group_len, .. } | Stage::Analyse { group_len, .. } = Stage::of(&plan.body) {
                 group_len

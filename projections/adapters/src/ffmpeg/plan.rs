@@ -60,7 +60,7 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     if encoded.is_empty() && needs_sample(&spec, &outline) {
         segments = sample(&segments);
     }
-    // A segment takes seconds, so by default each is a shard.
+    // Encoding one segment takes seconds, which is long enough for a shard, so the default is one per shard.
     let group_len = hints.shard_cells.unwrap_or(1).clamp(1, GROUP_LEN_MAX);
     let shard_count = (segments.len() as u64).div_ceil(group_len);
     if let Some(bitrate) = spec.video.args.bitrate.filter(|_| spec.video.args.two_pass) {

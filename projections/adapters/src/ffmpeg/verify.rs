@@ -59,7 +59,7 @@ fn find_fault(input: &Digest, blobs: &dyn Blobs) -> Result<Option<(FailureCode, 
     }
     if &front[4..8] == b"ftyp" {
         let boxes = boxes(input, 0..bytes, blobs)?;
-        // An AVIF or HEIF image has a `meta` box instead.
+        // A complete MP4 file has a `moov` box. Also accept a `meta` box, which AVIF and HEIF images have instead.
         if boxes.len() < BOXES_MAX && !boxes.iter().any(|(name, _)| [b"moov", b"meta"].contains(&name)) {
             let detail = "`moov` atom not found; the file may be truncated or the recording unfinished";
             return Ok(Some((FailureCode::InputUnreadable, detail)));
@@ -81,7 +81,8 @@ pub fn check_result(stage: &Stage, shard: ShardIndex, result: &[u8]) -> u32 {
             let planned = group(segments, *group_len, shard);
             let adds_up = |(segment, planned): (&EncodedSegment, &Segment)| {
                 let frames = segment.file.map_or(0, |file| i64::from(file.frame_count));
-                // Two packets may be the fields of one frame, but any other missing frame must be reported.
+                // Encoded and lost frames together must account for the planned count, which counts packets. The factor
+                // 2 allows for interlaced video, in which each of a frame's two fields may be a packet.
                 let accounted = 2 * frames + 1 + 2 * i64::from(segment.frames_lost);
                 (frames > 0) == segment.file.is_some()
                     && frames <= 4 * FRAMES_MAX as i64

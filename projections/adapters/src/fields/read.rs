@@ -240,8 +240,8 @@ impl<'a> Node<'a> {
         let max = *count.end();
         let found = list.len();
         let code = match items {
-            // A long list of numbers belongs in a blob. A short one is reported by the adapter, which knows the length
-            // that the other fields imply.
+            // A list of numbers is rejected here only if it is too long, in which case it belongs in a blob. The
+            // adapter reports one that is too short, because it knows the length that the other fields imply.
             Type::Number { .. } => (found > max).then_some(FailureCode::TooLargeInline),
             _ if count.contains(&found) => None,
             _ if min == max => Some(FailureCode::WrongType),

@@ -59,7 +59,8 @@ fn schema(value: &Type, variants: &[Variant]) -> Value {
                 schema["title"] = variant.value.into();
                 schema
             };
-            // Generated clients pick the first alternative whose required fields are present.
+            // Generated clients pick the first alternative whose required fields are present. So list the alternatives
+            // with the most required fields first.
             let mut alternatives: Vec<Value> = variants.iter().map(titled).collect();
             alternatives.sort_by_key(|schema| Reverse(schema["required"].as_array().map_or(0, Vec::len)));
             json!({"anyOf": alternatives})

@@ -51,7 +51,8 @@ impl Invalid {
 /// # Errors
 /// If the matrix is asymmetric or indefinite by more than the tolerance.
 fn lower_triangle(count: usize, entry: impl Fn(usize, usize) -> f64) -> Result<Vec<f64>, Invalid> {
-    // Rounding the entries to single precision moves the correlation matrix's eigenvalues by up to `count`·2⁻²⁴.
+    // A matrix whose entries are all single-precision numbers gets a wider tolerance, because rounding to that
+    // precision moves the correlation matrix's eigenvalues by up to `count`·2⁻²⁴.
     let is_single = (0..count).all(|i| (0..count).map(|j| entry(i, j)).all(|value| f64::from(value as f32) == value));
     let tolerance = if is_single { count as f64 * f64::from(f32::EPSILON) } else { TOLERANCE };
     let mut triangle = Vec::with_capacity(triangle_index(count, 0));

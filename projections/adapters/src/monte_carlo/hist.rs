@@ -26,7 +26,7 @@ impl Histogram {
     pub fn add(&mut self, edges: &[f64], values: &[f64]) {
         let last = edges[edges.len() - 1];
         for value in values {
-            // Computing the bin as `(value - first) / width` would sometimes be off by one.
+            // Search the edges for the bin. Computing it as `(value - first) / width` would sometimes be off by one.
             let reached = edges.partition_point(|edge| edge <= value);
             if reached == 0 {
                 self.under += u64::from(!value.is_nan());

@@ -44,7 +44,7 @@ pub fn cell_cost_ns(model: &Model, antithetic: bool, values: u64) -> u64 {
             (program.variables().iter().map(draw).sum(), 10 * program.cost_ns())
         }
         Model::PortfolioVar { .. } | Model::PortfolioVarBlob { .. } => (NORMAL, 2),
-        // A longer column no longer fits in the CPU's cache.
+        // A value costs 2.5 ns while the column fits into the CPU's cache (up to 2¹⁸ values), and 13 ns beyond.
         Model::Bootstrap { .. } => (300 + values * if values <= 1 << 18 { 25 } else { 130 }, 0),
     };
     (STATISTICS + draws + if antithetic { 2 } else { 1 } * arithmetic).div_ceil(10)
@@ -142,7 +142,8 @@ pub fn place_in_tail(q: f64, count: u64) -> Option<(usize, u64)> {
 pub fn keep(spec: &Spec) -> [u64; 2] {
     let mut lengths = [0; 2];
     let places = spec.quantiles().iter().filter(|_| spec.exact_tail).filter_map(|q| place_in_tail(*q, spec.samples));
-    // The expected shortfall may include part of the next sample.
+    // Reaching the zero-based `rank` takes `rank + 1` values. Keep one more, because the expected shortfall can give a
+    // fractional weight to the value just beyond the quantile.
     for (tail, length) in places.map(|(tail, rank)| (tail, rank + 2)).filter(|(_, length)| *length <= TAIL_LENGTH_MAX) {
         lengths[tail] = length.min(spec.samples).max(lengths[tail]);
     }
@@ -185,7 +186,8 @@ pub fn check_sizes(spec: &Spec, shard_cells: Option<u64>, faults: &mut Faults) {
 
 /// Returns an upper bound on the size of a shard's result.
 pub fn result_bytes_max(spec: &Spec, cells: u64) -> u64 {
-    // Six numbers of at most six bytes, two doubles, two tags, and the two sums with their headers.
+    // 64 bytes cover the summary's counts, minimum, maximum and option tags. The exact sum and the sum of squares take
+    // 4 bytes per limb, plus 16 for their headers.
     let fixed = 64 + 4 * (SUM_LIMBS + SQUARE_LIMBS) as u64 + 16;
     let hist = spec.edges().map_or(0, |edges| 4 + (edges.len() as u64 + 1) * number_bytes(cells));
     let sketch = if spec.wants(Output::Quantiles) { sketch_bytes_max(&spec.model(), cells) } else { 0 };

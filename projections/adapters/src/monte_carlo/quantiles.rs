@@ -51,7 +51,7 @@ fn sketched(summary: &Summary) -> (Vec<(f64, u64)>, f64) {
         Some(fine) => (fine.buckets(), fine.relative_error()),
         None => (sketch.buckets().collect(), sketch.relative_error()),
     };
-    // A bucket's midpoint can lie outside the range of the samples.
+    // Clamp the values to the observed range, because the midpoint of an outermost bucket can lie outside it.
     buckets.iter_mut().for_each(|(value, _)| *value = value.max(summary.min.value()).min(summary.max.value()));
     buckets.insert(0, (f64::NEG_INFINITY, summary.negative_infinite));
     buckets.push((f64::INFINITY, summary.positive_infinite));

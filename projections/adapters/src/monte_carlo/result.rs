@@ -146,7 +146,8 @@ impl Document for MonteCarloResult {
             report.statistics.extend(value.map(|value| (label.into(), rounded(value.0))));
         }
         for Quantile { q, value, expected_shortfall, relative_error, .. } in self.quantiles.iter().flatten() {
-            // A sketched quantile is accurate to 0.4%, or better if the samples are clustered.
+            // Show only the digits that the quantile's error bound justifies: three at the sketch's usual 0.4%, and up
+            // to six if the bound is tighter.
             let digits = 3 + [1e-3, 1e-4, 1e-5].iter().filter(|bound| relative_error.0 < **bound).count() as i32;
             let label = if q.0 == 0.5 { "Median".into() } else { format!("p{}", rounded(q.0 * 100.0)) };
             report.statistic(label, rounded_to(value.0, digits));

@@ -55,7 +55,8 @@ pub fn midpoint(key: u32) -> f64 {
         let field = u64::from(octave - OCTAVE_OF_FIELD);
         return f64::from_bits(field << 52 | fraction << (52 - FRACTION_BITS) | 1 << (51 - FRACTION_BITS));
     }
-    // In units of the smallest subnormal. Some buckets are narrower than one unit.
+    // The midpoint is subnormal, so its bit pattern is its value as a multiple of the smallest subnormal. Some buckets
+    // are narrower than that unit, so the result is rounded down, but never to zero.
     let doubled = ((BUCKETS_PER_OCTAVE as u64 | fraction) << 1 | 1) << octave;
     f64::from_bits((doubled >> (FRACTION_BITS + 1)).max(1))
 }

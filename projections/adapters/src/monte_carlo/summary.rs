@@ -104,7 +104,7 @@ impl Summary {
     /// Decodes a summary. Returns `None` unless `bytes` is a canonical encoding.
     pub fn decode(bytes: &[u8]) -> Option<Summary> {
         let summary = Summary::decode_checked(bytes)?;
-        // Postcard accepts overlong varints.
+        // Encode again and compare, because postcard also accepts non-canonical input, such as overlong varints.
         (summary.encode() == bytes).then_some(summary)
     }
 

@@ -149,7 +149,8 @@ fn cauchy_schwarz_holds(summary: &Summary, finite: u64) -> bool {
         }
         _ => finite > 0 || squares.is_zero(),
     };
-    // The units match: `SQUARE_UNIT` is the square of `SUM_UNIT`.
+    // Check n·Σx² ≥ (Σx)². The integers need no rescaling, because the unit of the sum of squares is the square of the
+    // sum's unit.
     bounded && squares * finite >= IBig::from(sum.sqr())
 }
 
@@ -168,7 +169,8 @@ fn model_allows(model: &Model, summary: &Summary) -> bool {
     let min = summary.min.value();
     let max = summary.max.value();
     match model {
-        // An antithetic pair averages to 2 if only one of its points is inside the circle.
+        // A sample is 4 for a point inside the circle and 0 for one outside. It can also be 2, as the mean of an
+        // antithetic pair with one point of each sort.
         Model::Pi => {
             summary.count == finite_count(summary).unwrap_or(0)
                 && [min, max].iter().all(|v| [0.0, 2.0, 4.0].contains(v))

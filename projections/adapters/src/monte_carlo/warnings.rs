@@ -230,7 +230,8 @@ pub fn of_samples(spec: &Spec, summary: &Summary, mean: f64, variance: Option<f6
     } else if !(variance / count).is_normal() {
         Some("the variance of the samples underflows or overflows a double, so the standard error is wrong".into())
     } else {
-        // In a small job, even the largest of some well-behaved samples has a large share.
+        // `share` is the part of the variance that the most extreme sample accounts for. With few samples it is large
+        // even for a well-behaved model, so the threshold rises as the count falls.
         (share > VARIANCE_SHARE_MAX.max(SAMPLES_RELIABLE_MIN as f64 / count)).then(|| {
             format!(
                 "a single sample accounts for {} of the variance: the result depends on rare events or a heavy tail, so \

@@ -48,7 +48,8 @@ fn headers_match_numpy() {
         assert_eq!(core::str::from_utf8(&bytes[10..]).map(str::trim_end), Ok(text));
         assert!(bytes[10 + text.len()..length - 1].iter().all(|b| *b == b' ') && bytes[length - 1] == b'\n');
     }
-    // 10 + 98 + 20 + 1 exceeds 128, so the space reserved for growth adds another block.
+    // The prefix (10 bytes), the dictionary (98), NumPy's spare room for the first axis (20) and the newline (1) exceed
+    // 128 bytes, so the header is padded to the next multiple of 64.
     assert_eq!(Header::c_order(Dtype::F64, &[1; 15]).encode().len(), 192);
 }
 

@@ -95,7 +95,7 @@ pub struct TaskOutcome {
     /// The total run time of these tasks, according to their agent.
     pub duration: DurationMs,
     pub cpu_time: DurationMs,
-    /// 0 if it was not sampled.
+    /// The highest memory use that the agent measured, or 0 if it took no measurement.
     pub peak_memory_bytes: u64,
     /// The part of the attempt's encoded result that belongs to these tasks.
     pub result: Arc<[u8]>,
@@ -113,7 +113,7 @@ impl TaskOutcome {
 pub struct TaskUsage {
     pub duration: DurationMs,
     pub cpu_time: DurationMs,
-    /// 0 if it was not sampled.
+    /// The highest memory use that the agents measured, or 0 if they took no measurement.
     pub peak_memory_bytes: u64,
 }
 

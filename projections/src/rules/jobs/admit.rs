@@ -134,7 +134,8 @@ fn check_limit(limit: JobLimit, amount: u128) -> Admitted {
 /// Checks that a job has not already exceeded a new limit.
 fn check_not_exceeded(job: &Job, limit: JobLimit, amount: u128, at: Timestamp) -> Admitted {
     let detail = match limit {
-        // What the job paid for discarded stages is no longer part of its hold.
+        // Compare the new limit with the charges as well as with the reservation, because the reservation no longer
+        // includes what the job paid for discarded stages.
         JobLimit::MaxCredits if job.hold.is_some_and(|hold| hold.amount.0 > amount) || job.charged > amount => {
             "is less than the credits already reserved for the job"
         }

@@ -69,7 +69,8 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let reliance = Reliance::of(adapter, spec, &plan);
     let verify = job.submitted.verify;
     let has_only_anchors = world.agents.iter().all(|(_, agent)| agent.anchor);
-    // A shard of a built-in kind typically reads only one of the job's blobs.
+    // A shard of a built-in kind typically reads only one of the job's input blobs, so their mean size serves as the
+    // estimate of what an agent has to download.
     let inputs = &job.submitted.inputs;
     let sizes = inputs.iter().filter_map(|digest| world.tenants.blobs().get(project, digest)).map(|blob| blob.bytes);
     let typical =
@@ -168,7 +169,8 @@ pub fn succeeded(world: &mut World, e: &JobSucceeded) {
 
 /// Finishes a job that has failed.
 pub fn failed(world: &mut World, e: &JobFailed) {
-    // The cause follows from the log alone, so a follower reports the same one as the leader.
+    // Find the event that caused the failure. Only state that is built by applying events is used, so a follower, which
+    // makes no decisions, reports the same cause as the leader.
     let pending = world.batch.pending_failures.iter().find(|pending| pending.job == e.job);
     let requeued = world.batch.requeued.filter(|(job, _)| *job == e.job).map(|(_, ended)| ended);
     let cause = pending.map(|pending| pending.cause).or_else(|| match *e.failure {

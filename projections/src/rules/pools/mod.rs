@@ -40,7 +40,7 @@ impl World {
         if poll.listed.is_none() && poll.error.is_none() {
             return None;
         }
-        // A pool with new settings starts at most one machine.
+        // One token is enough, because a pool whose settings have changed starts at most one machine at first.
         if pools[id].spec != poll.spec {
             return Some(1);
         }
@@ -58,7 +58,8 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
 
     let mut ended = Vec::new();
     let mut kept = Vec::new();
-    // The machines that will take waiting work. The oldest are kept, because they are first in the engine's queue.
+    // Counts the machines that are kept in order to take waiting work. The loop visits the oldest first, so if there
+    // are too many, those that have queued longest at the engine (such as Slurm) are kept.
     let mut coming_count = 0;
     for (number, machine) in world.agents.pools().machines(id) {
         let is_missing =
@@ -135,10 +136,10 @@ fn start_limit(world: &World, pool: &Pool, machines: &[EventIndex], now: Elapsed
 pub(super) fn decide(d: &mut Decider<'_>) {
     for (pool, poll) in d.world.batch.polls.clone() {
         let Answer { ended, start_count, is_deferring } = answer(d.world, pool, &poll, d.world.elapsed());
-        // The next batch requeues the work of machines that have gone.
+        // If machines have ended, ask for another batch at once, which will requeue the shards that they were running.
         d.defer_if(!ended.is_empty());
         for (machine, reason) in ended {
-            // The pool's next poll gets the rest of the answer.
+            // Stop if the batch is full. The remaining decisions are derived again at the pool's next poll.
             if d.is_full() {
                 return;
             }
@@ -198,7 +199,8 @@ fn machine_ended(world: &mut World, e: &MachineEnded) {
     let poll = &world.batch.polls[&e.pool];
     let failure = poll.failure.clone().filter(|_| poll.failed.binary_search(&e.machine).is_ok());
     world.agents.end_machine(e, failure, now);
-    // The agent cannot return, so neither its grace period nor a pause of all leases has a purpose.
+    // The machine is gone, so its agent cannot reconnect. End its leases without a grace period, and stop counting it
+    // among the lost agents for which all leases may be paused.
     if let Some(id) = agent.filter(|id| world.agents.get(*id).is_some()) {
         world.agents.end_loss(id);
         world.scheduler.disconnect(id, false, &world.cluster, world.at);

@@ -18,7 +18,8 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use forge_event::{AgentId, DurationMs, Elapsed, EventIndex, JobId, ProjectId, ShardIndex};
 
-/// Slots and machines are counted in millionths, because short work needs only part of one.
+/// The fixed-point value of one machine, or of one slot (the room to run one shard). Both are counted in millionths,
+/// because short work needs only part of one.
 const WHOLE: u64 = 1_000_000;
 /// Bounds, in ms, on the least work that justifies running one more shard in parallel. Within them, that work must last
 /// as long as the pool's idle timeout.
@@ -62,9 +63,9 @@ impl Slots {
 /// Another pool that has machines pending.
 struct Rival<'w> {
     pool: &'w Pool,
-    /// The machines that no work has been counted against yet.
+    /// How many of the pool's pending machines have not been matched with waiting work yet.
     spare: u64,
-    /// The pool's machines that suit the current shape.
+    /// The pool's machine types that meet the requirements of the work that is currently being counted.
     samples: Vec<Cow<'w, Sample>>,
 }
 
@@ -75,9 +76,9 @@ struct Count<'w> {
     worthwhile_ms: u64,
     rivals: Vec<Rival<'w>>,
     items_left: usize,
-    /// The slots that each job can still use.
+    /// How many more shards each job can usefully run in parallel, in millionths.
     job_slots: BTreeMap<JobId, u64>,
-    /// The slots that each project's quota still allows.
+    /// How many more shards each project's quota lets it run in parallel, in millionths.
     project_slots: BTreeMap<ProjectId, u64>,
     alone: Slots,
     shared: Slots,
@@ -193,7 +194,8 @@ impl Count<'_> {
         }
     }
 
-    /// Returns the slots for `count` shards, as far as their job and their project can still use any.
+    /// Returns how many of `count` waiting shards may run in parallel, in millionths, and deducts that from what their
+    /// job and their project are still allowed.
     fn take_slots(&mut self, id: JobId, part: Part, count: u64) -> u64 {
         let world = self.world;
         let of_job = self.job_slots.entry(id).or_insert_with(|| {
@@ -201,7 +203,7 @@ impl Count<'_> {
             allowed.min(worthwhile_slots(world, id, self.worthwhile_ms, self.now))
         });
         let mut slots = (count * WHOLE).min(*of_job);
-        // Retries already count towards the quota.
+        // Only first attempts are limited by the project's quota of running shards. Retries already count towards it.
         if part == Part::Untouched {
             let project = world.jobs[id].project();
             let allowed = || startable_shards(world, project).saturating_mul(WHOLE);
@@ -243,7 +245,8 @@ fn slots_per_machine(samples: &[Cow<'_, Sample>], job: &Job, part: Part, demand:
     Some(if demand.sharing == Sharing::Exclusive { 1 } else { sample.capacity().count_of(size).into() })
 }
 
-/// Returns how many more slots a job can have so that each has `worthwhile_ms` of its work.
+/// Returns how many more of a job's shards are worth running in parallel, in millionths, if each parallel slot has to
+/// get at least `worthwhile_ms` of work.
 fn worthwhile_slots(world: &World, id: JobId, worthwhile_ms: u64, now: Elapsed) -> u64 {
     let job = &world.jobs[id];
     let grants = || world.scheduler.leases().of_job(id);
@@ -265,13 +268,14 @@ fn worthwhile_slots(world: &World, id: JobId, worthwhile_ms: u64, now: Elapsed) 
         if grant.age(now).0 > 2 * worthwhile_ms {
             overdue_count += grant.shards.count();
         } else {
-            // Prefetched leases wait for a CPU.
+            // Count at most one busy lease per CPU of the agent. Any others were sent ahead, and are not running yet.
             let slots = busy.entry(agent).or_default();
             *slots = (*slots + grant.shards.count()).min(world.scheduler.workers()[agent].capacity.cpus.into());
         }
     }
     let busy_count: u64 = busy.values().sum();
-    // Either the first results were not typical, or the job's agents are stalling.
+    // Most leases are overdue, so the estimated run time is useless: either the first results were not typical, or the
+    // job's agents are stalling. Put no limit on the job's parallelism.
     if overdue_count > busy_count {
         return u64::MAX;
     }

@@ -75,7 +75,8 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
 
     if is_spot_check {
         world.jobs.advance(e.job, Progress::Released, count);
-        // The answer counts once it is signed. Until the signature is overdue, no other agent gets the check.
+        // The result of a spot check counts only once it is signed. Reopen the check with a delay, so that another
+        // agent gets it only if the signature does not arrive in time.
         for shard in e.shards.iter() {
             world.verification.spot_checks_mut().reopen(lease(shard), SIGNATURE_WAIT, now);
         }
@@ -97,7 +98,7 @@ pub fn rejected(world: &mut World, e: &ResultRejected) {
     let ResultRejected { job, agent, attempt, ref shards, code } = *e;
     let first = LeaseId { job, shard: shards.0[0].first, attempt };
     let received = set_outcome(world, agent, first, shards.count(), Outcome::Rejected(code));
-    // With any other code, the agent's lease is not affected.
+    // Only an invalid result ends the lease. Other rejections, such as that of a duplicate, leave leases as they are.
     if code == ResultRejection::BadResult {
         world.jobs.count_wrong_results(job, shards.count());
         end_without_result(
@@ -111,7 +112,8 @@ pub fn rejected(world: &mut World, e: &ResultRejected) {
 
 /// Voids the accepted results of requeued shards that were not signed in time, and returns their agent.
 pub fn void(world: &mut World, e: &ShardRequeued) -> AgentId {
-    // The event does not name the agent, but only one has had these attempts, and it is usually the most overdue.
+    // The event does not name the agent, so search for the one agent that has unsigned results of these attempts. The
+    // search goes in order of signature deadline, and usually ends with the first agent.
     let chains = world.aggregation.chains();
     let overdue = chains.deadlines().find_map(|(_, agent)| {
         let is_voided = |result: &UnsignedResult| {
@@ -190,7 +192,7 @@ pub fn resumed(world: &mut World, e: &ShardResumed, adapters: &dyn Adapters) {
 
 fn fold(world: &mut World, id: JobId, agent: AgentId, shards: &[ShardIndex], result: &[u8], adapters: &dyn Adapters) {
     let job = &world.jobs[id];
-    // Recalled shards may belong to earlier stages.
+    // Group the shards by stage, because shards that are rerun after a recall may belong to earlier stages.
     for group in shards.chunk_by(|a, b| job.stage_number_of(*a) == job.stage_number_of(*b)) {
         let stage = job.stage_number_of(group[0]);
         world.aggregation.fold((id, stage), job.bind(stage, adapters), agent, group, result);

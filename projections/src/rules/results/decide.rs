@@ -45,7 +45,8 @@ fn judge(
     world.jobs.unfinished(lease.job).ok_or(ResultRejection::Closed)?;
     let is_done = || world.scheduler.work(lease.job).is_some_and(|work| work.is_accepted(lease.shard));
     match world.scheduler.leases().find(agent, lease).map(|grant| grant.role.is_work()) {
-        // With a lease, this means that another agent won the race earlier in this batch.
+        // The shard already has a result. If this agent still holds a lease, the result came from a competing attempt
+        // earlier in this batch, and the lease has yet to be revoked.
         None | Some(true) if is_done() => Err(ResultRejection::Duplicate),
         None => Err(ResultRejection::NoLease),
         Some(_) if result.checks.bits != 0 => Err(ResultRejection::BadResult),

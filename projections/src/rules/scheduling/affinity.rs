@@ -37,7 +37,8 @@ impl FreedCpus {
         let is_alone = freed.len() == 1;
         let (&job, count) =
             freed.iter_mut().find(|(job, count)| **count > 0 && may_keep(world, agent, **job, first))?;
-        // A CPU holds more leases once the job's tasks have turned out to be short.
+        // If no other job has freed CPUs on this agent, each finished lease may be replaced by several, because short
+        // tasks are queued several to a CPU.
         let factor = if is_alone { leases_per_cpu(&world.jobs[job]) } else { 1 };
         Some((job, core::mem::take(count) * factor))
     }
@@ -55,7 +56,8 @@ fn may_keep(world: &World, agent: AgentId, job: JobId, first: JobId) -> bool {
     if BTreeSet::from_iter(holders.filter(|holder| *holder != job)).len() >= capacity.cpus as usize {
         return false;
     }
-    // A project or a person that stays slightly ahead is never first in line, so their other jobs would starve.
+    // The job must also be allowed to overtake the next jobs of its own project and owner. Keeping its CPUs holds both
+    // slightly above their fair share, so those jobs would never be first in line, and would starve.
     let mut room = Room::default();
     room.add(capacity);
     let shapes = queue.shapes().referenced().filter(|shape| workers.meets(agent, &queue.shapes()[*shape]));
@@ -69,7 +71,8 @@ fn may_overtake(world: &World, agent: AgentId, id: JobId, rival_id: JobId) -> bo
     }
     let job = &world.jobs[id];
     let rival = &world.jobs[rival_id];
-    // Somebody may be waiting for the first result of a new job, or for the next one of an open job.
+    // Never overtake a job that has nothing running and that a user is probably waiting for: it has had no result yet,
+    // or it is an open job to which the user adds tasks.
     let is_awaited = rival.running_count() == 0 && (rival.accepted_count == 0 || rival.accepts_tasks());
     let own_cpus = job.running_count() / leases_per_cpu(job);
     let rival_cpus = rival.running_count().div_ceil(leases_per_cpu(rival));

@@ -91,7 +91,8 @@ pub fn revoked(world: &mut World, e: &LeaseRevoked) {
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
     let (cause, reason) = match e.reason {
-        // The attempt was preempted, and leaves the task to another attempt.
+        // No competing attempt has won. Instead, this attempt was preempted while another attempt at the same task is
+        // still running, and that one carries on.
         RevokeReason::Raced if world.batch.lost_races.is_empty() => {
             (Some(world.jobs[e.job].updated), RequeueReason::Raced)
         }
@@ -226,8 +227,9 @@ pub fn requeued(world: &mut World, e: &ShardRequeued) {
     }
     let now = world.now();
     let job = &world.jobs[e.job];
-    // A task that all connected agents have failed goes back to them at once. A shard of a built-in kind would take its
-    // job down with it, so it gives other agents time to connect.
+    // A retry normally waits a while for an agent that has not failed it. For a task, list the eligible agents, so that
+    // it skips the wait if all of them have failed it. A shard of a built-in kind always waits for others to connect,
+    // because its failure would fail the whole job.
     let mut connected: Option<Vec<AgentId>> = None;
     if job.has_tasks() {
         connected = Some(candidates(world, e.job, e.shards.0[0].first).take(AVOID_COUNT_MAX + 1).collect());

@@ -55,8 +55,8 @@ pub(super) fn terms(world: &World, job: JobId, agent: AgentId, shards: &Runs, ro
 /// Returns whether a shard may go to an agent that is possibly being kept free for another.
 pub fn may_use(world: &World, withheld: &BTreeSet<AgentId>, id: AgentId, demand: &Demand) -> bool {
     let worker = &world.scheduler.workers()[id];
-    // An agent whose window is full is not considered when agents are kept free for large shards, so it must not take
-    // reservations either.
+    // A shard that reserves nothing may go anywhere. Any other must avoid withheld agents, and also agents with a full
+    // prefetch window, which are skipped when agents are withheld for large shards.
     worker.reservation_for(demand) == Resources::NONE || !withheld.contains(&id) && worker.free_leases() > 0
 }
 
@@ -144,7 +144,7 @@ pub(super) fn place_with_builder(
     is_eligible: impl Fn(AgentId) -> bool,
 ) -> Option<(AgentId, u64)> {
     let world = &*d.world;
-    // The agent may have been forgotten since.
+    // Ignore the agent that built the software if it has been removed from the state since.
     let agent = world.scheduler.history(id, task).built_by.filter(|agent| world.agents.get(*agent).is_some())?;
     let workers = world.scheduler.workers();
     let room = workers[agent].room_for(demand);

@@ -40,9 +40,10 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
     }
 }
 
-/// Returns a test of whether an agent's crash would settle that a suspect shard is at fault. Only such agents retry it.
+/// For a shard that is suspected of crashing agents, returns a test of whether an agent may retry it. An agent may if
+/// its own crash would prove the shard to be at fault.
 ///
-/// One provider's word is not enough, unless the agent is an anchor or there is no other provider.
+/// Crashes within one provider are no proof, unless the agent is an anchor or there is no other provider.
 pub fn witnesses(world: &World, job: JobId, shard: ShardIndex) -> impl Fn(AgentId) -> bool {
     let sole_provider = uncorroborated(world, job, shard, &world.scheduler.history(job, shard).setbacks.crashed);
     move |agent| sole_provider.is_none_or(|sole| world.agents[agent].anchor || world.agents[agent].provider != sole)

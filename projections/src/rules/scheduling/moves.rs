@@ -26,14 +26,16 @@ pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
             continue;
         };
         revoke::stop(d, holder, lease, RevokeReason::Moved);
-        // The rest of the task's batch is back in the queue, and so is the task itself if the job is short of credits.
+        // Ask for another event batch to assign what the revocation has put back into the queue: the other tasks that
+        // shared this lease, and this task too if the job cannot afford to restart it now.
         d.defer_if(true);
         let is_ready = d.world.scheduler.work(job).is_some_and(|work| !work.is_paused && work.wait(shard).is_some());
         if is_ready && startable_count(d.world, job) > 0 {
             let attempt = d.world.scheduler.history(job, shard).last_attempt + 1;
             assign(d, job, target, Runs::one(shard), attempt, Role::Work);
         } else {
-            // If that was the job's last lease, no later batch would notice that it has run out of credits.
+            // Check the job's credits now. If the revoked lease was its last, no later batch would notice that it has
+            // run out of them.
             metering::settle(d);
         }
     }
@@ -83,11 +85,13 @@ fn better_agent(
         return None;
     };
     let elapsed_us = grant.age(d.world.elapsed()).0.saturating_mul(1000);
-    // An overdue download is assumed to take as long again, so an agent gains little by overstating its bandwidth.
+    // Estimate how much longer the current holder needs for its download. One that is overdue by some time is assumed
+    // to need that time again, so an agent gains little by overstating its bandwidth.
     let download_us = scheduler.download_us(job, shard, holder);
     let remaining_us = download_us.abs_diff(elapsed_us);
     let overdue_us = elapsed_us.saturating_sub(download_us);
-    // The holder may be installing software, which an agent that is new to the job would have to do as well.
+    // The holder's delay may be due to installing the job's software. Assume the same delay for the target, unless it
+    // has just worked on this job and so has the software ready.
     let setup_us = if workers[target].last_job == Some(id) { 0 } else { overdue_us.max(REMAINING_US_MIN) };
     let needed_us =
         scheduler.download_us(job, shard, target).saturating_add(setup_us + 1000 * workers[target].link.delay_ms());

@@ -122,8 +122,9 @@ fn resumable(world: &World, e: &ShardRequeued) -> Vec<ShardResumed> {
         let checkpoint = partial.checkpoint.as_ref().filter(|checkpoint| checkpoint.attempt == e.attempt)?;
         let from = partial.cells_done + checkpoint.cells;
         let is_usable = e.reason.leaves_checkpoints() && !recall.is_some_and(|recall| recall.is_orphaned(shard));
-        // Part of a shard cannot be confirmed. Whether confirmation is needed is the same for all ordinary agents of a
-        // provider.
+        // Do not resume the shard if any eligible agent's result would need confirmation, because a result for part of
+        // a shard cannot be confirmed. That need depends only on an agent's provider and on whether it is an anchor, so
+        // one agent of each combination is tested.
         let mut seen = BTreeSet::new();
         let is_usable = is_usable
             && !candidates(world, e.job, shard)

@@ -31,7 +31,7 @@ const BATCHES_MAX: u64 = 256;
 struct Lane {
     /// The shard sizes for which an agent may still be found.
     room: Room,
-    /// The sizes for which agents have been withheld.
+    /// The sizes of the shards that did not fit in this pass, and for which agents are now being kept free.
     blocked: Vec<Resources>,
     /// The queue entries that have no shard left to try.
     passed: Passed,
@@ -52,7 +52,7 @@ enum Offer {
     Leases { agent: AgentId, shards: Runs, batch_size: u32, attempt: AttemptNumber },
     /// No agent has room for this size, so these agents are kept free for it.
     Withhold { agents: Vec<AgentId>, size: Resources, resume_at: Option<Position> },
-    /// The part has nothing that can start.
+    /// The queue entry has no shard that can start now.
     Nothing,
 }
 
@@ -66,7 +66,8 @@ pub fn serve_queue(d: &mut Decider<'_>, cut_in: impl FnOnce(&mut Decider<'_>)) {
     let index = d.world.batch.index;
     cut_in(d);
     if !is_complete || d.world.batch.index != index {
-        // The second pass withholds these agents again when it comes to their work.
+        // Release the agents that the first pass kept free for large shards. The second pass starts from the head of
+        // the queue, and withholds them again when it reaches those shards.
         d.withheld.retain(|id| !withheld_for_queue.contains(id));
         pass(d, true);
     }
@@ -113,7 +114,8 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
                 let last_shape = d.world.scheduler.queue().shapes_of(job).last();
                 d.assignable -= shards.count();
                 assign_batches(d, job, agent, (shards, batch_size), attempt, Role::Work);
-                // The job's next untouched shards may belong to another stage, or have been held back by its retries.
+                // The assignment may have put the job into the queue under a new shape: its next unassigned shards may
+                // belong to another stage, or have been held back by its retries. Search that shape from the start.
                 if let Some(new) =
                     d.world.scheduler.queue().shapes_of(job).last().filter(|new| Some(*new) != last_shape)
                 {
@@ -241,8 +243,9 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
     let avoided = avoided_agent(world, id, first);
     let is_eligible = |agent| Some(agent) != avoided && may_retry(agent) && has_software(agent);
     let agents = agents_to_withhold(d, demand, work.requeued_count(), &lane.blocked, is_eligible);
-    // A shard that does not fit usually narrows the search, which then skips similar retries without visiting them. If
-    // that has not happened, something other than their size rules them out.
+    // Normally, agents are withheld for a shard that does not fit, and the search then skips retries of that size. If
+    // there is none to withhold and this is not the first miss, the obstacle is not size, so skip all retries that are
+    // like this one explicitly.
     let is_restricted = agents.is_empty() && !lane.resume_at.is_empty();
     let last = if is_restricted { alike.last().unwrap_or(first) } else { first };
     Offer::Withhold { agents, size: demand.resources(), resume_at: last.checked_add(1).map(|next| (ready_at, next)) }
@@ -255,8 +258,8 @@ fn may_retry(d: &Decider<'_>, id: JobId, shard: ShardIndex, demand: &Demand) -> 
     let setbacks = &work.history(shard).setbacks;
     let avoids_until = work.wait(shard).expect("the shard is queued").avoids_until;
     let is_witness = crashes::witnesses(world, id, shard);
-    // Room for a reservation is rare, except on the agent that has just lost the shard. If that agent is stalling, it
-    // would get the shard back for ever, so the shard waits for any other that could run it.
+    // Avoid agents that seem to be stalling this shard, as long as any other could run it. In a busy cluster, often
+    // only the agent that has just lost the shard has room for it, and would get it back for ever.
     let is_staller = move |agent| {
         setbacks.stallers().any(|staller| staller == agent)
             && world.scheduler.workers()[agent].reservation_for(demand) != Resources::NONE

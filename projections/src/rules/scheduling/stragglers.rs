@@ -70,11 +70,13 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
                 continue;
             };
             let mut rest = &shards[..];
-            // An earlier speculative attempt may have starved the job, whose grants are then no longer watched.
+            // Check each time that the job still gets leases, because an earlier speculative attempt may have left it
+            // short of credits.
             while !rest.is_empty() && d.world.scheduler.work(job).is_some_and(|work| !work.is_paused) && d.may_assign()
             {
                 let world = &*d.world;
-                // A dishonest agent responds instantly, and would win every race for a shard just taken away from it.
+                // Quarantined agents get no speculative attempts. A dishonest one can answer instantly, and would win
+                // back every shard that has just been taken away from it.
                 let is_eligible = |id| {
                     !excluded.contains(&id)
                         && !world.scheduler.workers()[id].has_been_slow()

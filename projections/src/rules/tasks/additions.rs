@@ -104,7 +104,8 @@ fn stage(world: &World, by: RequestOrigin, e: &TasksAdded, adapter: &dyn TaskAda
     let software = core::mem::take(&mut policy.software);
     let mut inherited = adapter.policy(&job.submitted.spec);
     let inherited_software = core::mem::take(&mut inherited.software);
-    // A client may state any time limit that the job has had.
+    // The addition's options must equal the job's original ones. If the time limit has been raised since, treat any
+    // limit from the original up to the raised one as equal to the original.
     if let (Some(own), Some(first)) = (&mut policy.tasks, &inherited.tasks)
         && Some(own.metering.time_limit) <= job.tasks().and_then(|tasks| tasks.raised_time_limit)
     {

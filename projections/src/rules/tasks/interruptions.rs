@@ -68,7 +68,8 @@ pub fn record(
 /// Makes a task wait for an agent that stays longer, if its agent's time limit is what has interrupted it. Call it
 /// while the lease is live.
 pub(super) fn note_if_outlasting(world: &mut World, agent: AgentId, lease: LeaseId) {
-    // A prefetched task may not have started.
+    // Ignore a lease without a reservation. Its task was sent ahead and may never have started, so its age says nothing
+    // about how long the task runs.
     let grant = world.scheduler.leases().find(agent, lease).filter(|grant| grant.reserved != Resources::NONE);
     let worker = &world.scheduler.workers()[agent];
     if let Some(needed) = grant.and_then(|grant| worker.stay_needed_after(grant.assigned_at.elapsed, world.elapsed()))
@@ -118,7 +119,7 @@ pub fn refuse_preemptions(d: &mut Decider<'_>) {
 fn objection(world: &World, agent: AgentId, lease: LeaseId) -> Option<RevokeReason> {
     let work = world.scheduler.work(lease.job)?;
     let reason = if work.race(lease.shard).is_some_and(|race| race.running.len() > 1) {
-        // Accepting the result would stop the other attempts.
+        // Other attempts at the task are still running, and accepting this one's result would revoke them.
         RevokeReason::Raced
     } else if work.history(lease.shard).has_reached(AttemptLimit::Preemptions) {
         RevokeReason::PreemptedTooOften

@@ -69,7 +69,8 @@ impl Finished {
 
     /// Gives each task its row or has it run again. Call it once the leases have ended.
     pub fn record(mut self, world: &mut World, end: LeaseEnd<'_>) {
-        // An agent can claim a preemption without running anything, so that is no sign of health.
+        // A result ends the agent's streak of failures in this job, unless it only reports a preemption. A broken agent
+        // can report that without having run anything.
         if self.outcomes.iter().flatten().any(|outcome| outcome.verdict != TaskVerdict::Preempted) {
             world.scheduler.exclusions_mut().count_result(end.job, end.agent);
         }
@@ -136,7 +137,8 @@ impl Finished {
         demand.to_mut().required.memory_bytes =
             before.saturating_mul(2).min(world.jobs[lease.job].tasks()?.policy.max_memory_bytes?);
         let raised = demand.resources();
-        // An agent that is offline may never return. The task would wait for ever, and no row would say why.
+        // Raise the memory only if a live pool or a connected agent can provide it. An offline agent may never return,
+        // and the task would then wait for ever instead of failing with a reason.
         let has_pool = world
             .pools_for(&demand)
             .any(|pool| pool.is_live() && (pool.spec.memory_bytes.is_some() || !pool.samples.is_empty()));

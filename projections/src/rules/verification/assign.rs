@@ -115,7 +115,8 @@ pub(in crate::rules) struct Eligibility<'w> {
     world: &'w World,
     check: &'w SpotCheck,
     demand: Cow<'w, Demand>,
-    /// Whether to pass over suspects and providers that have been asked, who could use up the attempts by stalling.
+    /// Whether to skip quarantined agents, and providers that have already been asked for this check. Either could use
+    /// up its limited attempts by never answering.
     wants_fresh: bool,
 }
 
@@ -142,7 +143,8 @@ impl<'w> Eligibility<'w> {
         }
         let may_be_asked = match check.asked.iter().filter(|asked| **asked == id).count() {
             0 => true,
-            // Only an anchor can settle a dispute, so it gets a second chance, with a longer lease.
+            // An agent is normally asked only once. An anchor that has not answered a disputed check is asked again,
+            // because only an anchor can settle the dispute.
             1 => {
                 world.agents[id].anchor && check.is_disputed() && check.answers.iter().all(|answer| answer.agent != id)
             }
@@ -158,7 +160,8 @@ impl<'w> Eligibility<'w> {
     fn can_vote(&self, id: AgentId) -> bool {
         let Eligibility { world, check, .. } = self;
         let mut voters = check.results().map(|result| result.agent);
-        // Any agent can second an anchor in a dispute, because it cannot change the outcome.
+        // Once an anchor has a result in a dispute, any agent that has not voted may supply the second opinion. Its
+        // provider does not matter, because it cannot overrule the anchor.
         if check.is_disputed() && check.results().any(|result| world.agents.is_anchor(result.agent)) {
             return voters.all(|voter| voter != id);
         }
@@ -239,7 +242,7 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
     if let Some(agent) = sample().find(is_new_provider).or_else(|| sample().next()).or_else(best) {
         return Checker::Free(agent);
     }
-    // A disconnected agent usually returns within seconds.
+    // Also wait for an eligible agent that has only just disconnected, because it usually returns within seconds.
     let may_return = || workers.in_grace().any(|id| eligibility.allows_once_connected(id));
     if world.agents.connected().any(|id| is_eligible(&id)) || may_return() { Checker::Busy } else { Checker::None }
 }

@@ -32,7 +32,8 @@ pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
         }
         _ => return false,
     };
-    // A verdict in this very batch has withdrawn something that the effect read.
+    // Earlier in this batch, verification has withdrawn a result or a confirmation that the failed plan or reduction
+    // relied on. That work will run again, so the job waits instead of failing.
     if matches!(failure, Failure::Effect(..)) && (!job.is_complete() || job.state == JobState::Verifying) {
         return true;
     }

@@ -68,8 +68,10 @@ pub fn builds_of<'w>(world: &'w World, job: &'w Job, agent: AgentId) -> Vec<&'w 
     world.agents[agent].builds_for(&job.submitted.requirements).collect()
 }
 
-/// Returns the sets of builds that a job may be pinned to: those on which a dispute could be settled, or else those on
-/// which a result could be confirmed, or else that of the oldest provider, so that a newcomer cannot take over.
+/// Returns the sets of software builds to which a job may be pinned, so that all of its shards give comparable results.
+///
+/// Builds with enough anchors or providers to settle a dispute are preferred, then those that two providers have.
+/// Failing that, an anchor's or the oldest provider's are used, so that a newcomer cannot take over the job.
 pub fn acceptable_builds<'d>(d: &'d Decider<'_>, id: JobId, demand: &Demand) -> Vec<Vec<&'d String>> {
     let world = &*d.world;
     let job = &d.world.jobs[id];

@@ -44,7 +44,8 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
         if !world.aggregation.accumulators().has_results_of((id, stage), agent) {
             continue;
         }
-        // If the stage is already in doubt, its accumulators are no longer what the next stage was planned from.
+        // If a later stage was planned from this one, keep its current results to compare them with the rerun. Do so
+        // only at the first recall, after which the accumulators no longer hold what that plan was based on.
         let is_first_doubt = at + 1 < stages.len()
             && world.verification.recalls().doubted_stages(id).all(|(doubted, _)| doubted != stage);
         let before = is_first_doubt.then(|| world.aggregation.accumulators().of_stage(id, stage)).flatten();
@@ -93,7 +94,8 @@ fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
     if dropped.is_empty() {
         return;
     }
-    // Shards of which only the first cells were dropped are still pending or running.
+    // A shard that was resumed from a checkpoint has lost only its first cells. It is still queued or running, so it
+    // must not be requeued with the others, but it has to start again from its first cell.
     let work = world.scheduler.work(id).expect("the job is unfinished and admitted");
     for shard in
         world.aggregation.partial_shards().resumed(id).filter(|shard| dropped.contains(*shard)).collect::<Vec<_>>()

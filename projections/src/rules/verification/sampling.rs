@@ -86,7 +86,8 @@ fn find_implausible(world: &World, results: &[(SignedResult, &[u8])], adapters: 
         let mut alone = bound.new_accumulator();
         alone.fold(stage.local(shard), bytes);
         let Some(Estimate { value, error, .. }) = alone.estimate() else {
-            // A single sample says nothing, but an infinite one would ruin the estimate.
+            // This result yields no estimate on its own, as when it has a single sample. It is then implausible only if
+            // it would also ruin the other agents' estimate, as an infinite value does.
             return others.decoded(decode).is_some_and(|mut merged| {
                 merged.merge(&alone.encode());
                 merged.estimate().is_none()
@@ -98,7 +99,7 @@ fn find_implausible(world: &World, results: &[(SignedResult, &[u8])], adapters: 
     };
     let mut previous = None;
     let found = results.iter().find(|(result, bytes)| {
-        // Shards of a stochastic job never have the same result.
+        // Each shard draws different random samples, so a result that repeats the previous one is suspicious.
         let is_repeat = previous.replace(result.digest) == Some(result.digest);
         let shard = result.lease.shard;
         let is_comparable =

@@ -13,7 +13,8 @@ use forge_event::{
 
 /// While a job has other work, checks of trusted agents become ready at multiples of this, so that they are batched.
 const INTERVAL_MS: u64 = 50;
-/// Maximum number of rechecks that one batch has room for. The rest count as missed, which the job's result shows.
+/// Maximum number of earlier results that one batch queues for a spot check, as when the agent that confirmed them has
+/// been discredited. In that case the rest count as missed checks, which the job's result shows.
 pub(super) const RECHECKS_MAX: usize = 2048;
 
 /// Opens a spot check for each result that was chosen in this batch.
@@ -58,8 +59,8 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
             origin: world.batch.index,
             by_anchor: random.below(100) < anchor_percent || world.verification.trust().is_probe(e.job, shard),
             seed: random.below(u32::MAX),
-            // Only a result's first check can make its agent share its payment, since a repeated check might do so
-            // twice.
+            // If the verification budget runs short, the checked agent helps to pay for the check. Allow that only for
+            // a result's first check, so that the agent does not pay twice.
             may_share: last_attempt == result.lease.attempt,
         };
         world.verification.spot_checks_mut().add(check);
@@ -127,7 +128,8 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
     for shard in e.shards.iter() {
         let check = world.verification.spot_checks_mut().close(e.job, shard);
         world.batch.because(check.origin);
-        // Even an anchor that has won a dispute is not enough for a critical job, so its check starts afresh.
+        // A critical job needs every result confirmed, even an anchor's. Queue the result for a new spot check instead
+        // of counting this one as missed.
         if world.jobs[e.job].is_critical() {
             world.batch.chosen.push_back(check.candidate());
             continue;

@@ -24,7 +24,8 @@ const STRIKES_MAX: usize = 2;
 const AGENTS_PER_STRIKE: usize = 50;
 /// Maximum number of a provider's connected agents that are quarantined at once, and likewise of its disconnected ones.
 const SUSPECTS_MAX: usize = 1024;
-/// An agent that left longer ago than this is not suspected. It may never return, and its holdback would stay frozen.
+/// When an agent is proven wrong, its provider's other agents are quarantined, except those that have been offline for
+/// longer than this. They may never return, and their held earnings would stay frozen.
 const ABSENT_MAX: DurationMs = DurationMs(3_600_000);
 
 /// Checks an operator's request to change an agent's trust level.
@@ -81,7 +82,8 @@ pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
     batch.trust_cause = Some(batch.index);
     batch.proof = Some((batch.index, ShardId { job: e.job, shard: e.shard }));
     record_verdict(world, e.agent);
-    // Only the sampled result belongs to the random sample; a wrong answer to a check does not.
+    // Update the error rate statistics only if the wrong result is the one that was chosen for checking. A wrong answer
+    // from a checking agent is not part of the random sample.
     let sampled = world.verification.spot_checks().get(e.job, e.shard).map(|check| check.result);
     if let Some(result) = sampled.filter(|result| result.received == e.result) {
         world.verification.record_outcome(&result, true);
@@ -126,7 +128,7 @@ pub fn removed(world: &mut World, e: &AgentRemoved, adapters: &dyn Adapters) {
 pub fn count_failure(world: &mut World, ended: &EndedLease) {
     let agent = &world.agents[ended.agent];
     let ShardRequeued { job, shards, reason, .. } = &ended.requeue;
-    // A quarantined anchor could no longer settle disputes.
+    // Anchors are exempt, because failures lead to quarantine, and a quarantined anchor could not settle disputes.
     let is_exempt =
         !world.jobs[*job].is_verifiable() || agent.anchor || world.verification.trust()[ended.agent].is_suspect();
     if is_exempt || reason.ending().blame != Blame::Agent {
@@ -153,7 +155,7 @@ pub fn grant_requests(d: &mut Decider<'_>) {
     for (_, TrustLevelRequested { agent, to, .. }) in d.world.batch.trust_requests.clone() {
         let reason = TrustReason::Requested;
         match to {
-            // The agent was proven wrong earlier in this batch.
+            // Ignore the request if the agent was removed earlier in this batch, after being proven wrong.
             _ if d.world.verification.trust().is_removed(agent) => {}
             TrustLevel::Removed => d.emit(AgentRemoved { agent, reason }),
             TrustLevel::Quarantined => d.emit(AgentQuarantined { agent, reason }),
@@ -195,7 +197,8 @@ pub fn suspend_arrivals(d: &mut Decider<'_>) {
 pub fn quarantine_failing_agents(d: &mut Decider<'_>) {
     for (agent, (_, reason)) in d.world.batch.failing.clone() {
         let reputation = &d.world.verification.trust()[agent];
-        // The count has been reset if the agent has since delivered a result or changed its trust level.
+        // Read the count of failures again. It has been reset if, since the agent was listed as failing, it has
+        // delivered a result or its trust level has changed.
         let is_failing = reputation.failures_in_row() >= d.world.verification.setting(QuarantinedAfter);
         if is_failing || reason == TrustReason::InvalidResult && !reputation.is_suspect() {
             d.emit(AgentQuarantined { agent, reason });

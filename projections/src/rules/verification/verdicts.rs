@@ -161,7 +161,8 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_prove
     if check.result.digest == correct && check.confirmations().any(counts) {
         confirm(d, alloc::vec![check.clone()]);
     } else {
-        // The result is an anchor's own and unconfirmed, or its agent had been removed before, so nothing recalled it.
+        // The check is still open but cannot confirm its result, so close it as abandoned. Either the result is an
+        // anchor's that nobody has matched, or its agent was removed earlier, so this verdict recalled nothing.
         d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason: AbandonReason::Unanswered });
     }
 }
@@ -182,7 +183,8 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
     if let Some(majority) = disputed().find(has_majority).filter(|_| check.is_required) {
         return settle(d, check, majority.digest, false);
     }
-    // One provider that fails to answer cannot fail a job, but only leave it unconfirmed.
+    // Unanswered checks suggest that the shard cannot be recomputed only if an anchor or several providers were asked.
+    // Otherwise a single provider could fail a job just by staying silent.
     let is_irreproducible = reason == AbandonReason::Unanswered
         && check
             .asked

@@ -440,12 +440,13 @@ pub fn traces(world: &World, job: JobId) -> Vec<&'static str> {
     let id = job.to_string();
     let high_water_mark = format!("retired_max: Some({id})");
     let mentions = |text: String| {
-        // Like the high-water mark, a worker's last job and range of jobs are only compared, never looked up.
+        // Ignore the job IDs in a worker's `last_job` and `jobs` fields. Like `retired_max`, they may name a retired
+        // job, because they are only compared with other IDs and never looked up.
         let text = text.replace(" last_job: Some(", " jobs: Some((");
         let mut parts = text.split(" jobs: Some((");
         let head = parts.next().unwrap_or_default().to_owned();
         let text = parts.fold(head, |text, part| text + part.trim_start_matches(|c| c != ')'));
-        // A retry depends on the job that it reuses, which may have retired.
+        // Also ignore other jobs' dependencies: a retry names the job that it reuses, which may have retired.
         let text = text.replace(&format!("Dependency {{ job: {id},"), "");
         text.replace(&high_water_mark, "").split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == id)
     };

@@ -312,7 +312,7 @@ impl Driver {
             };
             let retries = work.requeued().count() as u64;
             let leased = world.scheduler.leases().of_job(id).filter(|(_, grant)| grant.role.is_work());
-            // Several agents may compute one shard.
+            // Count distinct shards rather than leases, because speculative attempts give one shard to several agents.
             let leased: BTreeSet<ShardIndex> = leased.flat_map(|(_, grant)| grant.shards.iter()).collect();
             assert_eq!(job.started_count, leased.len() as u64 + retries, "started shards of {id}");
             // Each state has to agree with the lease table and with the job's counters.
@@ -398,7 +398,8 @@ proptest! {
         }
         let is_needed = |id: JobId| world.jobs.dependencies().dependents(id).next().is_some();
         if let Some(retired) = driver.jobs.iter().find(|id| world.jobs.may_be_retired(**id) && !is_needed(**id)) {
-            // An agent's chain keeps its rejected and voided results until it signs them.
+            // Only the result chains may still mention a retired job, because an agent's rejected and voided results
+            // stay there until it signs them.
             let mut traces = crate::harness::traces(world, *retired);
             traces.retain(|part| *part != "result chains");
             prop_assert!(traces.is_empty(), "{} is still in {:?}", retired, traces);

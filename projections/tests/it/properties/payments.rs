@@ -195,7 +195,8 @@ fn forfeited_earnings_pay_the_agents_that_redo_the_work() {
     let earlier = f.submit(10);
     f.finish(earlier, &[dishonest_agent]);
     let (_, honest) = f.prove_wrong(dishonest_agent);
-    // Two answers and the rerun are paid in full. The hub's share of 11 results would not have been enough.
+    // The two spot checks and the rerun earn the full 0.8 credits each, funded by the dishonest agent's forfeited
+    // earnings. The hub's own share, 0.2 credits for each of 11 results, would not have covered them.
     assert_eq!(f.held(dishonest_agent), 0);
     assert!(f.held(honest) + f.held(f.anchor) >= 2_400_000, "{} {}", f.held(honest), f.held(f.anchor));
 }

@@ -44,7 +44,8 @@ impl Fixture {
         if stages > 1 {
             submission.spec.extend(format!(",\"stages\":{stages}").bytes());
         }
-        // A large accumulator is shared by all agents; a small one is partitioned by agent.
+        // Give a third of the jobs an accumulator that is too large to be partitioned by agent, so that recalls are
+        // tested both with and without partitions.
         if fixture.random(3) == 0 {
             submission.spec.extend(*b",\"accumulator_mib\":80");
         }
@@ -214,7 +215,8 @@ proptest! {
         prop_assert_eq!(core::str::from_utf8(document), core::str::from_utf8(&honest));
         let short_shards = if ended.valid_stages().count() == 3 { 3 } else { 0 };
         let price = u128::from(shard_count) * 1_000_000 - short_shards * 500_000;
-        // Where a discarded stage prepaid part of a shard, the job is not charged for the rest of that shard.
+        // Payments for a discarded stage count towards its replacement. If they cover part of a shard, the rest of it
+        // is free, so each discarded stage can lower the total by just under one shard's price (1 credit).
         let waived_max = ended.stages.iter().filter(|stage| stage.discarded).count() as u128 * 999_999;
         let expected = price.saturating_sub(waived_max)..=price;
         prop_assert!(expected.contains(&ended.charged), "{} was charged for shards worth {price}", ended.charged);

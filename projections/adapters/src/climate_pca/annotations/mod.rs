@@ -156,7 +156,8 @@ impl Companion {
 
     /// Adds the values of later samples. Returns `false` if the two variables cannot be joined.
     fn append(&mut self, later: &Companion, is_same_grid: bool) -> bool {
-        // The outputs are on the first file's grid, so its description of the grid stays valid.
+        // If the later file lays out its grid differently, its values cannot be compared with ours. The outputs are on
+        // the first file's grid, so keep that file's variable unchanged.
         if self.is_on_grid() && !is_same_grid {
             return true;
         }

@@ -225,7 +225,8 @@ impl<'a> Reader<'a> {
             let seconds = times.map(|times| times.seconds.iter().map(|second| *second as f64).collect());
             return Ok(seconds.map(|seconds| AttributeValue::Numbers(Number::BigF64, seconds)));
         }
-        // Bounds without units have those of their coordinate, which the output has in degrees.
+        // A variable of cell bounds without `units` inherits those of its coordinate. The output has latitudes and
+        // longitudes in degrees, so bounds that inherit radians have to be converted too.
         let is_parent_in_radians = |parent: &Variable| {
             text(parent, "bounds") == split_path(variable).1
                 && text(parent, "units").starts_with("rad")

@@ -105,7 +105,8 @@ pub fn header(
         let kind = variable.kind();
         attributes(&mut out, &variable.attributes, kind);
         let count: u64 = variable.dimensions.iter().map(|dimension| dimensions[*dimension].1).product();
-        // The limit on the solver's memory keeps every variable below 4 GiB.
+        // The size fits the format's 32-bit field, because the limit on the solver's memory keeps every variable below
+        // 4 GiB.
         let bytes = (count * kind.map_or(1, Number::bytes)).next_multiple_of(4);
         words(&mut out, &[nc_type(kind), bytes as u32]);
         out.extend(begin.to_be_bytes());

@@ -95,7 +95,8 @@ impl<'a> Builder<'a> {
 
     fn add_samples(&mut self) {
         let catalog = self.catalog;
-        // A coordinate variable must be strictly monotonic, which the times of an ensemble are not.
+        // Name the dimension `time` only if the times strictly increase, as the CF conventions require of a dimension's
+        // own coordinate. An ensemble repeats its times, so its dimension is named `sample`.
         let is_series = catalog.times.as_ref().is_some_and(|times| times.seconds.is_sorted_by(|a, b| a < b));
         self.dimensions.push((if is_series { "time" } else { "sample" }.into(), catalog.size.samples));
         if let Some(times) = &catalog.times {
@@ -183,7 +184,8 @@ impl<'a> Builder<'a> {
     fn add_companion(&mut self, companion: &Companion) {
         let Some(mut values) = companion.values.clone() else { return };
         if let (Role::TimeBounds, AttributeValue::Numbers(_, seconds)) = (companion.role, &mut values) {
-            // If the members' times cannot be joined, the catalog has a warning.
+            // Without an epoch, the output has no times, so their bounds are dropped too. That happens if the files'
+            // times could not be joined, which has already produced a warning.
             let Some(epoch) = self.epoch else { return };
             seconds.iter_mut().for_each(|second| *second -= epoch as f64);
         }
