@@ -70,7 +70,8 @@ pub fn block_on<F: Future>(runtime: &Handle, future: F) -> F::Output {
         let mut future = pin!(future);
         loop {
             let waker = task.waker.replace(Waker::noop().clone());
-            // Polling through the runtime seeds Tokio's random choices on this thread.
+            // Poll inside `runtime.block_on`, which seeds Tokio's random number generator on this thread from the
+            // runtime's. Any random choices that the future makes are then the same in every run of a simulation.
             let polled = runtime.block_on(async { future.as_mut().poll(&mut Context::from_waker(&waker)) });
             task.waker.set(waker);
             match polled {

@@ -231,8 +231,8 @@ fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn Machine) -> R
         reader.section(|dump| machine.import_projection(dump)).map_err(disk)?.map_err(LoadError::Machine)?;
     }
     if !file.is_kept() || !std::ptr::addr_eq(Arc::as_ptr(&file.files), Arc::as_ptr(files)) {
-        // Only now does the state go to the snapshot directory, so that a restart never loads one that Raft did not
-        // install, or one that is ahead of the projection.
+        // Copy the state to the snapshot directory only after importing the projection. A restart loads from that
+        // directory, and must never find a state that Raft did not install, or that is ahead of the projection.
         let mut reader = open()?;
         let copy = |out: &mut dyn io::Write| reader.section(|state| io::copy(state, out))?.map(drop);
         let kept = SnapshotFile::write(files.clone(), &head, copy).map_err(LoadError::Disk)?;

@@ -120,7 +120,8 @@ mod tests {
         let members = Membership::new(vec![[1].into(), [1, 300].into()], nodes).expect("all voters are nodes");
         let entry = Entry::new(log_id(3, 200), EntryPayload::Membership(members));
         let (bytes, rest) = entry_pieces(&entry);
-        // Term and index, kind, two sets of voters, then the nodes with their addresses.
+        // The bytes are the term (3), the index (200, as the varint 200, 1), the entry's kind (2), the two sets of
+        // voters, and the nodes with their addresses. Each list starts with its length, and 172, 2 is node 300.
         let golden = [&[3, 200, 1, 2, 2, 1, 1, 2, 1, 172, 2, 2, 1, 3], &b"a:1"[..], &[172, 2, 1], b"b"].concat();
         assert_eq!((bytes.as_slice(), rest), (golden.as_slice(), &[][..]));
         assert_eq!(decode_entry(&bytes.into()), Ok(entry));

@@ -84,7 +84,8 @@ impl Status {
     /// Returns how well a member replicates the log. Only the leader knows.
     pub fn health(&self, member: &PeerStatus) -> Health {
         let Some(silent_ms) = member.silent_ms(&self.role) else { return Health::Unknown };
-        // Progress is not visible while a member receives a snapshot.
+        // A member that lacks purged entries has to receive a snapshot, during which it shows no progress. It counts as
+        // lagging rather than stalled.
         let needs_snapshot = member.matched < self.purged;
         match member.heard_ms {
             _ if member.node == self.node => Health::Healthy,

@@ -97,7 +97,8 @@ impl Witness {
         self.lock().is_repairing
     }
 
-    /// Adopts a leader's list of members, without lowering any bound. An empty list changes nothing.
+    /// Adopts the leader's record of how many entries each member has stored, but keeps any higher count that this node
+    /// already has. An empty record changes nothing.
     pub fn learn(&self, mut held: Held) {
         if held.is_empty() {
             return;

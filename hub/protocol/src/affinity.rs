@@ -1,4 +1,5 @@
-//! The agent's half of worker affinity: a CPU goes to the job whose worker has just become idle on it.
+//! The agent's half of worker affinity. A worker is a process that stays alive between the tasks of a job. When one
+//! becomes idle, its CPU goes to the same job's next task if possible, so that the worker is reused.
 //!
 //! The hub decides how many leases each job has, but prefetched ones wait in one queue. In order of arrival, they would
 //! keep evicting each other's workers. A shard is only ever held back while its own job is running, so none starves.
@@ -8,7 +9,7 @@ use alloc::collections::{BTreeMap, VecDeque};
 use core::time::Duration;
 use forge_event::{JobId, LeaseId, Resources};
 
-/// How long a CPU waits for the hub to answer a result with the job's next task.
+/// How long an idle worker's CPU is kept free, while the hub answers the worker's result with the job's next task.
 const HOLD_TIME: Duration = Duration::from_millis(750);
 
 /// Starts and finishes the shards of a [`RunQueue`]. Times are measured from any fixed instant.
@@ -20,7 +21,7 @@ pub struct Affinity {
     holds: VecDeque<Hold>,
 }
 
-/// A worker that has just become idle.
+/// A short reservation of resources for a job whose worker process has just become idle.
 #[derive(Debug)]
 struct Hold {
     job: JobId,
@@ -40,7 +41,8 @@ impl Affinity {
         let position = self.choose(queue)?;
         queue.promote(position);
         let assign = queue.start_next()?;
-        // The shard takes its job's newest hold, so that a CPU which the job no longer needs is released.
+        // The starting shard uses up one of the CPUs that are kept free for its job. Remove the newest such hold, so
+        // that older ones, which the job has not needed, can expire.
         if let Some(own) = self.holds.iter().rposition(|hold| hold.job == assign.lease.job) {
             self.holds.remove(own);
         }
@@ -89,13 +91,14 @@ fn is_prefetched(assign: &Assign) -> bool {
     assign.hand_back_after.is_some()
 }
 
-/// Returns whether a job has no CPU, or would have as many leases per CPU as `holder` even after taking one from it.
+/// Returns whether `job` should take a CPU that is being kept free for the job `holder`. It should if it has no CPU at
+/// all, or if, even with that CPU, it would have at least as many leases per CPU as `holder`.
 fn is_owed_a_cpu(queue: &RunQueue, job: JobId, holder: JobId) -> bool {
     let backlog = |job| queue.waiting().filter(|assign| assign.lease.job == job && is_prefetched(assign)).count();
     let cpus = queue.running_count(job);
     let leases = cpus + backlog(job);
     let holder_cpus = queue.running_count(holder);
-    // The hub is about to replace the lease that has just ended.
+    // Count one extra lease for the holder, because the hub is about to replace the one that has just ended.
     let holder_leases = holder_cpus + backlog(holder) + 1;
     cpus == 0 || (backlog(holder) > 0 && leases * holder_cpus >= holder_leases * (cpus + 1))
 }

@@ -191,7 +191,8 @@ impl AgentSession {
         hello
     }
 
-    /// Handles a `Hello` that got no `Welcome`, but may have started a session in the log all the same.
+    /// Handles a `Hello` that got no `Welcome`. The hub may have recorded a session all the same, so the agent advances
+    /// its epoch (its count of sessions). Otherwise the hub could mistake it for an outdated copy.
     pub fn handle_unanswered(&mut self) {
         self.epoch = self.epoch.map(|epoch| epoch.saturating_add(1));
     }
@@ -201,7 +202,8 @@ impl AgentSession {
     /// # Errors
     /// [`ChainFault`]: the agent must close the connection and stop.
     pub fn handle_welcome(&mut self, welcome: &Welcome, now: Now) -> Result<Vec<LeaseId>, ChainFault> {
-        // The hub has lost the end of its log, so it may grant the same leases again for different work.
+        // A new incarnation means that the cluster was recovered or restored, and may have lost the end of its log. It
+        // may then grant the same lease IDs for different work, so the agent keeps none of its old leases.
         let is_recovered = welcome.incarnation != self.incarnation;
         let mut live = Vec::new();
         for (lease, state) in welcome.leases.iter().filter(|_| !is_recovered) {
@@ -230,7 +232,7 @@ impl AgentSession {
             self.chain = welcome.chain;
         }
         self.incarnation = welcome.incarnation;
-        // Job IDs recur after a recovery.
+        // Job IDs from before a recovery cannot be compared with those after it, so forget which job was the newest.
         self.newest_job = if is_recovered { JobId(0) } else { self.newest_job };
         self.epoch = self.epoch.and(Some(welcome.epoch));
         self.early.clear();
@@ -238,7 +240,8 @@ impl AgentSession {
         self.had_session = true;
         self.up = true;
         self.signed_upto = welcome.signed.min(self.position);
-        // The jobs of earlier results are unknown here, so assume that they may be waiting for a signature.
+        // If results from an earlier session are still unsigned, schedule a signature. Their jobs are unknown here, so
+        // use job 0. The agent holds no lease of that job, and therefore signs early, as it does for a finished job.
         self.unsigned = (self.signed_upto < self.position).then_some((now, JobId(0)));
         Ok(stopped)
     }

@@ -348,7 +348,8 @@ impl HubSession {
                 Submission::Deliver(_) => panic!("`Committed` in reply to a delivery"),
             },
             LeaderReply::Rejected => match submission {
-                // The lease has already ended, so the agent can forget the attempt anyway.
+                // The leader rejected the failure report because the lease has already ended. Acknowledge the report
+                // anyway, so that the agent forgets the attempt.
                 Submission::ReportFailed { lease, .. } => self.acknowledge_failure(lease),
                 Submission::SignResults(signature) => {
                     self.actions.push_back(Action::SignatureRejected { position: signature.upto })

@@ -31,7 +31,8 @@ pub const SIGN_RESULTS: u64 = 256;
 pub const SIGN_WAIT_MS: u64 = 1_000;
 /// The agent signs after holding no lease for this long. If the hub has more work for it, that arrives sooner.
 pub const SIGN_IDLE_MS: u64 = 20;
-/// Replaces [`SIGN_WAIT_MS`] if the agent holds no lease of the oldest unsigned result's job, which may be finished.
+/// The agent signs after this delay, instead of the longer [`SIGN_WAIT_MS`], if it holds no more leases of the job of
+/// its oldest unsigned result. That job may need only the signature in order to finish.
 pub const SIGN_JOB_MS: u64 = 250;
 
 /// Maximum number of results per request to the leader.

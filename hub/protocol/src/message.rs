@@ -199,7 +199,7 @@ pub struct HubAddress {
     pub address: String,
     /// The base URL of its REST API, which has the tunnel. Empty if it is not known.
     pub url: String,
-    /// Ed25519.
+    /// The node's Ed25519 public key, by which the other side of a connection authenticates it.
     pub public_key: [u8; 32],
 }
 
@@ -279,8 +279,8 @@ pub struct BlobAccess {
     pub ca: Option<String>,
     /// Inputs: `GET {base}/v1/blobs/{digest}?{query}`.
     pub read: Vec<BlobGrant>,
-    /// Query string for `GET` and `HEAD` of any blob that the job holds. Only tasks have one. Their `read` has at most a
-    /// few small blobs that are worth fetching at once.
+    /// Query string for `GET` and `HEAD` of any blob that the job holds. It is set only for tasks. For a task, `read`
+    /// therefore lists at most a few small blobs, which the agent should fetch right away.
     pub read_query: Option<String>,
     /// Query string for uploading outputs: `PUT {base}/v1/blobs/{digest}?{write_query}`. The shard limits their
     /// number and total size.

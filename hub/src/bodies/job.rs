@@ -70,7 +70,8 @@ pub fn with_details(mut body: Job, id: JobId, job: &JobRecord, world: &World, ad
     let plans: Vec<&[u8]> = world.jobs[id].valid_stages().map(|(_, stage)| &*stage.plan_body).collect();
     body.metadata = adapter.map(|adapter| adapter.metadata(&job.submitted.spec, &plans));
     if let (Some(metadata), Some(_)) = (&mut body.metadata, job.additions()) {
-        // The plans of finished additions are not in the state, so the adapter has not counted their tasks.
+        // The adapter counts tasks from the job's plans, but the plans of tasks that were added to an open job leave
+        // the state once those tasks finish. Replace its counts with the job's own total.
         let counts = metadata.iter_mut().filter(|(name, _)| matches!(name.as_str(), "tasks" | "items"));
         counts.for_each(|(_, count)| *count = job.shard_count.into());
     }
@@ -132,7 +133,8 @@ fn reservation_advice(job: &JobRecord) -> Option<Vec<Suggestion>> {
     let usage = tasks.usage;
     let cpus_permille = usage.cpus_permille_max?;
     let is_partial = usage.count < job.shard_count;
-    // Commands that are added to an open job each have their own resource requirements.
+    // Commands that are added to an open job each have their own resource requirements. No single suggestion would fit
+    // all of them, so such a job gets none.
     let is_mixed = tasks.additions.is_some() && job.submitted.kind == forge_adapters::command::KIND;
     if is_partial || is_mixed || tasks.counts.failed >= tasks.counts.succeeded {
         return None;
@@ -140,18 +142,20 @@ fn reservation_advice(job: &JobRecord) -> Option<Vec<Suggestion>> {
     let stage = job.stages.first()?;
     let reserved = stage.demand.resources();
     let time_limit = tasks.policy.metering.time_limit;
-    // The real need of a task that was stopped at a limit is unknown. Its failure suggests a remedy instead.
+    // Give no advice if a task seems to have failed at its memory or time limit, because its real need is unknown. The
+    // task's failure has a remedy of its own.
     let is_stopped = usage.memory_bytes_max >= reserved.memory_bytes || usage.duration_max >= time_limit;
     if is_stopped && tasks.counts.failed > 0 {
         return None;
     }
-    // One value cannot replace a column that has a value for each task.
+    // Skip any resource that the job sets separately for each task, in a column of its parameters. One suggested value
+    // could not replace that column.
     let all = [
         advice::cpus(cpus_permille, reserved.cpus).filter(|_| stage.needs.cpus.is_none()),
         advice::memory(usage.memory_bytes_max, reserved.memory_bytes).filter(|_| stage.needs.memory_mib.is_none()),
         advice::time(usage.duration_max, time_limit).filter(|_| stage.needs.time_limit_s.is_none()),
     ];
-    // An agent that cannot measure its tasks reports no memory.
+    // A peak memory of 0 means that the agents could not measure the tasks, so there is no basis for advice.
     (usage.memory_bytes_max > 0).then(|| all.into_iter().flatten().collect())
 }
 
@@ -201,7 +205,8 @@ fn remaining_ms(job: &JobRecord, running: &RunningShards) -> Option<u64> {
         return from_results;
     }
     let left = job.shard_count.saturating_sub(job.accepted_count);
-    // `from_results` follows Little's law, so inverting it gives the turnaround time per shard.
+    // `from_results` is the time per shard, times the shards that are left, divided by the shards that run at once
+    // (Little's law). Solve that for the time per shard.
     let turnaround_ms = from_results.and_then(|ms| ms.saturating_mul(job.running_count()).checked_div(left));
     running::remaining_ms(running, job.running_count(), left, turnaround_ms)
 }

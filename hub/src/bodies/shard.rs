@@ -22,7 +22,8 @@ pub fn shard(
     let mut attempts = history.of(id.shard);
     attempts.retain(|a| sees_spot_checks || job.ended.is_some() || !a.is_spot_check());
     let planned = job.stage_or_first(id.shard)?.planned;
-    // Added tasks are shown as part of the only planned stage.
+    // Tasks that were added to an open job have their own entries in `job.stages`. Users see only the job's original
+    // stage, so such tasks are reported as part of stage 0.
     let stage = job.stages.iter().position(|stage| stage.planned == planned && stage.added.is_none()).unwrap_or(0);
     let work = world.scheduler.work(id.job);
     let retry = work.and_then(|w| w.wait(id.shard));

@@ -43,13 +43,15 @@ impl Occupancy {
     fn of(world: &World, project: ProjectId, agent: AgentId, is_available: bool) -> Occupancy {
         let mut occupancy = Occupancy::default();
         let mut left = world.scheduler.workers()[agent].capacity;
-        // Short shards reserve nothing, and take turns on the CPUs that the reservations leave.
+        // Count the leases that reserve resources first. Short shards reserve nothing, so they come last and are
+        // counted only against the CPUs that are left.
         let mut grants = Vec::from_iter(world.scheduler.leases().of(agent));
         grants.sort_by_key(|grant| grant.reserved == Resources::NONE);
         for grant in grants {
             let taken = grant.reserved.at_least(Resources::one_cpu(0)).times(grant.active_count()).at_most(left);
             left = left.minus(taken);
-            // A spot check must look like another project's work.
+            // Count spot checks together with other projects' work, so that a job's owner cannot tell which agents are
+            // checking the job's results.
             let share = match world.jobs.get(grant.job).filter(|job| job.project() == project && grant.role.is_work()) {
                 Some(job) => occupancy.by_owner.entry(world.tenants.user_of(job.by.key)).or_default(),
                 None => &mut occupancy.other_work,

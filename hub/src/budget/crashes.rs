@@ -23,7 +23,7 @@ pub type WorkId = (JobId, Digest);
 #[derive(Debug)]
 pub struct Crashes {
     dir: Option<PathBuf>,
-    /// The number of crashes of each suspect.
+    /// For each piece of work that was running at a crash, the number of crashes at which it was running.
     suspects: Mutex<BTreeMap<WorkId, u8>>,
     suspect_turn: Semaphore,
 }
@@ -44,7 +44,8 @@ impl Default for Crashes {
     }
 }
 
-/// Parses the name of a marker: the job, the digest, and the number of crashes if the node dies now.
+/// Parses the name of a marker file, `JOB.DIGEST.COUNT`. `COUNT` is the number of crashes that the work has been
+/// running at, including the one that would leave this file behind.
 fn parse(name: &str) -> Option<(WorkId, u8)> {
     let [job, digest, crashes] = name.split('.').collect::<Vec<_>>()[..] else { return None };
     Some(((job.parse().ok()?, format!("blake3:{digest}").parse().ok()?), crashes.parse().ok()?))
@@ -89,7 +90,8 @@ impl Crashes {
         self.crashes(work) >= CRASHES_MAX
     }
 
-    /// If this work is suspected of a crash, waits until no other suspect is running.
+    /// If this work was running at an earlier crash, waits until no other such work is running. Running them one at a
+    /// time shows which of them causes the next crash.
     pub(super) async fn take_turn(&self, work: WorkId) -> Option<SemaphorePermit<'_>> {
         if self.crashes(work) == 0 { None } else { self.suspect_turn.acquire().await.ok() }
     }
@@ -100,7 +102,8 @@ impl Crashes {
         Marker(self.path(work, self.crashes(work).saturating_add(1)).filter(|path| fs::File::create(path).is_ok()))
     }
 
-    /// Returns a guard that removes the marker of work which is dropped while its thread goes on, as in a shutdown.
+    /// Returns a guard that removes the work's marker file when it is dropped. A shutdown drops the work's future while
+    /// its thread may still be running, and a file that was left behind would count as a crash.
     pub(super) fn unmark_on_drop(&self, work: WorkId) -> Marker {
         Marker(self.path(work, self.crashes(work).saturating_add(1)))
     }

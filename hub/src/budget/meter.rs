@@ -11,9 +11,9 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug)]
 pub struct Meter {
     granted_bytes: u64,
-    /// Memory that counts on top of every reservation.
+    /// Memory that the work keeps until it ends. It is added to each of the adapter's reservations.
     held_bytes: Cell<u64>,
-    /// The first total that exceeded the grant.
+    /// The first amount of memory that the work requested beyond its grant, and what it was needed for.
     shortfall: Cell<Option<(u64, MemoryCause)>>,
     stop: CancellationToken,
     /// The first failure of the hub's own storage or log that the work ran into.

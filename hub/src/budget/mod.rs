@@ -45,7 +45,8 @@ const MIB: u64 = 1 << 20;
 #[serde(try_from = "u64")]
 pub struct WorkMemory(u64);
 
-/// Half of a node with 2 GiB. The other half is for the state, the log and the connections.
+/// The default is 1 GiB, which is half of a node with 2 GiB. The other half is for the state, the log and the
+/// connections.
 impl Default for WorkMemory {
     fn default() -> WorkMemory {
         WorkMemory(1 << 30)
@@ -224,7 +225,8 @@ impl Budget {
     }
 }
 
-/// Resolves once work has run for [`RUN_TIMEOUT`]. The seconds are counted one by one, so a freeze counts as one.
+/// Resolves once work has run for [`RUN_TIMEOUT`]. It counts one-second sleeps instead of reading a clock, so a
+/// suspension of the whole process counts as only one second.
 async fn run_out_of_time(is_waiting: &AtomicBool) {
     let mut seconds = 0;
     while seconds < RUN_TIMEOUT.as_secs() {

@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Memory is granted in multiples of this, so that most work fits into its first grant.
 const UNIT_BYTES: u64 = 16 << 20;
-/// Work up to this size may use the express memory.
+/// Work up to this size may use the express memory, a reserve that lets small work bypass large work in the queue.
 const SMALL_BYTES_MAX: u64 = 32 << 20;
 pub(super) const EXPRESS_BYTES: u64 = 128 << 20;
 /// Maximum number of threads that work in the shared memory.
@@ -39,9 +39,10 @@ impl Class {
             Class::Request | Class::Check => 4,
             // This matches the number of effects that the planner starts at once.
             Class::Effect => 6,
-            // Replays run one at a time, because later ones usually need the first one's checkpoints.
+            // A project's replays run one at a time. Each caches intermediate states, from which the next can usually
+            // start instead of repeating the work.
             Class::Replay => 1,
-            // A node runs two scans at once, so another project's scan can always start.
+            // A node runs at most two scans at once. Limiting a project to one leaves room for another project's.
             Class::Scan => 1,
         }
     }
@@ -51,9 +52,10 @@ impl Class {
         match self {
             Class::Request => 256,
             Class::Replay => 32,
-            // These must not be dropped. The planner bounds effects, and the number of leases bounds checks.
+            // Accepted jobs depend on effects and checks, so the queue never rejects them. Their number is still
+            // bounded: effects by the planner, and checks by the number of leases.
             Class::Effect | Class::Check => Semaphore::MAX_PERMITS,
-            // The server bounds the number of requests.
+            // Scans need no limit here, because each belongs to a request, and the REST server limits those.
             Class::Scan => Semaphore::MAX_PERMITS,
         }
     }

@@ -90,7 +90,8 @@ async fn work_runs_again_once_its_reservation_is_free() {
         counted.fetch_add(1, Ordering::Relaxed);
         meter.watch(&NoBlobs).reserve(100 * MIB, CAUSE).is_ok()
     }));
-    // The paused clock advances only when no blocking work is running.
+    // Tokio's paused clock advances only while no blocking work is running. The timeout therefore fires only once the
+    // first run has ended and the work is waiting for more memory.
     let outcome = tokio::time::timeout(Duration::from_secs(1), &mut work).await.ok();
     assert_eq!((outcome, runs.load(Ordering::Relaxed)), (None, 1));
     drop(other);

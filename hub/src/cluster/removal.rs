@@ -49,12 +49,14 @@ async fn ask_if_removed(peers: &Peers, other: NodeId) -> io::Result<bool> {
 
 /// Tells the node with this public key whether it has been removed.
 pub async fn response(hub: &Hub, key: [u8; 32], mut link: Link) {
-    // A node that joined in the lost part of an earlier incarnation is not in the log at all.
+    // A recovery can lose the event that admitted a node. After a recovery, a key that is not in the log therefore
+    // counts as removed, once this node has caught up and still does not know it.
     let is_unknown =
         || hub.read(|w| w.cluster.incarnation().0 > 0 && w.cluster.nodes().all(|(_, n)| n.public_key != key));
     let is_forgotten = is_unknown() && hub.barrier_for_unknown_key().await.is_ok() && is_unknown();
     let removed = hub.read(|w| w.cluster.nodes().find(|(_, n)| n.public_key == key && n.removed).map(|(id, _)| id));
-    // The cluster may still need the node's vote or its files.
+    // Confirm a removal only once the node has left the Raft group. Until then it must keep running, because the
+    // cluster may still need its vote or its files.
     let gone = removed.is_some_and(|node| hub.log().status().members.iter().all(|m| m.node != node));
     let response = Bytes::from_static(if gone || is_forgotten { REMOVED } else { NOT_REMOVED });
     // The frame is still delivered after the link is dropped.

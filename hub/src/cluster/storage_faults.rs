@@ -16,7 +16,8 @@ use tracing::{debug, warn};
 const INTERVAL: Duration = Duration::from_millis(500);
 /// With less free space than this, a node keeps the rest for the work that has started, and for deletions.
 const LOG_BYTES_MIN: u64 = 64 << 20;
-/// How long a leader that can still write gives the other nodes to notice the same fault.
+/// How long a leader with a storage fault waits before it hands over leadership, if it can still write to its log. In
+/// that time, the other nodes may report the same fault, which would make a handover pointless.
 const HAND_OVER_AFTER: Duration = Duration::from_secs(45);
 
 fn fault_of(node: &NodeInfo) -> Option<StorageFault> {

@@ -21,7 +21,7 @@ use tracing::{debug, info, warn};
 const INTERVAL: Duration = Duration::from_millis(250);
 /// A node that is silent for this long is considered lost, which starts the grace period of its agent sessions.
 const NODE_LOST_MS: u64 = 3_000;
-/// The files of a removed node are given up once it has been silent for this long.
+/// The cluster stops waiting to copy a removed node's files once that node has been silent for this long.
 const LEAVER_LOST_MS: u64 = 30_000;
 /// Number of applied entries between snapshots.
 const SNAPSHOT_ENTRIES: u64 = 50_000;
@@ -58,7 +58,7 @@ pub async fn decline_leadership(log: &dyn Log) -> Infallible {
 
 async fn maintain(peers: &Peers, metrics: &Metrics, snapshot_entries: u64) {
     let hub = &peers.hub;
-    // Events replayed after a restart are not counted.
+    // The metrics count events from the current head onwards, which leaves out those that were replayed at startup.
     let mut counted = hub.read(|w| w.head);
     let mut silent = BTreeMap::new();
     let mut stalled = BTreeSet::new();
@@ -140,7 +140,8 @@ fn may_leave(peers: &Peers, status: &Status, leaver: &PeerStatus) -> bool {
     let voters = || status.members.iter().filter(|member| member.voter);
     let complete =
         voters().filter(|voter| peers.blob_health(voter.node).is_some_and(|health| health.is_complete(status)));
-    // A node's first check moves its files to the object store, if there is one.
+    // A node that has just started may not have checked its files yet. It must stay until it has, because that check
+    // moves its files to the object store, if there is one.
     let is_starting = status.health(leaver) == Health::Healthy
         && peers.blob_health(leaver.node).is_some_and(|health| health.voters.is_none() && health.error.is_none());
     (complete.count() > voters().count() / 2 && !is_starting)
@@ -177,7 +178,8 @@ fn log_silent_nodes(peers: &Peers, status: &Status, silent: &mut BTreeMap<NodeId
         } else if is_silent {
             let has_just_fallen_silent = member.heard_ms.is_some() && !silent.contains_key(&node);
             let (since, is_logged) = silent.entry(node).or_insert((Instant::now(), false));
-            // Otherwise the node may have only just joined or restarted.
+            // Warn at once about a node that was responding until now. Any other may have only just joined or
+            // restarted, so it first gets `NODE_LOST_MS` to respond.
             let is_late = has_just_fallen_silent || since.elapsed().as_millis() > u128::from(NODE_LOST_MS);
             if is_late && !std::mem::replace(is_logged, true) {
                 warn!(%node, address, voter = member.voter, "node is unreachable");

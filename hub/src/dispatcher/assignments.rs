@@ -19,8 +19,8 @@ use std::time::Duration;
 const JOBS_MAX: usize = 8;
 /// Maximum size of a task's result that is checked on the session task. Matching its paths takes up to 1,024 steps per byte.
 const SESSION_CHECK_BYTES_MAX: usize = 2048;
-/// The first task of a job in a session lists the job's blobs up to this size, if there are at most `LISTED_BLOBS_MAX`.
-/// The agent then gets them in one round trip, instead of two for each blob that names the next.
+/// The first task of a job in a session is sent with a list of the job's blobs up to this size, if there are at most
+/// `LISTED_BLOBS_MAX`. The agent can then fetch them together, instead of learning of each by reading another.
 const LISTED_BYTES_MAX: u64 = 64 << 10;
 const LISTED_BLOBS_MAX: usize = 8;
 const CHECK_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -49,7 +49,8 @@ impl JobCache {
         let is_first = !self.jobs.contains_key(&lease.job);
         let (job, plan, shard) = self.job(hub, lease)?;
         if lease.shard > job.stage.shards.last {
-            // The task's addition has finished, so the lease has ended too.
+            // The task was added to an open job, and the stage that described it has finished and left the state. Its
+            // lease has therefore ended too, and there is nothing to assign.
             return None;
         }
         let mut resources = job.stage.demand_of(lease.shard).resources();
@@ -150,7 +151,7 @@ impl JobCache {
     }
 }
 
-/// Blobs as their records describe them: they have sizes, but cannot be read.
+/// A stand-in for blob storage that knows only the recorded size of each blob, and cannot read any contents.
 struct Sizes<'h>(&'h Hub, Owner);
 
 impl Blobs for Sizes<'_> {

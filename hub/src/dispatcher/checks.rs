@@ -45,7 +45,8 @@ pub async fn run(
     let (code, detail) = match outcome {
         Ok(Ok(bits)) => return Ok(bits),
         Ok(Err(fault)) => (fault.code, fault.detail),
-        // This becomes the attempt's log, so it has only the measurements.
+        // This text is stored as the attempt's log. It has only the field and the two sizes, because explanations and
+        // remedies are added when a failure is shown.
         Err(WorkError::TooLarge { bytes, bytes_max, cause }) => (
             FailureCode::HubMemoryExceeded,
             format!("{}: {} MiB > {} MiB", cause.pointer, bytes.div_ceil(1 << 20), bytes_max >> 20),

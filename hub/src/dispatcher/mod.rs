@@ -96,7 +96,8 @@ pub fn hubs(world: &World) -> Vec<HubAddress> {
     let known = world.cluster.members().filter(|(_, n)| !n.addresses.agents.is_empty());
     let hubs = known.map(|(_, node)| HubAddress {
         address: node.addresses.agents.clone(),
-        // A node without TLS listens on loopback, where nobody needs a tunnel except through a proxy that adds TLS.
+        // Agents use this URL for the tunnel, and it is always `https`. A node without TLS listens only on loopback, so
+        // a remote agent could reach it only through a proxy that adds TLS.
         url: format!("https://{}", node.addresses.rest),
         public_key: node.public_key,
     });

@@ -36,7 +36,8 @@ pub(super) async fn run(hub: &Hub, sessions: &Sessions) {
             let has_other_load =
                 last.is_none_or(|last| last.load_permille.abs_diff(seen.load_permille) > LOAD_STEP as u16);
             let known = last.map(|last| last.link).unwrap_or_default();
-            // An agent reports its own bandwidth, and could otherwise cause an event in every round.
+            // Once an agent's bandwidth is known, ignore changes to it except in the last round of each cycle. The
+            // agent reports that value itself, and could otherwise cause an event in every round.
             let is_deferred = round != ROUNDS && known.download_bytes_per_s > 0;
             let link = if is_deferred {
                 AgentLink { download_bytes_per_s: known.download_bytes_per_s, ..seen.link }

@@ -229,7 +229,8 @@ pub(super) async fn route(hub: &Hub, sessions: &Sessions) {
     loop {
         sessions.0.arrived.notified().await;
         let batches = hub.subscribe();
-        // Sessions pick up anything committed before the subscription from the state.
+        // Events that were committed before the subscription will not be routed, so have every session reload its
+        // leases from the state.
         sessions.notify_all(|| SessionEvent::Resync);
         route_while_any(hub, sessions, batches).await;
     }
@@ -253,7 +254,8 @@ async fn route_while_any(hub: &Hub, sessions: &Sessions, mut batches: broadcast:
         match batches.recv().await {
             Ok(batch) => {
                 let expected = batch.batch.expected.batches;
-                // Installing a snapshot leaves a gap in the batches.
+                // If batches were skipped, as happens when this node installs a snapshot, every session has to reload
+                // its leases from the state.
                 if seen.is_some_and(|last| last != expected) {
                     sessions.notify_all(|| SessionEvent::Resync);
                 }

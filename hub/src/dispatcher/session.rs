@@ -174,7 +174,7 @@ impl<'a, C: Connection> Session<'a, C> {
                 Input::Session(event) => self.handle_session_event(event),
                 Input::Stream(done) => {
                     self.handle_stream(done);
-                    // One packet can carry responses for several streams.
+                    // One packet can carry responses for several streams, so also handle all others that are ready.
                     while self.machine.has_room()
                         && let Some(Some(done)) = self.tasks.next().now_or_never()
                     {
@@ -313,7 +313,8 @@ impl<'a, C: Connection> Session<'a, C> {
 
     /// Records a running attempt's partial result. Invalid checkpoints are dropped, since no attempt depends on them.
     fn handle_checkpoint(&mut self, checkpoint: Checkpoint) {
-        // One at a time, so that an agent cannot flood the log.
+        // Drop the checkpoint if its lease has ended or another one is still being recorded. Recording only one at a
+        // time keeps an agent from flooding the log.
         if self.checkpoint_pending || !self.machine.holds(checkpoint.lease) {
             return;
         }

@@ -26,7 +26,8 @@ pub async fn submit(hub: Hub, agent: AgentId, epoch: Epoch, after: u64, submissi
             let signed = ResultsSigned { agent, upto, head, signature };
             let reply = simple(&hub, fact(signed.into())).await;
             let is_signed = || hub.read(|w| w.aggregation.chains()[agent].signed >= upto);
-            // An earlier submission of this signature was committed, but its response was lost.
+            // The leader rejects a repeated signature. If the state already has this one, an earlier submission was
+            // committed and only its response was lost, so report success.
             if reply == LeaderReply::Rejected && is_signed() { LeaderReply::Committed } else { reply }
         }
         Submission::Draining => simple(&hub, fact(AgentStopping { agent, epoch }.into())).await,
@@ -45,7 +46,7 @@ fn rejected(error: CommandError) -> LeaderReply {
     match error {
         CommandError::Rejected(Rejection::StaleEpoch { .. }) => LeaderReply::Stale,
         CommandError::Rejected(Rejection::AgentUnknown) => LeaderReply::AgentUnknown,
-        // The agent's next signature will clear the backlog.
+        // The agent has too many unsigned results. Its next signature will clear them, so a retry can succeed.
         CommandError::Rejected(Rejection::TooManyUnsigned { .. }) => LeaderReply::Retry,
         CommandError::Rejected(_) => LeaderReply::Rejected,
         CommandError::NoLeader

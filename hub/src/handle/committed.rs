@@ -121,7 +121,8 @@ impl CommittedWorld {
             while let Some(read) = batches.next().await {
                 let read = match read {
                     Ok(read) => read,
-                    // A snapshot from the leader has just brought the missing retired jobs.
+                    // Ignore the read error if the projection has caught up in the meantime, which happens when a
+                    // snapshot from the leader brings the missing retired jobs.
                     Err(_) if !is_behind() => return Ok(()),
                     Err(error) => {
                         let text = format!("{} is missing or outdated, and cannot be rebuilt: {error}", retired::FILE);

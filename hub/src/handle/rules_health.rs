@@ -6,7 +6,7 @@ use forge_projections::World;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// How long a contained bug is reported.
+/// How long the health status keeps reporting a bug in the rules after the leader has worked around it.
 const REPORTED_FOR: DurationMs = DurationMs(24 * 3_600_000);
 
 /// Whether this node's sequencer has hit a bug that it cannot contain, and which the log therefore cannot record.

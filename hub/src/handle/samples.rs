@@ -1,5 +1,5 @@
-//! The latest sample of each running task. Samples live in memory only: each node takes them from its own agents, and
-//! copies the rest from the other nodes.
+//! The latest sample of each running task, that is, its CPU and memory use as its agent last reported them. Samples
+//! live in memory only: each node takes them from its own agents, and copies the rest from the other nodes.
 
 use forge_event::LeaseId;
 use forge_protocol::TaskSample;
@@ -51,7 +51,8 @@ impl Samples {
         self.0.get(&lease).map(|entry| (entry.sample, now - entry.arrived))
     }
 
-    /// Returns the next samples from this node's own agents, in the order of their leases.
+    /// Returns one page of the resource usage that this node's own agents have reported, for another node to copy. The
+    /// page is ordered by lease, and starts after the lease `after`.
     pub fn page(&self, after: Option<LeaseId>) -> Vec<TaskSample> {
         let entries = self.0.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
         let own = entries.filter(|(_, entry)| entry.source == SampleSource::Agent);

@@ -13,8 +13,8 @@ use forge_projections::tenants::Key;
 /// # Errors
 /// 401 if it is unknown, revoked or expired.
 pub async fn authenticate(hub: &Hub, presented: &key::ApiKey) -> Result<Key, ApiError> {
-    // This node may not know a new key yet, whose ID is the index of its event, or the new secret of an accepted
-    // invitation.
+    // This node may lag behind the leader, so it must catch up before judging two kinds of key. One has an ID (the
+    // index of its event) beyond this node's log. The other is an invitation, which gets a new secret when accepted.
     let may_be_behind = hub.read(|world| {
         presented.id.0 > world.head.events || world.tenants.key(presented.id).is_some_and(|key| key.is_invitation)
     });

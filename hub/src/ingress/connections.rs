@@ -36,7 +36,8 @@ const SURPLUS_MAX: usize = 256;
 /// Unauthenticated connections are evicted first once they take up this fraction of a limit. Every connection starts as
 /// one, so without that allowance, new connections would evict each other while idle ones stayed.
 const UNAUTHENTICATED_DIVISOR: usize = 4;
-/// One search finds this fraction of a limit to evict, so that its cost per new connection does not grow with the limit.
+/// A search for connections to evict collects 1/N of the connection limit at once. The search visits every connection,
+/// so sharing it among many evictions keeps the cost per new connection constant.
 const CANDIDATES_DIVISOR: usize = 64;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -296,7 +297,8 @@ impl Open {
         self.close_candidate(only)
     }
 
-    /// Evicts the next candidate that has been waiting ever since it was found.
+    /// Evicts the next connection on the `candidates` list, skipping any that has been active since it was listed.
+    /// Returns `false` if the list runs out.
     fn close_candidate(&mut self, only: Option<IpAddr>) -> bool {
         while let Some((since, number)) = self.candidates.pop_front() {
             if let Some(connection) = self.connections.get(&number)
@@ -452,7 +454,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn candidate_for_eviction_is_spared_once_it_is_used() {
-        // One address may have 256 connections, so a search finds four candidates for eviction.
+        // With 1,024 file descriptors, one address may have 256 connections. At that limit, the four that have been
+        // idle longest (256 / `CANDIDATES_DIVISOR`) are listed for eviction.
         let connections = Connections::new(RestLimits::of(&LimitsConfig::default(), 1024));
         let open = || connections.register(Ipv4Addr::LOCALHOST.into()).expect("there is room");
         let idle = Vec::from_iter((0..256).map(|_| open()));
@@ -466,7 +469,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn new_connections_replace_idle_ones_but_a_flood_does_not() {
-        // One address may have 16 connections.
+        // With 64 file descriptors, the node allows 32 connections, of which one address may have 16.
         let connections = Connections::new(RestLimits::of(&LimitsConfig::default(), 64));
         let open = |count| {
             Vec::from_iter((0..count).map(|_| connections.register(Ipv4Addr::LOCALHOST.into()).expect("there is room")))

@@ -51,7 +51,7 @@ impl RequestKind {
     pub fn of(uri: &Uri, headers: &HeaderMap) -> RequestKind {
         let mut preferences = headers.get_all("prefer").iter().filter_map(|p| p.to_str().ok());
         let mut parameters = uri.query().unwrap_or_default().split('&');
-        // The dashboard uploads to `/files`.
+        // Backups, the files of tasks and blobs are all transfers. So is `/files`, to which the dashboard uploads.
         let is_backup = uri.path().starts_with("/v1/backup");
         let is_task_file = uri.path().starts_with("/v1/jobs/")
             && (uri.path().split('/').nth(6) == Some("files") || uri.path().contains("/inputs/"));

@@ -123,7 +123,7 @@ impl FromRequestParts<RestState> for ApiRequest {
         if !request.method.is_safe() {
             request.idempotency()?;
         }
-        // Handlers see only IDs, so a name means the same project in past states, page tokens and retries.
+        // Replace the name in `?project=` with an ID, so that renames do not affect past states, pages or retries.
         if let Some((_, project)) = request.parameters.iter_mut().find(|(name, _)| name == "project")
             && !project.is_empty()
         {
@@ -271,7 +271,7 @@ impl ApiRequest {
             return Err(missing());
         }
         let owner = world.tenants.user_of(job.by.key);
-        // A job that the body names, such as a dependency, is only read.
+        // Check ownership only for the job in the path. Jobs in the body, such as dependencies, are only read.
         let is_target = self.target.as_deref() == Some(id);
         if is_target && self.credential().reach(self.permission) < Reach::Everything && owner != self.user {
             return Err(world.not_own(self.permission, id, owner).into());
@@ -415,7 +415,7 @@ impl ApiRequest {
     pub fn origin(&self, body: &Value) -> Result<RequestOrigin, ApiError> {
         let project = self.requested_project()?.or(self.key_project).map_or_else(|| "-".into(), |p| p.to_string());
         let idempotency = self.idempotency()?;
-        // The values of `env` are not in the log, and the fingerprint must not help anyone to guess them.
+        // The log stores a hash of the request. Salt it, so that nobody can test guesses at the secret `env` values.
         let has_values = body["spec"]["env"].as_object().is_some_and(|env| !env.is_empty());
         let project = if has_values { format!("{project} {}", self.salt()) } else { project };
         let request = fingerprint::request(self.method.as_str(), &self.path, &project, body);

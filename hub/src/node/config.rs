@@ -203,7 +203,8 @@ impl NodeFile {
     /// See [`NodeFile::addresses`].
     pub fn url(&self) -> Result<String, AddressError> {
         let scheme = if self.plain_rest { "http" } else { "https" };
-        // The operator's certificate need not cover the listen address.
+        // Use the advertised address if the node listens on a wildcard address, or if it serves the operator's own
+        // certificate, which may not be valid for the listen address.
         match self.listen.rest.ip().is_unspecified() || self.tls.certificate.is_some() {
             true => Ok(format!("{scheme}://{}", self.addresses()?.rest)),
             false => Ok(format!("{scheme}://{}", self.listen.rest)),

@@ -291,7 +291,8 @@ impl Node {
 
     /// Returns guidance for the operator after a [fatal](Node::fatal) error.
     pub fn recovery_advice(&self) -> RecoveryAdvice {
-        // Reserve nodes may be missing the latest events and cannot become leader.
+        // Only other voters count as a surviving copy of the log. A non-voting node may lack the latest events, and
+        // cannot become the leader.
         let alone = self.hub.log().status().members.iter().all(|m| !m.voter || m.node == self.hub.node());
         RecoveryAdvice::after_storage_failure(&self.hub.node().to_string(), &self.dir, Some(alone))
     }

@@ -145,6 +145,7 @@ impl<'a> Comparison<'a> {
                 return Ok(Err(change));
             }
             // A task that has resumed did part of its work with the inputs of the job that saved its checkpoint.
+            // Compare with that job next, because the result can be reused only if those inputs match too.
             next = self.taken_over[&described_by].checkpoint(paired).map(|checkpoint| checkpoint.source);
         }
         Ok(Ok(row))

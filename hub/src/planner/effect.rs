@@ -28,7 +28,8 @@ pub(super) struct Context<'a> {
 /// Runs an effect whose start has been committed and returns its outcome as a fact.
 pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_number: u8) -> Fact {
     let mut outcome = try_run(planner, project, effect, try_number).await;
-    // The node is about to replace its damaged records of finished jobs, which the effect may have needed.
+    // The effect may have failed only because this node's records of finished jobs are damaged. The node is about to
+    // repair them, so keep retrying instead of failing the job.
     while outcome.is_err() && matches!(planner.hub.retired().condition(), Condition::Damaged(_)) {
         tokio::time::sleep(REPAIR_PAUSE).await;
         outcome = try_run(planner, project, effect, try_number).await;

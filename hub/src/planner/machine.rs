@@ -32,7 +32,8 @@ impl Machine {
     /// Returns the effects to start.
     pub fn poll(&mut self, world: &World, term: Term, now: Timestamp) -> Vec<Start> {
         if term != self.term {
-            // Effects from earlier terms are started again, both here and in the log.
+            // Forget the effects of the previous term. The replicated state does the same at the start of a term, so
+            // any that are still needed become due again.
             *self = Machine { term, ..Machine::default() };
         }
         // Wait for the term's first event, which cancels the previous leader's effects.

@@ -175,7 +175,8 @@ pub(super) fn commit_part(context: Context<'_>, fact: Fact) -> Result<(), Fault>
     }
 }
 
-/// Counts a task under the change that prevents its reuse. Half of the list is reserved for changes that have no path.
+/// Counts a task under the change that prevents its reuse. Once the list of changes is half full, new input paths are
+/// no longer listed separately, so that there is still room for the other kinds of change.
 fn count(changes: &mut Vec<ChangedTasks>, task: ShardIndex, (change, mut path): Change) {
     if changes.len() >= TasksReused::CHANGES_MAX / 2 && changes.iter().all(|known| known.path != path) {
         path = None;

@@ -20,7 +20,7 @@ pub struct Containment {
     pub requests: BTreeSet<usize>,
 }
 
-/// Where a trial panicked.
+/// The job and the request that the rules were handling when a trial run panicked, and which may trigger the bug.
 #[derive(Clone, Copy, Debug)]
 pub struct Suspects {
     /// The unfinished job that the rules worked on last.
@@ -29,7 +29,8 @@ pub struct Suspects {
     pub request: Option<usize>,
 }
 
-/// Returns a containment with which `trial` passes, or `None` if there is none.
+/// Returns the jobs to fail, requests to reject and steps to suspend with which `trial` no longer panics, or `None` if
+/// no such combination is found.
 ///
 /// `trial` derives a batch that records the containment, and then one batch for each request that is not rejected.
 pub fn diagnose(request_count: usize, trial: impl Fn(&Containment) -> Result<(), Suspects>) -> Option<Containment> {

@@ -15,7 +15,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// After this many panics, a request gets a batch of its own, because the bug may need two requests in one batch. After
 /// one more, it is rejected.
 const PANICS_MAX: u8 = 2;
-/// Maximum number of requests without a response. Rejected and repeated ones wait for a batch without filling it.
+/// Maximum number of requests without a response. The size of a batch does not bound them, because rejected and
+/// repeated requests wait for its commit without adding anything to it.
 const PENDING_MAX: usize = 8192;
 
 /// A request that has no response yet.

@@ -206,8 +206,8 @@ impl<T> Machine<T> {
     fn apply_fact(&mut self, fact: Fact, at: Timestamp, adapters: &dyn Adapters) -> Result<EventIndex, CommandError> {
         let open = self.batch();
         let index = EventIndex(open.expected.events + open.facts.len() as u64 + 1);
-        // Mark the job as the suspect for a panic, but not yet for a client's request, which may name someone else's
-        // job.
+        // Record the job that this fact concerns, so that a panic in the rules can be blamed on it. Skip this for a
+        // client's request, which has not been authorised yet and could get someone else's job failed.
         if let Some(job) = job_of(index, &fact.event).filter(|_| fact.origin.is_none()) {
             self.head.working_on(job);
         }
@@ -326,7 +326,9 @@ impl<T> Machine<T> {
             let mut results = Vec::with_capacity(requests.len());
             for request in requests {
                 if self.may_be_signed(&request) {
-                    // If the session is still waiting, it asks again with a later position.
+                    // This may be a late duplicate of results that have since been signed, which the leader no longer
+                    // remembers. Do not record them twice. If the session still needs an answer, it sends a new
+                    // request.
                     self.responses.push((request.token, Err(CommandError::Unknown)));
                     continue;
                 }

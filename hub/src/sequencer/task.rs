@@ -137,13 +137,14 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
     let mut degraded = sequencer.log.storage_degraded();
     let world = sequencer.committed.read(World::clone);
     if world.head.batches == 0 {
-        // The first batch is written by `cluster::genesis`.
+        // The log is still empty. `cluster::genesis` writes the first batch, so wait briefly and let the caller retry.
         tokio::time::sleep(Duration::from_millis(5)).await;
         return;
     }
     let time = &mut LogClock::start(world.clocks(), Instant::now(), sequencer.clock.now());
     let node = sequencer.node;
-    // A node that has been removed only leads until it has handed over.
+    // A term normally begins with `LeaderStarted`. A removed node leads only until it has handed over, and is no longer
+    // a member, so it begins with `LeaderResumed` instead.
     let is_member = world.cluster.members().any(|(member, _)| member == node);
     let first = if is_member { LeaderStarted { node, term }.into() } else { LeaderResumed { node }.into() };
     let mut machine = Guard::new(world, sequencer.adapters);

@@ -74,7 +74,8 @@ pub(super) fn check_before_backup(retired: &RetiredJobs) -> Option<String> {
 }
 
 async fn replay(hub: &Hub) -> io::Result<()> {
-    // After a restart, the state may still be behind the damaged database.
+    // Catch up with the log first. The replay goes only as far as the state, which after a restart may still be behind
+    // the database that is being replaced.
     let _ = hub.barrier().await;
     let retired = hub.retired().clone();
     let new = hub.retired().create_replacement()?;
@@ -118,7 +119,7 @@ pub(super) async fn send_dump(hub: &Hub, link: Link) -> io::Result<()> {
     let mut out = BufWriter::with_capacity(FRAME_BYTES, BlockingLink::new(link));
     spawn_blocking(move || {
         retired.export_intact(&mut out)?;
-        // The peer closes the link once it has received everything.
+        // Wait for the peer to close the link, which it does once it has received everything.
         io::copy(&mut out.into_inner()?, &mut io::sink()).map(drop)
     })
     .await?

@@ -113,7 +113,8 @@ struct Origin {
 
 impl Cached {
     fn new(world: Arc<World>, origin: Origin) -> Cached {
-        // One new result unshares a whole accumulator, so assume that cached states share none.
+        // Cached states share unchanged memory, but a single new result copies a whole accumulator. Count each state's
+        // accumulators in full.
         let accumulators: u64 = world.aggregation.accumulators().sizes().map(|(_, bytes)| bytes).sum();
         Cached { world, bytes: STATE_BYTES + accumulators, origin }
     }
@@ -294,7 +295,8 @@ async fn replay(past: &PastStates, moment: Moment, stop: &CancellationToken) -> 
         Moment::Event(index) => index,
         Moment::Time(time) => event_before(hub, time).await.max(pruned),
     };
-    // The snapshot at the pruned point is the last resort.
+    // Load the latest snapshot up to the requested point. If that fails and the replay cannot start without one, fall
+    // back to the snapshot at the point up to which the log was pruned.
     let saved =
         load_snapshot(hub, after, upto).or_else(|| load_snapshot(hub, after, needs_snapshot.then_some(pruned)?));
     let (mut world, origin) = match (saved, start) {

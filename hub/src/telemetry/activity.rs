@@ -93,7 +93,7 @@ pub async fn report(hub: Hub, metrics: Arc<Metrics>, activity: Arc<Activity>) {
     let mut logged_term = 0;
     // Discard amounts from events applied before the subscription.
     hub.take_voided();
-    // A sole voter is elected before this task starts.
+    // The only voter of a cluster is elected before this task subscribes to events, so log that election here.
     if hub.is_leader() {
         logged_term = hub.term();
         tracing::info!(target: "cluster", node = %hub.node(), term = logged_term, "leader elected");
@@ -116,7 +116,7 @@ pub async fn report(hub: Hub, metrics: Arc<Metrics>, activity: Arc<Activity>) {
             let counted = counted.iter().filter_map(|(job, counts)| Some((project(job)?, *counts)));
             (counted.collect::<Vec<_>>(), log_lines::finished_jobs(&batch, world))
         };
-        // A job may retire before this task sees the batch in which it ended.
+        // Include retired jobs in the read, because a job may retire before this task sees the batch in which it ended.
         let jobs: Vec<JobId> = batch.batch.events().filter_map(|(_, event)| event.job()).collect();
         let (counted, ended) = hub.read_jobs(&jobs, read).unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to read retired jobs; they are missing from logs, metrics and charts");

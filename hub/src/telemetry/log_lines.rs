@@ -49,7 +49,7 @@ pub fn write(batch: &CommittedBatch, ended: &BTreeMap<JobId, FinishedJob>, logge
     for (at, (index, event)) in batch.batch.events().enumerate() {
         let key = requesting_key(&batch.batch, at, event).map(display);
         match event {
-            // A leader emits this event again each time it regains its quorum.
+            // Log each term's leader only once. A leader repeats this event whenever it regains its quorum.
             Event::LeaderStarted(e) if std::mem::replace(logged_term, e.term) == e.term => {}
             _ => log_node_event(index, event, &key),
         }
@@ -100,7 +100,7 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         Event::ProjectDeleted(e) => {
             line!(info, index, "project deleted", project = %e.project, credits = %e.balance, key)
         }
-        // Expiries are too frequent to log.
+        // Log only deletions that an API key requested. Those caused by retention are too frequent.
         Event::BlobDeleted(e) if key.is_some() => {
             line!(info, index, "blob deleted", project = %e.project, digest = %e.digest, key);
         }

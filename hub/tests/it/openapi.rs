@@ -45,7 +45,8 @@ fn contract(value: &Value) -> Value {
         Value::Object(keywords) => {
             let kept = keywords.iter().filter(|(keyword, _)| !PROSE.contains(&keyword.as_str()));
             kept.map(|(keyword, value)| match (keyword.as_str(), value) {
-                // The keys are field names, and a field named `summary` is not prose.
+                // Under `properties`, the keys are field names rather than OpenAPI keywords. Do not filter them as
+                // prose, or a field named `summary` would be dropped.
                 ("properties", Value::Object(fields)) => (
                     keyword.clone(),
                     Value::from_iter(fields.iter().map(|(name, field)| (name.clone(), contract(field)))),

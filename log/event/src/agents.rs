@@ -238,7 +238,8 @@ impl AgentLink {
     /// The download rate assumed for an agent that has not reported one yet.
     const ASSUMED_BYTES_PER_S: u32 = 50_000_000;
 
-    /// Returns how long it takes until the agent has a committed answer, or 0 on a local network.
+    /// Returns the network delay between an agent's message and the hub's committed reply: the round trip to its node,
+    /// plus that node's to a quorum. It is 0 on a local network.
     pub fn delay_ms(self) -> u64 {
         let us = self.latency_us.saturating_add(self.quorum_us);
         if us < AgentLink::DELAY_US_MIN { 0 } else { u64::from(us / 1000) }

@@ -87,7 +87,7 @@ pub enum EffectFailure {
     TimedOut(DurationMs),
     /// The work hit a bug in the hub.
     Panicked,
-    /// A node died twice during the work.
+    /// A node crashed repeatedly while it was running the work.
     Crashed,
     /// Too much of the project's work was waiting.
     Overloaded,

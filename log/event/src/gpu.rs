@@ -12,8 +12,8 @@ const GIB: &str = "GiB";
 pub const WHOLE_PERMILLE: u32 = 1000;
 /// Maximum number of GPUs of one agent.
 pub const COUNT_MAX: u32 = u64::BITS;
-/// The parts of a GPU that a shard can reserve, largest first. There are few, because the scheduler keeps a class of
-/// agents for each amount that can be free.
+/// The fractions of a GPU that a shard can reserve, largest first. Only a few are allowed, because the scheduler groups
+/// agents by how much is free, and each further fraction would add groups.
 const SHARES_PERMILLE: [u32; 3] = [500, 250, 125];
 
 /// Thousandths of a GPU, written as a decimal number of GPUs: `2`, or `0.25`.

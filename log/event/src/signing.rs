@@ -16,7 +16,9 @@ pub fn extend(before: &[u8; 32], lease: LeaseId, digest: &Digest) -> [u8; 32] {
     let [job, shard, attempt] = &mut numbers;
     let lease = [job.format(lease.job.0), shard.format(lease.shard), attempt.format(lease.attempt)].map(str::as_bytes);
     let pieces: [&[u8]; 10] = [before, b"j", lease[0], b".", lease[1], b".", lease[2], &[0], &digest.0, &root.0];
-    // A single hash call is faster than incremental updates. The numbers have at most 20, 10 and 5 digits.
+    // Copy the pieces into one buffer, because a single hash call is faster than incremental updates. The buffer holds
+    // three 32-byte hashes, a zero byte and the lease's ID. That ID has at most 38 bytes: `j`, two dots, and numbers of
+    // up to 20, 10 and 5 digits.
     let mut bytes = [0; 32 + 38 + 1 + 32 + 32];
     let mut length = 0;
     for piece in pieces {

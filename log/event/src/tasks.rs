@@ -24,8 +24,8 @@ named! {
     }
 }
 
-/// After this many unstarted returns, a task keeps its CPUs reserved while its software is built. In a busy cluster it
-/// could otherwise build on one agent after another, and lose its place on each.
+/// A task normally gives up its CPUs while an agent builds its software. Once it has been returned unstarted this many
+/// times, it keeps them. In a busy cluster it could otherwise build on one agent after another and never run.
 const SET_ASIDE_COUNT_MAX: AttemptNumber = 3;
 
 /// Returns whether reporting [`Phase::Building`] sets a lease aside. `number` is the attempt number that users see.
@@ -90,8 +90,8 @@ impl AttemptSaving {
     }
 }
 
-/// Part of the checkpoints that a retry takes over from the dependency that it [resumes](crate::Dependency::resumes).
-/// All parts precede its plan.
+/// Lists checkpoints that a retry takes over from the dependency that it [resumes](crate::Dependency::resumes). A long
+/// list is split over several such events, called parts, which all precede the job's plan.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TasksResumed {
     pub job: JobId,
@@ -148,8 +148,8 @@ pub struct TasksCancelled {
     pub tasks: Runs,
 }
 
-/// Part of what a job takes over from the dependency that it [reuses](crate::Dependency::reuse). All parts precede
-/// its plan.
+/// Lists results that a job takes over from the dependency that it [reuses](crate::Dependency::reuse). A long list is
+/// split over several such events, called parts, which all precede the job's plan.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct TasksReused {
     pub job: JobId,

@@ -84,7 +84,7 @@ impl Controller for LossTolerant {
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
-        // An ECN mark rather than a drop.
+        // A congestion event without lost bytes is a router's explicit signal (an ECN mark), which is never ignored.
         let is_mark = lost_bytes == 0;
         // `lost` is evaluated first because every loss must be recorded.
         if self.recent.lost(lost_bytes) || self.is_queueing || is_mark || is_persistent {

@@ -38,7 +38,8 @@ impl Archive {
         let first = file.sealed.first();
         let last = file.sealed.last();
         let mut held = self.held();
-        // The file may have been removed while it was being read.
+        // If the segment was pruned while it was being read, its file is gone on purpose. Report that instead of
+        // damage.
         if !file.is_base() && last <= held.pruned() {
             return ReadError::Pruned { last: held.pruned() };
         }
@@ -150,7 +151,8 @@ impl Archive {
         });
         let batches = frames.take(CANDIDATES_MAX).filter_map(|frame| decode_batch(frame).ok());
         let mut heads = batches.map(|(batch, _)| batch.expected).filter(|head| head.events > end.events);
-        // The first candidates may be ignored batches. An accepted one chains up to the current head.
+        // The gap ends where the first applied batch in the Raft log begins. That log can also hold batches that were
+        // ignored, so take the first one from which the hash chain leads to the current head.
         let Some(head) = heads.find(|head| self.leads_to(purged + 1, *head, applied)) else { return Ok(()) };
         // All zeros if there is no segment to read the cluster ID from.
         let cluster = self.held().segments.first().map_or(Digest::default(), |segment| segment.sealed.cluster);

@@ -19,7 +19,7 @@ impl HeldSegments {
         self.segments.first().filter(|first| first.is_base())
     }
 
-    /// The last pruned event, or 0.
+    /// Returns the last event that has been pruned, or 0 if none has.
     pub(super) fn pruned(&self) -> EventIndex {
         self.base().map_or(EventIndex(0), |base| base.sealed.last())
     }
@@ -30,7 +30,8 @@ impl Archive {
         self.held().pruned()
     }
 
-    /// Returns the base and its last event, unless it is damaged.
+    /// Returns the snapshot that replaces the pruned events, and its last event. Returns `None` if there is no such
+    /// snapshot, or if it is damaged.
     pub(crate) fn base(&self) -> Option<(SnapshotFile, EventIndex)> {
         let held = self.held();
         let base = held.intact_segments().next().filter(|first| first.is_base())?;
@@ -43,7 +44,7 @@ impl Archive {
         found.ok_or_else(|| io::Error::other(format!("no segment on this node ends at event {}", head.events)))
     }
 
-    /// Returns the permit that writing or fetching a base requires.
+    /// Returns the permit for writing or fetching the snapshot that replaces pruned events. Fails if it is in use.
     pub(crate) fn begin_pruning(&self) -> io::Result<OwnedSemaphorePermit> {
         let busy = |_| io::Error::new(io::ErrorKind::ResourceBusy, "the archive is already being pruned");
         self.pruning.clone().try_acquire_owned().map_err(busy)
@@ -65,8 +66,8 @@ impl Archive {
         self.set_base(SegmentFile { name, sealed: SealedSegment { before: Head::default(), digest, bytes, ..last } })
     }
 
-    /// Makes a verified file the base, and removes everything that precedes it. It must not be older than the current
-    /// base.
+    /// Installs a verified snapshot as the start of the archive (its base), and removes everything that precedes it.
+    /// The snapshot must not be older than the current base.
     pub(super) fn set_base(&self, base: SegmentFile) -> io::Result<()> {
         base.write_sidecar(&self.files)?;
         let SealedSegment { cluster, head, .. } = base.sealed;

@@ -105,7 +105,7 @@ impl ArchiveTask {
         }
     }
 
-    /// Fetches a peer's base, which replaces everything up to its end.
+    /// Fetches the snapshot at the start of a peer's pruned archive. It replaces all local segments up to its end.
     async fn pull_base(&self, link: &mut Link, sealed: SealedSegment) -> io::Result<()> {
         let archive = &self.archive;
         let _permit = archive.begin_pruning()?;
@@ -129,7 +129,8 @@ impl ArchiveTask {
     pub(super) async fn pull(&mut self) {
         let peers = self.peers();
         let applied = *self.progress.applied.borrow();
-        // The list is also empty until Raft has published the membership.
+        // A node without peers can never fill the gap, so it records the events as lost. An empty `peers` does not
+        // prove that it is alone, because the list is also empty until Raft has published the membership.
         let is_alone =
             peers.is_empty() && self.raft.borrow_watched().membership_config.membership().nodes().count() == 1;
         if is_alone && let Err(error) = self.archive.accept_loss(applied) {
@@ -201,7 +202,8 @@ impl ArchiveTask {
                 return Err(invalid_data("batch does not extend the hash chain"));
             }
             head = head.after(&frame, batch.len());
-            // Sealing takes the Raft index of a segment's last batch, which these batches do not carry.
+            // Give up if the batches complete a segment. This node could not seal it, because that needs the Raft index
+            // of its last batch, which is not sent. A later attempt fetches the peer's sealed segment instead.
             if head.events / archive.segment_events > after.head.events / archive.segment_events {
                 return Err(io::Error::other("the peer has not sealed its next segment yet"));
             }

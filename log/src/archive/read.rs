@@ -67,7 +67,7 @@ impl History {
                 }
                 Some(Source::RaftLog(batches)) => match batches.next(&self.archive, self.end)? {
                     NextBatch::EventBatch(batch, index) => Some((*batch, Some(index))),
-                    // The entry may have been archived in the meantime.
+                    // The entry has left the Raft log, so it may have just been archived. Look for it once more.
                     NextBatch::Gone if !was_gone => {
                         was_gone = true;
                         None

@@ -153,7 +153,7 @@ fn read_sidecars(files: &Arc<dyn Files>) -> io::Result<(Vec<SegmentFile>, Vec<Se
             Err(error) => return Err(error),
         }
     }
-    // A crash may have interrupted pruning.
+    // Remove any files that the base snapshot replaces, in case a crash interrupted the pruning.
     if let Some(base) = base {
         remove_pruned(files, &base)?;
         recorded.retain(|first, _| *first > base.sealed.last());

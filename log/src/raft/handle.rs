@@ -108,7 +108,8 @@ impl Log for RaftLog {
     fn snapshot_between(&self, after: EventIndex, upto: EventIndex) -> io::Result<Option<SnapshotBytes>> {
         let archive = &self.core.archive;
         let base = archive.base().filter(|(_, last)| after < *last && *last <= upto).map(|(file, _)| file);
-        // A snapshot that precedes the base is useless, because the events after it are gone.
+        // Ignore snapshots from before the pruned point. The events after them are gone, so no replay could start
+        // there.
         let after = after.max(archive.pruned());
         let newer = if after < upto { snapshot::between(&archive.files, after, upto)? } else { None };
         let Some(file) = newer.or(base) else { return Ok(None) };
@@ -121,7 +122,8 @@ impl Log for RaftLog {
         Box::pin(async move {
             let last = log.archive.segment_ending_at(head)?;
             if log.status().snapshot < Some(last.raft_index) {
-                // Until there is a later snapshot, neither the earlier ones nor the Raft entries can be removed.
+                // Take a snapshot that covers the pruned range first. Until there is one, a restart needs the earlier
+                // snapshots and Raft entries, so they cannot be removed.
                 within(SNAPSHOT_DEADLINE, NotReady::Deadline, log.take_snapshot()).await.map_err(io::Error::other)?;
             }
             let archive = log.archive.clone();
@@ -174,7 +176,7 @@ impl Log for RaftLog {
         Box::pin(async move {
             match fault.wait_for(Option::is_some).await.ok().and_then(|fault| fault.clone()) {
                 Some(fault) => fault,
-                // The log shut down cleanly.
+                // The log shut down without a fault, so this future never resolves.
                 None => std::future::pending().await,
             }
         })
@@ -241,7 +243,8 @@ impl Core {
                 return Ok(index);
             }
             self.raft.trigger().snapshot().await.map_err(|_| NotReady::Stopped)?;
-            // openraft ignores the trigger while it builds an earlier snapshot, and discards a snapshot of no entries.
+            // Trigger again if no snapshot appears in time. openraft ignores the trigger while it is building an
+            // earlier snapshot, and discards a snapshot that covers no entries.
             let retry_at = tokio::time::Instant::now() + SNAPSHOT_RETRY_DELAY;
             while covering(&metrics).is_none() {
                 let Ok(changed) = tokio::time::timeout_at(retry_at, metrics.changed()).await else { break };

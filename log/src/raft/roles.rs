@@ -62,7 +62,8 @@ fn next_role(role: &Role, metrics: &RaftMetrics<Types>) -> Role {
         _ if metrics.running_state.is_err() => RoleState::Stopped,
         ServerState::Leader => match role.state {
             RoleState::Leader { .. } if role.term == term => role.state,
-            // Nothing is appended in a term until its leader is published here, so this is still the index at election.
+            // This node has just been elected. The hub appends nothing until it sees this role, so the current end of
+            // the log is still its end at the election.
             _ => {
                 RoleState::Leader { last_index_at_election: metrics.last_log_index.unwrap_or(0), since: Instant::now() }
             }

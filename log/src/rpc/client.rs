@@ -332,7 +332,7 @@ async fn wait_for_updates(ends: &mut watch::Receiver<LogEnds>, next: u64) {
     let more = |ends: &LogEnds| ends.written > next;
     let only_commit = ends.wait_for(|ends| more(ends) || ends.committed >= next).await.is_ok_and(|ends| !more(&ends));
     if only_commit {
-        // There is something to send whether or not this times out.
+        // Wait briefly for entries to carry the new commit index. After a timeout, the index is sent alone.
         let _ = timeout(COMMIT_WAIT, ends.wait_for(more)).await;
     }
 }

@@ -136,7 +136,8 @@ impl Server {
         let Some(message) = recv_message(receiver).await? else { return Ok(None) };
         let (number, request, held) = decode_append(&message)?;
         self.witness.hear(from, held);
-        // Raft would assume that entries at committed indices match, and acknowledge them.
+        // Reject an append that contradicts an entry which this node has committed, as can happen if a majority has
+        // lost data. Raft assumes that committed entries match, and would acknowledge it without checking.
         let mut ids = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
         if ids.any(|id| self.store.is_contradicted_by(&request.vote, id)) {
             return Err(invalid_data("the leader lacks entries that this node has committed"));
@@ -241,7 +242,7 @@ async fn wait_for_space<T>(entries: &[T], space: &Space) -> io::Result<()> {
         return Ok(());
     }
     let mut degraded = space.degraded();
-    // The entries may be the deletions that free the disk.
+    // Release some of the reserved disk space, because these entries may be the deletions that free the disk.
     space.make_room();
     match timeout(SPACE_WAIT, degraded.wait_for(|degraded| !degraded)).await {
         Ok(_) => Ok(()),
@@ -254,7 +255,8 @@ async fn wait_for_space<T>(entries: &[T], space: &Space) -> io::Result<()> {
 /// # Errors
 /// If a quorum does not confirm the leadership in time, or Raft has stopped.
 pub async fn read_index(raft: &Raft<Types, Applier>) -> io::Result<Result<u64, Option<u64>>> {
-    // The heartbeat that confirms the read has to wait for the one in flight.
+    // Allow two round trips: one for the heartbeat that is already in flight, and one for the next, which confirms that
+    // this node is still the leader.
     let confirmed = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(forge_network::round_trips(2));
     match raft.get_read_linearizer(confirmed).await {
         Ok(linearizer) => Ok(Ok(linearizer.read_log_id().index())),

@@ -140,7 +140,7 @@ fn older(files: &Arc<dyn Files>, keep: &SnapshotFile) -> io::Result<Vec<String>>
 /// If the snapshots cannot be listed, or one cannot be removed.
 pub fn remove_older(files: &Arc<dyn Files>, keep: &SnapshotFile) -> io::Result<()> {
     let mut names = older(files, keep)?;
-    // Pruning may remove a snapshot at any time.
+    // Pruning may remove a snapshot at any time, so a file whose size cannot be read counts as empty.
     let mut lengths: Vec<u64> = names.iter().map(|name| files.length(name).unwrap_or(0)).collect();
     while names.len() > HISTORY_MAX || lengths.iter().sum::<u64>() > HISTORY_BYTES_MAX {
         let least = most_redundant(&names);

@@ -94,7 +94,8 @@ impl LogStore {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, text));
             }
         }
-        // Opening the table writes to it, so an existing reserve has to make room first.
+        // Opening the database writes to it, which fails on a full disk. If there is a file of reserved space, start
+        // the space monitor first, because it releases part of that reserve when necessary.
         let open_space = || Arc::new(Space::new(options.files.clone(), options.reserve_bytes));
         let space = options.files.length(RESERVE_FILE).is_ok_and(|bytes| bytes > 0).then(open_space);
         let (table, journal, recovered) =
@@ -165,7 +166,8 @@ impl LogStore {
     pub fn holds_from(&self, index: u64) -> bool {
         let state = self.shared.state();
         let gone = state.log.purged.map(|id| id.index).max(state.installed);
-        // A log that stops short of a snapshot may end in entries that were never committed.
+        // Entries up to an installed snapshot count only if the log still has all of them from `index` to the snapshot.
+        // A log that stops short of the snapshot may end in entries that were never committed.
         gone.is_none_or(|gone| gone < index || (state.log.first <= index && gone < state.log.end()))
     }
 

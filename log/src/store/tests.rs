@@ -225,7 +225,7 @@ async fn commit_index_is_restored_only_if_its_entry_is_in_the_log() {
             append(&mut store, entries).await.await.expect("the callback is invoked").expect("the write succeeds");
         }
         store.save_committed(Some(recorded)).await.expect("save the commit index");
-        // The commit index is written together with the next change.
+        // The commit index reaches the disk only together with another change, so save a vote to force a write.
         store
             .save_vote(&Vote::from(crate::encoding::EncodedVote { term: 9, node: 1, committed: false }))
             .await
@@ -394,7 +394,8 @@ async fn no_entries_are_lost_in_a_crash_between_flushes() {
             assert!(flushed.is_ok(), "the journal exceeded the threshold but was not flushed");
         }
         if round % 15 == 7 {
-            // Copy the journal first: any batch that leaves it is already in redb.
+            // Simulate a crash by copying the files of the running store. Copy the journal first: a batch leaves it
+            // only once it is in redb, so the two copies together miss nothing.
             for file in ["raft.journal", "raft.redb"] {
                 std::fs::copy(folder.path().join(file), crashed.path().join(file)).expect("copy");
             }

@@ -158,7 +158,8 @@ impl Rig {
         self.agent.handle_disconnected();
         self.streams.clear();
         (self.to_agent, self.to_hub) = Default::default();
-        // Some requests still reach the leader.
+        // Requests that were in flight may still reach the leader after the disconnection. Deliver about half of them,
+        // and drop their replies.
         for (_, submission) in std::mem::take(&mut self.waiting) {
             if self.rng.next(2) == 0 {
                 self.leader.judge(self.leader.epoch, &submission);

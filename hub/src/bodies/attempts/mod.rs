@@ -109,7 +109,8 @@ impl AttemptHistory {
 
     /// Returns whether events after the end of the job can still change the history.
     pub fn may_change(&self) -> bool {
-        // A task that was stopped delivers its logs afterwards.
+        // When the hub stops a task, the agent delivers the task's logs after the lease has ended. The history is not
+        // final until they have arrived.
         let awaits_logs = |lease: &Lease| {
             let is_stopped = matches!(lease.reason, Some(RequeueReason::Cancelled | RequeueReason::Unfunded));
             self.tasks.is_some() && is_stopped && !lease.has_logs
@@ -169,7 +170,8 @@ impl AttemptHistory {
             lease.ended_at = Some(at);
             lease.reason = None;
             let Some((adapter, result)) = self.tasks.zip(lease.undecided.take()) else { continue };
-            // Only the result says which tasks of a batch have run. Each of them has had an attempt.
+            // One lease can cover a batch of tasks, and only its result says which of them have run. Record a separate
+            // attempt for each task that has.
             let batch = lease.clone();
             let mut tasks = (first..=self.shards.last).take(batch.batch_size as usize);
             for outcome in adapter.outcomes(&result) {
@@ -186,7 +188,8 @@ impl AttemptHistory {
         }
     }
 
-    /// Records the rules' verdict on a lease, which replaces whatever its own last event suggested.
+    /// Applies a `shard.requeued` event. Its reason is the final word on why the lease ended, and replaces any reason
+    /// that was inferred from an earlier event.
     fn requeue(&mut self, at: Timestamp, e: &ShardRequeued) {
         for shard in within(&e.shards, self.shards) {
             if e.reason.is_attempt() {
@@ -195,7 +198,8 @@ impl AttemptHistory {
                 *self.unstarted.entry(shard).or_default() += 1;
             }
             if e.reason == RequeueReason::Recalled {
-                // The event does not identify the accepted attempt.
+                // A recall withdraws an accepted result, but the event does not say which attempt produced it. So mark
+                // every ended work attempt that has no other reason as recalled.
                 for (_, lease) in self.leases.range_mut((shard, 0)..=(shard, AttemptNumber::MAX)) {
                     if lease.role.is_work() && lease.ended_at.is_some() {
                         lease.reason.get_or_insert(e.reason);

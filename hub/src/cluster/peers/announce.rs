@@ -115,7 +115,8 @@ impl Peers {
         let own = self.hub.node();
         self.statuses.mark_stopped(own, self.run);
         let nodes: Vec<NodeId> = self.hub.read(|w| w.cluster.members().map(|(id, _)| id).collect());
-        // A leader that is shutting down too may be trying to hand over to this node.
+        // Nodes that have announced their own shutdown are skipped, except for the leader. It may be trying to hand
+        // leadership to this node, and has to learn that it should choose another.
         let leader = self.hub.leader().filter(|leader| *leader != own);
         let running = nodes.into_iter().filter(|node| !self.statuses.is_stopped(*node) || Some(*node) == leader);
         let tell = |node| timeout(FAREWELL_TIMEOUT, request(&self.transport, node, PeerRequest::Shutdown(self.run)));
@@ -137,7 +138,8 @@ impl Peers {
         if !hub.is_leader() {
             return Verdict::Undecided;
         }
-        // Reading the log is not free, and Raft keeps a matching log matching while both processes run.
+        // Check the node's log against the leader's only once per process and term, because the check reads the log.
+        // Once the two logs match, Raft keeps them matching for as long as both processes run.
         if !self.statuses.is_verified(node, run, hub.term()) {
             let term = hub.term();
             match has_batch(hub, head).await {
@@ -154,8 +156,8 @@ impl Peers {
     }
 }
 
-/// Returns whether the committed log passes through `head`, or `None` without a quorum. History that is no longer
-/// available gets the benefit of the doubt.
+/// Returns whether the committed log has a batch that ends at `head`, or `None` without a quorum. If that part of the
+/// log is no longer available, it is assumed to match.
 async fn has_batch(hub: &Hub, head: Head) -> Option<bool> {
     hub.barrier().await.ok()?;
     let own = hub.read(|w| w.head);

@@ -44,7 +44,8 @@ impl Peers {
                         return;
                     }
                 }
-                // The successor may have stopped without telling this node, which gets no heartbeats once it has stepped down.
+                // A node that has stepped down gets no heartbeats, so it would not notice that its successor has
+                // stopped. Ask the successor directly, and rule it out if it does not respond.
                 if request(&self.transport, next, PeerRequest::NodeInfo).await.is_err() {
                     unreachable.push(next);
                 }
@@ -64,7 +65,8 @@ impl Peers {
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         loop {
             let result = self.try_transfer(to).await;
-            // The target may be in the middle of being promoted or demoted, or may have only just started.
+            // Retry unless the transfer was accepted, was rejected by Raft or has an unknown outcome. Other errors can
+            // be temporary: the target may be being promoted or demoted, or may have only just started.
             let retry = !matches!(result, Ok(()) | Err(TransferError::Rejected { .. } | TransferError::Unknown));
             if !retry || Instant::now() + LEADER_RETRY_DELAY >= deadline {
                 return result;

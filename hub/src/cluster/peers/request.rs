@@ -39,7 +39,7 @@ pub enum PeerRequest {
     Shutdown(RunId),
     /// Asks for the output of a task whose agent is connected to the node.
     Log(AgentId, LogRequest),
-    /// Asks for a page of the samples that the node's own agents have reported.
+    /// Asks for a page of the resource usage of running tasks, as reported by the node's own agents.
     Samples { after: Option<LeaseId> },
     /// Asks agents that are connected to the node to end a group's idle workers.
     RetireWorkers(Vec<AgentId>, WorkerGroup),
@@ -221,7 +221,7 @@ pub(super) async fn serve(peers: &Peers, from: NodeId, mut link: Link) {
     if let Ok(frame) = postcard::to_stdvec(&reply) {
         let sending = async {
             link.send(Bytes::from(frame)).await?;
-            // The peer closes the link once it has read the response.
+            // Wait for the peer to close the link, which it does once it has read the response.
             link.recv().await.map(drop)
         };
         let _ = tokio::time::timeout(RESPONSE_TIMEOUT, sending).await;

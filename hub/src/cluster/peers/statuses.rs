@@ -109,7 +109,8 @@ impl Peers {
     pub async fn poll_nodes(&self) {
         loop {
             self.refresh().await;
-            // A promotion or a removal may be waiting for the next report.
+            // Correct this node's clock from the voters' reports, and then choose the next pause. Poll faster while any
+            // member has yet to confirm its files, because a promotion or a removal may be waiting for that.
             let status = self.hub.log().status();
             let voters = status.members.iter().filter(|member| member.voter);
             let ahead_ms = voters.filter_map(|voter| Some(self.statuses.of(voter.node)?.clock_ahead_ms));
@@ -180,7 +181,7 @@ async fn poll_progress(Peers { hub, transport, .. }: &Peers) {
     }
 }
 
-/// Copies the samples of tasks that run on the agents of other nodes, as often as agents report them.
+/// Copies the resource usage of tasks that run on the agents of other nodes, as often as agents report it.
 async fn poll_samples(peers: &Peers) {
     let hub = &peers.hub;
     loop {

@@ -100,7 +100,8 @@ impl<C: Connection> Session<'_, C> {
                 let digest = Digest::of(&bytes);
                 self.machine.handle_result(Delivery { lease, digest, bytes, checks });
             }
-            // The client needs this message if the failure recurs and ends the job.
+            // Keep this fault's own text, which says how much memory the check needed, instead of a standard message.
+            // The client needs it if the failure recurs and ends the job.
             StreamResult::Checked { lease, outcome: Err(fault) } if fault.code == FailureCode::HubMemoryExceeded => {
                 self.machine.handle_failed(lease, fault.code, fault.detail);
             }

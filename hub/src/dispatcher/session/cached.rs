@@ -19,7 +19,8 @@ impl<C: Connection> Session<'_, C> {
         }
         self.cached_at = Instant::now() + Duration::from_millis(CACHED_INTERVAL_MS_MIN);
         if let Some(project) = self.dispatcher.blobs.project_granted(&write_query, self.agent) {
-            // The answer must not depend on what an unfinished job has written, which would reveal a spot check.
+            // Report only on the blobs of finished jobs. An agent that could find out which blobs an unfinished job has
+            // written could tell whether its own shard is a spot check.
             self.hub.read(|world| {
                 let is_over = |job: JobId| job.0 <= world.head.events && world.jobs.unfinished(job).is_none();
                 blobs.retain(|(job, digest)| is_over(*job) && world.tenants.blobs().visible(project, digest).is_none());

@@ -85,7 +85,7 @@ impl<C: Connection> Session<'_, C> {
         }
     }
 
-    /// Proposes a fact that a later message repeats or supersedes if it is not recorded.
+    /// Proposes a fact without retrying it. Use it for facts that a later message from the agent repeats or supersedes.
     fn record(&mut self, fact: Fact) {
         let hub = self.hub.clone();
         self.push(async move {

@@ -67,7 +67,7 @@ impl RetiredJobs {
         self.watched(|| dump::export(&*self.database()?, out, &mut Err))
     }
 
-    /// Returns an empty projection beside this one, for [`RetiredJobs::replace`].
+    /// Creates an empty database in a file next to this one. Fill it, and then pass it to [`RetiredJobs::replace`].
     pub(crate) fn create_replacement(&self) -> io::Result<RetiredJobs> {
         let path = self.0.path.as_ref().ok_or(ErrorKind::Unsupported)?.with_extension("new");
         // The file may be left over from an earlier attempt.
@@ -75,7 +75,7 @@ impl RetiredJobs {
         RetiredJobs::open_file(path)
     }
 
-    /// Takes over the file of a replacement.
+    /// Replaces this database with `new`, by renaming the new file over the old one.
     ///
     /// # Errors
     /// If the replacement lacks changes that are no longer queued, or on I/O errors.
@@ -87,7 +87,8 @@ impl RetiredJobs {
         if position.head.events < lock(&self.0.queue).dropped_upto {
             return Err(io::Error::other("the replacement is out of date"));
         }
-        // A scan may have just written the queued changes to the old database, and will expect them in the new one.
+        // Write the queued changes to the new database before the swap. A concurrent query may have just written them
+        // to the old database, and will expect to find them in whichever one it reads.
         let queue = lock(&self.0.queue).clone();
         if queue.position.head.events > position.head.events {
             tables::write(&*new.database()?, queue.position, &queue.changes, false)?;

@@ -62,7 +62,7 @@ struct Queue {
     changes: VecDeque<(u64, RetiredChange)>,
     /// The sum of [`row_bytes`] over `changes`.
     row_bytes: usize,
-    /// The changes up to this event are only in the database.
+    /// The changes up to this event have been dropped from the queue, because the database has them.
     dropped_upto: u64,
 }
 
@@ -234,7 +234,8 @@ impl RetiredJobs {
             RetiredChange::RemoveJob(job) => *job == id,
             _ => false,
         };
-        // A change leaves the queue only after it is in the database, so this order misses none.
+        // Read the queue before the database. A change leaves the queue only once it is in the database, so it is
+        // certain to be found in one of the two.
         let queued: Vec<_> =
             lock(&self.0.queue).changes.iter().map(|(_, change)| change).filter(concerns).cloned().collect();
         let stored = self.watched(|| self.reader()?.get(id))?;
@@ -327,7 +328,8 @@ impl RetiredJobs {
     /// `InvalidData` if the projection was built from a different log.
     pub(super) fn record(&self, before: Head, world: &World) -> io::Result<()> {
         if world.cluster.incarnation().0 == world.head.events + 1 {
-            // A snapshot from the old leader may have brought a projection that includes events which are now lost.
+            // This batch records a recovery. The projection may be ahead of the surviving log, if it came with a
+            // snapshot from the old leader. In that case, undo the changes of the events that were lost.
             let Position { cluster, head } = lock(&self.0.queue).position;
             if cluster == world.genesis && (before.events + 1..world.head.events).contains(&head.events) {
                 self.rewind(Position { cluster, head: before })?;
@@ -358,7 +360,8 @@ impl RetiredJobs {
         Ok(())
     }
 
-    /// Adopts a state that was loaded instead of folded. Without retired jobs or rows, there is nothing to rebuild.
+    /// Aligns the projection with a state that was loaded from a snapshot. If that state has no retired jobs or rows,
+    /// the projection simply advances to it, and need not be rebuilt from the log.
     ///
     /// # Errors
     /// As for [`RetiredJobs::record`].

@@ -83,7 +83,8 @@ impl Reader {
                 let last = table.range((digest, 0, 0)..(digest, job, 0)).map_err(failure)?.next_back();
                 let Some(last) = last else { return Ok(None) };
                 job = last.map_err(failure)?.0.value().1;
-                // A million tasks may upload the same blob. An addition's record and the oldest upload stand for all.
+                // Read at most two records per job, because a million tasks may upload the same blob. The first two
+                // include the record of its use as an added task's input, if any, and the oldest upload by an agent.
                 for entry in table.range((digest, job, 0)..(digest, job + 1, 0)).map_err(failure)?.take(2) {
                     records.push(decode(entry.map_err(failure)?.1.value())?);
                 }
@@ -150,7 +151,8 @@ impl Reader {
         self.resolved(Box::new(rows), sequences, |row| row.sequence)
     }
 
-    /// Replaces each reference with the rows that it refers to, but reads only those whose `key` is `wanted`.
+    /// Expands each stored row that refers to reused results into the earlier job's rows. It reads only the rows whose
+    /// `key` (a task or sequence number) is in `wanted`.
     fn resolved(&self, stored: StoredRows, wanted: Range<u64>, key: fn(&TaskRow) -> u64) -> io::Result<StoredRows> {
         let table = self.transaction.open_table(ROWS).map_err(failure)?;
         let resolve = move |row: TaskRow| -> io::Result<StoredRows> {
@@ -261,7 +263,8 @@ impl Reader {
             };
             totals.insert(class, Totals { count, charged: Credits(charged) });
         }
-        // Some of the state's own jobs may have retired since.
+        // The database may be ahead of `world`, and count jobs that are still in that state. Subtract those, so that
+        // the totals cover only the jobs that have retired from `world`.
         for (id, job) in world.jobs.iter().filter(|(id, _)| ids.contains(&id.0)) {
             let Some(RetiredJob { job: ended, .. }) = self.get(id)? else { continue };
             let class = Class { project: job.project(), kind: job.submitted.kind.clone(), state: ended.state };
@@ -326,7 +329,8 @@ impl Reader {
     }
 }
 
-/// Returns a job's last key up to `number`, whose row may cover that number too.
+/// Returns the job's greatest key that is at most `number`. A row can cover a range of tasks, so a scan for `number`
+/// has to start there.
 fn floor<V: redb::Value>(table: &ReadOnlyTable<(u64, u64), V>, job: u64, number: u64) -> io::Result<(u64, u64)> {
     let last = table.range((job, 0)..=(job, number)).map_err(failure)?.next_back();
     Ok(last.transpose().map_err(failure)?.map_or((job, number), |(key, _)| key.value()))

@@ -211,7 +211,8 @@ fn removals_are_visible_at_once_and_leave_nothing_behind() {
 fn recovery_removes_the_jobs_that_retired_in_the_lost_events() {
     let jobs = RetiredJobs::default();
     (1..=3).for_each(|id| queue(&jobs, [job(id, 7)]));
-    // The log ends at event 1, and the recovery's batch skips to 99.
+    // The projection has events 1 to 3, but only event 1 survives in the log. The recovery's batch skips the indices up
+    // to 99, so that the new incarnation starts at 100.
     let mut world = World::default();
     world.head.batches = 1;
     world.head.events = 1;

@@ -126,7 +126,7 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     let committed = request.commit(&body, fact.clone()).await.map_err(|e| e.at_field("provider"))?;
     let id = committed.index;
     let known = hub.read(|w| w.agents.enrolments().get(id).map(|e| bodies::enrolment(id, e, w, now)));
-    // This node may not have applied the event yet.
+    // If this node has not applied the committed event yet, build the response from the fact instead of the state.
     let mut enrolment =
         known.unwrap_or_else(|| hub.read(|w| bodies::enrolment(id, &EnrolmentRecord::new(fact), w, now)));
     enrolment.token = (!committed.replayed).then(|| token.encode());

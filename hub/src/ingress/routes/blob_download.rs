@@ -57,7 +57,8 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
     if response::etag_matches(&request.headers, &etag) {
         return Ok(with_cache_headers(response::not_modified(), &etag));
     }
-    // The store's URL is valid for the whole blob. The client sends its `Range` header again.
+    // Redirect to the object store only if the caller may read the whole blob, because the store's URL is not limited
+    // to a range. A client that wants a range sends its `Range` header to the store too.
     if bound.is_none()
         && let Some(redirect) = redirect_to_store(&request.blobs, &request.method, &request.headers, &digest).await
     {

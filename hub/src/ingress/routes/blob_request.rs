@@ -57,8 +57,8 @@ impl FromRequestParts<RestState> for BlobRequest {
         // Verify the signature first, so that anonymous callers cannot trigger a read barrier. The barrier is needed
         // because a lagging node may have missed a revocation, a deletion or a lease.
         let grant = verify()?;
-        // A read barrier costs round trips between regions, and every task transfers files. If this node knows the
-        // lease, rely on the background barrier that runs twice a second.
+        // Every task transfers files, and a read barrier is slow if the nodes are far apart. In that case, skip it if
+        // this node knows the lease and has a working leader. A background barrier still runs twice a second.
         let is_known =
             matches!(grant.holder, Holder::Agent { agent, lease } if hub.read(|w| w.has_blob_access(agent, lease)));
         if !is_known || hub.quorum_delay().is_zero() || hub.working_leader().is_none() {

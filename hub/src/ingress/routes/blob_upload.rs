@@ -86,7 +86,8 @@ pub async fn put(
         let parts = upload.request.blobs.take_parts(parts).map_err(blob_error)?;
         return upload.run(Body::from_stream(parts), slot).await;
     }
-    // The offset is still moving during a concurrent upload of the same blob, which is reported as such below.
+    // Check that a resumed upload continues where it left off. Skip the check while another request is uploading the
+    // same blob: the offset is still moving then, and that conflict gets its own error below.
     let at = dir.uploaded(&partial.owner(), &digest);
     if from != 0 && from != at && !dir.is_busy(&partial.owner(), &digest) {
         // An empty request only queries the offset. Check the limits too, so that the client learns early if the blob

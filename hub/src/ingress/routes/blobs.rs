@@ -64,7 +64,8 @@ pub async fn exists(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
     let body = request.json_body(body).await?;
     let ExistsRequest { digests, claim } = blob::exists(&body)?;
-    // A blob that appears after the claim could still be deleted, so it is reported as missing.
+    // With `claim`, the blobs that exist are protected from deletion, so that the client can skip uploading them. A
+    // blob that appears after that step has no such protection, so it is reported as missing.
     let claimed = if claim == Some(true) { Some(claim_existing(&request, &body, &digests).await?) } else { None };
     request
         .respond(|world| {

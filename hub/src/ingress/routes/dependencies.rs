@@ -60,7 +60,8 @@ pub async fn commit(request: &ApiRequest, body: &Value, mut fact: JobSubmitted) 
             Err(error) if error.0.errors.iter().any(|field| field.pointer.starts_with("#/after/")) => error,
             outcome => return outcome,
         };
-        // The leader does not find a dependency that has finished and retired since it was looked up.
+        // The leader rejects a dependency that has finished and retired since the lookup, because its state no longer
+        // has that job. Look the dependencies up again, and retry if anything has changed.
         let before = fact.after.clone();
         look_up(request, &mut fact).await?;
         if fact.after == before {

@@ -34,7 +34,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     let from =
         from.ok_or_else(|| Problem::bad_parameter("from", "required; expected a log index, date or timestamp"))?;
     let to = request.parse_parameter("to", moment)?;
-    // The log may have grown since the first page.
+    // Later pages use the end point in their page token, because the log may have grown since the first page.
     let to = paging.moment.map(|index| past::Moment::Event(EventIndex(index))).or(to);
     let project = match request.may(Permission::ReadLog) && request.parameter("project").is_none() {
         true => None,
@@ -55,7 +55,8 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     let hub = request.hub().clone();
     let from = before.clone();
     let to = after.clone();
-    // Later pages are slow because all earlier changes are recomputed.
+    // Each page computes the list of changes from its start, and skips those on earlier pages. Later pages are
+    // therefore slower.
     let compare = move |meter: &Meter| {
         hub.retired().scan(|retired| {
             let mut states = States { before: &from, after: &to, reinstated: (*to).clone(), retired };
@@ -126,7 +127,8 @@ fn subjects<'w>(
 ) -> io::Result<impl Iterator<Item = io::Result<Subject>> + use<'w>> {
     let is_own = move |id: ProjectId| project.is_none_or(|own| own == id);
     let projects = after.tenants.projects().map(|(id, _)| id).filter(move |id| is_own(*id));
-    // A job that had already retired from `before` can only have been relabelled, and its old labels are unknown.
+    // List the jobs that are in either state, and those that were submitted and retired in between. Skip jobs that had
+    // retired earlier: only their labels can have changed, and the old labels are not stored.
     let new_ids = before.head.events + 1..after.head.events + 1;
     let mut jobs: Vec<Ids<'w>> = retired.ids(&retired.classes(project)?, new_ids, true)?;
     for world in [before, after] {

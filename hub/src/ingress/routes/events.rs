@@ -82,13 +82,14 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
         }
         return follow(&request, filter, start, until_terminal);
     }
-    // Visibility is decided by the state at `as_of_index`.
+    // Pin the view, so that one state, the one at `as_of_index`, decides which events on this page the caller may see.
     let view = view.fixed();
     let filters = ["type", "subject", "after"];
     let paging = crate::ingress::pagination::PageRequest::parse(&request, &filters, false)?;
     let (after, pruned) = first_after(&request, after(&request)?, start)?;
     let as_of_index = view.index();
-    // A provider's events are sparse, but can be in every segment, so the index may not narrow the search.
+    // Treat a provider's query as a long scan, which needs a permit. Its events can be spread thinly over every archive
+    // segment, so the index may not let it skip any.
     let _permit = match filter.provider {
         Some(_) => Some(request.rest.permit_long_read(request.tenant).await),
         None => None,
@@ -105,7 +106,7 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     };
     let pruned = pruned.filter(|_| filter.job.is_some());
     if let Some(last) = pruned.filter(|_| data.is_empty() && !paging.descending && paging.after.is_none()) {
-        // An empty list would claim that the job had no such events.
+        // Report that the events have been pruned. An empty list would wrongly say that the job had none.
         return Err(history_problem(&ReadError::Pruned { last }).into());
     }
     let mark = |mut response: Response| {

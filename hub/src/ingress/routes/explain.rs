@@ -81,7 +81,8 @@ async fn explained(
             let mut all = attempts::read(request, &view, job, Run { first: number, last: number }).await?.of(number);
             explanation.attempts = all.split_off(all.len().saturating_sub(ATTEMPTS_MAX));
         }
-        // The state does not remember how a task has ended.
+        // The explanation comes from the state, which does not keep the outcome of a task. For a finished task, take
+        // the state and the headline from its row instead.
         if task.finished_at.is_some() {
             explanation.state = task.state.to_string();
             explanation.headline = match (task.detail, task.state) {

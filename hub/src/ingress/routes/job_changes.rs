@@ -148,7 +148,8 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
                 format!("{job} is {}; only failed, cancelled or recalled jobs can be retried", known.state.name());
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
-        // The original spec lacks the added tasks, so they can be retried only with items that cover them.
+        // The job's spec does not include the tasks that were added while it was open. Such a job can therefore be
+        // retried only if the request supplies the items itself, in `spec.items`.
         if known.additions().is_some() && body["spec"]["items"].is_null() {
             let reason =
                 format!("tasks were added to {job} while it was open; submit those that did not succeed as a new job");
@@ -190,7 +191,8 @@ pub(super) fn check_repeatable(
     verb: &str,
 ) -> Result<(), Problem> {
     rules::require_ordinary(id, job, verb)?;
-    // The caller's client would trust the new job's pickles, which someone else's code has written.
+    // Only its owner may repeat a Python job. The caller's client would unpickle the new job's results, which would let
+    // the original owner's code run on the caller's machine.
     if job.submitted.kind == "python" && world.tenants.user_of(job.by.key) != request.user {
         let detail =
             format!("only its owner can {verb} {id}, because the results of a Python job can run code in a client");

@@ -26,7 +26,8 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
             known.ended_at.ok_or_else(|| Problem::from(forge_projections::rules::undeletable(job, known)))?;
         Ok((bodies::job_etag(job, known, world), JobDeleted { project: known.project(), job, ended_at }))
     });
-    // Check for a retry only after the lookup, because the original request may delete the job at any moment.
+    // Check whether this request repeats an earlier one only after looking up the job. In the other order, the earlier
+    // request could delete the job between the two steps, and this one would get a 404.
     if let Some(index) = request.earlier_commit(&Value::Null)? {
         return Ok(response::no_content(index, true));
     }

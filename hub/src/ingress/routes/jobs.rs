@@ -27,7 +27,8 @@ use serde_json::Value;
     security(("key" = ["submit-jobs"])))]
 pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
-    // Shed load before reading the body. Not with an Idempotency-Key, because a retry must get the original response.
+    // Check the project's limits before reading the body, so that excess submissions are rejected cheaply. Skip this if
+    // there is an Idempotency-Key, because a retry must get the original response even at the limit.
     if !request.headers.contains_key("idempotency-key") {
         request.hub().read(|w| forge_projections::rules::check_project_limits(w, project, request.user, 0, true))?;
     }
@@ -84,7 +85,8 @@ pub async fn submit_fact(
             View::present(request.hub()).with_job(&id.to_string())?.find(|w| Ok(w.jobs.get(id).cloned()))?
     {
         created_at = first.created_at;
-        // A retry has the same body but may carry a different span ID.
+        // A retry may carry a different `traceparent` header. Use the original request's trace label, so that both get
+        // the same response.
         trace_context::copy(&first.submitted.labels, &mut fact.labels);
     }
     let job = Job::at_submission(id, &fact, created_at);

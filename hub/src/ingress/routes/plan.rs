@@ -80,7 +80,8 @@ pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Resu
     }
     with_adapter(request, submission, None, |adapter, fact, blobs| {
         let mut faults = adapter.check_inputs(&fact.spec, blobs).err().unwrap_or_default();
-        // The files of earlier jobs are known only when this one is planned.
+        // If dependencies provide files, ignore errors about missing inputs. Those files become known only when the job
+        // is planned, so they cannot be checked yet.
         let expects_files = fact.after.iter().any(|dependency| dependency.folder.is_some());
         faults.retain(|fault| !expects_files || fault.code != FailureCode::InputMissing);
         if !faults.is_empty() {
@@ -112,7 +113,8 @@ pub(super) async fn with_adapter<T: Send + 'static>(
     };
     let outcome = work::run(request, Some(submission.fact.project), work).await?;
     Ok(outcome.map_err(|faults| {
-        // An unreachable object store is not the client's fault.
+        // If a blob could not be read from the object store, report an outage. Any other fault is an error in the
+        // client's request.
         match faults
             .iter()
             .find(|fault| fault.code == FailureCode::BlobUnreadable && request.rest.blobs.bucket().is_some())

@@ -106,7 +106,8 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
 /// 410 if events at or after `time` have been pruned.
 fn check_not_pruned(request: &ApiRequest, time: Timestamp) -> Result<(), Problem> {
     let pruned = request.hub().read(|world| world.cluster.pruned());
-    // An exported log can contain events that its cluster has since pruned.
+    // Any period is covered if this copy of the log is complete. That can be so even if the state records a pruning,
+    // because an exported log can contain events that its cluster has since pruned.
     if time > pruned.at || request.hub().log().pruned() == EventIndex(0) {
         return Ok(());
     }
@@ -198,7 +199,8 @@ impl<'r> History<'r> {
             Account::EquityIssued => "credit.issued,credit.revoked,payout.confirmed,project.deleted",
             _ => "credit.*,payout.confirmed",
         };
-        // The job pays for the verification it requested. A payment reveals that a spot check finished, but not its shard.
+        // Include the payments for spot checks, although spot checks are usually hidden, because the job pays for the
+        // verification that it requested. A payment reveals that a check has finished, but not of which shard.
         let filter = EventFilter {
             job,
             types: Some(types.into()),

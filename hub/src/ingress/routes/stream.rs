@@ -111,7 +111,8 @@ impl EventFilter {
         after: EventIndex,
     ) -> Result<Vec<Exported>, ApiError> {
         let mut shown = self.without_replay(view, batch, after)?;
-        // The ledger entries of these events require a replay.
+        // A `credit.voided` event does not store its ledger entries. If the batch has such events, replay it to compute
+        // the entries, and use the replayed events instead.
         let incomplete = shown.iter().filter(|e| e.name == "credit.voided").map(|e| e.place.index).min();
         if let Some(first) = incomplete {
             let replay = Replay::new(rest, self.project, first, ReplayEnd::Including(batch.last())).await?;
@@ -300,7 +301,8 @@ impl EventStream {
 
     /// Starts reading history from the cursor: initially, and whenever the client falls behind the live events.
     fn catch_up(&mut self) {
-        // The history reader may skip the event that revoked the key.
+        // Check in the state whether the caller's key has been revoked. Reading history skips segments that do not
+        // match the filter, so the stream might never see the revocation event.
         let read = |w: &World| (EventIndex(w.head.events), w.tenants.key(self.key).is_none_or(|k| k.revoked.is_some()));
         let (end, revoked) = self.rest.hub.read(read);
         if revoked {

@@ -115,7 +115,8 @@ fn find(
         agent,
         node: world.agents.get(agent).and_then(|agent| agent.session).map(|session| session.node),
     });
-    // A batch's logs belong to its last task, which is uncertain until the agent has reported where the batch ends.
+    // When one lease covers a batch of tasks, its logs belong to the last of them. The agent may shorten the batch, so
+    // that task is known only once the agent has reported where the batch ends.
     let has_logs = |lease| {
         running_task(world, lease) == task
             && (first == task || world.scheduler.attempts().observed(lease).is_some_and(|seen| seen.is_shortened))

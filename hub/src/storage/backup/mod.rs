@@ -141,13 +141,15 @@ impl BackupSource {
         let damaged_records = super::job_records::check_before_backup(self.hub.retired());
         let mut world = World::default();
         let segments = self.hub.log().backup(out, &mut |head| {
-            // After a restart or a snapshot from a peer, the projection may include events that the state still lacks.
+            // End the backup only at a head that includes everything in `jobs.redb`. After a restart or a snapshot from
+            // a peer, that database can be ahead of the state for a while.
             let covers_projection = || self.hub.retired().event_count() <= head.events;
             let found = self.hub.read(|now| (now.head == head && covers_projection()).then(|| now.clone()));
             found.map(|found| world = found).is_some()
         })?;
         out.start_file(OBJECTS_FILE)?;
-        // Blobs come first, because they may be deleted at any moment. One with several owners is listed once.
+        // List the blobs before the archive segments, so that the client downloads them first: a blob may be deleted at
+        // any moment. A blob with several owners is listed once.
         super::blobs::visit_all(&world, self.hub.retired(), |digest, bytes| {
             writeln!(out, "{}", Object { is_blob: true, digest, bytes })
         })?;

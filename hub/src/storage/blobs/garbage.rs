@@ -22,12 +22,14 @@ use object_store::{ObjectMeta, ObjectStoreExt};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// Time limit from writing a mark to finishing the deletion, and the longer time that uploaders allow for it.
+/// The collector must finish deleting a blob within `DELETE_TIMEOUT` of announcing that with a deletion mark. An
+/// uploader that sees the mark allows the longer `DELETE_GRACE` before it uploads the blob again.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
 const DELETE_GRACE: Duration = Duration::from_secs(15);
 /// Resolution of the store's timestamps. S3 reports whole seconds.
 const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(1);
-/// How long marks are kept. Longer than the gap between an upload's last byte and its check for a mark.
+/// How long a deletion mark, the object that warns uploaders of a deletion, is kept. It must outlast the gap between an
+/// upload's last byte and the uploader's check for a mark.
 const MARK_AGE_MIN: Duration = Duration::from_secs(900);
 /// Maximum number of blobs deleted per pass.
 const REMOVED_MAX: usize = 100_000;
@@ -105,7 +107,7 @@ impl Bucket {
         listed: ObjectMeta,
         is_recorded: &IsRecorded<'_>,
     ) -> Result<bool, StoreError> {
-        // A needless mark would delay the next upload of the blob.
+        // Check the log before writing a deletion mark, because a needless mark would delay the blob's next upload.
         if is_recorded(digest).await {
             return Ok(false);
         }
@@ -114,7 +116,8 @@ impl Bucket {
         let work = async {
             self.store.put(&self.mark(&digest), "forge".into()).await?;
             let Some(meta) = self.meta(&key).await? else { return Ok(false) };
-            // A listing may have finer timestamps than a HEAD request, which rounds down.
+            // Spare the blob if it has been uploaded again or recorded since it was listed. Compare with `>` rather
+            // than `!=`, because a HEAD request may round down the timestamp that the listing gave.
             if meta.last_modified > listed.last_modified || is_recorded(digest).await {
                 return Ok(false);
             }
@@ -183,7 +186,8 @@ mod tests {
         let digest = Digest([1; 32]);
         put(&bucket, &digest).await;
         let calls = Mutex::new(0);
-        // The recheck after writing the mark finds the event.
+        // The collector asks twice whether the blob is recorded: before and after it writes its deletion mark. Answer
+        // no and then yes, as if the blob had been recorded in between.
         let is_recorded = |_| -> BoxFuture<'_, bool> {
             let mut calls = calls.lock().expect("lock");
             *calls += 1;

@@ -247,7 +247,8 @@ impl BlobStore {
         if !grant.operation.allows(method) {
             return Err("the URL was signed for a different HTTP method");
         }
-        // A key, agent or job that this node has not seen yet must be new, and therefore still live.
+        // Deny access only on what this node knows. The signature is valid, so a key, agent or job that this node has
+        // not seen must be too new for it, and is treated as live.
         let now = self.hub.clock().now();
         let denial = self.hub.read(|w| match grant.holder {
             Holder::Client { expires, .. } if now > expires => Some("the URL has expired"),

@@ -110,7 +110,7 @@ async fn serve_get(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest) -> io::R
         return Err(bad("invalid request"));
     };
     send(&file, link, from).await?;
-    // The peer closes the link once it has received everything.
+    // Wait for the peer to close the link, which it does once it has received everything.
     timeout(SEND_TIMEOUT, link.recv()).await?.map(drop)
 }
 
@@ -138,7 +138,8 @@ pub(super) async fn wait_for_transfer(dir: &Arc<BlobDir>, digest: &Digest) {
 async fn serve_put(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest, bytes: u64, is_repeat: bool) -> io::Result<()> {
     let _pin = dir.pin(digest);
     wait_for_transfer(dir, &digest).await;
-    // A copy that has rotted since it was stored must not count towards a quorum.
+    // Verify an existing copy before confirming it, because a corrupt one must not count towards a quorum. A repeated
+    // offer skips this, since the copy was verified a moment ago.
     let local = dir.clone();
     let is_intact = transfer::blocking(move || local.is_intact(&digest));
     if dir.bytes(&digest)?.is_some() && (is_repeat || matches!(is_intact.await, Ok(Some(true)))) {
@@ -176,7 +177,7 @@ async fn push(store: BlobStore, to: NodeId, digest: Digest, bytes: u64, is_repea
     let dir = store.dir().map_err(io::Error::other)?.clone();
     let mut link = timeout(FRAME_TIMEOUT, store.transport.open(to, LinkKind::Blob)).await??;
     send_message(&mut link, &BlobRequest::Put { digest, bytes, is_repeat }).await?;
-    // A concurrent transfer of the same blob may delay the response.
+    // Use the long timeout, because the peer waits for any other transfer of the same blob before it responds.
     let first = recv_response(&mut link, SEND_TIMEOUT).await?;
     match first {
         BlobResponse::Stored => return Ok(()),

@@ -117,7 +117,8 @@ impl Repair<'_> {
         }
         let asked_at = Instant::now();
         self.ask_for_lost().await;
-        // Asking the object store for a corrupt blob means downloading all of it.
+        // Looking for a lost blob in the object store can mean downloading a whole corrupt copy. Lengthen the pause in
+        // proportion to the time that this took, to bound the traffic.
         let pause = if store.bucket().is_some() { pause + asked_at.elapsed() * PAUSE_FACTOR } else { pause };
         hub.update_blob_health(|health| health.lost_count = self.dir.lost_count() as u64);
         Ok(match hub.blob_health().is_synced() {
@@ -180,7 +181,8 @@ fn compare(hub: &Hub, dir: &BlobDir, is_routine: bool, health: &mut BlobHealth) 
         }
         Ok(())
     })?;
-    // The comparison has skipped the damaged records, which are about to be repaired.
+    // If `jobs.redb` is damaged, the comparison has skipped some blobs. Clear `voters`, so that the node does not count
+    // as having checked its files until the database has been repaired.
     health.voters.take_if(|_| matches!(hub.retired().condition(), Condition::Damaged(_)));
     Ok(missing)
 }

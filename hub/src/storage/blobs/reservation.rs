@@ -128,7 +128,8 @@ impl Reservation {
         let hub = &self.store.hub;
         let project = self.project;
         let error = |denied, too_large| if denied == Denied::Contended { LimitError::Contended } else { too_large };
-        // The state is read under the lock. Otherwise another blob could be recorded and released unnoticed.
+        // Lock the claims before reading the remaining quota from the state. Otherwise another blob could be recorded
+        // and release its claim between the two steps, and would be counted in neither.
         let mut claims = self.store.claims();
         let is_part = matches!(self.writer, Writer::Upload(Partial { part: Some(_), .. }));
         let new = UploadLimit { blobs: (!is_part).into(), bytes };

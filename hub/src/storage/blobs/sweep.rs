@@ -36,8 +36,8 @@ fn is_known(hub: &Hub, digest: &Digest) -> bool {
     !matches!(Owner::Cluster.bytes_of(hub, digest), Ok(None))
 }
 
-/// Returns the `candidates` that are certainly not recorded. It scans all records, because a lookup would miss one with
-/// a damaged key.
+/// Returns those of the blobs in `candidates` that certainly have no record, and so may be deleted. It scans all
+/// records, because a lookup by digest would miss a record whose key is damaged.
 fn confirm(hub: &Hub, mut candidates: BTreeSet<Digest>) -> io::Result<BTreeSet<Digest>> {
     if !candidates.is_empty() {
         visit_all(&hub.read(Clone::clone), hub.retired(), |digest, _| {

@@ -108,7 +108,8 @@ impl Grant {
             holder,
             node: field("node")?.parse().ok()?,
         };
-        // Each grant has exactly one canonical encoding, so any other must have been tampered with.
+        // Decode the signature from its two halves of 64 hex digits. A grant has exactly one valid encoding, so a query
+        // in any other form has been tampered with, and is rejected.
         let (r, s) = signature.split_at_checked(64)?;
         let signature = [forge_event::digest::unhex(r)?, forge_event::digest::unhex(s)?];
         (grant.to_string() == signed).then_some((grant, signature))

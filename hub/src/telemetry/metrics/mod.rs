@@ -93,9 +93,9 @@ pub struct Metrics {
     pub kv_blobs: Gauge,
     pub kv_segments: Gauge,
     pub sse_clients: Gauge,
-    /// In seconds since the Unix epoch.
+    /// When the REST certificate expires, in seconds since the Unix epoch.
     pub certificate_expiry: Gauge,
-    /// In seconds since the Unix epoch.
+    /// When this node last finished sending a backup, in seconds since the Unix epoch.
     pub backup_sent: Gauge,
     pub commit: Durations,
     pub fsync: Durations,

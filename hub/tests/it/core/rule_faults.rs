@@ -70,7 +70,8 @@ impl Node {
         id
     }
 
-    /// Has a job hold all credits until its deadline, so that a timer funds the jobs that are submitted next.
+    /// Submits a job that reserves all of the project's credits until its deadline. Later jobs then have to wait, and
+    /// are funded when that deadline passes, so a timer rather than a request triggers the decision.
     async fn block_funding(&self) -> JobId {
         give_credits(self.hub()).await;
         let limits = Limits(vec![(JobLimit::Deadline, DEADLINE.as_millis() as _)]);
@@ -192,7 +193,8 @@ async fn bug_that_many_jobs_trigger_suspends_its_step_until_it_is_fixed() {
 
 #[tokio::test(start_paused = true)]
 async fn unavoidable_panic_rejects_writes_at_once() {
-    // Every batch needs random bytes.
+    // Every batch needs random bytes. Making their source panic therefore simulates a bug that the leader cannot avoid
+    // by failing a job or rejecting a request.
     static IS_BROKEN: AtomicBool = AtomicBool::new(false);
     let fill = |_: &mut [u8]| assert!(!IS_BROKEN.load(Ordering::Relaxed), "injected panic");
     let system = Clock::system();

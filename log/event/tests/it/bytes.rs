@@ -33,7 +33,7 @@ proptest! {
         let _ = postcard::from_bytes::<Event>(&bytes);
         prop_assert!(decode_batch(&bytes).is_err());
         prop_assert!(!is_valid_archive(&bytes));
-        // The same bytes in a valid frame.
+        // Wrap the random bytes in a valid frame, so that they pass the checksum and reach the batch decoder.
         let framed = frame(BATCH_VERSION, &bytes);
         if let Ok((batch, length)) = decode_batch(&framed) {
             prop_assert_eq!(length, framed.len());

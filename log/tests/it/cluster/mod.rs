@@ -63,7 +63,8 @@ async fn every_applied_batch_is_readable() {
     let cluster = Cluster::new();
     let node = cluster.start_new(1).await;
     within(node.log.bootstrap("n1".into())).await.expect("bootstrap");
-    // Reads the log right after the state has changed, before the log publishes the new position.
+    // The callback reads the log at the most awkward moment: after a batch has changed the state, but before the log
+    // has published its new position. The batch must already be readable.
     let (seen, mut looked) = mpsc::channel(1);
     let log = Arc::downgrade(&node.log);
     node.machine.on_fold(Box::new(move |head| {
@@ -213,7 +214,8 @@ async fn non_member_may_only_open_join_links() {
         within(transport.open(NodeId(1), LinkKind::Forward)).await.expect("the link is rejected only after it opens");
     let rejected = within(link.recv()).await;
     assert!(!matches!(rejected, Ok(Some(_))), "the link stays open: {rejected:?}");
-    // This is how a removed node learns of its removal, while its Raft links are being rejected.
+    // The join link must keep working after the other link was rejected, because a removed node uses it to ask whether
+    // it has been removed.
     join.send(b"removed?"[..].into()).await.expect("the join link outlives the rejection");
     assert_eq!(within(node.links.recv()).await.expect("the hub receives the link").kind, LinkKind::Join);
     node.stop().await;

@@ -6,7 +6,8 @@ use forge_log::Log;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn learner_waits_for_a_segment_that_its_peer_has_not_sealed() {
-    // To the learner, a leader with longer segments is one that has fallen behind in sealing them.
+    // Give the leader segments four times as long as the learner's. To the learner, the leader then looks like a peer
+    // that is late in sealing its segments.
     let long = 4 * SEGMENT_EVENTS;
     let mut cluster = Cluster::new();
     cluster.segment_events = long;

@@ -39,11 +39,11 @@ type AttemptKey = (u64, ShardIndex, AttemptNumber);
 const POSITION: TableDefinition<(), &[u8]> = TableDefinition::new("position");
 /// Each job's record by its id, in a frame, because redb does not verify checksums when it reads.
 pub const JOBS: TableDefinition<u64, &[u8]> = TableDefinition::new("jobs");
-/// Each job by its class and id.
+/// An index of the jobs by class (project, kind and final state) and id.
 pub const BY_CLASS: TableDefinition<ClassKey, Sums> = TableDefinition::new("by_class");
-/// The sums of each class for every [`BUCKET_IDS`] ids.
+/// The number and the cost of each class's jobs, for every range of [`BUCKET_IDS`] ids.
 pub const BUCKETS: TableDefinition<ClassKey, Sums> = TableDefinition::new("buckets");
-/// The sums of each class. The number in the key is 0.
+/// The number and the cost of all jobs of each class. The last part of the key is always 0.
 pub const CLASSES: TableDefinition<ClassKey, Sums> = TableDefinition::new("classes");
 /// Each job's project, end time and id.
 pub const BY_END: TableDefinition<(u64, u64, u64), ()> = TableDefinition::new("by_end");
@@ -64,12 +64,13 @@ const BLOBS_BY_JOB: TableDefinition<(u64, [u8; 32], u64), ()> = TableDefinition:
 pub const SOURCES: TableDefinition<(u64, u64), ()> = TableDefinition::new("sources");
 /// The reverse index of `SOURCES`: each source job, paired with a job that uses its rows.
 const USERS: TableDefinition<(u64, u64), ()> = TableDefinition::new("users");
-/// The jobs whose rows have yet to be purged, because they are no longer a source.
+/// The jobs whose rows no job uses any more. Those rows are purged a few at a time.
 const GARBAGE: TableDefinition<u64, ()> = TableDefinition::new("garbage");
 
 pub type BlobKey = ([u8; 32], u64, u64);
 
-/// Returns a blob's digest, its job, and the event of an agent's upload or else 0.
+/// Returns the key of a blob's record: its digest, its job, and the index of the event that recorded an agent's upload.
+/// That index is 0 if the blob did not come from an agent.
 fn blob_key(blob: &TaskBlob) -> BlobKey {
     (blob.digest.0, blob.job.0, if blob.is_from_agent { blob.recorded.0 } else { 0 })
 }
@@ -151,7 +152,7 @@ fn position_in(table: &impl ReadableTable<(), &'static [u8]>) -> io::Result<Posi
 fn begin(database: &Database, is_durable: bool) -> io::Result<(WriteTransaction, Position)> {
     let mut transaction = database.begin_write().map_err(failure)?;
     match is_durable {
-        // Otherwise opening the file after a crash would read all of it.
+        // Enable redb's quick repair. Without it, opening the database after a crash would read the whole file.
         true => transaction.set_quick_repair(true),
         false => transaction.set_durability(Durability::None).map_err(failure)?,
     }
@@ -439,7 +440,8 @@ impl<'t> Tables<'t> {
         Ok(())
     }
 
-    /// Changes the three sums that a job is part of. A sum of no jobs is not stored.
+    /// Updates the job count and the cost in the three tables that total a job: `BY_CLASS`, `BUCKETS` and `CLASSES`. An
+    /// entry whose count reaches 0 is removed.
     fn adjust_sums(
         &mut self,
         (project, kind, state, id): (u64, &str, u8, u64),

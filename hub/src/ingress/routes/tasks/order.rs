@@ -135,8 +135,8 @@ impl Column {
     }
 }
 
-/// Returns a task's position in a fixed pseudorandom order (SplitMix64). Unlike every nth task, the first ones in this
-/// order cannot fall into step with an axis of the grid.
+/// Returns a task's position in a fixed pseudorandom order (SplitMix64), whose first tasks make a fair sample. Taking
+/// every nth task instead could select only one value of a parameter in a grid.
 fn shuffled(task: ShardIndex) -> u64 {
     forge_projections::random::split_mix(0, task.into())
 }
@@ -201,7 +201,8 @@ impl Listing {
                 let entries = rows.by_completion(sequences, descending)?.map(|row| row.map(Entry::from));
                 let filled = self.fill(rows, entries, |entry| entry.row.as_ref().map_or(0, |row| row.sequence))?;
                 let can_grow = !descending && !rows.table.is_final;
-                // Sequence numbers start at 1.
+                // Even an empty first page needs a cursor, because more tasks may finish. Use 0, which precedes every
+                // row, since sequence numbers start at 1.
                 Filled { last: filled.last.or(after).or(Some(0)), has_more: filled.has_more || can_grow, ..filled }
             }
             Order::By(column) => {

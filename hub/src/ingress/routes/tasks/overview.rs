@@ -41,7 +41,7 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
         }
         let row = row?;
         if let Some(failure @ TaskFailure { cause, exit_code, signal, .. }) = &bodies::task_failure(&row) {
-            // The type of an exception precedes its message.
+            // The detail of a Python exception has the form `Type: message`. Group such failures by their type.
             let exception = failure.detail.split(':').next().filter(|_| *cause == Cause::Exception);
             let mut key = (*cause, *exit_code, *signal, exception.map(String::from));
             if groups.len() >= EXCEPTION_GROUPS_MAX && !groups.contains_key(&key) {
@@ -100,8 +100,8 @@ fn columns(rows: Rows<'_>, fields: Fields) -> Vec<TaskColumn> {
 struct Discards {
     task_count: u64,
     example: Option<(u32, DiscardedFiles)>,
-    /// The number of successful tasks that discarded as many names as `example`. If there are any, `example` is one of
-    /// them.
+    /// The number of successful tasks whose list of discarded files is as long as that of `example`. A successful task
+    /// is preferred as the example.
     alike_count: u64,
 }
 

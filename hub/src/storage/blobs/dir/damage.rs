@@ -66,7 +66,7 @@ impl BlobDir {
         hashed.is_ok_and(|indexer| indexer.finish().digest == *digest) && fs::rename(path, self.path(digest)).is_ok()
     }
 
-    /// Returns the next few lost blobs.
+    /// Returns up to `count_max` of the blobs that no node has, in order of digest, starting after the digest `after`.
     pub fn lost_blobs(&self, after: Option<Digest>, count_max: usize) -> Vec<Digest> {
         self.lost()
             .range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))

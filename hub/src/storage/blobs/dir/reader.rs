@@ -99,7 +99,8 @@ impl BlobFile {
             Some(whole) => (0, whole.clone()),
             None => self.read_pages(&range).map_or_else(|| self.read_blocks(&range), Ok)?,
         };
-        // The range is checked last, so that a file that has lost its tail is caught by its last page.
+        // Check the range only after verifying the data. A truncated file is then detected as corrupt, instead of being
+        // reported as a request beyond the end of the blob.
         if range.end > self.bytes {
             return Err(ErrorKind::UnexpectedEof.into());
         }
@@ -140,7 +141,8 @@ impl BlobFile {
     }
 
     fn condemn(&self, error: io::Error) -> io::Error {
-        // Another reader may have had the file replaced already.
+        // Quarantine the file only if its path still leads to the copy that this reader has open. Another reader may
+        // have found the damage first, and the path may now hold an intact copy.
         let [own, current] = [self.file.metadata(), fs::metadata(self.dir.path(&self.digest))]
             .map(|file| file.ok().map(|file| file.ino()));
         if own == current { condemn(&self.dir, &self.digest, error) } else { ErrorKind::NotFound.into() }
