@@ -172,7 +172,8 @@ impl Client {
     }
 
     pub(crate) fn request_on(&self, http: &reqwest::Client, node: &str, method: Method, path: &str) -> RequestBuilder {
-        // Blobs are immutable, so they have no past.
+        // The `at` parameter asks for the state at an earlier point in the log. Blobs are immutable, so it is left out
+        // for them.
         let at = self.config.at.clone().filter(|_| !path.starts_with("/v1/blobs/"));
         let url = request::path(&self.config.url(node, path), &[("project", self.project.get().cloned()), ("at", at)]);
         // A key that cannot be a header is left out, so that the hub reports it as missing.
@@ -224,7 +225,8 @@ impl Client {
             if answer.is_some() {
                 return answer;
             }
-            // Even a certificate error may be temporary, for example behind a captive portal.
+            // A client that waits through outages retries even after errors that look permanent. A certificate error,
+            // for example, may only be due to a captive portal.
             let cause = failed.problem.as_ref().map_or_else(|| failed.causes(), |problem| problem.detail.clone());
             if !wait.goes_on(&cause) && (backoff >= remaining || failed.is_permanent()) {
                 return None;
@@ -265,7 +267,8 @@ impl Client {
             let node = &nodes[at];
             match result {
                 Ok(Ok(response)) => {
-                    // The nearest node may have been found meanwhile.
+                    // Send the next request to the node that has responded, unless the current node was changed
+                    // meanwhile, for example by the background search for the nearest one.
                     let _ = self.current.compare_exchange(first, at, Ordering::Relaxed, Ordering::Relaxed);
                     self.read_headers(&response);
                     return Some(Ok(response));

@@ -23,8 +23,7 @@ pub struct Config {
     /// An event index or a time, to read the state as it was then.
     pub at: Option<String>,
     /// The base from which each write's idempotency key is derived, so that a sequence of writes can be repeated
-    /// safely.
-    /// Random by default.
+    /// safely. Random by default.
     pub idempotency_key: Option<String>,
     pub timeouts: Timeouts,
     /// A failing transfer makes this many attempts even if they outlast [`Timeouts::unreachable`], for up to two minutes.

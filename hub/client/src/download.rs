@@ -60,7 +60,8 @@ impl Client {
                 self.choose_node().await;
             }
             if rest.end == WHOLE.end || (is_large && link.delay().is_none()) {
-                // A small first piece reveals both the size and the delay.
+                // Splitting the download requires the file's size and the link's latency. One of them is unknown, so
+                // first request a small range, whose response reveals both.
                 let first = Piece { until: rest.start + SMALL_BYTES_MAX, ..Piece::new(rest, false, caches) };
                 rest = first.download(self, path, sink).await?;
             }
@@ -69,12 +70,14 @@ impl Client {
             let idle_count = link.downloads.available_permits().max(1) as u64;
             let step = bytes.div_ceil(idle_count).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX);
             let piece = |range| Piece::new(range, bytes >= MEASURED_BYTES_MIN, caches);
-            // A cache would refresh an entry once for each piece that overlaps it.
+            // Use a single request if the latency is low, or the size is small or unknown. Do so for a refresh too,
+            // because an HTTP cache would fetch its copy again for each range that overlaps it.
             if !link.is_long() || bytes <= step || end == WHOLE.end || caches == Caches::Refresh {
                 return Ok(piece(rest).download(self, path, sink).await?.start - range.start);
             }
             let mut received = rest.start - range.start;
-            // Permits are taken in order, so no piece waits for one that a later piece holds.
+            // Each piece holds a permit for its memory until it is delivered. Acquire the permits in file order: if
+            // later pieces took them all while waiting for an earlier one, the download would deadlock.
             let pieces = stream::iter(rest.step_by(step as usize)).then(|start| {
                 link.pieces.acquire().map(move |permit| piece(start..end.min(start + step)).buffer(self, path, permit))
             });

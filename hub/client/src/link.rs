@@ -83,14 +83,14 @@ pub fn without_redirects(config: &Config) -> Result<reqwest::Client> {
 
 /// Builds an HTTP client that trusts the hub's certificate.
 fn for_hub(config: &Config, builder: fn() -> ClientBuilder) -> Result<reqwest::Client> {
-    // Fails only if a provider is already installed.
+    // Install rustls's crypto provider for this process. That fails only if one is installed already, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let invalid_ca = |error| Error::Config(format!("invalid CA certificate: {}", cause_of(&error)));
     let ca = Certificate::from_pem_bundle(config.ca_pem.as_deref().unwrap_or_default()).map_err(invalid_ca)?;
     let needs_system_roots = (config.ca_pem.is_none() || config.trusts_system_roots)
         && config.nodes.iter().any(|url| url.starts_with("https:"));
 
-    // The system's root certificates may be missing.
+    // Building the client can fail on a machine without root certificates. In that case, trust only the configured CA.
     let http = needs_system_roots.then(|| builder().tls_certs_merge(ca.clone()).build().ok()).flatten();
     http.map_or_else(|| builder().tls_certs_only(ca.clone()).build(), Ok).map_err(invalid_ca)
 }

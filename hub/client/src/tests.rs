@@ -153,7 +153,7 @@ async fn interrupted_download_is_resumed_unless_it_is_damaged() {
 
 #[tokio::test]
 async fn transfers_share_a_liveness_check() {
-    // This node would refuse a second request.
+    // This node answers only one request, so all eight checks can succeed only if they share it.
     let (url, _) = node(&[OK]).await;
     let client = client(vec![url.clone()]);
     assert_eq!(futures::future::join_all((0..8).map(|_| client.is_alive(&url))).await, [true; 8]);

@@ -154,7 +154,8 @@ impl<'a> Transfer<'a> {
         self.problem = Some(error);
         if !must_wait && Instant::now() >= self.stay_until {
             let next = (self.node + 1) % node_count;
-            // Another transfer may have found a node that works.
+            // Move the client on to the next node. If another transfer has already moved it, follow that choice
+            // instead, since it may have found a node that works.
             self.node =
                 current.compare_exchange(self.node, next, Ordering::Relaxed, Ordering::Relaxed).err().unwrap_or(next);
         }

@@ -184,7 +184,8 @@ impl Uploading<'_> {
             sent: self.options.sent.clone(),
             error: OnceLock::new(),
         });
-        // The connection's task outlives a request that is dropped, and must not go on sending.
+        // The body holds only a weak reference to its source. The HTTP connection's background task outlives a
+        // cancelled request, and would otherwise go on uploading.
         let weak = Arc::downgrade(&source);
         let chunks = stream::iter((start + offset..end).step_by(READ_BYTES as usize)).then(move |at| {
             let source = weak.upgrade().ok_or(io::ErrorKind::ConnectionAborted);

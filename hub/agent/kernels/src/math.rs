@@ -137,7 +137,8 @@ pub fn exp(x: f64) -> f64 {
     let square = r * r;
     let series = (c0 + c1 * r) + square * (c2 + r * polynomial(&high, r));
     let mantissa = 1.0 + (r + square * series);
-    // 2ᵏ may be out of range, so it is applied in two halves. The low bits of `biased` are k + 2·1023.
+    // The result is `mantissa`·2ᵏ, but 2ᵏ alone may not fit in an f64, so multiply by two powers of about 2^(k/2). The
+    // low bits of `biased` are k plus twice the exponent bias of 1023, once for each power.
     let biased = rounded.to_bits().wrapping_add(2046);
     let half = biased >> 1;
     let result = mantissa * f64::from_bits(half << 52) * f64::from_bits(biased.wrapping_sub(half) << 52);

@@ -190,7 +190,7 @@ fn bootstrap_stays_within_its_reservations() {
 #[test]
 fn catastrophe_model_stays_within_its_reservations() {
     let blobs = &MemoryBlobs::default();
-    // As many tracks as there are lines, with long names.
+    // Make the file expensive to hold in memory: every line is a separate track with a 50-character name.
     let mut tracks = String::from("track,node,dt_h,lat,lon,pcen_mb\n");
     (0..20_000).for_each(|track| tracks += &format!("{track:0>50},0,0,25,-80,950\n"));
     let spec = json!({"tracks": blobs.keep(tracks.as_bytes()).to_string(), "members": 19, "years": 1e6,
@@ -237,7 +237,8 @@ fn headers_are_read_up_to_a_limit_at_submission() {
     let adapter = Registry.newest("climate_pca").and_then(|adapter| adapter.reducer()).expect("a built-in kind");
     let blobs = MemoryBlobs::default();
     let mut file = netcdf(4, 1);
-    // Turn the only attribute into a long text.
+    // Inflate the NetCDF header by turning its only attribute into 1 MiB of text. The value starts at byte 60, after
+    // its type (2 means text) and its length.
     let at = 60;
     let extra = 1u32 << 20;
     file[at - 4..at].copy_from_slice(&extra.to_be_bytes());

@@ -31,7 +31,8 @@ impl BuildWait {
         }
     }
 
-    /// Returns whether to report the task as building. If that report `sets_aside`, the task can no longer start.
+    /// Returns whether the task should be reported to the hub as waiting for its software to be built. `sets_aside`
+    /// says that the hub frees the task's CPU on such a report, after which this attempt must not start.
     pub fn report(&self, sets_aside: bool) -> bool {
         let mut state = self.state();
         if *state == State::Waiting && sets_aside {

@@ -33,8 +33,8 @@ use std::time::{Duration, Instant};
 
 /// The age from which an attempt's status is reported. Each reported phase costs an event, so short attempts have none.
 pub(crate) const REPORTED_AGE_MIN: Duration = Duration::from_secs(1);
-/// A result is delayed by the program's run time divided by this, in case a signal that ended the program is about to
-/// reach the agent too.
+/// When a program ends, its result is held back for its run time divided by this. A batch system may have stopped the
+/// program just before it signals the agent, and the delay lets the agent report that as an interruption.
 const HOLD_DIVISOR: u32 = 50;
 const HOLD: std::ops::Range<Duration> = Duration::from_millis(2)..Duration::from_secs(1);
 /// Limits the grace period of a task that has lost its lease, because nobody pays for it or counts its CPUs.
@@ -215,7 +215,8 @@ impl Attempt {
         course.extra_time = course.extra_time.max(Duration::from_millis(extra_ms));
     }
 
-    /// Returns by how much the time limit has been raised. It is zero until the program starts, so setup gets no more.
+    /// Returns by how much the hub has raised the task's time limit. Returns zero until the program starts, so that the
+    /// steps that prepare the task are not extended.
     pub(crate) fn extra_time(&self) -> Duration {
         let course = self.course();
         course.started.map_or(Duration::ZERO, |_| course.extra_time)
@@ -261,7 +262,8 @@ impl Attempt {
         self.course().is_revoked
     }
 
-    /// Once the program is due for SIGTERM, returns how long the agent can wait for it.
+    /// Returns `None` while the program may keep running. Once it has to get SIGTERM, because the agent is shutting
+    /// down or the lease was revoked, returns how long it may take to exit.
     pub(crate) fn stop_within(&self, grace_period: Duration, can_checkpoint: bool) -> Option<Duration> {
         self.shutdown
             .stop_within(Instant::now(), grace_period, can_checkpoint)
@@ -281,7 +283,8 @@ impl Attempt {
             _ => Phase::Delivering,
         };
         let ran = course.started.map_or(Duration::ZERO, |started| course.ended.unwrap_or(now) - started);
-        // By now, the worker has long stopped starting further calls.
+        // A Python worker ends its batch of calls early once that has become slow. After `REPORTED_AGE_MIN`, the number
+        // of started calls is therefore final, and is reported as the batch's actual size.
         let batch_size = (terms.batch_size > 1 && ran >= REPORTED_AGE_MIN).then_some(course.call_count);
         let ran = DurationMs(ran.as_millis() as u64);
         Some(AttemptStatus { lease: self.lease, phase, ran, batch_size, transferred_bytes })

@@ -40,7 +40,8 @@ impl ShardBlobs {
         }
         let whole = 0..entry.bytes;
         self.blobs.cache.reserve(&entry, &whole);
-        // A file may have changed since it was uploaded.
+        // A file may have changed since it was uploaded, so hash it during the copy to check that it still matches
+        // `digest`.
         let mut hasher = matches!(upload, Upload::File { .. }).then(blake3::Hasher::new);
         for range in disk::split(whole.clone()) {
             if self.is_cancelled() {

@@ -216,7 +216,7 @@ impl ShardBlobs {
     /// # Errors
     /// A permanent refusal, or [`FailureCode::Cancelled`].
     pub(crate) fn deliver(&self, digest: &Digest, upload: &Upload) -> Result<(), Fault> {
-        // An empty slice refers to no blob.
+        // An empty upload is skipped, because a result needs no blob for a log or a file of zero bytes.
         while upload.bytes() > 0
             && let Err(fault) = self.upload(digest, upload)
         {
@@ -362,7 +362,8 @@ impl ShardBlobs {
         range: Range<u64>,
     ) -> Result<(), Fault> {
         while entry.next_download(&range).is_some() {
-            // Whoever waits here finds the blocks that were downloaded in the meantime.
+            // Only one shard downloads a blob at a time. After waiting for the lock, check again what is missing,
+            // because its previous holder may have downloaded the same blocks.
             let _turn = entry.download.lock().await;
             let Some(next) = entry.next_download(&range) else { break };
             self.blobs.cache.reserve(entry, &next);

@@ -53,7 +53,8 @@ impl Hub {
         if head[0].starts_with("PUT") {
             let mut body = vec![0; number(header("content-length: ").expect("uploads state their length"))];
             reader.read_exact(&mut body)?;
-            // This hub has no partial uploads, and loses all parts.
+            // This fake hub stores no partial uploads, so it rejects any request with a nonzero offset. For an upload
+            // in parts, it answers as if it had lost them, which makes the client send the blob whole.
             let code = if header("forge-part").is_some() { Code::DigestMismatch } else { Code::OffsetMismatch };
             if header("upload-offset: ") != Some("0") {
                 return write!(

@@ -225,7 +225,7 @@ async fn run(
 ) {
     let agent_count = fleet.join();
     let mut surveys = JoinSet::new();
-    // The agents of a process share its network and its clock.
+    // Only the first agent of a process monitors the network and the clock, because they are the same for all of them.
     if agent_count() == 1 {
         let phase = agent.host.phase.subscribe();
         let saved = agent.host.saved.subscribe();

@@ -70,7 +70,7 @@ impl DataDir {
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(ClaimError::InUse(path.into())),
-            // Some cluster file systems have no locks.
+            // Some cluster file systems do not support locks. Run without the lock there instead of refusing to start.
             Err(TryLockError::Error(error)) => tracing::warn!(%error, "cannot lock the data directory"),
         }
         // systemd-tmpfiles skips a directory that is locked itself. NFS shows such a lock to no other host, which is
@@ -163,7 +163,8 @@ impl DataDir {
     async fn renew_lock(&mut self) -> Result<(), ClaimError> {
         let is_lost = match tokio::fs::metadata(self.path.join(LOCK_FILE)).await {
             Ok(found) => found.ino() != self.lock_inode,
-            // Without the key file, the directory may be the empty mount point of an unmounted disk.
+            // A missing lock file is recreated only if the key file exists. If both are gone, the directory may be the
+            // empty mount point of an unmounted disk, where nothing should be written.
             Err(error) => error.kind() == io::ErrorKind::NotFound && self.key_file().exists(),
         };
         if is_lost {
@@ -197,7 +198,7 @@ impl Drop for DataDir {
         if self.is_ephemeral {
             return delete(&self.path);
         }
-        // The directory's age counts from its last use.
+        // Record the last use as the directory's modification time, by which `delete_unused` judges its age.
         let _ = self.folder.set_modified(SystemTime::now());
     }
 }

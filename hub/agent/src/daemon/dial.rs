@@ -145,14 +145,16 @@ impl Dialer {
         let mut tunnel = pin!(async {
             sleep(UDP_HEAD_START).await;
             let tunnelled = self.tunnel(config, url).await?;
-            // UDP may only have failed because the node or the network was still down.
+            // The tunnel works, but UDP is preferred, so try it once more, briefly. The first attempt may have gone
+            // unanswered only because the node or the network was still down.
             let direct = timeout(2 * tunnelled.rtt() + 5 * STAGGER, self.udp(config, address)).await;
             Ok(direct.ok().and_then(Result::ok).unwrap_or(tunnelled))
         });
         let both = |udp, tunnel| DialError::Both { udp: Box::new(udp), tunnel: Box::new(tunnel) };
         tokio::select! { biased;
             direct = &mut udp => match direct {
-                // On this network, the address may belong to another cluster.
+                // Something answered over UDP but failed the handshake. On this network, that address may belong to
+                // another cluster, so the tunnel's URL could still lead to the right node.
                 Err(DialError::Connection { source: quinn::ConnectionError::TransportError(_), .. }) => {
                     tunnel.await.or(direct)
                 }

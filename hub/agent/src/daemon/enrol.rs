@@ -117,7 +117,8 @@ impl Fleet {
         let patience = Patience::new(timeout, Instant::now());
         let key = load_or_generate_key(&data.join(KEY_FILE))?;
         let earlier = Stored::load(data).ok();
-        // The nodes may have changed since the token was created.
+        // The cluster's nodes may have changed since the token was created, so also try any that this data directory
+        // remembers from an earlier enrolment.
         let mut hubs = token.hubs.clone();
         hubs.extend(earlier.iter().flat_map(|stored| &stored.hubs).filter(|hub| !token.hubs.contains(hub)).cloned());
         let request = AgentToHub::Enrol { secret: token.secret };

@@ -75,7 +75,8 @@ impl Fleet {
         Ok(agent::spawn(self.clone(), key, stored, config))
     }
 
-    /// Returns a function that counts the running agents. The caller counts as one until it drops that function.
+    /// Registers an agent as running, and returns a function that counts this fleet's running agents. Dropping that
+    /// function ends the registration.
     pub(crate) fn join(&self) -> impl Fn() -> u32 + use<> {
         let members = self.0.members.clone();
         move || Arc::strong_count(&members) as u32 - 1

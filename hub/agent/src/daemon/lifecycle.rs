@@ -64,7 +64,8 @@ impl Schedule {
     fn of(options: &RunOptions, start: Instant) -> Schedule {
         let Some(limit) = options.time_limit else { return Schedule::default() };
         let stop = limit - EXIT_MARGIN.min(limit / 4);
-        // An allocation may turn out to be shorter than the drain timeout.
+        // Use the default drain timeout if the configured one would take up the whole time limit, as it can in a short
+        // batch allocation. The agent would otherwise start draining at once.
         let drain_timeout = options.drain_timeout.filter(|timeout| *timeout < limit);
         let drain = stop.saturating_sub(drain_timeout.unwrap_or(limit / 10));
         Schedule { drain_at: start.checked_add(drain), stop_at: start.checked_add(stop) }
@@ -120,7 +121,8 @@ impl Fleet {
                 on_ready(agent.agent_id());
             };
             match supervise(&agent, &options, schedule, &mut stop_requests, ready).await {
-                // An agent that is unknown right after its enrolment would enrol in a loop.
+                // If the hub has forgotten this agent, enrol again. The exception is an agent that has just enrolled
+                // and never connected, for which this could loop forever.
                 Err(RunError::Stopped(Stopped::Unknown))
                     if options.token.is_some() && (has_connected || !needs_enrolment) =>
                 {

@@ -33,7 +33,8 @@ struct Declared {
     name: String,
     location: Location,
     is_writable: bool,
-    /// Whether the path has ever passed through a writable volume. A task could swap links during a second check.
+    /// Whether this volume's path has ever led through a writable volume, where a task could redirect it with a
+    /// symbolic link. The flag is never cleared, because a task could fool a later check by swapping links.
     is_nested: AtomicBool,
 }
 
@@ -109,7 +110,8 @@ impl Volumes {
     /// Looks for each declared volume, and makes available those that it finds.
     fn locate(&self) -> Vec<Result<Volume, Withheld>> {
         let sources = Vec::from_iter(self.declared.iter().map(|volume| volume.location.resolve()));
-        // A writable volume counts even while it is inaccessible, because its tasks can change its mode.
+        // List the writable volumes, through which no other volume's path may lead. Include those that are inaccessible
+        // right now, because a task could change a volume's permissions to evade that check.
         let writable = self.declared.iter().filter(|volume| volume.is_writable).map(|volume| &volume.location.path);
         let writable = Vec::from_iter(writable.filter(|path| mounts::responds(path)).flat_map(std::fs::canonicalize));
         let found =

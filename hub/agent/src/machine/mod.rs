@@ -91,14 +91,16 @@ fn memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
             }
             _ => return None,
         };
-        // In a container, the mount's root may be the group itself. The ancestors include that case.
+        // List the limit files of this cgroup and of all its ancestors, up to the mount's root. That also covers a
+        // container, where the process's own cgroup may be mounted as the root.
         Some(
             Path::new(group.trim_start_matches('/'))
                 .ancestors()
                 .map(move |group| Path::new(mount).join(group).join(file)),
         )
     });
-    // An unlimited group has `max`, or in version 1 a huge number.
+    // A cgroup without a limit does not affect the minimum. In cgroup v2 its file says `max`, which fails to parse and
+    // is skipped, and in v1 it has a huge number.
     files.flatten().filter_map(|file| read(&file)?.trim().parse().ok()).chain(physical).min()
 }
 

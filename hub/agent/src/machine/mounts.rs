@@ -34,7 +34,7 @@ fn answers_within(path: &Path, deadline: Duration, ask: impl FnOnce(&Path) + Sen
             ANSWERED.notify_all();
         });
         if thread.is_err() {
-            // A lack of threads says nothing about the file system.
+            // The thread could not be started. That is no sign of a hung file system, so assume that it responds.
             return true;
         }
     }
@@ -137,7 +137,8 @@ impl Location {
     pub fn resolve(&self) -> Result<PathBuf, Unavailable> {
         self.file_system()?;
         let real = self.path.canonicalize()?;
-        // The files of a folder that cannot be listed can still be read by name.
+        // A folder needs only search (execute) permission: even if it cannot be listed, its files can be opened by
+        // name.
         let needed = if real.is_dir() { Access::EXEC_OK } else { Access::READ_OK };
         access(&real, needed).map_err(io::Error::from)?;
         Ok(real)

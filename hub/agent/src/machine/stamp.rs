@@ -29,7 +29,8 @@ impl Stamp {
 impl From<&Metadata> for Stamp {
     fn from(file: &Metadata) -> Stamp {
         if file.is_dir() {
-            // A folder's size and time follow its entries, which have stamps of their own.
+            // Only the mode counts for a folder. Its size and modification time change whenever an entry is added or
+            // removed, and those entries have stamps of their own.
             return Stamp { mode: file.mode(), bytes: 0, modified: (0, 0) };
         }
         Stamp { mode: file.mode(), bytes: file.len(), modified: (file.mtime(), file.mtime_nsec()) }

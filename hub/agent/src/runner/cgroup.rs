@@ -17,7 +17,8 @@ use std::{fs, io};
 
 const ROOT: &str = "/sys/fs/cgroup";
 const PREFIX: &str = "forge-task-";
-/// Room for the program's code and the files that it is reading, which samples do not count.
+/// Added to a cgroup's memory limit. The kernel charges a cgroup for the program's code and the files that it reads,
+/// which should not count towards the task's own limit.
 const PAGE_CACHE_BYTES: u64 = 32 << 20;
 /// The kernel's default period for CPU quotas.
 const CPU_PERIOD_US: u64 = 100_000;
@@ -123,7 +124,8 @@ fn claim() -> io::Result<Cgroup> {
     if parent.folders.is_empty() { Err(io::Error::other("this process cannot create cgroups")) } else { Ok(parent) }
 }
 
-/// Returns this process's group in the hierarchy of a controller. That of version 2 has an empty name.
+/// Finds this process's cgroup for a controller in `groups`, the text of `/proc/self/cgroup`. For cgroup v2, pass an
+/// empty `controller`.
 fn own_group<'g>(groups: &'g str, controller: &str) -> Option<&'g str> {
     groups.lines().find_map(|line| {
         let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
@@ -192,18 +194,21 @@ impl Cgroup {
 
     /// Creates the cgroup and moves this process, which has a single thread, into it.
     pub fn enter(&self, limits: Limits) -> io::Result<()> {
-        // A runner that was killed leaves its cgroup behind, with its counters.
+        // A runner that was killed may have left this cgroup behind. Remove it first, so that its old out-of-memory
+        // counters are not blamed on the next task.
         self.remove();
         for (controller, folder) in &self.folders {
             fs::create_dir_all(folder).context("create a cgroup")?;
             let Some(limit) = controller.limit(limits) else { continue };
             match fs::write(folder.join(controller.limit_file(self.is_v2)), limit.to_string()) {
-                // The kernel rejects a limit above its own or, in version 1, a parent's. The lower one then applies.
+                // The kernel rejects a limit above its own maximum or, in cgroup v1, above the parent's limit. That
+                // error is ignored, because a stricter limit then applies anyway.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
                 written => written.context("set a cgroup's limit")?,
             }
         }
-        // Moving a thread takes no global lock, but only version 1 allows it.
+        // In cgroup v1, write to `tasks`, which moves just this thread and avoids a slow global lock in the kernel. In
+        // v2, only the whole process can be moved. "0" stands for the writer itself.
         let members = if self.is_v2 { "cgroup.procs" } else { "tasks" };
         self.distinct_folders()
             .iter()
@@ -220,7 +225,8 @@ impl Cgroup {
         };
         match self.is_v2 {
             true => has_counted("memory.events", "oom "),
-            // Version 1 also counts kills for which the whole machine was out of memory.
+            // In cgroup v1, `oom_kill` also counts kills for which the whole machine was out of memory. `failcnt`
+            // confirms that this cgroup has reached its own limit.
             false => has_counted("memory.oom_control", "oom_kill ") && has_counted("memory.failcnt", ""),
         }
     }

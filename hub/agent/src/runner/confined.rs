@@ -70,7 +70,8 @@ fn run(
     let is_command = profile.commands.is_some();
     let is_worker = channel.is_some();
     if is_command {
-        // All tasks share these pipes, and an earlier one may have changed them. The mode lets `/dev/stdout` be opened.
+        // Reset the flags and the mode of the stdout and stderr pipes, which an earlier task of this runner may have
+        // changed. Mode 0600 lets a task reopen them through `/dev/stdout` and `/dev/stderr`.
         for pipe in [io::stdout().as_fd(), io::stderr().as_fd()] {
             let _ = (fcntl_setfl(pipe, OFlags::empty()), fchmod(pipe, Mode::from_raw_mode(0o600)));
         }
@@ -127,7 +128,8 @@ fn spawn(program: &ProcessSpec, stdin: Option<OwnedFd>, is_group_leader: bool) -
         let stdin = stdin.as_ref().map_or(Ok(Stdio::null()), |stdin| stdin.try_clone().map(Stdio::from));
         command.args(&program.arguments).envs(program.environment.iter().cloned()).stdin(stdin.map_err(errno)?);
         if let Some(path) = &program.stdout {
-            // A task that resumes from a checkpoint has the start of this file.
+            // Append instead of truncating: if the task resumes from a checkpoint, the file already has its earlier
+            // output.
             command.stdout(File::options().create(true).append(true).open(path).map_err(errno)?);
         }
         if is_group_leader {

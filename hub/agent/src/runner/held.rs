@@ -17,7 +17,8 @@ const PIPE_BYTES: u64 = 64 << 10;
 const SOCKET_BYTES: u64 = 256 << 10;
 /// Paths whose deleted files are not disk space: they count as memory, or are libraries that have been upgraded.
 const NOT_SCRATCH: [&str; 3] = ["/dev/shm/", "/usr/lib", "/lib"];
-/// A few files that cannot be measured are normal: runtimes unpack libraries, load them and delete them.
+/// How many deleted files of unknown size a task may hold before its disk usage is estimated more strictly. A few are
+/// normal, because runtimes unpack libraries, load them and delete them.
 const UNMEASURED_MAX: usize = 16;
 
 /// Memory that is not part of any process's resident size.
@@ -53,7 +54,8 @@ impl Held {
                 fs::read_dir(format!("/proc/{}/task", pid.as_raw_pid())).into_iter().flatten().flatten(),
             );
             held.object_bytes += THREAD_BYTES * threads.len() as u64;
-            // A thread that has exited shows nothing.
+            // Inspect the process through a thread that is still alive. For one that has exited, which can be the main
+            // thread, `/proc` shows no descriptors or mappings.
             let is_alive =
                 |thread: &Path| read_proc(thread.join("statm")).is_some_and(|sizes| !sizes.starts_with("0 "));
             let Some(thread) = threads.iter().map(fs::DirEntry::path).find(|thread| is_alive(thread)) else { continue };
@@ -68,7 +70,8 @@ impl Held {
             held.written_bytes = held.written_bytes.saturating_add(written.unwrap_or(0));
             network = Some(thread.join("net"));
         }
-        // These tables are slow to read, and a few connections cannot hold much.
+        // If the task has many sockets, charge its TCP connections for the bytes that they actually have queued. The
+        // kernel's TCP tables are slow to read, so for a few sockets the flat estimate is kept.
         if let Some(network) = network.filter(|_| held.sockets.len() > 8) {
             let tables =
                 String::from_iter(["tcp", "tcp6"].into_iter().filter_map(|name| read_proc(network.join(name))));
@@ -132,7 +135,8 @@ impl Held {
         match self.deleted.values().filter(|bytes| bytes.is_none()).count() {
             0 if !self.is_incomplete => measured,
             ..=UNMEASURED_MAX => measured.max(lost_bytes().min(self.written_bytes)),
-            // Children that are never waited for can write without being counted.
+            // With this many deleted files of unknown size, charge the task for all the free space that the disk has
+            // lost. `written_bytes` can be evaded, because it omits child processes that are never waited for.
             _ => measured.max(lost_bytes()),
         }
     }

@@ -79,7 +79,8 @@ fn apply(mut layer: impl BufRead, root: &Path) -> io::Result<()> {
         _ => Box::new(layer),
     };
     fs::create_dir_all(root)?;
-    // Whiteouts spare what their own layer has added, in whichever order they come.
+    // A whiteout is an entry that deletes files of lower layers. It must spare the files of its own layer, even those
+    // that come before it in the archive, so keep track of them.
     let mut added = BTreeSet::new();
     for entry in tar::Archive::new(BufReader::with_capacity(BUFFER_BYTES, tar)).entries()? {
         let mut entry = entry?;
@@ -134,7 +135,8 @@ fn create(entry: &mut tar::Entry<'_, impl Read>, path: &Path, root: &Path) -> io
             if io::copy(entry, &mut file)? < entry.size() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            // Python's bytecode is valid only for a source with this time.
+            // Keep the archived modification time. Python ignores a cached `.pyc` file if the time of its source has
+            // changed.
             file.set_modified(
                 UNIX_EPOCH + Duration::from_secs(entry.header().mtime().unwrap_or(0).min(u32::MAX.into())),
             )

@@ -173,7 +173,7 @@ pub struct Report {
     pub duration: Duration,
     /// Counted in steps of 10 ms.
     pub cpu_time: Duration,
-    /// The largest sample, or 0 if the task ended before the first.
+    /// The highest memory usage that was measured, or 0 if the task ended before the first measurement.
     pub peak_memory_bytes: u64,
     /// Whether the task was told to stop, by the agent or by a signal to all of the agent's processes.
     pub is_interrupted: bool,

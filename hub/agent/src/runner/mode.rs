@@ -129,7 +129,8 @@ fn namespace_remedy(isolation: Isolation) -> String {
 /// Returns the shell command that installs an AppArmor profile for `program`, like the one in the Debian package.
 fn apparmor_command(program: &Path) -> String {
     let path = program.to_string_lossy();
-    // Each installation needs a name of its own.
+    // The profile's name includes a hash of the path, so that several installations do not overwrite each other's
+    // profiles.
     let name = format!("forge-{:.8}", blake3::hash(path.as_bytes()).to_hex().as_str());
     let path = path.replace('\'', r"'\''");
     format!(

@@ -96,7 +96,8 @@ impl Runner {
         let mut pipes = Vec::new();
         let mut pipe = || -> io::Result<OwnedFd> {
             let (reader, writer) = io::pipe()?;
-            // A task can read from its own pipe, so bytes that were announced may be gone.
+            // Reads must not block. A task can reopen its own output pipe and empty it after `poll` has reported data,
+            // which would otherwise hang the agent.
             fcntl_setfl(&reader, OFlags::NONBLOCK)?;
             if geteuid().is_root() {
                 // Otherwise a task could not open `/dev/stdout`.
@@ -158,7 +159,8 @@ impl Runner {
         message::send_order(&self.socket, order, stdin).map_err(lost)?;
         let mut extra_time = Duration::ZERO;
         let mut total = Usage::default();
-        // `None` while an answer is outstanding.
+        // When to next ask the supervisor for the task's resource usage. It is `None` while such a request is
+        // unanswered.
         let mut measure_at = Some(Instant::now() + FIRST_MEASUREMENT);
         loop {
             if self.poll(observer)? {
@@ -235,7 +237,8 @@ impl Runner {
 
     /// Sends the supervisor a request about its running task.
     pub fn request(&self, request: &Request) {
-        // This fails if the supervisor has exited, and then its report is waiting.
+        // An error means that the supervisor has exited. It is ignored, because the task's final report can still be
+        // read from the socket.
         let _ = message::send(&self.socket, request);
     }
 
@@ -276,7 +279,8 @@ impl Drop for Runner {
 /// Returns a pipe with all that arrives on this process's stdin. A task must not get hold of the terminal itself.
 fn forward_stdin() -> io::Result<OwnedFd> {
     let (reader, mut writer) = io::pipe()?;
-    // A read from a terminal cannot be interrupted, so the thread ends with the process.
+    // This thread is never joined. A read from a terminal cannot be interrupted, so it may block until the process
+    // exits.
     std::thread::Builder::new().name("stdin".into()).spawn(move || {
         let mut buffer = vec![0; READ_BYTES];
         // `io::copy` would use `splice`, which locks the pipe while it waits.

@@ -90,7 +90,8 @@ pub fn is_public(path: &Path) -> bool {
     let contains = |folders: &Mutex<BTreeSet<PathBuf>>| {
         folders.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|folder| path.starts_with(folder))
     };
-    // Of a hidden directory, a sandbox only ever gets the software that the agent has installed there.
+    // A path in a hidden directory, such as the agent's data directory, counts as public too. The only such paths that
+    // a sandbox is ever given are software that the agent has installed for a job.
     SYSTEM.split(' ').chain(COMMANDS.split(' ')).any(|system| path == Path::new(system))
         || contains(&SHARED)
         || contains(&HIDDEN)
@@ -181,9 +182,10 @@ pub fn installation(bin: &Path) -> Vec<PathBuf> {
     let own = |bin: &Path| {
         let mut paths = vec![bin.to_owned()];
         match bin.parent().filter(|prefix| !is_personal(prefix)) {
-            // Version managers such as pyenv, and conda.
+            // A conda environment, or a version manager with shims such as pyenv, needs the whole parent directory.
             Some(prefix) if bin.ends_with("shims") || prefix.join("conda-meta").is_dir() => paths.push(prefix.into()),
-            // `~/.local/share` has the user's keyrings and documents.
+            // For `~/.local/bin`, add only `~/.local/lib`, because `~/.local/share` has the user's keyrings and
+            // documents.
             Some(prefix) if prefix.ends_with(".local") => paths.push(prefix.join("lib")),
             Some(prefix) if bin.ends_with("bin") => paths.extend(INSTALLATION.map(|name| prefix.join(name))),
             _ => {}
@@ -226,7 +228,8 @@ fn resolve_without(paths: impl Iterator<Item = PathBuf>, hidden: &[PathBuf]) -> 
     let mut found = Vec::new();
     for path in paths.filter(|path| path.is_absolute()) {
         let Ok(real) = path.canonicalize() else { continue };
-        // Programs use the name with links, but inside another readable path that name is a link to the real one.
+        // If the path contains symbolic links, grant it both as given and as resolved. Programs use the given path, but
+        // within another granted folder that is still a link, whose target has to be readable too.
         let is_plain = !path.components().any(|part| part == Component::ParentDir);
         if path != real && is_plain && !REPLACED.iter().any(|replaced| path.starts_with(replaced)) {
             add_visible(path, &real, hidden, &mut found);
@@ -245,7 +248,7 @@ pub(super) fn add_visible(path: PathBuf, real: &Path, hidden: &[PathBuf], found:
     if hidden.iter().any(|hidden| real.starts_with(hidden)) {
         return;
     }
-    // A mount of all of `/tmp` would cover the task's own.
+    // `/tmp` is also granted entry by entry, because mounting all of it would cover the task's private `/tmp`.
     let must_split = |real: &Path| real == Path::new("/tmp") || hidden.iter().any(|hidden| hidden.starts_with(real));
     if !must_split(real) {
         return found.extend((real.is_dir() || real.is_file()).then_some(path));

@@ -147,7 +147,8 @@ impl Scratch {
     /// Removes a file if it exists.
     pub fn remove(&self, name: &str) {
         let path = self.path(name);
-        // The inode number of a removed copy may be given to another file.
+        // Forget that this inode belongs to an input. Its number may be reused for a file that the task writes, which
+        // has to count towards the disk limit.
         if let Ok(file) = fs::symlink_metadata(&path) {
             self.blob_inodes.borrow_mut().retain(|inode| *inode != file.ino());
             let _ = fs::remove_file(path);

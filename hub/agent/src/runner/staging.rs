@@ -37,14 +37,16 @@ pub fn link(entry: &TreeEntry, path: &Path, host: &dyn Host) -> Result<bool, Sto
         return Ok(false);
     };
     let whole = 0..host.blobs().bytes(digest)?;
-    // Two tasks that linked at once would each take the other's link for the first, and one would make a copy.
+    // Link one file at a time. The code below uses the link count to tell whether another task is using the file, so
+    // two tasks that linked at once would see each other's link and needlessly fall back to a copy.
     static TURN: Mutex<()> = Mutex::new(());
     blobs.fetch([*stored])?;
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     if whole.end != stored.bytes || !blobs.link(digest, &[whole], path)? {
         return Ok(false);
     }
-    // All links share one modification time, which the first of them sets.
+    // Hard links share one modification time. Change it only if the cache and this task have the only two links. If
+    // another task has the file with a different time, remove the link, so that the caller makes a copy.
     let adopt = || -> io::Result<bool> {
         let file = File::open(path)?;
         let found = fs::metadata(path)?;
@@ -65,7 +67,8 @@ pub fn copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn 
     if let Some(file) = try_copy(entry, path, has_write_bit, host)? {
         return Ok(file);
     }
-    // Either an excerpt or the cache is corrupt, or the manifest is wrong. Verified blocks tell which.
+    // The copy does not match its digest. The cached bytes may be corrupt, so verify them, download what is missing,
+    // and try once more. A second mismatch means that the job has stated the wrong digest.
     if let Some((blobs, stored)) = ShardBlobs::of(host).zip(entry.stored()) {
         blobs.distrust(&stored.digest)?;
         blobs.fetch([*stored])?;

@@ -172,7 +172,8 @@ impl Confined {
 
     /// Returns the part of the `total` CPU time that has not been reported yet.
     fn unreported(&mut self, total: Duration) -> Duration {
-        // The total dips while a process is being reaped.
+        // The measured total can briefly drop while a process is being reaped, before its time is added to its
+        // parent's. Never let it fall below what has been reported.
         let total = total.max(self.cpu_time);
         total - std::mem::replace(&mut self.cpu_time, total)
     }
@@ -274,7 +275,7 @@ impl Confined {
     /// Kills and reaps the confined process, and returns how it ended. If it sent no report, this is the task's
     /// outcome.
     fn reap(&mut self) -> io::Result<End> {
-        // This does not change the status of a process that is already exiting.
+        // If the process is already exiting, SIGKILL has no effect, so `waitpid` still returns its real exit status.
         let _ = kill_process(self.pid, Signal::KILL);
         self.is_reaped = true;
         let (_, status) = waitpid(Some(self.pid), WaitOptions::empty())?.ok_or(io::ErrorKind::NotFound)?;

@@ -83,7 +83,8 @@ pub fn remove(parent: BorrowedFd<'_>, name: &Path) -> io::Result<()> {
         return Ok(());
     }
     let top = reclaim_folder(parent, name)?;
-    // Each round removes one level, and moves the directories of the next one up.
+    // A task can nest directories deeply enough to overflow the stack, so do not recurse. Each round removes the
+    // entries of `top`, after moving their subdirectories up into `top` for the next round.
     let mut has_moved = true;
     while std::mem::take(&mut has_moved) {
         for name in names(&top)? {

@@ -62,8 +62,9 @@ pub fn peak_memory_bytes(peak_bytes: u64, mounter: Option<Pid>, held: super::hel
     let resident = |pid| memory_of(pid, "status", RESIDENT_FIELDS);
     let processes = descendants();
     let bytes = total(&processes, &resident);
-    // Forked workers share most of their pages, which that sum counts once for each. The exact measure is much slower,
-    // and a single program below the confined process does not need it.
+    // The sum of resident sizes counts a page once for each process that shares it, which overstates forked workers.
+    // The exact, proportional measure is much slower, so use it only if the sum would set a new peak and the task has
+    // several processes besides the confined one.
     if bytes <= peak_bytes || processes.len() <= 2 {
         return bytes.max(peak_bytes);
     }

@@ -46,7 +46,8 @@ pub struct Worker {
     usage: Usage,
     /// When the next sample is due at the fastest pace.
     measure_at: Instant,
-    /// When the agent last attended to the program. The time since then does not count towards `measure_at`.
+    /// When the agent was last waiting on the program or reading its output. `measure_at` is postponed by the idle time
+    /// since then.
     attended: Instant,
 }
 
@@ -165,7 +166,8 @@ impl Worker {
     /// Sends SIGTERM, allows the grace period, and waits until the program has ended.
     fn terminate(&mut self, time_max: Duration, observer: &mut dyn Observer) -> Result<End, Stop> {
         self.runner.terminate(time_max);
-        // A program that survives the signal exits when it next reads a request.
+        // Close the program's input too, so that one that survives SIGTERM exits when it tries to read its next
+        // request.
         self.close_input();
         loop {
             match &self.end {

@@ -105,7 +105,8 @@ impl Workspace {
     ) -> Result<Workspace, Stop> {
         let isolation = sandbox.isolation();
         let shared_folders = (isolation == Isolation::Container).then(SharedFolders::join);
-        // Programs use absolute paths, and without a root of its own, `nobody` cannot pass through the data directory.
+        // An agent that runs as root runs its tasks as `nobody`. Without a mount namespace, that user cannot reach
+        // absolute paths in the private data directory, so the workspace goes in the system's temporary directory.
         let is_public = is_root() && !isolation.has_namespaces() && isolation != Isolation::Host;
         let scratch = if is_public { scratch_for_nobody()? } else { Scratch::new(folder)? };
         let path = scratch.base().canonicalize().map_err(unwritable)?;
@@ -148,7 +149,8 @@ impl Workspace {
         let input_bytes: u64 = inputs.files.iter().map(staged_bytes).sum();
         let inputs = workspace.seal(inputs).map_err(unwritable)?;
         if !(isolation.has_namespaces() || denies_chmod(isolation) || is_public) {
-            // A task can change these inputs, so they are measured and checked like its other files.
+            // At this isolation level, nothing stops a task from changing the shared inputs. Count them as disk usage
+            // like its other files, and raise the disk limit by their size.
             workspace.profile.input_inodes.clear();
             workspace.profile.limits.disk_bytes = limits.disk_bytes.map(|bytes| bytes.saturating_add(input_bytes));
         }
@@ -188,7 +190,9 @@ impl Workspace {
         Ok(mounts)
     }
 
-    /// Creates an input. `writable_folders` is given for one that all tasks share. Any other belongs to its task.
+    /// Creates an input in the working directory. For an input that all tasks share, `writable_folders` lists the
+    /// folders to which tasks may add files. It is `None` for an input of a single task, whose folders are all
+    /// writable.
     fn stage(
         &mut self,
         input: &InputFile,
@@ -219,8 +223,8 @@ impl Workspace {
         path: &Path,
         host: &mut dyn Host,
     ) -> Result<(), Stop> {
-        // A task cannot change a file that it does not own or that is mounted read-only, whatever the file's mode. Under
-        // seccomp alone, it cannot change the mode.
+        // A hard link into the blob cache is safe only if the task cannot write through it. That holds if the file
+        // belongs to another user, is mounted read-only, or has a read-only mode that the task may not `chmod`.
         let isolation = self.profile.isolation;
         let is_protected = (is_root() && isolation != Isolation::Host) || (is_shared && isolation.has_namespaces());
         let may_link = is_protected || denies_chmod(isolation);
@@ -228,7 +232,8 @@ impl Workspace {
             if isolation.has_namespaces() {
                 return self.create_mount_point(input, path, host);
             }
-            // Some programs refuse a hard link, so it is only for a task that would otherwise run out of space.
+            // Some programs, such as gzip, refuse a file with several hard links. Link to the cache only if space for a
+            // copy is running short.
             if may_link && !self.space.has_room_to_spare(input) && staging::link(&input.entry, path, host)? {
                 return Ok(());
             }
@@ -299,7 +304,8 @@ impl Workspace {
         let is_sealed = |path: &&str| !inputs.writable_folders.contains(*path);
         let paths = || inputs.files.iter().map(InputFile::path);
         let empty = inputs.files.iter().filter(|file| file.entry.kind == EntryKind::Folder).map(InputFile::path);
-        // Copies and archives inherit the mode, so it is read-only just where nothing else protects the next task.
+        // A task's copies and archives of a folder inherit its mode, so a read-only mode gets in its way. Use one only
+        // where nothing else, such as another owner or a read-only mount, protects the inputs for the next task.
         let isolation = self.profile.isolation;
         let mode =
             if is_root() || isolation.has_namespaces() || isolation == Isolation::Container { 0o755 } else { 0o555 };
@@ -310,7 +316,7 @@ impl Workspace {
         for path in BTreeSet::from_iter(paths().filter_map(|path| parents(path).chain([path]).find(is_sealed))) {
             let (kind, identity) = tree::inspect(&self.work, path)?;
             self.sealed_inputs.insert(path.into(), identity);
-            // A mount would follow a link.
+            // A symbolic link gets no read-only mount, because mounting would follow it and expose its target.
             if kind != FileType::Symlink {
                 self.profile.input_inodes.insert(identity.inode);
                 mounts.push(path.into());
@@ -375,7 +381,7 @@ impl Workspace {
     /// # Errors
     /// An error from `observer`, or `sandbox_unavailable` or `killed` if the runner fails.
     pub fn run(&mut self, action: Action, observer: &mut dyn Observer) -> Result<Report, Stop> {
-        // Only a worker has a standard input.
+        // An interactive command is marked as a worker, because the runner gives a standard input only to workers.
         let is_worker = self.profile.commands.as_ref().is_some_and(|commands| commands.is_interactive);
         let order = Order { action, input_bytes: self.own_input_bytes, is_worker };
         self.runner(observer)?.run(&order, observer)

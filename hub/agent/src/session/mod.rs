@@ -116,7 +116,7 @@ fn close(connection: &impl Connection, end: End) -> End {
     let code = match &end {
         End::Protocol(_) => CloseCode::Protocol,
         End::Chain(_) => CloseCode::ChainFault,
-        // The hub need not wait for this agent to return.
+        // `GoingAway` tells the hub that this agent will not reconnect, so its shards can be reassigned at once.
         End::Stopped => CloseCode::GoingAway,
         _ => CloseCode::Done,
     };
@@ -234,7 +234,8 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 stream = self.connection.accept_stream() => match stream {
                     Ok((send, recv)) => {
                         self.tasks.push(streams::read_first(send, recv).boxed());
-                        // One packet can carry several assignments.
+                        // Each assignment has its own stream, and one packet can open several, so accept all that are
+                        // ready.
                         while let Some(Ok((send, recv))) = self.connection.accept_stream().now_or_never() {
                             self.tasks.push(streams::read_first(send, recv).boxed());
                         }
@@ -298,7 +299,8 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             Leaving::No | Leaving::Draining => self.report_at,
         };
         let due = sign_at.map_or(due, |at| at.min(due));
-        // An early wake-up is cheaper than resetting the timer for every shard.
+        // Move a pending timer only to an earlier time. If the deadline has become later, one needless wake-up is
+        // cheaper than resetting the timer for every shard.
         if due < self.timer.deadline() || self.timer.is_elapsed() {
             self.timer.as_mut().reset(due);
         }
@@ -351,7 +353,8 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             }
             // The node is shutting down. The agent keeps its leases and moves to another node.
             HubToAgent::Drain => Err(End::Closed { code: CloseCode::GoingAway, was_up: true }),
-            // The next `Welcome` reveals whether the chains differ.
+            // Reconnect. The hub's `Welcome` then shows whether its hash chain of this agent's results differs from the
+            // agent's own.
             HubToAgent::SignatureRejected { position } => {
                 tracing::warn!(agent = %self.agent.machine.agent(), position, "the hub rejected a signature");
                 Err(End::Closed { code: CloseCode::Rejoin, was_up: true })

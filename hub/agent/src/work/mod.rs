@@ -230,7 +230,8 @@ impl Work {
             let host = self.running.get(&lease)?;
             let status = host.attempt()?.status(transferred_bytes);
             if host.is_set_aside() {
-                // If the channel is full, the next report tries again.
+                // Have the task's resources freed while it waits for its software to be built. If the channel is full,
+                // the next periodic call of this function sends the message again.
                 let _ = self.report_sender.try_send(Report::SetAside(lease));
             }
             return status;
@@ -326,7 +327,8 @@ impl Work {
                 self.events.extend(salvage(&host, result).map(|result| ShardEvent::Salvaged(lease, result.encode())));
                 self.successors.remove(&lease).and_then(|assign| self.start(assign))
             }
-            // Whatever is stopping the agent may have killed the sandbox, or an installer.
+            // During shutdown, hand a failed task back to the hub instead of reporting the failure. The signal that is
+            // stopping the agent may also have killed the task's sandbox or installer.
             Err(_) if host.is_task() && self.shutdown.has_begun() => Some(handed_back(SHUTTING_DOWN)),
             // The task only waited for its environment to be built, so this is not logged or counted as a failure.
             Err(Stop::Failed { code: FailureCode::NotStartedInTime, .. }) if host.is_set_aside() => {
@@ -347,7 +349,8 @@ impl Work {
 
     /// Returns what a task has printed so far.
     pub(crate) fn read_log(&self, LogRequest { lease, stream, offset }: LogRequest) -> LogPart {
-        // A cancelled run may belong to a job that had the same ID before the cluster was recovered.
+        // Do not serve the logs of a cancelled run. Job IDs can be reused after a cluster recovery, so the request may
+        // be about a different job with the same lease ID.
         let logs = self
             .running
             .get(&lease)

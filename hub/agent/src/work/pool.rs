@@ -99,7 +99,7 @@ impl Pool {
             let result = run(&shard).map_err(|stop| hand_back_if_offer_is_outdated(&shard, stop));
             delay_if_disk_full(&shard, &result, &disk_full_count);
             let report = result.and_then(|result| finish(&shard, result, started));
-            // The agent may have been dropped.
+            // Sending fails only if the agent has stopped, in which case nobody needs the report.
             let _ = shard.reports.blocking_send(report.unwrap_or_else(|stop| Report::Ended(shard.lease, Err(stop))));
         });
     }

@@ -43,10 +43,12 @@ struct Product<'a> {
 impl WithSimd for Product<'_> {
     type Output = ();
 
-    // Everything below is inlined into the function that is compiled for each instruction set.
+    // `pulp` compiles this function once for each instruction set. Only inlined code gets those instructions, so the
+    // functions that it calls are `#[inline(always)]` too.
     #[inline(always)]
     fn with_simd<S: Simd>(self, simd: S) {
-        // The sums, a row of B and an entry of A must fit in the registers.
+        // A register block is 4 vectors wide on a CPU with 32 vector registers, and otherwise 2. Its running sums, a
+        // row of B and an entry of A then all fit in the registers.
         if S::REGISTER_COUNT >= 32 { self.run::<S, 4>(simd) } else { self.run::<S, 2>(simd) }
     }
 }
@@ -65,7 +67,8 @@ impl Product<'_> {
         let (b_panels, rest) = buffer[LINE - misalignment..].split_at_mut(b_entries);
         let (edge, a_panels) = rest.split_at_mut(HEIGHT * width);
         for down in pieces(0..rows, ROWS) {
-            // The order must be ascending, because each block continues the sums of the previous one.
+            // Visit the inner dimension in ascending order. Each block continues the sums of the previous one, so
+            // another order would round differently from the reference implementation.
             for along in pieces(0..inner, DEPTH) {
                 self.pack_a(a_panels, down.clone(), along.clone());
                 for across in pieces(0..cols, PANELS * width) {
@@ -96,7 +99,8 @@ impl Product<'_> {
         }
     }
 
-    /// Packs `width` columns at a time, row by row. The padding keeps whatever it held.
+    /// Copies a block of B into contiguous panels of `width` columns, each stored row by row. If the last panel is
+    /// narrower, its unused columns keep stale values, whose products are discarded.
     #[inline(always)]
     fn pack_b(&self, panels: &mut [f64], along: Range<usize>, across: Range<usize>, width: usize) {
         let panel_entries = along.len() * width;

@@ -86,7 +86,8 @@ impl<'a> Footprint<'a> {
     /// Whether any point may be within reach of a segment.
     fn passes_near(&self, from: &Node, to: &Node) -> bool {
         let length_km = DEGREE_KM * ((to.lat - from.lat).abs() + wrapped(to.lon - from.lon).abs());
-        // A lower bound on the cosine anywhere on the segment.
+        // East-west distances scale with the cosine of the latitude. Use a lower bound on it for the whole track
+        // segment (cos x ≥ 1 − x²/2), so that no distance is overestimated and no nearby point is missed.
         let lat = radians(from.lat.abs().max(to.lat.abs()));
         let cos_lat = (1.0 - 0.5 * lat * lat).max(0.0);
         self.portfolio
@@ -108,7 +109,8 @@ impl<'a> Footprint<'a> {
         self.descend(&self.portfolio.root(), storms, 0, progress)
     }
 
-    /// Applies the candidates from `first` on to a subtree.
+    /// Updates the peak winds in a subtree. `self.candidates[first..]` lists the wind fields that may reach it. Those
+    /// that are too weak everywhere in its bounding box are not passed on to its children.
     fn descend(&mut self, tree: &Subtree, storms: &[Storm], first: usize, progress: Progress<'_>) -> Result<(), Stop> {
         let area = self.portfolio.area(tree);
         let own = self.candidates.len();
@@ -131,7 +133,9 @@ impl<'a> Footprint<'a> {
         Ok(())
     }
 
-    /// Applies the candidates from `first` on to a leaf, working outwards in time from the most promising one.
+    /// Updates the peak winds of a leaf with the wind fields in `self.candidates[first..]`. It starts with the field
+    /// that has the highest upper bound and works outwards in time, so that the peaks rise early and weaker fields can
+    /// be skipped.
     fn apply(&mut self, leaf: usize, storms: &[Storm], first: usize) {
         if !core::mem::replace(&mut self.is_touched[leaf], true) {
             self.touched.push(leaf);
@@ -152,7 +156,8 @@ impl<'a> Footprint<'a> {
         }
     }
 
-    /// Returns the losses as a row of track 0, and clears the footprint.
+    /// Returns the storm's losses as a row of the event loss table, and clears the footprint for the next storm. The
+    /// row's `track` and `member` are left at 0 for the caller to set.
     pub fn take_losses(&mut self) -> Row {
         let mut row = Row { track: 0, member: 0, loss: 0.0, ground_up: 0.0, max_wind: 0.0, points_hit: 0 };
         if self.touched.is_empty() {
@@ -175,7 +180,8 @@ impl<'a> Footprint<'a> {
                     match &steps[leaf.steps[lane] as usize..leaf.steps[lane + 1] as usize] {
                         _ if steps.is_empty() => {}
                         [] => insured.add(damage),
-                        // The sum over coverages may round above the damage.
+                        // The insured loss is a sum over the policy's coverages, which rounding can push above the
+                        // total damage, so it is capped at the damage.
                         terms => insured.add(gross(terms, ratio).max(0.0).min(damage)),
                     }
                 }

@@ -152,7 +152,8 @@ pub fn checkpoint(host: &mut dyn Host, done: u64, cells: u64, bytes: &[u8]) -> R
 }
 
 fn read_track(tracks: &TrackBlob, track: u32, host: &dyn Host) -> Result<Vec<Node>, Stop> {
-    // The end of the previous track, if there is one, and of this one.
+    // The blob's index has a `u32` for each track: the node number at which it ends. A track starts where the previous
+    // one ends, so read both entries. Track 0 starts at node 0.
     let mut ends = [[0; 4]; 2];
     let wanted = &mut ends[usize::from(track == 0)..];
     let offset = 4 * u64::from(track.saturating_sub(1));

@@ -14,7 +14,8 @@ use forge_adapters::cat_model::geo::wrapped;
 use forge_adapters::cat_model::spec::MEMBERS_MAX;
 use forge_adapters::cat_model::tracks::{Node, TRACK_NODES_MAX, TRACKS_MAX};
 
-// No two nodes share a position, and the upper half of the positions is left to the simulated years.
+// The track, member and node numbers must fit in their bit fields of the random generator's 64-bit counter, or two
+// nodes would get the same random numbers. The top bit is reserved for simulating years.
 const _: () = assert!(TRACKS_MAX <= 1 << 23 && MEMBERS_MAX < 1 << 20 && TRACK_NODES_MAX <= 1 << 20);
 
 /// Perturbed tracks are cut off poleward of this latitude.
@@ -46,7 +47,7 @@ struct Leg {
     correlations: [f64; 2],
 }
 
-/// What all members of a track have in common.
+/// An original storm track, prepared once for generating any number of randomly perturbed copies (ensemble members).
 #[derive(Debug)]
 pub struct Walk {
     perturb: Perturb,

@@ -54,7 +54,8 @@ fn evenly(nodes: &[Node], dt_h: f64) -> Vec<Node> {
 /// Returns the node at a fraction of the way from one node to the next, `dt_h` hours after its own predecessor.
 #[inline]
 pub fn between(from: &Node, to: &Node, fraction: f64, dt_h: f64) -> Node {
-    // A missing value makes the result NaN, unless the time falls exactly on the other node.
+    // Missing values are NaN, which interpolation would spread even with a weight of 0. At either end of the segment,
+    // therefore, return that node's own value.
     let mix = |a: f64, b: f64| {
         if fraction <= 0.0 {
             a

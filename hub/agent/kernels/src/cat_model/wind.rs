@@ -159,7 +159,8 @@ impl Storm {
                 *peak = greater(self.at(wind, *lat, *lon), *peak);
             }
             *peaks = winds;
-            // Non-negative floats are ordered like their bits, and a minimum of integers vectorizes.
+            // Find the lowest peak by comparing bit patterns as integers, which vectorizes where `f64::min` does not.
+            // That is valid because non-negative floats are ordered like their bits.
             f64::from_bits(winds.iter().fold(u64::MAX, |lowest, peak| lowest.min(peak.to_bits())))
         })
     }
@@ -182,7 +183,8 @@ impl Storm {
             Wind::H10 => self.holland_2010(ratio, self.exponent_2010(r_km)) - self.speed * near,
             Wind::ER11 => self.emanuel(r_km),
         };
-        // The rotational wind is tangential.
+        // The rotational wind blows at right angles to the offset (dx, dy) from the eye. Adding the storm's own motion
+        // gives the east and north components, `u` and `v`.
         let scale = rotation * inverse * self.turn;
         let u = self.translation.0 * near - scale * dy;
         let v = self.translation.1 * near + scale * dx;
@@ -207,7 +209,7 @@ impl Storm {
             }
             Wind::ER11 => self.emanuel(greater(r_km, self.radius_km)) + moved,
         };
-        // Allow for rounding.
+        // Add a small margin, so that rounding errors cannot put the bound below a wind speed that `at` computes.
         bound * (1.0 + 1e-9) + 1e-9
     }
 

@@ -84,7 +84,8 @@ impl Table {
         let mut sum = [0.0; 2];
         for u in core::iter::once(first_event).chain(later_events).take(count) {
             let mark = u * all;
-            // If the draw rounds up to the total, pick the last event with a nonzero rate.
+            // Pick the first event whose cumulative rate exceeds `mark`, a random point between 0 and the total rate.
+            // If `mark` has rounded up to the total, there is none, so pick the last event with a nonzero rate.
             let event = if mark < all {
                 self.rates.partition_point(|rate| *rate <= mark)
             } else {
@@ -106,7 +107,8 @@ fn counts(rate: f64) -> Vec<f64> {
         k += 1.0;
         p = p * rate / k;
         let next = sum + p;
-        // Below the mean, a negligible term can be followed by significant ones.
+        // Stop once a probability is too small to change the sum, but not before `k` has reached the mean, `rate`,
+        // because the probabilities are still growing until then.
         if next == sum && k >= rate {
             return counts;
         }

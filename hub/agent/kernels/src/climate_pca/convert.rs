@@ -25,8 +25,9 @@ const VALUE_MAX: f64 = 1e60;
 const SENTINELS: [f32; 10] = [-99.9, -99.99, -999.0, -999.9, -9999.0, -99999.0, -32767.0, -32768.0, -9.99e8, 9999.0];
 const SENTINEL_MAGNITUDE: f64 = 9.9e19;
 
-/// Returns the description of a NetCDF-4 file and a slab of it: the stored values of at least one sample, from the
-/// given one on. The slab must be of the size that the description implies.
+/// A function that reads a NetCDF-4 file. It returns the file's description and a slab: the raw values of one or more
+/// consecutive samples (time steps), starting at the given index. The slab must have the size that the description
+/// implies.
 pub type Hdf5Reader<'a> = &'a mut dyn FnMut(&Input, &Selection, u64, &mut dyn Host) -> Result<(Source, Vec<u8>), Stop>;
 /// Returns the slab that starts at a sample.
 type Slabs<'a> = Box<dyn FnMut(u64, &mut dyn Host) -> Result<Vec<u8>, Stop> + 'a>;
@@ -110,7 +111,7 @@ fn open<'a>(
     Ok((described, Box::new(slabs)))
 }
 
-/// The pieces of a run.
+/// The converted data of one shard's input files, which is stored as a series of size-limited blobs (pieces).
 struct Output {
     grid: Option<Grid>,
     annotations: Annotations,
@@ -123,7 +124,8 @@ struct Output {
 }
 
 impl Output {
-    /// Appends a file, which is number `part.0` of `part.1`.
+    /// Converts an input file and appends its samples. `part` is the file's index and the shard's number of files, for
+    /// reporting progress.
     fn add(
         &mut self,
         input: &Input,
@@ -185,7 +187,8 @@ impl Output {
         let start = self.rows.len();
         self.rows.reserve_exact(PIECE_BYTES_MAX as usize - start);
         self.rows.resize(start + bytes, 0);
-        // The sign and payload of a NaN depend on the CPU.
+        // Write every NaN with one fixed bit pattern. Its sign and payload would otherwise depend on the CPU, and
+        // agents would produce different blobs.
         let values = order.iter().map(|index| row[*index as usize]);
         match self.dtype {
             Dtype::F32 => (self.rows[start..].as_chunks_mut().0.iter_mut().zip(values))

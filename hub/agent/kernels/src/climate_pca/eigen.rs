@@ -79,7 +79,8 @@ impl Tridiagonal {
             }
             let half = 0.5 * factor * dot(&p, &v);
             add_scaled(&mut p, -half, &v);
-            // A − v pᵀ − p vᵀ.
+            // Apply the Householder reflection to both sides of the remaining submatrix A, which becomes A − v pᵀ − p
+            // vᵀ.
             for i in 0..m {
                 let row = &mut full[(k + 1 + i) * n + k + 1..(k + 2 + i) * n];
                 let vi = v[i];

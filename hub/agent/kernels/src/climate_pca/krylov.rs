@@ -51,7 +51,7 @@ pub fn leading(
     let mut scale = None;
     let mut leading = Vec::new();
     for iteration in 0..stopping.iterations_max {
-        // The number of iterations is not known in advance.
+        // The number of iterations is not known in advance, so progress is reported as if six more were always left.
         host.progress(iteration, iteration + 6)?;
         orthonormalize(gemm, &mut next, order, &basis);
         if next.is_empty() {

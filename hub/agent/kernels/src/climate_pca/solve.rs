@@ -42,8 +42,9 @@ pub fn run(
         };
         krylov::leading(size, &multiply, WITHOUT_GRAM, host, gemm)?
     };
-    // EOFs are always formed from the rows of Y. Their error at a point is then proportional to its weight, so that they
-    // can be divided by it even at the poles.
+    // The spatial patterns (EOFs) are always computed as combinations of the rows of Y, the weighted data, even if the
+    // solver has returned patterns. Their error at a grid point is then proportional to that point's weight, so
+    // dividing by the weight stays accurate even near the poles, where it is tiny.
     let mut series = vectors;
     if !size.is_dual() && !series.is_empty() {
         series = products.series(&series, host)?.0;
@@ -59,7 +60,8 @@ pub fn run(
     let mut images = products.patterns(&pcs, host)?;
     let modes = pcs.chunks_exact(samples).zip(eofs.chunks_exact(points)).zip(images.chunks_exact_mut(points));
     let mut modes: Vec<_> = modes.map(|((pc, eof), image)| (dot(pc, pc), pc, eof, image)).collect();
-    // These eigenvalues are more accurate than the solver's, so close ones may have changed places.
+    // Sort the modes by eigenvalue again. The eigenvalues were just recomputed from the principal components, more
+    // accurately than by the solver, so nearly equal ones may be out of order.
     modes.sort_by(|a, b| b.0.total_cmp(&a.0));
     let modes = modes.into_iter().map(|(value, pc, eof, residual)| {
         add_scaled(residual, -value, eof);

@@ -126,7 +126,8 @@ mod tests {
 
     #[test]
     fn rejected_indices_are_drawn_again() {
-        // For this count, about one index in 2,200 is rejected.
+        // To avoid bias, `draw_indices` rejects some random words: about one in 2,200 for a column of 3,000,000 values.
+        // The test therefore sees many rejections, each of which shortens a chunk.
         let draws = Draws::new(1, 2, crate::math::Simd::detect());
         let count = 3_000_000;
         let mut drawn = 0;

@@ -38,7 +38,9 @@ impl FixedPoint {
     fn of(values: &[f64]) -> Option<FixedPoint> {
         const { assert!(LANES <= 1 << (62 - 2 * (LIMB_BITS - 1)), "sums of products must not overflow") };
         let largest = values.iter().fold(0, |largest, value| largest.max(value.abs().to_bits() as i64));
-        // The largest value is below 2^(exponent + 52) units, and three signed limbs hold 83 bits.
+        // Choose the fixed-point scale so that the largest value just fits in three signed 28-bit limbs, which hold 83
+        // bits of magnitude. In units of the smallest f64, that value is below 2^(e + 52), where e is its biased
+        // exponent.
         let bit = ((largest >> 52) as u32).saturating_sub(3 * LIMB_BITS - 1 - 52);
         if bit + 2 * LIMB_BITS + 1 > 2046 {
             return None;
@@ -145,7 +147,8 @@ impl ExactSums {
 
     fn flush(&mut self) {
         for (bit, slot) in self.slots.iter_mut().enumerate() {
-            // Values in this slot are multiples of 2^bit units, and their squares multiples of 2^(2·bit).
+            // Slot number `bit` counts in multiples of 2^bit times the smallest f64. Its sum is therefore shifted by
+            // `bit` bits as it is added to the total, and its sum of squares by twice as many.
             if slot.sum != 0 {
                 self.sum.add_scaled(slot.sum < 0, slot.sum.unsigned_abs(), bit as u32);
             }

@@ -28,7 +28,8 @@ impl FineSketchBuilder {
         };
         let first = fine.is_empty();
         self.pending.extend(values.iter().filter(|v| !v.is_nan()));
-        // For most models, the first batch is enough to show that the values are not clustered.
+        // Merge the first batch without waiting for a full buffer. For most models it already shows that the values are
+        // too far apart for this sketch, which is then abandoned before it costs more time.
         if first || self.pending.len() >= PENDING_MAX {
             self.merge_pending();
         }

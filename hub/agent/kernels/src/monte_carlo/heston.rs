@@ -16,7 +16,8 @@ use forge_adapters::monte_carlo::model::Heston;
 
 /// The value of ψ at which the scheme switches from the quadratic to the exponential branch.
 const PSI_CRITICAL: f64 = 1.5;
-/// The scheme divides by ξ, so a smaller ξ is raised to this value, which changes prices by about as much.
+/// The lower bound on ξ, the volatility of the variance, by which the scheme divides. A smaller ξ is raised to this
+/// value, with a negligible effect on prices.
 const XI_MIN: f64 = 1e-7;
 
 /// The coefficients of one time step.
@@ -65,7 +66,8 @@ impl Step {
             let excess = ln(m / (scale * u));
             next = select(next, if excess > 0.0 { scale * excess } else { 0.0 });
         }
-        // ln E[exp(A·next)], which is finite because the adapter requires ρξΔt ≤ 1.
+        // Compute the martingale correction, which keeps the expected price exact despite the discrete steps. It needs
+        // ln E[exp(a·next)], which is finite because spec validation requires ρξΔt ≤ 1.
         let a = self.k2 + 0.5 * self.k3;
         let rest = 1.0 - select(2.0 * a, a) * scale;
         let ratio = a * centre / rest;

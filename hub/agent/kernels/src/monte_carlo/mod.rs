@@ -86,7 +86,8 @@ impl ShardRun {
         }
         let cost = plan::cell_cost_ns(&payload.model, payload.antithetic, column.len() as u64);
         let keep = payload.keep.map(|k| k.min(payload.count) as usize);
-        // The bootstrap computes one sample at a time.
+        // The batch size is a multiple of `step`, so that it fills the vector registers. The bootstrap model, the only
+        // one with a `column`, computes one sample at a time, so any size suits it.
         let step = if column.is_empty() { BATCH_SAMPLES_MIN } else { 1 };
         let draws = Draws::new(payload.seed, payload.stream, simd);
         Ok(ShardRun {

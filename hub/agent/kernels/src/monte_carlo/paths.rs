@@ -28,7 +28,7 @@ impl Payoff {
     #[inline(always)]
     pub(super) fn at(self, growth: f64) -> f64 {
         let gain = self.sign * (self.spot * growth - self.strike);
-        // `max` would swallow NaN and could return -0.
+        // This is `gain.max(0.0)` written as a comparison, because `max` would turn a NaN into 0 and could return -0.
         self.discount * if gain <= 0.0 { 0.0 } else { gain }
     }
 }

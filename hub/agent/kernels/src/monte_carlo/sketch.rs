@@ -46,7 +46,8 @@ impl Counters {
     }
 }
 
-/// Builds a sketch. Zeros and signs take no branches, because those would be mispredicted for half of all payoffs.
+/// Builds a quantile sketch by counting values in buckets. Adding a value does not branch on its sign or on whether it
+/// is zero: about half of an option's payoffs are zero, so the CPU would often mispredict such a branch.
 #[derive(Debug, Default)]
 pub struct SketchBuilder {
     subnormal: Counters,

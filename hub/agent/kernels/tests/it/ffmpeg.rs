@@ -155,7 +155,8 @@ fn an_output_that_is_known_to_be_too_large_fails_before_encoding() {
 fn at_constant_quality_an_output_that_is_too_large_fails_after_a_sample() {
     let mut job = Job::new(json!({}));
     job.probe(&outline(Vec::new()));
-    // Only the second half is hard to compress.
+    // The first 500 segments encode to 9 bytes each, and the others to 150 MiB. The job can fail early only if the
+    // segments that it encodes first, to estimate the size, are spread over the whole video.
     let fault = job.encode(|position| segment(if position < 500 { 9 } else { 150 << 20 })).expect_err("73 GiB");
     assert_eq!((fault.code, job.shard_counts()), (FailureCode::OutputTooLarge, vec![1, 63]));
 }

@@ -15,7 +15,8 @@ use tokio::sync::OnceCell;
 
 /// Whole blocks are downloaded instead of an excerpt if the extra bytes are at most the range's size divided by this.
 const WASTE_DIVISOR: u64 = 4;
-/// A range wastes less than a block at each end, so no excerpt is larger than this.
+/// An upper bound on the size of an excerpt. Rounding a range out to whole blocks adds less than two blocks, so by the
+/// rule of `WASTE_DIVISOR`, any larger range is downloaded as whole blocks.
 const EXCERPT_BYTES_MAX: u64 = 2 * BLOCK_BYTES * WASTE_DIVISOR;
 /// A file below this size is not worth a request of its own, so its excerpt is extended to `EXTENDED_BYTES`.
 const TINY_BYTES: u64 = 4 << 10;
@@ -62,7 +63,8 @@ impl Entry {
         }
         let bytes = range.end - range.start;
         let whole = aligned(range, self.bytes);
-        // Overlapping excerpts could otherwise add up to many times the blob.
+        // Download whole blocks instead if that adds few bytes, or if the excerpts so far already total the blob's
+        // size. Excerpts can overlap, so without that limit they could add up to many times the blob.
         if whole.end - whole.start - bytes <= bytes / WASTE_DIVISOR || excerpts.bytes >= self.bytes {
             return None;
         }

@@ -130,7 +130,8 @@ impl Cache {
         self.bytes_max
     }
 
-    /// Returns whether a blob that nobody has asked for yet may be added. It must crowd out neither inputs nor tasks.
+    /// Returns whether there is room to cache a blob that this agent has uploaded. It may never be read, so it may take
+    /// only a fraction of the cache and of the free disk space.
     pub fn has_room_to_keep(&self, bytes: u64) -> bool {
         let free = disk::free_bytes(self.folder.parent().unwrap_or(&self.folder)).unwrap_or(u64::MAX);
         bytes <= self.bytes_max.min(free) / KEPT_DIVISOR
@@ -173,7 +174,8 @@ impl Cache {
         let charged = entry.bytes.min(present * BLOCK_BYTES + entry.excerpts().bytes + bytes);
         let mut index = self.index();
         let added = charged.saturating_sub(entry.charged_bytes.fetch_max(charged, Ordering::Relaxed));
-        // The entry has been replaced if its file was deleted.
+        // If the blob's file was deleted meanwhile, the index may have a new entry for the same digest. Add to the
+        // cache's total only if `entry` is still the indexed one.
         if index.entries.get(&entry.digest).is_some_and(|(_, known)| std::ptr::eq(&**known, entry)) {
             index.charged_bytes += added;
         }

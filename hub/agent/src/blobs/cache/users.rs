@@ -64,7 +64,8 @@ impl Uses {
     }
 }
 
-/// The last blob that the hub has been asked about in the current round.
+/// The agent periodically asks the hub, a few blobs at a time, which cached blobs have been deleted. This is the last
+/// blob that it has asked about, or `None` at the start of a pass over the cache.
 pub type Cursor = Option<(ProjectId, Digest)>;
 
 impl Cache {
@@ -106,7 +107,8 @@ impl Cache {
         Some(CachedBlobs { write_query, blobs: list(false), outputs: list(true) })
     }
 
-    /// Deletes a blob, unless a shard has it open. The next round then asks again.
+    /// Deletes a blob from the cache, unless a shard has it open. Such a blob is deleted later, when the agent next
+    /// asks the hub about it.
     pub fn delete(&self, digest: &Digest) {
         self.remove_if(digest, |entry| Arc::strong_count(entry) == 1);
     }

@@ -113,8 +113,8 @@ impl Probe {
     fn start(&self, config: Arc<AgentConfig>) -> oneshot::Receiver<Outcome> {
         let examine = self.examine.clone();
         let (sender, receiver) = oneshot::channel();
-        // A Tokio blocking thread that hangs would keep the process from exiting. A failure to spawn closes the
-        // channel.
+        // Run the probe on a plain thread, because it may hang, and a hung Tokio blocking thread would keep the process
+        // from exiting. If the thread cannot start, the receiver sees a closed channel.
         let _ = std::thread::Builder::new().name("forge-survey".into()).spawn(move || {
             let mut software = Vec::new();
             let findings = examine(&config, &mut software);
@@ -182,7 +182,7 @@ impl Survey {
                 (at, probe)
             }
         };
-        // Each probe keeps its own time, so one that hangs holds up no other.
+        // Each probe repeats on its own schedule, so one that hangs does not delay the others.
         let mut running = FuturesUnordered::from_iter(probes.into_iter().enumerate().map(&repeat));
         while let Some((at, mut probe)) = running.next().await {
             probe.logged.replace(probe.checks());

@@ -37,7 +37,8 @@ pub async fn as_agent(mut hubs: Vec<HubAddress>, preferred: Option<&PreferredHub
     let sessions = join_all(hubs.iter().map(|hub| dial(&fleet, &hubs, hub)));
     let (sessions, files) = futures::future::join(sessions, over_http(&urls)).await;
     let mut checks = [any_suffices(sessions), files].concat();
-    // A single node needs only one route that works. Its host name, for example, is merely a fallback.
+    // If all addresses lead to the same node, one that works is enough. The others, such as its host name, are only
+    // fallbacks, so their warnings become notes.
     if hubs.iter().all(|hub| hub.public_key == hubs[0].public_key) {
         let is_spare = |check: &&mut Check| check.subject == Subject::Network && check.finding.level == Level::Warning;
         checks.iter_mut().filter(is_spare).for_each(|check| check.finding.level = Level::Note);
@@ -133,7 +134,8 @@ pub(in crate::daemon) async fn keep_up<F: Future<Output = Vec<HubAddress>>>(conn
     let mut logged = Logged::default();
     loop {
         let mut checks = over_http(&urls_of(&connected().await)).await;
-        // Behind a proxy, it is normal that the nodes' own addresses do not work.
+        // Drop the network warnings, which mean that one address fails while another works. That is normal behind a
+        // proxy, where the nodes' own addresses are unreachable.
         checks.retain(|check| check.subject != Subject::Network || check.finding.level != Level::Warning);
         let is_fine = checks.iter().all(|check| check.finding.level == Level::Ok);
         logged.replace(checks);

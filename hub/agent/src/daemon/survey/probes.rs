@@ -24,7 +24,8 @@ pub fn add_all(survey: &mut Survey, scratch: &Path) {
     }
     let storage = survey.storage.clone();
     let scratch = scratch.to_owned();
-    // A broken data directory must not make ffmpeg and the GPUs look broken too.
+    // The ffmpeg and GPU probes need a writable folder. While the data directory is unusable, they use the system's
+    // temporary directory, so that they do not report false failures.
     let folder = move || if storage.check() { scratch.clone() } else { std::env::temp_dir() };
     let for_ffmpeg = folder.clone();
     survey.add(Subject::Software, move |_, software| vec![ffmpeg::survey(&for_ffmpeg(), software)]);

@@ -43,7 +43,8 @@ impl Storage {
     /// Returns whether the directory can be written right now. Unless something is amiss, that takes microseconds.
     pub fn check(&self) -> bool {
         let is_usable = || *self.is_usable.borrow();
-        // A missing key file suggests that the disk has been unmounted.
+        // Run the slower, full examination only if a quick test finds a problem. A missing key file counts as one,
+        // because it suggests that the disk has been unmounted.
         if is_usable() && (!self.data.path.join(KEY_FILE).exists() || obstacle(&self.data).is_some()) {
             self.examine();
         }

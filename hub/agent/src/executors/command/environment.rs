@@ -18,7 +18,7 @@ pub(crate) const INHERITED: &str = "AR CC CFLAGS CONDA_PREFIX CPPFLAGS CXX CXXFL
 const DEFAULTS: [(&str, &str); 5] = [
     ("LANG", "C.UTF-8"),
     ("PATH", "/usr/local/bin:/usr/bin:/bin"),
-    // Python would otherwise hold back what it prints to a pipe.
+    // Python buffers its output when that goes to a pipe, which would delay a running task's logs.
     ("PYTHONUNBUFFERED", "1"),
     ("LOGNAME", runner::USER),
     ("USER", runner::USER),
@@ -38,7 +38,7 @@ const INTERPRETER_BYTES_MAX: u64 = 256;
 fn heap_sizes(Resources { cpus, memory_bytes, .. }: Resources) -> impl Iterator<Item = (String, String)> {
     let mib = memory_bytes >> 20;
     let heap_mib = (memory_bytes >> 20) * HEAP_PERCENT / 100;
-    // Java 8 has had these flags only since update 191.
+    // Java 8 before update 191 lacks some of these flags. `IgnoreUnrecognizedVMOptions` lets it start anyway.
     let java = format!(
         "-XX:+IgnoreUnrecognizedVMOptions -XX:ActiveProcessorCount={cpus} -XX:MaxRAM={mib}m -XX:MaxRAMPercentage={HEAP_PERCENT}.0"
     );
@@ -115,7 +115,8 @@ impl Environment {
                     .into_iter()
                     .chain(heap_sizes(reserved)),
             );
-            // The agent's search paths would mix its libraries into the job's own software.
+            // A job with its own image or conda environment gets that software's variables instead of the agent's,
+            // whose search paths would mix in this machine's libraries.
             variables.extend(software.map_or(&self.variables, |software| &software.variables).clone());
             variables.extend(["PWD", "HOME", "TMPDIR"].map(String::from).into_iter().zip(workspace.directories()));
         }

@@ -101,7 +101,8 @@ impl Commands {
             return Ok(program);
         }
         let loaded = Program::load(slice, blobs)?;
-        // Another task may have loaded the program in the meantime.
+        // The lock was not held during the load, so look again. If another task has loaded the same program meanwhile,
+        // share its copy.
         Ok(known().unwrap_or_else(|| {
             let program = Arc::new(loaded);
             let mut programs = programs();
@@ -159,14 +160,15 @@ impl Commands {
             outcome = Outcome::Interrupted;
         }
         if !matches!(outcome, Outcome::Interrupted | Outcome::Checkpointed(_) | Outcome::OutOfDisk) {
-            // What a failed program has written may help to find out why it failed.
+            // Collect the outputs even if the program has failed, because they may help the user to find out why.
             let (files, problem) =
                 outputs::collect(workspace, &invocation.outputs, &invocation.outputs[..invocation.required_count])?;
             *found = files;
             outcome = problem.filter(|_| outcome.is_success()).unwrap_or(outcome);
         }
         self.sandboxes.check_disk(&outcome)?;
-        // A tick of the CPU clock is longer than a short task.
+        // CPU time is counted in ticks of 10 ms, which can overstate it for a very short task. Cap it at what all CPUs
+        // could have used while the task ran.
         let cpu_time = report.cpu_time.min(report.duration * machine::cpus());
         Ok(TaskResult {
             outcome,
@@ -244,7 +246,8 @@ impl Executor for Commands {
             Capture { logs: &logs, masks: masks(&secrets), host: &mut *host, grace_period, can_checkpoint };
         let report = workspace.run(runner::Action::Exec(process), &mut capture)?;
         capture.finish()?;
-        // A misspelt program fails every task, and must not cost a new sandbox each time.
+        // If the program could not even be started, the workspace is untouched and can be reused. A misspelt program
+        // name fails every task of a job, and should not cost a new sandbox each time.
         let is_untouched = matches!(report.end, End::NotExecuted(_));
         let mut found = Vec::new();
         let mut concluded = self.conclude(report, &invocation, &workspace, attempt_of(host)?, &mut found);
@@ -373,7 +376,8 @@ fn fields(stdout: &Log) -> Result<Option<String>, Fault> {
         offset = part.offset + part.bytes.len() as u64;
         tail.extend(part.bytes);
     }
-    // The end of a longer line could look like an object too.
+    // If `tail` is not the whole log, skip its first line. That line may be incomplete, and its remainder could be
+    // mistaken for a JSON object.
     let start = if is_cut { tail.iter().position(|byte| b"\r\n".contains(byte)).unwrap_or(tail.len()) } else { 0 };
     Ok(command::fields_of(&tail[start..]))
 }

@@ -93,7 +93,8 @@ fn missing(workspace: &Workspace, pattern: &Pattern) -> Result<Outcome, Fault> {
     let mut all = Search::run(workspace, &[Pattern::new("**")])?.matches;
     all.retain(|_, kind| *kind != FileType::Directory);
     let mut paths = Vec::from_iter(all.into_keys());
-    // A near miss comes first.
+    // List first the paths that share the longest prefix with the pattern, since the user most likely meant one of
+    // those.
     paths.sort_by_key(|path| {
         std::cmp::Reverse(path.bytes().zip(pattern.as_str().bytes()).take_while(|(a, b)| a == b).count())
     });
@@ -167,7 +168,8 @@ impl<'a> Search<'a> {
                 continue;
             }
             let (kind, identity) = tree::inspect(&folder, &name)?;
-            // `*.csv` does not mean the CSV files that the task was given.
+            // Skip the task's input files unless a pattern names one exactly. An output pattern such as `*.csv` should
+            // match only the files that the task has written.
             if self.workspace.is_input(&path, identity) && !literals().any(|literal| literal == path) {
                 continue;
             }
@@ -208,7 +210,8 @@ impl<'a> Search<'a> {
                 {
                     return bare(EntryKind::Link { target });
                 }
-                // Saved without its target, the link would dangle. It stands for that file instead.
+                // The link's target is not among the outputs, so the link would dangle once downloaded. Follow it, and
+                // store the target's contents under the link's path instead.
                 for _ in 0..HOPS_MAX {
                     resolved = self.read_link(&resolved).map_or(resolved, |(_, next)| next);
                 }

@@ -54,7 +54,8 @@ impl Builder {
         }
     }
 
-    /// Whether tasks run as `nobody` without a root of their own, and so cannot pass through the data directory.
+    /// Whether environments have to be in the system's temporary directory. An agent that runs as root runs its tasks
+    /// as `nobody`, and without a mount namespace that user cannot reach files in the private data directory.
     fn is_public(&self) -> bool {
         geteuid().is_root() && !self.sandbox.isolation().has_namespaces()
     }
@@ -113,7 +114,8 @@ impl Builder {
         limits.memory_bytes = limits.memory_bytes.map(|bytes| bytes.clamp(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX));
         limits.disk_bytes = Some(self.bytes_max);
         let archives = Vec::from_iter(archives);
-        // This learns all sizes together, rather than with a round trip for each.
+        // Fetch the first byte of every archive concurrently, which also caches their sizes. Asking for each size below
+        // would otherwise take one round trip after another.
         let starts = Vec::from_iter(archives.iter().map(|(_, digest)| TreeEntry::of_blob(String::new(), *digest, 1)));
         staging::fetch(&starts, host)?;
         let file = |(path, digest)| Ok(TreeEntry::of_blob(path, digest, host.blobs().bytes(&digest)?).into());
@@ -167,7 +169,8 @@ impl Build<'_> {
         }
         builder.make_executable(&installed)?;
         if builder.is_public() {
-            // No read-only mount protects the files from their owner.
+            // Give the files to root. They were written by `nobody`, as whom tasks also run, and without a mount
+            // namespace there is no read-only mount to stop a task from changing them.
             walk(installed.folder())
                 .try_for_each(|entry| lchown(entry.path(), Some(0), Some(0)))
                 .map_err(unwritable)?;

@@ -9,7 +9,8 @@ use serde::Deserialize;
 
 /// Docker's default `PATH`, for an image that sets none.
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// The sandbox has these folders too, so each of their entries takes a mount of its own.
+/// The folders that exist both in an image and in the sandbox's own root. They are merged by mounting each of the
+/// image's entries separately, so `MERGED_ENTRIES_MAX` limits the number of those entries.
 const MERGED_FOLDERS: [&str; 4] = ["/", "/dev", "/etc", "/task"];
 const MERGED_ENTRIES_MAX: usize = 2048;
 

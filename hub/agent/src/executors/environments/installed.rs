@@ -160,7 +160,7 @@ impl Installed {
 impl Drop for Installed {
     fn drop(&mut self) {
         if !*self.is_saved.get_mut() {
-            // A package may have made its folders read-only.
+            // Unlike `remove_dir_all`, `tree::remove` can delete folders that a package has made read-only.
             let _ = tree::remove(CWD, &self.folder);
         }
     }

@@ -66,7 +66,8 @@ pub fn verify(folder: &Path, depth: Depth) -> Result<(), Damage> {
             Ok(file) if Stamp::from(&file) == entry.stamp => {
                 depth == Depth::Stamps || entry.hash.is_none() || entry.hash == hash(&path)
             }
-            // Python refreshes its bytecode where no sandbox prevents it.
+            // The file's size, mode or time has changed. The quick check tolerates that in `__pycache__`, because
+            // Python rewrites its bytecode there unless a sandbox prevents it.
             Ok(_) => depth == Depth::Stamps && path.parent().is_some_and(|parent| parent.ends_with("__pycache__")),
             Err(_) => false,
         };

@@ -133,7 +133,8 @@ pub(crate) fn survey(isolation: Isolation, has_launcher: bool, software: &mut Ve
     if !cfg!(target_os = "linux") {
         return Vec::new();
     }
-    // An image would not have the launcher.
+    // Images need a mount namespace. They also rule out a launcher, the wrapper program that the agent's owner puts
+    // before every command, because it would not exist inside the image.
     let images = if isolation.has_namespaces() && !has_launcher {
         software.push(Format::Image.capability(ARCHITECTURE));
         Finding::ok("container images can run")
@@ -179,7 +180,7 @@ impl Environments {
     /// Deletes the unused environments that have expired or do not fit.
     pub(crate) fn prune(&self) {
         let evicted = self.cache().evict(self.builder.bytes_max);
-        // Deleting takes a while, so the cache is unlocked by now.
+        // Deleting the files is slow, so it happens here, after the cache's lock has been released.
         evicted.into_iter().for_each(|installed| installed.discard());
     }
 

@@ -192,7 +192,8 @@ impl<'a> Encoder<'a> {
                 break;
             }
             attempt = self.attempt(work, attempt.seek_us, rate, host)?;
-            // A still scene has the same size at any target.
+            // Stop correcting if the new bitrate has changed the size by at most 1%. A still scene, for example, has
+            // the same size at any target bitrate.
             if attempt.written.bytes.abs_diff(bytes) <= bytes / 100 {
                 break;
             }
@@ -217,7 +218,8 @@ impl<'a> Encoder<'a> {
         }
         let first = self.attempt(work, seek_us, rate, host);
         let is_repeated = match &first {
-            // A demuxer that reads outside the ranges can fail in any way, which says nothing about the source.
+            // If only some byte ranges were downloaded, ffmpeg may have failed because it read outside them. Retry with
+            // the whole file before blaming the source.
             Err(Stop::Failed { .. }) => ranges.is_some(),
             Err(_) => false,
             Ok(attempt) if attempt.missing.is_empty() => attempt.is_damaged && ranges.is_some(),
@@ -268,7 +270,8 @@ impl<'a> Encoder<'a> {
         let Work { frames, meter, scratch, .. } = work;
         let command = self.command(frames, seek_us, rate, "-v level+info -nostats");
         let ended = tool::ffmpeg(&command, scratch, meter.clone(), host)?;
-        // x264 refuses a second pass below what the frames' headers took in the first.
+        // x264 refuses a second pass whose bitrate cannot even cover the frame headers that the first pass measured. In
+        // that case, retry with a 50% higher bitrate.
         let higher = rate.aiming_at(rate.bitrate.map_or(0, u64::from) * 3 / 2);
         if ended.is_err()
             && higher.bitrate > rate.bitrate
@@ -276,10 +279,11 @@ impl<'a> Encoder<'a> {
         {
             return self.attempt(work, seek_us, higher, host);
         }
-        // A seek can cause errors in an intact stream. Real ones before the first frame are seen by the previous
-        // segment, which decodes up to that frame.
+        // Seeking can cause decoding errors even in an intact stream, so all segments but the first ignore errors
+        // before their first output frame. Real damage there is reported by the previous segment.
         let is_logged = if frames.start == 0 { tool::is_logged } else { tool::is_logged_during_output };
-        // Where packets come in pairs, the timestamps cannot show that a single frame is missing.
+        // If a frame may take two packets, a packet without an output frame is normal, so a lost frame cannot be
+        // detected from the timestamps. Look for decoding errors in ffmpeg's log instead.
         let has_rejected_packets = self.source.has_packet_pairs && is_logged(&DECODING_ERRORS, scratch)?;
         let is_damaged = has_rejected_packets || tool::is_logged(&["corrupt decoded frame"], scratch)?;
         let mut attempt = Attempt { is_damaged, seek_us, ..Attempt::default() };
@@ -291,7 +295,8 @@ impl<'a> Encoder<'a> {
         let offset = self.output_time(frames.start);
         times.iter_mut().for_each(|time| *time += offset);
         if self.source.index.access == Access::Sequential {
-            // The index has no real timestamps, so only the counts can be compared.
+            // This source has no reliable timestamps with which to match output frames to packets. Only the number of
+            // decoded frames can be compared with the number of packets.
             let decoded = times.len() / self.spec.video.frames_per_frame() as usize;
             attempt.paired =
                 if self.source.has_packet_pairs { frames.len().saturating_sub(decoded).min(decoded) } else { 0 };
@@ -337,7 +342,8 @@ impl<'a> Encoder<'a> {
         let Outline { demuxer, origin_us, timescale, tracks, .. } = self.outline;
         let spec = self.spec;
         let SourceVideo { index, properties, .. } = self.source;
-        // The first and the last segment are open-ended.
+        // Builds the filter that keeps only `frames`. It has no lower bound at the start of the video and no upper
+        // bound at its end, so that no frame falls outside all segments.
         let trim = |frames: Range<usize>, factor: i64| {
             let bound = |name, frame| format!("{name}={}", self.filter_time(frame).saturating_mul(factor));
             let start = (frames.start > 0).then(|| bound("start_pts", frames.start));

@@ -143,7 +143,8 @@ impl Media {
             let count = counts.entry(stream.codec_type.clone()).or_default();
             stream.number = *count;
             *count = count.saturating_add(1);
-            // ffprobe cannot be told to use another decoder.
+            // ffprobe uses ffmpeg's built-in VP8 and VP9 decoders, which ignore the alpha channel, and cannot be told
+            // to use libvpx. If the stream has alpha, correct the pixel format to the one that libvpx will produce.
             let frames =
                 self.frames.iter_mut().filter(|frame| frame.stream_index == stream.index && frame.pix_fmt == "yuv420p");
             frames.filter(|_| stream.alpha_decoder().is_some()).for_each(|frame| frame.pix_fmt = "yuva420p".into());

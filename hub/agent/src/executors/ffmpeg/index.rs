@@ -64,7 +64,8 @@ impl Index {
     /// Builds the index of a video stream from its packets.
     pub fn new(packets: &[Packet], stream: &Stream, demuxer: &str) -> Index {
         let timed = packets.iter().filter(|packet| packet.pts.or(packet.dts).is_some()).count();
-        // The second field of a frame may have no timestamps.
+        // The stream counts as having timestamps if at least half of its packets do. Interlaced video can have two
+        // packets per frame, one for each field, and the second may have none.
         let is_timed = 2 * timed >= packets.len();
         let has_pts = is_timed && packets.iter().all(|packet| packet.pts.is_some() || packet.dts.is_none());
         let mut next = 0;
@@ -82,7 +83,8 @@ impl Index {
             }
         };
         let entries: Vec<Entry> = packets.iter().map(entry).collect();
-        // The sample table of a fragmented MP4 file is spread over the whole file.
+        // Check that the file's header lists every frame. In a fragmented MP4 file it does not: the tables are spread
+        // over the whole file, so downloading only some byte ranges would not work.
         let has_table = stream.nb_frames.parse().is_ok_and(|count: usize| count >= entries.len());
         let access = match demuxer {
             _ if !is_timed || !SEEKABLE.contains(&demuxer) => Access::Sequential,
@@ -194,7 +196,8 @@ impl Index {
         let head = span(&self.entries[..count.min(2)])?;
         let all = span(&self.entries)?;
         let own = span(self.entries.get(from.unwrap_or(0)..count.min(to))?)?;
-        // The container's tables are before or after the packets.
+        // Besides the wanted frames' packets, ffmpeg needs the start and the end of the file, because the container's
+        // headers and index can be in either place.
         Some(vec![
             0..bytes.min(head.end + ANALYSIS_BYTES),
             own.start.saturating_sub(MARGIN_BYTES)..bytes.min(own.end + MARGIN_BYTES),

@@ -82,7 +82,8 @@ pub fn survey(scratch: &Path, software: &mut Vec<String>) -> Finding {
             let version = version_in(&build.version_text);
             software.push("ffmpeg".into());
             software.extend(version.iter().map(|version| format!("ffmpeg-{version}")));
-            // Only agents with the same build spot-check each other's videos.
+            // Offer the exact build too. Different builds encode to different bytes, so the hub lets only agents with
+            // the same build spot-check each other's videos.
             software.push(build.class.replacen('-', "/", 1));
             Finding::ok(format!("ffmpeg {} runs in the sandbox", version.as_deref().unwrap_or("(unknown version)")))
         }

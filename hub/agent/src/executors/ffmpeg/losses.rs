@@ -71,7 +71,8 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
     let from = before.pix_fmt.as_str();
     let to = after.pix_fmt.as_str();
     let loses_range = is_full_range(before) && !is_full_range(after) && from.starts_with("yuv");
-    // The scaler converts the samples to limited range, so the output is right without the flag.
+    // Losing the full-range colour flag is harmless if the video was resized, because ffmpeg's scaler then also
+    // converts the pixel values to limited range.
     let is_scaled = (video.width.or(video.height).is_some() || video.scaled_sizes().next().is_some())
         && u64::from(before.width) * u64::from(before.height) != u64::from(after.width) * u64::from(after.height);
     let side_data = SIDE_DATA.iter().filter(|(name, _)| has_side_data(source, name) && !has_side_data(output, name));
@@ -128,7 +129,8 @@ pub fn of_tracks(tracks: &[Track], output: &Media, spec: &Spec, findings: &mut F
     let covers = output.streams.iter().filter(|stream| stream.is_cover()).count();
     let attachments = output.streams.iter().filter(|stream| stream.codec_type == "attachment").count();
     let planned = |role: Role| tracks.iter().filter(|track| track.role == role).count();
-    // A demuxer shows an attached image of a type that it does not know as an attachment.
+    // ffprobe lists cover art as an ordinary attachment if it does not know the image type, so attachments beyond the
+    // planned number count as covers.
     let lacks_covers = covers + attachments.saturating_sub(planned(Role::Attachment)) < planned(Role::Cover);
     for (is_lost, label) in
         [(lacks_covers, "the cover art"), (attachments < planned(Role::Attachment), "the attachments")]

@@ -46,7 +46,8 @@ pub fn run(
     let video = muxer.video_position();
     let mut options = if spec.container.is_matroska() { String::new() } else { "-movflags +faststart".into() };
     if let Some((start_us, duration_us)) = outline.last_frame_us {
-        // The margin covers rounding to milliseconds.
+        // Restore the duration of the last frame, which the filter selects by its start time. Subtract 1 ms from that
+        // time, because the container may round timestamps to milliseconds.
         let from = start_us as f64 / 1e6 - 0.001;
         let duration = duration_us as f64 / 1e6;
         options += &format!(

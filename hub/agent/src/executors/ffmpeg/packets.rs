@@ -71,7 +71,8 @@ impl StreamPackets {
         let (start, latest, latest_duration) = self.seen_us.unwrap_or((time, time, 0));
         let step = time - latest;
         let lead = packet.pts.map_or(0, |pts| us(pts) - time);
-        // A PTS far from its DTS is corrupt.
+        // Count a discontinuity if the time jumps forwards or backwards, or if the packet's presentation time (PTS) is
+        // so far from its decoding time (DTS) that it must be corrupt.
         if step - latest_duration > JUMP_US || step < -GAP_US || (lead.abs() > JUMP_US && lead.abs() / 16 > duration) {
             self.jumps.add(latest - start);
         }

@@ -218,7 +218,7 @@ fn report_damage(is_truncated: bool, has_corrupt_packets: bool, findings: &mut F
 ///
 /// `first` and `last` are the times of the first and the last frame, in ticks.
 fn adjusted_origin_us(origin_us: i64, media: &Media, index: &Index, first: i64, last: i64) -> Result<i64, Stop> {
-    // No container stores frames before time 0.
+    // Containers cannot store frames at negative times, so the origin must not be later than the first frame.
     let origin_us = if index.has_pts { origin_us.min(index.us(first)) } else { origin_us };
     // In these formats, ffmpeg 5 replaces an offset that equals the file's start time with the start time of the streams
     // that it reads, which would shift the tracks against each other. A microsecond less is still the same tick.
@@ -246,7 +246,8 @@ fn encode_trial(
     if !losses::has_alpha(&frame.pix_fmt) {
         return Ok(format_of(frame));
     }
-    // The muxer has to know whether the alpha channel has survived.
+    // The source has an alpha channel, which some encoders drop. The muxer needs to know whether it is still there, so
+    // take the format from the encoded trial segment.
     let encoded = Media::probe((SEGMENT, tool::OUTPUT_DEMUXERS), "-show_streams -show_frames", scratch, host)?;
     Ok(format_of(encoded.unwrap_or_default().first_frame(0).unwrap_or(frame)))
 }

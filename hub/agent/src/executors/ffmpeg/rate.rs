@@ -65,7 +65,8 @@ impl<'a> Rate<'a> {
 
     /// Returns these settings as ffmpeg options.
     pub fn options(&self) -> impl Iterator<Item = String> {
-        // In VP9, a bitrate next to a rate factor selects constrained quality.
+        // Together with `-crf`, VP9 treats `-b:v` as an upper limit (its "constrained quality" mode), so the bitrate
+        // cap goes there. A value of 0 means no limit.
         let ceiling = self.buffer.filter(|_| self.codec == VideoCodec::Vp9).map_or(0, |buffer| buffer.rate);
         let options = [
             self.crf.map(|crf| format!("-crf {crf} -b:v {ceiling}")),
@@ -73,7 +74,7 @@ impl<'a> Rate<'a> {
             self.buffer.map(|Buffer { rate, bits, initial_bits }| {
                 format!("-maxrate {rate} -bufsize {bits} -rc_init_occupancy {initial_bits}")
             }),
-            // x265 takes this among its own parameters.
+            // x265 gets the pass number through `-x265-params` instead; see `Properties::encoder`.
             self.pass.filter(|_| self.codec != VideoCodec::X265).map(|pass| format!("-pass {pass}")),
         ];
         options.into_iter().flatten()

@@ -94,7 +94,8 @@ pub fn input(file: &str, demuxers: &str) -> String {
 
 /// Returns the arguments that select a muxer, with reproducible output and `timescale` ticks per second for video.
 pub fn muxer(container: Container, timescale: u32) -> String {
-    // Edit lists, which place the first frame, are in the movie's timescale.
+    // MP4 and MOV store the first frame's start time in an edit list, in the movie's timescale. Set that to the video
+    // track's timescale, so that the start time is not rounded.
     let timescales = format!("-video_track_timescale {timescale} -movie_timescale {timescale}");
     match container {
         Container::Mp4 | Container::Mov => format!("-fflags +bitexact {timescales} -f {}", container.name()),
@@ -250,7 +251,8 @@ fn run(
     }
     match code {
         0 => Ok(Ok(())),
-        // This is how a wrapper script reports that its child was killed.
+        // The tool may be a shell script around the real binary. A shell exits with 128 plus the signal's number if its
+        // child is killed.
         _ if code == 128 + Signal::KILL.as_raw() => Err(runner::killed(tool, Signal::KILL.as_raw())),
         // ffmpeg catches SIGINT and SIGTERM, and then exits without an error message.
         255 if log.is_empty() => Err(Stop::failed(FailureCode::Killed, format!("{tool} was terminated by a signal"))),

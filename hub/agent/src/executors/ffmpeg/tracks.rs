@@ -56,7 +56,7 @@ pub fn retain_usable(
                 findings.warn(format!("dropped {}, whose format is unknown", stream.label()));
             }
             "subtitle" if spec.subtitle == Subtitle::Drop => {}
-            // The muxer writes timecode and chapter tracks again, from the metadata.
+            // Drop timecode and chapter tracks without a warning, because the muxer recreates them from the metadata.
             "data" if ["tmcd", "text"].contains(&stream.codec_tag_string.as_str()) => {}
             _ => kept.push(stream),
         }
@@ -118,7 +118,7 @@ pub fn wanted<'a>(
         };
         wanted.push(Wanted { stream, roles, is_required: stream.codec_type == "audio" && spec.audio.is_some() });
     }
-    // Demuxers list these last, and muxers expect them there.
+    // Move cover art and attachments to the end, where demuxers list them and muxers expect them.
     wanted.sort_by_key(|wanted| matches!(wanted.roles[0], Role::Cover | Role::Attachment));
     let count = wanted.iter().filter(|wanted| wanted.roles[0] != Role::Attachment).count();
     if count > TRACKS_MAX {
@@ -165,7 +165,8 @@ pub fn negotiate(
     let mut tracks: Vec<Track> = wanted.iter().map(Wanted::preferred).collect();
     if try_mux(&tracks)?.is_err() {
         let video: Vec<Track> = tracks.drain(..).filter(|track| matches!(track.role, Role::Video(_))).collect();
-        // Similar streams fare alike, and a file can have hundreds of fonts.
+        // ffmpeg has rejected the full set of tracks, so try them one by one. Remember the verdict for each codec and
+        // role, so that a file with hundreds of attached fonts does not take hundreds of runs.
         let mut verdicts: Vec<(Track, Result<(), String>)> = Vec::new();
         for wanted in wanted {
             let mut error = None;

@@ -102,7 +102,7 @@ impl Properties {
                 rate.pass.map_or(String::new(), |pass| format!(":pass={pass}:slow-firstpass=0")),
                 if_lossless(":lossless=1"),
                 self.hdr_parameters("master-display", "max-cll"),
-                // Apple's players require this tag.
+                // Apple's players play H.265 in MP4 or MOV only if it is tagged `hvc1`, which is not ffmpeg's default.
                 if matches!(spec.container, Container::Mp4 | Container::Mov) { "-tag:v hvc1" } else { "" }
             ),
             VideoCodec::SvtAv1 => format!("-preset {preset} -svtav1-params lp=1"),

@@ -33,8 +33,9 @@ pub struct Machine {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Gpu {
-    /// The GPU's position among those that the agent has been able to open. The loss of another must not change it,
-    /// or `CUDA_VISIBLE_DEVICES` would come to mean someone else's GPU.
+    /// The GPU's position among all that the agent has ever been able to open, by which the agent's
+    /// `CUDA_VISIBLE_DEVICES` selects it. It must stay the same when another GPU disappears, or that variable would
+    /// select someone else's GPU.
     pub index: usize,
     pub uuid: Option<String>,
     pub device: PathBuf,

@@ -128,7 +128,8 @@ impl Inventory {
             let verdict = self_test::run(machine, &gpus, sandbox, scratch);
             match verdict {
                 Verdict::Passed(_) | Verdict::Skipped(_) => {}
-                // A busy machine can be slow, and withdrawing its GPUs would stop their tasks.
+                // Keep offering the same GPUs as before if the self-test has only timed out. The machine may just be
+                // busy, and withdrawing the GPUs would stop their tasks.
                 Verdict::TimedOut if gpus == before => {}
                 Verdict::TimedOut | Verdict::Failed(..) => gpus.clear(),
             }

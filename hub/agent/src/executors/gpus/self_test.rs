@@ -49,7 +49,8 @@ impl Verdict {
     fn of(output: &str, place: Place) -> Verdict {
         match output.lines().rev().find_map(|line| line.trim().strip_prefix("forge: ")) {
             Some("ok") => Verdict::Passed(place),
-            // Programs may know where the library is, or may not use CUDA at all.
+            // If libcuda cannot be loaded even outside the sandbox, skip the test instead of withdrawing the GPUs.
+            // Users' programs may know where the library is, or may not use CUDA at all.
             Some(NO_LIBRARY) if place == Place::Outside => Verdict::Skipped(NO_LIBRARY.into()),
             Some(reason) => Verdict::Failed(place, reason.into()),
             None => Verdict::Skipped(format!("python3 failed ({})", output.lines().last().unwrap_or("no output"))),

@@ -101,7 +101,8 @@ pub struct Batch<'a> {
     calls: Vec<Call>,
     /// Totals of the batch's calls before the current one.
     earlier: EarlierCalls,
-    /// Whether the latest call has waited for the agent to answer a read, as the next one then probably will.
+    /// Whether the latest call has asked the agent for data. The next call then probably will too, so the agent must
+    /// not pause to let the worker's replies accumulate.
     has_read: bool,
     records: Records<'a>,
     sums: CallSums,
@@ -206,7 +207,8 @@ impl<'a> Batch<'a> {
             process.worker.measure(&mut self.capture)?;
         }
         process.worker.flush(&mut self.capture)?;
-        // The peak of a worker that had to be replaced says nothing about the call.
+        // If a call was repeated on a new worker, add up the CPU time of both workers, but keep only the new one's peak
+        // memory. The old one's peak includes what earlier calls had left behind.
         let usage = process.worker.take_usage();
         self.usage = Usage { cpu_time: self.usage.cpu_time + usage.cpu_time, ..usage };
         self.duration += duration;
@@ -234,7 +236,8 @@ impl<'a> Batch<'a> {
         let required = &self.patterns[..self.spec.outputs.len()];
         let (found, mut problem) = outputs::collect(workspace, &self.patterns, required)?;
         process.collected = found.iter().map(|found| found.entry.path.clone()).collect();
-        // Sparse files and links take more room as copies.
+        // Check the outputs' total size before copying them. Sparse files and links take more space as copies, so they
+        // could exceed the disk limit although the originals did not.
         let copied = match found.iter().map(|found| found.entry.bytes()).sum::<u64>() <= self.disk_bytes {
             true => files::copy(found, workspace, self.folder, self.capture.host)?,
             false => Err(Outcome::OutOfDisk),
@@ -361,14 +364,15 @@ impl<'a> Batch<'a> {
                 continue;
             }
             self.has_read = true;
-            // A slow download is not the function's fault.
+            // Extend the call's deadline by the time that this read takes, so that a slow download does not count
+            // towards the function's time limit.
             let start = Instant::now();
             let part = self.read(&message)?;
             deadline += start.elapsed();
             process.send(&[part.as_deref()], deadline, &mut self.capture)?;
         };
-        // The limit applies to each call, and an honest worker ends its batch long before it could matter to all of
-        // them.
+        // The size limit is meant for each call's record. Checking the total of the earlier records too stops a
+        // misbehaving worker; a correct one ends its batch long before that total is reached.
         if bytes.max(self.earlier.value_bytes) > self.value_bytes_max {
             return Err(Interruption::TooLarge(bytes));
         }
@@ -408,7 +412,8 @@ impl<'a> Batch<'a> {
         };
         let blobs = self.capture.host.blobs();
         let bytes = source.bytes(blobs)?.saturating_sub(offset).min(length);
-        // The worker is going to ask for the rest next.
+        // A reply has at most `READ_BYTES_MAX` bytes, but download the whole requested range now, because the worker
+        // will ask for the rest next.
         if let Some((digest, shard)) = source.blob().zip(crate::blobs::ShardBlobs::of(self.capture.host)) {
             shard.fetch([Slice { digest, offset, bytes }])?;
         }
@@ -459,7 +464,8 @@ impl<'a> Batch<'a> {
                 (outcome, detail)
             }
         };
-        // The limits are the job's own, even if the interpreter alone exceeds them.
+        // If the worker has ended before its first batch, report that the interpreter did not start on this machine.
+        // Running out of memory or disk is still the task's failure, because the job has chosen those limits.
         if process.job.is_none() && !matches!(outcome, Outcome::OutOfMemory | Outcome::OutOfDisk) {
             return Err(not_started(&detail));
         }
@@ -471,7 +477,8 @@ impl<'a> Batch<'a> {
         let result = TaskResult {
             outcome: self.outcome,
             duration_ms: self.duration.as_micros().div_ceil(1000) as u64,
-            // A sample may include some of the short tasks before this one.
+            // Very short batches are not measured, so their CPU time shows up in the worker's next measurement. Cap it
+            // at what all CPUs could have used during this batch.
             cpu_ms: self.usage.cpu_time.min(self.duration * machine::cpus()).as_millis() as u64,
             peak_memory_bytes: self.usage.peak_memory_bytes,
             memory_limit_bytes: self.capture.host.resources().memory_bytes,

@@ -93,9 +93,11 @@ impl Calls {
         access.readable.extend(interpreter.readable.iter().cloned());
         let writable = writable_folders(&files, spec.output_patterns(lease.shard).iter().map(Pattern::as_str));
         let inputs = SharedInputs { files: &files, writable_folders: &writable, has_other_tasks: true };
-        // Each call has a time limit of its own.
+        // The worker process gets no time limit, because it serves many calls, and `Batch` enforces a limit on each of
+        // them.
         let mut limits = sandboxes.limits(*reserved, Duration::MAX, &spec.options);
-        // The agent's disk space says nothing about the user's own disks.
+        // Without a sandbox, the function can write to the user's own disks, for which the default limit (the agent's
+        // disk space) makes no sense. Apply a disk limit only if the job has reserved some.
         limits.disk_bytes.take_if(|_| isolation == Isolation::Host && reserved.disk_bytes == 0);
         let workspace = sandboxes.workspace(isolation, limits, access, inputs, capture.host)?;
 

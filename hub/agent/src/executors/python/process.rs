@@ -20,7 +20,8 @@ const SCRIPT: &str = concat!("import sys; sys.path[:] = filter(None, sys.path)\n
 const BUFFER_BYTES: usize = 128 << 10;
 /// About the time that a worker takes for a call that does nothing.
 const CALL_TIME_MIN: Duration = Duration::from_micros(5);
-/// A shorter pause is below the resolution of timers, and in a longer one small replies could fill the socket.
+/// The bounds on the pause during which the agent lets a worker's replies accumulate. Timers cannot resolve a shorter
+/// pause, and during a longer one the replies could fill the socket's buffer.
 const PAUSE: Range<Duration> = Duration::from_micros(50)..Duration::from_millis(1);
 
 /// The kind of a message from the worker. The first two are also the statuses of records.

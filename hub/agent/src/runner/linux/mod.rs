@@ -140,7 +140,8 @@ fn allowed_calls(profile: &Profile, was_root: bool, has_sockets: bool, may_set_g
     let isolation = profile.isolation;
     let is_container = isolation == Isolation::Container && profile.commands.is_some();
     seccomp::Allowed {
-        // Landlock does not control permissions, so only a mount or another owner protects a file from `chmod`.
+        // Landlock cannot restrict `chmod`. It is therefore allowed only where something else protects the machine's
+        // files: a mount namespace, running as `nobody`, or a dedicated container.
         permissions: match &profile.commands {
             Some(_) if isolation.has_namespaces() => seccomp::Permissions::Allowed,
             Some(commands) if commands.is_installer => seccomp::Permissions::Ignored,
@@ -151,7 +152,8 @@ fn allowed_calls(profile: &Profile, was_root: bool, has_sockets: bool, may_set_g
         setgid: may_set_group,
         tracing: isolation.has_namespaces()
             && profile.commands.as_ref().is_some_and(|commands| commands.is_interactive),
-        // Programs such as `mpirun` assume that the machine is theirs, so they would all choose its first CPUs.
+        // Only a task that has reserved all CPUs may pin itself to some. Programs such as `mpirun` assume that the
+        // machine is theirs, so concurrent tasks would all choose the same first CPUs.
         pinning: has_all_cpus(profile),
         internet_sockets: has_sockets,
         // Without a mount namespace, Unix sockets would reach the machine's services, such as Docker and systemd.
@@ -163,7 +165,8 @@ fn allowed_calls(profile: &Profile, was_root: bool, has_sockets: bool, may_set_g
 /// Lowers this process's CPU and I/O priority, so that the machine's other users go first.
 fn lower_priority() {
     let _ = process::nice(NICENESS);
-    // Without a CPU cgroup, the kernel divides time among sessions first. Source: sched(7), "The autogroup feature".
+    // Lower the priority of the whole session too. Without a CPU cgroup, the kernel divides time among sessions first,
+    // and `nice` counts only within one. Source: sched(7), "The autogroup feature".
     let _ = fs::write("/proc/self/autogroup", NICENESS.to_string());
 }
 
@@ -224,12 +227,12 @@ fn become_nobody() -> rustix::io::Result<()> {
 /// Allows reading the profile's paths, and writing its devices and the task's own directories.
 fn restrict_files(profile: &Profile) -> Result<RulesetStatus, RulesetError> {
     let is_mounted = profile.isolation.has_namespaces();
-    // A private root contains only what may be read.
+    // In a mount namespace, the root directory contains only what the task may read, so all of it can be allowed.
     let mut readable: Vec<&str> =
         if is_mounted { vec!["/"] } else { profile.readable.iter().map(String::as_str).chain(PROC_FILES).collect() };
     let mut writable: Vec<String> = match (&profile.commands, is_mounted) {
         (None, _) => Vec::new(),
-        // CUDA names its threads through `/proc`.
+        // `/proc` has to be writable, because CUDA sets the names of its threads there.
         (Some(_), true) => vec![format!("../{HOME}"), format!("/{TMP}"), SHARED_MEMORY.into(), "/proc".into()],
         (Some(_), false) => vec![format!("../{HOME}"), format!("../{TMP}")],
     };

@@ -111,7 +111,8 @@ fn add_command_files(commands: &CommandProfile, memory_bytes: Option<u64>) -> io
     mount("tmpfs", inside(SHARED_MEMORY), "tmpfs", RESTRICTED, CString::new(options)?.as_c_str())
         .context("mount /dev/shm")?;
 
-    // The machine's own files may not have the user, who often comes from a directory service.
+    // Write a minimal `/etc/passwd` and `/etc/group`, so that programs can look up their user. The machine's own files
+    // may not list that user, who often comes from a directory service such as LDAP.
     let (user, group) = if geteuid().is_root() { (NOBODY, NOBODY) } else { (geteuid().as_raw(), getegid().as_raw()) };
     let users = format!("{USER}:x:{user}:{group}::{MOUNTED_BASE}/{HOME}:/bin/sh\nroot:x:0:0::/root:/bin/sh\n");
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
@@ -123,7 +124,8 @@ fn add_command_files(commands: &CommandProfile, memory_bytes: Option<u64>) -> io
 
 /// Adds the entries of a folder of an image that the same folder of the new root does not have yet.
 ///
-/// This comes last and follows no link, because the image's links lead to the machine's files until the root has changed.
+/// Call this after all other mounts. It follows no symbolic link, because until the root directory has been switched,
+/// an image's absolute links point to this machine's files.
 fn add_image(folder: &Path, into: &Path) -> io::Result<()> {
     let device = into.metadata()?.dev();
     for entry in fs::read_dir(folder)? {
@@ -159,7 +161,8 @@ fn bind(source: impl AsRef<Path>, target: &Path) -> io::Result<()> {
 
 fn bind_read_only(path: &str, target: &Path, mount_points: &[PathBuf]) -> io::Result<()> {
     let source = match fs::canonicalize(path).and_then(|source| bind(&source, target).map(|()| source)) {
-        // Files next to a hidden directory are listed one by one, and may have been deleted since.
+        // Skip a path that has been deleted since it was listed. That can easily happen where a folder with a hidden
+        // subfolder is granted entry by entry.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         bound => bound?,
     };
@@ -167,7 +170,8 @@ fn bind_read_only(path: &str, target: &Path, mount_points: &[PathBuf]) -> io::Re
     // A remount does not extend to the mounts beneath it.
     let beneath = mount_points.iter().filter(|point| **point != source);
     for point in beneath.filter_map(|point| point.strip_prefix(&source).ok()) {
-        // A task cannot reach these either: the mount is covered by another, or belongs to another user.
+        // These errors mean that the nested mount is covered by another one, or belongs to another user. They are safe
+        // to ignore, because a task cannot reach that mount either.
         let unreachable = [io::ErrorKind::NotFound, io::ErrorKind::InvalidInput, io::ErrorKind::PermissionDenied];
         make_read_only(&target.join(point))
             .or_else(|e| if unreachable.contains(&e.kind()) { Ok(()) } else { Err(e) })?;

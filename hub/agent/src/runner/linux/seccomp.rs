@@ -44,7 +44,8 @@ const DENIED: &[i64] = &[
     libc::SYS_process_vm_readv,
     libc::SYS_process_vm_writev,
     libc::SYS_pidfd_getfd,
-    // Memory that the supervisor would miss, and that would outlive its task.
+    // System V IPC objects and POSIX message queues hold memory that the supervisor cannot measure, and that would
+    // outlive the task.
     libc::SYS_shmget,
     libc::SYS_msgget,
     libc::SYS_semget,
@@ -152,7 +153,7 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
             [libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK].into_iter().filter(|_| allowed.internet_sockets);
         let families = families.chain(allowed.unix_sockets.then_some(libc::AF_UNIX));
         let other_family = families.map(|family| condition(0, Ne, family as u64)).collect::<Result<_, _>>()?;
-        // The C library lists the network interfaces with `NETLINK_ROUTE`.
+        // Deny all netlink protocols except `NETLINK_ROUTE`, which the C library needs to list the network interfaces.
         let other_netlink =
             vec![condition(0, Eq, libc::AF_NETLINK as u64)?, condition(2, Ne, libc::NETLINK_ROUTE as u64)?];
         rules.insert(libc::SYS_socket, vec![SeccompRule::new(other_family)?, SeccompRule::new(other_netlink)?]);
@@ -160,7 +161,8 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
         rules.extend(always(&[libc::SYS_socket, libc::SYS_bind, libc::SYS_connect]));
     }
     if !allowed.unix_sockets {
-        // A datagram socket can send to any path. The mask matches `SOCK_DGRAM` and `SOCK_RAW`.
+        // Deny datagram socket pairs, because such a socket can also send to any other Unix socket by its path. The bit
+        // mask matches the types `SOCK_DGRAM` and `SOCK_RAW`.
         rules.insert(libc::SYS_socketpair, vec![when(1, MaskedEq(0b110), 0b010)?]);
     }
     if !allowed.runner_control {
@@ -170,7 +172,8 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
         }
         // Deny `kill(-1)`, which signals all processes of the user.
         rules.entry(libc::SYS_kill).or_default().push(when(0, Eq, u64::from(u32::MAX))?);
-        // The first argument says whether the second is a process, a group or a user; only the first is allowed.
+        // These calls change the priority of a process, a group or a user, as their first argument selects. Allow them
+        // only for a single process other than the runner.
         for (call, process) in [(libc::SYS_setpriority, 0), (libc::SYS_ioprio_set, 1)] {
             rules.insert(call, vec![when(0, Ne, process)?, when(1, Eq, runner)?]);
         }

@@ -96,7 +96,8 @@ fn value_follows_the_logs_or_is_a_blob_of_its_own() {
 fn identical_large_files_do_not_share_a_blob() {
     let rig = Rig::empty();
     let large = vec![7; 1 << 20];
-    // The pack made of the two halves has the same contents as the large files.
+    // The two halves are small enough to be packed into one blob, which then has the same contents as each large file.
+    // All three blobs must still get different digests.
     let (first, second) = large.split_at(large.len() / 2);
     let files: [&[u8]; 4] = [first, second, &large, &large];
     let result = finished(rig.shard(), 0, b"", &files).expect("it has files").upload_alone().expect("stored");

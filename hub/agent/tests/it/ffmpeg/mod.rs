@@ -23,7 +23,8 @@ fn lossless_output_equals_a_single_run_however_it_is_sharded() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg(&format!("{OPEN_GOP} source.mp4"));
     dir.ffmpeg("-i source.mp4 -vf scale=-2:32 -c:v ffv1 -c:a pcm_s16le single.mov");
-    // The second segment starts with the leading frames of an open GOP.
+    // With 46 frames per segment, the second segment starts at frames that depend on the previous group of pictures (an
+    // open GOP). They are lost unless decoding starts at an earlier keyframe.
     let spec = json!({"video": {"codec": "ffv1", "height": 32, "cell_frames": 46},
         "audio": [{"track": 0, "codec": "pcm_s16le"}], "container": "mov"});
     let document = transcode(&dir, "source.mp4", spec, &[Some(2), None]);

@@ -85,7 +85,8 @@ fn lost_packets_lose_only_their_own_frames() {
     let whole = dir.read("whole.ts");
     let packets: Vec<&[u8]> = whole.chunks(PACKET).collect();
     let middle = packets.len() / 2;
-    // The recording also starts mid-GOP.
+    // Remove three packets from the middle. Also remove the first eighth, so that the recording starts between
+    // keyframes.
     dir.write("lost.ts", [&packets[packets.len() / 8..middle], &packets[middle + 3..]].concat().concat());
     let document = transcode(&dir, "lost.ts", spec(EXACT, "mov"), &[None]);
     assert_eq!(frames(&dir, "out"), frames(&dir, "lost.ts"));
@@ -96,7 +97,8 @@ fn lost_packets_lose_only_their_own_frames() {
 #[test]
 fn a_single_undecodable_frame_is_reported_where_packets_come_in_pairs() {
     let Some(dir) = MediaDir::open() else { return };
-    // Packet 40 is the first of the second segment.
+    // Each case is a codec and the index of the packet to corrupt. Packet 40 tests a boundary: it is the first of the
+    // second segment.
     let cases = [("mpeg4", 40), ("libx264 -flags +ildct", 45), ("libvpx", 13)];
     for (codec, packet) in cases.into_iter().take(if is_full() { 3 } else { 1 }) {
         dir.ffmpeg(&format!("-f lavfi -i testsrc2=s=96x64:d=2 -c:v {codec} -g 25 -bf 0 whole.mkv"));

@@ -68,7 +68,8 @@ fn other_containers_keep_what_they_can_and_warn_about_the_rest() {
         );
         let kept = dir.probe("out", "stream=channels:chapter_tags=title:format_tags=title");
         assert_eq!(kept, ["channels=2", "channels=1", "TAG:title=Hin", "TAG:title=Zurück", "TAG:title=Müggelsee"]);
-        // WebM delays every track by the Opus encoder's priming.
+        // In WebM, all tracks are delayed to make room for the Opus encoder's initial padding. Shift the expected
+        // subtitle times by the first frame's time, which is in units of 1/720,720 ms.
         let start_ms = dir.frames("out")[0].0 / 720_720;
         let cue = format!("00:00:00,{} --> 00:00:00,{}\ntwo lines,\n“ü”", 601 + start_ms, 900 + start_ms);
         assert!(dir.cues("out", 0).contains(&cue), "{}", dir.cues("out", 0));

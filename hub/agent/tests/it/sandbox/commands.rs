@@ -48,7 +48,8 @@ fn the_environment_describes_the_reservation() {
 fn a_runner_is_reused_until_a_task_leaves_a_process() {
     let marker = marker(4);
     let text = format!("if [ {{n}} = 2 ]; then (setsid sleep {marker} &); fi; echo $PPID");
-    // Inside a PID namespace, every runner is process 1.
+    // The test recognises a runner by its process ID, so it skips the levels with a PID namespace, where that is always
+    // 1.
     for sandbox in SANDBOXES.iter().filter(|sandbox| !sandbox.isolation().has_namespaces()) {
         let job = Job::new(sandbox, script(&text), &[]);
         let [first, second, third, fourth] = [0, 1, 2, 3].map(|task| job.run(task).stdout);

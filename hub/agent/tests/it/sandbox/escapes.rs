@@ -100,7 +100,8 @@ fn a_task_cannot_create_a_setuid_file() {
 fn a_task_sees_nothing_of_the_previous_one() {
     let places = ". $HOME $TMPDIR $([ $PPID = 1 ] && echo /dev/shm)";
     let litter = "mkdir -p $d/a/b; echo > $d/a/b/c; ln -s / $d/link; (umask 777; mkdir $d/locked); chmod 0 $d/a $d";
-    // Other tests grant folders in `/tmp`, which come and go.
+    // The listing skips `.tmp*` folders. Concurrent tests make those visible to every sandbox, so they could differ
+    // between the two tasks.
     let text = format!("find {places} -name '.tmp*' -prune -o -print | sort; for d in {places}; do {litter}; done");
     for sandbox in &*SANDBOXES {
         // Files left in `/dev/shm` prevent the runner's reuse, so also run a script that leaves that folder alone.
@@ -169,7 +170,8 @@ fn other_users_cannot_read_the_inputs_of_a_root_agents_task() {
     if !rustix::process::geteuid().is_root() {
         return skip("needs root");
     }
-    // At these levels, the task's folder is in the system's temporary directory.
+    // Test the isolation levels without namespaces. They put the task's folder in the system's temporary directory,
+    // where other users could try to read it.
     for sandbox in SANDBOXES.iter().filter(|sandbox| !sandbox.isolation().has_namespaces()) {
         let job = Job::new(sandbox, script("echo $PWD/secret; sleep 1000"), &[("secret", "text")]);
         let ended = job.try_run(0, &|printed| {
@@ -184,7 +186,7 @@ fn other_users_cannot_read_the_inputs_of_a_root_agents_task() {
 
 #[test]
 fn files_that_the_agent_inherited_are_closed() {
-    // A duplicated file descriptor has no close-on-exec flag.
+    // Imitate a descriptor that the agent has inherited: `dup` returns one without the close-on-exec flag.
     let inherited = rustix::io::dup(tempfile::tempfile().expect("create a file")).expect("duplicate the descriptor");
     let spec = script(&format!("echo >&{}", inherited.as_raw_fd()));
     for sandbox in &*SANDBOXES {

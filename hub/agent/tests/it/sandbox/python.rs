@@ -258,7 +258,8 @@ fn forged_reply_fails_only_its_call() {
         format!("import os, signal, struct; os.write(3, struct.pack('<BQ', {tag}, {bytes}) + b'x'); {then}")
     };
     let wait = "signal.pause()";
-    // An unknown tag, a huge note, a malformed read, a huge value and half a value.
+    // Each case forges a worker's message: its tag, its claimed length, and what the worker does after sending one
+    // byte. In order: an unknown tag, a huge note, a malformed read request, a huge return value, and a truncated one.
     let calls = [(2, 1, wait), (3, 1 << 40, wait), (4, 1, wait), (0, u64::MAX, wait), (0, 2, "os._exit(0)")];
     let calls = calls.map(|(tag, bytes, then)| forge(tag, bytes, then));
     let records = calls.map(|call| agent.run(&[&call, COUNT], &[]).expect("the task runs").records);

@@ -138,7 +138,8 @@ async fn lost_shard_continues_from_its_checkpoint() {
     let checkpoint = hub.handle.read(kept).expect("it exists");
     let done = counted.run();
     first.abort();
-    // Started any earlier, this agent could finish the shard in a speculative attempt.
+    // Start the second agent only after the first has lost its lease. It could otherwise run the whole shard as a
+    // speculative attempt, instead of resuming from the checkpoint.
     hub.until("the lost lease", |w| w.scheduler.leases().of(checkpoint.agent).iter().next().is_none()).await;
     let _second = start(&mut hub, &folders[1]).await;
     hub.succeeded(job).await;
@@ -212,7 +213,8 @@ async fn stalled_result_does_not_delay_others() {
     let job = hub.submit("null", json!({"shards": SHARDS, "payload_bytes": 20_000})).await;
     (&mut one.stalled).await.expect("half a result");
     (&mut other.stalled).await.expect("half a result");
-    // On a slow machine, a speculative attempt may finish a stalled shard as well.
+    // All shards except the two stalled ones must finish. The comparison is `>=` because, on a slow machine, a
+    // speculative attempt may finish a stalled shard too.
     hub.until("all other results", |w| w.jobs.get(job).is_some_and(|j| j.accepted_count >= SHARDS - 2)).await;
     assert!(one.is_connected() && other.is_connected());
     for release in [one.release, other.release] {

@@ -19,7 +19,8 @@ fn sum_of_squares<T: Real>(row: &[T]) -> T {
 
 #[test]
 fn long_f32_sums_are_correctly_rounded() {
-    // In f32, 2²⁴ + 1 is 2²⁴. The full size also has more terms than f32 has significands.
+    // The first square is 2²⁴, to which adding 1 has no effect in f32, so a naive f32 sum would lose all later terms.
+    // In a full test run, the number of terms exceeds 2²⁴ as well.
     let count = if forge_test_support::is_full() { 17_000_000 } else { 50_000 };
     let mut row = vec![1f32; count + 1];
     row[0] = 4096.0;
@@ -33,7 +34,8 @@ fn long_f32_sums_are_correctly_rounded() {
 
 #[test]
 fn long_f64_sums_are_blocked() {
-    // Added one by one, every small term would be lost.
+    // The first square is 2⁵⁴, to which adding 1 has no effect in f64, so a naive sum would lose all later terms.
+    // Summing in blocks of 4,096 terms loses only the ones in the first block.
     let mut row = vec![1f64; 3 * 4096];
     row[0] = f64::from(1 << 27);
     assert_eq!(sum_of_squares(&row), ((1u64 << 54) + 2 * 4096) as f64);
@@ -69,7 +71,7 @@ fn overflow_and_underflow_are_reported() {
     for spec in [single(1e19), single(1e-18), single(0.0), double(1e153), double(1e-153), double(0.0)] {
         assert_warnings(spec, blobs, &[]);
     }
-    // The terms overflow f32, but they cancel.
+    // The two products, 1e60 and -1e60, would each overflow f32. Their sum is 0, so no warning is expected.
     let a = npy(blobs, &[1, 2], &[1e30f32, 1e30]);
     let b = npy(blobs, &[2, 1], &[1e30f32, -1e30]);
     assert_warnings(json!({"A": a, "B": b}), blobs, &[]);
@@ -103,7 +105,8 @@ fn ill_conditioning_is_reported_but_bad_scaling_is_not() {
         let entries: Vec<f64> = (0..n * n).map(|at| entry(at / n, at % n)).collect();
         json!({"op": "cholesky", "dtype": dtype, "A": npy(blobs, &[n, n], &entries)})
     };
-    // Hilbert matrices of order 6 and 12 have condition numbers of 1.5·10⁷ and 1.7·10¹⁶.
+    // Hilbert matrices are ill-conditioned. At order 12, the condition number of 1.7·10¹⁶ is too large for f64. At
+    // order 6, it is 1.5·10⁷, which is too large only for f32.
     let hilbert = |i, j| 1.0 / (i + j + 1) as f64;
     assert_warnings(factor(12, "f64", &hilbert), blobs, &["ill-conditioned for f64"]);
     assert_warnings(factor(6, "f32", &hilbert), blobs, &["ill-conditioned for f32"]);

@@ -110,7 +110,8 @@ fn wrong_tiles_are_detected<T: Real>() {
     for place in [(0, 0), (1, 1), (3, 0), (4, 0)] {
         assert_errors_are_detected::<T>(&factor, place, 8, blobs);
     }
-    // Negating a column of L leaves L·Lᵀ unchanged.
+    // Negate the last diagonal entry of the factor L, the only nonzero entry of its column. L·Lᵀ is unchanged, so this
+    // tests that the sign of the diagonal is checked too.
     let negate = |tile: &mut [f64]| tile[63] = -tile[63];
     assert_eq!(run_changed::<T>(&factor, (4, 0), blobs, &negate), Outcome::TileRejected);
     assert_eq!(run_changed::<T>(&factor, (4, 0), blobs, &|tile| tile[1] = -0.0), Outcome::TileRejected);
@@ -215,7 +216,8 @@ fn honest<T: Real>(rng: &mut SplitMix64) {
             1 => rng.signed::<f64>(),
             2 => rng.signed::<f64>().abs(),
             3 => 0.1,
-            // Products that underflow or overflow, in whole matrices and in single entries.
+            // The last two cases make products underflow or overflow. One applies an extreme scale to the whole matrix,
+            // and the other a different one to each entry.
             4 => rng.signed::<f64>() * scale,
             _ => rng.signed::<f64>() * (rng.signed::<f64>() * exponent_max * 0.6 - exponent_max * 0.2).exp2(),
         };

@@ -169,7 +169,8 @@ fn arrays_in_fortran_order_are_read() {
     let spec = json!({"op": "gemm", "dtype": "f64", "A": fortran(4, 6, &transposed(6, 4, &a)), "transA": true,
         "B": npy(blobs, &[4, 5], &b)});
     every_tile(spec, &tiles()[..4], blobs, &expected);
-    // The lower triangle of a file in Fortran order is the upper triangle of its bytes.
+    // A Cholesky factorization reads only the lower triangle. With the upper one zeroed, the job would give a wrong
+    // result if it read this column-major (Fortran order) file as row-major.
     let mut a = definite::<f64>(rng, 9);
     let expected = cholesky(9, &a);
     (0..9).for_each(|i| a[i * 9 + i + 1..(i + 1) * 9].fill(0.0));

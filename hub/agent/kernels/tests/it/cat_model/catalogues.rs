@@ -40,7 +40,8 @@ fn every_layout_gives_the_same_loss_and_its_own_storm_id() {
         (["", &STORM.replace("{date}", "2001090100").replace(',', " ")], json!({}), "NA_7_1"),
         ([&NATIVE[0].replace("node", "n"), NATIVE[1]], json!({"node": "n"}), "a"),
         (["time,lat,lon,vmax_ms,pcen,rmax_km", "{date},25.5,{lon},50,940,30"], json!({}), ""),
-        // Mapped columns win over those that would be recognized, and may swap their names.
+        // The spec's column mapping overrides the standard column names. Here it takes the track from `Name` instead of
+        // `sid`, and swaps `lat` and `lon`.
         (
             [
                 "sid,Name,date,k,lon,lat,vmax,V (10),P,R",

@@ -98,7 +98,8 @@ fn a_storm_at_the_pole_has_finite_winds() {
     let (job, document) = run(&format!("{HEADER}{rows}"), exposure, |spec| spec["members"] = json!(2));
     let rows = job.rows(&document);
     assert!(rows.iter().all(|row| row.max_wind.is_finite()));
-    // Members that start poleward of 70° are empty.
+    // Row 0 is the original track, and the others are its perturbed copies. Those are cut off beyond 70° of latitude,
+    // so here they hit no points.
     assert!(rows[1..].iter().all(|row| row.points_hit == 0));
 }
 

@@ -49,7 +49,8 @@ fn limits_are_checked_at_submission_if_they_can_be_and_otherwise_before_any_even
     let storms = |ids: Range<u32>| -> String {
         ids.map(|id| format!("{id},0,0,25,-80,950,{id}\n{id},1,200,26,-81,950,{id}\n")).collect()
     };
-    // The hub parses only the start of the file, which has five of the six storms and 5 of the 6 years.
+    // At submission, the hub parses only the start of a large file. This file has one storm in each of six years, and
+    // the padding puts the sixth storm beyond that part.
     let tracks = padded(&format!("track,node,dt_h,lat,lon,pcen_mb,year\n{}", storms(2000..2005))) + &storms(2005..2006);
     let job = |spec: Value| Job::new(&tracks, "lat,lon,value\n25,-80,1\n25,-80,\n", spec);
     for (spec, pointer) in [
@@ -92,7 +93,8 @@ fn wrong_outcome_of_parsing_is_flagged_or_refused() {
     assert_eq!(adapter.check_blobs(&spec, &plan, 0, &encode(&parsed), &large.blobs), Ok(verify::LENGTH));
     parsed.tracks.count = 0;
     assert_eq!(adapter.check_result(&spec, &plan, 0, &encode(&parsed)), verify::COUNT);
-    // An agent does not return rows that would fail the hub's checks because the bounds are wrong.
+    // Understate the payload's maximum wind, then its total value, as a faulty parsing stage might. The kernel has to
+    // fail instead of returning rows that exceed them, for which the hub would blame this agent.
     let small = Job::new(TRACKS, EXPOSURE, base_spec());
     for factors in [(0.1, 1.0), (1.0, 0.1)] {
         let mut payload = decode(&first_stage(&small).0).expect("a payload");

@@ -153,7 +153,9 @@ fn curves_match_the_python_oracle() {
             let panjer = float(&expected["panjer"]);
             let width = float(&expected["width"]);
             assert!(low <= value("aep", i, "loss") && value("aep", i, "loss") <= high);
-            // Panjer's recursion rounds each loss to 1/2000 of the largest, and a year can have several.
+            // The oracle's annual loss, from Panjer's recursion, must lie in the simulated confidence interval. The
+            // oracle rounds each event's loss to a multiple of `width` and a year can have several events, hence the
+            // margin.
             assert!(
                 low - 2.0 * width <= panjer && panjer <= high + 2.0 * width,
                 "{low:?} {panjer:?} {high:?} of {expected}"

@@ -133,12 +133,13 @@ fn storm_catalogue_has_its_own_units_and_years() {
     let indexed: String = file.lines().enumerate().map(|(index, row)| format!("{index},{row}\n")).collect();
     let numbers = "0,1,2,3,4,5,6,7,8,9,10,11,12\n";
     for (text, storms, years) in [
-        // What pandas writes, with and without names, a header and an index.
+        // The same file as pandas may write it: with an index column, a header of names or column numbers, or both.
         (format!(",{header}{indexed}"), 2.0, 1000.0),
         (format!(",{numbers}{indexed}"), 2.0, 1000.0),
         (format!("{numbers}{file}"), 2.0, 1000.0),
         (indexed, 2.0, 1000.0),
-        // One file out of order, two files sorted together and shuffled, and a regional selection from three.
+        // A STORM file covers 1,000 years, so the record's length depends on how many files were joined. The next four
+        // cases are one file out of order, two sorted together, two shuffled, and a selection from three.
         (of_years(&[999, 500, 0, 700]), 4.0, 1000.0),
         (of_years(&[0, 0, 999, 999]), 4.0, 2000.0),
         (of_years(&[999, 500, 0, 999, 0, 500]), 6.0, 2000.0),

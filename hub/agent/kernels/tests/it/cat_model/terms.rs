@@ -20,7 +20,8 @@ fn job(columns: &str, rows: &[&str]) -> Job {
 
 #[test]
 fn each_location_pays_its_loss_above_the_deductible_up_to_the_cover() {
-    // Losses of 100, 250, 5, and 100 without terms.
+    // The storm destroys a quarter of each value, so the four locations lose 100, 250, 5 and 100 before their
+    // deductible and cover apply. The last location has neither.
     let document = run("value,deductible,cover", &["400,30,500", "1000,30,200", "20,30,500", "400,,"]);
     assert_eq!((aal(&document), aal(&document["ground_up"])), (70.0 + 200.0 + 0.0 + 100.0, 455.0));
     assert_eq!(document["warnings"], json!([]));
@@ -32,7 +33,8 @@ fn each_location_pays_its_loss_above_the_deductible_up_to_the_cover() {
 
 #[test]
 fn oed_terms_apply_by_coverage_then_to_property_damage_then_to_the_site() {
-    // The coverages lose 1000, 100, 400 and 200.
+    // Before policy terms, the losses are 1000 (building), 100 (other structures), 400 (contents) and 200 (business
+    // interruption), or 1700 in all. Each case has the terms' columns, their values and the expected insured loss.
     for (columns, terms, gross) in [
         ("LocDed1Building,LocDed3Contents", "300,500", 700.0 + 100.0 + 0.0 + 200.0),
         ("LocDed1Building,LocDedType1Building", "0.05,2", 1700.0 - 200.0),

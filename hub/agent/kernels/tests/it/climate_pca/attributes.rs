@@ -42,7 +42,8 @@ fn values_agree_with_netcdf4_python() {
         let attributes = attributes.map(|(name, value)| (name.clone(), text([&value[0], &value[1]]))).collect();
         let variable = Variable { name: "t".into(), dimensions: vec![0], kind: Some(kind), begin: 0, attributes };
         let (decoding, warnings) = Decoding::of(&variable).expect("valid attributes");
-        // netCDF4-python applies an empty valid range, which masks every value.
+        // If a variable's valid range is empty, we ignore it with a warning, whereas netCDF4-python masks every value.
+        // The values cannot be compared in that case.
         if warnings.iter().any(|warning| warning.starts_with("ignored the valid range")) {
             assert!(row["values"].as_array().expect("values").iter().all(Value::is_null), "{row}");
             continue;

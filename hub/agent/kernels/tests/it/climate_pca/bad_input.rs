@@ -131,7 +131,8 @@ fn inputs_at_the_limits_are_accepted() {
     spec["outputs"] = json!(["reconstruction"]);
     spec["modes"] = json!(3);
     assert!(ClimatePca.check_spec(&spec, None).is_ok());
-    // Three points remain for three modes.
+    // Mask all but three grid points. That is the fewest from which the spec's three modes can be computed, so the job
+    // must still be accepted.
     let mut values = field(8, 4, 5, 1);
     values.chunks_exact_mut(20).for_each(|sample| sample[3..].fill(f64::NAN));
     let mut spec = good(&blobs);

@@ -126,7 +126,8 @@ fn prices_cover_decompression_and_clients_cannot_make_shards_mostly_read() {
     let mut accumulator = ClimatePca.new_accumulator(spec, &first.body);
     let result = run(&ClimatePca.payload(spec, &first.body, 0), &mut MemoryHost::new(&blobs));
     accumulator.fold(0, &result.expect("an honest agent"));
-    // The cost of the first two stages, had the same values come from a NetCDF-4 file of this size.
+    // Returns what the job's first two stages would cost if its input were a NetCDF-4 file of `bytes` bytes with the
+    // same values.
     let cost_ns = |bytes: u64| {
         let Stage::Convert(mut conversion) = Stage::decode(&first.body) else { panic!("not a conversion") };
         conversion.runs[0].1[0] = Input { bytes, format: Format::Hdf5, ..conversion.runs[0].1[0] };
@@ -139,7 +140,8 @@ fn prices_cover_decompression_and_clients_cannot_make_shards_mostly_read() {
     assert_eq!(cost_ns(points), cost_ns(2 * samples * points), "compression does not lower the price");
 }
 
-/// Runs a job whose solve stage gets another Gram matrix, or none.
+/// Runs a job, but passes its Gram matrix through `change` before the solve stage. If that returns `None`, the stage
+/// has to work without one.
 fn with_gram(
     blobs: &MemoryBlobs,
     spec: Value,

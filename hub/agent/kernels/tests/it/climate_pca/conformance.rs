@@ -175,7 +175,7 @@ fn the_result_does_not_depend_on_the_file_format() {
         // Missing data is marked only by the default fill value or by NaN.
         netcdf(false, fixed, 0, &[latitude(1), Variable::new("t", &[0, 1, 2], FLOAT, with(9.969209968386869e36))]),
         netcdf(false, fixed, 0, &[latitude(1), Variable::new("t", &[0, 1, 2], DOUBLE, with(f64::NAN))]),
-        // Packed as an integer: 8 x − 4.
+        // This file stores each value x as the 16-bit integer 8x − 4, which `scale_factor` and `add_offset` undo.
         netcdf(
             false,
             records,
@@ -204,7 +204,8 @@ fn the_result_does_not_depend_on_the_file_format() {
     for (i, file) in files.iter().enumerate() {
         let member = blobs.keep(file).to_string();
         let how = json!({"layout": "netcdf", "var": "t", "mask": "fill"});
-        // Latitudes stored as floats are inexact; those in the blob are exact.
+        // The file's own latitudes are rounded to f32, so they need a looser tolerance than the exact ones in
+        // `lat_blob`.
         for (lat, tolerance) in [(lat_blob.as_str(), 1e-13), ("from_file", 1e-6)] {
             let found = eigenvalues(spec(std::slice::from_ref(&member), lat, how.clone()));
             assert!(found.iter().zip(expected).all(|(a, b)| (a / b - 1.0).abs() < tolerance), "file {i}: {found:?}");

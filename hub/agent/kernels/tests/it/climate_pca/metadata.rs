@@ -205,7 +205,8 @@ fn era5_versions_are_merged() {
     };
     let expected = result(&[0, 1, 2], values.clone());
     for (dimensions, stride) in [([0, 3, 1, 2], 20), ([3, 0, 1, 2], 160), ([0, 1, 2, 3], 1)] {
-        // The last three time steps are preliminary.
+        // ERA5 files keep final and preliminary data at different indices of the `expver` dimension, with NaN at the
+        // other index. Here the last three of the eight time steps (values from 100 on) are preliminary.
         let stored = |at: usize| {
             let index = at / (2 * stride) * stride + at % stride;
             if (at / stride % 2 == 1) == (index >= 100) { values[index] } else { f64::NAN }

@@ -139,7 +139,8 @@ fn a_field_too_large_for_a_gram_matrix_has_the_known_eigenvalues() {
     }
 }
 
-/// The input files' license does not allow committing them to this repository.
+/// Compares results on real climate data with the `eofs` package. The data's license does not allow committing it, so
+/// the test is skipped unless `FORGE_EOFS_DATA` names its folder.
 #[test]
 fn real_fields_agree_with_eofs() {
     if !is_full() {

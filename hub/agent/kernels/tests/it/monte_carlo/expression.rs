@@ -94,7 +94,7 @@ fn infinities_and_nan_behave_as_documented() {
     assert_eq!(value(&format!("{nan}^0")), 1.0);
     assert_eq!(value("min(0, -0)").to_bits(), (-0.0f64).to_bits());
     assert_eq!(value("max(-0, 0)").to_bits(), 0.0f64.to_bits());
-    // The branch that is not taken is evaluated, too.
+    // `if` evaluates both of its branches, so check that a NaN in the unused one does not affect the result.
     assert_eq!(value("if(u0 > 0, 1, ln(-1))"), 1.0);
     assert!(value("sqrt(-1)").is_nan() && value("ln(-1)").is_nan());
 }
@@ -165,7 +165,7 @@ fn limits_are_enforced_exactly() {
     let padded = |bytes: usize| " ".repeat(bytes - 1) + "1";
     assert_eq!(value(&padded(TEXT_BYTES_MAX)), 1.0);
     assert_eq!(fault(&padded(TEXT_BYTES_MAX + 1)).1, FailureCode::ExpressionTooLarge);
-    // Right-nested operands need a deep stack.
+    // In this right-nested expression, all 31 operands are on the evaluator's stack before the first operator runs.
     let chain = "1+(1*(".repeat(15) + "1" + &"))".repeat(15);
     assert_eq!(value(&chain), 16.0);
 }

@@ -193,7 +193,8 @@ fn faults_have_a_location_and_a_fix() {
 
 #[test]
 fn singular_covariance_is_accepted() {
-    // A duplicated asset, a risk-free asset, and a multiple of the first.
+    // This covariance matrix is singular in three ways: the second asset duplicates the first, the third has no
+    // variance, and the fourth is three times the first.
     let matrix = json!([[0.1, 0.1, 0, 0.3], [0.1, 0.1, 0, 0.3], [0, 0, 0, 0], [0.3, 0.3, 0, 0.9]]);
     let mut spec = good("portfolio_var");
     spec["params"] = json!({"weights": [3, 0, 5, -1], "mean": [0, 0, 1, 0], "covariance": matrix});
@@ -212,7 +213,8 @@ fn blob_and_inline_covariances_agree() {
     let file = npy(Dtype::F64, &[3, 3], &matrix);
     spec["params"]["covariance"] = json!(blobs.keep(&file).to_string());
     assert_eq!(conforming(spec.clone(), &blobs), expected);
-    // A symmetric matrix is the same in Fortran order.
+    // Set `fortran_order` in the file's header. That transposes the matrix, which is symmetric, so the result must stay
+    // the same.
     let at = file.windows(5).position(|word| word == b"False").expect("the header has fortran_order");
     let fortran = [&file[..at], b"True ", &file[at + 5..]].concat();
     spec["params"]["covariance"] = json!(blobs.keep(&fortran).to_string());
@@ -276,13 +278,14 @@ fn quantiles_of_clustered_values_are_ordered_and_within_their_error_bound() {
     let mut normals = evaluated(&run(&spec, None, &MemoryBlobs::default()).2, &[], &[250; 80]);
     normals.sort_by(f64::total_cmp);
     for (middle, spread) in [(1e9, 1e5), (-1e9, 1e5), (300.0, 1.0), (100.0, 20.0)] {
-        // A long exact tail is slow in a debug build, so it is only combined with the negative cluster.
+        // The `exact_tail` option is slow in a debug build, so it is tested only in the one case where `middle` is
+        // negative.
         for exact_tail in [false, true].into_iter().filter(|exact_tail| !exact_tail || middle < 0.0) {
             let (values, errors) = quantiles(middle, spread, exact_tail);
             assert!(values.is_sorted(), "{middle} {exact_tail}: {values:?}");
             for ((q, value), error) in LEVELS.iter().zip(&values).zip(&errors) {
                 let exact = middle + spread * normals[(q * 19_999.0) as usize];
-                // An exact quantile may still be rounded once.
+                // The extra 1e-15 allows for floating-point rounding, which can occur even if the reported error is 0.
                 assert!((value - exact).abs() <= error * exact.abs() + 1e-15 * exact.abs(), "{q}: {value} {exact}");
                 assert!(middle.abs() < 1e3 * spread || (value - exact).abs() <= 0.02 * spread, "{q}: {value} {exact}");
             }

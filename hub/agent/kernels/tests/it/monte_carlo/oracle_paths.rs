@@ -55,7 +55,8 @@ fn prices_are_within_four_standard_errors_of_closed_forms() {
             if !full || stderr <= 0.0005 * price {
                 break;
             }
-            // Aim slightly above the number of samples needed.
+            // The standard error is still above 0.05% of the price. It falls with the square root of the number of
+            // samples, so repeat with enough samples to reach that target, plus 5%.
             let ratio = stderr / (0.0005 * price);
             samples = (samples as f64 * ratio * ratio * 1.05) as u64;
         }

@@ -47,7 +47,8 @@ fn doubtful_jobs_get_a_warning() {
         (option("barrier", json!({"barrier": 130, "knock": "out", "steps": 12})), "monitored on only 12 dates"),
         (option("heston", json!({"steps": 2})), "with 2 time steps, the discretization bias"),
         (option("heston", json!({"v0": 4})), "means a volatility of 200.0%"),
-        // The Riccati equation y' = y²/2 + y/2 + 1, y(0) = 0 blows up at 1.828.
+        // With these parameters, the price's second moment is governed by the Riccati equation y' = y²/2 + y/2 + 1,
+        // y(0) = 0. Its solution becomes infinite after 1.828 years, before the option matures.
         (option("heston", json!({"rho": 0.5, "maturity": 2})), "infinite variance beyond 1.83 years"),
         (call(json!({"antithetic": true, "quantiles": [0.99]})), "the averages of pairs"),
         (call(json!({"quantiles": [0.5, 0.9999]})), "use at least `samples=250000`"),

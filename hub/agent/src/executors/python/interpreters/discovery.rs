@@ -65,7 +65,8 @@ impl Python {
         let error = |reason: String| PythonError { program: program.into(), reason };
         let output = tool::run(tool::command(program).args(["-I", "-c", PROBE]), PROBE_TIME_MAX);
         let output = output.map_err(|failure| error(failure.to_string()))?;
-        // Start-up files may print something too.
+        // Search all lines for the probe's JSON, because start-up files such as `sitecustomize.py` may print something
+        // too.
         let probe = output.lines().find_map(|line| serde_json::from_str::<Probe>(line).ok());
         let Probe { implementation, version: (major, minor), executable, base_prefix, path } =
             probe.ok_or_else(|| error("is not a Python interpreter".into()))?;
@@ -77,7 +78,8 @@ impl Python {
         let mut own = base_readable.clone();
         own.extend(Path::new(&executable).parent().into_iter().flat_map(readable::installation));
         own.extend(readable::for_program(executable.clone().into()));
-        // The other entries are the projects of editable installs, which may hold secrets. Clients send that code.
+        // Of the entries of `sys.path`, grant only the package folders. Others can be the source trees of editable
+        // installs, which may hold secrets. Clients send such code with their jobs instead.
         own.extend(
             path.into_iter().filter(|entry| entry.ends_with("site-packages") || entry.ends_with("dist-packages")),
         );

@@ -22,7 +22,7 @@ const EXCLUDED_MARKER: &str = "; sys_platform == 'never'";
 /// The file in a build's home directory that lists such requirements.
 const OVERRIDES: &str = "overrides.txt";
 
-/// Keeps other builds from the folder with uv's caches.
+/// Locks the folder with uv's download caches against the other builds of this process.
 fn lock_downloads() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
@@ -51,11 +51,13 @@ pub fn build(
     std::fs::create_dir_all(&downloads).map_err(unwritable)?;
     let mut build = start(builder, uv, python, host)?;
     let downloads = builder.downloads(project);
-    // uv trusts its cache, and would install whatever is left of a package.
+    // Delete the project's download cache if any of its files is missing or has changed. uv does not verify its cache,
+    // and would install a damaged package.
     if manifest::verify(&downloads, Depth::Stamps).is_err() {
         tree::remove(CWD, &downloads).map_err(unwritable)?;
     }
-    // Without its cache, a build is only slower.
+    // Move the download cache into the build's sandbox. An error is ignored, because uv then just downloads the
+    // packages again.
     let _ = renameat(CWD, &downloads, build.workspace.work(), DOWNLOADS);
     drop(lock);
     let outcome = install(&mut build, &uv.to_string_lossy(), python, packages, host);
@@ -67,7 +69,8 @@ pub fn build(
         build.move_out(PREFIX, installed.prefix()).map_err(unwritable)?;
         build.finish(installed)
     });
-    // Finishing may change the modes of the files that the environment shares with the cache.
+    // Record the cache's manifest only now. The environment's files are hard links into the cache, so `finish` may have
+    // changed the modes of cached files.
     let _ = manifest::write(&downloads, Depth::Stamps);
     installed
 }

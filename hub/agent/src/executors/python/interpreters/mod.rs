@@ -102,7 +102,8 @@ impl Interpreters {
         let installed = self
             .environments
             .get(key, host, |builder, host| environment::build(builder, &uv, project, python, &packages, host))?;
-        // What a wheel has put into the environment, such as a `pyvenv.cfg` of its own, must grant nothing.
+        // Grant only the base interpreter's paths and the environment's folder. Deriving paths from the environment's
+        // contents would let a malicious wheel gain access to other files, for example with a forged `pyvenv.cfg`.
         let readable = python.base_readable.iter().cloned().chain([installed.prefix().to_owned()]).collect();
         let program = installed.prefix().join("bin/python").to_string_lossy().into_owned();
         Ok(Arc::new(Interpreter { program, readable, environment: Some(installed), base: Some(python.clone()) }))

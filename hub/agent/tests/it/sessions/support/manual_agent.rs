@@ -106,7 +106,7 @@ async fn attempt(mut send: SendStream, mut recv: RecvStream, shared: Arc<Mutex<S
     send.write_all(first).await.expect("write");
     if let Some((half, released)) = stall {
         half.send(assign.lease).expect("the test is waiting");
-        // The test has ended.
+        // Wait until the test lets this agent send the second half. An error means that the test has ended.
         let Ok(()) = released.await else { return };
     }
     send.write_all(rest).await.expect("write");
