@@ -1,8 +1,10 @@
 //! The hub's own nodes, the current leader, its clocks and its outages.
 
 mod timeline;
+mod versions;
 
 pub use timeline::{CONFIRMATION_TIME, Deadline, Timeline};
+pub use versions::{Barrier, PreviousFormat, ReleaseUse, Versions};
 
 use crate::collections::CowMap;
 use crate::digest::impl_root;
@@ -112,12 +114,13 @@ pub struct Cluster {
     last_fault: Option<RecordedFault>,
     /// When each step's latest suspension ends.
     suspensions: BTreeMap<Step, Elapsed>,
+    versions: Versions,
 }
 
 impl_root!(Cluster {
     nodes, invites;
     pruned, leader, recovered_at, incarnation, timeline, storage_outage, last_outage_end,
-    rooted_upto, last_fault, suspensions
+    rooted_upto, last_fault, suspensions, versions
 });
 
 impl Cluster {
@@ -215,6 +218,15 @@ impl Cluster {
     /// Returns the deadline that passes at `at`.
     pub(crate) fn deadline(&self, at: Timestamp) -> Deadline {
         self.timeline.deadline(at)
+    }
+
+    /// Returns the cluster's format and releases.
+    pub fn versions(&self) -> &Versions {
+        &self.versions
+    }
+
+    pub(crate) fn versions_mut(&mut self) -> &mut Versions {
+        &mut self.versions
     }
 
     /// Returns the cluster's clocks.
@@ -329,7 +341,8 @@ impl Cluster {
     pub(crate) fn apply(&mut self, event: &Event, now: Now) {
         let index = now.index;
         match event {
-            Event::ClockRead(_) => {}
+            Event::ClockRead(_) | Event::ClusterUpgraded(_) => {}
+            Event::UpgradeStarted(e) => self.versions.set_barrier(e, index),
             Event::LeaderResumed(_) => {
                 self.timeline.skip_outage();
                 self.end_outage(now);
@@ -340,6 +353,7 @@ impl Cluster {
                     self.end_outage(now);
                 }
                 self.leader = Some(Leader { node: e.node, term: e.term, started: index });
+                self.versions.record_leader(e, index);
                 self.mark_reachable(e.node);
             }
             Event::NodeInvited(e) => {
@@ -352,6 +366,7 @@ impl Cluster {
             Event::ClusterRecovered(e) => {
                 self.incarnation = e.incarnation;
                 self.recovered_at = e.wall;
+                self.versions.lift_barrier();
                 let others: Vec<NodeId> = self.members().map(|(id, _)| id).filter(|id| *id != e.node).collect();
                 others.into_iter().for_each(|id| self.node_mut(id).removed = true);
             }

@@ -2,11 +2,12 @@
 
 use crate::adapter::Adapters;
 use crate::rejection::Rejection;
+use crate::rules::leader_started;
 use crate::world::World;
 use alloc::vec;
 use forge_event::{
-    Addresses, Clocks, Digest, EventBatch, KeyCreated, KeyId, LeaderStarted, NodeAdmitted, NodeId, PricesChanged,
-    ProjectCreated, ProjectId, Rate, Scope, Timestamp, UserId, UserRole,
+    Addresses, Clocks, Digest, EventBatch, KeyCreated, KeyId, NodeAdmitted, NodeId, PricesChanged, ProjectCreated,
+    ProjectId, Rate, Scope, Timestamp, UserId, UserRole,
 };
 
 /// The name of the project that every new cluster has.
@@ -55,7 +56,7 @@ pub fn first_batch(
     let facts = vec![
         NodeAdmitted { node, invite: None, addresses: genesis.addresses.clone(), public_key: genesis.public_key }
             .into(),
-        LeaderStarted { node, term: 1 }.into(),
+        leader_started(node, 1).into(),
         prices(adapters).into(),
         ProjectCreated { name: DEFAULT_PROJECT.into(), quota: None, weight: 100 }.into(),
         KeyCreated {

@@ -98,6 +98,10 @@ fn details(data: EventData) -> Option<String> {
         PayoutReturned { reason, .. } => format!("Payout returned: {reason}"),
 
         LeaderStarted { node, term, .. } => format!("Node {node} elected leader for term {term}"),
+        UpgradeStarted { format, release } => format!("Writes paused for the upgrade to {release} (format {format})"),
+        ClusterUpgraded { previous_release, format, .. } => {
+            format!("Upgraded from {previous_release} to format {format}")
+        }
         NodeAdmitted { node, .. } => format!("Node {node} joined the cluster"),
         NodeMoved { node, .. } => format!("Node {node} changed its address"),
         NodeRemoved { node, .. } => format!("Node {node} removed from the cluster"),

@@ -2,7 +2,7 @@
 
 use super::retired::{self, RetiredJobs};
 use forge_adapters::Registry;
-use forge_event::{Credits, Event, EventIndex, Head, JobId, RulesVersion};
+use forge_event::{CLUSTER_FORMAT, Credits, Event, EventIndex, Head, JobId, RulesVersion};
 use forge_log::{CommittedBatch, FrozenState, Log, Machine, SnapshotReader};
 use forge_projections::ledger::{Account, Entry};
 use forge_projections::{RULES_VERSION, RecordedBatch, World};
@@ -61,6 +61,8 @@ impl Voided {
 /// The state as of the last committed batch, with channels that announce subsequent batches.
 #[derive(Debug)]
 pub struct CommittedWorld {
+    /// The cluster format that this node runs.
+    format: u8,
     world: RwLock<World>,
     retired: RetiredJobs,
     applied: watch::Sender<EventIndex>,
@@ -80,12 +82,24 @@ impl CommittedWorld {
     /// Returns an empty state. Once a log has been started on it, call [`CommittedWorld::rebuild_retired`].
     pub fn new(retired: RetiredJobs) -> CommittedWorld {
         CommittedWorld {
+            format: CLUSTER_FORMAT,
             world: RwLock::default(),
             retired,
             applied: watch::Sender::new(EventIndex(0)),
             batches: broadcast::Sender::new(SUBSCRIBER_BATCHES_MAX),
             voided: Mutex::default(),
         }
+    }
+
+    /// Makes the node run another format than this build's, so that tests can upgrade within one binary.
+    #[must_use]
+    pub fn with_format(self, format: u8) -> CommittedWorld {
+        CommittedWorld { format, ..self }
+    }
+
+    /// Returns the cluster format that this node runs.
+    pub fn format(&self) -> u8 {
+        self.format
     }
 
     /// Wraps a fixed state.
@@ -282,7 +296,8 @@ impl Machine for CommittedWorld {
     }
 
     fn restore(&self, state: &mut dyn Read) -> io::Result<()> {
-        let world = decode(state)?;
+        let mut world = decode(state)?;
+        world.import(self.format).map_err(io::Error::other)?;
         self.retired.adopt(&world)?;
         let last = EventIndex(world.head.events);
         *self.world.write().unwrap_or_else(PoisonError::into_inner) = world;

@@ -258,6 +258,11 @@ impl Hub {
         self.0.adapters
     }
 
+    /// Returns the cluster format that this node runs.
+    pub fn format(&self) -> u8 {
+        self.0.committed.format()
+    }
+
     /// Returns this node's ID.
     pub fn node(&self) -> NodeId {
         self.0.node

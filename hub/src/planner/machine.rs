@@ -83,7 +83,7 @@ impl Machine {
 mod tests {
     use super::*;
     use forge_adapters::Registry;
-    use forge_event::{Clocks, EffectStarted, Event, JobSubmitted, LeaderStarted, NodeId, ProjectCreated};
+    use forge_event::{Clocks, EffectStarted, Event, JobSubmitted, NodeId, ProjectCreated};
 
     fn submitted(project: ProjectId) -> Event {
         JobSubmitted {
@@ -98,7 +98,7 @@ mod tests {
     }
 
     fn leader(term: Term) -> Event {
-        LeaderStarted { node: NodeId(1), term }.into()
+        forge_projections::leader_started(NodeId(1), term).into()
     }
 
     /// Returns a state in term 1 with three projects, and one job for each entry of `jobs`.

@@ -108,6 +108,11 @@ impl<T> Machine<T> {
         self.broken
     }
 
+    /// Returns whether the barrier of an upgrade has been appended, which no batch may follow.
+    fn is_at_barrier(&self) -> bool {
+        self.head.is_at_barrier()
+    }
+
     /// Returns the number of appended batches whose outcome is pending.
     pub fn in_flight(&self) -> usize {
         self.in_flight.len()
@@ -125,7 +130,7 @@ impl<T> Machine<T> {
 
     /// Returns when to call [`Machine::close_batch`] even if no command arrives.
     pub fn wake_at(&self) -> Option<Timestamp> {
-        if self.broken || self.open.is_some() || !self.in_flight.is_empty() {
+        if self.broken || self.is_at_barrier() || self.open.is_some() || !self.in_flight.is_empty() {
             return None;
         }
         self.head.next_decision_time().map(|at| at.max(self.head.clocks().date_of(self.decide_after)))
@@ -140,7 +145,8 @@ impl<T> Machine<T> {
         salt: impl FnOnce() -> [u8; 32],
         adapters: &dyn Adapters,
     ) {
-        if self.broken {
+        // `NoLeader` makes the caller retry, until a leader can take the command.
+        if self.broken || self.is_at_barrier() {
             return self.responses.push((token, Err(CommandError::NoLeader)));
         }
         self.open(now, salt);

@@ -6,9 +6,9 @@ use crate::clock::Clock;
 use crate::handle::committed::CommittedWorld;
 use crate::handle::{CommandResult, HaltFlag, ReplyTo, Request};
 use crate::telemetry::metrics::Metrics;
-use forge_event::{ClockRead, Clocks, Event, Fact, LeaderResumed, LeaderStarted, NodeId, Term};
+use forge_event::{ClockRead, Clocks, Event, Fact, LeaderResumed, NodeId, Term};
 use forge_log::{AppendRejection, Appended, Log};
-use forge_projections::{Adapters, Command, CommandError, NotAccepting, World};
+use forge_projections::{Adapters, Command, CommandError, NotAccepting, World, leader_started};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
@@ -146,7 +146,7 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
     // A term normally begins with `LeaderStarted`. A removed node leads only until it has handed over, and is no longer
     // a member, so it begins with `LeaderResumed` instead.
     let is_member = world.cluster.members().any(|(member, _)| member == node);
-    let first = if is_member { LeaderStarted { node, term }.into() } else { LeaderResumed { node }.into() };
+    let first = if is_member { leader_started(node, term).into() } else { LeaderResumed { node }.into() };
     let mut machine = Guard::new(world, sequencer.adapters);
     let mut appends = Appends::new();
     record(sequencer, &mut machine, time, first);

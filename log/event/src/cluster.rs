@@ -1,5 +1,6 @@
-//! Cluster events: leadership, membership, archiving and state digests.
+//! Cluster events: leadership, membership, upgrades, archiving and state digests.
 
+use crate::batch::RulesVersion;
 use crate::digest::Digest;
 use crate::id::{EventIndex, NodeId, Term};
 use crate::named;
@@ -21,6 +22,28 @@ pub struct Addresses {
 pub struct LeaderStarted {
     pub node: NodeId,
     pub term: Term,
+    /// The release that the node runs, and the version of that release's rules.
+    pub release: String,
+    pub rules_version: RulesVersion,
+}
+
+/// The cluster is switching to the next format. The batch with this event is the *barrier*: the last batch of the
+/// current format, unless a recovery follows it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct UpgradeStarted {
+    /// The next format, and the release that was installed for it.
+    pub format: u8,
+    pub release: String,
+}
+
+/// The state has been imported from the previous format. The first batch of a format has this event, followed by the
+/// state's digests.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ClusterUpgraded {
+    pub previous_format: u8,
+    /// The release of the previous format's last leader.
+    pub previous_release: String,
+    pub format: u8,
 }
 
 /// A token was created with which a new node can join the cluster.

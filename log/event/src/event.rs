@@ -198,6 +198,8 @@ events! {
     MachineEnded Decision "machine.ended",
     AttemptSaving Fact "attempt.saving" (job),
     TasksResumed Fact "tasks.resumed" boxed (job),
+    UpgradeStarted Fact(OperateCluster) "upgrade.started",
+    ClusterUpgraded Decision "cluster.upgraded",
 }
 
 impl Event {

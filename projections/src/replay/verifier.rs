@@ -178,7 +178,7 @@ impl<'a> Verifier<'a> {
         if batch.elapsed < self.report.world.elapsed() {
             return Err((FaultCode::Chain, None, "the elapsed time goes backwards".into()));
         }
-        check_compatible(batch, self.adapters)
+        check_compatible(&self.report.world, batch, self.adapters)
             .map_err(|error| (FaultCode::UnsupportedFormat, None, error.to_string()))?;
         self.report.world.begin_batch(batch.clocks(), batch.salt);
         let read = batch.facts.iter().zip(step.spans.events(step.frame));

@@ -13,6 +13,8 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
     let by = fact.origin.as_ref();
     let not_removed = |agent| ensure(!world.verification.trust().is_removed(agent), || Rejection::AgentUnknown);
     match event {
+        Event::ClusterRecovered(e) => world.cluster.admit_recovery(e, world.batch.index, world.head.events),
+        _ if world.is_at_barrier() => Err(Rejection::invalid_transition("write", "the cluster is being upgraded")),
         Event::JobSubmitted(_) | Event::TasksAdded(_) if !world.cluster.accepts_work() => Err(Rejection::DiskFull),
 
         Event::LeaderStarted(_)
@@ -27,7 +29,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         | Event::LogPruned(_)
         | Event::SegmentArchived(_) => world.cluster.admit(event, at, world.head.events),
         Event::RulesFaulted(e) => super::faults::admit(world, e),
-        Event::ClusterRecovered(e) => world.cluster.admit_recovery(e, world.batch.index, world.head.events),
+        Event::UpgradeStarted(e) => super::upgrades::admit(world, e),
 
         Event::ProjectCreated(_) | Event::ProjectChanged(_) | Event::QuotaSet(_) => world.tenants.admit(fact),
         Event::KeyCreated(_)

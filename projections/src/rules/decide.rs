@@ -9,7 +9,7 @@ use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use forge_event::limits::{BATCH_BYTES_MAX, SEGMENT_EVENTS};
-use forge_event::{AgentId, DurationMs, Event, JobId, StateRooted, Step, Timestamp};
+use forge_event::{AgentId, DurationMs, Event, EventIndex, JobId, StateRooted, Step, Timestamp};
 
 /// Maximum number of shards that one batch assigns.
 const ASSIGNED_SHARDS_MAX: u64 = 8192;
@@ -110,6 +110,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
         decisions: Vec::new(),
         bytes: 0,
     };
+    record_format_change(d);
     d.step(Step::StateDigests, record_roots);
 
     respond_to_facts(d);
@@ -205,9 +206,24 @@ fn follow_up(d: &mut Decider<'_>) {
 /// Records the state's digests once every [`SEGMENT_EVENTS`] events, so that replicas compare theirs.
 fn record_roots(d: &mut Decider<'_>) {
     if d.world.head.events / SEGMENT_EVENTS > d.world.cluster.rooted_upto().0 / SEGMENT_EVENTS {
-        let rooted = StateRooted { upto: d.world.batch.index, roots: d.world.roots() };
-        d.emit(rooted);
+        emit_roots(d);
     }
+}
+
+/// Records an import, and the state's digests in the last batch of one format and the first of the next.
+fn record_format_change(d: &mut Decider<'_>) {
+    let versions = d.world.cluster.versions();
+    if let Some(upgraded) = versions.unrecorded_import(EventIndex(d.world.head.events)) {
+        d.emit(upgraded);
+        emit_roots(d);
+    } else if versions.barrier().is_some() {
+        emit_roots(d);
+    }
+}
+
+fn emit_roots(d: &mut Decider<'_>) {
+    let rooted = StateRooted { upto: d.world.batch.index, roots: d.world.roots() };
+    d.emit(rooted);
 }
 
 /// Returns when the next timed decision is due. A rule that acts at a certain time has to be listed here, because this

@@ -27,6 +27,7 @@ mod provider_keys;
 mod results;
 mod scheduling;
 mod tasks;
+mod upgrades;
 mod users;
 mod verification;
 
@@ -42,6 +43,7 @@ pub(crate) use jobs::funding::{reservation, stage_cost, stage_price};
 pub use jobs::obstacle::Obstacle;
 pub(crate) use tasks::rechecks::avoided_agent;
 pub use tasks::rechecks::require_ordinary;
+pub use upgrades::leader_started;
 pub use verification::recall::recall_results;
 
 use crate::adapter::Adapters;
@@ -58,19 +60,20 @@ use forge_event::{
 
 /// The version of the rules, which every batch records.
 ///
-/// A replay derives each decision again and compares it byte for byte. So raise this with any change to a decision or
-/// to the digest of the state. A build supports exactly one version.
+/// A replay derives each decision again and compares it byte for byte. So raise this with any change to `admit` or
+/// `decide`. Folding ignores it: a change to `apply` or to the state needs a new cluster format.
 pub const RULES_VERSION: RulesVersion = RulesVersion(29);
 
 /// Why this build cannot continue a log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Incompatible {
     #[error(
-        "the log uses rules version {}, but this build supports only version {}; use the build that wrote the log",
-        .0.0,
-        RULES_VERSION.0
+        "the state has format {found} (release {release}), but this build reads only format {supported} and the one \
+         before it"
     )]
-    Rules(RulesVersion),
+    Format { found: u8, release: String, supported: u8 },
+    #[error("a batch of the old format follows the barrier of an upgrade")]
+    AfterBarrier,
     #[error(
         "job {job} needs version {version} of the `{kind}` adapter, which this build does not have; use the build that \
          wrote the log"
@@ -83,11 +86,9 @@ fn require_adapter(job: JobId, e: &JobSubmitted, adapters: &dyn Adapters) -> Res
     adapters.adapter(&e.kind, e.adapter_version).map(drop).ok_or_else(missing)
 }
 
-/// Checks that this build has the rules and the adapters that a batch needs.
-pub(crate) fn check_compatible(batch: &EventBatch, adapters: &dyn Adapters) -> Result<(), Incompatible> {
-    if batch.rules_version != RULES_VERSION {
-        return Err(Incompatible::Rules(batch.rules_version));
-    }
+/// Checks that a batch may follow the state, and that this build has the adapters that it needs.
+pub(crate) fn check_compatible(world: &World, batch: &EventBatch, adapters: &dyn Adapters) -> Result<(), Incompatible> {
+    upgrades::check_barrier(world, batch)?;
     batch.events().take(batch.facts.len()).try_for_each(|(index, event)| match event {
         Event::JobSubmitted(e) => require_adapter(JobId::from_event(index), e, adapters),
         _ => Ok(()),
@@ -125,7 +126,7 @@ impl World {
     /// Folds a batch from the log: its facts, then its decisions as recorded.
     ///
     /// # Errors
-    /// If this build lacks the batch's rules or one of its adapters. The state is then unchanged.
+    /// If the batch follows a barrier, or this build lacks one of its adapters. The state is then unchanged.
     ///
     /// # Panics
     /// If the batch does not follow this state's head, or as [`World::apply`] does.
@@ -136,7 +137,7 @@ impl World {
     /// Like [`World::fold`], but calls `observe` with each event and the state right after it.
     ///
     /// # Errors
-    /// If this build lacks the batch's rules or one of its adapters.
+    /// If the batch follows a barrier, or this build lacks one of its adapters.
     pub fn fold_observed(
         &mut self,
         recorded: RecordedBatch<'_>,
@@ -145,7 +146,7 @@ impl World {
     ) -> Result<(), Incompatible> {
         let RecordedBatch { batch, frame, head, spans } = recorded;
         assert!(batch.expected == self.head, "a batch must follow the head that it expects");
-        check_compatible(batch, adapters)?;
+        check_compatible(self, batch, adapters)?;
         self.begin_batch(batch.clocks(), batch.salt);
         let mut encoded = spans.map(|spans| spans.events(frame));
         let facts = batch.facts.iter().map(|fact| (fact.origin.as_ref(), &fact.event));

@@ -33,7 +33,7 @@ const CATEGORIES: [(&str, &str); 9] = [
     ),
     ("Agents", "agent.*,pool.*,machine.*"),
     ("Credits", "credit.*"),
-    ("Cluster", "node.*,leader.started,log.pruned,rules.faulted,prices.changed"),
+    ("Cluster", "node.*,leader.started,upgrade.started,cluster.*,log.pruned,rules.faulted,prices.changed"),
 ];
 const COLUMNS: [(&str, &str); 5] =
     [("Index", "hide-sm"), ("Time", ""), ("Type", "hide-sm"), ("Subject", ""), ("Description", "")];

@@ -35,6 +35,8 @@ pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::ShardReportedFailed(_)
         | Event::AttemptLogged(_)
         | Event::LeaderStarted(_)
+        | Event::UpgradeStarted(_)
+        | Event::ClusterUpgraded(_)
         | Event::NodeInvited(_)
         | Event::NodeAdmitted(_)
         | Event::NodeMoved(_)

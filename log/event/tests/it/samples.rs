@@ -5,12 +5,12 @@ use forge_event::{
     AgentJoined, AgentKeyReplaced, AgentLink, AgentLost, AgentProvenWrong, AgentQuarantined, AgentReadmitted,
     AgentReleased, AgentRemoved, AgentStopping, AgentUndrained, AgentsObserved, AttemptLogged, AttemptSalvaged,
     AttemptSaving, AttemptStatus, AttemptsObserved, BlobDeleted, BlobRecorded, BlobsClaimed, Capabilities, Category,
-    ChangedTasks, CheckpointReceived, Checks, Class, ClockRead, ClusterRecovered, CommandConsent, CreditAccrued,
-    CreditForfeited, CreditIssued, CreditPosted, CreditRefunded, CreditReleased, CreditReserved, CreditRevoked,
-    CreditShared, CreditVoided, Credits, Dependency, Diagnostic, Digest, DurationMs, EffectFailed, EffectFailure,
-    EffectId, EffectStarted, EnrolmentCreated, EnrolmentForgotten, EnrolmentRevoked, Event, EventBatch, EventIndex,
-    Fact, Failure, FailureCode, Head, InvitationAccepted, JobAdmitted, JobCancelRequested, JobCancelled, JobChange,
-    JobChanged, JobDeleted, JobFailed, JobGroup, JobId, JobInputsListed, JobLimit, JobReduced, JobRetired,
+    ChangedTasks, CheckpointReceived, Checks, Class, ClockRead, ClusterRecovered, ClusterUpgraded, CommandConsent,
+    CreditAccrued, CreditForfeited, CreditIssued, CreditPosted, CreditRefunded, CreditReleased, CreditReserved,
+    CreditRevoked, CreditShared, CreditVoided, Credits, Dependency, Diagnostic, Digest, DurationMs, EffectFailed,
+    EffectFailure, EffectId, EffectStarted, EnrolmentCreated, EnrolmentForgotten, EnrolmentRevoked, Event, EventBatch,
+    EventIndex, Fact, Failure, FailureCode, Head, InvitationAccepted, JobAdmitted, JobCancelRequested, JobCancelled,
+    JobChange, JobChanged, JobDeleted, JobFailed, JobGroup, JobId, JobInputsListed, JobLimit, JobReduced, JobRetired,
     JobSubmitted, JobSucceeded, KeyCreated, KeyId, KeyRevoked, LeaderResumed, LeaderStarted, LeaseExpired, LeaseId,
     LeaseRevoked, LeasesPaused, LeasesRenewed, LeasesResumed, Limits, LogPruned, LostReason, MachineEnd, MachineEnded,
     MachineRequested, NodeAdmitted, NodeId, NodeInvited, NodeLost, NodeMoved, NodeRemoved, Observation, PaidResults,
@@ -23,7 +23,7 @@ use forge_event::{
     ShardReportedFailed, ShardRequeued, ShardResumed, ShardSkipped, ShardVerified, SpotCheckAbandoned, SpotCheckChosen,
     StagePlanned, StagesCompared, StateRooted, Step, StorageChanged, StorageFault, TaskChange, TaskCheckpoint,
     TasksAdded, TasksCancelRequested, TasksCancelled, TasksResumed, TasksReused, Timestamp, TransferId, TrustLevel,
-    TrustLevelRequested, TrustReason, UserChanged, UserId, UserRemoved, UserRole, VerificationChanged,
+    TrustLevelRequested, TrustReason, UpgradeStarted, UserChanged, UserId, UserRemoved, UserRole, VerificationChanged,
     VerificationSetting, Verify,
 };
 
@@ -110,7 +110,9 @@ pub fn events() -> Vec<Event> {
     let node = NodeId(2);
     let share = |num| Rate { num, den: 100 };
     let mut events: Vec<Event> = vec![
-        LeaderStarted { node, term: 7 }.into(),
+        LeaderStarted { node, term: 7, release: "0.1.0".into(), rules_version: RulesVersion(1) }.into(),
+        UpgradeStarted { format: 2, release: "0.2.0".into() }.into(),
+        ClusterUpgraded { previous_format: 1, previous_release: "0.1.0".into(), format: 2 }.into(),
         NodeInvited { token_digest: digest(1), expires_at: Timestamp(1_795_428_900_000) }.into(),
         NodeAdmitted { node, invite: Some(EventIndex(12)), addresses: addresses(), public_key: [3; 32] }.into(),
         NodeMoved { node, addresses: addresses() }.into(),

@@ -99,7 +99,11 @@ macro_rules! event_data {
 }
 
 event_data! { |e, cx|
-    LeaderStarted "leader.started" { node: String, term: Term }
+    LeaderStarted "leader.started" { node: String, term: Term, release: String, rules_version: u32 = e.rules_version.0 }
+    UpgradeStarted "upgrade.started" { format: u8 = e.format, release: String }
+    ClusterUpgraded "cluster.upgraded" {
+        previous_format: u8 = e.previous_format, previous_release: String, format: u8 = e.format,
+    }
     LeaderResumed "leader.resumed" { node: String }
     ClockRead "clock.read" { node: String }
     LeasesPaused "leases.paused" { missing: u64 }

@@ -14,15 +14,15 @@ use forge_event::{
     Addresses, AgentEnrolled, AgentId, AgentJoined, AttemptNumber, Capabilities, Category, CheckpointReceived, Checks,
     ClockRead, Clocks, CreditIssued, Credits, Digest, DurationMs, EffectId, EffectStarted, Elapsed, EnrolmentCreated,
     Epoch, Event, EventBatch, EventIndex, Fact, Head, JobChange, JobChanged, JobId, JobInputsListed, JobReduced,
-    JobSubmitted, KeyCreated, KeyId, LeaderStarted, LeaseId, NodeAdmitted, NodeId, PricesChanged, ProjectCreated,
-    ProjectId, ProviderCreated, ProviderId, Rate, RequestOrigin, ResultReceived, ResultRun, ResultsSigned, Run, Runs,
-    Scope, ShardIndex, StagePlanned, TasksReused, Timestamp, UserRole, codec, limits,
+    JobSubmitted, KeyCreated, KeyId, LeaseId, NodeAdmitted, NodeId, PricesChanged, ProjectCreated, ProjectId,
+    ProviderCreated, ProviderId, Rate, RequestOrigin, ResultReceived, ResultRun, ResultsSigned, Run, Runs, Scope,
+    ShardIndex, StagePlanned, TasksReused, Timestamp, UserRole, codec, limits,
 };
 use forge_projections::adapter::{
     Accumulator, Adapter, FinishedStage, JobProgress, NoBlobs, PlanHints, Reducer, TaskAdapter,
 };
 use forge_projections::export::{EventPlace, Exported, render};
-use forge_projections::{RecordedBatch, Rejection, World};
+use forge_projections::{RecordedBatch, Rejection, World, leader_started};
 
 /// Log time of the first batch.
 pub const START: Timestamp = Timestamp(1_000_000);
@@ -73,7 +73,7 @@ impl Hub {
         };
         let genesis: Vec<Fact> = vec![
             node(1).into(),
-            LeaderStarted { node: NodeId(1), term: 1 }.into(),
+            leader_started(NodeId(1), 1).into(),
             prices.into(),
             ProjectCreated { name: "default".into(), quota: None, weight: 1 }.into(),
             KeyCreated {

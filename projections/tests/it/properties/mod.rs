@@ -18,16 +18,16 @@ use crate::harness::fake::{self, ADAPTERS};
 use actions::{Action, actions};
 use forge_event::{
     AgentId, AgentLost, AgentStopping, AttemptNumber, CreditIssued, Credits, DurationMs, EffectFailed, EffectFailure,
-    EffectId, EffectStarted, Fact, FailureCode, JobCancelRequested, JobChange, JobId, JobLimit, LeaderStarted, LeaseId,
-    LostReason, NodeId, NodeLost, PayoutConfirmed, PayoutRequested, PayoutReturned, PricesChanged, ProjectId,
-    ProviderId, Quota, QuotaSet, Rate, RetentionChanged, Runs, ShardIndex, ShardReportedFailed, Term, TrustLevel,
-    TrustLevelRequested, Verify, codec,
+    EffectId, EffectStarted, Fact, FailureCode, JobCancelRequested, JobChange, JobId, JobLimit, LeaseId, LostReason,
+    NodeId, NodeLost, PayoutConfirmed, PayoutRequested, PayoutReturned, PricesChanged, ProjectId, ProviderId, Quota,
+    QuotaSet, Rate, RetentionChanged, Runs, ShardIndex, ShardReportedFailed, Term, TrustLevel, TrustLevelRequested,
+    Verify, codec,
 };
 use forge_projections::adapter::Reducer;
 use forge_projections::explain::Explainer;
 use forge_projections::replay::{Options, verify};
 use forge_projections::scheduler::ShardState;
-use forge_projections::{RecordedBatch, World};
+use forge_projections::{RecordedBatch, World, leader_started};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
@@ -224,7 +224,7 @@ impl Driver {
                 self.term += 1;
                 let node = NodeId(1);
                 self.hub.now.0 += u64::from(outage_ms);
-                vec![LeaderStarted { node, term: self.term }.into()]
+                vec![leader_started(node, self.term).into()]
             }
             Action::Price(num) => {
                 let old = self.hub.leader.ledger.prices().unwrap().clone();

@@ -7,13 +7,13 @@ use forge_event::{
     AgentsObserved, AttemptNumber, AttemptStatus, AttemptsObserved, Capabilities, ClusterRecovered, CommandConsent,
     CreditIssued, CreditRevoked, Dependency, Diagnostic, Digest, DurationMs, EffectFailed, EffectFailure,
     EnrolmentCreated, EnrolmentRevoked, Event, EventIndex, Fact, FailureCode, JobCancelRequested, JobChange, JobId,
-    JobLimit, LeaderStarted, LeaseId, LeasesRenewed, Limits, LostReason, NodeAdmitted, NodeId, NodeInvited, NodeLost,
-    Observation, PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, ProjectChanged, ProjectConsentSet, ProjectId,
-    ProviderId, Recheck, RequestOrigin, Requirements, RetentionChanged, Reuse, Run, Runs, ShardReportedFailed,
-    TasksAdded, TasksCancelRequested, TrustLevel, TrustLevelRequested, VerificationChanged, VerificationSetting,
-    Verify,
+    JobLimit, LeaseId, LeasesRenewed, Limits, LostReason, NodeAdmitted, NodeId, NodeInvited, NodeLost, Observation,
+    PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, ProjectChanged, ProjectConsentSet, ProjectId, ProviderId,
+    Recheck, RequestOrigin, Requirements, RetentionChanged, Reuse, Run, Runs, ShardReportedFailed, TasksAdded,
+    TasksCancelRequested, TrustLevel, TrustLevelRequested, VerificationChanged, VerificationSetting, Verify,
 };
 use forge_projections::adapter::TaskVerdict;
+use forge_projections::leader_started;
 
 /// Parses a job name and shard ranges, such as `j/0-3,7`.
 fn shards(text: &str) -> (&str, Runs) {
@@ -210,7 +210,7 @@ impl Runner {
             [node, "leads"] => {
                 let term = self.hub.leader.cluster.leader().map_or(0, |leader| leader.term) + 1;
 
-                LeaderStarted { node: node.parse().unwrap(), term }.into()
+                leader_started(node.parse().unwrap(), term).into()
             }
             [agent, ..] if self.agents.contains_key(agent) => self.agent_fact(self.agents[agent], command),
             _ => panic!("unknown command or name: {}", command.words.join(" ")),

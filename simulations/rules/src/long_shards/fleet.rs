@@ -5,10 +5,11 @@ use crate::marked::{self, Marked};
 use crate::rng::SimRng;
 use crate::state_only::{NODE, StateOnly, received, submission};
 use forge_event::{
-    AgentId, AgentJoined, AgentLost, Capabilities, DurationMs, Epoch, Event, Fact, JobId, LeaderStarted, LeaseId,
-    LostReason, NodeLost, ProjectId, Resources, Term, Timestamp, TrustLevel, TrustLevelRequested, Verify,
+    AgentId, AgentJoined, AgentLost, Capabilities, DurationMs, Epoch, Event, Fact, JobId, LeaseId, LostReason,
+    NodeLost, ProjectId, Resources, Term, Timestamp, TrustLevel, TrustLevelRequested, Verify,
 };
 use forge_projections::genesis::PROJECT;
+use forge_projections::leader_started;
 use forge_protocol::limits::{IDLE_TIMEOUT_MS, PROGRESS_INTERVAL_MS};
 use forge_protocol::{Assign, RunQueue};
 use std::collections::{BTreeMap, BTreeSet};
@@ -219,7 +220,7 @@ impl Fleet {
         let node = NODE;
         let term = self.term;
 
-        let facts = vec![LeaderStarted { node, term }.into(), NodeLost { node, term }.into()];
+        let facts = vec![leader_started(node, term).into(), NodeLost { node, term }.into()];
         assert_eq!(self.hub.batch(self.now, facts).1, 2, "the new leader's facts are admitted");
     }
 

@@ -1,0 +1,128 @@
+//! The cluster's format, the releases that have written its log, and the progress of an upgrade.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::{
+    CLUSTER_FORMAT, ClusterUpgraded, EventIndex, LeaderStarted, RulesVersion, Timestamp, UpgradeStarted,
+};
+use serde::{Deserialize, Serialize};
+
+/// An `upgrade.started` event, with the format and the release that the cluster is switching to.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Barrier {
+    pub index: EventIndex,
+    pub format: u8,
+    pub release: String,
+}
+
+/// The end of the previous format's part of the log.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct PreviousFormat {
+    pub format: u8,
+    /// The release of that format's last leader.
+    pub release: String,
+    /// That format's last event, and its time.
+    pub last: EventIndex,
+    pub at: Timestamp,
+}
+
+/// A release that has led the cluster.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ReleaseUse {
+    /// The release's first `leader.started` event.
+    pub first: EventIndex,
+    pub format: u8,
+    pub rules_version: RulesVersion,
+    pub release: String,
+}
+
+/// The formats and releases of a cluster.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct Versions {
+    format: u8,
+    release: String,
+    history: Vec<ReleaseUse>,
+    barrier: Option<Barrier>,
+    previous: Option<PreviousFormat>,
+}
+
+impl Default for Versions {
+    fn default() -> Versions {
+        Versions { format: CLUSTER_FORMAT, release: String::new(), history: Vec::new(), barrier: None, previous: None }
+    }
+}
+
+impl Versions {
+    /// Returns the format of the state, which is also that of the next batch.
+    pub fn format(&self) -> u8 {
+        self.format
+    }
+
+    /// Returns the release of the most recent leader.
+    pub fn release(&self) -> &str {
+        &self.release
+    }
+
+    /// Returns the barrier, if the state is waiting to be imported by the next format.
+    pub fn barrier(&self) -> Option<&Barrier> {
+        self.barrier.as_ref()
+    }
+
+    /// Returns where the previous format ended, if the cluster has been upgraded.
+    pub fn previous(&self) -> Option<&PreviousFormat> {
+        self.previous.as_ref()
+    }
+
+    /// Returns the first event of the current format.
+    pub fn first_event(&self) -> EventIndex {
+        EventIndex(self.previous().map_or(0, |previous| previous.last.0) + 1)
+    }
+
+    /// Returns each release that has led the cluster, in the order of their first terms.
+    pub fn history(&self) -> &[ReleaseUse] {
+        &self.history
+    }
+
+    /// Returns a release that can derive the decisions of batches with this format and rules version.
+    pub fn release_of(&self, format: u8, rules_version: RulesVersion) -> Option<&str> {
+        let used = self.history.iter().rfind(|used| used.format == format && used.rules_version == rules_version);
+        used.map(|used| used.release.as_str())
+    }
+
+    /// Returns the record of the import if the log, which ends at `last`, has no batch of this format yet.
+    pub(crate) fn unrecorded_import(&self, last: EventIndex) -> Option<ClusterUpgraded> {
+        let previous = self.previous().filter(|previous| previous.last == last)?;
+        Some(ClusterUpgraded {
+            previous_format: previous.format,
+            previous_release: previous.release.clone(),
+            format: self.format,
+        })
+    }
+
+    pub(super) fn record_leader(&mut self, e: &LeaderStarted, index: EventIndex) {
+        self.release.clone_from(&e.release);
+        let format = self.format;
+        let rules_version = e.rules_version;
+        let is_same = |used: &ReleaseUse| {
+            used.format == format && used.rules_version == rules_version && used.release == e.release
+        };
+        if !self.history.iter().any(is_same) {
+            self.history.push(ReleaseUse { first: index, format, rules_version, release: e.release.clone() });
+        }
+    }
+
+    pub(super) fn set_barrier(&mut self, e: &UpgradeStarted, index: EventIndex) {
+        self.barrier = Some(Barrier { index, format: e.format, release: e.release.clone() });
+    }
+
+    pub(super) fn lift_barrier(&mut self) {
+        self.barrier = None;
+    }
+
+    /// Moves on to the next format. The current one ends with event `last`, whose time is `at`.
+    pub(crate) fn advance(&mut self, last: EventIndex, at: Timestamp) {
+        self.previous = Some(PreviousFormat { format: self.format, release: self.release.clone(), last, at });
+        self.format += 1;
+        self.lift_barrier();
+    }
+}

@@ -1,0 +1,63 @@
+//! Changes of the cluster format: the barrier that ends one format, and the import that begins the next.
+//!
+//! A build can fold only the batches of its own format, so it takes over from a snapshot of the previous format's last
+//! state. The batches on both sides of the boundary record the state's digests, which every node checks.
+
+use super::{Incompatible, RULES_VERSION};
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::world::World;
+use alloc::format;
+use forge_event::{Event, EventBatch, EventIndex, LeaderStarted, NodeId, RELEASE, Term, UpgradeStarted};
+
+/// Returns the fact with which a node of this build begins its term.
+pub fn leader_started(node: NodeId, term: Term) -> LeaderStarted {
+    LeaderStarted { node, term, release: RELEASE.into(), rules_version: RULES_VERSION }
+}
+
+impl World {
+    /// Converts a state that was decoded from a snapshot to `format`. Does nothing if it has that format already.
+    ///
+    /// # Errors
+    /// If the state has neither that format nor the one before it.
+    pub fn import(&mut self, format: u8) -> Result<(), Incompatible> {
+        let versions = self.cluster.versions();
+        let found = versions.format();
+        if found == format {
+            return Ok(());
+        }
+        if found.checked_add(1) != Some(format) {
+            return Err(Incompatible::Format { found, release: versions.release().into(), supported: format });
+        }
+        migrate(self);
+        Ok(())
+    }
+
+    /// Returns whether the last finished batch is a barrier.
+    pub fn is_at_barrier(&self) -> bool {
+        self.cluster.versions().barrier().is_some_and(|barrier| barrier.index.0 <= self.head.events)
+    }
+}
+
+/// Makes the changes to the previous format's state that `#[serde(default)]` cannot express. Every node and every
+/// auditor runs this separately, so it must depend on nothing but the state.
+fn migrate(world: &mut World) {
+    world.cluster.versions_mut().advance(EventIndex(world.head.events), world.at);
+}
+
+pub(super) fn admit(world: &World, e: &UpgradeStarted) -> Admitted {
+    let versions = world.cluster.versions();
+    ensure(versions.barrier().is_none(), || {
+        Rejection::invalid_transition("upgrade", "an upgrade has already started")
+    })?;
+    ensure(versions.format().checked_add(1) == Some(e.format), || {
+        let reason = format!("format {} does not follow the cluster's format {}", e.format, versions.format());
+        Rejection::invalid_transition("upgrade", reason)
+    })
+}
+
+/// Checks that a batch does not follow a barrier. Only a recovery may, because it leaves no other node that could have
+/// switched to the next format.
+pub(super) fn check_barrier(world: &World, batch: &EventBatch) -> Result<(), Incompatible> {
+    let is_recovery = batch.facts.first().is_some_and(|fact| matches!(fact.event, Event::ClusterRecovered(_)));
+    if world.is_at_barrier() && !is_recovery { Err(Incompatible::AfterBarrier) } else { Ok(()) }
+}
