@@ -288,6 +288,7 @@ impl FaultInjector {
         let expected = Head { digest: Digest::of(&head.digest.0), ..head };
         let observed = AgentsObserved { node: NodeId(leader), agents: Vec::new() };
         let batch = EventBatch {
+            version: forge_event::Version::CURRENT,
             expected,
             at,
             elapsed,

@@ -313,7 +313,16 @@ impl<T> Machine<T> {
             waiters.extend(self.delivery_responses(one, index, at));
         }
         let elapsed = self.head.elapsed();
-        let batch = EventBatch { expected, at, elapsed, salt, rules_version: RULES_VERSION, facts, decisions };
+        let batch = EventBatch {
+            version: forge_event::Version::CURRENT,
+            expected,
+            at,
+            elapsed,
+            salt,
+            rules_version: RULES_VERSION,
+            facts,
+            decisions,
+        };
         let frame = self.head.finish_batch(&batch);
         self.in_flight.push_back(waiters);
         Some(frame)

@@ -10,15 +10,16 @@
 
 use crate::batch::EventBatch;
 use crate::chain::Head;
-use crate::codec::{self, DecodeError, EventSpans, FRAME_HEADER_BYTES, UnsupportedFormat};
+use crate::codec::{self, BatchHeader, DecodeError, EventSpans, FRAME_HEADER_BYTES, UnsupportedFormat};
 use crate::limits::BATCH_BYTES_MAX;
+use crate::version::CLUSTER_FORMAT;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 /// The first field of every archive header.
 pub const MAGIC: [u8; 8] = *b"FORGELOG";
 /// The archive format version, stored as the version byte of the header frame.
-pub const HEADER_VERSION: u8 = 17;
+pub const HEADER_VERSION: u8 = 18;
 /// The version byte that distinguishes the trailer from a batch.
 pub const TRAILER_VERSION: u8 = 255;
 /// Maximum payload size of a header or trailer.
@@ -90,6 +91,17 @@ pub struct ArchivedBatch<'a> {
     pub offset: usize,
 }
 
+/// A batch of any cluster format in an archive file, whose events have not been decoded.
+#[derive(Debug)]
+pub struct OpaqueBatch<'a> {
+    pub header: BatchHeader,
+    pub frame: &'a [u8],
+    /// The chain head after this batch.
+    pub head: Head,
+    /// Byte offset of the frame in the file.
+    pub offset: usize,
+}
+
 /// Iterates over the batches of an in-memory archive file, verifying checksums, the hash chain and the trailer.
 pub struct Reader<'a> {
     bytes: &'a [u8],
@@ -131,7 +143,10 @@ impl<'a> Reader<'a> {
 }
 
 /// A position in an archive file. The caller supplies the bytes, so the file need not fit in memory.
+#[derive(Clone, Copy)]
 pub struct Cursor {
+    /// The cluster format that [`Cursor::step`] decodes. Only tests and simulations change it.
+    pub format: u8,
     offset: usize,
     head: Head,
     first: Head,
@@ -152,7 +167,8 @@ impl Cursor {
         }
         UnsupportedFormat::check(version, HEADER_VERSION).map_err(ArchiveError::Format)?;
         let Ok((header, [])) = postcard::take_from_bytes::<Header>(payload) else { return Err(ArchiveError::Header) };
-        Ok((Cursor { offset: bytes.len() - rest.len(), head: header.before, first: header.before }, header))
+        let offset = bytes.len() - rest.len();
+        Ok((Cursor { format: CLUSTER_FORMAT, offset, head: header.before, first: header.before }, header))
     }
 
     /// Number of bytes consumed so far.
@@ -166,21 +182,34 @@ impl Cursor {
     /// # Errors
     /// If the frame is invalid or does not extend the hash chain.
     pub fn step<'a>(&mut self, bytes: &'a [u8]) -> Result<Option<ArchivedBatch<'a>>, ArchiveError> {
+        let mut next = *self;
+        let Some(OpaqueBatch { frame, head, offset, .. }) = next.skip(bytes)? else {
+            *self = next;
+            return Ok(None);
+        };
+        let (batch, spans, _) = codec::decode_as(self.format, frame).map_err(ArchiveError::Frame)?;
+        *self = next;
+        Ok(Some(ArchivedBatch { batch, frame, spans, head, offset }))
+    }
+
+    /// Like [`Cursor::step`], but decodes only the batch's header, so it works for any cluster format.
+    ///
+    /// # Errors
+    /// If the frame is invalid or does not extend the hash chain.
+    pub fn skip<'a>(&mut self, bytes: &'a [u8]) -> Result<Option<OpaqueBatch<'a>>, ArchiveError> {
         let (version, payload, rest) = codec::unframe(bytes, BATCH_BYTES_MAX).map_err(ArchiveError::Frame)?;
         if version == TRAILER_VERSION {
             return self.trailer(payload, rest).map(|()| None);
         }
-        let (batch, spans) = codec::decode_payload(version, payload).map_err(ArchiveError::Frame)?;
-        if batch.expected != self.head {
+        let (header, _) = codec::split_header(version, payload).map_err(ArchiveError::Frame)?;
+        if header.expected != self.head {
             return Err(ArchiveError::Chain);
         }
-        let length = bytes.len() - rest.len();
-        let frame = &bytes[..length];
-        let step =
-            ArchivedBatch { head: self.head.after(frame, batch.len()), batch, frame, spans, offset: self.offset };
-        self.head = step.head;
-        self.offset += length;
-        Ok(Some(step))
+        let frame = &bytes[..bytes.len() - rest.len()];
+        let batch = OpaqueBatch { header, frame, head: self.head.after(frame, header.len), offset: self.offset };
+        self.head = batch.head;
+        self.offset += frame.len();
+        Ok(Some(batch))
     }
 
     fn trailer(&mut self, payload: &[u8], rest: &[u8]) -> Result<(), ArchiveError> {

@@ -1,11 +1,12 @@
 //! Atomic batches of events.
 
 use crate::chain::Head;
+use crate::codec::BatchHeader;
 use crate::digest::Digest;
 use crate::event::Event;
 use crate::id::{EventIndex, KeyId};
 use crate::time::Timestamp;
-use crate::{Clocks, Elapsed};
+use crate::{Clocks, Elapsed, Version};
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -38,8 +39,10 @@ impl<E: Into<Event>> From<E> for Fact {
 }
 
 /// The unit of appending to the log: facts, followed by the decisions derived from them.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EventBatch {
+    /// The build of the leader that wrote the batch.
+    pub version: Version,
     /// The chain head that this batch extends. If the log's head differs, every node ignores the batch.
     pub expected: Head,
     /// The date, which follows the wall clock.
@@ -54,6 +57,12 @@ pub struct EventBatch {
 }
 
 impl EventBatch {
+    /// Returns the part of the batch that every build can read.
+    pub fn header(&self) -> BatchHeader {
+        let EventBatch { version, expected, at, rules_version, .. } = *self;
+        BatchHeader { version, expected, at, rules_version, len: self.len() }
+    }
+
     /// Returns the batch's date and monotonic time.
     pub fn clocks(&self) -> Clocks {
         Clocks { at: self.at, elapsed: self.elapsed }

@@ -3,11 +3,10 @@
 use crate::batch::EventBatch;
 use crate::event::{Category, Event};
 use crate::limits::BATCH_BYTES_MAX;
+use crate::{CLUSTER_FORMAT, Head, RulesVersion, Timestamp, Version};
 use alloc::vec::Vec;
 use core::ops::Range;
 
-/// The batch format version. Raise it whenever the encoding of any event changes.
-pub const BATCH_VERSION: u8 = 19;
 /// Size of the frame header that precedes the payload.
 pub const FRAME_HEADER_BYTES: usize = 9;
 
@@ -105,8 +104,8 @@ pub fn unframe(bytes: &[u8], payload_bytes_max: usize) -> Result<(u8, &[u8], &[u
 /// If the batch lists a fact as a decision, or vice versa.
 pub fn encode_batch(batch: &EventBatch) -> Vec<u8> {
     assert!(lists_are_separate(batch), "facts and decisions must be in separate lists");
-    let payload = postcard::to_allocvec(batch).expect("batches are serializable");
-    frame(BATCH_VERSION, &payload)
+    let payload = write_payload(batch, Vec::new(), append);
+    frame(batch.version.format, &payload)
 }
 
 /// Like [`encode_batch`], but reuses the already encoded `events`, which must be in batch order.
@@ -116,7 +115,7 @@ pub fn encode_batch(batch: &EventBatch) -> Vec<u8> {
 pub fn assemble_batch<'a>(batch: &EventBatch, mut events: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     assert!(lists_are_separate(batch), "facts and decisions must be in separate lists");
     let copy = |_: &Event, bytes: &mut Vec<u8>| bytes.extend_from_slice(events.next().expect("one encoding per event"));
-    frame(BATCH_VERSION, &write_payload(batch, Vec::new(), copy))
+    frame(batch.version.format, &write_payload(batch, Vec::new(), copy))
 }
 
 /// Appends a batch to `payload`, leaving its events to `write_event`.
@@ -125,10 +124,9 @@ fn write_payload(
     mut payload: Vec<u8>,
     mut write_event: impl FnMut(&Event, &mut Vec<u8>),
 ) -> Vec<u8> {
-    append(
-        &(batch.expected, batch.at, batch.elapsed, batch.salt, batch.rules_version, batch.facts.len()),
-        &mut payload,
-    );
+    let BatchHeader { version, expected, at, rules_version, len } = batch.header();
+    append(&(version.release, expected, at, rules_version, len), &mut payload);
+    append(&(batch.elapsed, batch.salt, batch.facts.len()), &mut payload);
     for fact in &batch.facts {
         append(&fact.origin, &mut payload);
         write_event(&fact.event, &mut payload);
@@ -165,19 +163,61 @@ pub fn decode_batch(bytes: &[u8]) -> Result<(EventBatch, usize), DecodeError> {
 /// # Errors
 /// [`DecodeError`]
 pub fn decode_with_spans(bytes: &[u8]) -> Result<(EventBatch, EventSpans, usize), DecodeError> {
-    let (version, payload, rest) = unframe(bytes, BATCH_BYTES_MAX)?;
-    let (batch, spans) = decode_payload(version, payload)?;
+    decode_as(CLUSTER_FORMAT, bytes)
+}
+
+/// Like [`decode_with_spans`], for a node that runs the cluster format `format`.
+///
+/// # Errors
+/// [`DecodeError`]
+pub fn decode_as(format: u8, bytes: &[u8]) -> Result<(EventBatch, EventSpans, usize), DecodeError> {
+    let (found, payload, rest) = unframe(bytes, BATCH_BYTES_MAX)?;
+    UnsupportedFormat::check(found, format).map_err(DecodeError::Format)?;
+    let (batch, spans) = decode_payload(format, payload)?;
     Ok((batch, spans, bytes.len() - rest.len()))
 }
 
-/// Decodes a batch from the payload of its frame.
-pub(crate) fn decode_payload(version: u8, payload: &[u8]) -> Result<(EventBatch, EventSpans), DecodeError> {
-    UnsupportedFormat::check(version, BATCH_VERSION).map_err(DecodeError::Format)?;
-    let Ok((batch, [])) = postcard::take_from_bytes::<EventBatch>(payload) else { return Err(DecodeError::Malformed) };
+/// The start of a batch. Its encoding is frozen, so any build can follow the hash chain through any cluster format.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct BatchHeader {
+    /// The build that wrote the batch.
+    pub version: Version,
+    /// The chain head that the batch extends.
+    pub expected: Head,
+    pub at: Timestamp,
+    pub rules_version: RulesVersion,
+    /// The number of event indices that the batch occupies.
+    pub len: u64,
+}
+
+/// Decodes the header of the first batch in `bytes`, whatever its format, and returns it with the length of the frame.
+///
+/// # Errors
+/// If the frame or the header is invalid.
+pub fn decode_header(bytes: &[u8]) -> Result<(BatchHeader, usize), DecodeError> {
+    let (format, payload, rest) = unframe(bytes, BATCH_BYTES_MAX)?;
+    let (header, _) = split_header(format, payload)?;
+    Ok((header, bytes.len() - rest.len()))
+}
+
+/// Splits the payload of a batch's frame into the header and the body.
+pub(crate) fn split_header(format: u8, payload: &[u8]) -> Result<(BatchHeader, &[u8]), DecodeError> {
+    let (fields, body) = postcard::take_from_bytes(payload).map_err(|_| DecodeError::Malformed)?;
+    let (release, expected, at, rules_version, len) = fields;
+    Ok((BatchHeader { version: Version { format, release }, expected, at, rules_version, len }, body))
+}
+
+fn decode_payload(format: u8, payload: &[u8]) -> Result<(EventBatch, EventSpans), DecodeError> {
+    let (BatchHeader { version, expected, at, rules_version, .. }, body) = split_header(format, payload)?;
+    let Ok(((elapsed, salt, facts, decisions), [])) = postcard::take_from_bytes(body) else {
+        return Err(DecodeError::Malformed);
+    };
+    let batch = EventBatch { version, expected, at, elapsed, salt, rules_version, facts, decisions };
     if !lists_are_separate(&batch) {
         return Err(DecodeError::WrongList);
     }
     // postcard accepts overlong integers, so only encoding the batch again shows that these bytes are its one encoding.
+    // This also checks the number of events in the header.
     let mut spans = Vec::with_capacity(batch.facts.len() + batch.decisions.len());
     let mut is_canonical = true;
     let encoded = write_payload(&batch, Vec::with_capacity(payload.len()), |event, bytes| {

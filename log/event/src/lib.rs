@@ -7,9 +7,10 @@
 //! Encode an [`EventBatch`], advance the hash chain, and decode the batch again:
 //!
 //! ```
-//! use forge_event::{Elapsed, EventBatch, Head, ProviderCreated, RulesVersion, Timestamp, codec};
+//! use forge_event::{Elapsed, EventBatch, Head, ProviderCreated, RulesVersion, Timestamp, Version, codec};
 //!
 //! let batch = EventBatch {
+//!     version: Version::CURRENT,
 //!     expected: Head::default(),
 //!     at: Timestamp(0),
 //!     elapsed: Elapsed(0),
@@ -60,6 +61,7 @@ pub mod time;
 mod trust;
 pub mod unit;
 pub mod verification;
+mod version;
 
 pub use agents::*;
 pub use batch::{EventBatch, Fact, RequestOrigin, RulesVersion};
@@ -89,3 +91,4 @@ pub use time::{Clocks, DurationMs, Elapsed, Timestamp};
 pub use trust::*;
 pub use unit::{Credits, Rate};
 pub use verification::{VerificationChanged, VerificationSetting};
+pub use version::{CLUSTER_FORMAT, RELEASE, Release, Version};

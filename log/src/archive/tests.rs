@@ -18,6 +18,7 @@ fn batches(count: u64) -> Vec<ReadBatch> {
         let salt = [salt as u8; 32];
         let rules_version = RulesVersion(1);
         let batch = EventBatch {
+            version: forge_event::Version::CURRENT,
             expected: head,
             at,
             elapsed: forge_event::Elapsed(at.0),

@@ -13,7 +13,7 @@ use crate::rpc::client::PeerClient;
 use crate::rpc::server::read_index;
 use crate::rpc::wire::{RaftRequest, RaftResponse};
 use crate::snapshot;
-use forge_event::codec::{BATCH_VERSION, FRAME_HEADER_BYTES, unframe};
+use forge_event::codec::{FRAME_HEADER_BYTES, unframe};
 use forge_event::limits::BATCH_BYTES_MAX;
 use forge_event::{Digest, EventIndex, Head, NodeId, Term};
 use futures::FutureExt;
@@ -43,7 +43,7 @@ impl Log for RaftLog {
             return rejected(AppendRejection::TooLong);
         }
         // A malformed frame in the log would halt every node.
-        let whole = matches!(unframe(&frame, BATCH_BYTES_MAX), Ok((BATCH_VERSION, _, [])));
+        let whole = matches!(unframe(&frame, BATCH_BYTES_MAX), Ok((forge_event::CLUSTER_FORMAT, _, [])));
         assert!(whole, "append requires exactly one encoded batch");
         if self.core.space.is_degraded() {
             return rejected(AppendRejection::StorageDegraded);

@@ -104,6 +104,7 @@ pub fn batch(expected: Head, count: usize, bytes: usize, salt: u8) -> EventBatch
     let name = "p".repeat(bytes.saturating_sub(10).max(1));
     let fact = Fact::from(ProjectCreated { name, quota: None, weight: 1 });
     EventBatch {
+        version: forge_event::Version::CURRENT,
         expected,
         at: Timestamp(1_700_000_000_000 + expected.batches),
         elapsed: forge_event::Elapsed(1_700_000_000_000 + expected.batches),

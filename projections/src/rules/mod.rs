@@ -177,7 +177,16 @@ impl World {
             self.apply(fact.origin.as_ref(), &fact.event, adapters);
         }
         let decisions = self.decide(adapters);
-        Ok(EventBatch { expected: self.head, at, elapsed, salt, rules_version: RULES_VERSION, facts, decisions })
+        Ok(EventBatch {
+            version: forge_event::Version::CURRENT,
+            expected: self.head,
+            at,
+            elapsed,
+            salt,
+            rules_version: RULES_VERSION,
+            facts,
+            decisions,
+        })
     }
 
     /// Begins a batch. `salt` seeds its random choices, and must be unpredictable to agents.

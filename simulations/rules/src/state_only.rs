@@ -85,6 +85,7 @@ impl<F: Adapters> StateOnly<F> {
         let facts = admitted.collect();
         let decisions = world.decide(self.adapters);
         let batch = EventBatch {
+            version: forge_event::Version::CURRENT,
             expected: world.head,
             at,
             elapsed: world.elapsed(),

@@ -2,7 +2,7 @@
 
 use crate::Sample;
 use crate::input::Input;
-use forge_event::codec::{self, BATCH_VERSION, FRAME_HEADER_BYTES};
+use forge_event::codec::{self, FRAME_HEADER_BYTES};
 use forge_event::{Digest, EventBatch, archive};
 use forge_protocol::{AgentToHub, Assembler, HubToAgent, frame};
 use serde::Serialize;
@@ -31,7 +31,7 @@ fn message<T: Serialize + DeserializeOwned + PartialEq + Debug>(stream: &[u8]) -
 
 /// A batch has exactly one encoding, on which the hash chain depends.
 pub fn event_batch(input: &Input<'_>) -> bool {
-    let framed = codec::frame(BATCH_VERSION, input.bytes);
+    let framed = codec::frame(forge_event::CLUSTER_FORMAT, input.bytes);
     let Ok((batch, spans, length)) = codec::decode_with_spans(&framed) else { return false };
     assert_eq!(length, framed.len());
     assert_eq!(codec::encode_batch(&batch), framed, "{batch:?}");

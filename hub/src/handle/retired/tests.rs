@@ -221,6 +221,7 @@ fn recovery_removes_the_jobs_that_retired_in_the_lost_events() {
     let facts = vec![recovered.into()];
     let rules_version = RULES_VERSION;
     let batch = EventBatch {
+        version: forge_event::Version::CURRENT,
         expected: before,
         at: Timestamp(1),
         elapsed: Elapsed(1),

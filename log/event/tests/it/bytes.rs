@@ -2,11 +2,11 @@
 
 use crate::samples;
 use forge_event::archive::{Header, Reader, Trailer, encode_header, encode_trailer};
-use forge_event::codec::{BATCH_VERSION, DecodeError, decode_batch, decode_with_spans, encode_batch, frame, unframe};
+use forge_event::codec::{DecodeError, decode_batch, decode_with_spans, encode_batch, frame, unframe};
 use forge_event::limits::BATCH_BYTES_MAX;
 use forge_event::{
-    Credits, Digest, Event, EventBatch, Fact, Head, JobId, LeaseId, RequeueReason, Run, Runs, ShardId, ShardRequeued,
-    Timestamp, archive, codec,
+    CLUSTER_FORMAT, Credits, Digest, Event, EventBatch, Fact, Head, JobId, LeaseId, RequeueReason, Run, Runs, ShardId,
+    ShardRequeued, Timestamp, archive, codec,
 };
 use proptest::prelude::*;
 
@@ -24,6 +24,12 @@ fn small_archive() -> Vec<u8> {
     [encode_header(&header), frame, encode_trailer(&trailer)].concat()
 }
 
+/// Encodes a batch as `README.md` specifies, even if it is invalid.
+fn payload(batch: &EventBatch) -> Vec<u8> {
+    let header = (batch.version.release, batch.expected, batch.at, batch.rules_version, batch.len());
+    postcard::to_allocvec(&(header, batch.elapsed, batch.salt, &batch.facts, &batch.decisions)).expect("serialize")
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
@@ -34,7 +40,7 @@ proptest! {
         prop_assert!(decode_batch(&bytes).is_err());
         prop_assert!(!is_valid_archive(&bytes));
         // Wrap the random bytes in a valid frame, so that they pass the checksum and reach the batch decoder.
-        let framed = frame(BATCH_VERSION, &bytes);
+        let framed = frame(CLUSTER_FORMAT, &bytes);
         if let Ok((batch, length)) = decode_batch(&framed) {
             prop_assert_eq!(length, framed.len());
             prop_assert!(batch.last().0 >= batch.expected.events);
@@ -48,11 +54,11 @@ proptest! {
     #[test]
     fn mutated_payload_never_decodes_to_the_same_batch(at in any::<usize>(), to in any::<u8>()) {
         let batch = samples::batch();
-        let mut payload = postcard::to_allocvec(&batch).expect("serialize");
+        let mut payload = payload(&batch);
         let at = at % payload.len();
         prop_assume!(payload[at] != to);
         payload[at] = to;
-        let framed = frame(BATCH_VERSION, &payload);
+        let framed = frame(CLUSTER_FORMAT, &payload);
         if let Ok((other, _)) = decode_batch(&framed) {
             prop_assert!(other != batch, "two encodings decoded to the same batch");
             prop_assert_eq!(encode_batch(&other), framed);
@@ -86,7 +92,7 @@ fn event_in_the_wrong_list_is_rejected() {
         EventBatch { decisions: vec![fact], ..good },
     ];
     for batch in invalid {
-        let framed = frame(BATCH_VERSION, &postcard::to_allocvec(&batch).expect("serialize"));
+        let framed = frame(CLUSTER_FORMAT, &payload(&batch));
         assert_eq!(decode_batch(&framed).err(), Some(DecodeError::WrongList));
     }
 }
@@ -94,29 +100,28 @@ fn event_in_the_wrong_list_is_rejected() {
 #[test]
 fn unknown_event_and_unsupported_version_are_rejected() {
     let good = samples::batch();
-    let payload = |batch: &EventBatch| postcard::to_allocvec(batch).expect("serialize");
     let empty = EventBatch { facts: Vec::new(), decisions: Vec::new(), ..good.clone() };
     let mut bytes = payload(&empty);
     // Append one decision with an out-of-range type number.
     let last = bytes.len() - 1;
     bytes[last] = 1;
     bytes.extend_from_slice(&[Event::TYPES.len() as u8, 0, 0, 0, 0]);
-    assert_eq!(decode_batch(&frame(BATCH_VERSION, &bytes)).err(), Some(DecodeError::Malformed));
-    let unsupported = codec::UnsupportedFormat { found: 1, supported: BATCH_VERSION };
-    assert_eq!(decode_batch(&frame(1, &payload(&good))).err(), Some(DecodeError::Format(unsupported)));
+    assert_eq!(decode_batch(&frame(CLUSTER_FORMAT, &bytes)).err(), Some(DecodeError::Malformed));
+    let unsupported = codec::UnsupportedFormat { found: 99, supported: CLUSTER_FORMAT };
+    assert_eq!(decode_batch(&frame(99, &payload(&good))).err(), Some(DecodeError::Format(unsupported)));
     let mut longer = payload(&good);
     longer.push(0);
-    assert_eq!(decode_batch(&frame(BATCH_VERSION, &longer)).err(), Some(DecodeError::Malformed));
+    assert_eq!(decode_batch(&frame(CLUSTER_FORMAT, &longer)).err(), Some(DecodeError::Malformed));
 }
 
 #[test]
 fn overlong_integer_is_rejected() {
     let empty = EventBatch { facts: Vec::new(), decisions: Vec::new(), ..samples::batch() };
-    let mut bytes = postcard::to_allocvec(&empty).expect("serialize");
+    let mut bytes = payload(&empty);
     // Encode the decision count, zero, in two bytes.
     *bytes.last_mut().expect("not empty") = 0x80;
     bytes.push(0);
-    assert_eq!(decode_batch(&frame(BATCH_VERSION, &bytes)).err(), Some(DecodeError::NotCanonical));
+    assert_eq!(decode_batch(&frame(CLUSTER_FORMAT, &bytes)).err(), Some(DecodeError::NotCanonical));
 }
 
 #[test]
@@ -137,7 +142,7 @@ fn non_canonical_shard_set_is_rejected() {
     let shards = Runs(vec![Run { first: 1, last: 2 }, Run { first: 3, last: 4 }]);
     let requeued = ShardRequeued { job: JobId(1), shards, reason: RequeueReason::Failed, attempt: 1 };
     batch.decisions = vec![requeued.into()];
-    let framed = frame(BATCH_VERSION, &postcard::to_allocvec(&batch).expect("serialize"));
+    let framed = frame(CLUSTER_FORMAT, &payload(&batch));
     assert_eq!(decode_batch(&framed).err(), Some(DecodeError::NotCanonical));
 }
 
@@ -148,4 +153,14 @@ fn truncated_or_extended_archive_is_rejected() {
     assert!((0..good.len()).all(|at| !is_valid_archive(&good[..at])));
     assert!(!is_valid_archive(&[&good[..], &[0]].concat()));
     assert!(!is_valid_archive(&[&good[..], &good[..]].concat()));
+}
+
+#[test]
+fn header_of_an_unknown_format_is_readable() {
+    // The release, the expected head, the date, the rules version and the number of events precede the body.
+    let framed = frame(99, &[&[4, 5, 6, 7, 8][..], &[9; 32], &[10, 11, 12], b"unknown events"].concat());
+    let (header, length) = codec::decode_header(&framed).expect("decode");
+    assert_eq!(header.version.to_string(), "4.5.6 (cluster format 99)");
+    assert_eq!((header.expected.batches, header.expected.events, header.expected.digest.0), (7, 8, [9; 32]));
+    assert_eq!((header.at.0, header.rules_version.0, header.len, length), (10, 11, 12, framed.len()));
 }

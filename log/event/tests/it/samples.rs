@@ -476,6 +476,10 @@ pub fn batch() -> EventBatch {
         _ => Some(RequestOrigin { key: Some(KeyId(9)), idempotency: None, request: None }),
     };
     EventBatch {
+        version: forge_event::Version {
+            format: forge_event::CLUSTER_FORMAT,
+            release: forge_event::Release { major: 1, minor: 2, patch: 3 },
+        },
         expected: Head { batches: 300, events: 70_000, digest: digest(1) },
         at: Timestamp(1_795_428_843_221),
         elapsed: forge_event::Elapsed(1_795_428_843_221),

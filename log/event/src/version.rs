@@ -1,0 +1,73 @@
+//! Releases and cluster formats. The encodings of these types are frozen.
+
+use alloc::format;
+use alloc::string::String;
+use core::fmt;
+use serde::{Deserialize, Serialize};
+
+/// The version of everything that the nodes of a cluster must agree on: events, how they are applied, the state, and
+/// the hub's messages. It is also the version byte of a batch's frame.
+pub const CLUSTER_FORMAT: u8 = 1;
+/// The release that this build belongs to.
+pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// A release number, without any pre-release suffix.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+pub struct Release {
+    pub major: u16,
+    pub minor: u16,
+    pub patch: u16,
+}
+
+impl Release {
+    /// The release of this build.
+    pub const CURRENT: Release = Release {
+        major: number(env!("CARGO_PKG_VERSION_MAJOR")),
+        minor: number(env!("CARGO_PKG_VERSION_MINOR")),
+        patch: number(env!("CARGO_PKG_VERSION_PATCH")),
+    };
+}
+
+const fn number(digits: &str) -> u16 {
+    match u16::from_str_radix(digits, 10) {
+        Ok(number) => number,
+        Err(_) => panic!("each part of the package version must fit in 16 bits"),
+    }
+}
+
+impl fmt::Display for Release {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.major, self.minor, self.patch)
+    }
+}
+
+/// Identifies the build that wrote a batch or a snapshot, or that a peer runs.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+pub struct Version {
+    /// The build's [`CLUSTER_FORMAT`].
+    pub format: u8,
+    pub release: Release,
+}
+
+impl Version {
+    /// The version of this build.
+    pub const CURRENT: Version = Version::with_format(CLUSTER_FORMAT);
+
+    /// Returns this build's release with the given cluster format, which only tests and simulations vary.
+    pub const fn with_format(format: u8) -> Version {
+        Version { format, release: Release::CURRENT }
+    }
+
+    /// Tells the operator of a node with this version what to do about a peer with another cluster format.
+    pub fn advice(self, peer: Version) -> String {
+        let outdated = if self < peer { "this node" } else { "the peer" };
+        let release = self.max(peer).release;
+        format!("this node runs {self}, but the peer runs {peer}; upgrade {outdated} to {release}")
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (cluster format {})", self.release, self.format)
+    }
+}
