@@ -37,9 +37,10 @@ fn state_of(log: &[u8]) -> String {
     let report = verify(log);
     assert_eq!(report.fault, None);
     let mut state: Value = serde_json::from_str(&report.replay_json()).expect("a report is JSON");
-    let encoded = postcard::to_stdvec(&report.world).expect("serialize the state");
+    let mut encoded = Vec::new();
+    forge_hub::handle::committed::encode(&report.world, &mut encoded).expect("serialize the state");
     state["snapshot_state"] = json!({"bytes": encoded.len(), "digest": Digest::of(&encoded).to_string()});
-    let decoded: forge_projections::World = postcard::from_bytes(&encoded).expect("deserialize the state");
+    let decoded = forge_hub::handle::committed::decode(&mut encoded.as_slice()).expect("deserialize the state");
     assert_eq!(decoded.state_digest(), report.world.state_digest());
     serde_json::to_string_pretty(&state).expect("serialize the report")
 }

@@ -1,5 +1,6 @@
 //! The committed state: written by the log, read by everything else.
 
+use super::cbor;
 use super::retired::{self, RetiredJobs};
 use forge_adapters::Registry;
 use forge_event::{CLUSTER_FORMAT, Credits, Event, EventIndex, Head, JobId, RulesVersion};
@@ -14,8 +15,6 @@ use tokio::sync::{broadcast, watch};
 
 /// How many batches a subscriber may lag behind before it has to resynchronise from the state.
 pub const SUBSCRIBER_BATCHES_MAX: usize = 4096;
-/// Maximum length of a string in a snapshot. Each comes from a single batch.
-const STRING_BYTES_MAX: usize = 2 * forge_event::limits::BATCH_BYTES_MAX;
 
 thread_local! {
     static READING: Cell<bool> = const { Cell::new(false) };
@@ -214,8 +213,9 @@ impl CommittedWorld {
 /// # Errors
 /// Fails if `out` does.
 pub fn encode(world: &World, out: &mut dyn Write) -> io::Result<()> {
-    // postcard writes single bytes, which is slow through `dyn Write`.
-    postcard::to_io(world, BufWriter::new(out)).map_err(io::Error::other)?.flush()
+    let mut out = BufWriter::new(out);
+    cbor::write(world, &mut out)?;
+    out.flush()
 }
 
 /// Decodes the state from a snapshot.
@@ -223,9 +223,8 @@ pub fn encode(world: &World, out: &mut dyn Write) -> io::Result<()> {
 /// # Errors
 /// Fails if the snapshot is malformed.
 pub fn decode(state: &mut dyn Read) -> io::Result<World> {
-    let mut scratch = vec![0; STRING_BYTES_MAX];
     let malformed = |error| io::Error::new(io::ErrorKind::InvalidData, format!("cannot decode the state: {error}"));
-    let (world, _): (World, _) = postcard::from_io((BufReader::new(state), &mut scratch)).map_err(malformed)?;
+    let world: World = cbor::read(&mut BufReader::new(state)).map_err(malformed)?;
     world.check_unfinished_jobs(&Registry).map_err(|error| io::Error::other(error.to_string()))?;
     Ok(world)
 }

@@ -1,6 +1,7 @@
 //! [`Hub`], the handle through which subsystems submit commands, read the committed state and subscribe to events.
 
 mod blob_health;
+mod cbor;
 pub mod committed;
 mod leader_health;
 mod progress;

@@ -110,6 +110,7 @@ pub struct JobSubmitted {
     /// Sorted by key, with unique keys.
     pub labels: Vec<(String, String)>,
     /// Canonical JSON with all defaults filled in.
+    #[serde(serialize_with = "crate::byte_string::serialize")]
     pub spec: Vec<u8>,
     pub shard_cells: Option<u64>,
     pub requirements: Requirements,

@@ -3,7 +3,7 @@
 use crate::{
     AgentId, Credits, Digest, JobId, KeyId, NodeId, ProjectId, ProviderId, Run, Timestamp, TransferId, UserId,
 };
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 macro_rules! string_in_json {
     ($($type:ident)*) => {$(
@@ -21,6 +21,13 @@ string_in_json! { AgentId JobId KeyId NodeId ProjectId ProviderId TransferId Use
 impl Serialize for Run {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         (self.first, self.last).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Run {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (first, last) = Deserialize::deserialize(deserializer)?;
+        Ok(Run { first, last })
     }
 }
 

@@ -31,6 +31,7 @@ extern crate alloc;
 mod agents;
 pub mod archive;
 pub mod batch;
+pub mod byte_string;
 pub mod chain;
 mod cluster;
 pub mod codec;

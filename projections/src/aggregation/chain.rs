@@ -60,6 +60,7 @@ pub struct UnsignedResult {
     pub lease: LeaseId,
     pub digest: Digest,
     /// The result itself, kept only while it may still be folded.
+    #[serde(serialize_with = "forge_event::byte_string::optional")]
     pub inline: Option<Arc<[u8]>>,
     pub checks: Checks,
     /// The `result.received` event.

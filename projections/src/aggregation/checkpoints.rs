@@ -18,6 +18,7 @@ pub struct Checkpoint {
     /// The number of cells done since the attempt started.
     pub cells: u64,
     /// The result of those cells.
+    #[serde(serialize_with = "forge_event::byte_string::serialize")]
     pub inline: Arc<[u8]>,
     /// The `checkpoint.received` event.
     pub received: EventIndex,

@@ -75,7 +75,7 @@ impl StoredAccumulator {
 
 impl Serialize for StoredAccumulator {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.encode().serialize(serializer)
+        serializer.serialize_bytes(&self.encode())
     }
 }
 

@@ -22,7 +22,9 @@ pub struct Addition {
     /// The request that made the addition, by which a repeated request is recognized.
     pub by: RequestOrigin,
     /// See [`spec_patch`].
+    #[serde(serialize_with = "forge_event::byte_string::serialize")]
     pub spec_patch: Vec<u8>,
+    #[serde(serialize_with = "forge_event::byte_string::serialize")]
     pub plan_body: Arc<[u8]>,
 }
 
@@ -30,6 +32,7 @@ pub struct Addition {
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct AddedStage {
     /// The job's spec with the addition's patch, in canonical form.
+    #[serde(serialize_with = "forge_event::byte_string::serialize")]
     pub spec: Arc<[u8]>,
     /// The number of the addition's tasks that have no row yet.
     pub unfinished_count: u64,

@@ -22,6 +22,7 @@ pub use forge_contract::states::JobState;
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct Stage {
     pub shards: Run,
+    #[serde(serialize_with = "forge_event::byte_string::serialize")]
     pub plan_body: Arc<[u8]>,
     /// The `stage.planned` event.
     pub planned: EventIndex,
@@ -96,8 +97,10 @@ pub struct JobResult {
     pub digest: Digest,
     pub bytes: u64,
     /// The inline document, or `None` if it is stored as a blob.
+    #[serde(serialize_with = "forge_event::byte_string::optional")]
     pub document: Option<Arc<[u8]>>,
     /// See [`forge_event::JobReduced::summary`].
+    #[serde(serialize_with = "forge_event::byte_string::optional")]
     pub summary: Option<Arc<[u8]>>,
     /// The `job.reduced` event.
     pub reduced: EventIndex,

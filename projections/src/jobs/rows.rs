@@ -109,6 +109,7 @@ pub struct EndedAttempt {
     pub reason: RequeueReason,
     pub reported: Option<Diagnostic>,
     /// The attempt's result in the adapter's encoding, if its agent could deliver one.
+    #[serde(serialize_with = "forge_event::byte_string::optional")]
     pub result: Option<Arc<[u8]>>,
     pub checkpoint: Option<AttemptCheckpoint>,
 }
@@ -133,7 +134,7 @@ pub enum AttemptCheckpoint {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum RowOutcome {
     /// The program ran, and this is the result in the adapter's encoding.
-    Result(Arc<[u8]>),
+    Result(#[serde(serialize_with = "forge_event::byte_string::serialize")] Arc<[u8]>),
     /// No attempt produced a result. See [`forge_event::ShardAbandoned`].
     Abandoned(Abandonment),
     Cancelled,

@@ -7,6 +7,7 @@
 use super::{Invariant, Observation, ensure};
 use crate::lifecycles::{Lifecycles, job_of};
 use forge_event::{Event, EventIndex, JobChange, JobId};
+use forge_hub::handle::committed;
 use forge_projections::World;
 
 /// Number of batches between two searches.
@@ -64,8 +65,9 @@ impl RetiredJobsLeaveNoTrace {
 
     fn search(&self, world: &World) -> Result<(), String> {
         // Decoding a snapshot leaves out caches and the scratch space of the last batch.
-        let snapshot = postcard::to_stdvec(world).map_err(|error| error.to_string())?;
-        let mut world: World = postcard::from_bytes(&snapshot).map_err(|error| error.to_string())?;
+        let mut snapshot = Vec::new();
+        committed::encode(world, &mut snapshot).map_err(|error| error.to_string())?;
+        let mut world = committed::decode(&mut snapshot.as_slice()).map_err(|error| error.to_string())?;
         let tenants = format!("{:?}", std::mem::take(&mut world.tenants));
         let chains = format!("{:?}", world.aggregation.chains());
         let rest = format!("{world:?}").replace(&chains, "");

@@ -354,8 +354,9 @@ impl Driver {
 }
 
 fn snapshot(world: &World) -> World {
-    let bytes = postcard::to_allocvec(world).expect("the state should serialize");
-    postcard::from_bytes(&bytes).expect("the state should deserialize")
+    let mut bytes = Vec::new();
+    ciborium::into_writer(world, &mut bytes).expect("the state should serialize");
+    ciborium::from_reader(bytes.as_slice()).expect("the state should deserialize")
 }
 
 proptest! {

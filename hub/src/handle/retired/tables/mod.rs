@@ -9,6 +9,7 @@
 pub mod dump;
 
 use super::{FILE, Member, Position};
+use crate::handle::cbor;
 use forge_api::group::GroupId;
 use forge_event::codec::{frame, unframe};
 use forge_event::{AttemptNumber, ShardIndex};
@@ -23,8 +24,8 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::RangeInclusive;
 
-/// The version of each frame. Increment it when the encoding of [`RetiredJob`], [`TaskRow`] or a table changes.
-const VERSION: u8 = 16;
+/// The version byte of each frame. It does not follow the cluster format, because records outlive it: see [`cbor`].
+const VERSION: u8 = 1;
 /// The number of job ids, which are event indexes, that one entry of [`BUCKETS`] covers.
 pub const BUCKET_IDS: u64 = 1 << 16;
 
@@ -107,7 +108,9 @@ pub fn failure(error: impl Into<redb::Error>) -> io::Error {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    frame(VERSION, &postcard::to_stdvec(value).expect("postcard can encode every record"))
+    let mut bytes = Vec::new();
+    cbor::write(value, &mut bytes).expect("every record is serializable");
+    frame(VERSION, &bytes)
 }
 
 /// Checks a frame and returns its payload.
@@ -119,7 +122,7 @@ fn payload(bytes: &[u8]) -> Result<&[u8], String> {
 }
 
 fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    postcard::from_bytes(payload(bytes)?).map_err(|error| error.to_string())
+    cbor::read(&mut payload(bytes)?)
 }
 
 /// Decodes a stored record, and reports a malformed one as corruption.
