@@ -37,6 +37,7 @@ pub mod climate_pca;
 pub mod command;
 pub mod encoding;
 pub mod exact_sum;
+pub mod extensible;
 pub mod faults;
 pub mod ffmpeg;
 pub mod fields;

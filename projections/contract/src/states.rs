@@ -5,6 +5,7 @@ use forge_event::named;
 
 named! {
     /// A job's state.
+    // The indexes of `jobs.redb` store a state's position, so a new one goes at the end.
     #[derive(Default)]
     pub enum JobState {
         #[default]

@@ -4,7 +4,7 @@
 //! Its files are then known to be complete, which they may not be at any other time.
 
 use super::tree::{TREE_BYTES_MAX, TREE_ENTRIES_MAX, TREE_FACTOR};
-use crate::encoding;
+use crate::{encoding, extensible};
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, EntryKind, Fault, MemoryCause, TreeEntry};
 use forge_event::{Digest, FailureCode, LeaseId};
@@ -40,7 +40,7 @@ pub(super) fn load(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<TreeEntry>,
     blobs.reserve(TREE_FACTOR * length, INDEX)?;
     let mut index = alloc::vec![0; length as usize];
     blobs.read(digest, end - length, &mut index)?;
-    let Index { mut entries, .. } = encoding::decode(&index).ok_or_else(invalid)?;
+    let Index { mut entries, .. } = extensible::decode(&index).ok_or_else(invalid)?;
     let mut next = 0u64;
     for entry in &mut entries {
         if let EntryKind::File { stored, .. } = &mut entry.kind {

@@ -70,7 +70,7 @@ use forge_contract::adapter::{
 use forge_event::{Digest, FailureCode, ShardIndex};
 use result::CommandResult;
 use serde_json::Value;
-use tasks::PlanHead;
+use tasks::{PlanBody, PlanHead};
 
 /// The name of the kind.
 pub const KIND: &str = "command";
@@ -213,7 +213,9 @@ impl TaskAdapter for Command {
     }
 
     fn renumber(&self, plan: &[u8], first: ShardIndex) -> Vec<u8> {
-        crate::encoding::encode(&(PlanHead { first, ..PlanHead::of(plan) }, tasks::Layout::of(plan)))
+        let mut body = PlanBody::of(plan);
+        body.head.first = first;
+        crate::encoding::encode(&body)
     }
 
     fn needs(&self, plan: &[u8]) -> TaskNeeds {

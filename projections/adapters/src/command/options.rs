@@ -26,6 +26,9 @@ crate::described! {
     ///
     /// Each field is part of both kinds' specs and of a retry's body, is a flag of `forge run` and `forge job retry`, and
     /// is shown with the job. The first sentence of its description is the flag's help.
+    ///
+    /// A new option is an `Option` with `#[serde(skip_serializing_if = "Option::is_none")]`. A job that does not set it
+    /// then has the same canonical spec in every release, and the adapters keep their versions.
     #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
     pub struct TaskOptions {
         /// How long one task may run. For Python, it applies to each call. At most `30d`.

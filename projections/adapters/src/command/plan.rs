@@ -7,7 +7,7 @@ use super::manifest::{self, FILES, InputFile};
 use super::program::Stored;
 use super::spec::{Axis, Spec};
 use super::table::{TABLE_BYTES_MAX, Table};
-use super::tasks::{Layout, PlanHead};
+use super::tasks::{Layout, PlanBody, PlanHead};
 use super::tree::{TREE_BYTES_MAX, TREE_FACTOR};
 use super::{Slice, TreeEntry, grid};
 use crate::canonical::{canonical, parse_checked};
@@ -178,5 +178,5 @@ pub fn plan(spec: &[u8], more: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result
         has_outputs: spec.all_outputs().chain(&spec.checkpoint).next().is_some(),
         has_checkpoint: !spec.checkpoint.is_empty(),
     };
-    Ok(Plan { shard_count: tasks, body: encode(&(head, layout)), last: true })
+    Ok(Plan { shard_count: tasks, body: encode(&PlanBody { head, layout }), last: true })
 }

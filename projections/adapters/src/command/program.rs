@@ -7,7 +7,7 @@ use super::spec::{Axis, Spec};
 use super::task_input::TaskInput;
 use super::tasks::{Layout, Tasks};
 use super::template::Template;
-use crate::encoding;
+use crate::{encoding, extensible};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
@@ -36,7 +36,7 @@ impl Payload {
 
     /// Decodes a payload, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Payload> {
-        encoding::decode(bytes)
+        extensible::decode(bytes)
     }
 }
 
@@ -98,7 +98,7 @@ impl Program {
         }
         let mut bytes = vec![0; program.bytes as usize];
         blobs.read(&program.digest, program.offset, &mut bytes)?;
-        let Stored { spec, layout, files } = postcard::from_bytes(&bytes).map_err(|_| invalid())?;
+        let Stored { spec, layout, files } = extensible::decode(&bytes).ok_or_else(invalid)?;
         let mut spec: Spec = serde_json::from_slice(&spec).map_err(|_| invalid())?;
         super::variables::reveal(&mut spec.env, spec.env_values, blobs)?;
         let decode = || {

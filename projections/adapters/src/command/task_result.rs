@@ -4,6 +4,7 @@ use super::path::PATH_BYTES_MAX;
 use super::undeclared::Discarded;
 use super::{CallSums, Outputs, Slice};
 use crate::encoding::{self};
+use crate::extensible;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -252,7 +253,7 @@ impl TaskResult {
 
     /// Decodes a result, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<TaskResult> {
-        encoding::decode(bytes)
+        extensible::decode(bytes)
     }
 
     /// Returns just the measurements and the logs, with another outcome.

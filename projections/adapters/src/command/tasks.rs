@@ -56,7 +56,24 @@ impl Layout {
     /// # Panics
     /// If `plan` is not the body of a command's plan.
     pub fn of(plan: &[u8]) -> Layout {
-        postcard::from_bytes::<(PlanHead, Layout)>(plan).expect("the plan is a command's").1
+        PlanBody::of(plan).layout
+    }
+}
+
+/// The body of a plan. See [`extensible`](crate::extensible) before changing it.
+#[derive(Serialize, Deserialize)]
+pub(super) struct PlanBody {
+    pub head: PlanHead,
+    pub layout: Layout,
+}
+
+impl PlanBody {
+    /// Decodes the body of a plan.
+    ///
+    /// # Panics
+    /// If `plan` is not the body of a command's plan.
+    pub fn of(plan: &[u8]) -> PlanBody {
+        postcard::from_bytes(plan).expect("the plan is a command's")
     }
 }
 
@@ -106,7 +123,7 @@ pub struct Tasks {
 impl Tasks {
     /// Takes a job's canonical spec and the body of its plan. Returns `None` if they are not those of a command.
     pub fn of(spec: &[u8], plan: &[u8]) -> Option<Tasks> {
-        let (head, layout): (PlanHead, Layout) = postcard::from_bytes(plan).ok()?;
+        let PlanBody { head, layout } = postcard::from_bytes(plan).ok()?;
         Tasks::new(serde_json::from_slice(spec).ok()?, layout, head.program.digest)
     }
 

@@ -48,7 +48,7 @@ pub const VALUE_BYTES_MAX: u64 = 16 << 30;
 /// The spec travels with each task while all its copies together are no larger than this. Beyond that, it is a blob.
 const SPEC_COPIES_BYTES_MAX: u64 = 1 << 20;
 
-/// The body of a plan.
+/// The body of a plan. See [`extensible`](crate::extensible) before changing it.
 #[derive(Clone, Serialize, Deserialize)]
 struct PlanBody {
     items: u32,

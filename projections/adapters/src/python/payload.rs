@@ -2,7 +2,7 @@
 
 use super::items;
 use super::spec::Spec;
-use crate::encoding;
+use crate::{encoding, extensible};
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -42,7 +42,7 @@ impl Payload {
 
     /// Decodes a payload, or returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Payload> {
-        postcard::from_bytes(bytes).ok()
+        extensible::decode(bytes)
     }
 
     /// Reads the job's spec. Do that once per job.
