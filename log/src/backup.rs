@@ -1,20 +1,22 @@
 //! Copies a running node's log, and creates a log from such a copy.
 //!
-//! The copy is three files, plus the archive's segments, which are immutable and can be fetched afterwards. Their order
-//! matters: the projection is at least as new as the snapshot, and the entries reach at least as far as the projection.
+//! The copy is three files, plus the archive's segments, which are immutable and can be fetched afterwards. The snapshot,
+//! the projection and the entries all end at the same batch. A restore therefore replays nothing, which lets the next
+//! cluster format perform it too.
 
-use crate::apply::AppliedProgress;
+use crate::apply::{AppliedPosition, AppliedProgress};
 use crate::archive::{Archive, SegmentFile};
 use crate::encoding::{decode_entry, entry_pieces, from_bytes, to_bytes};
 use crate::files::AsWrite;
 use crate::log::SealedSegment;
-use crate::machine::Machine;
+use crate::machine::{FrozenState, Machine};
 use crate::options::Options;
-use crate::snapshot;
+use crate::snapshot::{self, SnapshotHead, SnapshotWriter};
 use crate::store::LogStore;
-use crate::types::LogId;
+use crate::types::{LogId, StoredMembership};
 use forge_event::{Digest, EventIndex, Head};
 use futures::FutureExt;
+use openraft::EntryPayload;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -23,7 +25,7 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The newest snapshot, if the node has one.
+/// The state after the last entry.
 const SNAPSHOT_FILE: &str = "snapshot";
 const PROJECTION_FILE: &str = "projection";
 /// A [`Header`], then Raft entries. Each is preceded by its length as a little-endian `u64`.
@@ -45,6 +47,16 @@ pub trait BackupWriter: Write {
     fn start_file(&mut self, name: &str) -> io::Result<()>;
 }
 
+/// Both parts of a [`Machine`] after the same batch.
+pub struct Captured {
+    pub state: FrozenState,
+    /// Writes a dump for [`Machine::import_projection`].
+    pub projection: FrozenState,
+}
+
+/// Captures a machine at the given head, or returns `None` if either of its parts is at another one.
+pub type Capture<'a> = &'a mut dyn FnMut(Head) -> io::Result<Option<Captured>>;
+
 /// The archive that a backup refers to.
 #[derive(Clone, Debug)]
 pub struct BackupSegments {
@@ -57,7 +69,7 @@ pub struct BackupSegments {
 #[derive(Serialize, Deserialize)]
 struct Header {
     /// The name of the snapshot in the log's directory.
-    snapshot: Option<String>,
+    snapshot: String,
     segments: Vec<(String, SealedSegment)>,
     /// The entry before the first one in the file.
     before: Option<LogId>,
@@ -72,36 +84,28 @@ pub(crate) fn write(
     (store, archive): (&LogStore, &Archive),
     (machine, progress): (&dyn Machine, &AppliedProgress),
     out: &mut dyn BackupWriter,
-    capture: &mut dyn FnMut(Head) -> bool,
+    capture: Capture<'_>,
 ) -> io::Result<BackupSegments> {
     if archive.is_incomplete() {
         return Err(unavailable());
     }
     let segments = archive.files_held();
     let damaged = archive.damaged();
-    let snapshot = snapshot::newest(&archive.files)?;
-    let mut covered = None;
-    if let Some(file) = &snapshot {
-        covered = file.verify()?.log_id.map(|id| id.index);
-        out.start_file(SNAPSHOT_FILE)?;
-        io::copy(&mut file.bytes(), out)?;
-    }
+    let earlier = snapshot::newest(&archive.files)?.map(|file| file.open()).transpose()?.map(|reader| reader.header);
+    let covered = earlier.as_ref().and_then(|head| head.log_id).map(|id| id.index);
+    let mut members = earlier.map(|head| head.members).unwrap_or_default();
+    let (position, captured) = capture_between_batches(machine, progress, capture)?;
+    let last = position.log_id.filter(|id| covered <= Some(id.index)).ok_or_else(unavailable)?;
+    let end = last.index + 1;
     out.start_file(PROJECTION_FILE)?;
-    machine.export_projection(out)?;
-    let mut positions = (0..CAPTURES_MAX).map(|_| progress.readable(machine));
-    let end = positions.find(|position| {
-        let is_captured = capture(position.head);
-        if !is_captured {
-            std::thread::sleep(CAPTURE_PAUSE);
-        }
-        is_captured
-    });
-    let end = end.and_then(|end| end.log_id).ok_or_else(unavailable)?.index + 1;
+    (captured.projection)(out)?;
+    drop(captured.projection);
 
-    // Entries are needed from wherever the snapshot or the archive ends, whichever is earlier.
+    // The entries after the archive complete the history, and those after the node's own snapshot may change the
+    // membership.
     let before = covered.min(segments.last().map(|last| last.sealed.raft_index));
     let header = Header {
-        snapshot: snapshot.map(|file| file.name),
+        snapshot: snapshot::name_at(Some(last)),
         segments: segments.iter().map(|file| (file.name.clone(), file.sealed)).collect(),
         before: before.map(|index| id_at(store, index)).transpose()?,
     };
@@ -113,13 +117,35 @@ pub(crate) fn write(
         entries.first().filter(|first| first.log_id.index == next).ok_or_else(unavailable)?;
         next += entries.len() as u64;
         for entry in &entries {
+            if let EntryPayload::Membership(changed) = &entry.payload {
+                members = StoredMembership::new(Some(entry.log_id), changed.clone());
+            }
             let (head, rest) = entry_pieces(entry);
             write_record(out, &head, rest)?;
         }
     }
+    out.start_file(SNAPSHOT_FILE)?;
+    let head = SnapshotHead::new(machine.rules_version(), position.head, Some(last), members);
+    SnapshotWriter::with_head(out, &head)?.section(captured.state)?;
     let is_intact = |sealed: &SealedSegment| damaged.iter().all(|(first, _)| *first != sealed.first());
     let intact = segments.iter().map(|file| file.sealed).filter(is_intact).collect();
     Ok(BackupSegments { intact, damaged })
+}
+
+/// Calls `capture` until no batch is applied meanwhile, and returns the position at which it succeeded.
+fn capture_between_batches(
+    machine: &dyn Machine,
+    progress: &AppliedProgress,
+    capture: Capture<'_>,
+) -> io::Result<(AppliedPosition, Captured)> {
+    for _ in 0..CAPTURES_MAX {
+        let position = progress.readable(machine);
+        if let Some(captured) = capture(position.head)? {
+            return Ok((position, captured));
+        }
+        std::thread::sleep(CAPTURE_PAUSE);
+    }
+    Err(unavailable())
 }
 
 /// Returns the ID of an entry that is in the store or was the last to be purged.
@@ -155,16 +181,14 @@ pub async fn restore(options: Options, machine: &dyn Machine, backup: &Path) -> 
     let open = |name| File::open(backup.join(name)).map(BufReader::new);
     let mut entries = open(ENTRIES_FILE)?;
     let header: Header = from_bytes(&read_record(&mut entries)?, "a backup's header").map_err(io::Error::other)?;
-    let mut names = header.segments.iter().map(|(name, _)| name).chain(&header.snapshot);
+    let mut names = header.segments.iter().map(|(name, _)| name).chain([&header.snapshot]);
     if let Some(name) = names.find(|name| !is_restorable(name)) {
         return Err(io::Error::other(format!("the backup has an invalid segment or snapshot name: {name}")));
     }
     machine.import_projection(&mut open(PROJECTION_FILE)?)?;
-    if let Some(name) = &header.snapshot {
-        let mut file = options.files.create(name)?;
-        io::copy(&mut open(SNAPSHOT_FILE)?, &mut AsWrite(&mut *file))?;
-        file.finish()?;
-    }
+    let mut file = options.files.create(&header.snapshot)?;
+    io::copy(&mut open(SNAPSHOT_FILE)?, &mut AsWrite(&mut *file))?;
+    file.finish()?;
     for (name, sealed) in &header.segments {
         SegmentFile { name: name.clone(), sealed: *sealed }.write_sidecar(&options.files)?;
     }

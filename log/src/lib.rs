@@ -42,7 +42,7 @@ mod witness;
 /// The `tracing` target of openraft's messages, for filters.
 pub const RAFT_TARGET: &str = "openraft";
 
-pub use crate::backup::{BACKUP_FILES, BackupSegments, BackupWriter, restore};
+pub use crate::backup::{BACKUP_FILES, BackupSegments, BackupWriter, Capture, Captured, restore};
 pub use crate::log::{
     AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, SealedSegment,
     SnapshotBytes,

@@ -1,6 +1,6 @@
 //! The [`Log`] trait and its result and error types.
 
-use crate::backup::{BackupSegments, BackupWriter};
+use crate::backup::{BackupSegments, BackupWriter, Capture};
 use crate::machine::FrozenState;
 use crate::role::{Role, Status};
 use bytes::Bytes;
@@ -214,16 +214,11 @@ pub trait Log: Send + Sync + 'static {
     /// Writes the files from which [`restore`](crate::restore) creates a copy of this log, apart from its segments.
     /// Blocks.
     ///
-    /// The copy ends at the first head for which `capture` returns `true`. `capture` should do so if the state is still
-    /// at that head, once it has saved what the caller needs from that state.
+    /// The copy ends at the first head at which `capture` succeeds.
     ///
     /// # Errors
     /// On I/O errors, or if this node is still fetching its log.
-    fn backup(
-        &self,
-        _out: &mut dyn BackupWriter,
-        _capture: &mut dyn FnMut(Head) -> bool,
-    ) -> io::Result<BackupSegments> {
+    fn backup(&self, _out: &mut dyn BackupWriter, _capture: Capture<'_>) -> io::Result<BackupSegments> {
         Err(io::ErrorKind::Unsupported.into())
     }
 

@@ -13,7 +13,7 @@ use crate::handle::committed::CommittedWorld;
 use crate::handle::retired::RetiredJobs;
 use crate::storage::backup::{Backup, BackupError, Object};
 use crate::storage::blobs::{self, BlobDir};
-use forge_event::{Digest, EventIndex, NodeId, NodeMoved};
+use forge_event::{CLUSTER_FORMAT, Digest, EventIndex, NodeId, NodeMoved, RELEASE};
 use forge_log::files::{private_folder, sync_folder};
 use forge_log::{Machine, Options, make_sole_voter};
 use forge_network::{Identity, IdentityError};
@@ -44,6 +44,11 @@ pub enum RestoreError {
     Write { dir: PathBuf, source: io::Error },
     #[error("the backup's log does not lead to the state that its manifest records at event {0}")]
     StateDiffers(EventIndex),
+    #[error(
+        "the backup was made by release {release} (cluster format {format}), and release {RELEASE} (cluster format \
+         {CLUSTER_FORMAT}) restores only its own format and the previous one; use release {release}"
+    )]
+    Format { format: u8, release: String },
     #[error("the backup's history is corrupt")]
     History,
     #[error("blobs or archive segments are missing or corrupt ({count} in all), among them {first}")]
@@ -75,6 +80,7 @@ fn cannot_write(dir: &Path) -> impl Fn(io::Error) -> RestoreError + Copy + '_ {
 /// # Errors
 /// [`RestoreError`].
 pub async fn verify(backup: &Backup, scratch: &Path) -> Result<(), RestoreError> {
+    check_format(backup)?;
     let old = NodeFile::load(&backup.dir)?;
     let missing = check_objects(backup, false)?;
     let link = |from: &Path, to: &Path| std::os::unix::fs::symlink(from, to);
@@ -94,6 +100,7 @@ pub async fn restore(
     settings: Settings,
     allow_incomplete: bool,
 ) -> Result<Restored, RestoreError> {
+    check_format(backup)?;
     let old = NodeFile::load(&backup.dir)?;
     let node = old.node(&backup.dir)?;
     let identity = Identity::load(&backup.dir.join(IDENTITY_FILE))?;
@@ -136,6 +143,14 @@ pub async fn restore(
     let objects_missing = missing.len();
     let had_object_store = old.blobs.is_some();
     Ok(Restored { node, removed, incarnation, hub, objects_missing, had_object_store })
+}
+
+fn check_format(backup: &Backup) -> Result<(), RestoreError> {
+    let format = backup.manifest.format;
+    match CLUSTER_FORMAT.checked_sub(format) {
+        Some(0 | 1) => Ok(()),
+        _ => Err(RestoreError::Format { format, release: backup.manifest.release.clone() }),
+    }
 }
 
 /// Returns the objects that are missing or corrupt.
@@ -191,11 +206,14 @@ async fn restore_log(
     Ok(OfflineLog::open(node, dir).await?)
 }
 
-/// Replays the restored log, checks the resulting state against the backup's manifest, and returns it.
+/// Checks the state of the restored log against the backup's manifest, and returns it.
 async fn check_state(backup: &Backup, offline: &OfflineLog) -> Result<World, RestoreError> {
     let world = offline.lead().await?;
     let manifest = &backup.manifest;
-    if world.state_digest().digest.to_string() != manifest.state {
+    // An import may change the state's digest. The checksums of the snapshot have been verified in either case.
+    let is_imported = manifest.format != CLUSTER_FORMAT;
+    let has_same_state = is_imported || world.state_digest().digest.to_string() == manifest.state;
+    if world.head.digest.to_string() != manifest.head || !has_same_state {
         return Err(RestoreError::StateDiffers(manifest.last_index));
     }
     // Skip this check if the log has known gaps, which the operator has already been told of or has allowed.

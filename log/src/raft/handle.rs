@@ -2,7 +2,7 @@
 
 use super::proposals::propose;
 use super::{Core, Metrics, RaftLog, members, within};
-use crate::backup::{self, BackupSegments, BackupWriter};
+use crate::backup::{self, BackupSegments, BackupWriter, Capture};
 use crate::log::{
     AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, SealedSegment,
     SnapshotBytes,
@@ -136,7 +136,7 @@ impl Log for RaftLog {
         self.core.archive.pruned()
     }
 
-    fn backup(&self, out: &mut dyn BackupWriter, capture: &mut dyn FnMut(Head) -> bool) -> io::Result<BackupSegments> {
+    fn backup(&self, out: &mut dyn BackupWriter, capture: Capture<'_>) -> io::Result<BackupSegments> {
         let Core { store, archive, machine, progress, backups, .. } = &*self.core;
         let _running = backups.clone();
         backup::write((store, archive), (&**machine, progress), out, capture)

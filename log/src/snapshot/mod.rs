@@ -9,7 +9,7 @@ pub use stream::{SnapshotReader, SnapshotWriter, is_snapshot};
 
 use crate::files::{AsWrite, FileReader, Files};
 use crate::machine::Machine;
-use crate::types::term_of;
+use crate::types::{LogId, term_of};
 use forge_event::EventIndex;
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -36,8 +36,7 @@ impl SnapshotFile {
         head: &SnapshotHead,
         state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<SnapshotFile> {
-        let (term, index) = head.log_id.map_or((0, 0), |id| (term_of(&id), id.index));
-        let name = format!("{FOLDER}/{index:020}-{term:020}.snapshot");
+        let name = name_at(head.log_id);
         let mut file = files.create(&name)?;
         SnapshotWriter::with_head(AsWrite(&mut *file), head)?.section(state)?;
         file.finish()?;
@@ -85,6 +84,12 @@ impl SnapshotFile {
     pub fn named(&self, error: io::Error) -> io::Error {
         io::Error::new(error.kind(), format!("{}: {error}", self.name))
     }
+}
+
+/// Returns the name of the snapshot that ends with the entry `last`.
+pub(crate) fn name_at(last: Option<LogId>) -> String {
+    let (term, index) = last.map_or((0, 0), |id| (term_of(&id), id.index));
+    format!("{FOLDER}/{index:020}-{term:020}.snapshot")
 }
 
 /// The snapshots on disk, oldest first.

@@ -64,7 +64,7 @@ impl RetiredJobs {
     /// Writes a dump, and fails at the first damage.
     pub(crate) fn export_intact(&self, out: &mut dyn Write) -> io::Result<()> {
         self.write(false)?;
-        self.watched(|| dump::export(&*self.database()?, out, &mut Err))
+        self.watched(|| dump::export(&self.reader()?.transaction, out, &mut Err))
     }
 
     /// Creates an empty database in a file next to this one. Fill it, and then pass it to [`RetiredJobs::replace`].

@@ -7,6 +7,7 @@
 //! the state, as it is after a restart, but never behind a snapshot: it is made durable before one is written.
 
 mod damage;
+mod export;
 mod member;
 mod reader;
 mod tables;
@@ -23,7 +24,7 @@ use redb::backends::InMemoryBackend;
 use redb::{Database, DatabaseError, StorageError};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -428,14 +429,6 @@ impl RetiredJobs {
         }
         let _writing = lock(&self.0.writing);
         self.release();
-    }
-
-    /// Writes a dump that includes at least the events up to `head`.
-    pub(super) fn export(&self, head: Head, out: &mut dyn Write) -> io::Result<()> {
-        self.sync(head)?;
-        let mut on_damage =
-            |error| if matches!(self.condition(), Condition::Unrepaired(_)) { Ok(()) } else { Err(error) };
-        self.watched(|| tables::dump::export(&*self.database()?, out, &mut on_damage))
     }
 
     /// Replaces the contents with a dump, unless they are at least as new.

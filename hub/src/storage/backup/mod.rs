@@ -9,11 +9,11 @@ mod stream;
 pub use folder::{Backup, BackupError, BackupFolder};
 pub use stream::Receiver;
 
-use crate::handle::Hub;
+use crate::handle::{Hub, committed};
 use crate::telemetry::metrics::Metrics;
 use bytes::Bytes;
-use forge_event::{Digest, EventIndex};
-use forge_log::BackupWriter;
+use forge_event::{Digest, EventIndex, RELEASE};
+use forge_log::{BackupWriter, Captured};
 use forge_projections::World;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -44,9 +44,12 @@ fn is_backup_file(name: &str) -> bool {
     [MANIFEST_FILE, OBJECTS_FILE].iter().chain(&NODE_FILES).chain(&forge_log::BACKUP_FILES).any(|known| *known == name)
 }
 
-/// Describes a backup.
+/// Describes a backup. Every release reads this, so a new field needs a default.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Manifest {
+    /// The cluster format and the release of the node that wrote the backup.
+    pub format: u8,
+    pub release: String,
     pub cluster: String,
     /// The node that the backup was taken from.
     pub node: String,
@@ -141,11 +144,10 @@ impl BackupSource {
         let damaged_records = super::job_records::check_before_backup(self.hub.retired());
         let mut world = World::default();
         let segments = self.hub.log().backup(out, &mut |head| {
-            // End the backup only at a head that includes everything in `jobs.redb`. After a restart or a snapshot from
-            // a peer, that database can be ahead of the state for a while.
-            let covers_projection = || self.hub.retired().event_count() <= head.events;
-            let found = self.hub.read(|now| (now.head == head && covers_projection()).then(|| now.clone()));
-            found.map(|found| world = found).is_some()
+            let Some(state) = self.hub.read(|now| (now.head == head).then(|| now.clone())) else { return Ok(None) };
+            let Some(projection) = self.hub.retired().freeze_at(head)? else { return Ok(None) };
+            world = state.clone();
+            Ok(Some(Captured { state: Box::new(move |out| committed::encode(&state, out)), projection }))
         })?;
         out.start_file(OBJECTS_FILE)?;
         // List the blobs before the archive segments, so that the client downloads them first: a blob may be deleted at
@@ -158,6 +160,8 @@ impl BackupSource {
         }
         let last_index = EventIndex(world.head.events);
         let manifest = Manifest {
+            format: world.cluster.versions().format(),
+            release: RELEASE.into(),
             cluster: world.genesis.hex(),
             node: self.hub.node().to_string(),
             time: self.hub.clock().now().to_string(),

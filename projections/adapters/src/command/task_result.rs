@@ -3,8 +3,7 @@
 use super::path::PATH_BYTES_MAX;
 use super::undeclared::Discarded;
 use super::{CallSums, Outputs, Slice};
-use crate::encoding::{self};
-use crate::extensible;
+use crate::{encoding, extensible};
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;

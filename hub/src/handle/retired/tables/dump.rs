@@ -11,7 +11,7 @@ use super::{
 use forge_event::codec::{FRAME_HEADER_BYTES, frame};
 use forge_projections::jobs::Addition;
 use forge_projections::{EndedAttempt, RetiredJob, TaskBlob, TaskRow};
-use redb::{Database, Key, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, Value};
+use redb::{Database, Key, ReadTransaction, ReadableTable, TableDefinition, Value};
 use serde::de::DeserializeOwned;
 use std::io::{self, Read, Write};
 
@@ -56,13 +56,12 @@ pub fn blobs(
 ///
 /// # Errors
 /// On I/O errors, or with the first error that `on_damage` returns.
-pub fn export(database: &Database, out: &mut dyn Write, on_damage: OnDamage<'_>) -> io::Result<()> {
-    let transaction = database.begin_read().map_err(failure)?;
+pub fn export(transaction: &ReadTransaction, out: &mut dyn Write, on_damage: OnDamage<'_>) -> io::Result<()> {
     let end = frame(VERSION, &[]);
     out.write_all(&encode(&position_in(&transaction.open_table(POSITION).map_err(failure)?)?))?;
     let by_end = transaction.open_table(BY_END).map_err(failure)?;
     let by_class = transaction.open_table(BY_CLASS).map_err(failure)?;
-    walk(&transaction, JOBS, on_damage, |id, bytes| {
+    walk(transaction, JOBS, on_damage, |id, bytes| {
         let record: RetiredJob = decode(bytes)?;
         out.write_all(bytes)?;
         let class = super::class_key(&record);
@@ -71,7 +70,7 @@ pub fn export(database: &Database, out: &mut dyn Write, on_damage: OnDamage<'_>)
     })?;
     out.write_all(&end)?;
     let sources = transaction.open_table(SOURCES).map_err(failure)?;
-    walk(&transaction, USERS, on_damage, |(source, job), ()| {
+    walk(transaction, USERS, on_damage, |(source, job), ()| {
         out.write_all(&encode(&(source, job)))?;
         ensure(sources.get((job, source)).map_err(failure)?.is_some())
     })?;
@@ -79,7 +78,7 @@ pub fn export(database: &Database, out: &mut dyn Write, on_damage: OnDamage<'_>)
     let garbage = transaction.open_table(GARBAGE).map_err(failure)?;
     let is_garbage = |job: u64| garbage.get(job).map(|found| found.is_some()).map_err(failure);
     let by_sequence = transaction.open_table(BY_SEQUENCE).map_err(failure)?;
-    walk(&transaction, ROWS, on_damage, |(job, task), bytes| {
+    walk(transaction, ROWS, on_damage, |(job, task), bytes| {
         if is_garbage(job)? {
             return Ok(());
         }
@@ -89,7 +88,7 @@ pub fn export(database: &Database, out: &mut dyn Write, on_damage: OnDamage<'_>)
         ensure((job, task) == (row.job.0, row.task.into()) && indexed == Some(task))
     })?;
     out.write_all(&end)?;
-    walk(&transaction, ATTEMPTS, on_damage, |key, bytes| {
+    walk(transaction, ATTEMPTS, on_damage, |key, bytes| {
         if is_garbage(key.0)? {
             return Ok(());
         }
@@ -97,7 +96,7 @@ pub fn export(database: &Database, out: &mut dyn Write, on_damage: OnDamage<'_>)
         out.write_all(bytes).and(ensure(key == attempt_key(&attempt)))
     })?;
     out.write_all(&end)?;
-    walk(&transaction, ADDITIONS, on_damage, |key, bytes| {
+    walk(transaction, ADDITIONS, on_damage, |key, bytes| {
         if is_garbage(key.0)? {
             return Ok(());
         }
@@ -105,11 +104,7 @@ pub fn export(database: &Database, out: &mut dyn Write, on_damage: OnDamage<'_>)
         out.write_all(bytes).and(ensure(key == addition_key(&addition)))
     })?;
     out.write_all(&end)?;
-    blobs(
-        &transaction,
-        on_damage,
-        |blob| if is_garbage(blob.job.0)? { Ok(()) } else { out.write_all(&encode(&blob)) },
-    )?;
+    blobs(transaction, on_damage, |blob| if is_garbage(blob.job.0)? { Ok(()) } else { out.write_all(&encode(&blob)) })?;
     out.write_all(&end)
 }
 

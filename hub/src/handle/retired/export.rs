@@ -1,0 +1,38 @@
+//! Dumps the projection, for another node or for a backup.
+
+use super::tables::{self, dump};
+use super::{Condition, Reader, RetiredJobs, lock};
+use forge_event::Head;
+use forge_log::FrozenState;
+use std::io::{self, Write};
+
+impl RetiredJobs {
+    /// Writes a dump that includes at least the events up to `head`.
+    pub(crate) fn export(&self, head: Head, out: &mut dyn Write) -> io::Result<()> {
+        self.sync(head)?;
+        self.write_dump(&self.watched(|| self.reader())?, out)
+    }
+
+    /// Returns a function that writes a dump of exactly the events up to `head`, however many follow meanwhile. Returns
+    /// `None` if the projection has not reached `head`, or its database is already beyond it.
+    pub(crate) fn freeze_at(&self, head: Head) -> io::Result<Option<FrozenState>> {
+        let _writing = lock(&self.0.writing);
+        let mut queue = lock(&self.0.queue).clone();
+        let stored = self.watched(|| tables::position(&*self.database()?))?;
+        if !(stored.head.events..=queue.position.head.events).contains(&head.events) {
+            return Ok(None);
+        }
+        queue.position.head = head;
+        queue.changes.retain(|(events, _)| *events <= head.events);
+        self.change(|database| tables::write(database, queue.position, &queue.changes, true))?;
+        let reader = self.watched(|| self.reader())?;
+        let jobs = self.clone();
+        Ok(Some(Box::new(move |out| jobs.write_dump(&reader, out))))
+    }
+
+    fn write_dump(&self, reader: &Reader, out: &mut dyn Write) -> io::Result<()> {
+        let mut on_damage =
+            |error| if matches!(self.condition(), Condition::Unrepaired(_)) { Ok(()) } else { Err(error) };
+        self.watched(|| dump::export(&reader.transaction, out, &mut on_damage))
+    }
+}
