@@ -308,3 +308,21 @@ fn removing_an_upload_leaves_the_other_records_of_its_blob() {
     let left: Vec<TaskBlob> = jobs.scan(|reader| reader.blobs(&digest)?.collect()).expect("read");
     assert_eq!(Vec::from_iter(left.iter().map(|blob| blob.recorded.0)), [21, 10]);
 }
+
+#[test]
+fn frozen_dump_ends_at_its_head_whatever_follows() {
+    let head = |events| Head { events, ..Head::default() };
+    let jobs = RetiredJobs::default();
+    queue(&jobs, [job(1, 1)]);
+    queue(&jobs, [job(2, 1), RetiredChange::RemoveJob(JobId(1))]);
+    assert!(jobs.freeze_at(head(3)).expect("freeze").is_none());
+    let frozen = jobs.freeze_at(head(1)).expect("freeze").expect("the second batch is only queued");
+    assert_eq!(ids(&jobs, None), [2]);
+    assert!(jobs.freeze_at(head(1)).expect("freeze").is_none());
+
+    let mut bytes: Vec<u8> = Vec::new();
+    frozen(&mut bytes).expect("dump");
+    let restored = RetiredJobs::default();
+    restored.import(&mut bytes.as_slice()).expect("import");
+    assert_eq!((restored.event_count(), ids(&restored, None)), (1, vec![1]));
+}

@@ -8,4 +8,5 @@ mod fields;
 mod npy;
 mod prices;
 mod python;
+mod released;
 mod results;
