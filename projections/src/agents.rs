@@ -23,7 +23,8 @@ use core::ops::Index;
 use forge_event::limits::{CPUS_MAX, NAME_BYTES_MAX, WORDS_MAX};
 use forge_event::{
     AgentDrained, AgentEnrolled, AgentId, AgentJoined, Capabilities, CommandConsent, EnrolmentCreated, Epoch, Event,
-    EventIndex, MachineEnded, MachineRequested, NodeId, ProviderCreated, ProviderId, Requirements, Timestamp, limits,
+    EventIndex, Features, MachineEnded, MachineRequested, NodeId, ProviderCreated, ProviderId, Requirements, Timestamp,
+    limits,
 };
 use serde::{Deserialize, Serialize};
 
@@ -303,8 +304,12 @@ impl Agents {
             Rejection::out_of_range("/crashed", "expected at most 256 leases in ascending order")
         })?;
         ensure(e.held.len() <= limits::LISTED_ATTEMPTS_MAX, || Rejection::internal("too many held leases"))?;
-        let Capabilities { host, cpu_class, gpu, region, software, kinds, commands, .. } = &e.capabilities;
-        let names = [host, cpu_class, region].into_iter().chain(gpu);
+        let Capabilities { host, cpu_class, gpu, region, software, kinds, commands, release, features, .. } =
+            &e.capabilities;
+        ensure(features.as_ref().is_none_or(Features::is_valid), || {
+            Rejection::out_of_range("/capabilities/features", "expected at most 4096 printable ASCII characters")
+        })?;
+        let names = [host, cpu_class, region, release].into_iter().chain(gpu);
         let is_valid = !cpu_class.is_empty() && are_bounded(names, software, kinds, commands);
         ensure(is_valid, || {
             let detail = "expected a CPU class, and at most 64 sorted software names, kinds, projects, secrets and volumes of up to 255 bytes each";

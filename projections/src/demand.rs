@@ -2,7 +2,7 @@
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use forge_event::{AgentId, CommandConsent, Gpus, JobSubmitted, ProjectId, Requirements, Resources};
+use forge_event::{AgentId, CommandConsent, Features, Gpus, JobSubmitted, ProjectId, Requirements, Resources};
 use serde::{Deserialize, Serialize};
 
 pub use forge_contract::units::size;
@@ -54,12 +54,16 @@ pub struct Demand {
     pub excluded: Vec<AgentId>,
     /// Set if the shards are tasks.
     pub consent: Option<ConsentNeeded>,
+    /// The adapter version and the task options that the agent must know.
+    pub features: Features,
 }
 
 impl Demand {
-    /// Returns a job's kind and requirements. [`World::demand_of`](crate::World::demand_of) adds the consent it needs.
+    /// Returns a job's kind, adapter version and requirements. [`World::demand_of`](crate::World::demand_of) adds
+    /// what follows from its spec.
     pub fn of_job(job: &JobSubmitted) -> Demand {
-        Demand { kind: Some(job.kind.clone()), ..job.requirements.clone().into() }
+        let features = Features::from_iter([Features::adapter(&job.kind, job.adapter_version)]);
+        Demand { kind: Some(job.kind.clone()), features, ..job.requirements.clone().into() }
     }
 
     /// Raises a job's demand to that of shards for which its adapter estimates these resources and this run time.
@@ -100,9 +104,9 @@ impl Demand {
     /// Returns whether two demands have the same [shape](Demand::shape), without allocating.
     pub fn has_shape_of(&self, other: &Demand) -> bool {
         fn key(demand: &Demand) -> impl PartialEq {
-            let Demand { kind, required, sharing, excluded, consent } = demand;
+            let Demand { kind, required, sharing, excluded, consent, features } = demand;
             let Requirements { cpu_class, gpu, regions, software, cpus: _, memory_bytes: _, disk_bytes: _ } = required;
-            (kind, sharing, excluded, consent, cpu_class, gpu, regions, software)
+            (kind, sharing, excluded, consent, cpu_class, gpu, regions, software, features)
         }
         key(self) == key(other)
     }

@@ -78,6 +78,9 @@ pub struct Agent {
     /// The host name that the agent reports. It is not verified, and is empty until the agent first connects.
     #[schema(example = "node17")]
     pub host: String,
+    /// The release that the agent ran when it last connected or tried to. Empty before that.
+    #[schema(example = "0.1.0")]
+    pub release: String,
     /// ID of the token with which the agent enrolled.
     pub enrolment: String,
     #[schema(value_type = schema::AgentState)]

@@ -121,6 +121,8 @@ named! {
         Memory = "memory",
         Region = "region",
         Software = "software",
+        /// The agent's release lacks the job's adapter version or one of its options.
+        Feature = "feature",
     }
 }
 

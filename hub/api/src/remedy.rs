@@ -391,6 +391,7 @@ impl From<Remedy> for Suggestion {
                     flag.or(kind.map(|kind| format!("--kind {kind}"))).map(|flag| format!("forge agent run {flag}"));
                 Suggestion { command, ..row!("connect an agent that matches {filter}") }
             }
+            UpgradeAgent(feature) => row!("upgrade an agent to the hub's release, which supports `{feature}`"),
             InviteAgent => row!("enrol an agent", "forge invite --agent (or forge invite --provider)"),
             AdaptPool => row!("ask for less, or run a pool whose machines meet the requirements"),
             LengthenAgents => row!("start an agent or a pool with a longer time limit"),

@@ -7,8 +7,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 use forge_event::{
-    AgentId, AttemptStatus, Capabilities, Digest, DurationMs, Epoch, EventIndex, GpuSet, JobId, KeyId, LeaseId,
-    ProjectId, ProviderId, Resources, ResultOutcome, RevokeReason,
+    AgentId, AttemptStatus, Capabilities, Digest, DurationMs, Epoch, EventIndex, Features, GpuSet, JobId, KeyId,
+    LeaseId, ProjectId, ProviderId, Resources, ResultOutcome, RevokeReason,
 };
 use serde::{Deserialize, Serialize};
 
@@ -254,6 +254,8 @@ pub struct TaskTerms {
     pub project_name: String,
     /// The GPUs on which the hub has reserved the task's share.
     pub gpus: GpuSet,
+    /// The adapter version and the options that the task depends on. An agent that lacks one must not run it.
+    pub features: Features,
 }
 
 /// What the program of an attempt is using. It is only shown to users, and never reaches the log.

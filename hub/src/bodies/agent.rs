@@ -28,6 +28,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         provider_name: world.agents.provider(agent.provider).map(|provider| provider.name.clone()).unwrap_or_default(),
         anchor: agent.anchor,
         host: capabilities.host.clone(),
+        release: capabilities.release.clone(),
         enrolment: agent.enrolment.to_string(),
         state: world.agent_state(id),
         drain: agent.drain.as_ref().map(|drain| Drain { since: drain.at.to_string(), reason: drain.reason.clone() }),

@@ -67,6 +67,7 @@ impl JobCache {
             Some(TaskTerms {
                 attempt: work.attempt_number(task, lease.attempt),
                 submitter: stage.submitter,
+                features: stage.demand.features.clone(),
                 project_name: needed.map(|needed| needed.project_name.clone()).unwrap_or_default(),
                 batch_size: work.batch_of(task).count() as u32,
                 time_left: work.time_left(job, task)?,

@@ -3,7 +3,7 @@
 use crate::digest::Digest;
 use crate::id::{AgentId, Epoch, EventIndex, LeaseId, NodeId, ProjectId, ProviderId};
 use crate::time::Timestamp;
-use crate::{Gpus, Resources, gpu, named};
+use crate::{Features, Gpus, Resources, gpu, named};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -72,6 +72,8 @@ pub struct AgentKeyReplaced {
 }
 
 /// The hardware and software that an agent offers.
+///
+/// Agents send this type, so its encoding must stay as the agent transcript of each supported release has it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub struct Capabilities {
     /// The machine's host name, as the agent reports it. It is only displayed, and need not be unique.
@@ -93,6 +95,10 @@ pub struct Capabilities {
     pub time_left: Option<crate::DurationMs>,
     /// Whether the agent's identity ends with its process, so that it cannot return after a restart.
     pub is_ephemeral: bool,
+    /// The release that the agent runs. It is only displayed.
+    pub release: String,
+    /// What the agent's build can run. `None` matches every job, as for a machine that a pool has yet to start.
+    pub features: Option<Features>,
 }
 
 /// Which projects may run their own programs on an agent, and on what terms, as set by its owner. By default, none may.

@@ -40,6 +40,7 @@ mod endings;
 pub mod event;
 mod failure;
 mod failure_code;
+mod features;
 pub mod gpu;
 pub mod id;
 mod job_limits;
@@ -73,6 +74,7 @@ pub use endings::{AttemptLimit, Blame, Ending, NextAttempt, Payer, RequeueReason
 pub use event::{Category, Event};
 pub use failure::*;
 pub use failure_code::FailureCode;
+pub use features::Features;
 pub use gpu::{GpuLoad, GpuSet, Gpus};
 pub use id::*;
 pub use job_limits::{JobLimit, LimitUnit, Limits};

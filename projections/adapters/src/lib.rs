@@ -39,6 +39,7 @@ pub mod encoding;
 pub mod exact_sum;
 pub mod extensible;
 pub mod faults;
+pub mod features;
 pub mod ffmpeg;
 pub mod fields;
 pub mod json;

@@ -32,6 +32,8 @@ pub enum Remedy {
     /// Connect an agent that passes the named scheduling filter. The other fields are the job kind or the requirements
     /// that the agent must offer.
     AddAgent(String, Option<String>, Box<Requirements>),
+    /// Upgrade an agent, so that it knows this adapter version or task option.
+    UpgradeAgent(String),
     InviteAgent,
     ReleaseAgent,
     Undrain(AgentId),

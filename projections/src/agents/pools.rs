@@ -52,8 +52,8 @@ impl Sample {
 
     /// Returns the properties that distinguish one machine type from another.
     fn key(&self) -> impl PartialEq {
-        let Capabilities { cpu_class, gpu, memory_bytes, software, commands, .. } = &self.capabilities;
-        (self.cpus, memory_bytes >> 30, cpu_class, gpu, software, commands)
+        let Capabilities { cpu_class, gpu, memory_bytes, software, commands, features, .. } = &self.capabilities;
+        (self.cpus, memory_bytes >> 30, cpu_class, gpu, software, commands, features)
     }
 }
 

@@ -17,6 +17,8 @@ pub(super) struct Funnel {
     pub by: Option<String>,
     /// Whether the last agent is eliminated because its owner or the project has not given consent.
     pub lacks_consent: bool,
+    /// The adapter version or task option for lack of which the last agent is eliminated.
+    pub missing_feature: Option<String>,
     pub agents: Vec<AgentVerdict>,
     /// Number of agents that meet all requirements and accept work.
     pub matching: u64,
@@ -62,11 +64,11 @@ impl Explainer<'_> {
             _ if at == last + 1 => Reason::AvoidingAgents,
             _ => Reason::NoFreeCpu,
         });
+        let unmet = empty.and_then(|at| conditions.get(at.checked_sub(first)?));
         Funnel {
             by: empty.map(|at| steps[at].filter.clone()),
-            lacks_consent: empty
-                .and_then(|at| conditions.get(at.checked_sub(first)?))
-                .is_some_and(|condition| matches!(condition.test, Test::Lacks(_))),
+            missing_feature: unmet.and_then(Condition::feature).map(String::from),
+            lacks_consent: unmet.is_some_and(|condition| matches!(condition.test, Test::Lacks(_))),
             matching: counts[last],
             draining: counts[last - 1] - counts[last],
             stop,

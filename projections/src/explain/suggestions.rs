@@ -55,7 +55,8 @@ impl Explainer<'_> {
         let missing =
             funnel.by.as_ref().filter(|_| funnel.stop == Some(Reason::NoMatchingAgent) && !funnel.lacks_consent);
         let connect = missing.map(|by| Remedy::AddAgent(by.clone(), None, Default::default()));
-        tried.chain(connect).collect()
+        let upgrade = funnel.missing_feature.clone().map(Remedy::UpgradeAgent);
+        tried.chain(upgrade.or(connect)).collect()
     }
 
     fn matching_count(&self, required: &Demand) -> u64 {

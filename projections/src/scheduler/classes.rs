@@ -3,7 +3,7 @@
 use crate::demand::Demand;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use forge_event::{Capabilities, CommandConsent, Gpus, ProviderId};
+use forge_event::{Capabilities, CommandConsent, Features, Gpus, ProviderId};
 use serde::{Deserialize, Serialize};
 
 /// Agents with the same capabilities, with memory rounded down to a power of two.
@@ -18,14 +18,16 @@ pub struct AgentClass {
     pub memory_log2: u8,
     /// The agents' provider and what it allows, if they run any project's commands.
     pub commands: Option<(ProviderId, CommandConsent)>,
+    pub features: Option<Features>,
 }
 
 impl AgentClass {
     pub(super) fn of(capabilities: &Capabilities, provider: ProviderId) -> AgentClass {
-        let Capabilities { cpu_class, gpu, memory_bytes, region, software, kinds, commands, .. } = capabilities.clone();
+        let Capabilities { cpu_class, gpu, memory_bytes, region, software, kinds, commands, features, .. } =
+            capabilities.clone();
         let memory_log2 = memory_bytes.checked_ilog2().unwrap_or(0) as u8;
         let commands = (!commands.projects.is_empty()).then_some((provider, commands));
-        AgentClass { cpu_class, gpu, region, software, kinds, memory_log2, commands }
+        AgentClass { cpu_class, gpu, region, software, kinds, memory_log2, commands, features }
     }
 
     /// Returns the class that has only this much of the GPUs. Even with 0, it differs from that of agents without GPUs.
@@ -40,7 +42,11 @@ impl AgentClass {
     }
 
     /// Returns whether agents of this class can meet a demand whose GPUs are capped at `gpu_permille_max`.
-    pub(super) fn meets_with_gpus(&self, Demand { kind, required, .. }: &Demand, gpu_permille_max: u32) -> bool {
+    pub(super) fn meets_with_gpus(
+        &self,
+        Demand { kind, required, features, .. }: &Demand,
+        gpu_permille_max: u32,
+    ) -> bool {
         let has_gpus = |needed: Gpus<'_>| {
             let needed = Gpus { permille: needed.permille.min(gpu_permille_max), ..needed };
             self.gpu.as_ref().is_some_and(|own| Gpus::of(own).meet(&needed))
@@ -51,6 +57,12 @@ impl AgentClass {
             && (required.regions.is_empty() || required.regions.contains(&self.region))
             && required.software.iter().all(|name| self.software.contains(name))
             && u32::from(self.memory_log2) >= required.memory_bytes.checked_ilog2().unwrap_or(0)
+            && features.iter().all(|name| self.knows(name))
+    }
+
+    /// Returns whether agents of this class know an adapter version or a task option.
+    pub(super) fn knows(&self, feature: &str) -> bool {
+        self.features.as_ref().is_none_or(|known| known.contains(feature))
     }
 }
 

@@ -5,13 +5,23 @@ use crate::demand::{Demand, size};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::{AgentId, Capabilities, ProviderId, Requirements};
+use forge_event::{AgentId, Capabilities, Features, ProviderId, Requirements};
 
 /// One thing that a demand asks of an agent.
 pub(crate) struct Condition {
     /// Describes the agents that pass, such as `gpu=a100`.
     pub name: String,
     pub test: Test,
+}
+
+impl Condition {
+    /// Returns the adapter version or the task option that the condition asks for, if it is about one.
+    pub(crate) fn feature(&self) -> Option<&str> {
+        match &self.test {
+            Test::Meets(part) => part.features.iter().next(),
+            Test::Lacks(_) => None,
+        }
+    }
 }
 
 pub(crate) enum Test {
@@ -25,7 +35,7 @@ impl Workers {
     /// Splits a demand into its conditions, starting with consent.
     pub(crate) fn conditions_of(
         &self,
-        Demand { kind, required: all, consent, excluded, .. }: &Demand,
+        Demand { kind, required: all, consent, excluded, features, .. }: &Demand,
     ) -> Vec<Condition> {
         let mut conditions = Vec::new();
         if let Some(needed) = consent {
@@ -75,6 +85,10 @@ impl Workers {
         for name in &all.software {
             add(format!("software={name}"), Requirements { software: alloc::vec![name.clone()], ..none() });
         }
+        for name in features.iter().filter(|name| self.classes().any(|class| !class.knows(name))) {
+            let test = Test::Meets(Demand { features: Features::from_iter([name]), ..Demand::default() });
+            conditions.push(Condition { name: format!("feature={name}"), test });
+        }
         if !excluded.is_empty() {
             let test = Test::Meets(Demand { excluded: excluded.clone(), ..Demand::default() });
             conditions.push(Condition { name: "health (not excluded for failing this job's tasks)".into(), test });
@@ -95,11 +109,15 @@ impl Workers {
             Test::Meets(part) => !self.would_meet(provider, offer, cpus, part),
             Test::Lacks(lacked) => refusal == Some(*lacked),
         };
-        // Test the job's kind separately. `conditions_of` lists it only if a known agent restricts its kinds, and this
-        // agent is not known yet.
+        // Test the job's kind and features separately. `conditions_of` lists them only if a known agent may fail them,
+        // and this agent is not known yet.
         let kind = demand.kind.as_ref().filter(|kind| !offer.kinds.is_empty() && !offer.kinds.contains(kind));
+        let feature = offer.features.as_ref().and_then(|known| demand.features.first_missing_from(known));
         let failed = self.conditions_of(demand).into_iter().find(fails);
-        failed.map(|condition| condition.name).or(kind.map(|kind| format!("kind={kind}")))
+        failed
+            .map(|condition| condition.name)
+            .or(kind.map(|kind| format!("kind={kind}")))
+            .or(feature.map(|name| format!("feature={name}")))
     }
 
     /// Returns how many of the `conditions` of a demand an agent passes before the first that it fails.

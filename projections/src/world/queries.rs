@@ -1,7 +1,7 @@
 //! Queries that need several subsystems.
 
 use super::World;
-use crate::adapter::{Adapters, Consent};
+use crate::adapter::{Adapter, Adapters, Consent};
 use crate::agents::AgentState;
 use crate::demand::{ConsentNeeded, Demand};
 use crate::jobs::BoundStage;
@@ -164,8 +164,9 @@ impl World {
         }
     }
 
-    /// Returns what is known about a job's shards before any are planned. `consent` comes from its adapter's policy.
-    pub fn demand_of(&self, job: &JobSubmitted, consent: Option<Consent>) -> Demand {
+    /// Returns what is known about a job's shards before any are planned.
+    pub fn demand_of(&self, job: &JobSubmitted, adapter: &dyn Adapter) -> Demand {
+        let consent = adapter.policy(&job.spec).tasks.map(|tasks| tasks.consent);
         let consent = consent.map(|Consent { network, secrets, volumes }| ConsentNeeded {
             project: job.project,
             project_name: self.tenants.project(job.project).map(|project| project.name.clone()).unwrap_or_default(),
@@ -173,7 +174,11 @@ impl World {
             secrets,
             volumes,
         });
-        Demand { consent, ..Demand::of_job(job) }
+        let mut demand = Demand { consent, ..Demand::of_job(job) };
+        if let Some(tasks) = adapter.tasks() {
+            demand.features.extend(tasks.options_used(&job.spec));
+        }
+        demand
     }
 
     /// Returns the connected agents that meet a demand.

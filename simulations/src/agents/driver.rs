@@ -12,7 +12,7 @@ use crate::plan::{AGENT_MEMORY_BYTES, NODES};
 use crate::rng::SimRng;
 use crate::trace::Trace;
 use forge_agent::session::{self, AgentState, End, Order};
-use forge_event::{AgentId, Capabilities, CommandConsent, signing};
+use forge_event::{AgentId, Capabilities, CommandConsent, Features, signing};
 use forge_network::{Connection, Identity, StreamReceiver, StreamSender};
 use forge_projections::genesis::PROJECT;
 use forge_protocol::{AgentSession, AgentToHub, frame};
@@ -51,7 +51,8 @@ pub(crate) async fn run(mut agent: SimAgent) {
     let second =
         (agent.network.clone(), agent.number, (agent.id, agent.cpus), agent.released.clone(), agent.trace.clone());
     let is_faulty = agent.behaviour.repeats_messages();
-    let (offers, offer) = watch::channel(capabilities(agent.cpus));
+    let features = Some(features(agent.number));
+    let (offers, offer) = watch::channel(Capabilities { features, ..capabilities(agent.cpus) });
     let changes = change_offer(offers, agent.number, agent.released.clone(), agent.trace.clone());
     let is_changing = agent.changes_offer && !offer.borrow().commands.volumes.is_empty();
     tokio::select! { biased;
@@ -141,6 +142,13 @@ async fn open_second_sessions(
             let _ = tokio::time::timeout(Duration::from_millis(200), recv.read()).await;
         }
     }
+}
+
+/// Returns what an agent's build knows. Some agents are outdated, but never an anchor, so that every job can finish.
+fn features(number: u64) -> Features {
+    let is_outdated = number % 4 == 1;
+    let is_known = |name: &&str| !(is_outdated && (name.ends_with(".volumes") || name.starts_with("python/")));
+    forge_agent::Registry::standard().features().iter().filter(is_known).collect()
 }
 
 fn capabilities(cpus: u32) -> Capabilities {

@@ -143,6 +143,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(replicas_agree::ReplicasAgree),
         Box::new(batch_is_reproducible::BatchIsReproducible),
         Box::new(decisive_results_are_confirmed::DecisiveResultsAreConfirmed::default()),
+        Box::new(agents_know_their_work::AgentsKnowTheirWork::default()),
         Box::new(secrets_are_provided::SecretsAreProvided::default()),
         Box::new(only_changed_tasks_run::OnlyChangedTasksRun::default()),
         Box::new(rechecks_are_contained::RechecksAreContained::default()),

@@ -3,7 +3,7 @@
 use super::config::AgentConfig;
 use crate::machine::cpu_class;
 use crate::runner::Isolation;
-use forge_event::{Capabilities, CommandConsent};
+use forge_event::{Capabilities, CommandConsent, RELEASE};
 use std::collections::BTreeSet;
 
 /// The kinds whose kernels use fused multiply-add. A CPU without it would compute the same bits, hundreds of times
@@ -41,6 +41,8 @@ pub fn offer(config: &AgentConfig, software: impl IntoIterator<Item = String>) -
         software: sorted(config.software.iter().cloned().chain(software).chain(sandbox).collect()),
         kinds: sorted(config.kinds.clone()),
         commands: offered_commands(&allowed, isolation),
+        release: RELEASE.into(),
+        features: Some(config.registry.features()),
     }
 }
 

@@ -2,11 +2,14 @@
 
 use super::{BUILT_IN, Kernel};
 use crate::attempt::Placement;
+use forge_event::Features;
 use forge_kernels::host::{Host, Stop};
 use forge_protocol::message::WorkerGroup;
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
+
+static TASK_FEATURES: LazyLock<Features> = LazyLock::new(forge_adapters::features::of_tasks);
 
 /// Runs shards of one kind and version.
 ///
@@ -96,6 +99,17 @@ impl Registry {
     /// Returns the kinds that have an executor, sorted and deduplicated.
     pub(crate) fn kinds(&self) -> Vec<String> {
         BTreeSet::from_iter(self.0.iter().map(|executor| executor.kind().to_string())).into_iter().collect()
+    }
+
+    /// Returns what an agent with these executors advertises. It adds the executors of tasks when it starts.
+    pub fn features(&self) -> Features {
+        let versions = self.0.iter().map(|executor| Features::adapter(executor.kind(), executor.version()));
+        versions.chain(TASK_FEATURES.iter().map(String::from)).collect()
+    }
+
+    /// Returns the first of a task's features that this build does not know.
+    pub(crate) fn unknown_feature(needed: &Features) -> Option<&str> {
+        needed.first_missing_from(&TASK_FEATURES)
     }
 
     /// Has all other executors [make room](Executor::make_room) for a shard of `executor`.

@@ -14,7 +14,7 @@ use crate::executors::Registry;
 use crate::session::ShardEvent;
 use activity::{FailureLog, ShardCounts};
 use forge_adapters::command::{Outcome, TaskResult};
-use forge_event::{AttemptStatus, DurationMs, EventIndex, FailureCode, LeaseId, Phase, Resources};
+use forge_event::{AttemptStatus, DurationMs, EventIndex, FailureCode, LeaseId, Phase, RELEASE, Resources};
 use forge_kernels::host::Stop;
 use forge_protocol::affinity::Affinity;
 use forge_protocol::limits::{DETAIL_BYTES_MAX, PRESENTED_MAX};
@@ -135,6 +135,11 @@ impl Work {
             let detail = format!("no executor for {} version {}", assign.kind, assign.adapter_version);
             return Some(outcome(Err(Stop::failed(FailureCode::UnknownKind, detail))));
         };
+        // The hub matches features, but this agent may have been downgraded since it was given the lease.
+        if let Some(feature) = assign.task.as_ref().and_then(|terms| Registry::unknown_feature(&terms.features)) {
+            let detail = format!("the agent runs release {RELEASE}, which does not support `{feature}`");
+            return Some(outcome(Err(Stop::failed(FailureCode::UnknownKind, detail))));
+        }
         if executor.is_instant(&assign.payload) {
             return Some(outcome(executor.run(&assign.payload, &mut ShardHost::default())));
         }

@@ -92,6 +92,7 @@ const LIST_COLUMNS: &[Column<Agent>] = &[
     field!("ACCEPTED", accepted),
     field!("FAILED", failed),
     column("SLOWDOWN", relative_latency),
+    field!("RELEASE", release),
     wide(column("DISK", |agent| cell(agent.reserved_disk()))),
     wide(column("KINDS", Agent::accepted_kinds)),
     wide(column("COMMANDS", Agent::accepted_commands)),
@@ -106,6 +107,7 @@ const LIST_COLUMNS: &[Column<Agent>] = &[
 const DETAILS: &[Column<Agent>] = &[
     field!("agent", id),
     field!("host", host),
+    field!("release", release),
     field!("provider", provider_name),
     with_symbol(field!("state", state)),
     column("drained", drain),
@@ -138,6 +140,7 @@ const DETAILS: &[Column<Agent>] = &[
 pub const STATUS: &[Column<AgentStatus>] = &[
     field!("agent", agent.id),
     field!("host", agent.host),
+    field!("release", agent.release),
     with_symbol(field!("state", agent.state)),
     column("drained", |status| drain(&status.agent)),
     column("status", |status| join(&status.explanation, "", |explanation| explanation.headline.clone())),

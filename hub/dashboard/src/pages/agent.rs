@@ -155,6 +155,7 @@ fn machine(agent: &Agent) -> Markup {
     let software = Some(agent.software.join(", ")).filter(|names| !names.is_empty());
     Properties::new()
         .add_if_some("Host", Some(&agent.host).filter(|host| !host.is_empty()))
+        .add_if_some("Release", Some(&agent.release).filter(|release| !release.is_empty()))
         .add("CPU class", &agent.class)
         .add_if_some("GPU", agent.gpu.as_ref())
         .add_if_some("Software", software)

@@ -25,7 +25,7 @@ use std::collections::BTreeSet;
 const PAGE_SIZE: &str = "100";
 const COLUMNS: [(&str, &str); 13] = [
     ("Agent", ""),
-    ("Host", "hide-sm"),
+    ("Host and release", "hide-sm"),
     ("Provider", "hide-sm"),
     ("Region and class", "hide-sm"),
     ("State", ""),
@@ -282,7 +282,7 @@ fn row(session: &Session, agent: &Agent) -> Markup {
                 @if agent.anchor { small { "anchor" } }
                 small class="show-sm" { (agent.host) }
             }
-            td class="hide-sm" { (agent.host) }
+            td class="hide-sm" { (agent.host) small { (agent.release) } }
             td class="muted hide-sm" { (agent.provider_name) }
             td class="hide-sm" { (region_and_class(agent)) }
             td {

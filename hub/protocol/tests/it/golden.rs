@@ -38,6 +38,8 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         },
         time_left: None,
         is_ephemeral: true,
+        release: "0.1.0".into(),
+        features: Some(["command/9", "command.network"].into_iter().collect()),
     };
     let hello = Hello {
         protocol: PROTOCOL_VERSION,
@@ -141,6 +143,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         }),
         task: Some(forge_protocol::TaskTerms {
             gpus: forge_event::GpuSet(0b100),
+            features: ["command/9", "command.network"].into_iter().collect(),
             attempt: 1,
             submitter: Some(forge_event::KeyId(5)),
             project_name: "ocean".into(),

@@ -131,8 +131,8 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
     rules::check_verifiable(world, fact, request.hub().adapters())?;
     let units = adapter.shard_cost_ns(&fact.spec, plan);
-    let (consent, metering) = adapter.policy(&fact.spec).tasks.map(|tasks| (tasks.consent, tasks.metering)).unzip();
-    let demand = world.demand_of(fact, consent).for_stage(adapter.shard_resources(&fact.spec, plan), units);
+    let metering = adapter.policy(&fact.spec).tasks.map(|tasks| tasks.metering);
+    let demand = world.demand_of(fact, adapter).for_stage(adapter.shard_resources(&fact.spec, plan), units);
     let matching: Vec<_> = world.agents_for(&demand).collect();
     let capacities = matching.iter().map(|id| world.scheduler.workers()[*id].capacity);
     let concurrency = capacities.map(|capacity| capacity.count_of(demand.resources())).fold(0, u32::saturating_add);
@@ -289,6 +289,8 @@ fn mismatch(world: &World, id: AgentId, demand @ Demand { kind, required, .. }: 
         Some(Mismatch::Region)
     } else if lacks(Requirements { software: required.software.clone(), ..none() }) {
         Some(Mismatch::Software)
+    } else if !workers.meets(id, &Demand { features: demand.features.clone(), ..Demand::default() }) {
+        Some(Mismatch::Feature)
     } else {
         None
     }

@@ -188,6 +188,8 @@ pub fn events() -> Vec<Event> {
                 },
                 time_left: None,
                 is_ephemeral: true,
+                release: "0.1.0".into(),
+                features: Some(["command/9", "command.network"].into_iter().collect()),
             },
             held: Vec::new(),
         }

@@ -60,6 +60,7 @@ use crate::faults::Faults;
 use crate::json;
 use crate::results::Document;
 use alloc::collections::BTreeSet;
+use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
@@ -200,6 +201,10 @@ impl Adapter for Command {
 }
 
 impl TaskAdapter for Command {
+    fn options_used(&self, spec: &[u8]) -> Vec<String> {
+        crate::features::used_by(&fields::describe(), spec)
+    }
+
     fn default_memory_bytes(&self, spec: &[u8]) -> u64 {
         parse_checked::<Spec>(spec).options.default_memory_bytes()
     }

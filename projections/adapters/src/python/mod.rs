@@ -27,6 +27,7 @@ use crate::faults::{Faults, FileFault};
 use crate::results::Document;
 use crate::{encoding, json};
 use alloc::collections::BTreeSet;
+use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use alloc::{format, vec};
@@ -249,6 +250,10 @@ impl Adapter for Python {
 }
 
 impl TaskAdapter for Python {
+    fn options_used(&self, spec: &[u8]) -> Vec<String> {
+        crate::features::used_by(&fields::describe(), spec)
+    }
+
     fn argument_jobs(&self, spec: &[u8]) -> Vec<JobId> {
         parse_checked::<Spec>(spec).argument_jobs.iter().filter_map(|id| id.parse().ok()).collect()
     }

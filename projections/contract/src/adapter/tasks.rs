@@ -10,6 +10,11 @@ use serde::{Deserialize, Serialize};
 
 /// A kind whose results are kept as a table, with a row for each task.
 pub trait TaskAdapter: Adapter {
+    /// Returns the options of a spec that an agent has to know, by their names in [`forge_event::Features`].
+    fn options_used(&self, _spec: &[u8]) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Returns whether a job can read the output files of its dependencies.
     fn accepts_files(&self) -> bool {
         false

@@ -87,11 +87,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
         adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_expected(&e.spec)),
         e.allow_wait,
     )?;
-    check_schedulable(
-        world,
-        &world.demand_of(e, adapter.policy(&e.spec).tasks.map(|tasks| tasks.consent)),
-        e.allow_wait,
-    )
+    check_schedulable(world, &world.demand_of(e, adapter), e.allow_wait)
 }
 
 fn check_spec(adapter: &dyn Adapter, spec: &[u8], inputs: &[Digest], shard_cells: Option<u64>) -> Admitted {

@@ -64,7 +64,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let project = job.project();
     let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
     let shard_cost_ns = adapter.shard_cost_ns(spec, &plan);
-    let mut demand = world.demand_of(&job.submitted, job.tasks().map(|tasks| tasks.policy.consent.clone()));
+    let mut demand = world.demand_of(&job.submitted, adapter);
     demand.required.software.extend_from_slice(job.builds());
     let reliance = Reliance::of(adapter, spec, &plan);
     let verify = job.submitted.verify;

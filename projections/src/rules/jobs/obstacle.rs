@@ -48,7 +48,10 @@ impl Obstacle {
                 let detail = unmet(world, condition, &closest, agent, unit);
                 let alternatives = alternatives(world, condition, &closest);
                 let available = alternatives.as_ref().map_or(String::new(), |others| format!(" (available: {others})"));
-                let remedy = Remedy::AddAgent(condition.name.clone(), part.kind.clone(), part.required.clone().into());
+                let remedy = match condition.feature() {
+                    Some(feature) => Remedy::UpgradeAgent(feature.into()),
+                    None => Remedy::AddAgent(condition.name.clone(), part.kind.clone(), part.required.clone().into()),
+                };
                 Obstacle { detail: detail + &available, remedies: vec![remedy], alternatives }
             }
         })
@@ -151,7 +154,9 @@ fn unmet(world: &World, condition: &Condition, closest: &[AgentId], agent: &str,
     let exceeds = |what: &str, need: String, most: String| {
         format!("each {unit} needs {need} {what}, but no {agent} has more than {most}")
     };
-    if need.cpus > most.cpus.max(1) {
+    if let Some(feature) = condition.feature() {
+        format!("no {agent} runs a release that supports `{feature}`")
+    } else if need.cpus > most.cpus.max(1) {
         exceeds("CPUs", need.cpus.to_string(), most.cpus.to_string())
     } else if need.memory_bytes > most.memory_bytes {
         exceeds("of memory", size(need.memory_bytes), size(most.memory_bytes))

@@ -121,6 +121,11 @@ fn stage(world: &World, by: RequestOrigin, e: &TasksAdded, adapter: &dyn TaskAda
             Arc::make_mut(&mut demand).required.software.insert(position, name);
         }
     }
+    for option in adapter.options_used(&spec) {
+        if !demand.features.contains(&option) {
+            Arc::make_mut(&mut demand).features.extend([option]);
+        }
+    }
 
     Ok(Stage {
         shards: Run { first: e.first, last: e.first + e.count - 1 },

@@ -10,9 +10,9 @@ use bytesize::ByteSize;
 use clap::builder::Resettable;
 use clap::{ArgMatches, Args, value_parser};
 use forge_api::pool::{PoolOffer, PoolReport};
-use forge_event::Gpus;
 use forge_event::gpu::WHOLE_PERMILLE;
 use forge_event::limits::CPUS_MAX;
+use forge_event::{Gpus, RELEASE};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -176,7 +176,8 @@ impl Options {
             name: self.name.clone().unwrap_or_else(|| self.engine_name()),
             runner: format!("{user}@{}", forge_agent::machine::host_name()),
             engine: self.engine_name(),
-            fingerprint: blake3::hash(format!("{engine:?} {patch:?}").as_bytes()).to_string(),
+            // The release is included, so that the hub forgets what the pool's agents lacked before an upgrade.
+            fingerprint: blake3::hash(format!("{RELEASE} {engine:?} {patch:?}").as_bytes()).to_string(),
             max: self.max.into_iter().chain(host_count).min().expect("clap requires a maximum or hosts"),
             offer: PoolOffer {
                 cpus: agent.cpus,
