@@ -89,6 +89,8 @@ pub struct Agent {
     /// Set from the end of a session until the agent reconnects.
     pub lost: Option<Lost>,
     pub capabilities: Capabilities,
+    /// Why the agent's release was rejected, unless it has had a session since.
+    pub incompatibility: Option<String>,
 }
 
 impl Agent {
@@ -280,6 +282,11 @@ impl Agents {
             }
             Event::PoolPolled(e) => self.require_provider(e.provider).and_then(|()| self.pools.admit(e)),
             Event::AgentJoined(e) => self.admit_session(e),
+            Event::AgentRejected(e) => {
+                ensure(self.require(e.agent)?.session.is_none(), || Rejection::internal("the agent is connected"))?;
+                check_name("/release", &e.release)?;
+                check_name("/reason", &e.reason)
+            }
             Event::AgentStopping(e) => self.require_session(e.agent, e.epoch),
             Event::AgentDrained(e) => {
                 ensure(self.agents.contains(&e.agent), || Rejection::not_found(e.agent))?;
@@ -352,10 +359,16 @@ impl Agents {
                 let is_shutting_down = false;
                 agent.session = Some(Session { node: e.node, cpus: e.cpus, draining, is_shutting_down, joined: index });
                 agent.lost = None;
+                agent.incompatibility = None;
                 agent.capabilities = e.capabilities.clone();
                 let is_anchor = agent.anchor;
                 self.anchors.set_member(e.agent, is_anchor);
                 self.sessions.insert((e.node, e.agent), ());
+            }
+            Event::AgentRejected(e) => {
+                let agent = self.agent_mut(e.agent);
+                agent.capabilities.release.clone_from(&e.release);
+                agent.incompatibility = Some(e.reason.clone());
             }
             Event::AgentStopping(e) => {
                 let session = self.agent_mut(e.agent).session.as_mut().expect("admitted with a session");

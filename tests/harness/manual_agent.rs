@@ -4,9 +4,7 @@ use crate::until::within;
 use forge_agent::host::Bare;
 use forge_agent::{AgentConfig, Fleet, Identity, Registry, Stored};
 use forge_event::{AgentId, Capabilities, CommandConsent, Digest, LeaseId, signing};
-use forge_protocol::{
-    ALPN_AGENT, AgentToHub, Assembler, Assign, Hello, HubToAgent, PROTOCOL_VERSION, Signature, frame,
-};
+use forge_protocol::{ALPN_AGENT, AgentToHub, Assembler, Assign, Greeting, Hello, HubToAgent, Signature, frame};
 use quinn::{Connection, RecvStream, SendStream};
 use std::path::Path;
 
@@ -53,7 +51,6 @@ impl ManualAgent {
             crashed: Vec::new(),
             incarnation: stored.incarnation,
             epoch: None,
-            protocol: PROTOCOL_VERSION,
             agent: stored.agent,
             cpus,
             capabilities: Capabilities { commands, ..forge_agent::capabilities::offer(&AgentConfig::new(dir), []) },
@@ -62,7 +59,7 @@ impl ManualAgent {
             held: Vec::new(),
             unacknowledged: Vec::new(),
         };
-        send.write_all(&frame::encode(&AgentToHub::Hello(hello))).await.expect("the session is up");
+        send.write_all(&Greeting::of_agent().followed_by(&AgentToHub::Hello(hello))).await.expect("the session is up");
         let first = next(&mut recv, &mut Assembler::new()).await;
         assert!(matches!(first, HubToAgent::Welcome(_)), "{first:?}");
         let chain = (stored.position, stored.chain);

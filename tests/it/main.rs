@@ -4,6 +4,7 @@ mod cluster;
 mod determinism;
 mod durability;
 mod long_shards;
+mod mixed_agents;
 mod outages;
 mod pruning;
 mod quic;

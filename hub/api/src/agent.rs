@@ -81,6 +81,8 @@ pub struct Agent {
     /// The release that the agent ran when it last connected or tried to. Empty before that.
     #[schema(example = "0.1.0")]
     pub release: String,
+    /// Both releases and what to do, if the state is `incompatible`.
+    pub incompatibility: Option<String>,
     /// ID of the token with which the agent enrolled.
     pub enrolment: String,
     #[schema(value_type = schema::AgentState)]

@@ -157,6 +157,7 @@ fn details(data: EventData) -> Option<String> {
         EnrolmentRevoked { enrolment } => format!("Enrolment token {enrolment} revoked"),
         EnrolmentForgotten { enrolment } => format!("Enrolment token {enrolment} is no longer listed"),
         ProviderSuspended { .. } => "Suspended: too many of its agents were proven wrong".into(),
+        AgentRejected { reason, .. } => format!("Rejected: {reason}"),
         AgentStopping { .. } => "Shutting down".into(),
         AgentDrained { reason: Some(reason), .. } => format!("Drained: {reason}"),
         AgentDrained { .. } => "Drained".into(),

@@ -169,7 +169,6 @@ impl AgentSession {
     /// Builds the first message of a session, listing everything that the agent holds.
     pub fn hello(&self, cpus: u32, capabilities: Capabilities) -> Hello {
         let mut hello = Hello {
-            protocol: crate::PROTOCOL_VERSION,
             agent: self.agent,
             cpus,
             capabilities,

@@ -28,11 +28,13 @@ pub enum CloseCode {
     Duplicate = 10,
     /// The agent's capabilities would exceed its provider's limit on agent classes. Back off, then retry.
     TooManyClasses = 11,
+    /// The two sides have no format in common, and the reason phrase names both releases. This number is frozen.
+    Incompatible = 12,
 }
 
 impl CloseCode {
     /// Every close code.
-    pub const ALL: [CloseCode; 12] = [
+    pub const ALL: [CloseCode; 13] = [
         CloseCode::Done,
         CloseCode::Protocol,
         CloseCode::Unknown,
@@ -45,6 +47,7 @@ impl CloseCode {
         CloseCode::Removed,
         CloseCode::Duplicate,
         CloseCode::TooManyClasses,
+        CloseCode::Incompatible,
     ];
 
     /// Returns `None` for an unknown number, which should be treated as [`CloseCode::Unavailable`].
@@ -64,6 +67,7 @@ impl CloseCode {
             CloseCode::TooManyClasses => {
                 "the provider has too many agent classes; match an existing agent's capabilities"
             }
+            CloseCode::Incompatible => "incompatible release",
             CloseCode::Protocol => "protocol violation",
             CloseCode::Unknown => "key not enrolled",
             CloseCode::Superseded => "superseded by a newer session",

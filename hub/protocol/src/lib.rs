@@ -10,6 +10,7 @@ pub mod agent;
 pub mod blocks;
 pub mod close;
 pub mod frame;
+pub mod greeting;
 pub mod hub;
 pub mod limits;
 pub mod log;
@@ -20,6 +21,7 @@ pub mod token;
 pub use agent::{AgentSession, AssignAction, AttemptOutcome, ChainFault, SignatureDue};
 pub use close::CloseCode;
 pub use frame::{Assembler, FrameError};
+pub use greeting::Greeting;
 pub use hub::{Action, Delivery, HubSession, LeaderReply, Submission, SubmissionId};
 pub use message::{
     AgentToHub, Assign, BlobAccess, BlobGrant, CachedBlobs, CancelReason, Checkpoint, EndReason, EnrolRejection,
@@ -34,8 +36,6 @@ pub const ALPN_AGENT: &[u8] = b"forge-agent/1";
 pub const ALPN_ENROL: &[u8] = b"forge-enrol/1";
 /// The ALPN identifier for an agent's status query.
 pub const ALPN_STATUS: &[u8] = b"forge-status/1";
-/// Value of [`Hello::protocol`].
-pub const PROTOCOL_VERSION: u16 = 17;
 /// The path on a node's REST port at which a WebSocket carries the datagrams of one connection.
 pub const TUNNEL_PATH: &str = "/tunnel";
 

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 /// A message from the agent to the hub.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum AgentToHub {
-    /// First message on the control stream.
+    /// First message on the control stream, after the [`crate::Greeting`].
     Hello(Hello),
     /// Control stream: the agent signs its result chain.
     SignResults(Signature),
@@ -122,8 +122,6 @@ impl fmt::Debug for Secret {
 /// The first message of a session, which identifies the agent and lists everything it holds.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Hello {
-    /// [`crate::PROTOCOL_VERSION`].
-    pub protocol: u16,
     pub agent: AgentId,
     pub cpus: u32,
     pub capabilities: Capabilities,

@@ -29,6 +29,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         anchor: agent.anchor,
         host: capabilities.host.clone(),
         release: capabilities.release.clone(),
+        incompatibility: agent.incompatibility.clone(),
         enrolment: agent.enrolment.to_string(),
         state: world.agent_state(id),
         drain: agent.drain.as_ref().map(|drain| Drain { since: drain.at.to_string(), reason: drain.reason.clone() }),

@@ -1,24 +1,49 @@
 //! Enrolment: an agent exchanges a token for an agent id, or rotates its key.
 
-use super::listener::close;
+use super::Dispatcher;
+use super::listener::{close, close_incompatible};
 use crate::handle::Hub;
 use forge_event::{AgentId, AgentKeyReplaced, signing};
 use forge_projections::{Command, CommandError, Rejection};
+use forge_protocol::greeting::Mismatch;
 use forge_protocol::limits::FRAME_BYTES_MAX;
 use forge_protocol::message::Secret;
 use forge_protocol::token::agent_token_digest;
-use forge_protocol::{AgentToHub, CloseCode, EnrolRejection, Enrolled, HubToAgent, frame};
+use forge_protocol::{AgentToHub, CloseCode, EnrolRejection, Enrolled, Greeting, HubToAgent, frame};
 use quinn::Connection;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Timeout for receiving the request and for sending the response.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The minimum time between two warnings about incompatible enrolments, which anyone can attempt.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Logs enrolments by incompatible agents. It holds the time of the last warning.
+#[derive(Default)]
+pub(super) struct MismatchLog(Mutex<Option<Instant>>);
+
+impl MismatchLog {
+    fn warn(&self, connection: &Connection, mismatch: &Mismatch) {
+        let mut warned_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            tracing::warn!(from = %connection.remote_address(), "enrolment rejected: {mismatch}");
+        }
+    }
+}
 
 /// Handles one enrolment connection. `key` is the client's public key from the TLS handshake.
-pub(super) async fn serve(hub: &Hub, connection: &Connection, key: [u8; 32]) {
+pub(super) async fn serve(dispatcher: &Dispatcher, connection: &Connection, key: [u8; 32]) {
+    let hub = &dispatcher.hub;
     let code = match tokio::time::timeout(EXCHANGE_TIMEOUT, read_request(connection)).await {
         Ok(Some((request, mut send))) => {
             let response = match request {
+                Request::Incompatible(mismatch) => {
+                    dispatcher.mismatches.warn(connection, &mismatch);
+                    return close_incompatible(connection, &mismatch);
+                }
                 Request::Enrol(secret) => enrol(hub, &secret, key).await,
                 Request::ReplaceKey(agent, signature) => replace_key(hub, agent, key, signature).await,
             };
@@ -37,6 +62,8 @@ pub(super) async fn serve(hub: &Hub, connection: &Connection, key: [u8; 32]) {
 }
 
 enum Request {
+    /// The request was not decoded, because of its greeting.
+    Incompatible(Mismatch),
     Enrol(Secret),
     ReplaceKey(AgentId, [[u8; 32]; 2]),
 }
@@ -44,7 +71,12 @@ enum Request {
 async fn read_request(connection: &Connection) -> Option<(Request, quinn::SendStream)> {
     let (send, mut recv) = connection.accept_bi().await.ok()?;
     let bytes = recv.read_to_end(FRAME_BYTES_MAX).await.ok()?;
-    let (message, length) = frame::decode(&bytes).ok()??;
+    let (greeting, length) = frame::decode::<Greeting>(&bytes).ok()?.filter(|(greeting, _)| greeting.is_valid())?;
+    if let Err(mismatch) = greeting.check_against(Greeting::of_hub()) {
+        return Some((Request::Incompatible(mismatch), send));
+    }
+    let bytes = &bytes[length..];
+    let (message, length) = frame::decode(bytes).ok()??;
     let request = match message {
         AgentToHub::Enrol { secret } => Request::Enrol(secret),
         AgentToHub::ReplaceKey { agent, signature } => Request::ReplaceKey(agent, signature),

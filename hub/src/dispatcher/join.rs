@@ -1,17 +1,20 @@
-//! The session handshake: receive `Hello`, commit `agent.joined`, send `Welcome`.
+//! The session handshake: receive the greeting and `Hello`, commit `agent.joined`, send `Welcome`.
 
+use super::listener::close_incompatible;
 use super::resume::lease_states;
 use super::router::{Registration, Sessions};
 use super::streams::ControlReader;
 use crate::handle::Hub;
 use forge_api::text;
 use forge_event::limits::LISTED_ATTEMPTS_MAX;
-use forge_event::{AgentId, Capabilities, Epoch, EventIndex};
+use forge_event::{AgentId, AgentRejected, Capabilities, Epoch, EventIndex};
 use forge_network::{Connection, StreamSender};
 use forge_projections::{Command, CommandError, Rejection};
+use forge_protocol::greeting::Mismatch;
 use forge_protocol::limits::PRESENTED_MAX;
-use forge_protocol::{AgentToHub, CloseCode, Hello, HubToAgent, PROTOCOL_VERSION, Welcome, frame};
+use forge_protocol::{AgentToHub, CloseCode, Greeting, Hello, HubToAgent, Welcome, frame};
 use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
 
 /// Timeout for receiving `Hello` and for sending `Welcome`.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,7 +38,7 @@ pub(super) struct Joined<C: Connection> {
 /// Starts a session on a connection authenticated as `key`.
 ///
 /// # Errors
-/// The code to close the connection with.
+/// The code to close the connection with, unless it has been closed with a more specific reason.
 pub(super) async fn join<C: Connection>(
     hub: &Hub,
     sessions: &Sessions,
@@ -49,19 +52,23 @@ pub(super) async fn join<C: Connection>(
     if hub.read(|world| world.verification.trust().is_removed(agent)) {
         return Err(CloseCode::Removed);
     }
-    let hello = async {
-        let (send, recv) = connection.accept_stream().await.map_err(|_| CloseCode::Done)?;
-        let mut control = ControlReader::new(recv);
-        match control.next().await {
-            Ok(AgentToHub::Hello(hello)) => Ok((send, control, hello)),
-            _ => Err(CloseCode::Protocol),
-        }
+    let deadline = Instant::now() + HELLO_TIMEOUT;
+    let stream = timeout_at(deadline, connection.accept_stream()).await.map_err(|_| CloseCode::Protocol)?;
+    let (mut send, recv) = stream.map_err(|_| CloseCode::Done)?;
+    let mut control = ControlReader::new(recv);
+    let greeting = match timeout_at(deadline, control.next::<Greeting>()).await {
+        Ok(Ok(greeting)) if greeting.is_valid() => greeting,
+        _ => return Err(CloseCode::Protocol),
     };
-    let (mut send, control, hello) =
-        tokio::time::timeout(HELLO_TIMEOUT, hello).await.unwrap_or(Err(CloseCode::Protocol))?;
-    let fits = hello.protocol == PROTOCOL_VERSION
-        && hello.agent == agent
-        && hello.held.len() + hello.unacknowledged.len() <= PRESENTED_MAX;
+    if let Err(mismatch) = greeting.check_against(Greeting::of_hub()) {
+        record_rejection(hub, agent, greeting.release, &mismatch).await;
+        close_incompatible(connection, &mismatch);
+        return Err(CloseCode::Incompatible);
+    }
+    let Ok(Ok(AgentToHub::Hello(hello))) = timeout_at(deadline, control.next::<AgentToHub>()).await else {
+        return Err(CloseCode::Protocol);
+    };
+    let fits = hello.agent == agent && hello.held.len() + hello.unacknowledged.len() <= PRESENTED_MAX;
     if !fits {
         return Err(CloseCode::Protocol);
     }
@@ -78,6 +85,19 @@ pub(super) async fn join<C: Connection>(
     // Even if `Welcome` is not delivered, the session is in the log and has to be closed there.
     let _ = tokio::time::timeout(HELLO_TIMEOUT, send.write_all(&bytes)).await;
     Ok(Joined { agent, epoch, index, control, send, registered, position, cpus: hello.cpus })
+}
+
+/// Commits `agent.rejected`, unless the log already has it for this release of the agent.
+async fn record_rejection(hub: &Hub, agent: AgentId, release: String, mismatch: &Mismatch) {
+    let is_recorded = hub.read(|world| {
+        let known = world.agents.get(agent);
+        known.is_some_and(|known| known.incompatibility.is_some() && known.capabilities.release == release)
+    });
+    if !is_recorded {
+        let rejected = AgentRejected { agent, release, reason: mismatch.to_string() };
+        // If this fails, the agent's next attempt is recorded instead.
+        let _ = tokio::time::timeout(APPLY_TIMEOUT, hub.command(Command::Fact(rejected.into()))).await;
+    }
 }
 
 /// Commits the `agent.joined` event for a validated `hello`, and returns the event's index.
@@ -135,7 +155,7 @@ fn check_for_copies(hub: &Hub, hello: &Hello) -> Result<(), CloseCode> {
 
 /// Strips control characters from agent-supplied strings, which end up in users' terminals.
 fn capabilities(mut reported: Capabilities) -> Capabilities {
-    let texts = [&mut reported.host, &mut reported.cpu_class, &mut reported.region]
+    let texts = [&mut reported.host, &mut reported.cpu_class, &mut reported.region, &mut reported.release]
         .into_iter()
         .chain(&mut reported.gpu)
         .chain(&mut reported.software)

@@ -8,6 +8,7 @@ use forge_network::{
     ConnectionSettings, HandshakeLimit, Identity, application_protocol, bind_endpoint, peer_key, tunnel,
 };
 use forge_projections::explain::Explainer;
+use forge_protocol::greeting::Mismatch;
 use forge_protocol::limits::{CONTROL_STREAMS_MAX, IDLE_TIMEOUT_MS};
 use forge_protocol::{ALPN_AGENT, ALPN_ENROL, ALPN_STATUS, CloseCode};
 use futures::{Sink, Stream};
@@ -167,7 +168,7 @@ async fn serve_connection(dispatcher: Arc<Dispatcher>, connection: Connection, s
         return close(&connection, CloseCode::Protocol);
     };
     match application_protocol(&connection).as_deref() {
-        Some(ALPN_ENROL) => Box::pin(enrol::serve(&dispatcher.hub, &connection, key)).await,
+        Some(ALPN_ENROL) => Box::pin(enrol::serve(&dispatcher, &connection, key)).await,
         Some(ALPN_STATUS) => Box::pin(status::serve(&dispatcher.hub, &connection, key)).await,
         _ => Box::pin(session::serve(dispatcher, connection, key, stop)).await,
     }
@@ -176,6 +177,11 @@ async fn serve_connection(dispatcher: Arc<Dispatcher>, connection: Connection, s
 /// Closes a connection with `code` and its standard reason phrase.
 pub(super) fn close(connection: &impl forge_network::Connection, code: CloseCode) {
     connection.close(code.number(), code.phrase());
+}
+
+/// Closes the connection of an agent whose release does not match, and tells it what to do.
+pub(super) fn close_incompatible(connection: &impl forge_network::Connection, mismatch: &Mismatch) {
+    connection.close(CloseCode::Incompatible.number(), &mismatch.to_string());
 }
 
 /// Like [`close`], but tells a removed agent why it was removed.

@@ -52,6 +52,7 @@ pub struct Dispatcher {
     /// How agents reach the REST API, or `None` if the node cannot grant access to blobs.
     rest: Option<RestAccess>,
     sessions: Sessions,
+    mismatches: enrol::MismatchLog,
 }
 
 impl Dispatcher {
@@ -63,7 +64,15 @@ impl Dispatcher {
         metrics: Arc<Metrics>,
         rest: Option<RestAccess>,
     ) -> Arc<Dispatcher> {
-        Arc::new(Dispatcher { hub, blobs, budget, metrics, rest, sessions: Sessions::default() })
+        Arc::new(Dispatcher {
+            hub,
+            blobs,
+            budget,
+            metrics,
+            rest,
+            sessions: Sessions::default(),
+            mismatches: enrol::MismatchLog::default(),
+        })
     }
 
     /// Returns the registry of agents connected to this node.

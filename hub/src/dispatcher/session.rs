@@ -48,6 +48,8 @@ pub async fn serve<C: Connection>(dispatcher: Arc<Dispatcher>, connection: C, ke
             session.run(&stop).await;
             metrics.sessions.dec();
         }
+        // `join` has closed the connection, with both releases as the reason.
+        Err(CloseCode::Incompatible) => {}
         Err(code) => close_session(hub, &connection, &key, code),
     }
 }
@@ -153,7 +155,7 @@ impl<'a, C: Connection> Session<'a, C> {
             let input = tokio::select! {
                 biased;
                 () = &mut stopped => Input::Stop,
-                message = self.control.next(), if connected => Input::Control(message),
+                message = self.control.next::<AgentToHub>(), if connected => Input::Control(message),
                 event = Registration::next(&mut self.registered), if connected => Input::Session(event),
                 Some(done) = self.tasks.next(), if reads => Input::Stream(done),
                 Some((id, reply)) = self.submissions.next(), if !self.submissions.is_empty() => Input::Reply(id, reply),

@@ -8,6 +8,7 @@ use forge_projections::adapter::Fault;
 use forge_protocol::frame::FrameError;
 use forge_protocol::limits::{DETAIL_BYTES_MAX, FRAME_BYTES_MAX};
 use forge_protocol::{AgentToHub, Assembler};
+use serde::de::DeserializeOwned;
 use std::io;
 
 /// Maximum size of the response on an attempt stream: `AlreadyRunning` followed by a result or a failure.
@@ -169,7 +170,7 @@ impl<R: StreamReceiver> ControlReader<R> {
         self.assembler.release_memory();
     }
 
-    pub(super) async fn next(&mut self) -> Result<AgentToHub, ControlError> {
+    pub(super) async fn next<T: DeserializeOwned>(&mut self) -> Result<T, ControlError> {
         loop {
             if let Some(message) = self.assembler.next().map_err(ControlError::Frame)? {
                 return Ok(message);

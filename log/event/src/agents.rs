@@ -174,6 +174,16 @@ pub struct AgentJoined {
     pub held: Vec<LeaseId>,
 }
 
+/// A node refused an agent's session, because their releases are incompatible. Repeated attempts are recorded once.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AgentRejected {
+    pub agent: AgentId,
+    /// The release that the agent runs.
+    pub release: String,
+    /// What the node told the agent: both releases, and what to do.
+    pub reason: String,
+}
+
 /// The agent is shutting down, and wants no more work in this session.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentStopping {

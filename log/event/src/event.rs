@@ -200,6 +200,7 @@ events! {
     TasksResumed Fact "tasks.resumed" boxed (job),
     UpgradeStarted Fact(OperateCluster) "upgrade.started",
     ClusterUpgraded Decision "cluster.upgraded",
+    AgentRejected Fact "agent.rejected" boxed,
 }
 
 impl Event {

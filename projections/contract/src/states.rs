@@ -46,6 +46,8 @@ named! {
         Busy = "busy",
         Draining = "draining",
         Offline = "offline",
+        /// The agent cannot connect, because its release is too old or too new.
+        Incompatible = "incompatible",
     }
 }
 
@@ -139,6 +141,8 @@ named! {
         Probation = "probation",
         /// The agent has never connected.
         NeverJoined = "never_joined",
+        /// The agent's release is too old or too new for the hub.
+        Incompatible = "incompatible",
         /// The agent is disconnected.
         Offline = "offline",
         /// The agent is draining.

@@ -98,6 +98,9 @@ impl Explainer<'_> {
             let since = reputation.changed.as_ref().map(|change| change.index);
             return Why::new(Reason::Removed, since, format!("The agent was removed because {why}"));
         }
+        if let Some(reason) = &agent.incompatibility {
+            return Why::new(Reason::Incompatible, None, format!("The hub rejects this agent: {reason}"));
+        }
         let Some(session) = agent.session else {
             let Some(lost) = agent.lost else {
                 return Why::new(Reason::NeverJoined, None, "The agent is enrolled but has not connected yet");

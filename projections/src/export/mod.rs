@@ -111,6 +111,7 @@ pub fn subject_of(index: EventIndex, event: &Event) -> Option<String> {
         Event::AgentEnrolled(_) => AgentId::from_event(index).to_string(),
         Event::AgentKeyReplaced(e) => e.agent.to_string(),
         Event::AgentJoined(e) => e.agent.to_string(),
+        Event::AgentRejected(e) => e.agent.to_string(),
         Event::AgentStopping(e) => e.agent.to_string(),
         Event::AgentDrained(e) => e.agent.to_string(),
         Event::AgentUndrained(e) => e.agent.to_string(),

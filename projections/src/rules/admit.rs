@@ -54,6 +54,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         | Event::PoolPolled(_)
         | Event::AgentEnrolled(_)
         | Event::AgentStopping(_)
+        | Event::AgentRejected(_)
         | Event::AgentDrained(_)
         | Event::AgentUndrained(_)
         | Event::AgentLost(_) => world.agents.admit(event, at),

@@ -99,6 +99,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.agents.apply(event, now);
             agents::availability_changed(world, *agent);
         }
+        Event::AgentRejected(_) => world.agents.apply(event, now),
         Event::AgentForgotten(e) => agents::forgotten(world, e.agent),
         Event::AgentLost(e) => agents::disconnect(world, e.agent, e.reason != LostReason::Left),
         Event::AgentsObserved(e) => e.agents.iter().for_each(|seen| world.scheduler.workers_mut().observe(seen)),

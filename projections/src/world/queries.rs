@@ -114,6 +114,7 @@ impl World {
             Event::PayoutReturned(e) => return Some(e.provider),
             Event::AgentKeyReplaced(e) => e.agent,
             Event::AgentJoined(e) => e.agent,
+            Event::AgentRejected(e) => e.agent,
             Event::AgentStopping(e) => e.agent,
             Event::AgentLost(e) => e.agent,
             Event::TrustLevelRequested(e) => e.agent,
@@ -157,6 +158,7 @@ impl World {
     /// Returns the state of an enrolled agent.
     pub fn agent_state(&self, id: AgentId) -> AgentState {
         match self.agents[id].session {
+            None if self.agents[id].incompatibility.is_some() => AgentState::Incompatible,
             None => AgentState::Offline,
             Some(session) if session.draining => AgentState::Draining,
             Some(_) if self.scheduler.workers()[id].leases > 0 => AgentState::Busy,

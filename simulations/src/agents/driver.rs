@@ -15,7 +15,7 @@ use forge_agent::session::{self, AgentState, End, Order};
 use forge_event::{AgentId, Capabilities, CommandConsent, Features, signing};
 use forge_network::{Connection, Identity, StreamReceiver, StreamSender};
 use forge_projections::genesis::PROJECT;
-use forge_protocol::{AgentSession, AgentToHub, frame};
+use forge_protocol::{AgentSession, AgentToHub, Greeting};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -138,7 +138,7 @@ async fn open_second_sessions(
         let Ok((mut send, mut recv)) = connection.open_stream().await else { continue };
         trace.count_fault("second session opened");
         let hello = AgentToHub::Hello(AgentSession::new(id, 0, signing::START).hello(cpus, capabilities(cpus)));
-        if send.write_all(&frame::encode(&hello)).await.is_ok() {
+        if send.write_all(&Greeting::of_agent().followed_by(&hello)).await.is_ok() {
             let _ = tokio::time::timeout(Duration::from_millis(200), recv.read()).await;
         }
     }

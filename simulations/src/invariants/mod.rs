@@ -2,6 +2,7 @@
 
 mod acknowledged_not_lost;
 mod additions_leave_the_state;
+mod agents_know_their_work;
 mod archive_covers_purge;
 pub mod arguments_are_complete;
 pub mod batch_is_reproducible;

@@ -6,12 +6,13 @@ use super::fleet::Fleet;
 use super::patience::Patience;
 use crate::data_dir::{KEY_FILE, StoreError, Stored};
 use crate::machine::disk::private_folder;
+use crate::session::End;
 use crate::work::activity::{OutageLog, with_causes};
 use forge_event::{AgentId, EventIndex, ProviderId, signing};
 use forge_network::{Identity, IdentityError};
 use forge_protocol::message::HubAddress;
 use forge_protocol::{
-    ALPN_ENROL, AgentToHub, Assembler, EnrolRejection, HubToAgent, Token, TokenError, TokenKind, frame, limits,
+    ALPN_ENROL, AgentToHub, Assembler, EnrolRejection, Greeting, HubToAgent, Token, TokenError, TokenKind, limits,
 };
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -42,6 +43,8 @@ pub enum EnrolError {
     Enrolled { folder: PathBuf, agent: AgentId },
     #[error("the hub did not enrol the agent: {}", .0.explanation())]
     Rejected(EnrolRejection),
+    #[error("the hub rejected the agent: {0}")]
+    Incompatible(String),
     #[error("no hub is reachable")]
     Unreachable(#[source] DialError),
     #[error("the hub at {address} did not respond; run the same command again")]
@@ -194,6 +197,7 @@ pub(crate) async fn try_hubs(
         }
         match try_hub(fleet, key, request, hubs, round as usize).await {
             Ok(enrolled) => return Ok(enrolled),
+            Err(error @ EnrolError::Incompatible(_)) => return Err(error),
             Err(error @ EnrolError::Rejected(rejection)) if rejection != EnrolRejection::Unavailable => {
                 return Err(error);
             }
@@ -219,7 +223,7 @@ async fn try_hub(
         fleet.dialer().connect(key, ALPN_ENROL, hubs, is_preferred).await.map_err(EnrolError::Unreachable)?;
     let exchange = async {
         let (mut send, mut recv) = connection.open_bi().await.ok()?;
-        send.write_all(&frame::encode(request)).await.ok()?;
+        send.write_all(&Greeting::of_agent().followed_by(request)).await.ok()?;
         send.finish().ok()?;
         let bytes = recv.read_to_end(limits::FRAME_BYTES_MAX).await.ok()?;
         let mut assembler = Assembler::new();
@@ -227,6 +231,9 @@ async fn try_hub(
         assembler.next::<HubToAgent>().ok()?
     };
     let response = tokio::time::timeout(RESPONSE_DEADLINE, exchange).await.ok().flatten();
+    if let End::Incompatible(reason) = End::of(&connection, false) {
+        return Err(EnrolError::Incompatible(reason));
+    }
     connection.close(forge_protocol::CloseCode::Done.number().into(), b"done");
     match response {
         Some(HubToAgent::Enrolled(enrolled)) => Ok(enrolled),

@@ -49,8 +49,8 @@ pub struct Stored {
     pub chain: [u8; 32],
 }
 
+/// Other releases read this file too, so a new field needs a default, and unknown fields are ignored.
 #[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct AgentFile {
     agent: String,
     provider: String,
@@ -63,7 +63,6 @@ struct AgentFile {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct HubEntry {
     address: String,
     url: String,
@@ -163,6 +162,17 @@ impl Stored {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn directory_of_release_0_1_can_be_read() {
+        let folder = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/0.1"));
+        let stored = Stored::load(folder).expect("load");
+        assert_eq!((stored.agent, stored.position, stored.chain), (AgentId(37), 300, [7; 32]));
+        assert_eq!(stored.hubs[0].public_key, [9; 32]);
+        assert_eq!(epoch_file::load(folder), 4);
+        let (_, crashed) = running_file::RunningFile::open(folder);
+        assert_eq!(Vec::from_iter(crashed.iter().map(ToString::to_string)), ["j1842.17.2"]);
+    }
 
     #[test]
     fn saved_files_can_be_loaded() {

@@ -13,6 +13,9 @@ pub enum End {
     /// The agent was removed from the cluster, for this reason.
     #[error("the hub removed the agent: {0}")]
     Removed(String),
+    /// The hub cannot serve this release. The text names both releases.
+    #[error("{0}")]
+    Incompatible(String),
     #[error("connection lost: {0}")]
     Broken(String),
     #[error("the hub violated the protocol: {0}")]
@@ -32,7 +35,7 @@ pub enum End {
 
 impl End {
     pub(crate) fn was_up(&self) -> bool {
-        !matches!(self, End::Unreached(_) | End::Closed { was_up: false, .. })
+        !matches!(self, End::Unreached(_) | End::Incompatible(_) | End::Closed { was_up: false, .. })
     }
 
     /// Classifies how `connection` ended. `was_up` says whether the session had been established.
@@ -40,6 +43,7 @@ impl End {
         match connection.end() {
             Some(ConnectionEnd::Closed(code, reason)) => match CloseCode::from_number(code) {
                 Some(CloseCode::Removed) => End::Removed(reason),
+                Some(CloseCode::Incompatible) => End::Incompatible(reason),
                 code => End::Closed { code: code.unwrap_or(CloseCode::Unavailable), was_up },
             },
             Some(ConnectionEnd::Lost(reason)) if was_up => End::Broken(reason),

@@ -15,7 +15,7 @@ use forge_network::{Connection, Identity, StreamSender};
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
 use forge_protocol::message::Checkpoint;
 use forge_protocol::{
-    AgentSession, AgentToHub, AssignAction, AttemptOutcome, CancelReason, CloseCode, HubToAgent, Now, frame,
+    AgentSession, AgentToHub, AssignAction, AttemptOutcome, CancelReason, CloseCode, Greeting, HubToAgent, Now, frame,
 };
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -133,16 +133,17 @@ async fn open<'a, C: Connection, H: Host>(
     let capacity = offer.resources(agent.cpus);
     let time_left = offer.time_left.map(|left| forge_event::DurationMs(left.0.saturating_sub(agent.now().0)));
     let hello = agent.machine.hello(agent.cpus, Capabilities { time_left, ..offer });
+    let opening = Greeting::of_agent().followed_by(&AgentToHub::Hello(hello));
     let exchange = async {
         let (mut send, recv) = connection.open_stream().await.map_err(|_| End::of(connection, false))?;
-        send.write_all(&frame::encode(&AgentToHub::Hello(hello))).await.map_err(|_| End::of(connection, false))?;
+        send.write_all(&opening).await.map_err(|_| End::of(connection, false))?;
         let mut control = MessageReader::new(recv);
         let first = control.next_control(connection, false).await?;
         Ok((send, control, first))
     };
     let response = tokio::time::timeout(WELCOME_DEADLINE, exchange).await;
     let response = response.unwrap_or_else(|_| Err(End::Unreached("the hub did not respond in time".into())));
-    if !matches!(response, Ok(_) | Err(End::Closed { code: CloseCode::Duplicate, .. })) {
+    if !matches!(response, Ok(_) | Err(End::Closed { code: CloseCode::Duplicate, .. } | End::Incompatible(_))) {
         agent.machine.handle_unanswered();
     }
     let (send, control, first) = response?;

@@ -95,11 +95,8 @@ impl OutageLog {
             }
             _ if end.was_up() => tracing::warn!(%agent, hub = %address, "disconnected, reconnecting: {end}"),
             End::Unreached(why) if why.contains(address) => self.cannot("connect", address, why),
-            End::Closed { code: CloseCode::Protocol, .. } => {
-                let why =
-                    format!("{address} rejected the session; check that the agent and the hub are the same build");
-                self.cannot("connect", address, &why);
-            }
+            // This has its own throttle, because it often follows an outage during which the hub was upgraded.
+            End::Incompatible(why) => self.cannot("connect", &format!("release of {address}"), why),
             _ => self.cannot("connect", address, &format!("{address}: {end}")),
         }
         if end.was_up() {

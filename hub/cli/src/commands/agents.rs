@@ -110,6 +110,7 @@ const DETAILS: &[Column<Agent>] = &[
     field!("release", release),
     field!("provider", provider_name),
     with_symbol(field!("state", state)),
+    column("rejected", |agent| agent.incompatibility.clone().unwrap_or_default()),
     column("drained", drain),
     wide_if(column("trust level", trust_level), Agent::hides_trust_level),
     wide_if(column("trust changed", trust_change), Agent::hides_trust_level),

@@ -162,8 +162,8 @@ groups:
 
       - alert: ForgeAgentsDisconnected
         expr: >-
-          max by (job) (sum without (trust_level, state) (forge_agents{state!="offline"}))
-          < 0.5 * max by (job) (max_over_time(sum without (trust_level, state) (forge_agents{state!="offline"})[15m:30s]))
+          max by (job) (sum without (trust_level, state) (forge_agents{state!~"offline|incompatible"}))
+          < 0.5 * max by (job) (max_over_time(sum without (trust_level, state) (forge_agents{state!~"offline|incompatible"})[15m:30s]))
         for: 1m
         labels: { severity: warn }
         annotations:

@@ -1,4 +1,4 @@
-//! Compares one encoded frame per message with `golden/frames.txt`.
+//! Compares one encoded frame per message with `golden/frames.txt`, and with the frozen transcripts in `fixtures/`.
 
 use forge_event::{
     AgentId, AttemptStatus, Capabilities, Digest, DurationMs, EventIndex, JobId, KeyId, LeaseId, Phase, ProjectId,
@@ -7,8 +7,8 @@ use forge_event::{
 use forge_protocol::log::{LogPart, LogRequest, Stream};
 use forge_protocol::message::{Secret, WorkerGroup};
 use forge_protocol::{
-    AgentToHub, Assign, BlobAccess, BlobGrant, CancelReason, Checkpoint, EndReason, EnrolRejection, Enrolled, Hello,
-    HubAddress, HubToAgent, LeaseState, PROTOCOL_VERSION, Signature, TaskSample, Token, TokenKind, Welcome, frame,
+    AgentToHub, Assign, BlobAccess, BlobGrant, CancelReason, Checkpoint, EndReason, EnrolRejection, Enrolled, Greeting,
+    Hello, HubAddress, HubToAgent, LeaseState, Signature, TaskSample, Token, TokenKind, Welcome, frame,
 };
 
 fn lease() -> LeaseId {
@@ -42,7 +42,6 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         features: Some(["command/9", "command.network"].into_iter().collect()),
     };
     let hello = Hello {
-        protocol: PROTOCOL_VERSION,
         agent: AgentId(37),
         cpus: 4,
         capabilities,
@@ -174,14 +173,28 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
     ]
 }
 
+/// Lists the variants of an enum by their numbers on the wire. An agent cannot decode one that its release lacks.
+fn variants<T: serde::de::DeserializeOwned + std::fmt::Debug>(name: &str) -> String {
+    let variants: Vec<T> = (0..128).map_while(|number: u8| postcard::from_bytes(&[number, 0]).ok()).collect();
+    format!("variants {name} {variants:?}\n")
+}
+
 fn golden() -> String {
-    let mut text = String::new();
+    let greeting = Greeting { release: "0.1.0".into(), format_min: 1, format_max: 1 };
+    let mut text = format!("agent_to_hub greeting {}\n", digest::hex(&frame::encode(&greeting)));
     for (name, message) in agent_to_hub() {
         text += &format!("agent_to_hub {name} {}\n", digest::hex(&frame::encode(&message)));
     }
     for (name, message) in hub_to_agent() {
         text += &format!("hub_to_agent {name} {}\n", digest::hex(&frame::encode(&message)));
     }
+    text += &variants::<Phase>("Phase");
+    text += &variants::<ResultOutcome>("ResultOutcome");
+    text += &variants::<ResultRejection>("ResultRejection");
+    text += &variants::<RevokeReason>("RevokeReason");
+    text += &variants::<CancelReason>("CancelReason");
+    text += &variants::<EndReason>("EndReason");
+    text += &variants::<EnrolRejection>("EnrolRejection");
     let token = Token { kind: TokenKind::Agent, cluster: Digest([8; 32]), secret: Secret([6; 32]), hubs: hubs() };
     text + &format!("token agent {}\ntoken digest {}\n", token.encode(), token.digest().hex())
 }
@@ -193,7 +206,18 @@ fn frames_match_the_golden_file() {
         std::fs::write(path, golden()).expect("write the golden file");
     }
     let expected = std::fs::read_to_string(path).expect("read the golden file");
-    assert_eq!(golden(), expected, "the wire format changed: raise its version and regenerate with UPDATE_GOLDEN=1");
+    assert_eq!(golden(), expected, "the wire format changed: see README.md, and regenerate with UPDATE_GOLDEN=1");
+}
+
+/// Messages embed types of `forge_event`. If one of those has to change, give the protocol a copy of it as it is.
+#[test]
+fn messages_of_release_0_1_keep_their_encoding() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/0.1/transcript.txt");
+    let frozen = std::fs::read_to_string(path).expect("read the transcript");
+    let current = golden();
+    for line in frozen.lines() {
+        assert!(current.lines().any(|own| own == line), "agents of release 0.1 depend on this: {line}");
+    }
 }
 
 #[test]

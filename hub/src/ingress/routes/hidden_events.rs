@@ -68,6 +68,7 @@ pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::AgentKeyReplaced(_)
         | Event::AgentJoined(_)
         | Event::AgentStopping(_)
+        | Event::AgentRejected(_)
         | Event::AgentDrained(_)
         | Event::AgentUndrained(_)
         | Event::AgentForgotten(_)

@@ -179,6 +179,7 @@ event_data! { |e, cx|
         crashed: Vec<String> = e.crashed.iter().map(ToString::to_string).collect(),
         held: Vec<String> = e.held.iter().map(ToString::to_string).collect(),
     }
+    AgentRejected "agent.rejected" { agent: String, release: String, reason: String }
     AgentStopping "agent.stopping" { agent: String, epoch: Epoch }
     AgentDrained "agent.drained" { agent: String, reason: Option<String> }
     AgentUndrained "agent.undrained" { agent: String }

@@ -9,7 +9,8 @@ use forge_agent::{Fleet, Identity};
 use forge_event::{AgentId, Capabilities, CommandConsent, ProjectId, Timestamp, signing};
 use forge_protocol::limits::FRAME_BYTES_MAX;
 use forge_protocol::{
-    ALPN_AGENT, ALPN_ENROL, AgentSession, AgentToHub, CloseCode, EnrolRejection, HubAddress, HubToAgent, Token, frame,
+    ALPN_AGENT, ALPN_ENROL, AgentSession, AgentToHub, CloseCode, EnrolRejection, Greeting, HubAddress, HubToAgent,
+    Token, frame,
 };
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -149,7 +150,10 @@ impl Arrivals {
     async fn request_enrolment(&self, fleet: &Fleet, key: &Identity) -> Option<HubToAgent> {
         let connection = fleet.connect(key, ALPN_ENROL, self.any_hub()).await.ok()?;
         let (mut request, mut response) = connection.open_bi().await.ok()?;
-        request.write_all(&frame::encode(&AgentToHub::Enrol { secret: self.token.secret })).await.ok()?;
+        request
+            .write_all(&Greeting::of_agent().followed_by(&AgentToHub::Enrol { secret: self.token.secret }))
+            .await
+            .ok()?;
         request.finish().ok()?;
         let (message, _) = frame::decode(&response.read_to_end(FRAME_BYTES_MAX).await.ok()?).ok()??;
         Some(message)

@@ -9,8 +9,8 @@ use forge_network::{Identity, verify};
 use forge_protocol::limits::FRAME_BYTES_MAX;
 use forge_protocol::message::Secret;
 use forge_protocol::{
-    ALPN_AGENT, ALPN_ENROL, AgentToHub, Assembler, Assign, CancelReason, CloseCode, EnrolRejection, Enrolled, Hello,
-    HubAddress, HubToAgent, LeaseState, Token, TokenKind, Welcome, frame,
+    ALPN_AGENT, ALPN_ENROL, AgentToHub, Assembler, Assign, CancelReason, CloseCode, EnrolRejection, Enrolled, Greeting,
+    Hello, HubAddress, HubToAgent, LeaseState, Token, TokenKind, Welcome, frame,
 };
 use quinn::{Connection, Endpoint, RecvStream, SendStream, TransportConfig};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -58,8 +58,7 @@ impl FakeHub {
         let connection = self.accept().await;
         let (mut send, mut recv) = connection.accept_bi().await.expect("open a stream");
         let bytes = recv.read_to_end(FRAME_BYTES_MAX).await.expect("a frame");
-        let (message, _) = frame::decode::<AgentToHub>(&bytes).expect("valid frame").expect("complete frame");
-        assert_eq!(message, AgentToHub::Enrol { secret: Secret([5; 32]) });
+        assert_eq!(bytes, Greeting::of_agent().followed_by(&AgentToHub::Enrol { secret: Secret([5; 32]) }));
         send.write_all(&frame::encode(&response)).await.expect("write");
         send.finish().expect("the stream is open");
         connection.closed().await;
@@ -111,6 +110,7 @@ impl Session {
         let connection = hub.accept().await;
         let (control_send, mut control) = connection.accept_bi().await.expect("the control stream");
         let mut assembler = Assembler::new();
+        read::<Greeting>(&mut control, &mut assembler).await;
         let AgentToHub::Hello(hello) = read(&mut control, &mut assembler).await else { panic!("expected Hello") };
         Session { connection, control_send, control, assembler, hello }
     }

@@ -7,8 +7,8 @@ use forge_event::{Digest, LeaseId, signing};
 use forge_network::Identity;
 use forge_protocol::limits::{KEEP_ALIVE_MS, attempt_streams_max};
 use forge_protocol::{
-    ALPN_AGENT, AgentSession, AgentToHub, Assembler, AssignAction, AttemptOutcome, HubToAgent, Now, Signature,
-    SignatureDue, frame,
+    ALPN_AGENT, AgentSession, AgentToHub, Assembler, AssignAction, AttemptOutcome, Greeting, HubToAgent, Now,
+    Signature, SignatureDue, frame,
 };
 use quinn::{Connection, Endpoint, RecvStream, SendStream, TransportConfig};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -59,7 +59,7 @@ impl TestHub {
         let mut machine = AgentSession::new(agent, 0, signing::START);
         let (mut control, mut recv) = connection.open_bi().await.expect("open a stream");
         let hello = AgentToHub::Hello(machine.hello(1, offer(&forge_agent::AgentConfig::new("."), [])));
-        control.write_all(&frame::encode(&hello)).await.expect("write");
+        control.write_all(&Greeting::of_agent().followed_by(&hello)).await.expect("write");
         let HubToAgent::Welcome(welcome) = read(&mut recv, &mut Assembler::new()).await else {
             panic!("expected Welcome")
         };
