@@ -4,7 +4,7 @@ mod timeline;
 mod versions;
 
 pub use timeline::{CONFIRMATION_TIME, Deadline, Timeline};
-pub use versions::{Barrier, PreviousFormat, ReleaseUse, Versions};
+pub use versions::{Barrier, PreviousFormat, Versions};
 
 use crate::collections::CowMap;
 use crate::digest::impl_root;
@@ -353,7 +353,7 @@ impl Cluster {
                     self.end_outage(now);
                 }
                 self.leader = Some(Leader { node: e.node, term: e.term, started: index });
-                self.versions.record_leader(e, index);
+                self.versions.record_leader(e);
                 self.mark_reachable(e.node);
             }
             Event::NodeInvited(e) => {

@@ -37,6 +37,8 @@ named! {
         Repairing = "repairing",
         /// Running, but there is no leader to replicate from.
         Leaderless = "leaderless",
+        /// Running a release with another cluster format.
+        Incompatible = "incompatible",
         /// Shut down or not responding.
         Lost = "lost",
         Unknown = "unknown",
@@ -68,6 +70,8 @@ pub struct Member {
     pub disk_free_bytes: Option<u64>,
     /// Software version; null while the node is unreachable.
     pub version: Option<String>,
+    /// The cluster format of that version.
+    pub cluster_format: Option<u8>,
     /// `HOST:PORT` that agents connect to.
     pub agents: String,
     /// `HOST:PORT` that other nodes connect to.
@@ -285,6 +289,44 @@ pub struct Leadership {
     pub leader: String,
     /// The Raft term.
     pub term: u64,
+}
+
+named! {
+    /// How far an upgrade to the next cluster format has come.
+    #[derive(ToSchema)]
+    pub enum UpgradeState {
+        /// No node has a release with another format installed.
+        Current = "current",
+        /// A check has failed, and nothing was changed.
+        Blocked = "blocked",
+        /// All checks have passed, and nothing was changed.
+        Ready = "ready",
+        /// Writes in the old format have ended, and the nodes are restarting.
+        Switching = "switching",
+    }
+}
+
+/// The outcome of checking or starting an upgrade.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Upgrade {
+    pub state: UpgradeState,
+    /// The release and the cluster format to upgrade to.
+    pub release: String,
+    pub cluster_format: u8,
+    /// The nodes that have responded to the check.
+    pub nodes: Vec<NodeReleases>,
+    /// What blocks the upgrade, with one sentence for each.
+    pub obstacles: Vec<String>,
+    /// The kinds of jobs that have to finish before the upgrade.
+    pub incompatible_kinds: Vec<String>,
+}
+
+/// The release that a node runs, and the one that it would run after a restart.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct NodeReleases {
+    pub id: String,
+    pub running: String,
+    pub installed: String,
 }
 
 /// Result of a liveness or readiness probe.

@@ -98,7 +98,9 @@ fn details(data: EventData) -> Option<String> {
         PayoutReturned { reason, .. } => format!("Payout returned: {reason}"),
 
         LeaderStarted { node, term, .. } => format!("Node {node} elected leader for term {term}"),
-        UpgradeStarted { format, release } => format!("Writes paused for the upgrade to {release} (format {format})"),
+        UpgradeStarted { format, release, .. } => {
+            format!("Writes paused for the upgrade to {release} (format {format})")
+        }
         ClusterUpgraded { previous_release, format, .. } => {
             format!("Upgraded from {previous_release} to format {format}")
         }

@@ -369,6 +369,22 @@ pub fn transfer(body: &Value) -> Validated<NodeId> {
     Ok(valid(&TransferRequest::read(body)?.node))
 }
 
+request! {
+    /// Body of `POST /v1/cluster/upgrade`.
+    pub struct UpgradeRequest {
+        /// Only run the checks.
+        dry_run: Option<bool> = with_default(Type::Boolean, false),
+    }
+}
+
+/// Validates the body of an `UpgradeRequest`, and returns whether it is a dry run.
+///
+/// # Errors
+/// One fault per invalid field.
+pub fn upgrade(body: &Value) -> Validated<bool> {
+    Ok(UpgradeRequest::read(body)?.dry_run == Some(true))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

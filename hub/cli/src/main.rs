@@ -38,6 +38,9 @@ fn help_of_kind() -> Option<String> {
 
 fn main() -> ExitCode {
     forge_agent::runner::init();
+    if let Some(code) = local::installed::answer_node() {
+        return code;
+    }
     // Hide the configuration directory: it has API keys, which the tasks of an agent in this process must not read.
     contexts::Contexts::directory().iter().for_each(|directory| forge_agent::runner::hide(directory));
     // Use the same crypto provider for all TLS in this process.

@@ -2,7 +2,7 @@
 
 use super::peers::{MemberStatus, NodeInfo, Peers};
 use forge_api::cluster::{MemberState, Quorum};
-use forge_event::NodeId;
+use forge_event::{NodeId, Version};
 use forge_log::{Health, Status};
 
 /// Combines what the leader sees of a member with what the member says about itself.
@@ -26,9 +26,15 @@ impl Peers {
         if node == self.hub.node() { Some(self.node_info()) } else { self.statuses().of(node).map(|seen| seen.info) }
     }
 
+    /// Returns the version of a connected node if it has another cluster format than this one.
+    pub fn incompatible_version(&self, node: NodeId) -> Option<Version> {
+        self.hub.log().peer_version(node).filter(|version| version.format != self.hub.format())
+    }
+
     /// Returns a node's state, given the leader's view of the members if there is one.
     pub fn state_of(&self, node: NodeId, seen: &[MemberStatus], status: &Status) -> MemberState {
         match (seen.iter().find(|member| member.node == node), self.info_of(node)) {
+            _ if self.incompatible_version(node).is_some() => MemberState::Incompatible,
             _ if self.statuses().is_stopped(node) => MemberState::Lost,
             (Some(seen), info) => member_state(seen.health, info.as_ref(), status),
             (None, Some(info)) if info.is_repairing => MemberState::Repairing,

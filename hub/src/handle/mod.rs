@@ -125,6 +125,10 @@ impl Hub {
                 return result;
             }
             tokio::time::sleep(LEADER_RETRY_DELAY).await;
+            // This process is about to restart, and would have to wait for the request. The client retries instead.
+            if self.read(World::is_at_barrier) {
+                return result;
+            }
         }
     }
 

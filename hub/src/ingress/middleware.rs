@@ -42,7 +42,7 @@ pub enum RequestKind {
     Short,
     /// A long poll or a log export.
     LongPoll,
-    /// The upload or download of a blob, a task's file or part of a backup.
+    /// The upload or download of a blob, a task's file or part of a backup. Also an upgrade, which copies the state.
     Transfer,
 }
 
@@ -57,7 +57,7 @@ impl RequestKind {
             && (uri.path().split('/').nth(6) == Some("files") || uri.path().contains("/inputs/"));
         if is_backup
             || is_task_file
-            || matches!(uri.path(), "/v1/blobs" | "/files")
+            || matches!(uri.path(), "/v1/blobs" | "/files" | "/v1/cluster/upgrade")
             || uri.path().starts_with("/v1/blobs/blake3:")
         {
             RequestKind::Transfer

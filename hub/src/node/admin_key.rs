@@ -54,7 +54,7 @@ pub async fn create(dir: &Path) -> Result<String, AdminKeyError> {
     match OfflineLog::open(node, dir).await {
         Ok(offline) => {
             let created = create_offline(&offline, node, dir).await;
-            offline.log.shutdown().await;
+            offline.log.shutdown_with_snapshot().await;
             created?;
         }
         Err(error) if error.is_node_running() => request(node, dir).await?,

@@ -1,7 +1,7 @@
 //! Node configuration: `node.toml` in the data directory, written by `forge hub init`.
 
 use super::addresses::{self, AddressError, HostPort};
-use super::data_dir::{FORMAT, holds_a_node, write_private};
+use super::data_dir::{holds_a_node, write_private};
 use crate::ingress::LimitsConfig;
 use crate::storage::blobs::BucketConfig;
 use forge_event::{Addresses, NodeId};
@@ -58,8 +58,6 @@ pub struct Seed {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 #[serde(deny_unknown_fields)]
 pub struct NodeFile {
-    /// The data directory's [`FORMAT`].
-    pub format: u32,
     /// The node id, such as `n1`.
     pub node: String,
     pub cluster_name: String,
@@ -118,12 +116,6 @@ pub enum ConfigError {
     /// The directory contains node data but no configuration file.
     #[error("{path} is missing; it holds this node's id and addresses")]
     Missing { path: PathBuf },
-    #[error(
-        "{dir} is in an unsupported data format ({}); this build only reads format {FORMAT}. Use the build that \
-        created it, or start over with an empty directory",
-        found.map_or("no format number".into(), |format| format!("format {format}"))
-    )]
-    UnsupportedFormat { dir: PathBuf, found: Option<i64> },
     #[error("failed to read {path}")]
     Read { path: PathBuf, source: io::Error },
     #[error("failed to write {path}")]
@@ -141,7 +133,7 @@ impl NodeFile {
     /// Reads `node.toml` from a data directory.
     ///
     /// # Errors
-    /// Fails if the file is missing, unreadable or invalid, or if the data directory is in another format.
+    /// Fails if the file is missing, unreadable or invalid.
     pub fn load(dir: &Path) -> Result<NodeFile, ConfigError> {
         let path = NodeFile::path(dir);
         let text = match std::fs::read_to_string(&path) {
@@ -156,12 +148,6 @@ impl NodeFile {
         };
         let malformed =
             |e: toml::de::Error| ConfigError::Malformed { path: path.clone(), reason: e.message().to_owned() };
-        // Check the format first: a file in another format need not match this struct.
-        let found =
-            toml::from_str::<toml::Table>(&text).map_err(malformed)?.get("format").and_then(toml::Value::as_integer);
-        if found != Some(FORMAT.into()) {
-            return Err(ConfigError::UnsupportedFormat { dir: dir.to_owned(), found });
-        }
         toml::from_str(&text).map_err(malformed)
     }
 

@@ -3,6 +3,7 @@
 use crate::budget::{Budget, Crashes, WorkMemory};
 use crate::clock::Clock;
 use crate::cluster::peers::{self, Peers};
+use crate::cluster::upgrade::Installed;
 use crate::cluster::upkeep;
 use crate::dispatcher::{Dispatcher, RestAccess};
 use crate::handle::Hub;
@@ -37,6 +38,8 @@ pub struct NodeResources {
     /// Replaces the default number of log entries between snapshots.
     pub snapshot_entries: Option<std::num::NonZeroU64>,
     pub crashes: Crashes,
+    /// The program that an upgrade switches to.
+    pub installed: Option<Arc<dyn Installed>>,
     /// Replaces the built-in adapters in the sequencer, so that tests and the simulator can make the rules panic.
     pub sequencer_adapters: Option<&'static dyn forge_projections::Adapters>,
 }
@@ -92,7 +95,7 @@ pub fn start(parts: CoreParts) -> Core {
     let blobs = BlobStore::new(hub.clone(), identity, transport.clone(), resources.blobs, resources.bucket);
     let budget = Budget::new(resources.work_memory).with_crashes(resources.crashes);
     let dispatcher = Dispatcher::new(hub.clone(), blobs.clone(), budget.clone(), metrics.clone(), resources.rest);
-    let peers = Peers::new(hub.clone(), transport, resources.log_dir);
+    let peers = Peers::new(hub.clone(), transport, resources.log_dir).with_installed(resources.installed);
     let sessions = dispatcher.sessions().clone();
     let peers = peers.with_agents(move |agent, request| sessions.ask(agent, request));
     tasks.spawn(run_until(stop.clone(), Planner::new(hub.clone(), blobs.clone(), budget.clone()).run()));

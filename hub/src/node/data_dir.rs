@@ -1,21 +1,17 @@
-//! The data directory: its format, its files, and the checks that run before a node opens it.
+//! The data directory: its files, and the checks that run before a node opens it.
 
 use super::NodeError;
 use super::config::{ConfigError, NodeFile};
 use crate::ingress::RestCa;
-use forge_log::files::{private_folder, sync_folder};
+use forge_event::CLUSTER_FORMAT;
+use forge_log::files::{Files, RealFiles, private_folder, sync_folder};
 use forge_log::{OpenError, POISON_FILE};
 use std::fs::{self, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use tracing::warn;
-
-/// Version of the data directory's format, recorded in `node.toml`.
-///
-/// Increment it for any incompatible change to the layout, the events or the snapshots. Directories in any other format
-/// are rejected.
-pub const FORMAT: u32 = 19;
 
 /// The node's private key.
 pub const IDENTITY_FILE: &str = "node.key";
@@ -116,6 +112,13 @@ pub fn check(dir: &Path) -> Result<(), DataDirError> {
             return Err(DataDirError::Missing { path, what });
         }
     }
+    Ok(())
+}
+
+/// Checks that this build can run or import the directory. Call it first, because opening a database modifies it.
+pub(super) fn check_version(dir: &Path) -> Result<(), OpenError> {
+    let files: Arc<dyn Files> = Arc::new(RealFiles::new(dir.join(LOG_DIR)));
+    forge_log::check_version(&files, CLUSTER_FORMAT)?;
     Ok(())
 }
 

@@ -3,9 +3,7 @@
 use super::addresses::AddressError;
 use super::certificates::{self, CaFiles, CertificateError};
 use super::config::{ConfigError, Listen, NodeFile, Seed, TlsConfig};
-use super::data_dir::{
-    ADMIN_KEY_FILE, DataDirError, FORMAT, IDENTITY_FILE, LOG_DIR, holds_a_node, save_ca, write_private,
-};
+use super::data_dir::{ADMIN_KEY_FILE, DataDirError, IDENTITY_FILE, LOG_DIR, holds_a_node, save_ca, write_private};
 use super::free_port::free_port;
 use crate::clock::Clock;
 use crate::cluster::directory::SeedNode;
@@ -129,7 +127,7 @@ pub async fn found(dir: &Path, cluster_name: &str, settings: Settings) -> Result
     let genesis = Genesis { addresses, public_key: identity.public_key(), admin_key: key::digest(&secret) };
     let log: Arc<dyn Log> = log;
     genesis::found(&log, &committed, &genesis, &clock, &Registry).await?;
-    log.shutdown().await;
+    log.shutdown_with_snapshot().await;
     let admin_key = key::compose("admin", ADMIN_KEY, &secret);
     write_secret(&dir.join(ADMIN_KEY_FILE), format!("{admin_key}\n").as_bytes())?;
     file.save(dir)?;
@@ -191,7 +189,6 @@ pub async fn join(dir: &Path, token: &Token, settings: Settings) -> Result<NodeI
 
 pub(super) fn node_file(node: String, cluster_name: String, settings: Settings) -> NodeFile {
     NodeFile {
-        format: FORMAT,
         node,
         cluster_name,
         listen: choose_free_ports(settings.listen),

@@ -6,6 +6,7 @@ pub mod certificates;
 pub mod config;
 pub mod core;
 pub mod data_dir;
+mod error;
 pub mod exported;
 pub mod free_port;
 pub mod init;
@@ -15,17 +16,19 @@ pub mod recover;
 pub mod restore;
 pub mod runtimes;
 
-use self::addresses::AddressError;
+pub use self::error::NodeError;
+
 use self::certificates::{CertificateError, Certificates};
-use self::config::{ConfigError, Listen, NodeFile};
+use self::config::{Listen, NodeFile};
 use self::core::{CoreParts, NodeResources, run_until};
-use self::data_dir::{DataDirError, IDENTITY_FILE, LOG_DIR, RecoveryAdvice};
+use self::data_dir::{IDENTITY_FILE, LOG_DIR, RecoveryAdvice};
 use self::runtimes::SideRuntime;
 use crate::budget::{Crashes, RUNNING_DIR};
 use crate::clock::Clock;
 use crate::cluster::directory::{NodeDirectory, SeedNode};
 use crate::cluster::join::{self, JoinSecrets};
 use crate::cluster::peers::Refusal;
+use crate::cluster::upgrade::{self, Installed};
 use crate::cluster::{removal, upkeep};
 use crate::dispatcher::{AgentListener, RestAccess, Tunnels};
 use crate::handle::Hub;
@@ -33,7 +36,7 @@ use crate::handle::committed::CommittedWorld;
 use crate::handle::retired::RetiredJobs;
 use crate::ingress::{self, RestLimits, RestTls, Services};
 use crate::storage::backup::BackupSource;
-use crate::storage::blobs::{self, BlobDir, Bucket, BucketConfig, StoreError};
+use crate::storage::blobs::{self, BlobDir, Bucket, BucketConfig};
 use crate::storage::history::{self, History};
 use crate::storage::job_records;
 use crate::storage::kv::{self, Kv};
@@ -42,8 +45,8 @@ use crate::storage::prune;
 use crate::telemetry::activity;
 use crate::telemetry::metrics::Metrics;
 use forge_event::{Addresses, NodeId};
-use forge_log::{Fault, Log, OpenError, Options, RaftLog};
-use forge_network::{Identity, IdentityError, Incoming, QuicTransport};
+use forge_log::{Fault, Log, Options, RaftLog};
+use forge_network::{Identity, Incoming, QuicTransport};
 use futures::future::BoxFuture;
 use std::io;
 use std::net::SocketAddr;
@@ -63,37 +66,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 const JOINERS_MAX: usize = 16;
 /// Maximum number of concurrent inbound blob transfers.
 const BLOB_LINKS_MAX: usize = 128;
-
-/// Why a node could not start.
-#[derive(Debug, thiserror::Error)]
-pub enum NodeError {
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    #[error("failed to load the node's key")]
-    Identity(#[from] IdentityError),
-    #[error(transparent)]
-    DataDir(#[from] DataDirError),
-    #[error("failed to open the log in {dir}")]
-    Log { dir: PathBuf, source: OpenError },
-    #[error("{}", if .0.kind() == io::ErrorKind::ResourceBusy { "a node is already running with this data directory" } else { "failed to open the database of retired jobs" })]
-    Retired(#[source] io::Error),
-    #[error("failed to start the node's threads")]
-    Thread(#[source] io::Error),
-    #[error("failed to listen for {what} on {address}{}", if source.kind() == io::ErrorKind::AddrInUse { " (another process is using this port; stop it or choose another port with --listen)" } else { "" })]
-    Listen { what: &'static str, address: SocketAddr, source: io::Error },
-    #[error(transparent)]
-    Address(#[from] AddressError),
-    #[error(transparent)]
-    Certificate(#[from] CertificateError),
-    #[error("failed to open the blob directory")]
-    Blobs(#[source] io::Error),
-    #[error("failed to open the `{RUNNING_DIR}` directory")]
-    Crashes(#[source] io::Error),
-    #[error("cannot use object store bucket {bucket}")]
-    Store { bucket: String, source: StoreError },
-    #[error("recovery of {0} was interrupted; run `forge hub recover --data {0}` again")]
-    Recovering(PathBuf),
-}
 
 fn cannot_listen(what: &'static str, address: SocketAddr) -> impl Fn(io::Error) -> NodeError + Copy {
     move |source| NodeError::Listen { what, address, source }
@@ -152,14 +124,31 @@ impl Node {
     /// # Errors
     /// [`NodeError`].
     pub fn start(dir: &Path, file: NodeFile) -> BoxFuture<'_, Result<Node, NodeError>> {
-        // Boxing keeps compile times down: an `async fn` is compiled into each crate that awaits it, with every task
-        // that it spawns.
-        Box::pin(Node::start_subsystems(dir, file))
+        Node::start_upgradable(dir, file, None)
     }
 
-    async fn start_subsystems(dir: &Path, file: NodeFile) -> Result<Node, NodeError> {
+    /// Like [`Node::start`], with the program that the caller runs once the node is [`Node::ready_to_switch`].
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub fn start_upgradable(
+        dir: &Path,
+        file: NodeFile,
+        installed: Option<Arc<dyn Installed>>,
+    ) -> BoxFuture<'_, Result<Node, NodeError>> {
+        // Boxing keeps compile times down: an `async fn` is compiled into each crate that awaits it, with every task
+        // that it spawns.
+        Box::pin(Node::start_subsystems(dir, file, installed))
+    }
+
+    async fn start_subsystems(
+        dir: &Path,
+        file: NodeFile,
+        installed: Option<Arc<dyn Installed>>,
+    ) -> Result<Node, NodeError> {
         let node = file.node(dir)?;
         data_dir::check(dir)?;
+        data_dir::check_version(dir).map_err(|source| NodeError::Log { dir: dir.to_owned(), source })?;
         if recover::is_unfinished(dir) {
             return Err(NodeError::Recovering(dir.to_owned()));
         }
@@ -180,8 +169,7 @@ impl Node {
         let ca = certificates.ca.subscribe();
         let serves_tls = !file.plain_rest;
         let rest = RestAccess { ca_pem: Arc::new(move || serves_tls.then(|| ca.borrow().certificate.clone())) };
-        let resources =
-            NodeResources { sequencer_adapters: None, bucket, rest: Some(rest), ..NodeResources::default() };
+        let resources = NodeResources { installed, bucket, rest: Some(rest), ..NodeResources::default() };
         let opening =
             open(node, dir.to_owned(), file.clone(), identity.clone(), resources, metrics.clone(), stop.clone());
         let (transport, started) = log_thread.run(opening).await.map_err(NodeError::Thread)??;
@@ -302,18 +290,26 @@ impl Node {
         removal::wait(&self.services.peers).await;
     }
 
-    /// Shuts down gracefully: transfers leadership, finishes in-flight requests and stops all tasks.
+    /// Resolves once an upgrade needs this node to be drained, and the installed program to be started in its place.
+    pub async fn ready_to_switch(&self) {
+        upgrade::ready_to_switch(&self.services.peers).await;
+    }
+
+    /// Shuts down gracefully: transfers leadership, finishes in-flight requests, stops all tasks and writes a snapshot.
     pub async fn drain(mut self) {
         self.listeners.cancel();
-        self.services.peers.announce_shutdown().await;
-        if self.hub.is_leader() {
-            self.services.peers.hand_over().await;
+        // At the barrier of an upgrade all nodes restart, so there is nobody to hand over to.
+        if !self.hub.read(|world| world.is_at_barrier()) {
+            self.services.peers.announce_shutdown().await;
+            if self.hub.is_leader() {
+                self.services.peers.hand_over().await;
+            }
         }
         // In-flight requests still need the sequencer and the peer links.
         finish(&mut self.servers).await;
         self.stop.cancel();
         finish(&mut self.tasks).await;
-        self.hub.log().shutdown().await;
+        self.hub.log().shutdown_with_snapshot().await;
         self.transport.shutdown().await;
     }
 }

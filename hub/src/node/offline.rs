@@ -1,6 +1,6 @@
 //! A stopped node's log, opened without any network for the commands that work on a data directory.
 
-use super::data_dir::LOG_DIR;
+use super::data_dir::{LOG_DIR, check_version};
 use super::init::NoPeers;
 use crate::clock::Clock;
 use crate::handle::committed::CommittedWorld;
@@ -42,7 +42,7 @@ impl OfflineError {
     }
 }
 
-/// An open log. Call [`Log::shutdown`] when done.
+/// An open log. Call [`Log::shutdown_with_snapshot`] when done.
 pub struct OfflineLog {
     pub log: Arc<dyn Log>,
     pub committed: Arc<CommittedWorld>,
@@ -54,6 +54,7 @@ impl OfflineLog {
     /// # Errors
     /// If the node is running, or its log cannot be opened or replayed in time.
     pub async fn open(node: NodeId, dir: &Path) -> Result<OfflineLog, OfflineError> {
+        check_version(dir)?;
         let committed = Arc::new(CommittedWorld::new(RetiredJobs::open(dir).map_err(OpenError::Store)?));
         let (_links, inbox) = mpsc::channel(1);
         let options = Options::production(node, dir.join(LOG_DIR));

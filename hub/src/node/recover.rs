@@ -144,7 +144,7 @@ async fn make_only_member(
     let mut others = offline.committed.read(SeedNode::all);
     others.retain(|other| other.node != node);
     let is_alone = offline.is_sole_voter();
-    offline.log.shutdown().await;
+    offline.log.shutdown_with_snapshot().await;
     drop(offline);
     if is_alone && !*changed && !failed && !force {
         return Err(RecoverError::NothingLost(node));
@@ -173,7 +173,7 @@ async fn make_only_member(
         Ok(Recovered { node, removed, last, at, incarnation, blobs_missing, history_missing })
     };
     let recovered = recovered.await;
-    offline.log.shutdown().await;
+    offline.log.shutdown_with_snapshot().await;
     recovered
 }
 

@@ -9,7 +9,8 @@ use crate::handle::CommandResult;
 use forge_event::limits::BATCH_FACT_BYTES_MAX;
 use forge_event::{
     AgentEnrolled, AgentId, AgentJoined, AttemptLogged, Clocks, Digest, DurationMs, Elapsed, Epoch, EventBatch,
-    EventIndex, Fact, Head, LeaseId, NodeAdmitted, RecordedResult, Runs, ShardReportedFailed, Timestamp, codec,
+    EventIndex, Fact, Head, LeaseId, NodeAdmitted, RecordedResult, Runs, ShardReportedFailed, Timestamp, Version,
+    codec,
 };
 use forge_projections::{
     Adapters, Command, CommandError, Committed, Delivery, RULES_VERSION, Rejection, World, job_of,
@@ -108,9 +109,9 @@ impl<T> Machine<T> {
         self.broken
     }
 
-    /// Returns whether the barrier of an upgrade has been appended, which no batch may follow.
+    /// Returns whether the barrier of an upgrade has been admitted. No command or batch may follow it.
     fn is_at_barrier(&self) -> bool {
-        self.head.is_at_barrier()
+        self.head.cluster.versions().barrier().is_some()
     }
 
     /// Returns the number of appended batches whose outcome is pending.
@@ -314,7 +315,7 @@ impl<T> Machine<T> {
         }
         let elapsed = self.head.elapsed();
         let batch = EventBatch {
-            version: forge_event::Version::CURRENT,
+            version: Version::with_format(self.head.cluster.versions().format()),
             expected,
             at,
             elapsed,

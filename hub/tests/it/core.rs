@@ -4,6 +4,7 @@
 #[path = "../../../log/tests/support/memory.rs"]
 mod memory;
 mod rule_faults;
+mod upgrades;
 
 use forge_event::{
     Addresses, AgentId, Capabilities, Checks, CreditIssued, Credits, Digest, DurationMs, EnrolmentCreated, Epoch,

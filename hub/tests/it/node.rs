@@ -1,16 +1,17 @@
 //! Tests that need a real data directory.
 
-use forge_event::{Fact, ProjectCreated, RequestOrigin};
+use forge_event::{CLUSTER_FORMAT, Fact, ProjectCreated, RequestOrigin};
 use forge_hub::node::Node;
 use forge_hub::node::config::{Listen, NodeFile};
-use forge_hub::node::data_dir::FORMAT;
 use forge_hub::node::init::{self, Founded, Settings};
 use forge_hub::node::recover::recover;
 use forge_hub::node::restore::{self, RestoreError};
 use forge_hub::storage::backup::{BackupFolder, BackupSource};
 use forge_hub::storage::past::Moment;
+use forge_log::files::{Files, RealFiles};
 use forge_projections::Command;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use tempfile::TempDir;
 
 async fn new_cluster() -> (TempDir, Founded) {
@@ -22,17 +23,25 @@ async fn new_cluster() -> (TempDir, Founded) {
     (dir, founded)
 }
 
-#[tokio::test]
-async fn data_directory_in_another_format_is_rejected() {
+/// Returns whether a build of the next format would open the directory.
+fn is_importable(dir: &TempDir) -> bool {
+    let files: Arc<dyn Files> = Arc::new(RealFiles::new(dir.path().join(forge_hub::node::data_dir::LOG_DIR)));
+    forge_log::check_version(&files, CLUSTER_FORMAT + 1).is_ok()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_clean_exit_leaves_a_directory_that_the_next_format_opens() {
     let (dir, _) = new_cluster().await;
-    let path = NodeFile::path(dir.path());
-    let config = std::fs::read_to_string(&path).expect("read node.toml");
-    for (line, found) in [("", "(no format number)"), ("format = 99\nunknown_field = 1\n", "(format 99)")] {
-        std::fs::write(&path, config.replace(&format!("format = {FORMAT}\n"), line)).expect("write node.toml");
-        let error = NodeFile::load(dir.path()).expect_err("the format differs").to_string();
-        assert!(error.contains("unsupported data format") && error.contains(found), "{error}");
-        assert_eq!(recover(dir.path(), true).await.expect_err("the format differs").to_string(), error);
-    }
+    assert!(is_importable(&dir), "after init");
+    let node = Node::start(dir.path(), NodeFile::load(dir.path()).expect("load node.toml")).await.expect("start node");
+    node.hub.command(Command::Flush).await.expect("the node leads");
+    assert!(!is_importable(&dir), "while running");
+    node.drain().await;
+    assert!(is_importable(&dir), "after a shutdown");
+    forge_hub::node::admin_key::create(dir.path()).await.expect("create key");
+    assert!(is_importable(&dir), "after creating a key");
+    recover(dir.path(), true).await.expect("recover");
+    assert!(is_importable(&dir), "after a recovery");
 }
 
 #[tokio::test(flavor = "multi_thread")]

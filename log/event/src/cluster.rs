@@ -1,6 +1,5 @@
 //! Cluster events: leadership, membership, upgrades, archiving and state digests.
 
-use crate::batch::RulesVersion;
 use crate::digest::Digest;
 use crate::id::{EventIndex, NodeId, Term};
 use crate::named;
@@ -22,9 +21,8 @@ pub struct Addresses {
 pub struct LeaderStarted {
     pub node: NodeId,
     pub term: Term,
-    /// The release that the node runs, and the version of that release's rules.
+    /// The release that the node runs.
     pub release: String,
-    pub rules_version: RulesVersion,
 }
 
 /// The cluster is switching to the next format. The batch with this event is the *barrier*: the last batch of the
@@ -34,6 +32,8 @@ pub struct UpgradeStarted {
     /// The next format, and the release that was installed for it.
     pub format: u8,
     pub release: String,
+    /// The kinds whose current adapter that release lacks. No job of these kinds may be unfinished.
+    pub incompatible_kinds: Vec<String>,
 }
 
 /// The state has been imported from the previous format. The first batch of a format has this event, followed by the

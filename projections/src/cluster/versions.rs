@@ -1,10 +1,7 @@
-//! The cluster's format, the releases that have written its log, and the progress of an upgrade.
+//! The cluster's format, its release and the progress of an upgrade.
 
 use alloc::string::String;
-use alloc::vec::Vec;
-use forge_event::{
-    CLUSTER_FORMAT, ClusterUpgraded, EventIndex, LeaderStarted, RulesVersion, Timestamp, UpgradeStarted,
-};
+use forge_event::{CLUSTER_FORMAT, ClusterUpgraded, EventIndex, LeaderStarted, Timestamp, UpgradeStarted};
 use serde::{Deserialize, Serialize};
 
 /// An `upgrade.started` event, with the format and the release that the cluster is switching to.
@@ -26,29 +23,18 @@ pub struct PreviousFormat {
     pub at: Timestamp,
 }
 
-/// A release that has led the cluster.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct ReleaseUse {
-    /// The release's first `leader.started` event.
-    pub first: EventIndex,
-    pub format: u8,
-    pub rules_version: RulesVersion,
-    pub release: String,
-}
-
 /// The formats and releases of a cluster.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct Versions {
     format: u8,
     release: String,
-    history: Vec<ReleaseUse>,
     barrier: Option<Barrier>,
     previous: Option<PreviousFormat>,
 }
 
 impl Default for Versions {
     fn default() -> Versions {
-        Versions { format: CLUSTER_FORMAT, release: String::new(), history: Vec::new(), barrier: None, previous: None }
+        Versions { format: CLUSTER_FORMAT, release: String::new(), barrier: None, previous: None }
     }
 }
 
@@ -78,17 +64,6 @@ impl Versions {
         EventIndex(self.previous().map_or(0, |previous| previous.last.0) + 1)
     }
 
-    /// Returns each release that has led the cluster, in the order of their first terms.
-    pub fn history(&self) -> &[ReleaseUse] {
-        &self.history
-    }
-
-    /// Returns a release that can derive the decisions of batches with this format and rules version.
-    pub fn release_of(&self, format: u8, rules_version: RulesVersion) -> Option<&str> {
-        let used = self.history.iter().rfind(|used| used.format == format && used.rules_version == rules_version);
-        used.map(|used| used.release.as_str())
-    }
-
     /// Returns the record of the import if the log, which ends at `last`, has no batch of this format yet.
     pub(crate) fn unrecorded_import(&self, last: EventIndex) -> Option<ClusterUpgraded> {
         let previous = self.previous().filter(|previous| previous.last == last)?;
@@ -99,16 +74,8 @@ impl Versions {
         })
     }
 
-    pub(super) fn record_leader(&mut self, e: &LeaderStarted, index: EventIndex) {
+    pub(super) fn record_leader(&mut self, e: &LeaderStarted) {
         self.release.clone_from(&e.release);
-        let format = self.format;
-        let rules_version = e.rules_version;
-        let is_same = |used: &ReleaseUse| {
-            used.format == format && used.rules_version == rules_version && used.release == e.release
-        };
-        if !self.history.iter().any(is_same) {
-            self.history.push(ReleaseUse { first: index, format, rules_version, release: e.release.clone() });
-        }
     }
 
     pub(super) fn set_barrier(&mut self, e: &UpgradeStarted, index: EventIndex) {

@@ -55,7 +55,7 @@ use alloc::vec::Vec;
 use forge_event::codec::EventSpans;
 use forge_event::{
     Clocks, Digest, Event, EventBatch, EventIndex, Fact, Head, JobId, JobSubmitted, RequestOrigin, RulesVersion,
-    Timestamp, codec,
+    Timestamp, Version, codec,
 };
 
 /// The version of the rules, which every batch records.
@@ -75,8 +75,8 @@ pub enum Incompatible {
     #[error("a batch of the old format follows the barrier of an upgrade")]
     AfterBarrier,
     #[error(
-        "job {job} needs version {version} of the `{kind}` adapter, which this build does not have; use the build that \
-         wrote the log"
+        "job {job} needs version {version} of the `{kind}` adapter, which this release does not have; let the job \
+         finish, or cancel it, under the release that accepted it"
     )]
     Adapter { job: JobId, kind: String, version: u16 },
 }
@@ -178,7 +178,7 @@ impl World {
         }
         let decisions = self.decide(adapters);
         Ok(EventBatch {
-            version: forge_event::Version::CURRENT,
+            version: Version::with_format(self.cluster.versions().format()),
             expected: self.head,
             at,
             elapsed,

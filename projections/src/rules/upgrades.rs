@@ -3,7 +3,7 @@
 //! A build can fold only the batches of its own format, so it takes over from a snapshot of the previous format's last
 //! state. The batches on both sides of the boundary record the state's digests, which every node checks.
 
-use super::{Incompatible, RULES_VERSION};
+use super::Incompatible;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
 use alloc::format;
@@ -11,7 +11,7 @@ use forge_event::{Event, EventBatch, EventIndex, LeaderStarted, NodeId, RELEASE,
 
 /// Returns the fact with which a node of this build begins its term.
 pub fn leader_started(node: NodeId, term: Term) -> LeaderStarted {
-    LeaderStarted { node, term, release: RELEASE.into(), rules_version: RULES_VERSION }
+    LeaderStarted { node, term, release: RELEASE.into() }
 }
 
 impl World {
@@ -49,6 +49,13 @@ pub(super) fn admit(world: &World, e: &UpgradeStarted) -> Admitted {
     ensure(versions.barrier().is_none(), || {
         Rejection::invalid_transition("upgrade", "an upgrade has already started")
     })?;
+    // The nodes have checked an earlier state, so a job may have been submitted since.
+    for (id, job) in world.jobs.iter().filter(|(_, job)| job.ended.is_none()) {
+        ensure(!e.incompatible_kinds.contains(&job.submitted.kind), || {
+            let reason = format!("release {} cannot continue job {id}; let it finish, or cancel it", e.release);
+            Rejection::invalid_transition("upgrade", reason)
+        })?;
+    }
     ensure(versions.format().checked_add(1) == Some(e.format), || {
         let reason = format!("format {} does not follow the cluster's format {}", e.format, versions.format());
         Rejection::invalid_transition("upgrade", reason)

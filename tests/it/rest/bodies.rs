@@ -19,6 +19,7 @@ async fn every_post_rejects_unknown_fields_with_a_pointer() {
         ("/v1/agents/enrolments".to_owned(), json!({"provider": "v12"})),
         ("/v1/cluster/members".to_owned(), json!({})),
         ("/v1/cluster/leader/transfer".to_owned(), json!({"node": "n1"})),
+        ("/v1/cluster/upgrade".to_owned(), json!({})),
         ("/v1/jobs".to_owned(), null_job(1, 0)),
         ("/v1/plans".to_owned(), null_job(1, 0)),
         (format!("/v1/jobs/{job}/cancel"), json!({})),

@@ -1,7 +1,7 @@
 //! `forge cluster …`
 
-use super::cluster_settings;
 use super::invite::node;
+use super::{cluster_settings, cluster_upgrade};
 use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, NONE, column, field, text, wide, with_symbol};
@@ -60,6 +60,13 @@ pub enum Verb {
         #[arg(long)]
         replace: bool,
     },
+    /// Switch all nodes to a newly installed release that has the next cluster format
+    #[command(after_help = cluster_upgrade::HELP)]
+    Upgrade {
+        /// Only run the checks
+        #[arg(long)]
+        dry_run: bool,
+    },
 }
 
 const MEMBERS: &[Column<Member>] = &[
@@ -75,6 +82,7 @@ const MEMBERS: &[Column<Member>] = &[
     column("DISK FREE", |member| member.disk_free_bytes.map_or(NONE.into(), bytes)),
     field!("VERSION", version),
     field!("ADDRESS", addr),
+    wide(field!("FORMAT", cluster_format)),
     wide(field!("LAST CONTACT (ms)", last_contact_ms)),
     wide(field!("AGENTS", agents)),
     wide(field!("PEERS", peers)),
@@ -94,6 +102,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Status { local, settings: false } => status(session, local).await,
         Verb::Status { settings: true, .. } => cluster_settings::show(session).await,
         Verb::Set(changes) => cluster_settings::set(session, changes).await,
+        Verb::Upgrade { dry_run } => cluster_upgrade::run(session, dry_run).await,
         Verb::Remove { node, force_i_understand, replace } => {
             confirm(session.global.yes, &format!("Remove {node} from the cluster"))?;
             let removed = remove(session, &node, force_i_understand).await?;

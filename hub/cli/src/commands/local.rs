@@ -4,6 +4,7 @@ use super::service;
 use crate::arguments::global::Global;
 use crate::local::dev::{Dev, DevOptions};
 use crate::local::hub::{self, InitFlags, RunFlags};
+use crate::local::installed::Program;
 use crate::local::{agent, demo, signal, team};
 use crate::session::Session;
 use crate::session::contexts::{Context, Contexts};
@@ -134,6 +135,7 @@ pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
     init_logging("warn", global.verbose);
     let output = global.format;
     let pythons = agent::pythons(&options.python)?;
+    let program = Program::locate()?;
     block(async move {
         let context_name = dev_context(global.context.as_deref()).await?;
         let shutdown = signal::shutdown().map_err(anyhow::Error::from)?;
@@ -163,15 +165,16 @@ pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
                 ));
             }
         }
-        tokio::select! { biased;
+        let is_upgrading = tokio::select! { biased;
             failure = running.failed() => return Err(failure),
-            () = shutdown => {}
-        }
+            () = shutdown => false,
+            () = running.ready_to_switch() => true,
+        };
         if !output.is_json() {
             output::err(" Shutting down; waiting up to 5 s for running shards");
         }
         running.stop().await;
-        Ok(0)
+        if is_upgrading { Err(program.exec()) } else { Ok(0) }
     })?
 }
 

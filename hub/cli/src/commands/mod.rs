@@ -8,6 +8,7 @@ pub mod backup;
 pub mod blob;
 pub mod cluster;
 mod cluster_settings;
+mod cluster_upgrade;
 pub mod context;
 pub mod dashboard;
 mod deletion;

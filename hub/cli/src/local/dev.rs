@@ -1,6 +1,7 @@
 //! `forge dev`: a hub cluster and its agents in a single process.
 
 use super::hub::{ListenFlags, storage_failed};
+use super::installed::Program;
 use super::ready::Ready;
 use crate::terminal::fail::Failure;
 use anyhow::{Context, Result, anyhow};
@@ -136,6 +137,11 @@ impl Dev {
         storage_failed(&fault.to_string(), &advice)
     }
 
+    /// Resolves once an upgrade needs all nodes to restart.
+    pub async fn ready_to_switch(&self) {
+        futures::future::join_all(self.nodes.iter().map(Node::ready_to_switch)).await;
+    }
+
     /// Drains the agents, then the followers, then the leader.
     pub async fn stop(self) {
         let drains = self.agents.iter().map(AgentHandle::drain);
@@ -172,7 +178,7 @@ async fn start_node(options: &DevOptions, number: usize, cluster: Option<&Client
     if options.flags.listen.is_some() && listen.rest.port() != 0 {
         file.listen = listen;
     }
-    Ok(Node::start(&directory, file).await?)
+    Ok(Node::start_upgradable(&directory, file, Some(Program::locate()?)).await?)
 }
 
 async fn wait_for_voters(hub: &Hub, nodes: usize) -> Result<()> {

@@ -1,6 +1,7 @@
 //! `forge hub init` and `forge hub start`.
 
 use super::address::{self, Watcher};
+use super::installed::Program;
 use super::ready::Ready;
 use super::{signal, team};
 use crate::terminal::fail::{CONFLICT, CommandResult, Failure, INTERRUPTED, OTHER, STORAGE_FAILED};
@@ -251,11 +252,12 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
     let hangups = signal::hangups().context("installing signal handlers")?;
     let file = settings(data, flags).map_err(|error| startup_failure(error, "NODE", data))?;
     let name = file.node.clone();
+    let program = Program::locate()?;
     let mut watcher = Watcher::new(file);
     let start = async {
         address::wait_for(watcher.file.listen).await;
         watcher.check(data);
-        Node::start(data, watcher.file.clone()).await
+        Node::start_upgradable(data, watcher.file.clone(), Some(program.clone())).await
     };
     let node = tokio::select! { biased;
         // A signal during startup exits at once: replaying a long log takes a while, and there are no requests to drain
@@ -289,6 +291,7 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
         output::err(&format!(" node {}  REST {}  agents {}/udp", node.hub.node(), node.url(), node.listen.agents));
     }
     let mut is_removed = false;
+    let mut is_upgrading = false;
     tokio::select! { biased;
         fault = node.fatal() => {
             storage_failed(&fault.to_string(), &node.recovery_advice()).print(output);
@@ -304,6 +307,10 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
             let id = node.hub.node();
             output::err(&format!("{id} was removed from the cluster; shutting down (its data can be deleted)"));
         }
+        () = node.ready_to_switch() => {
+            is_upgrading = true;
+            tracing::info!("restarting with the new release");
+        }
         never = keep_current(&node, data, flags, watcher, hangups) => match never {},
     }
     let again = signal::shutdown().context("installing signal handlers")?;
@@ -313,7 +320,7 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
         () = again, if !is_removed => exit_now(INTERRUPTED),
         () = node.drain() => tracing::info!("stopped"),
     }
-    Ok(0)
+    if is_upgrading { Err(program.exec()) } else { Ok(0) }
 }
 
 /// Keeps a running node up to date with the machine's address and, at each SIGHUP, with its certificates.

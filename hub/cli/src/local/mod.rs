@@ -6,6 +6,7 @@ pub mod demo;
 pub mod dev;
 mod export_file;
 pub mod hub;
+pub mod installed;
 pub mod offline;
 pub mod pool;
 pub mod ready;

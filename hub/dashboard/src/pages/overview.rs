@@ -211,6 +211,7 @@ fn cluster_issues(cluster: &Cluster) -> Vec<Issue> {
     for member in &cluster.members {
         let (severity, title, what) = match member.state {
             MemberState::Lost => ("error", "Node lost", "is not responding"),
+            MemberState::Incompatible => ("error", "Node incompatible", "runs a release with another cluster format"),
             MemberState::Stalled => ("error", "Node stalled", "is not storing log entries"),
             MemberState::Degraded => ("error", "Node degraded", "cannot store or read files"),
             MemberState::Repairing => ("error", "Node rolled back", "does not vote until it has caught up"),

@@ -7,6 +7,7 @@ mod leadership;
 mod request;
 mod serve;
 mod statuses;
+pub(super) mod upgrade_check;
 
 pub use announce::{Announcement, Refusal, RunId, Verdict};
 pub use forward::forwarder;
@@ -17,6 +18,7 @@ pub use request::{
 pub use serve::serve;
 pub use statuses::PeerStatuses;
 
+use super::installed::Installed;
 use crate::handle::BlobHealth;
 use crate::handle::retired::Condition;
 use crate::handle::{COMMAND_TIMEOUT, CommandResult, Hub};
@@ -43,6 +45,8 @@ pub struct Peers {
     run: RunId,
     /// The log's directory, or `None` for simulated nodes and exported logs.
     log_dir: Option<PathBuf>,
+    /// The program that the node would run after a restart, if it can restart itself.
+    pub(super) installed: Option<Arc<dyn Installed>>,
 }
 
 impl Peers {
@@ -56,7 +60,13 @@ impl Peers {
             agents: agents::AgentRequests::without_agents(),
             run,
             log_dir,
+            installed: None,
         }
+    }
+
+    /// Lets the node take part in upgrades.
+    pub(crate) fn with_installed(self, installed: Option<Arc<dyn Installed>>) -> Peers {
+        Peers { installed, ..self }
     }
 
     /// Returns the transport that opens links to other nodes.
@@ -126,6 +136,8 @@ async fn send(sender: &mut dyn FrameSender, frame: Vec<u8>) -> io::Result<()> {
 const COMMANDS: &[u8] = &[1];
 /// Opening frame of a link that carries a single request and its response.
 const REQUEST: &[u8] = &[2];
+/// Opening frame of a link that carries the check before an upgrade.
+const UPGRADE_CHECK: &[u8] = &[3];
 
 /// Sent from a follower to the leader, several per frame.
 #[derive(Serialize, Deserialize, Debug)]

@@ -1,8 +1,8 @@
 //! Handles inbound links from peers, passing forwarded commands to the local sequencer.
 
 use super::{
-    COMMANDS, FORWARDED_MAX, FRAME_BYTES, FRAME_COMMANDS_MAX, NumberedCommand, NumberedResponse, Peers, REQUEST, items,
-    request, send,
+    COMMANDS, FORWARDED_MAX, FRAME_BYTES, FRAME_COMMANDS_MAX, NumberedCommand, NumberedResponse, Peers, REQUEST,
+    UPGRADE_CHECK, items, request, send, upgrade_check,
 };
 use crate::handle::Hub;
 use forge_event::NodeId;
@@ -19,6 +19,8 @@ pub async fn serve(peers: Peers, from: NodeId, mut link: Link) {
     match &*first {
         COMMANDS => commands(peers.hub, link).await,
         REQUEST => request::serve(&peers, from, link).await,
+        // The other node reports a broken link.
+        UPGRADE_CHECK => drop(upgrade_check::serve(&peers, link).await),
         _ => {}
     }
 }

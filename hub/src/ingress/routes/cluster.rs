@@ -2,6 +2,7 @@
 
 use crate::cluster::health::member_state;
 use crate::cluster::peers::{MemberStatus, NodeInfo, TransferError, request_node_info};
+use crate::cluster::upgrade;
 use crate::handle::Hub;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
@@ -11,9 +12,9 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::agent::NodeInvite;
 use forge_api::cluster::{Cluster, Damage, Leadership, Member, MemberRole, MemberState, NodeRemoval};
-use forge_api::cluster::{LostBlob, MemberFiles};
+use forge_api::cluster::{LostBlob, MemberFiles, Upgrade, UpgradeState};
 use forge_api::readable::counted;
-use forge_api::requests::{self, InviteRequest, TransferRequest};
+use forge_api::requests::{self, InviteRequest, TransferRequest, UpgradeRequest};
 use forge_api::{Code, Problem};
 use forge_event::{Digest, NodeId, NodeInvited, NodeRemoved};
 use forge_log::{Health, Status};
@@ -83,6 +84,10 @@ fn warnings(rest: &RestState, world: &World) -> Vec<String> {
     let outages = [Explainer(world).storage_outage(), Explainer(world).network_outage()];
     let mut warnings = Vec::from_iter(outages.into_iter().flatten().map(|outage| outage.text.to_owned()));
     warnings.extend(rest.peers.disk_warning());
+    if let Some(barrier) = world.cluster.versions().barrier() {
+        warnings.push(format!("Writes are paused until most nodes run release {}", barrier.release));
+    }
+    warnings.extend(world.cluster.members().filter_map(|(node, _)| upgrade::mismatch(&rest.peers, node)));
     let now = rest.hub.clock().now();
     let timeline = world.cluster.timeline();
     // A jump of the date postpones retention. Warn only if the jump is large enough for that to matter.
@@ -156,6 +161,7 @@ impl View<'_> {
         let info = self.rest.peers.info_of(id);
         let state = self.rest.peers.state_of(id, self.seen, self.status);
         let info = info.as_ref();
+        let incompatible = self.rest.peers.incompatible_version(id);
         let round_trips = info.into_iter().flat_map(|info| &info.round_trips);
         Member {
             id: id.to_string(),
@@ -169,7 +175,8 @@ impl View<'_> {
             rtt_ms: peer.as_ref().map(|seen| seen.rtt.as_micros() as f64 / 1000.0),
             peer_rtt_ms: round_trips.map(|(to, rtt)| (to.to_string(), rtt.as_micros() as f64 / 1000.0)).collect(),
             disk_free_bytes: info.and_then(|info| info.disk_free_bytes),
-            version: info.map(|info| info.version.clone()),
+            version: incompatible.map(|version| version.release.to_string()).or(info.map(|info| info.version.clone())),
+            cluster_format: incompatible.map(|version| version.format).or(info.map(|_| self.rest.hub.format())),
             agents: node.addresses.agents.clone(),
             peers: node.addresses.peers.clone(),
             archived_index: node.archived_upto.0,
@@ -290,6 +297,24 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), (Problem
         ),
     };
     Err((Problem::new(Code::QuorumAtRisk, detail).with_fix(fix), healthy + syncing >= needed))
+}
+
+/// Switches the cluster to the next format.
+///
+/// Each node first has the program that is now installed at its own path import a copy of its state. If all checks pass,
+/// writes pause, and the nodes restart with that program. The request can safely be repeated.
+#[utoipa::path(post, path = "/v1/cluster/upgrade", operation_id = "upgradeCluster", tag = "cluster",
+    request_body = UpgradeRequest, responses((status = 200, body = Upgrade)),
+    security(("key" = ["operate-cluster"])))]
+pub async fn start_upgrade(request: ApiRequest, body: Body) -> ApiResult {
+    let body = request.json_body_or_empty(body).await?;
+    let is_dry_run = requests::upgrade(&body)?;
+    let mut report = upgrade::check(&request.rest.peers).await?;
+    if report.state == UpgradeState::Ready && !is_dry_run {
+        request.commit(&body, upgrade::barrier(&report)).await?;
+        report.state = UpgradeState::Switching;
+    }
+    Ok(response::json(StatusCode::OK, &report))
 }
 
 /// Transfers leadership to another node.

@@ -166,6 +166,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(cluster::invite))
         .routes(routes!(cluster::remove))
         .routes(routes!(cluster::transfer))
+        .routes(routes!(cluster::start_upgrade))
         .routes(routes!(retention::show, retention::change))
         .routes(routes!(backup::stream))
         .routes(routes!(backup::object))

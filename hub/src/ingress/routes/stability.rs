@@ -12,6 +12,7 @@ const STABLE_OPERATIONS: &[&[&str]] = &[
     &["getJobResult", "listTasks", "getTask", "getTaskFile", "getTaskLog", "getBlob"],
     // Operating nodes
     &["livez", "readyz", "version", "metrics", "getCluster", "inviteNode", "removeNode", "transferLeader"],
+    &["upgradeCluster"],
     // Operating agents
     &["inviteAgent", "listEnrolments", "revokeEnrolment", "listAgents", "getAgent"],
     &["drainAgent", "undrainAgent", "quarantineAgent", "releaseAgent", "removeAgent"],

@@ -99,8 +99,10 @@ macro_rules! event_data {
 }
 
 event_data! { |e, cx|
-    LeaderStarted "leader.started" { node: String, term: Term, release: String, rules_version: u32 = e.rules_version.0 }
-    UpgradeStarted "upgrade.started" { format: u8 = e.format, release: String }
+    LeaderStarted "leader.started" { node: String, term: Term, release: String }
+    UpgradeStarted "upgrade.started" {
+        format: u8 = e.format, release: String, incompatible_kinds: Vec<String> = e.incompatible_kinds.clone(),
+    }
     ClusterUpgraded "cluster.upgraded" {
         previous_format: u8 = e.previous_format, previous_release: String, format: u8 = e.format,
     }

@@ -1,0 +1,52 @@
+//! What a node can ask the program that would replace it.
+
+use forge_adapters::Registry;
+use forge_event::Version;
+use forge_projections::{Adapters, World};
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The program that is installed at the path from which a node was started. Errors are messages for the operator.
+pub trait Installed: Send + Sync {
+    /// Returns the program's version.
+    fn version(&self) -> BoxFuture<'_, Result<Version, String>>;
+
+    /// Has the program import a copy of the state, without changing any file.
+    fn trial(&self, state: World) -> BoxFuture<'_, Result<Trial, String>>;
+}
+
+/// The outcome of importing a copy of the state. Its JSON form is frozen, because the previous release reads it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct Trial {
+    /// The digest of the imported state.
+    pub digest: String,
+    /// The kind and the version of each adapter that the program has.
+    pub adapters: BTreeSet<(String, u16)>,
+}
+
+impl Trial {
+    /// Imports a state into `format`.
+    ///
+    /// # Errors
+    /// If the state's format is too old, or this build cannot continue one of its jobs.
+    pub fn of(mut state: World, format: u8) -> Result<Trial, String> {
+        state.import(format).map_err(|error| error.to_string())?;
+        state.check_unfinished_jobs(&Registry).map_err(|error| error.to_string())?;
+        let mut adapters = BTreeSet::new();
+        for kind in Registry.kinds() {
+            let newest = Registry.newest(kind).map_or(0, |adapter| adapter.version());
+            let versions = (0..=newest).filter(|version| Registry.adapter(kind, *version).is_some());
+            adapters.extend(versions.map(|version| (kind.to_owned(), version)));
+        }
+        Ok(Trial { digest: state.state_digest().digest.to_string(), adapters })
+    }
+
+    /// Returns the kinds whose jobs, as this build submits them, the other program cannot continue.
+    pub(super) fn incompatible_kinds(&self) -> Vec<String> {
+        let is_missing = |kind: &String| {
+            Registry.newest(kind).is_some_and(|adapter| !self.adapters.contains(&(kind.clone(), adapter.version())))
+        };
+        Registry.kinds().into_iter().map(String::from).filter(is_missing).collect()
+    }
+}

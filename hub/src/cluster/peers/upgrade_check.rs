@@ -1,0 +1,126 @@
+//! One node's part in the check before an upgrade.
+//!
+//! Digests can be compared only at the same event, and the log keeps growing during the check. So there are two rounds.
+//! Each node first copies its state, and says where the copy ends. It then advances the copy to the latest of those
+//! events, and has its installed program import it.
+
+use super::request::RESPONSE_TIMEOUT;
+use super::{Peers, UPGRADE_CHECK};
+use crate::cluster::installed::Trial;
+use crate::handle::COMMAND_TIMEOUT;
+use bytes::Bytes;
+use forge_event::{EventIndex, NodeId, Version};
+use forge_network::{Link, LinkKind};
+use forge_projections::{RecordedBatch, World};
+use futures::StreamExt;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long a node may take to answer in the first round, and in the second.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(30);
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A node's answer in the first round.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct Offer {
+    pub running: Version,
+    pub installed: Version,
+    /// The last event in the node's copy of the state.
+    pub last: EventIndex,
+}
+
+/// A node that has answered the first round. Dropping it releases the node's copy of the state.
+pub struct Participant {
+    pub node: NodeId,
+    pub offer: Offer,
+    state: StateCopy,
+}
+
+enum StateCopy {
+    Local(Box<World>),
+    Remote(Link),
+}
+
+impl Participant {
+    /// Runs the first round with a node, which may be this one.
+    pub async fn ask(peers: &Peers, node: NodeId) -> Result<Participant, String> {
+        if node == peers.hub.node() {
+            let state = Box::new(peers.hub.read(World::clone));
+            let offer = offer(peers, EventIndex(state.head.events)).await?;
+            return Ok(Participant { node, offer, state: StateCopy::Local(state) });
+        }
+        let mut link = open(peers, node).await.map_err(no_response)?;
+        let offer: Result<Offer, String> = receive(&mut link, OFFER_TIMEOUT).await.map_err(no_response)?;
+        Ok(Participant { node, offer: offer?, state: StateCopy::Remote(link) })
+    }
+
+    /// Runs the second round, on the state after event `last`.
+    pub async fn trial(self, peers: &Peers, last: EventIndex) -> Result<Trial, String> {
+        match self.state {
+            StateCopy::Local(state) => trial(peers, state, last).await,
+            StateCopy::Remote(mut link) => {
+                send(&mut link, last).await.map_err(no_response)?;
+                receive(&mut link, TRIAL_TIMEOUT).await.map_err(no_response)?
+            }
+        }
+    }
+}
+
+/// Answers both rounds for another node.
+pub(super) async fn serve(peers: &Peers, mut link: Link) -> io::Result<()> {
+    let state = Box::new(peers.hub.read(World::clone));
+    send(&mut link, offer(peers, EventIndex(state.head.events)).await).await?;
+    let last = receive(&mut link, 2 * OFFER_TIMEOUT).await?;
+    send(&mut link, trial(peers, state, last).await).await?;
+    // The other node closes the link once it has read the answer.
+    timeout(RESPONSE_TIMEOUT, link.recv()).await?.map(drop)
+}
+
+async fn offer(peers: &Peers, last: EventIndex) -> Result<Offer, String> {
+    let running = Version::with_format(peers.hub.format());
+    let installed = match &peers.installed {
+        Some(program) => program.version().await?,
+        None => running,
+    };
+    Ok(Offer { running, installed, last })
+}
+
+async fn trial(peers: &Peers, mut state: Box<World>, last: EventIndex) -> Result<Trial, String> {
+    let hub = &peers.hub;
+    let program = peers.installed.as_ref().ok_or("the node cannot restart itself")?;
+    if !hub.wait_applied(last, COMMAND_TIMEOUT).await {
+        return Err(format!("the node has not received event {last} yet; try again"));
+    }
+    let mut batches = hub.log().read(EventIndex(state.head.events + 1));
+    while state.head.events < last.0 {
+        let read = batches.next().await.ok_or("the node's log ends early; try again")?;
+        let read = read.map_err(|error| error.to_string())?;
+        state.fold(RecordedBatch::new(&read.batch, &read.frame), hub.adapters()).map_err(|error| error.to_string())?;
+        tokio::task::yield_now().await;
+    }
+    drop(batches);
+    timeout(TRIAL_TIMEOUT, program.trial(*state)).await.map_err(|_| "the import timed out")?
+}
+
+async fn open(peers: &Peers, node: NodeId) -> io::Result<Link> {
+    let mut link = timeout(RESPONSE_TIMEOUT, peers.transport.open(node, LinkKind::Forward)).await??;
+    timeout(RESPONSE_TIMEOUT, link.send(Bytes::from_static(UPGRADE_CHECK))).await??;
+    Ok(link)
+}
+
+async fn send(link: &mut Link, message: impl Serialize) -> io::Result<()> {
+    let frame = postcard::to_stdvec(&message).map_err(io::Error::other)?;
+    timeout(RESPONSE_TIMEOUT, link.send(frame.into())).await?
+}
+
+async fn receive<T: DeserializeOwned>(link: &mut Link, within: Duration) -> io::Result<T> {
+    let frame = timeout(within, link.recv()).await??.ok_or(io::ErrorKind::UnexpectedEof)?;
+    postcard::from_bytes(&frame).map_err(io::Error::other)
+}
+
+fn no_response(error: io::Error) -> String {
+    format!("no response ({error}); start the node with its current release, or remove it from the cluster")
+}

@@ -1,0 +1,228 @@
+//! Upgrades to the next cluster format.
+//!
+//! [`check`] changes nothing. Committing the [`barrier`] is the only step that the cluster takes together. From then on,
+//! each node restarts by itself once it is [`ready_to_switch`], so no coordinator has to survive.
+
+pub use super::installed::{Installed, Trial};
+pub use forge_event::Version;
+
+use super::peers::Peers;
+use super::peers::upgrade_check::{Offer, Participant};
+use super::voters;
+use forge_api::cluster::{MemberState, NodeReleases, Upgrade, UpgradeState};
+use forge_event::{NodeId, UpgradeStarted};
+use forge_projections::CommandError;
+use futures::future::join_all;
+use std::time::Duration;
+use tracing::{debug, warn};
+
+/// How often a node that is waiting at the barrier looks for the new release.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Checks whether every node can switch to the program that it has installed.
+///
+/// # Errors
+/// If the cluster has no leader.
+pub async fn check(peers: &Peers) -> Result<Upgrade, CommandError> {
+    let hub = &peers.hub;
+    let running = Version::with_format(hub.format());
+    hub.barrier().await?;
+    if let Some(barrier) = hub.read(|world| world.cluster.versions().barrier().cloned()) {
+        return Ok(Upgrade {
+            release: barrier.release,
+            cluster_format: barrier.format,
+            ..report(UpgradeState::Switching, running)
+        });
+    }
+    let members: Vec<NodeId> = hub.read(|world| world.cluster.members().map(|(node, _)| node).collect());
+    if let Some(other) = members.iter().find_map(|node| peers.incompatible_version(*node)) {
+        return Ok(report(UpgradeState::Switching, running.max(other)));
+    }
+
+    let answers = join_all(members.iter().map(|node| Participant::ask(peers, *node))).await;
+    let mut participants = Vec::new();
+    let mut obstacles = Vec::new();
+    for (node, answer) in members.into_iter().zip(answers) {
+        match answer {
+            Ok(participant) => participants.push(participant),
+            Err(reason) => obstacles.push(format!("{node}: {reason}")),
+        }
+    }
+    let offers: Vec<(NodeId, Offer)> = participants.iter().map(|one| (one.node, one.offer)).collect();
+    let mut upgrade = compare_versions(running, &offers);
+    upgrade.obstacles.append(&mut obstacles);
+    if upgrade.state == UpgradeState::Ready && upgrade.obstacles.is_empty() {
+        let last = offers.iter().map(|(_, offer)| offer.last).max().unwrap_or_default();
+        let trials = join_all(participants.into_iter().map(|one| one.trial(peers, last))).await;
+        compare_trials(&mut upgrade, trials);
+        // Health comes last, because the trials can take a while.
+        upgrade.obstacles.extend(unhealthy_voters(peers).await);
+    }
+    if !upgrade.obstacles.is_empty() {
+        upgrade.state = UpgradeState::Blocked;
+    }
+    Ok(upgrade)
+}
+
+/// Returns the fact that starts an upgrade whose checks have passed.
+pub fn barrier(upgrade: &Upgrade) -> UpgradeStarted {
+    UpgradeStarted {
+        format: upgrade.cluster_format,
+        release: upgrade.release.clone(),
+        incompatible_kinds: upgrade.incompatible_kinds.clone(),
+    }
+}
+
+fn report(state: UpgradeState, target: Version) -> Upgrade {
+    Upgrade {
+        state,
+        release: target.release.to_string(),
+        cluster_format: target.format,
+        nodes: Vec::new(),
+        obstacles: Vec::new(),
+        incompatible_kinds: Vec::new(),
+    }
+}
+
+/// Finds the version to upgrade to, and the nodes that have the wrong program installed for it.
+fn compare_versions(running: Version, offers: &[(NodeId, Offer)]) -> Upgrade {
+    let reachable = running.format..=running.format.saturating_add(1);
+    let installed = offers.iter().map(|(_, offer)| offer.installed);
+    let target = installed.filter(|version| reachable.contains(&version.format)).max().unwrap_or(running);
+    let state = if target.format == running.format { UpgradeState::Current } else { UpgradeState::Ready };
+    let mut upgrade = report(state, target);
+    for (node, offer) in offers {
+        let installed = offer.installed;
+        upgrade.nodes.push(NodeReleases {
+            id: node.to_string(),
+            running: offer.running.release.to_string(),
+            installed: installed.release.to_string(),
+        });
+        let fix = if !reachable.contains(&installed.format) {
+            format!("the cluster runs {running}, so install a release with that format or the next")
+        } else if installed.format != target.format {
+            format!("install {} at the path from which the node was started", target.release)
+        } else {
+            continue;
+        };
+        upgrade.obstacles.push(format!("{node} has {installed} installed; {fix}"));
+    }
+    upgrade
+}
+
+/// Adds the outcome of the trials, which are in the order of the report's nodes.
+fn compare_trials(upgrade: &mut Upgrade, trials: Vec<Result<Trial, String>>) {
+    let mut first: Option<(&str, Trial)> = None;
+    for (NodeReleases { id, .. }, trial) in upgrade.nodes.iter().zip(trials) {
+        match (trial, &first) {
+            (Err(reason), _) => upgrade.obstacles.push(format!("{id}: {reason}")),
+            (Ok(trial), None) => first = Some((id.as_str(), trial)),
+            (Ok(trial), Some((other, expected))) if trial != *expected => {
+                let fix = "install the same release on both, and report a bug if they already have it";
+                upgrade.obstacles.push(format!("{other} and {id} import the same state differently; {fix}"));
+            }
+            (Ok(_), Some(_)) => {}
+        }
+    }
+    upgrade.incompatible_kinds = first.map(|(_, trial)| trial.incompatible_kinds()).unwrap_or_default();
+}
+
+async fn unhealthy_voters(peers: &Peers) -> Vec<String> {
+    peers.refresh().await;
+    let seen = peers.current_member_statuses().await.unwrap_or_default();
+    let status = peers.hub.log().status();
+    let mut obstacles = Vec::new();
+    if status.changing {
+        obstacles.push("a membership change is in progress; try again when it has finished".to_owned());
+    }
+    for voter in status.members.iter().filter(|member| member.voter) {
+        let state = peers.state_of(voter.node, &seen, &status);
+        if state != MemberState::Healthy {
+            obstacles.push(format!("{} is {}; try again when it is healthy", voter.node, state.name()));
+        }
+    }
+    obstacles
+}
+
+/// Describes what to do about a node that runs another cluster format than this one.
+pub fn mismatch(peers: &Peers, node: NodeId) -> Option<String> {
+    let theirs = peers.incompatible_version(node)?;
+    let ours = Version::with_format(peers.hub.format());
+    let here = peers.hub.node();
+    let outdated = if theirs < ours { node } else { here };
+    Some(format!("{node} runs {theirs}, but {here} runs {ours}; install {} on {outdated}", ours.max(theirs).release))
+}
+
+/// Resolves once this node has stored the last state of its format, and a program with the next format is installed.
+/// The node must then shut down, and start that program.
+pub async fn ready_to_switch(peers: &Peers) {
+    if peers.hub.log().handover().await.is_err() {
+        // The log has stopped, which ends the node in another way.
+        return std::future::pending().await;
+    }
+    let Some(program) = &peers.installed else { return };
+    let format = peers.hub.format().saturating_add(1);
+    let mut logged = String::new();
+    loop {
+        let reason = match program.version().await {
+            Ok(installed) if installed.format == format => return,
+            Ok(installed) => format!("{installed} is installed"),
+            Err(reason) => reason,
+        };
+        if reason != logged {
+            warn!(reason, "this node is ready for cluster format {format}; install or start a release that has it");
+            logged = reason;
+        }
+        yield_leadership(peers).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Passes leadership to a node that has switched, because a leader at the barrier blocks all writes.
+async fn yield_leadership(peers: &Peers) {
+    let log = peers.hub.log();
+    let has_switched = |node| log.peer_version(node).is_some_and(|version| version.format > peers.hub.format());
+    let successor = voters::successor(&log.status(), has_switched);
+    if let Some(next) = successor
+        && peers.hub.is_leader()
+        && let Err(error) = log.transfer(next).await
+    {
+        debug!(to = %next, %error, "leadership transfer failed; will retry");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_event::EventIndex;
+
+    /// Compares the versions of nodes that run format 5, and have the given formats installed.
+    fn with_installed(formats: [u8; 3]) -> Upgrade {
+        let running = Version::with_format(5);
+        let offers =
+            formats.map(|format| Offer { running, installed: Version::with_format(format), last: EventIndex(9) });
+        compare_versions(running, &Vec::from_iter((1..).map(NodeId).zip(offers)))
+    }
+
+    #[test]
+    fn every_node_needs_the_same_or_the_next_format() {
+        let cases =
+            [([5, 5, 5], 5, ""), ([6, 6, 6], 6, ""), ([6, 5, 6], 6, "n2"), ([6, 6, 7], 6, "n3"), ([4, 5, 5], 5, "n1")];
+        for (formats, target, blamed) in cases {
+            let upgrade = with_installed(formats);
+            assert_eq!(upgrade.cluster_format, target, "{formats:?}");
+            assert_eq!(String::from_iter(upgrade.obstacles.iter().map(|text| &text[..2])), blamed, "{formats:?}");
+        }
+    }
+
+    #[test]
+    fn failed_and_differing_imports_are_obstacles() {
+        let trial = |digest: &str| Ok(Trial { digest: digest.into(), adapters: [("null".into(), 1)].into() });
+        let mut upgrade = with_installed([6, 6, 6]);
+        compare_trials(&mut upgrade, vec![Err("crashed".into()), trial("a"), trial("b")]);
+        assert_eq!(upgrade.obstacles[0], "n1: crashed");
+        assert!(upgrade.obstacles[1].starts_with("n2 and n3 import"), "{upgrade:?}");
+        assert!(upgrade.incompatible_kinds.contains(&"blas".into()), "{upgrade:?}");
+        assert!(!upgrade.incompatible_kinds.contains(&"null".into()), "{upgrade:?}");
+    }
+}
