@@ -1,15 +1,16 @@
 //! Applies committed batches to the state machine, and builds and installs snapshots.
 
-use crate::files::Files;
+use crate::files::{AsWrite, Files};
+use crate::handover::{Handover, PENDING_FILE};
 use crate::log::Fault;
 use crate::machine::{CommittedBatch, FrozenState, Machine};
 use crate::options::Executor;
-use crate::snapshot::{self, SnapshotFile, SnapshotHead, SnapshotReader};
+use crate::snapshot::{self, SnapshotFile, SnapshotHead, SnapshotReader, SnapshotWriter};
 use crate::store::LogStore;
 use crate::types::{ApplyOutcome, LogId, Payload, SnapshotMeta, StoredMembership, Types, term_of};
 use bytes::Bytes;
-use forge_event::codec::decode_with_spans;
-use forge_event::{Head, RulesVersion};
+use forge_event::codec::{decode_as, decode_header};
+use forge_event::{Head, Version};
 use futures::{Stream, StreamExt};
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
@@ -22,6 +23,8 @@ use tokio::sync::watch;
 const SLICE_BYTES_MAX: usize = 256 * 1024;
 /// Maximum number of entries per slice.
 const SLICE_ENTRIES_MAX: usize = 512;
+/// Size of the reads with which a snapshot is copied.
+const COPY_BYTES: usize = 256 * 1024;
 
 /// The last applied entry and the chain head at that point.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -42,6 +45,10 @@ pub struct AppliedProgress {
     pub due: watch::Sender<u64>,
     /// The target number of events in an archive segment.
     pub segment_events: u64,
+    /// The end of each earlier cluster format, oldest first.
+    pub handovers: watch::Sender<Vec<Handover>>,
+    /// The newer build in whose format the log continues. Once it is set, nothing more is applied.
+    pub superseded_by: watch::Sender<Option<Version>>,
 }
 
 impl AppliedProgress {
@@ -50,7 +57,30 @@ impl AppliedProgress {
         let applied = watch::Sender::new(AppliedPosition::default());
         let index = watch::Sender::new(0);
         let next = watch::Sender::new(AppliedPosition::default());
-        AppliedProgress { applied, next, index, due: watch::Sender::new(0), segment_events }
+        AppliedProgress {
+            applied,
+            next,
+            index,
+            due: watch::Sender::new(0),
+            segment_events,
+            handovers: watch::Sender::new(Vec::new()),
+            superseded_by: watch::Sender::new(None),
+        }
+    }
+
+    /// Returns whether the log continues in a newer cluster format.
+    pub fn is_superseded(&self) -> bool {
+        self.superseded_by.borrow().is_some()
+    }
+
+    /// Returns whether the state at `head` was imported, and no batch of this build's format has been applied to it.
+    pub fn is_imported(&self, head: Head) -> bool {
+        self.handovers.borrow().last().is_some_and(|handover| handover.head == head)
+    }
+
+    /// Returns whether the next batch needs a build with a newer cluster format.
+    pub fn has_format_ended(&self, machine: &dyn Machine) -> bool {
+        self.is_superseded() || (!self.is_imported(machine.head()) && machine.is_at_barrier())
     }
 
     /// Returns the end of the log as readers should see it, covering every batch visible in the state.
@@ -109,15 +139,32 @@ impl Applier {
     }
 
     /// Accepts a batch if it extends the current head. Every node ignores any other batch.
-    fn decide(&mut self, id: &LogId, frame: &Bytes, slice: &mut Slice) -> io::Result<ApplyOutcome> {
-        let (batch, spans, length) = decode_with_spans(frame)
-            .map_err(|error| self.halt(format!("cannot decode the batch in entry {}: {error}", id.index())))?;
+    ///
+    /// Returns `None` if the batch starts a newer cluster format. It is then left for the next build to apply.
+    fn decide(&mut self, id: &LogId, frame: &Bytes, slice: &mut Slice) -> io::Result<Option<ApplyOutcome>> {
+        let undecodable = |error| self.halt(format!("cannot decode the batch in entry {}: {error}", id.index()));
+        let (header, length) = decode_header(frame).map_err(undecodable)?;
         if length != frame.len() {
             return Err(self.halt(format!("entry {} has trailing bytes after its batch", id.index())));
         }
-        if batch.expected != self.head {
-            return Ok(ApplyOutcome::Ignored(self.head));
+        if header.expected != self.head {
+            return Ok(Some(ApplyOutcome::Ignored(self.head)));
         }
+        let own = Version::with_format(self.machine.format());
+        if header.version.format > own.format {
+            self.fold(slice)?;
+            self.supersede(header.version);
+            return Ok(None);
+        }
+        if header.version.format < own.format {
+            let found = header.version;
+            return Err(self.halt(format!(
+                "the log continues with a batch of release {found}, which this build, {own}, cannot apply; run {} on \
+                 this node until the cluster is upgraded",
+                found.release
+            )));
+        }
+        let (batch, spans, _) = decode_as(own.format, frame).map_err(undecodable)?;
         self.head = self.head.after(frame, batch.len());
         slice.bytes += frame.len();
         slice.batches.push(Arc::new(CommittedBatch {
@@ -128,7 +175,30 @@ impl Applier {
             raft_index: id.index(),
             term: term_of(id),
         }));
-        Ok(ApplyOutcome::Accepted(self.head))
+        Ok(Some(ApplyOutcome::Accepted(self.head)))
+    }
+
+    /// Stops applying entries for good. Raft keeps storing them, and the node keeps voting.
+    fn supersede(&self, newer: Version) {
+        let own = Version::with_format(self.machine.format());
+        tracing::warn!("the cluster has been upgraded to {newer}, but this node runs {own}; install {}", newer.release);
+        self.progress.superseded_by.send_replace(Some(newer));
+    }
+
+    /// Stores a snapshot of a newer cluster format for the next build to install.
+    async fn set_aside(&mut self, file: SnapshotFile, header: SnapshotHead) -> io::Result<()> {
+        let files = self.files.clone();
+        let copy = move || {
+            let mut pending = files.create(PENDING_FILE)?;
+            io::copy(&mut io::BufReader::with_capacity(COPY_BYTES, file.bytes()), &mut AsWrite(&mut *pending))?;
+            pending.finish()
+        };
+        self.executor.offload("forge-snapshot-write", copy).await.map_err(|error| self.fail_store(error))?;
+        if let Some(id) = header.log_id {
+            self.store.installed(id.index);
+        }
+        self.supersede(header.version);
+        Ok(())
     }
 
     /// Applies a slice, then responds to the pending appends.
@@ -184,6 +254,9 @@ impl Applier {
 
     async fn install(&mut self, file: SnapshotFile) -> io::Result<()> {
         if let Ok(header) = file.open().map(|reader| reader.header) {
+            if header.version.format > self.machine.format() {
+                return self.set_aside(file, header).await;
+            }
             self.progress.next.send_replace(AppliedPosition { log_id: header.log_id, head: header.head });
         }
         let files = self.files.clone();
@@ -203,6 +276,7 @@ impl Applier {
         self.last = head.log_id;
         self.members = head.members;
         self.head = head.head;
+        self.progress.handovers.send_replace(head.handovers);
         self.publish();
         self.progress.due.send_modify(|_| {});
         Ok(())
@@ -218,14 +292,23 @@ enum LoadError {
 }
 
 /// Replaces the machine's state with a snapshot, and its projection too if the snapshot came from a peer. Blocks.
+///
+/// If the state was imported from the previous cluster format, the returned header lists that handover as well.
 fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn Machine) -> Result<SnapshotHead, LoadError> {
     let disk = |error| LoadError::Disk(file.named(error));
-    let open = || match SnapshotReader::open(file.bytes(), machine.rules_version()) {
+    let open = || match SnapshotReader::open(file.bytes()) {
         Err(error) if error.kind() == io::ErrorKind::Unsupported => Err(LoadError::Machine(error)),
         opened => opened.map_err(disk),
     };
     let mut reader = open()?;
-    let head = reader.header.clone();
+    reader.check_readable(machine.format()).map_err(LoadError::Machine)?;
+    let mut head = reader.header.clone();
+    let import =
+        (head.version.format < machine.format()).then_some(Handover { head: head.head, version: head.version });
+    if let Some(handover) = &import {
+        // A failure must not poison the store, because the previous build can still run it.
+        keep_handover(file, handover, files).map_err(LoadError::Machine)?;
+    }
     if !file.is_kept() {
         reader.section(|_| ()).map_err(disk)?;
         reader.section(|dump| machine.import_projection(dump)).map_err(disk)?.map_err(LoadError::Machine)?;
@@ -233,16 +316,33 @@ fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn Machine) -> R
     if !file.is_kept() || !std::ptr::addr_eq(Arc::as_ptr(&file.files), Arc::as_ptr(files)) {
         // Copy the state to the snapshot directory only after importing the projection. A restart loads from that
         // directory, and must never find a state that Raft did not install, or that is ahead of the projection.
-        let mut reader = open()?;
-        let copy = |out: &mut dyn io::Write| reader.section(|state| io::copy(state, out))?.map(drop);
-        let kept = SnapshotFile::write(files.clone(), &head, copy).map_err(LoadError::Disk)?;
+        let kept = SnapshotFile::write(files.clone(), &head, |out| file.copy_state(out)).map_err(LoadError::Disk)?;
         snapshot::remove_older(files, &kept).map_err(LoadError::Disk)?;
     }
     open()?.section(|state| machine.restore(state)).map_err(disk)?.map_err(LoadError::Machine)?;
     if machine.head() != head.head {
         return Err(LoadError::Machine(io::Error::other("the state does not match its header")));
     }
+    head.handovers.extend(import);
     Ok(head)
+}
+
+/// Keeps a copy of the state that is about to be imported, and makes sure that a restart imports it again.
+fn keep_handover(file: &SnapshotFile, handover: &Handover, files: &Arc<dyn Files>) -> io::Result<()> {
+    let kept = handover.file(files);
+    if !kept.verify().is_ok_and(|header| header.head == handover.head) {
+        let mut copy = files.create(&kept.name)?;
+        SnapshotWriter::new(AsWrite(&mut *copy), handover.version, handover.head)?
+            .section(|out| file.copy_state(out))?;
+        copy.finish()?;
+    }
+    handover.mark(&**files)
+}
+
+/// Installs the snapshot that the previous build set aside. Blocks.
+pub(crate) fn install_pending(file: &SnapshotFile, machine: &dyn Machine) -> io::Result<()> {
+    load(file, &file.files, machine).map_err(|(LoadError::Disk(error) | LoadError::Machine(error))| error)?;
+    file.files.remove(&file.name)
 }
 
 impl RaftStateMachine<Types> for Applier {
@@ -260,8 +360,14 @@ impl RaftStateMachine<Types> for Applier {
         let mut slice = Slice::default();
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
+            if self.progress.is_superseded() {
+                continue;
+            }
             let response = match &entry.payload {
-                EntryPayload::Normal(Payload(frame)) => self.decide(&entry.log_id, frame, &mut slice)?,
+                EntryPayload::Normal(Payload(frame)) => match self.decide(&entry.log_id, frame, &mut slice)? {
+                    Some(outcome) => outcome,
+                    None => continue,
+                },
                 EntryPayload::Membership(members) => {
                     self.members = StoredMembership::new(Some(entry.log_id), members.clone());
                     ApplyOutcome::Nothing
@@ -280,11 +386,21 @@ impl RaftStateMachine<Types> for Applier {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
+        let mut version = Version::with_format(self.machine.format());
+        let mut handovers = self.progress.handovers.borrow().clone();
+        let freeze: FrozenState = match handovers.pop_if(|handover| handover.head == self.head) {
+            // Until the first batch of this format, snapshots keep the previous one, so that its build can resume.
+            Some(handover) => {
+                version = handover.version;
+                let file = handover.file(&self.files);
+                Box::new(move |out| file.copy_state(out))
+            }
+            None => self.machine.freeze(),
+        };
         Builder {
-            freeze: Mutex::new(Some(self.machine.freeze())),
+            freeze: Mutex::new(Some(freeze)),
             meta: self.meta(),
-            head: self.head,
-            rules_version: self.machine.rules_version(),
+            head: SnapshotHead::new(version, self.head, self.last, self.members.clone()).with_handovers(handovers),
             store: self.store.clone(),
             files: self.files.clone(),
             executor: self.executor.clone(),
@@ -313,8 +429,7 @@ pub struct Builder {
     /// The mutex exists only because openraft requires `Sync`.
     freeze: Mutex<Option<FrozenState>>,
     meta: SnapshotMeta,
-    head: Head,
-    rules_version: RulesVersion,
+    head: SnapshotHead,
     store: LogStore,
     files: Arc<dyn Files>,
     executor: Executor,
@@ -329,8 +444,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
         // Entries can be applied before this node has written them. If it restarted with a snapshot that is ahead of
         // its log, openraft would purge the whole log, including what has not been archived.
         self.store.wait_durable().await?;
-        let SnapshotMeta { last_log_id: log_id, last_membership: members } = self.meta.clone();
-        let head = SnapshotHead::new(self.rules_version, self.head, log_id, members);
+        let head = self.head.clone();
         let files = self.files.clone();
         let space = self.store.space();
         let work = move || {

@@ -14,7 +14,7 @@ use crate::options::Options;
 use crate::snapshot::{self, SnapshotHead, SnapshotWriter};
 use crate::store::LogStore;
 use crate::types::{LogId, StoredMembership};
-use forge_event::{Digest, EventIndex, Head};
+use forge_event::{Digest, EventIndex, Head, Version};
 use futures::FutureExt;
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
@@ -60,7 +60,7 @@ pub type Capture<'a> = &'a mut dyn FnMut(Head) -> io::Result<Option<Captured>>;
 /// The archive that a backup refers to.
 #[derive(Clone, Debug)]
 pub struct BackupSegments {
-    /// The segments to fetch, including the base of a pruned archive.
+    /// The segments to fetch, including the base of a pruned archive and the handover snapshots.
     pub intact: Vec<SealedSegment>,
     /// Inclusive ranges of events that the node cannot read.
     pub damaged: Vec<(EventIndex, EventIndex)>,
@@ -89,7 +89,12 @@ pub(crate) fn write(
     if archive.is_incomplete() {
         return Err(unavailable());
     }
+    if progress.is_imported(machine.head()) {
+        return Err(io::Error::other("the cluster is being upgraded; try again"));
+    }
     let segments = archive.files_held();
+    let handovers: Vec<SegmentFile> =
+        archive.handovers().iter().filter_map(|handover| archive.check_handover(handover)).collect();
     let damaged = archive.damaged();
     let earlier = snapshot::newest(&archive.files)?.map(|file| file.open()).transpose()?.map(|reader| reader.header);
     let covered = earlier.as_ref().and_then(|head| head.log_id).map(|id| id.index);
@@ -106,7 +111,7 @@ pub(crate) fn write(
     let before = covered.min(segments.last().map(|last| last.sealed.raft_index));
     let header = Header {
         snapshot: snapshot::name_at(Some(last)),
-        segments: segments.iter().map(|file| (file.name.clone(), file.sealed)).collect(),
+        segments: segments.iter().chain(&handovers).map(|file| (file.name.clone(), file.sealed)).collect(),
         before: before.map(|index| id_at(store, index)).transpose()?,
     };
     out.start_file(ENTRIES_FILE)?;
@@ -125,10 +130,11 @@ pub(crate) fn write(
         }
     }
     out.start_file(SNAPSHOT_FILE)?;
-    let head = SnapshotHead::new(machine.rules_version(), position.head, Some(last), members);
+    let head = SnapshotHead::new(Version::with_format(machine.format()), position.head, Some(last), members)
+        .with_handovers(archive.all_handovers());
     SnapshotWriter::with_head(out, &head)?.section(captured.state)?;
-    let is_intact = |sealed: &SealedSegment| damaged.iter().all(|(first, _)| *first != sealed.first());
-    let intact = segments.iter().map(|file| file.sealed).filter(is_intact).collect();
+    let is_intact = |sealed: &SealedSegment| !damaged.contains(&(sealed.first(), sealed.last()));
+    let intact = segments.iter().chain(&handovers).map(|file| file.sealed).filter(is_intact).collect();
     Ok(BackupSegments { intact, damaged })
 }
 
@@ -189,6 +195,8 @@ pub async fn restore(options: Options, machine: &dyn Machine, backup: &Path) -> 
     let mut file = options.files.create(&header.snapshot)?;
     io::copy(&mut open(SNAPSHOT_FILE)?, &mut AsWrite(&mut *file))?;
     file.finish()?;
+    // The snapshot covers every entry of the backup.
+    snapshot::mark_if_complete(&options.files, 0)?;
     for (name, sealed) in &header.segments {
         SegmentFile { name: name.clone(), sealed: *sealed }.write_sidecar(&options.files)?;
     }

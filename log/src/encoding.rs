@@ -1,6 +1,6 @@
 //! Disk and wire encodings of entries and votes.
 //!
-//! Log IDs and memberships use openraft's own serde representation. A test detects if an upgrade changes it.
+//! They are frozen, so none of them relies on how openraft serializes its types.
 
 use crate::types::{Entry, LogId, Membership, Payload, Vote};
 use bytes::Bytes;
@@ -37,9 +37,94 @@ impl From<EncodedVote> for Vote {
     }
 }
 
+/// Serializes openraft's log IDs and memberships as plain values. Use it with `#[serde(with = "…")]`.
+pub mod frozen {
+    use crate::types::{LogId, Membership, StoredMembership, log_id, term_of};
+    use openraft::impls::BasicNode;
+    use serde::de::{DeserializeOwned, Error};
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+    use std::collections::{BTreeMap, BTreeSet};
+
+    /// A type of openraft that is stored or sent as a plain value.
+    pub trait Frozen: Sized {
+        type Plain: Serialize + DeserializeOwned;
+
+        fn to_plain(&self) -> Self::Plain;
+
+        /// Returns `None` if the value is invalid.
+        fn from_plain(plain: Self::Plain) -> Option<Self>;
+    }
+
+    impl Frozen for LogId {
+        /// The term and the index.
+        type Plain = (u64, u64);
+
+        fn to_plain(&self) -> Self::Plain {
+            (term_of(self), self.index)
+        }
+
+        fn from_plain((term, index): Self::Plain) -> Option<Self> {
+            Some(log_id(term, index))
+        }
+    }
+
+    impl<T: Frozen> Frozen for Option<T> {
+        type Plain = Option<T::Plain>;
+
+        fn to_plain(&self) -> Self::Plain {
+            self.as_ref().map(T::to_plain)
+        }
+
+        fn from_plain(plain: Self::Plain) -> Option<Self> {
+            match plain {
+                Some(plain) => T::from_plain(plain).map(Some),
+                None => Some(None),
+            }
+        }
+    }
+
+    impl Frozen for Membership {
+        /// The sets of voters, of which there are two during a change, and the address of each member.
+        type Plain = (Vec<BTreeSet<u64>>, BTreeMap<u64, String>);
+
+        fn to_plain(&self) -> Self::Plain {
+            let addresses = self.nodes().map(|(id, node)| (*id, node.addr.clone())).collect();
+            (self.get_joint_config().clone(), addresses)
+        }
+
+        fn from_plain((voters, addresses): Self::Plain) -> Option<Self> {
+            let nodes: BTreeMap<u64, BasicNode> =
+                addresses.into_iter().map(|(id, address)| (id, BasicNode::new(address))).collect();
+            Membership::new(voters, nodes).ok()
+        }
+    }
+
+    impl Frozen for StoredMembership {
+        /// The entry that introduced the membership, and the membership.
+        type Plain = (Option<(u64, u64)>, <Membership as Frozen>::Plain);
+
+        fn to_plain(&self) -> Self::Plain {
+            (self.log_id().to_plain(), self.membership().to_plain())
+        }
+
+        fn from_plain((id, members): Self::Plain) -> Option<Self> {
+            Some(StoredMembership::new(Option::<LogId>::from_plain(id)?, Membership::from_plain(members)?))
+        }
+    }
+
+    pub(crate) fn serialize<T: Frozen, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+        value.to_plain().serialize(serializer)
+    }
+
+    pub(crate) fn deserialize<'de, T: Frozen, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+        T::from_plain(T::Plain::deserialize(deserializer)?).ok_or_else(|| D::Error::custom("invalid membership"))
+    }
+}
+
 /// The header that precedes an entry's payload.
 #[derive(Serialize, Deserialize)]
 struct EntryHeader {
+    #[serde(with = "crate::encoding::frozen")]
     id: LogId,
     kind: EntryKind,
 }
@@ -49,7 +134,7 @@ enum EntryKind {
     Blank,
     /// The rest of the entry is the batch's frame.
     EventBatch,
-    Membership(Membership),
+    Membership(#[serde(with = "crate::encoding::frozen")] Membership),
 }
 
 /// Encodes an entry as header and payload, to avoid copying the batch's frame.
@@ -83,12 +168,8 @@ pub fn decode_entry(bytes: &Bytes) -> Result<Entry, EncodingError> {
 /// # Errors
 /// `Unsupported` rather than `InvalidData`, so that an intact file is never quarantined as corrupt.
 pub fn check_format(name: &str, found: u8, supported: u8) -> io::Result<()> {
-    UnsupportedFormat::check(found, supported).map_err(|error| {
-        io::Error::new(
-            io::ErrorKind::Unsupported,
-            format!("{name}: {error}, or start over with an empty data directory"),
-        )
-    })
+    let unsupported = |error| io::Error::new(io::ErrorKind::Unsupported, format!("{name}: {error}"));
+    UnsupportedFormat::check(found, supported).map_err(unsupported)
 }
 
 /// Encodes `value` with postcard.

@@ -25,6 +25,7 @@ mod backup;
 mod election;
 mod encoding;
 pub mod files;
+mod handover;
 pub mod log;
 pub mod machine;
 mod offload;
@@ -43,8 +44,9 @@ mod witness;
 pub const RAFT_TARGET: &str = "openraft";
 
 pub use crate::backup::{BACKUP_FILES, BackupSegments, BackupWriter, Capture, Captured, restore};
+pub use crate::handover::{Handover, VersionError, check_version};
 pub use crate::log::{
-    AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, SealedSegment,
+    AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, ReadFrame, SealedSegment,
     SnapshotBytes,
 };
 pub use crate::machine::{CommittedBatch, FrozenState, Machine};

@@ -1,12 +1,13 @@
 //! The [`Log`] trait and its result and error types.
 
 use crate::backup::{BackupSegments, BackupWriter, Capture};
+use crate::handover::Handover;
 use crate::machine::FrozenState;
 use crate::role::{Role, Status};
 use bytes::Bytes;
 use forge_event::archive::{Header, MAGIC, Trailer, encode_header, encode_trailer};
-use forge_event::codec::EventSpans;
-use forge_event::{Digest, EventBatch, EventIndex, Head, NodeId, Term};
+use forge_event::codec::{BatchHeader, DecodeError, EventSpans, decode_header};
+use forge_event::{Digest, EventBatch, EventIndex, Head, NodeId, Term, Version};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
@@ -54,6 +55,8 @@ pub enum NotReady {
     Deadline,
     #[error("this node's log has stopped")]
     Stopped,
+    #[error("cannot write to this node's disk: {reason}")]
+    Storage { reason: String },
 }
 
 /// A membership change failed, or its outcome is unknown.
@@ -88,6 +91,8 @@ pub enum ReadError {
     Damaged { first: EventIndex, last: EventIndex },
     #[error("the log has been pruned up to event {last}")]
     Pruned { last: EventIndex },
+    #[error("the events up to {last} were written by release {version}, and this build cannot decode them")]
+    OtherFormat { last: EventIndex, version: Version },
     #[error("{reason}")]
     Unsupported { reason: String },
     #[error("{what} is corrupt")]
@@ -108,6 +113,27 @@ pub struct ReadBatch {
     pub spans: EventSpans,
     /// The chain head after this batch.
     pub head: Head,
+}
+
+/// A batch of any cluster format, whose events have not been decoded.
+#[derive(Clone, Debug)]
+pub struct ReadFrame {
+    pub header: BatchHeader,
+    pub frame: Bytes,
+    /// The chain head after this batch.
+    pub head: Head,
+}
+
+impl ReadFrame {
+    /// Reads the first batch in `bytes`. The caller checks which head it extends.
+    ///
+    /// # Errors
+    /// If the frame or the batch's header is invalid.
+    pub fn first_in(bytes: &Bytes) -> Result<ReadFrame, DecodeError> {
+        let (header, length) = decode_header(bytes)?;
+        let frame = bytes.slice(..length);
+        Ok(ReadFrame { header, head: header.expected.after(&frame, header.len), frame })
+    }
 }
 
 /// Metadata of an archive segment, as stored in its `.note` sidecar file.
@@ -185,12 +211,32 @@ pub trait Log: Send + Sync + 'static {
 
     fn status(&self) -> Status;
 
-    /// Takes a snapshot and returns its Raft index.
+    /// Takes a snapshot and returns its Raft index. At the end of a cluster format, it is a handover point.
     fn snapshot(&self) -> BoxFuture<'static, Result<u64, NotReady>>;
 
+    /// Resolves once this build can apply no further batch, and a build with the next cluster format can open the log.
+    fn handover(&self) -> BoxFuture<'static, Result<(), NotReady>> {
+        Box::pin(std::future::pending())
+    }
+
+    /// Returns the newer build in whose cluster format the log continues, once this node has reached that point.
+    fn superseded_by(&self) -> Option<Version> {
+        None
+    }
+
+    /// Returns the end of each earlier cluster format that has not been pruned, oldest first.
+    fn handovers(&self) -> Vec<Handover> {
+        Vec::new()
+    }
+
+    /// Returns the version of another node, as long as it is connected to this one.
+    fn peer_version(&self, _node: NodeId) -> Option<Version> {
+        None
+    }
+
     /// Opens the newest local snapshot whose last event is after `after` and at most `upto`, for a
-    /// [`SnapshotReader`](crate::SnapshotReader). It has no projection. There is always one at [`Log::pruned`], unless
-    /// it is damaged. May block.
+    /// [`SnapshotReader`](crate::SnapshotReader). It has no projection. There is always one at [`Log::pruned`] and at
+    /// each of the [`Log::handovers`], unless it is damaged. May block.
     ///
     /// # Errors
     /// On I/O errors, or if a snapshot's header is corrupt.
@@ -243,8 +289,16 @@ pub trait Log: Send + Sync + 'static {
     /// Spends some of the disk reserve, if there is one, so that a full disk accepts appends again for a while.
     fn make_room(&self) {}
 
-    /// Streams batches from the one that contains event `from` to the current end of the log.
+    /// Streams batches from the one that contains event `from` to the current end of the log. A batch of an
+    /// earlier cluster format yields [`ReadError::OtherFormat`].
     fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadBatch, ReadError>>;
+
+    /// Like [`Log::read`], but decodes only the headers, so it works for every cluster format.
+    fn read_frames(&self, from: EventIndex) -> BoxStream<'static, Result<ReadFrame, ReadError>> {
+        self.read(from)
+            .map_ok(|read| ReadFrame { header: read.batch.header(), frame: read.frame, head: read.head })
+            .boxed()
+    }
 
     /// Streams an archive file of the batches that contain events `from..=to`; `from` must exist. The bytes are
     /// identical on every node. If the log ends before `to`, the file has no trailer.
@@ -256,9 +310,9 @@ pub trait Log: Send + Sync + 'static {
     ) -> BoxStream<'static, Result<Bytes, ReadError>> {
         let mut before = None;
         let mut is_over = false;
-        let parts = self.read(from).map_ok(move |read| {
+        let parts = self.read_frames(from).map_ok(move |read| {
             let is_first = before.is_none();
-            let before = *before.get_or_insert(read.batch.expected);
+            let before = *before.get_or_insert(read.header.expected);
             let header = is_first.then(|| encode_header(&Header { magic: MAGIC, cluster, before }).into());
             let is_last = read.head.events >= to.0;
             let trailer = is_last.then(|| encode_trailer(&Trailer::between(&before, read.head)).into());
@@ -277,4 +331,9 @@ pub trait Log: Send + Sync + 'static {
 
     /// Stops the log. Queued appends resolve to [`Appended::Unknown`].
     fn shutdown(&self) -> BoxFuture<'static, ()>;
+
+    /// Like [`Log::shutdown`], but first writes a handover point if this node is the only member or is at a barrier.
+    fn shutdown_with_snapshot(&self) -> BoxFuture<'static, ()> {
+        self.shutdown()
+    }
 }

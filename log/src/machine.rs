@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use forge_event::codec::EventSpans;
-use forge_event::{EventBatch, Head, RulesVersion, Term};
+use forge_event::{CLUSTER_FORMAT, EventBatch, Head, Term};
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
@@ -35,8 +35,15 @@ pub trait Machine: Send + Sync + 'static {
     /// The chain head after the last applied batch.
     fn head(&self) -> Head;
 
-    /// The version of the rules, which snapshots record. A snapshot with any other version is rejected.
-    fn rules_version(&self) -> RulesVersion;
+    /// The cluster format of the batches that this machine applies. Only tests and simulations override it.
+    fn format(&self) -> u8 {
+        CLUSTER_FORMAT
+    }
+
+    /// Returns whether the last applied batch is a barrier, which ends the cluster format.
+    fn is_at_barrier(&self) -> bool {
+        false
+    }
 
     /// Applies batches in order. The log has already checked that each one extends its predecessor.
     ///
@@ -47,7 +54,7 @@ pub trait Machine: Send + Sync + 'static {
     /// Takes a cheap immutable copy of the state and returns a closure that serializes it on another thread.
     fn freeze(&self) -> FrozenState;
 
-    /// Replaces the state with one serialized by [`Machine::freeze`].
+    /// Replaces the state with one serialized by [`Machine::freeze`], in this cluster format or the previous one.
     ///
     /// # Errors
     /// If the state cannot be read or decoded. The node then halts.

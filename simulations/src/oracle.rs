@@ -260,8 +260,12 @@ impl Machine for ObservedMachine {
         self.inner.head()
     }
 
-    fn rules_version(&self) -> forge_event::RulesVersion {
-        self.inner.rules_version()
+    fn format(&self) -> u8 {
+        self.inner.format()
+    }
+
+    fn is_at_barrier(&self) -> bool {
+        self.inner.is_at_barrier()
     }
 
     fn fold(&self, batches: &[Arc<CommittedBatch>]) -> Result<(), String> {

@@ -3,10 +3,10 @@
 use super::cbor;
 use super::retired::{self, RetiredJobs};
 use forge_adapters::Registry;
-use forge_event::{CLUSTER_FORMAT, Credits, Event, EventIndex, Head, JobId, RulesVersion};
+use forge_event::{CLUSTER_FORMAT, Credits, Event, EventIndex, Head, JobId};
 use forge_log::{CommittedBatch, FrozenState, Log, Machine, SnapshotReader};
 use forge_projections::ledger::{Account, Entry};
-use forge_projections::{RULES_VERSION, RecordedBatch, World};
+use forge_projections::{RecordedBatch, World};
 use futures::StreamExt;
 use std::cell::Cell;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -232,14 +232,20 @@ pub fn decode(state: &mut dyn Read) -> io::Result<World> {
 /// Reads a snapshot up to the end of its state.
 ///
 /// # Errors
-/// `InvalidData` if it is corrupt, or `Unsupported` if it has a different format or rules version.
+/// `InvalidData` if it is corrupt, or `Unsupported` if its cluster format is neither this build's nor the previous one.
 pub fn load(snapshot: &mut dyn Read) -> io::Result<World> {
-    SnapshotReader::open(snapshot, RULES_VERSION)?.section(decode)?
+    let mut reader = SnapshotReader::open(snapshot)?;
+    reader.check_readable(CLUSTER_FORMAT)?;
+    reader.section(decode)?
 }
 
 impl Machine for CommittedWorld {
-    fn rules_version(&self) -> RulesVersion {
-        RULES_VERSION
+    fn format(&self) -> u8 {
+        self.format
+    }
+
+    fn is_at_barrier(&self) -> bool {
+        self.read(World::is_at_barrier)
     }
 
     fn head(&self) -> Head {

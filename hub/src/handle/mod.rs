@@ -217,7 +217,9 @@ impl Hub {
                 self.0.leader_health.confirm(started.elapsed());
                 Ok(self.read(|w| EventIndex(w.head.events)))
             }
-            Err(NotReady::NoLeader | NotReady::Deadline | NotReady::Stopped) => Err(CommandError::NoLeader),
+            Err(NotReady::NoLeader | NotReady::Deadline | NotReady::Stopped | NotReady::Storage { .. }) => {
+                Err(CommandError::NoLeader)
+            }
         }
     }
 

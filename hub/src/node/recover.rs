@@ -205,7 +205,10 @@ async fn reachable(
     let listen = SocketAddr::new(listen.ip(), 0);
     let (transport, _inbox) = QuicTransport::bind(identity, listen, Arc::new(NoPeers)).map_err(RecoverError::Probe)?;
     let asked = others.iter().map(async |other| {
-        transport.join(&other.peers, other.public_key).await.ok().map(|_| (other.node, other.peers.clone()))
+        let failure = transport.join(&other.peers, other.public_key).await.err();
+        // A node with another cluster format has responded too.
+        let is_live = failure.is_none_or(|error| error.kind() == std::io::ErrorKind::Unsupported);
+        is_live.then(|| (other.node, other.peers.clone()))
     });
     let live = join_all(asked).await.into_iter().flatten().collect();
     transport.close();

@@ -1,6 +1,7 @@
 //! Accepts incoming connections. Members may open any link; other nodes may only ask to join.
 
 use crate::framing::{QuicReceiver, QuicSender};
+use crate::greeting::Versions;
 use crate::identity::PublicKey;
 use crate::link::{FrameReceiver, FrameSender, Incoming, Link, LinkKind, Peer};
 use crate::quic::{CONNECT_DEADLINE, Directory};
@@ -52,7 +53,12 @@ impl HandshakeLimit {
 }
 
 /// Accepts connections until the endpoint closes, sending their links to `inbox`.
-pub(crate) async fn accept(endpoint: Endpoint, directory: Arc<dyn Directory>, inbox: mpsc::Sender<Incoming>) {
+pub(crate) async fn accept(
+    endpoint: Endpoint,
+    directory: Arc<dyn Directory>,
+    versions: Arc<Versions>,
+    inbox: mpsc::Sender<Incoming>,
+) {
     let joining = JoiningNodes::default();
     // Pending handshakes, oldest first. At the limit, a new handshake evicts the oldest: members finish quickly, and
     // stalled clients must not lock out a restarted member.
@@ -69,15 +75,21 @@ pub(crate) async fn accept(endpoint: Endpoint, directory: Arc<dyn Directory>, in
         let directory = directory.clone();
         let inbox = inbox.clone();
         let joining = joining.clone();
+        let versions = versions.clone();
         tokio::spawn(async move {
+            let handshake = async {
+                let connection = Arc::new(timeout(CONNECT_DEADLINE, async { incoming.await }).await.ok()?.ok()?);
+                let key = peer_key(&connection)?;
+                timeout(CONNECT_DEADLINE, versions.greet(&connection, directory.node_of(&key))).await.ok()?.ok()?;
+                Some((connection, key))
+            };
             let connected = tokio::select! {
                 biased;
-                connected = timeout(CONNECT_DEADLINE, async { incoming.await }) => connected,
+                connected = handshake => connected,
                 _ = &mut replaced => return,
             };
             drop(replaced);
-            let Ok(Ok(connection)) = connected else { return };
-            let Some(key) = peer_key(&connection) else { return };
+            let Some((connection, key)) = connected else { return };
             if directory.node_of(&key).is_none() {
                 let Some(slot) = joining.enter(&connection) else {
                     return close(&connection, "too many nodes are joining; try again");

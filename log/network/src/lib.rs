@@ -7,6 +7,7 @@ mod accept;
 mod congestion;
 mod connection;
 mod framing;
+mod greeting;
 mod identity;
 mod link;
 mod quic;

@@ -2,7 +2,7 @@
 
 use crate::identity::PublicKey;
 use bytes::Bytes;
-use forge_event::NodeId;
+use forge_event::{NodeId, Version};
 use futures::future::BoxFuture;
 use std::io;
 use tokio::sync::mpsc;
@@ -49,6 +49,11 @@ impl LinkKind {
     /// Returns whether the link carries files, which must not use up the streams or the congestion window of Raft.
     pub fn is_bulk(self) -> bool {
         matches!(self, LinkKind::Snapshot | LinkKind::Archive | LinkKind::Blob)
+    }
+
+    /// Returns whether the hub handles the link. Its messages depend on the cluster format, unlike those of the log.
+    pub fn is_for_hub(self) -> bool {
+        matches!(self, LinkKind::Forward | LinkKind::Blob | LinkKind::Join)
     }
 
     pub(crate) fn from_code(code: u8) -> Option<LinkKind> {
@@ -137,6 +142,12 @@ pub trait Transport: Send + Sync + 'static {
     /// Opens a link of the given kind to another node.
     ///
     /// # Errors
-    /// If the node's address or key is unknown, or no node with that key responds in time.
+    /// If the node's address or key is unknown, or no node with that key responds in time. `Unsupported` if the link
+    /// is for the hub, and the node has another cluster format.
     fn open(&self, to: NodeId, kind: LinkKind) -> BoxFuture<'static, io::Result<Link>>;
+
+    /// Returns the version of a node, as long as it is connected to this one.
+    fn version_of(&self, _node: NodeId) -> Option<Version> {
+        None
+    }
 }

@@ -3,12 +3,13 @@
 
 use crate::accept::accept;
 use crate::framing::{QuicReceiver, QuicSender, write_error};
+use crate::greeting::Versions;
 use crate::identity::{Identity, PublicKey};
 use crate::link::{INBOX_LINKS_MAX, Inbox, Link, LinkKind, Transport};
 use crate::settings::{ConnectionSettings, round_trips};
 use crate::socket::bind_endpoint;
 use crate::tls::TLS_NAME;
-use forge_event::NodeId;
+use forge_event::{NodeId, Version};
 use futures::FutureExt;
 use futures::future::{BoxFuture, select_ok};
 use quinn::{AckFrequencyConfig, Connection, Endpoint, EndpointConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
@@ -21,8 +22,8 @@ use tokio::net::lookup_host;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-/// The ALPN identifier of the peer protocol, which includes its version.
-const PROTOCOL: &[u8] = b"forge-peer/12";
+/// The ALPN identifier of the peer protocol. It never changes, because the greeting carries the version.
+const PROTOCOL: &[u8] = b"forge-peer";
 /// Timeout for a handshake, and for opening a link.
 pub(crate) const CONNECT_DEADLINE: Duration = round_trips(2);
 /// Timeout for opening a bulk link. It is long because the link may have to wait for another transfer to end.
@@ -71,10 +72,19 @@ pub struct QuicTransport {
 }
 
 /// A caller waiting for a connection.
-type Waiting = oneshot::Sender<io::Result<Connection>>;
+type Waiting = oneshot::Sender<io::Result<Greeted>>;
+
+/// An outgoing connection, and the versions of its two ends.
+#[derive(Clone)]
+struct Greeted {
+    connection: Arc<Connection>,
+    own: Version,
+    peer: Version,
+}
 
 #[derive(Clone)]
 struct Dialer {
+    versions: Arc<Versions>,
     endpoint: Endpoint,
     identity: Arc<Identity>,
     directory: Arc<dyn Directory>,
@@ -92,6 +102,20 @@ impl QuicTransport {
         listen: SocketAddr,
         directory: Arc<dyn Directory>,
     ) -> io::Result<(Arc<QuicTransport>, Inbox)> {
+        QuicTransport::bind_as(Version::CURRENT, identity, listen, directory)
+    }
+
+    /// Like [`QuicTransport::bind`], but announces `version`, for tests.
+    ///
+    /// # Errors
+    /// If the address cannot be bound.
+    pub fn bind_as(
+        version: Version,
+        identity: Arc<Identity>,
+        listen: SocketAddr,
+        directory: Arc<dyn Directory>,
+    ) -> io::Result<(Arc<QuicTransport>, Inbox)> {
+        let versions = Arc::new(Versions::new(version));
         let mut server = identity.server_config(&[PROTOCOL]);
         server.transport_config(Arc::new(transport_config()));
         let mut config = EndpointConfig::default();
@@ -99,8 +123,8 @@ impl QuicTransport {
         let endpoint = bind_endpoint(listen, config, Some(server))?;
         let (inbox, incoming) = mpsc::channel(INBOX_LINKS_MAX);
         let runtime = tokio::runtime::Handle::current();
-        runtime.spawn(accept(endpoint.clone(), directory.clone(), inbox));
-        let dialer = Dialer { endpoint, identity, directory, runtime };
+        runtime.spawn(accept(endpoint.clone(), directory.clone(), versions.clone(), inbox));
+        let dialer = Dialer { versions, endpoint, identity, directory, runtime };
         Ok((Arc::new(QuicTransport { dialer, peers: Mutex::new(HashMap::new()) }), incoming))
     }
 
@@ -115,7 +139,7 @@ impl QuicTransport {
     /// Opens a join link to the node with key `pin`, which need not be in the directory.
     ///
     /// # Errors
-    /// If no node with that key responds at `address`.
+    /// If no node with that key responds at `address`, or `Unsupported` if the node has another cluster format.
     pub async fn join(&self, address: &str, pin: PublicKey) -> io::Result<Link> {
         let connection = self.dialer.connect(address, pin).await?;
         open(&connection, LinkKind::Join).await
@@ -134,7 +158,7 @@ impl QuicTransport {
     }
 
     /// Requests the connection to a peer, connecting first if necessary.
-    fn connection(&self, to: NodeId, kind: LinkKind) -> io::Result<oneshot::Receiver<io::Result<Connection>>> {
+    fn connection(&self, to: NodeId, kind: LinkKind) -> io::Result<oneshot::Receiver<io::Result<Greeted>>> {
         let queue = {
             let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
             let queue = peers.entry((to, kind.is_bulk())).or_insert_with(|| {
@@ -155,12 +179,12 @@ impl Dialer {
     ///
     /// Runs as a separate task so that a slow handshake can complete even after its caller has timed out.
     async fn keep_connected(self, to: NodeId, mut waiting: mpsc::Receiver<Waiting>) {
-        let mut present: Option<(Connection, PublicKey)> = None;
+        let mut present: Option<(Greeted, PublicKey)> = None;
         let mut pause = BACKOFF_MIN;
         let mut not_before = Instant::now();
         while let Some(done) = waiting.recv().await {
             let pin = self.directory.public_key(to);
-            present = present.filter(|(c, key)| c.close_reason().is_none() && Some(*key) == pin);
+            present = present.filter(|(c, key)| c.connection.close_reason().is_none() && Some(*key) == pin);
             let result = match (&present, pin, self.directory.address(to)) {
                 (Some((connection, _)), _, _) => Ok(connection.clone()),
                 (None, Some(_), Some(_)) if Instant::now() < not_before => Err(io::ErrorKind::NotConnected.into()),
@@ -181,7 +205,7 @@ impl Dialer {
     }
 
     /// Connects to a peer at `address` or, failing that, at one of its alternative addresses.
-    async fn find(&self, to: NodeId, address: &str, pin: PublicKey) -> io::Result<Connection> {
+    async fn find(&self, to: NodeId, address: &str, pin: PublicKey) -> io::Result<Greeted> {
         let mut attempts = vec![self.connect(address, pin).boxed()];
         for other in self.directory.alternative_addresses(to).into_iter().filter(|other| other != address) {
             attempts.push(Box::pin(async move {
@@ -193,7 +217,7 @@ impl Dialer {
     }
 
     /// Connects to whichever of a name's IP addresses responds first with the key `pin`.
-    async fn connect(&self, address: &str, pin: PublicKey) -> io::Result<Connection> {
+    async fn connect(&self, address: &str, pin: PublicKey) -> io::Result<Greeted> {
         let mut config = self.identity.client_config(PROTOCOL, &[pin]);
         config.transport_config(Arc::new(transport_config()));
         let connect = async {
@@ -210,11 +234,17 @@ impl Dialer {
             }
             select_ok(attempts).await.map(|(connection, _)| connection).map_err(io::Error::from)
         };
-        timeout(CONNECT_DEADLINE, connect).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        let connection = Arc::new(timeout(CONNECT_DEADLINE, connect).await??);
+        let peer = timeout(CONNECT_DEADLINE, self.versions.greet(&connection, self.directory.node_of(&pin))).await??;
+        Ok(Greeted { connection, own: self.versions.own, peer })
     }
 }
 
 impl Transport for QuicTransport {
+    fn version_of(&self, node: NodeId) -> Option<Version> {
+        self.dialer.versions.of(node)
+    }
+
     fn open(&self, to: NodeId, kind: LinkKind) -> BoxFuture<'static, io::Result<Link>> {
         if kind == LinkKind::Join {
             // Join links use their own connection, because a peer that has removed this node closes the shared one as
@@ -238,7 +268,11 @@ fn not_in_directory(node: NodeId) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("{node} is not in the directory"))
 }
 
-async fn open(connection: &Connection, kind: LinkKind) -> io::Result<Link> {
+async fn open(greeted: &Greeted, kind: LinkKind) -> io::Result<Link> {
+    let Greeted { connection, own, peer } = greeted;
+    if kind.is_for_hub() && own.format != peer.format {
+        return Err(io::Error::new(io::ErrorKind::Unsupported, own.advice(*peer)));
+    }
     let opened = timeout(if kind.is_bulk() { BULK_OPEN_DEADLINE } else { CONNECT_DEADLINE }, async {
         let (mut send, recv) = connection.open_bi().await.map_err(io::Error::from)?;
         // Appends get a lower priority, so that a follower's megabytes of catch-up entries do not delay other messages.

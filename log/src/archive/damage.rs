@@ -6,7 +6,7 @@ use super::segment::{SegmentFile, segment_name};
 use super::{Archive, HeldSegments, io_error};
 use crate::apply::AppliedPosition;
 use crate::log::{ReadError, SealedSegment};
-use forge_event::codec::decode_batch;
+use forge_event::codec::decode_header;
 use forge_event::{Digest, EventIndex, Head};
 use openraft::EntryPayload;
 use std::io;
@@ -17,10 +17,15 @@ const EIO: i32 = 5;
 const CANDIDATES_MAX: usize = 64;
 
 impl Archive {
-    /// Returns the first and last event of each damaged or missing segment, in order.
+    /// Returns the first and last event of each damaged or missing segment, in order. A damaged or missing handover
+    /// snapshot counts as its last event.
     pub(crate) fn damaged(&self) -> Vec<(EventIndex, EventIndex)> {
         let held = self.held();
-        held.damaged_segments().map(|segment| (segment.sealed.first(), segment.sealed.last())).collect()
+        let segments = held.damaged_segments().map(|segment| (segment.sealed.first(), segment.sealed.last()));
+        let handovers = held.handovers.iter().filter(|(_, file)| file.is_none()).map(|(last, _)| (*last, *last));
+        let mut damaged: Vec<_> = segments.chain(handovers).collect();
+        damaged.sort_unstable();
+        damaged
     }
 
     /// Quarantines `file` if `error` indicates damage, and returns the error to report to the reader.
@@ -62,13 +67,15 @@ impl Archive {
         ReadError::Damaged { first, last }
     }
 
-    /// Scrubs one segment. The caller increments `at` to cycle through all of them.
+    /// Scrubs one segment or handover snapshot. The caller increments `at` to cycle through all of them.
     pub(super) fn check(&self, at: usize) {
-        let file = {
-            let held = self.held();
-            let count = held.intact_segments().count().max(1);
-            held.intact_segments().nth(at % count).cloned()
-        };
+        let handovers = self.handovers();
+        let segment_count = self.held().intact_segments().count();
+        let at = at % (segment_count + handovers.len()).max(1);
+        if let Some(handover) = at.checked_sub(segment_count).and_then(|at| handovers.get(at)) {
+            self.check_handover(handover);
+        }
+        let file = self.held().intact_segments().nth(at).cloned();
         if let Some(file) = file
             && let Err(error) = read_back(&self.files, &file)
         {
@@ -149,8 +156,8 @@ impl Archive {
             EntryPayload::Normal(payload) => Some(&payload.0),
             _ => None,
         });
-        let batches = frames.take(CANDIDATES_MAX).filter_map(|frame| decode_batch(frame).ok());
-        let mut heads = batches.map(|(batch, _)| batch.expected).filter(|head| head.events > end.events);
+        let batches = frames.take(CANDIDATES_MAX).filter_map(|frame| decode_header(frame).ok());
+        let mut heads = batches.map(|(header, _)| header.expected).filter(|head| head.events > end.events);
         // The gap ends where the first applied batch in the Raft log begins. That log can also hold batches that were
         // ignored, so take the first one from which the hash chain leads to the current head.
         let Some(head) = heads.find(|head| self.leads_to(purged + 1, *head, applied)) else { return Ok(()) };

@@ -12,10 +12,10 @@ use super::segment::SegmentFile;
 use super::{corrupt, io_error};
 use crate::encoding::{from_bytes, to_bytes};
 use crate::files::{FileWriter, Files};
-use crate::log::{ReadBatch, ReadError, SealedSegment};
+use crate::log::{ReadError, ReadFrame, SealedSegment};
 use bytes::{Buf, Bytes, BytesMut};
 use forge_event::archive::{HEADER_BYTES_MAX, Header, MAGIC, TRAILER_VERSION, Trailer, encode_trailer};
-use forge_event::codec::{FRAME_HEADER_BYTES, decode_with_spans, frame, unframe};
+use forge_event::codec::{FRAME_HEADER_BYTES, frame, unframe};
 use forge_event::limits::BATCH_BYTES_MAX;
 use forge_event::{Digest, EventIndex, Head};
 use miniz_oxide::deflate::compress_to_vec;
@@ -63,8 +63,8 @@ impl SegmentWriter {
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub fn push(&mut self, read: &ReadBatch) -> io::Result<()> {
-        assert_eq!(read.batch.expected, self.sealed.head, "batches must be consecutive");
+    pub fn push(&mut self, read: &ReadFrame) -> io::Result<()> {
+        assert_eq!(read.header.expected, self.sealed.head, "batches must be consecutive");
         self.sealed.head = read.head;
         self.block.extend_from_slice(&read.frame);
         if self.block.len() >= BLOCK_BYTES { self.write_block() } else { Ok(()) }
@@ -185,20 +185,20 @@ impl SegmentReader {
     ///
     /// # Errors
     /// If the file cannot be read, is malformed, or breaks the hash chain.
-    pub fn next(&mut self) -> Result<Option<ReadBatch>, ReadError> {
+    pub fn next(&mut self) -> Result<Option<ReadFrame>, ReadError> {
         while self.block.is_empty() {
             if self.done {
                 return Ok(None);
             }
             self.next_block()?;
         }
-        let (batch, spans, length) = decode_with_spans(&self.block).map_err(|_| self.bad())?;
-        let frame = self.block.split_to(length);
-        if batch.expected != self.head {
+        let read = ReadFrame::first_in(&self.block).map_err(|_| self.bad())?;
+        if read.header.expected != self.head {
             return Err(self.bad());
         }
-        self.head = self.head.after(&frame, batch.len());
-        Ok(Some(ReadBatch { batch, frame, spans, head: self.head }))
+        self.block.advance(read.frame.len());
+        self.head = read.head;
+        Ok(Some(read))
     }
 
     /// Inflates or skips the next block, or checks the trailer.

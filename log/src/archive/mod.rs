@@ -4,6 +4,7 @@
 
 mod damage;
 mod format;
+mod handovers;
 mod prune;
 mod pull;
 mod read;
@@ -14,13 +15,14 @@ mod tests;
 
 use crate::apply::AppliedProgress;
 use crate::files::Files;
+use crate::handover::Handover;
 use crate::log::{ReadError, SealedSegment};
 use crate::raft::Metrics;
 use crate::store::LogStore;
 use forge_event::{Digest, EventIndex, Head, NodeId};
 use forge_network::Transport;
 pub(crate) use segment::SegmentFile;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Semaphore, watch};
@@ -46,6 +48,8 @@ pub struct Archive {
     segment_events: u64,
     held: Mutex<HeldSegments>,
     count: watch::Sender<u64>,
+    /// The end of each earlier cluster format, oldest first.
+    handovers: watch::Receiver<Vec<Handover>>,
     /// A semaphore with one permit, so that only one base (the snapshot that replaces pruned segments) is written at a
     /// time.
     pruning: Arc<Semaphore>,
@@ -61,6 +65,8 @@ struct HeldSegments {
     /// A prefix of the next segment: the batches up to an installed snapshot, which were never in this node's Raft
     /// log. Deleted once the full segment exists.
     partial: Option<SegmentFile>,
+    /// The handover snapshots that have been checked, by their last event. `None` if one is damaged or missing.
+    handovers: BTreeMap<EventIndex, Option<SegmentFile>>,
 }
 
 impl HeldSegments {
@@ -98,6 +104,7 @@ impl Archive {
             store,
             segment_events: progress.segment_events,
             count: watch::Sender::new(held.count()),
+            handovers: progress.handovers.subscribe(),
             pruning: Arc::new(Semaphore::new(1)),
             held: Mutex::new(held),
         };
@@ -144,7 +151,8 @@ impl Archive {
     /// Returns the intact file with this digest.
     pub(crate) fn file_with(&self, digest: &Digest) -> Option<SegmentFile> {
         let held = self.held();
-        held.intact_segments().chain(&held.partial).find(|file| file.sealed.digest == *digest).cloned()
+        let mut files = held.intact_segments().chain(&held.partial).chain(held.handovers.values().flatten());
+        files.find(|file| file.sealed.digest == *digest).cloned()
     }
 
     pub(crate) fn count(&self) -> watch::Receiver<u64> {

@@ -10,7 +10,7 @@ use crate::files::AsWrite;
 use crate::log::SealedSegment;
 use crate::machine::FrozenState;
 use crate::snapshot::{self, SnapshotFile, SnapshotWriter};
-use forge_event::{EventIndex, Head, RulesVersion};
+use forge_event::{EventIndex, Head, Version};
 use std::io;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -51,14 +51,14 @@ impl Archive {
     }
 
     /// Prunes the archive up to the end of `last`, given the state at that point. Blocks.
-    pub(crate) fn prune(&self, last: SealedSegment, rules_version: RulesVersion, state: FrozenState) -> io::Result<()> {
+    pub(crate) fn prune(&self, last: SealedSegment, version: Version, state: FrozenState) -> io::Result<()> {
         let _permit = self.begin_pruning()?;
         if last.last() <= self.pruned() {
             return Ok(());
         }
         let name = base_name(last.last());
         let mut file = self.files.create(&name)?;
-        SnapshotWriter::new(AsWrite(&mut *file), rules_version, last.head)?.section(state)?;
+        SnapshotWriter::new(AsWrite(&mut *file), version, last.head)?.section(state)?;
         file.finish()?;
         SnapshotFile { files: self.files.clone(), name: name.clone() }.verify()?;
         let bytes = self.files.length(&name)?;
@@ -86,6 +86,7 @@ impl Archive {
         drop(held);
         remove_pruned(&self.files, &base)?;
         removed.iter().try_for_each(|segment| self.files.remove_quarantined(&segment.name))?;
+        self.remove_handovers(last)?;
         snapshot::remove_before(&self.files, last)?;
         let segments = removed.iter().filter(|segment| !segment.is_base());
         let bytes = segments.clone().map(|segment| segment.sealed.bytes).sum::<u64>();

@@ -6,12 +6,12 @@ use super::segment::{SegmentFile, base_name, partial_name, segment_name};
 use super::{Archive, ArchiveTask};
 use crate::apply::AppliedPosition;
 use crate::encoding::to_bytes;
-use crate::log::{ReadBatch, SealedSegment};
+use crate::files::FileWriter;
+use crate::log::{ReadFrame, SealedSegment};
 use crate::rpc::client::within;
 use crate::rpc::wire::{decode_message, invalid_data, recv_message, send_message};
-use crate::snapshot::SnapshotFile;
+use crate::snapshot::{SNAPSHOT_BYTES_MAX, SnapshotFile};
 use bytes::Bytes;
-use forge_event::codec::decode_with_spans;
 use forge_event::{Digest, EventIndex, Head, NodeId};
 use forge_network::{FrameReceiver, FrameSender, Link, LinkKind};
 use openraft::async_runtime::WatchReceiver;
@@ -40,6 +40,8 @@ enum PullRequest {
     Segment { first: u64 },
     /// Fetches the accepted batches after `after`, up to Raft entry `upto`.
     Batches { after: Head, upto: u64 },
+    /// Fetches the snapshot at the end of this cluster format.
+    Handover { format: u8 },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -89,7 +91,7 @@ impl ArchiveTask {
         let mut after = None;
         loop {
             let lost = archive.held().damaged_segments().find(|lost| Some(lost.sealed.first()) > after).cloned();
-            let Some(lost) = lost else { return Ok(()) };
+            let Some(lost) = lost else { return fetch_handovers(&mut link, archive).await };
             after = Some(lost.sealed.first());
             let listing = list(&mut link, lost.sealed.before.events).await?;
             let fits = |metadata: &SealedSegment| {
@@ -197,11 +199,11 @@ impl ArchiveTask {
                 PullResponse::Rejected(reason) => return Err(io::Error::other(reason)),
                 PullResponse::List(_) => return Err(invalid_data("unexpected list of segments")),
             };
-            let (batch, spans, _) = decode_with_spans(&frame).map_err(io::Error::other)?;
-            if batch.expected != head {
+            let read = ReadFrame::first_in(&frame).map_err(io::Error::other)?;
+            if read.header.expected != head {
                 return Err(invalid_data("batch does not extend the hash chain"));
             }
-            head = head.after(&frame, batch.len());
+            head = read.head;
             // Give up if the batches complete a segment. This node could not seal it, because that needs the Raft index
             // of its last batch, which is not sent. A later attempt fetches the peer's sealed segment instead.
             if head.events / archive.segment_events > after.head.events / archive.segment_events {
@@ -216,7 +218,7 @@ impl ArchiveTask {
                     writer.insert(SegmentWriter::create(&archive.files, name, cluster, after.head)?)
                 }
             };
-            writer.push(&ReadBatch { batch, frame, spans, head })?;
+            writer.push(&read)?;
         }
         let Some(writer) = writer else { return Err(invalid_data("the peer returned no batches for the gap")) };
         let partial = writer.finish(&archive.files, purged).map_err(io::Error::other)?;
@@ -259,18 +261,36 @@ async fn fetch(link: &mut Link, archive: &Archive, metadata: SealedSegment) -> i
 }
 
 async fn download(link: &mut Link, archive: &Archive, segment: &SegmentFile) -> io::Result<()> {
+    let request = PullRequest::Segment { first: segment.sealed.first().0 };
+    receive_file(link, request, archive.files.create(&segment.name)?, segment.sealed.bytes).await
+}
+
+/// Fetches and verifies the handover snapshots that are damaged or missing.
+async fn fetch_handovers(link: &mut Link, archive: &Archive) -> io::Result<()> {
+    for handover in archive.lost_handovers() {
+        let file = archive.files.create(&handover.file(&archive.files).name)?;
+        let request = PullRequest::Handover { format: handover.version.format };
+        receive_file(link, request, file, SNAPSHOT_BYTES_MAX).await?;
+        archive.check_handover(&handover).ok_or_else(|| invalid_data("the peer's handover snapshot is damaged"))?;
+    }
+    Ok(())
+}
+
+async fn receive_file(
+    link: &mut Link,
+    request: PullRequest,
+    mut file: Box<dyn FileWriter>,
+    bytes_max: u64,
+) -> io::Result<()> {
     let (sender, receiver) = link.halves();
-    let metadata = segment.sealed;
-    within(MESSAGE_DEADLINE, send_message(sender, &to_bytes(&PullRequest::Segment { first: metadata.first().0 })))
-        .await?;
-    let mut file = archive.files.create(&segment.name)?;
+    within(MESSAGE_DEADLINE, send_message(sender, &to_bytes(&request))).await?;
     let mut received = 0;
     loop {
         let message = receive(receiver).await?;
         match decode_message(&message, "a segment chunk")? {
             PullResponse::Part(part) => {
                 received += part.len() as u64;
-                if received > metadata.bytes {
+                if received > bytes_max {
                     return Err(invalid_data("segment exceeds its advertised size"));
                 }
                 file.write(part)?;
@@ -312,7 +332,15 @@ impl Archive {
                     };
                     respond(sender, &PullResponse::List(listing)).await?;
                 }
-                PullRequest::Segment { first } => self.send_segment(sender, first).await?,
+                PullRequest::Segment { first } => {
+                    let found = self.held().intact_segments().find(|s| s.sealed.first().0 == first).cloned();
+                    self.send_segment(sender, found).await?;
+                }
+                PullRequest::Handover { format } => {
+                    let handover = self.handovers().into_iter().find(|handover| handover.version.format == format);
+                    let found = handover.and_then(|handover| self.held().handovers.get(&handover.last()).cloned());
+                    self.send_segment(sender, found.flatten()).await?;
+                }
                 PullRequest::Batches { after, upto } => {
                     let applied = *applied.borrow();
                     if let Err(error) = self.send_batches(sender, after, upto, applied).await {
@@ -324,8 +352,7 @@ impl Archive {
         Ok(())
     }
 
-    async fn send_segment(&self, sender: &mut dyn FrameSender, first: u64) -> io::Result<()> {
-        let found = self.held().intact_segments().find(|s| s.sealed.first().0 == first).cloned();
+    async fn send_segment(&self, sender: &mut dyn FrameSender, found: Option<SegmentFile>) -> io::Result<()> {
         let Some(segment) = found else {
             return respond(sender, &PullResponse::Rejected("segment not found".into())).await;
         };

@@ -3,9 +3,9 @@
 use super::format::SegmentReader;
 use super::{Archive, corrupt, io_error};
 use crate::apply::AppliedPosition;
-use crate::log::{ReadBatch, ReadError};
+use crate::log::{ReadBatch, ReadError, ReadFrame};
 use crate::types::{Entry, Payload};
-use forge_event::codec::decode_with_spans;
+use forge_event::codec::decode_as;
 use forge_event::{Digest, EventIndex, Head};
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
@@ -50,7 +50,7 @@ impl History {
     ///
     /// # Errors
     /// If this node does not have the next batch, or the batch is unreadable or corrupt.
-    pub fn next(&mut self) -> Result<Option<(ReadBatch, Option<u64>)>, ReadError> {
+    pub fn next(&mut self) -> Result<Option<(ReadFrame, Option<u64>)>, ReadError> {
         let mut was_gone = false;
         loop {
             if self.at == Some(self.end.head) || self.from.0 > self.end.head.events {
@@ -84,8 +84,8 @@ impl History {
             if was_read || read.head.events < self.from.0 {
                 continue;
             }
-            if self.at.is_some_and(|at| at != read.batch.expected) {
-                return Err(corrupt(format!("the hash chain after batch {}", read.batch.expected.batches)));
+            if self.at.is_some_and(|at| at != read.header.expected) {
+                return Err(corrupt(format!("the hash chain after batch {}", read.header.expected.batches)));
             }
             self.at = Some(read.head);
             return Ok(Some((read, index)));
@@ -126,7 +126,7 @@ impl History {
 /// The outcome of [`RaftLogBatches::next`].
 pub(super) enum NextBatch {
     /// A batch and its Raft index.
-    EventBatch(Box<ReadBatch>, u64),
+    EventBatch(Box<ReadFrame>, u64),
     /// The next entry was purged or replaced by a snapshot.
     Gone,
 }
@@ -161,15 +161,11 @@ impl RaftLogBatches {
                 let index = entry.log_id.index();
                 self.next = index + 1;
                 let EntryPayload::Normal(Payload(frame)) = entry.payload else { continue };
-                let (batch, spans, _) =
-                    decode_with_spans(&frame).map_err(|_| corrupt(format!("the batch in entry {index}")))?;
+                let read = ReadFrame::first_in(&frame).map_err(|_| corrupt(format!("the batch in entry {index}")))?;
                 // The Raft log also contains batches that did not extend the head and were never applied.
-                if batch.expected == self.head {
-                    self.head = self.head.after(&frame, batch.len());
-                    return Ok(NextBatch::EventBatch(
-                        Box::new(ReadBatch { batch, frame, spans, head: self.head }),
-                        index,
-                    ));
+                if read.header.expected == self.head {
+                    self.head = read.head;
+                    return Ok(NextBatch::EventBatch(Box::new(read), index));
                 }
             }
         }
@@ -177,12 +173,27 @@ impl RaftLogBatches {
 }
 
 impl Archive {
-    /// See `Log::read`.
+    /// Decodes the events of a batch, which must have the cluster format `format`.
+    pub(crate) fn decode(&self, read: ReadFrame, format: u8) -> Result<ReadBatch, ReadError> {
+        let ReadFrame { header, frame, head } = read;
+        let version = header.version;
+        if version.format != format {
+            let end = self.all_handovers().into_iter().find(|handover| handover.version.format == version.format);
+            return Err(ReadError::OtherFormat {
+                last: end.map_or(EventIndex(head.events), |end| end.last()),
+                version,
+            });
+        }
+        let (batch, spans, _) = decode_as(format, &frame).map_err(|_| corrupt(format!("batch {}", head.batches)))?;
+        Ok(ReadBatch { batch, frame, spans, head })
+    }
+
+    /// See `Log::read_frames`.
     pub(crate) fn read(
         self: Arc<Self>,
         from: EventIndex,
         end: AppliedPosition,
-    ) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
+    ) -> BoxStream<'static, Result<ReadFrame, ReadError>> {
         if from.0 > end.head.events + 1 {
             let error = ReadError::BeyondEnd { asked: from, last: EventIndex(end.head.events) };
             return stream::iter([Err(error)]).boxed();

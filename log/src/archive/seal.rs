@@ -31,7 +31,8 @@ impl ArchiveTask {
         let mut checked = 0;
         loop {
             due.mark_unchanged();
-            if repair_at <= Instant::now() && !self.archive.damaged().is_empty() {
+            let is_intact = self.archive.lost_handovers().is_empty() && self.archive.damaged().is_empty();
+            if repair_at <= Instant::now() && !is_intact {
                 self.repair().await;
                 repair_at = Instant::now() + REPAIR_INTERVAL;
             }

@@ -3,14 +3,14 @@
 use super::format::{SegmentReader, SegmentWriter};
 use super::segment::{SegmentFile, base_name, list, segment_name};
 use crate::files::{Files, RealFiles};
-use crate::log::{ReadBatch, ReadError, SealedSegment};
-use forge_event::codec::{decode_with_spans, encode_batch};
+use crate::log::{ReadError, ReadFrame, SealedSegment};
+use forge_event::codec::encode_batch;
 use forge_event::{Digest, EventBatch, EventIndex, Fact, Head, ProjectCreated, RulesVersion, Timestamp};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
 
-fn batches(count: u64) -> Vec<ReadBatch> {
+fn batches(count: u64) -> Vec<ReadFrame> {
     let mut head = Head::default();
     let batch = |salt: u64| {
         let fact = Fact::from(ProjectCreated { name: format!("project {salt}"), quota: None, weight: 1 });
@@ -29,13 +29,12 @@ fn batches(count: u64) -> Vec<ReadBatch> {
         };
         let frame = encode_batch(&batch);
         head = head.after(&frame, 2);
-        let (batch, spans, _) = decode_with_spans(&frame).expect("decode");
-        ReadBatch { batch, frame: frame.into(), spans, head }
+        ReadFrame { header: batch.header(), frame: frame.into(), head }
     };
     (0..count).map(batch).collect()
 }
 
-fn read(files: &Arc<dyn Files>, file: &SegmentFile) -> Result<Vec<ReadBatch>, ReadError> {
+fn read(files: &Arc<dyn Files>, file: &SegmentFile) -> Result<Vec<ReadFrame>, ReadError> {
     let mut reader = SegmentReader::open(files.clone(), file)?;
     let mut batches = Vec::new();
     while let Some(batch) = reader.next()? {
@@ -61,7 +60,7 @@ fn bit_flips_and_truncation_are_detected() {
     let listed = list(&files).expect("list");
     assert!(listed.partial.is_none() && listed.damaged.is_empty());
     assert_eq!(listed.segments.iter().map(|s| s.sealed).collect::<Vec<_>>(), [segment.sealed]);
-    let frames = |batches: &[ReadBatch]| batches.iter().map(|t| t.frame.clone()).collect::<Vec<_>>();
+    let frames = |batches: &[ReadFrame]| batches.iter().map(|t| t.frame.clone()).collect::<Vec<_>>();
     assert_eq!(frames(&read(&files, &segment).expect("read back")), frames(&written));
 
     let mut rng = StdRng::seed_from_u64(1);
@@ -91,7 +90,7 @@ fn three(files: &Arc<dyn Files>) -> Vec<SegmentFile> {
     let cluster = Digest::of(&written[0].frame);
     let mut segments = Vec::new();
     for (part, batches) in (1..).zip(written.chunks(10)) {
-        let before = batches[0].batch.expected;
+        let before = batches[0].header.expected;
         let name = segment_name(EventIndex(before.events + 1));
         let mut writer = SegmentWriter::create(files, name, cluster, before).expect("create");
         for batch in batches {

@@ -3,8 +3,9 @@
 use super::proposals::propose;
 use super::{Core, Metrics, RaftLog, members, within};
 use crate::backup::{self, BackupSegments, BackupWriter, Capture};
+use crate::handover::Handover;
 use crate::log::{
-    AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, SealedSegment,
+    AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, ReadFrame, SealedSegment,
     SnapshotBytes,
 };
 use crate::machine::FrozenState;
@@ -15,14 +16,15 @@ use crate::rpc::wire::{RaftRequest, RaftResponse};
 use crate::snapshot;
 use forge_event::codec::{FRAME_HEADER_BYTES, unframe};
 use forge_event::limits::BATCH_BYTES_MAX;
-use forge_event::{Digest, EventIndex, Head, NodeId, Term};
-use futures::FutureExt;
+use forge_event::{Digest, EventIndex, Head, NodeId, Term, Version};
 use futures::future::{BoxFuture, ready};
 use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
 use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -43,12 +45,13 @@ impl Log for RaftLog {
             return rejected(AppendRejection::TooLong);
         }
         // A malformed frame in the log would halt every node.
-        let whole = matches!(unframe(&frame, BATCH_BYTES_MAX), Ok((forge_event::CLUSTER_FORMAT, _, [])));
-        assert!(whole, "append requires exactly one encoded batch");
+        let whole =
+            matches!(unframe(&frame, BATCH_BYTES_MAX), Ok((format, _, [])) if format == self.core.machine.format());
+        assert!(whole, "append requires exactly one encoded batch of this node's cluster format");
         if self.core.space.is_degraded() {
             return rejected(AppendRejection::StorageDegraded);
         }
-        if *self.core.stopped.borrow() {
+        if *self.core.stopped.borrow() || self.core.is_closing.load(Ordering::SeqCst) {
             return rejected(AppendRejection::Stopped);
         }
         propose(&self.core.raft, term, frame.into()).boxed()
@@ -102,17 +105,36 @@ impl Log for RaftLog {
 
     fn snapshot(&self) -> BoxFuture<'static, Result<u64, NotReady>> {
         let log = self.core.clone();
-        Box::pin(within(SNAPSHOT_DEADLINE, NotReady::Deadline, async move { log.take_snapshot().await }))
+        Box::pin(within(SNAPSHOT_DEADLINE, NotReady::Deadline, async move { log.snapshot_and_mark().await }))
+    }
+
+    fn handover(&self) -> BoxFuture<'static, Result<(), NotReady>> {
+        let log = self.core.clone();
+        Box::pin(async move { log.wait_for_handover().await })
+    }
+
+    fn superseded_by(&self) -> Option<Version> {
+        *self.core.progress.superseded_by.borrow()
+    }
+
+    fn handovers(&self) -> Vec<Handover> {
+        self.core.archive.handovers()
+    }
+
+    fn peer_version(&self, node: NodeId) -> Option<Version> {
+        self.core.transport.version_of(node)
     }
 
     fn snapshot_between(&self, after: EventIndex, upto: EventIndex) -> io::Result<Option<SnapshotBytes>> {
         let archive = &self.core.archive;
         let base = archive.base().filter(|(_, last)| after < *last && *last <= upto).map(|(file, _)| file);
-        // Ignore snapshots from before the pruned point. The events after them are gone, so no replay could start
-        // there.
-        let after = after.max(archive.pruned());
+        let handover =
+            archive.handovers().into_iter().rfind(|handover| after < handover.last() && handover.last() <= upto);
+        let earliest = handover.map(|handover| handover.file(&archive.files)).or(base);
+        // Ignore snapshots from before the pruned point or a handover, because no replay could start there.
+        let after = handover.map_or(after, |handover| handover.last()).max(archive.pruned());
         let newer = if after < upto { snapshot::between(&archive.files, after, upto)? } else { None };
-        let Some(file) = newer.or(base) else { return Ok(None) };
+        let Some(file) = newer.or(earliest) else { return Ok(None) };
         let bytes: Box<dyn Read + Send> = Box::new(file.bytes());
         Ok(Some(bytes.take(archive.files.length(&file.name)?)))
     }
@@ -127,8 +149,8 @@ impl Log for RaftLog {
                 within(SNAPSHOT_DEADLINE, NotReady::Deadline, log.take_snapshot()).await.map_err(io::Error::other)?;
             }
             let archive = log.archive.clone();
-            let rules_version = log.machine.rules_version();
-            log.executor.offload("forge-prune", move || archive.prune(last, rules_version, state)).await
+            let version = Version::with_format(log.machine.format());
+            log.executor.offload("forge-prune", move || archive.prune(last, version, state)).await
         })
     }
 
@@ -168,6 +190,18 @@ impl Log for RaftLog {
     }
 
     fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
+        let archive = self.core.archive.clone();
+        let format = self.core.machine.format();
+        let batches = self.read_frames(from).map(move |read| archive.decode(read?, format));
+        // The stream ends after its first error.
+        let until_error = batches.scan(false, |has_failed, read| {
+            let is_over = std::mem::replace(has_failed, read.is_err());
+            ready((!is_over).then_some(read))
+        });
+        until_error.boxed()
+    }
+
+    fn read_frames(&self, from: EventIndex) -> BoxStream<'static, Result<ReadFrame, ReadError>> {
         self.core.archive.clone().read(from, self.core.progress.readable(&*self.core.machine))
     }
 
@@ -185,6 +219,10 @@ impl Log for RaftLog {
     fn shutdown(&self) -> BoxFuture<'static, ()> {
         Box::pin(self.core.clone().stop())
     }
+
+    fn shutdown_with_snapshot(&self) -> BoxFuture<'static, ()> {
+        Box::pin(self.core.clone().stop_with_snapshot())
+    }
 }
 
 /// Applies the timeout to a membership change.
@@ -195,7 +233,7 @@ fn change(
 }
 
 impl Core {
-    async fn barrier(&self, last: &mut NotReady) -> Result<(), NotReady> {
+    pub(super) async fn barrier(&self, last: &mut NotReady) -> Result<(), NotReady> {
         loop {
             if *self.stopped.borrow() {
                 return Err(NotReady::Stopped);
@@ -223,7 +261,7 @@ impl Core {
         }
     }
 
-    async fn reach(&self, index: u64) -> Result<(), NotReady> {
+    pub(super) async fn reach(&self, index: u64) -> Result<(), NotReady> {
         let mut applied = self.progress.index.subscribe();
         let mut stopped = self.stopped.subscribe();
         tokio::select! {
@@ -233,9 +271,9 @@ impl Core {
         }
     }
 
-    async fn take_snapshot(&self) -> Result<u64, NotReady> {
+    pub(super) async fn take_snapshot(&self) -> Result<u64, NotReady> {
         let mut metrics = self.raft.metrics();
-        let wanted = metrics.borrow_watched().last_applied.map_or(0, |id| id.index);
+        let wanted = self.progress.readable(&*self.machine).log_id.map_or(0, |id| id.index);
         let newest = |metrics: &Metrics| metrics.borrow_watched().snapshot.map(|id| id.index);
         let covering = |metrics: &Metrics| newest(metrics).filter(|index| *index >= wanted);
         loop {

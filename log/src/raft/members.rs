@@ -139,7 +139,8 @@ impl Core {
             role: *self.role.borrow(),
             last_log: metrics.last_log_index,
             committed: metrics.local_committed.as_ref().map(|id| id.index()),
-            applied: metrics.last_applied.as_ref().map(|id| id.index()),
+            // Raft also counts the entries that a superseded build has left for the next one.
+            applied: metrics.last_applied.min(self.progress.applied.borrow().log_id).map(|id| id.index),
             snapshot: metrics.snapshot.as_ref().map(|id| id.index()),
             purged: metrics.purged.as_ref().map(|id| id.index()),
             members: members.nodes().map(|(id, node)| peer(&metrics, &self.advances, *id, node)).collect(),

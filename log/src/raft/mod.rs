@@ -1,6 +1,7 @@
 //! The Raft-based implementation of [`Log`](crate::Log).
 
 mod handle;
+mod handover;
 mod members;
 mod proposals;
 mod recover;
@@ -11,9 +12,11 @@ mod timers;
 pub use recover::make_sole_voter;
 pub(crate) use roles::Metrics;
 
-use crate::apply::{AppliedProgress, Applier};
+use crate::apply::{AppliedProgress, Applier, install_pending};
 use crate::archive::{Archive, ArchiveTask};
 use crate::election::{LEADER_LEASE, SharedTimer};
+use crate::files::Files;
+use crate::handover::{VersionError, check_version, pending, resume};
 use crate::log::Fault;
 use crate::machine::Machine;
 use crate::options::{Executor, Options};
@@ -24,13 +27,13 @@ use crate::snapshot;
 use crate::store::{LogStore, Space};
 use crate::types::Types;
 use crate::witness::Witness;
-use forge_event::NodeId;
+use forge_event::{NodeId, Version};
 use forge_network::{INBOX_LINKS_MAX, Inbox, Transport};
 use futures::future::BoxFuture;
 use openraft::{Config, Raft, SnapshotPolicy};
 use std::future::Future;
 use std::io;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -48,6 +51,8 @@ const SPACE_CHECK: Duration = Duration::from_millis(250);
 /// A node's log could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
+    #[error(transparent)]
+    Version(#[from] VersionError),
     #[error("cannot open the log store")]
     Store(#[source] io::Error),
     #[error("cannot open the archive")]
@@ -77,6 +82,8 @@ struct Core {
     machine: Arc<dyn Machine>,
     executor: Executor,
     fault: watch::Sender<Option<Fault>>,
+    /// Set when a shutdown has begun, after which appends are rejected.
+    is_closing: AtomicBool,
     stopped: watch::Sender<bool>,
     tasks: Mutex<JoinSet<()>>,
     purge_keep_entries: u64,
@@ -106,6 +113,7 @@ impl RaftLog {
         transport: Arc<dyn Transport>,
         inbox: Inbox,
     ) -> Result<(Arc<RaftLog>, Inbox), OpenError> {
+        check_version(&options.files, machine.format())?;
         let fault = watch::Sender::new(None);
         let store = LogStore::open(&options, fault.clone()).map_err(OpenError::Store)?;
         let Options { node, files, executor, segment_events, purge_keep_entries, .. } = options;
@@ -113,7 +121,7 @@ impl RaftLog {
         for leftover in files.list("received").map_err(OpenError::Store)? {
             files.remove(&format!("received/{leftover}")).map_err(OpenError::Store)?;
         }
-        snapshot::check(&files, store.purged()).map_err(OpenError::Store)?;
+        let is_import = prepare_snapshot(&files, &store, &machine, &executor).await?;
         let progress = AppliedProgress::new(segment_events);
         let archive = Archive::open(files.clone(), store.clone(), &progress).map_err(OpenError::Archive)?;
         let archive = Arc::new(archive);
@@ -135,20 +143,24 @@ impl RaftLog {
             machine: machine.clone(),
             executor: executor.clone(),
         };
-        let raft = Raft::new(node.0, config, network, store.clone(), applier)
+        let raft = Raft::new(node.0, config, network.clone(), store.clone(), applier)
             .await
             .map_err(|error| OpenError::Raft { reason: error.to_string() })?;
+        if !is_import && !progress.has_format_ended(&*machine) {
+            resume(&*files, Version::with_format(machine.format())).map_err(OpenError::Store)?;
+        }
 
         let space = store.space();
         let mut tasks = JoinSet::new();
         let (hub, hub_inbox) = mpsc::channel(INBOX_LINKS_MAX);
         tasks.spawn(replicas::save(witness.clone(), files.clone(), executor.clone()));
-        if !witness.is_repairing() {
+        if !witness.is_repairing() && !progress.is_superseded() {
             // Start an election at once, so that a sole voter need not wait. If other voters have a leader, the
             // pre-vote fails.
             raft.trigger().elect(true).await.map_err(|error| OpenError::Raft { reason: error.to_string() })?;
         }
-        tasks.spawn(timers::run(raft.clone(), timer.clone(), witness.clone()));
+        tasks.spawn(timers::run(raft.clone(), timer.clone(), witness.clone(), progress.clone()));
+        let (snapshot_requests, requests) = mpsc::channel(1);
         let server = Server {
             timer,
             raft: raft.clone(),
@@ -158,9 +170,12 @@ impl RaftLog {
             executor: executor.clone(),
             space: space.clone(),
             archive: archive.clone(),
-            applied: progress.applied.clone(),
+            progress: progress.clone(),
+            network,
+            snapshot_requests,
             receiving: Arc::new(AtomicU64::new(0)),
         };
+        tasks.spawn(server.clone().send_requested_snapshots(requests));
         tasks.spawn(server.run(inbox, hub));
         let role = watch::Sender::new(Role { term: 0, leader: None, state: RoleState::Learner });
         tasks.spawn(roles::run(raft.metrics(), raft.server_metrics(), role.clone(), fault.clone()));
@@ -189,6 +204,7 @@ impl RaftLog {
             machine,
             executor,
             fault,
+            is_closing: AtomicBool::new(false),
             stopped,
             tasks: Mutex::new(tasks),
             purge_keep_entries,
@@ -210,6 +226,23 @@ impl Core {
         self.role.send_modify(|role| role.state = RoleState::Stopped);
         self.stopped.send_replace(true);
     }
+}
+
+/// Makes sure that the newest snapshot is one that Raft can start from. Returns whether it has to be imported.
+async fn prepare_snapshot(
+    files: &Arc<dyn Files>,
+    store: &LogStore,
+    machine: &Arc<dyn Machine>,
+    executor: &Executor,
+) -> Result<bool, OpenError> {
+    if let Some(file) = pending(files).map_err(OpenError::Store)? {
+        let machine = machine.clone();
+        let install = move || install_pending(&file, &*machine);
+        executor.offload("forge-snapshot-read", install).await.map_err(OpenError::Store)?;
+    }
+    snapshot::check(files, store.purged()).map_err(OpenError::Store)?;
+    // Check the version again, because an earlier snapshot may have taken the place of a corrupt one.
+    Ok(check_version(files, machine.format())?.is_some())
 }
 
 fn config() -> Result<Config, OpenError> {

@@ -1,6 +1,6 @@
 //! Triggers heartbeats and elections. openraft's own timers are fixed, and would also limit the round-trip time.
 
-use crate::apply::Applier;
+use crate::apply::{AppliedProgress, Applier};
 use crate::election::{HEARTBEAT_INTERVAL, SharedTimer};
 use crate::runtime::ForgeRuntime;
 use crate::types::Types;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
 /// Triggers heartbeats and elections until Raft stops.
-pub async fn run(raft: Raft<Types, Applier>, timer: SharedTimer, witness: Arc<Witness>) {
+pub async fn run(raft: Raft<Types, Applier>, timer: SharedTimer, witness: Arc<Witness>, progress: AppliedProgress) {
     let draw = || ForgeRuntime::thread_rng().random::<f64>();
     let metrics = raft.metrics();
     let mut jitter = draw();
@@ -24,7 +24,7 @@ pub async fn run(raft: Raft<Types, Applier>, timer: SharedTimer, witness: Arc<Wi
         let wait = if is_leader { Some(HEARTBEAT_INTERVAL) } else { timer.lock().poll(term, jitter, Instant::now()) };
         let triggered = match wait {
             _ if is_leader => raft.trigger().heartbeat().await,
-            None if !witness.is_repairing() => {
+            None if !witness.is_repairing() && !progress.is_superseded() => {
                 jitter = draw();
                 raft.trigger().elect(true).await
             }

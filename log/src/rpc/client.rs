@@ -42,6 +42,7 @@ const COMMIT_WAIT: Duration = Duration::from_millis(2);
 const APPEND_TIMEOUT: Duration = forge_network::round_trips(4);
 
 /// Creates one client per peer and purpose.
+#[derive(Clone)]
 pub struct Network {
     pub transport: Arc<dyn Transport>,
     pub witness: Arc<Witness>,
@@ -80,8 +81,15 @@ impl RaftNetworkFactory<Types> for Network {
     }
 
     async fn new_snapshot_client(&mut self, target: u64, _node: &openraft::BasicNode) -> PeerClient {
+        self.snapshot_client(NodeId(target))
+    }
+}
+
+impl Network {
+    /// Returns a client that can also send snapshots.
+    pub fn snapshot_client(&self, to: NodeId) -> PeerClient {
         let exporter = Some((self.machine.clone(), self.executor.clone()));
-        PeerClient { exporter, ..PeerClient::new(self.transport.clone(), self.witness.clone(), NodeId(target)) }
+        PeerClient { exporter, ..PeerClient::new(self.transport.clone(), self.witness.clone(), to) }
     }
 }
 
@@ -162,7 +170,12 @@ impl PeerClient {
         response.into_result()
     }
 
-    async fn send_snapshot(&self, vote: Vote, snapshot: SnapshotFile, deadline: Duration) -> io::Result<Vote> {
+    pub(super) async fn send_snapshot(
+        &self,
+        vote: Vote,
+        snapshot: SnapshotFile,
+        deadline: Duration,
+    ) -> io::Result<Vote> {
         let (machine, executor) = self.exporter.clone().expect("Raft sends snapshots through a snapshot client");
         let link = within(deadline, self.transport.open(self.to, LinkKind::Snapshot)).await?;
         let chunks = executor.stream("forge-snapshot-send", move |out| snapshot.export(&*machine, out));

@@ -1,33 +1,34 @@
 //! The server side of Raft RPCs, with one task per incoming link.
 
-use super::client::within;
+use super::client::{Network, within};
 use super::transfer;
 use super::wire::{
     AppendResponse, EncodedVoteRequest, Numbered, RaftRequest, RaftResponse, TransferRejection, decode_append,
     decode_message, invalid_data, recv_message, send_message,
 };
-use crate::apply::{AppliedPosition, Applier, as_snapshot};
+use crate::apply::{AppliedProgress, Applier, as_snapshot};
 use crate::archive::Archive;
 use crate::election::SharedTimer;
 use crate::encoding::{EncodedVote, to_bytes};
 use crate::files::Files;
 use crate::options::Executor;
-use crate::snapshot::SnapshotFile;
+use crate::snapshot::{self, SnapshotFile};
 use crate::store::{LogStore, Space};
-use crate::types::{Types, Vote};
+use crate::types::{Entry, Payload, Types, Vote};
 use crate::witness::Witness;
 use forge_event::NodeId;
 use forge_network::{FrameReceiver, Inbox, Incoming, Link, LinkKind, Peer};
 use futures::{StreamExt, stream};
+use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderError, TransferLeaderRequest, VoteRequest};
-use openraft::{LinearizerOption, Raft, ReadPolicy};
+use openraft::{EntryPayload, LinearizerOption, Raft, ReadPolicy};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -47,7 +48,10 @@ pub struct Server {
     pub executor: Executor,
     pub space: Arc<Space>,
     pub archive: Arc<Archive>,
-    pub applied: watch::Sender<AppliedPosition>,
+    pub progress: AppliedProgress,
+    pub network: Network,
+    /// The queue of [`Server::send_requested_snapshots`].
+    pub snapshot_requests: mpsc::Sender<NodeId>,
     /// A counter that gives each incoming snapshot a unique file name.
     pub receiving: Arc<AtomicU64>,
 }
@@ -73,7 +77,7 @@ impl Server {
     }
 
     fn take(&self, incoming: Incoming, hub: &mpsc::Sender<Incoming>, links: &mut JoinSet<()>) {
-        if matches!(incoming.kind, LinkKind::Forward | LinkKind::Blob | LinkKind::Join) {
+        if incoming.kind.is_for_hub() {
             if let Err(TrySendError::Full(_)) = hub.try_send(incoming) {
                 tracing::warn!("dropped an incoming link: the hub's queue is full");
             }
@@ -89,7 +93,7 @@ impl Server {
                 LinkKind::Heartbeat => server.heartbeats(from, link).await,
                 LinkKind::Vote | LinkKind::Read => server.requests(from, link).await,
                 LinkKind::Snapshot => server.snapshot(link).await,
-                LinkKind::Archive => server.archive.clone().serve(link, server.applied.subscribe()).await,
+                LinkKind::Archive => server.archive.clone().serve(link, server.progress.applied.subscribe()).await,
                 LinkKind::Forward | LinkKind::Blob | LinkKind::Join => Ok(()),
             };
             if let Err(error) = served {
@@ -142,8 +146,46 @@ impl Server {
         if ids.any(|id| self.store.is_contradicted_by(&request.vote, id)) {
             return Err(invalid_data("the leader lacks entries that this node has committed"));
         }
+        if self.needs_snapshot_for(&request.entries) {
+            let wanted = RaftRequest::Snapshot { format: self.network.machine.format() };
+            self.network.snapshot_client(from).request(wanted, forge_network::round_trips(3)).await?;
+            return Err(invalid_data("a new node cannot apply the batches of an earlier cluster format"));
+        }
         wait_for_space(&request.entries, &self.space).await?;
         Ok(Some((number, request)))
+    }
+
+    /// Returns whether this node has no state yet, and could not build one from these entries.
+    fn needs_snapshot_for(&self, entries: &[Entry]) -> bool {
+        let is_older = |entry: &Entry| match &entry.payload {
+            EntryPayload::Normal(Payload(frame)) => {
+                frame.first().is_some_and(|format| *format < self.network.machine.format())
+            }
+            _ => false,
+        };
+        self.progress.applied.borrow().head.batches == 0 && entries.iter().any(is_older)
+    }
+
+    /// Sends a snapshot to each node that asks for one. Raft itself only does so in place of purged entries.
+    pub async fn send_requested_snapshots(self, mut requests: mpsc::Receiver<NodeId>) {
+        while let Some(node) = requests.recv().await {
+            if let Err(error) = self.send_snapshot(node).await {
+                tracing::info!(%node, %error, "failed to send a snapshot to a new node");
+            }
+            // Nodes ask until they have a snapshot, so the requests that arrived meanwhile may be outdated.
+            while requests.try_recv().is_ok() {}
+        }
+    }
+
+    async fn send_snapshot(&self, to: NodeId) -> io::Result<()> {
+        let vote = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            metrics.state.is_leader().then_some(metrics.vote)
+        };
+        let vote = vote.ok_or_else(|| io::Error::other("this node is not the leader"))?;
+        let file = snapshot::newest(&self.files)?.ok_or(io::ErrorKind::NotFound)?;
+        self.network.snapshot_client(to).send_snapshot(vote, file, MESSAGE_DEADLINE).await.map(drop)
     }
 
     async fn heartbeats(&self, from: NodeId, mut link: Link) -> io::Result<()> {
@@ -189,6 +231,17 @@ impl Server {
         Ok(match request {
             RaftRequest::PreVote(vote) => vote_response(self.raft.pre_vote(vote_request(vote)).await.map_err(other)?),
             RaftRequest::Vote(vote) => vote_response(self.raft.vote(vote_request(vote)).await.map_err(other)?),
+            RaftRequest::Snapshot { format } if format != self.network.machine.format() => {
+                RaftResponse::Failed("the leader has another cluster format".into())
+            }
+            RaftRequest::Snapshot { .. } => {
+                // If the queue is full, the node asks again.
+                let _ = self.snapshot_requests.try_send(from);
+                RaftResponse::SnapshotRequested
+            }
+            RaftRequest::TransferLeader { .. } if self.progress.is_superseded() => {
+                RaftResponse::Failed("this node cannot lead until it is upgraded".into())
+            }
             RaftRequest::TransferLeader { from, to, last } => {
                 let request = TransferLeaderRequest::new(from.into(), to, last);
                 let result = self.raft.handle_transfer_leader(request).await.map_err(other)?;

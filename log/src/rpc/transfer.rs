@@ -5,6 +5,7 @@ use super::wire::{SnapshotOffer, SnapshotPart, decode_message, invalid_data, rec
 use crate::encoding::{EncodedVote, to_bytes};
 use crate::files::Files;
 use crate::options::Executor;
+use crate::snapshot::SNAPSHOT_BYTES_MAX;
 use crate::store::Space;
 use crate::types::Vote;
 use bytes::Bytes;
@@ -17,8 +18,6 @@ use std::time::Duration;
 
 /// Timeout for each message that the receiver waits for.
 const MESSAGE_DEADLINE: Duration = Duration::from_secs(30);
-/// Maximum size of an incoming snapshot.
-const SNAPSHOT_BYTES_MAX: u64 = 1 << 40;
 /// The receiver writes this much at a time.
 const WRITE_BYTES: usize = 4 << 20;
 /// The timeout for installing a snapshot grows by one step's deadline per this many bytes.

@@ -71,16 +71,22 @@ pub enum RaftRequest {
     TransferLeader {
         from: EncodedVote,
         to: u64,
+        #[serde(with = "crate::encoding::frozen")]
         last: Option<LogId>,
     },
     /// Requests the Raft index that a linearizable read must wait for.
     ReadIndex,
+    /// Asks the leader for a snapshot, because the log starts with batches from before this cluster format.
+    Snapshot {
+        format: u8,
+    },
 }
 
 /// A request for a vote or a pre-vote, as it is sent to a peer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EncodedVoteRequest {
     pub vote: EncodedVote,
+    #[serde(with = "crate::encoding::frozen")]
     pub last: Option<LogId>,
     /// Whether the election results from a leadership transfer.
     pub transfer: bool,
@@ -94,6 +100,7 @@ pub enum RaftResponse {
     Vote {
         vote: EncodedVote,
         granted: bool,
+        #[serde(with = "crate::encoding::frozen")]
         last: Option<LogId>,
     },
     Transfer(Result<(), TransferRejection>),
@@ -105,13 +112,23 @@ pub enum RaftResponse {
     },
     /// The request failed for this reason.
     Failed(String),
+    /// The leader will send a snapshot, unless it is busy sending another.
+    SnapshotRequested,
 }
 
 /// Why a peer refused to take over leadership.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TransferRejection {
-    Vote { expected: EncodedVote, actual: EncodedVote },
-    NotFlushed { expected: Option<LogId>, actual: Option<LogId> },
+    Vote {
+        expected: EncodedVote,
+        actual: EncodedVote,
+    },
+    NotFlushed {
+        #[serde(with = "crate::encoding::frozen")]
+        expected: Option<LogId>,
+        #[serde(with = "crate::encoding::frozen")]
+        actual: Option<LogId>,
+    },
 }
 
 /// A request or response, tagged with the request's number.
@@ -126,7 +143,9 @@ pub struct Numbered<T> {
 struct AppendHeader {
     number: u64,
     vote: EncodedVote,
+    #[serde(with = "crate::encoding::frozen")]
     prev: Option<LogId>,
+    #[serde(with = "crate::encoding::frozen")]
     commit: Option<LogId>,
     /// How many committed entries the leader has seen each member hold. Sent only in heartbeats and in the first append
     /// on a link.
@@ -139,8 +158,8 @@ struct AppendHeader {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum AppendResponse {
     /// The logs match up to this entry, which is durable.
-    Matched(Option<LogId>),
-    Conflict(LogId),
+    Matched(#[serde(with = "crate::encoding::frozen")] Option<LogId>),
+    Conflict(#[serde(with = "crate::encoding::frozen")] LogId),
     HigherVote(EncodedVote),
     Failed(String),
 }

@@ -8,6 +8,7 @@ pub(crate) use stream::SnapshotHead;
 pub use stream::{SnapshotReader, SnapshotWriter, is_snapshot};
 
 use crate::files::{AsWrite, FileReader, Files};
+use crate::handover::Handover;
 use crate::machine::Machine;
 use crate::types::{LogId, term_of};
 use forge_event::EventIndex;
@@ -16,6 +17,8 @@ use std::sync::Arc;
 
 /// The folder that holds the snapshot files.
 pub const FOLDER: &str = "snapshots";
+/// Maximum size of an incoming snapshot.
+pub const SNAPSHOT_BYTES_MAX: u64 = 1 << 40;
 /// Limits on the number and total size of the snapshots retained for historical queries.
 const HISTORY_MAX: usize = 16;
 const HISTORY_BYTES_MAX: u64 = 1 << 30;
@@ -53,12 +56,12 @@ impl SnapshotFile {
         FileReader::new(self.files.clone(), self.name.clone())
     }
 
-    /// Reads the header, whatever its rules version.
+    /// Reads the header, whatever its cluster format.
     ///
     /// # Errors
     /// `InvalidData` if it is corrupt, or `Unsupported` if the file has a different format version.
     pub fn open(&self) -> io::Result<SnapshotReader<FileReader>> {
-        SnapshotReader::open_any(self.bytes()).map_err(|error| self.named(error))
+        SnapshotReader::open(self.bytes()).map_err(|error| self.named(error))
     }
 
     /// Verifies a snapshot without a projection, and returns its header.
@@ -78,6 +81,11 @@ impl SnapshotFile {
         let mut writer = SnapshotWriter::with_head(out, &reader.header)?;
         writer.copy_section(&mut reader).map_err(|error| self.named(error))?;
         writer.section(|out| machine.export_projection(out))
+    }
+
+    /// Writes the serialized state to `out`.
+    pub(crate) fn copy_state(&self, out: &mut dyn Write) -> io::Result<()> {
+        self.open()?.section(|state| io::copy(state, out))?.map(drop)
     }
 
     /// Adds the file name to an error.
@@ -104,6 +112,23 @@ fn list(files: &Arc<dyn Files>) -> io::Result<Vec<SnapshotFile>> {
 /// If the snapshots cannot be listed.
 pub fn newest(files: &Arc<dyn Files>) -> io::Result<Option<SnapshotFile>> {
     Ok(list(files)?.pop())
+}
+
+/// Returns the newest header that is not corrupt.
+pub(crate) fn newest_header(files: &Arc<dyn Files>) -> io::Result<Option<SnapshotHead>> {
+    for file in list(files)?.iter().rev() {
+        match file.open() {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {}
+            opened => return opened.map(|reader| Some(reader.header)),
+        }
+    }
+    Ok(None)
+}
+
+/// Marks the newest snapshot of a sole member as a handover point, if it covers the entries before `end`.
+pub(crate) fn mark_if_complete(files: &Arc<dyn Files>, end: u64) -> io::Result<()> {
+    let complete = newest_header(files)?.filter(|header| header.log_id.is_some_and(|id| id.index + 1 >= end));
+    complete.map_or(Ok(()), |header| Handover { head: header.head, version: header.version }.mark(&**files))
 }
 
 /// Quarantines corrupt snapshots until the newest one is intact. `purged` is the last entry purged from the Raft log.

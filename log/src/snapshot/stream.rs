@@ -1,20 +1,21 @@
 //! The snapshot format, which is written and read as a stream.
 //!
 //! ```text
-//! header     frame, version 3: SnapshotHead
+//! header     frame, version 4: SnapshotHead
 //! section    data frames of up to 256 KiB, then an end frame: BLAKE3 of the header's frame and the section's data
 //! ```
 //!
 //! The first section is the state. In a snapshot that is sent to another node, a second section holds the projection.
 
 use crate::encoding::{check_format, from_bytes, to_bytes};
+use crate::handover::Handover;
 use crate::types::{LogId, StoredMembership};
 use forge_event::codec::{FRAME_HEADER_BYTES, frame, unframe};
-use forge_event::{Head, RulesVersion};
+use forge_event::{Head, Version};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
 
-pub(super) const VERSION: u8 = 3;
+pub(super) const VERSION: u8 = 4;
 pub(super) const MAGIC: [u8; 8] = *b"FORGESNP";
 /// The version bytes of a section's frames.
 const DATA: u8 = 1;
@@ -26,18 +27,26 @@ const CHUNK_BYTES: usize = 256 * 1024;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotHead {
     magic: [u8; 8],
-    /// The rules that produced the state. They also determine its encoding.
-    pub rules_version: RulesVersion,
+    /// The build that wrote the state.
+    pub version: Version,
     /// The chain head after the last applied batch.
     pub head: Head,
     /// The last entry that was applied to the state.
+    #[serde(with = "crate::encoding::frozen")]
     pub log_id: Option<LogId>,
+    #[serde(with = "crate::encoding::frozen")]
     pub members: StoredMembership,
+    /// The end of each earlier cluster format, oldest first. Empty if the snapshot belongs to no Raft log.
+    pub handovers: Vec<Handover>,
 }
 
 impl SnapshotHead {
-    pub fn new(rules_version: RulesVersion, head: Head, log_id: Option<LogId>, members: StoredMembership) -> Self {
-        SnapshotHead { magic: MAGIC, rules_version, head, log_id, members }
+    pub fn new(version: Version, head: Head, log_id: Option<LogId>, members: StoredMembership) -> Self {
+        SnapshotHead { magic: MAGIC, version, head, log_id, members, handovers: Vec::new() }
+    }
+
+    pub fn with_handovers(self, handovers: Vec<Handover>) -> Self {
+        SnapshotHead { handovers, ..self }
     }
 }
 
@@ -58,8 +67,8 @@ impl<W: Write> SnapshotWriter<W> {
     ///
     /// # Errors
     /// If `out` fails.
-    pub fn new(out: W, rules_version: RulesVersion, head: Head) -> io::Result<Self> {
-        SnapshotWriter::with_head(out, &SnapshotHead::new(rules_version, head, None, StoredMembership::default()))
+    pub fn new(out: W, version: Version, head: Head) -> io::Result<Self> {
+        SnapshotWriter::with_head(out, &SnapshotHead::new(version, head, None, StoredMembership::default()))
     }
 
     pub(crate) fn with_head(mut out: W, head: &SnapshotHead) -> io::Result<Self> {
@@ -132,13 +141,13 @@ impl Write for SectionWriter<'_> {
 /// # Examples
 ///
 /// ```
-/// use forge_event::{Head, RulesVersion};
+/// use forge_event::{Head, Version};
 /// use forge_log::{SnapshotReader, SnapshotWriter};
 ///
 /// let mut bytes = Vec::new();
-/// SnapshotWriter::new(&mut bytes, RulesVersion(7), Head::default())?.section(|out| out.write_all(b"state"))?;
+/// SnapshotWriter::new(&mut bytes, Version::CURRENT, Head::default())?.section(|out| out.write_all(b"state"))?;
 ///
-/// let mut reader = SnapshotReader::open(bytes.as_slice(), RulesVersion(7))?;
+/// let mut reader = SnapshotReader::open(bytes.as_slice())?;
 /// assert_eq!(reader.section(|state| std::io::read_to_string(state))??, "state");
 /// # std::io::Result::Ok(())
 /// ```
@@ -150,26 +159,11 @@ pub struct SnapshotReader<R> {
 }
 
 impl<R: Read> SnapshotReader<R> {
-    /// Reads the header of a snapshot that must have been written under `rules_version`.
+    /// Reads the header of a snapshot of any cluster format.
     ///
     /// # Errors
-    /// `InvalidData` if it is corrupt, or `Unsupported` if it has a different format or rules version.
-    pub fn open(input: R, rules_version: RulesVersion) -> io::Result<Self> {
-        let reader = SnapshotReader::open_any(input)?;
-        let found = reader.header.rules_version.0;
-        let supported = rules_version.0;
-        if found != supported {
-            let text = format!(
-                "the snapshot has rules version {found}, but this build has rules version {supported}; use a build \
-                 with rules version {found}"
-            );
-            return Err(io::Error::new(io::ErrorKind::Unsupported, text));
-        }
-        Ok(reader)
-    }
-
-    /// Like [`SnapshotReader::open`], for callers that do not decode the sections.
-    pub(crate) fn open_any(mut input: R) -> io::Result<Self> {
+    /// `InvalidData` if it is corrupt, or `Unsupported` if the stream has an unknown layout.
+    pub fn open(mut input: R) -> io::Result<Self> {
         let (version, payload) = read_frame(&mut input)?;
         if !payload.starts_with(&MAGIC) {
             return Err(corrupt("invalid magic number"));
@@ -179,6 +173,26 @@ impl<R: Read> SnapshotReader<R> {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&frame(version, &payload));
         Ok(SnapshotReader { input, header, hasher })
+    }
+
+    /// The build that wrote the state.
+    pub fn version(&self) -> Version {
+        self.header.version
+    }
+
+    /// Checks that a build with the cluster format `format` can read or import the state.
+    ///
+    /// # Errors
+    /// `Unsupported` unless the snapshot has that format or the previous one.
+    pub fn check_readable(&self, format: u8) -> io::Result<()> {
+        let found = self.version();
+        if matches!(format.checked_sub(found.format), Some(0 | 1)) {
+            return Ok(());
+        }
+        let own = Version::with_format(format);
+        let text =
+            format!("the snapshot was written by release {found}, but this build is {own}; use {}", found.release);
+        Err(io::Error::new(io::ErrorKind::Unsupported, text))
     }
 
     /// The chain head after the last batch that the state reflects.

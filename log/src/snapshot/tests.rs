@@ -5,13 +5,13 @@ use super::*;
 use crate::files::RealFiles;
 use crate::types::{LogId, Membership, StoredMembership, log_id};
 use forge_event::codec::frame;
-use forge_event::{Head, RulesVersion};
+use forge_event::{Head, Release, Version};
 use openraft::impls::BasicNode;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
-const RULES: RulesVersion = RulesVersion(1);
+const BUILD: Version = Version { format: 7, release: Release { major: 1, minor: 2, patch: 3 } };
 
 fn state_of(file: &SnapshotFile) -> Vec<u8> {
     let mut state = Vec::new();
@@ -26,14 +26,14 @@ fn members(log_id: Option<LogId>, addresses: &[(u64, &str)]) -> StoredMembership
     StoredMembership::new(log_id, Membership::new(vec![voters], nodes).expect("all voters are nodes"))
 }
 
-/// After a format change, raise `VERSION` and regenerate the file with `UPDATE_GOLDEN=1`.
+/// The stream's layout is frozen, so this file must not change.
 #[test]
 fn snapshot_matches_the_golden_file() {
     let folder = tempfile::tempdir().expect("create a temporary directory");
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
     let members = members(Some(log_id(1, 4)), &[(1, "a:1"), (2, "b:2")]);
     let head = Head { batches: 5, events: 9, digest: forge_event::Digest([3; 32]) };
-    let head = SnapshotHead::new(RULES, head, Some(log_id(3, 9)), members);
+    let head = SnapshotHead::new(BUILD, head, Some(log_id(3, 9)), members);
     let file = SnapshotFile::write(files.clone(), &head, |out| out.write_all(b"state")).expect("write");
     let bytes = files.read_at(&file.name, 0, 1 << 20).expect("read");
     let line = format!("snapshot {}\n", forge_event::digest::hex(&bytes));
@@ -53,7 +53,7 @@ fn bit_flips_and_truncation_are_detected() {
     let mut state = vec![0; 5_000];
     rng.fill(&mut state[..]);
     let id = log_id(3, 9);
-    let head = SnapshotHead::new(RULES, Head::default(), Some(id), members);
+    let head = SnapshotHead::new(BUILD, Head::default(), Some(id), members);
     let file = SnapshotFile::write(files.clone(), &head, |out| out.write_all(&state)).expect("write");
     assert_eq!((file.verify().expect("read back"), state_of(&file)), (head, state));
     let good = files.read_at(&file.name, 0, 1 << 20).expect("read");
@@ -74,11 +74,11 @@ fn bit_flips_and_truncation_are_detected() {
 fn end_of_a_section_is_withheld_if_its_chunks_were_reordered() {
     let state: Vec<u8> = (1..=3).flat_map(|byte| vec![byte; 256 * 1024]).collect();
     let mut bytes = Vec::new();
-    let mut writer = SnapshotWriter::new(&mut bytes, RULES, Head::default()).expect("write");
+    let mut writer = SnapshotWriter::new(&mut bytes, BUILD, Head::default()).expect("write");
     writer.section(|out| out.write_all(&state)).expect("write");
     let read = |bytes: &[u8]| {
         let mut found = Vec::new();
-        let verified = SnapshotReader::open(bytes, RULES).expect("open").section(|data| data.read_to_end(&mut found));
+        let verified = SnapshotReader::open(bytes).expect("open").section(|data| data.read_to_end(&mut found));
         (verified.is_ok(), found)
     };
     assert!(read(&bytes) == (true, state.clone()));
@@ -92,12 +92,13 @@ fn end_of_a_section_is_withheld_if_its_chunks_were_reordered() {
 }
 
 #[test]
-fn other_rules_version_is_rejected_by_name() {
+fn only_the_same_and_the_next_format_can_read_a_snapshot() {
     let mut bytes = Vec::new();
-    SnapshotWriter::new(&mut bytes, RulesVersion(7), Head::default()).expect("write");
-    let error = SnapshotReader::open(bytes.as_slice(), RulesVersion(8)).map(drop).expect_err("the rules differ");
-    assert_eq!(error.kind(), io::ErrorKind::Unsupported);
-    assert!(error.to_string().contains("has rules version 7, but this build has rules version 8"), "{error}");
+    SnapshotWriter::new(&mut bytes, BUILD, Head::default()).expect("write");
+    let reader = SnapshotReader::open(bytes.as_slice()).expect("open");
+    assert_eq!([6, 7, 8, 9].map(|format| reader.check_readable(format).is_ok()), [false, true, true, false]);
+    let error = reader.check_readable(9).expect_err("the format is too old");
+    assert!(error.to_string().ends_with("(cluster format 9); use 1.2.3"), "{error}");
 }
 
 #[test]
@@ -106,7 +107,7 @@ fn historical_snapshots_are_bounded_and_evenly_spread() {
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
     for n in 1..=100 {
         let events = Head { events: n * 10, ..Head::default() };
-        let head = SnapshotHead::new(RULES, events, Some(log_id(1, n)), members(None, &[(1, "a")]));
+        let head = SnapshotHead::new(BUILD, events, Some(log_id(1, n)), members(None, &[(1, "a")]));
         let file = SnapshotFile::write(files.clone(), &head, |out| out.write_all(&[n as u8])).expect("write");
         remove_older(&files, &file).expect("remove");
     }
@@ -130,7 +131,7 @@ fn corrupt_snapshot_falls_back_to_the_previous_one() {
     check(&files, None).expect("a new node needs no snapshot");
     assert!(check(&files, Some(3)).is_err(), "a purged log requires a snapshot");
     let write = |index| {
-        let head = SnapshotHead::new(RULES, Head::default(), Some(log_id(1, index)), members(None, &[(1, "a")]));
+        let head = SnapshotHead::new(BUILD, Head::default(), Some(log_id(1, index)), members(None, &[(1, "a")]));
         SnapshotFile::write(files.clone(), &head, |out| out.write_all(b"state")).expect("write")
     };
     let older = write(10);
@@ -152,6 +153,6 @@ fn snapshot_in_another_format_is_rejected_and_not_quarantined() {
     file.write(&[&bytes[..], blake3::hash(&bytes).as_bytes()].concat()).expect("write");
     file.finish().expect("finish");
     let error = check(&files, None).expect_err("the format is unsupported").to_string();
-    assert!(error.contains("format version 2 (this build supports version 3)"), "{error}");
+    assert!(error.contains("format version 3 (this build supports version 4)"), "{error}");
     assert_eq!(files.list(FOLDER).expect("list"), ["1.snapshot"]);
 }

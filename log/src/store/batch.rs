@@ -29,6 +29,7 @@ pub enum Step {
     Ends {
         purged: ChainEnd,
         tail: ChainEnd,
+        #[serde(with = "crate::encoding::frozen")]
         committed: Option<LogId>,
     },
 }

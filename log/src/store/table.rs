@@ -4,6 +4,7 @@ use super::batch::{Batch, Step};
 use super::device::{AfterJournal, HALF_BYTES, HALF_BYTES_VIRTUAL, create_journal, journal_path, named, open_journal};
 use super::journal::{Journal, Key};
 use super::record::{self, ChainDigest, corrupt};
+use crate::encoding::frozen::Frozen;
 use crate::encoding::{EncodedVote, check_format, decode_entry, from_bytes, to_bytes};
 use crate::files::sync_folder;
 use crate::options::Disk;
@@ -24,8 +25,8 @@ use std::{fs, io};
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 const META_VERSION: u8 = 1;
-/// Format version of the whole data directory. Raise it whenever the format of anything in it changes.
-const STORE_FORMAT: u8 = 17;
+/// The version of the store's layout, which is frozen and independent of the cluster format.
+const STORE_FORMAT: u8 = 18;
 const META_BYTES_MAX: usize = 4096;
 /// Size of redb's page cache. It is small because recent entries are served from [`super::cache`].
 const PAGE_CACHE_BYTES: usize = 8 << 20;
@@ -33,6 +34,7 @@ const PAGE_CACHE_BYTES: usize = 8 << 20;
 /// A record's ID and the chain digest after it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ChainEnd {
+    #[serde(with = "crate::encoding::frozen")]
     pub log_id: Option<LogId>,
     pub digest: ChainDigest,
 }
@@ -180,7 +182,7 @@ impl Table {
                         change.set("edge", &purged)?;
                         change.set("tail", &tail)?;
                         if let Some(committed) = committed {
-                            change.set("committed", &committed)?;
+                            change.set("committed", &committed.to_plain())?;
                         }
                     }
                 }
@@ -276,7 +278,7 @@ impl Table {
             let log = transaction.open_table(LOG).map_err(io::Error::other)?;
             let mut recovered = Recovered {
                 vote: get_meta(&meta, "vote")?,
-                committed: get_meta(&meta, "committed")?,
+                committed: get_meta(&meta, "committed")?.and_then(LogId::from_plain),
                 purged: get_meta(&meta, "edge")?.unwrap_or_default(),
                 ..Recovered::default()
             };
@@ -439,6 +441,5 @@ mod tests {
         table.close();
         let error = Table::open(&disk, 1, None).map(drop).expect_err("the format is unsupported").to_string();
         assert!(error.contains("format version 2 (this build supports version "), "{error}");
-        assert!(error.contains("empty data directory"), "{error}");
     }
 }

@@ -4,11 +4,22 @@ use forge_event::codec::encode_batch;
 use forge_event::{Digest, EventBatch, Fact, Head, ProjectCreated, RulesVersion, Timestamp};
 use forge_log::{CommittedBatch, FrozenState, Machine};
 use std::io::{self, Read, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// Counts events, and optionally runs a callback after each fold.
 #[derive(Default)]
-pub struct Tally(Mutex<Counted>, OnceLock<Folded>, Mutex<Vec<u8>>);
+pub struct Tally {
+    counted: Mutex<Counted>,
+    folded: OnceLock<Folded>,
+    projection: Mutex<Vec<u8>>,
+    /// Overrides this build's cluster format.
+    format: Option<u8>,
+    is_at_barrier: AtomicBool,
+}
+
+/// A batch with this salt is a barrier.
+pub const BARRIER_SALT: u8 = 255;
 
 /// Called with the new head immediately after batches are applied.
 pub type Folded = Box<dyn Fn(Head) + Send + Sync>;
@@ -20,22 +31,26 @@ pub struct Counted {
 }
 
 impl Tally {
+    pub fn with_format(format: u8) -> Tally {
+        Tally { format: Some(format), ..Tally::default() }
+    }
+
     pub fn counted(&self) -> Counted {
         *self.lock()
     }
 
     #[allow(dead_code, reason = "used only by the cluster tests")]
     pub fn on_fold(&self, folded: Folded) {
-        assert!(self.1.set(folded).is_ok(), "a callback is already set");
+        assert!(self.folded.set(folded).is_ok(), "a callback is already set");
     }
 
     /// Opaque bytes that stand in for the projection.
     pub fn projection(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.2.lock().unwrap_or_else(PoisonError::into_inner)
+        self.projection.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock(&self) -> MutexGuard<'_, Counted> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -44,8 +59,12 @@ impl Machine for Tally {
         self.lock().head
     }
 
-    fn rules_version(&self) -> RulesVersion {
-        RulesVersion(1)
+    fn format(&self) -> u8 {
+        self.format.unwrap_or(forge_event::CLUSTER_FORMAT)
+    }
+
+    fn is_at_barrier(&self) -> bool {
+        self.is_at_barrier.load(Ordering::SeqCst)
     }
 
     fn fold(&self, batches: &[Arc<CommittedBatch>]) -> Result<(), String> {
@@ -54,10 +73,11 @@ impl Machine for Tally {
             assert_eq!(batch.batch.expected, counted.head, "batches must be consecutive");
             counted.head = batch.head;
             counted.events += batch.batch.len();
+            self.is_at_barrier.store(batch.batch.salt[0] == BARRIER_SALT, Ordering::SeqCst);
         }
         let head = counted.head;
         drop(counted);
-        if let Some(folded) = self.1.get() {
+        if let Some(folded) = self.folded.get() {
             folded(head);
         }
         Ok(())

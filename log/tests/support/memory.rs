@@ -1,6 +1,6 @@
 //! An in-memory [`Log`] for the tests of dependent crates.
 
-use forge_event::codec::decode_with_spans;
+use forge_event::codec::decode_as;
 use forge_event::{Digest, EventIndex, NodeId, Term};
 use forge_log::{
     AppendRejection, Appended, CommittedBatch, Fault, Log, Machine, MembershipError, NotReady, PeerStatus, ReadBatch,
@@ -84,7 +84,8 @@ impl MemoryLog {
     }
 
     fn commit(&self, state: &mut State, term: Term, frame: Vec<u8>) -> Appended {
-        let (batch, spans, length) = decode_with_spans(&frame).expect("append requires exactly one encoded batch");
+        let (batch, spans, length) =
+            decode_as(self.machine.format(), &frame).expect("append requires exactly one encoded batch");
         assert_eq!(length, frame.len(), "append requires exactly one encoded batch");
         state.index += 1;
         let head = self.machine.head();

@@ -3,6 +3,7 @@
 mod pruning;
 mod rig;
 mod sealing;
+mod upgrades;
 
 use crate::machine::frame;
 use forge_event::{EventIndex, Head, NodeId};

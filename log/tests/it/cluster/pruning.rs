@@ -2,7 +2,7 @@
 
 use super::rig::{Cluster, DEADLINE, Node, SEGMENT_EVENTS, within};
 use super::{read_error, repaired};
-use forge_event::{EventIndex, Head, RulesVersion};
+use forge_event::{EventIndex, Head};
 use forge_log::{Log, ReadError, SnapshotReader};
 use futures::TryStreamExt;
 use std::io;
@@ -17,7 +17,7 @@ async fn assert_pruned(node: &Node, base: Head, head: Head) {
     let rest: Vec<_> = node.log.read(EventIndex(last.0 + 1)).try_collect().await.expect("read history");
     assert_eq!((rest[0].batch.expected, rest[rest.len() - 1].head), (base, head));
     let file = node.log.snapshot_between(EventIndex(0), last).expect("list").expect("the base");
-    let mut reader = SnapshotReader::open(file, RulesVersion(1)).expect("open");
+    let mut reader = SnapshotReader::open(file).expect("open");
     let state = reader.section(|state| io::read_to_string(state)).expect("verify").expect("read");
     assert_eq!((reader.head(), state.as_str()), (base, STATE));
     assert!(!node.folder.path().join(format!("archive/{:020}.segment", 1)).exists());

@@ -1,9 +1,10 @@
 //! Test nodes and clusters.
 
-use crate::machine::{Tally, frame};
+use crate::machine::{Tally, batch};
 use forge_event::archive::Reader;
-use forge_event::{Digest, EventIndex, Head, NodeId};
-use forge_log::{AppendRejection, Appended, Log, Options, RaftLog};
+use forge_event::codec::encode_batch;
+use forge_event::{CLUSTER_FORMAT, Digest, EventBatch, EventIndex, Head, NodeId, Version};
+use forge_log::{AppendRejection, Appended, Log, Machine, Options, RaftLog};
 use forge_network::{Directory, Identity, Inbox, PublicKey, QuicTransport};
 use futures::StreamExt;
 use std::collections::BTreeMap;
@@ -80,13 +81,19 @@ impl Cluster {
     }
 
     pub async fn start(&self, id: NodeId, folder: TempDir) -> Node {
+        self.start_as(CLUSTER_FORMAT, id, folder).await
+    }
+
+    /// Starts a node as a build with the cluster format `format`.
+    pub async fn start_as(&self, format: u8, id: NodeId, folder: TempDir) -> Node {
         let identity = Arc::new(Identity::from_seed([id.0 as u8; 32]));
         let key = identity.public_key();
         let any: SocketAddr = "127.0.0.1:0".parse().expect("valid address");
-        let (transport, inbox) = QuicTransport::bind(identity, any, self.book.clone()).expect("bind a socket");
+        let (transport, inbox) = QuicTransport::bind_as(Version::with_format(format), identity, any, self.book.clone())
+            .expect("bind a socket");
         let address = transport.local_addr().expect("bind").to_string();
         self.book.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id, (address, key));
-        let machine = Arc::new(Tally::default());
+        let machine = Arc::new(Tally::with_format(format));
         if !folder.path().join("raft.redb").exists() {
             forge_log::create(folder.path(), id, Some(key)).expect("a new log");
         }
@@ -119,11 +126,12 @@ impl Cluster {
 impl Node {
     /// Appends one batch as the leader, retrying until the leader is ready.
     pub async fn append(&self, head: Head) -> Head {
+        let batch = EventBatch { version: Version::with_format(self.machine.format()), ..batch(head, 3, 64, 1) };
         let append = async {
             loop {
                 let mut role = self.log.role();
                 let term = role.wait_for(|role| role.leads().is_some()).await.expect("the log is running").term;
-                match self.log.append(term, frame(head, 3, 64, 1)).await {
+                match self.log.append(term, encode_batch(&batch)).await {
                     Appended::Committed { head, .. } => return head,
                     Appended::Rejected(AppendRejection::RetryHere) => {
                         tokio::time::sleep(Duration::from_millis(5)).await

@@ -1,0 +1,145 @@
+//! Hands a log over from one cluster format to the next.
+//!
+//! A build cannot apply the batches of another format. It can therefore take a log over only at a *handover point*: a
+//! snapshot that no batch of the previous format follows. The previous build marks such a snapshot at a barrier, and
+//! when the only member of a cluster shuts down cleanly.
+
+use crate::encoding::{from_bytes, to_bytes};
+use crate::files::Files;
+use crate::snapshot::{self, SnapshotFile};
+use forge_event::codec::{frame, unframe};
+use forge_event::{EventIndex, Head, Version};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::sync::Arc;
+
+/// Holds the [`Version`] of the last build that ran the log in its own format.
+const VERSION_FILE: &str = "version";
+/// Holds a [`Handover`] while the newest snapshot is a handover point.
+const MARKER_FILE: &str = "handover";
+/// A snapshot from a leader with a newer format, including the projection. The next build installs it.
+pub(crate) const PENDING_FILE: &str = "handovers/pending.snapshot";
+const RECORD_VERSION: u8 = 1;
+const RECORD_BYTES_MAX: usize = 256;
+
+/// The point at which a cluster format ends in the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Handover {
+    /// The chain head after the format's last batch.
+    pub head: Head,
+    /// The build that wrote the snapshot at that point.
+    pub version: Version,
+}
+
+impl Handover {
+    /// Returns the index of the format's last event.
+    pub fn last(&self) -> EventIndex {
+        EventIndex(self.head.events)
+    }
+
+    /// Returns the file that keeps the state at this point, for as long as the log reaches back to it.
+    pub(crate) fn file(&self, files: &Arc<dyn Files>) -> SnapshotFile {
+        SnapshotFile { files: files.clone(), name: format!("handovers/{:03}.snapshot", self.version.format) }
+    }
+
+    /// Durably records that a snapshot at this point is a handover point.
+    pub(crate) fn mark(&self, files: &dyn Files) -> io::Result<()> {
+        write_record(files, MARKER_FILE, self)
+    }
+}
+
+/// Why a build cannot open a log. The log's files are unchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum VersionError {
+    #[error("the data directory needs release {found} or later, but this build is {own}; install {}", .found.release)]
+    Newer { found: Version, own: Version },
+    #[error(
+        "the data directory was written by release {found}, but this build is {own} and imports only the previous \
+         format; nothing was changed. Upgrade one cluster format at a time"
+    )]
+    TooOld { found: Version, own: Version },
+    #[error(
+        "the data directory was last used by release {found}, which has not handed it over to this build, {own}; \
+         nothing was changed. Run {} once more: shut a single node down cleanly, or keep the node running while its \
+         cluster is upgraded",
+        .found.release
+    )]
+    NotHandedOver { found: Version, own: Version },
+    #[error("cannot read the version of the data directory")]
+    Io(#[from] io::Error),
+}
+
+/// Checks, without writing anything, that a build with the cluster format `format` can open the log in `files`.
+///
+/// Returns the version whose state the build has to import, if any.
+///
+/// # Errors
+/// [`VersionError`]
+pub fn check_version(files: &Arc<dyn Files>, format: u8) -> Result<Option<Version>, VersionError> {
+    let own = Version::with_format(format);
+    let newest = match pending(files)? {
+        Some(file) => Some(file.open()?.header),
+        None => snapshot::newest_header(files)?,
+    };
+    let last_run: Option<Version> = read_record(&**files, VERSION_FILE)?;
+    let found = match (&newest, last_run) {
+        (Some(newest), Some(last_run)) if newest.version.format == last_run.format => last_run,
+        (Some(newest), _) => newest.version,
+        (None, Some(last_run)) => last_run,
+        (None, None) => own,
+    };
+    match format.checked_sub(found.format) {
+        None => Err(VersionError::Newer { found, own }),
+        Some(0) => Ok(None),
+        Some(1) => {
+            let marker: Option<Handover> = read_record(&**files, MARKER_FILE)?;
+            let is_marked = marker.zip(newest).is_some_and(|(marker, newest)| marker.head == newest.head);
+            if is_marked { Ok(Some(found)) } else { Err(VersionError::NotHandedOver { found, own }) }
+        }
+        Some(_) => Err(VersionError::TooOld { found, own }),
+    }
+}
+
+/// Returns the snapshot that the previous build received but could not install, if there is one.
+pub(crate) fn pending(files: &Arc<dyn Files>) -> io::Result<Option<SnapshotFile>> {
+    match files.length(PENDING_FILE) {
+        Ok(_) => Ok(Some(SnapshotFile { files: files.clone(), name: PENDING_FILE.into() })),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Records that the build `own` is about to append batches, so that its newest snapshot is no longer a handover point.
+pub(crate) fn resume(files: &dyn Files, own: Version) -> io::Result<()> {
+    let marker: Option<Handover> = read_record(files, MARKER_FILE)?;
+    // The previous format's marker stays, in case a corrupt snapshot makes the node fall back to that point.
+    if marker.is_some_and(|marker| marker.version.format == own.format) {
+        files.remove(MARKER_FILE)?;
+    }
+    // A node must be able to start on a full disk.
+    if let Err(error) = write_record(files, VERSION_FILE, &own) {
+        tracing::warn!(%error, "failed to record this build's version in the data directory");
+    }
+    Ok(())
+}
+
+/// Reads a small file. Returns `None` if it is missing or corrupt.
+fn read_record<T: DeserializeOwned>(files: &dyn Files, name: &'static str) -> io::Result<Option<T>> {
+    let bytes = match files.read_at(name, 0, RECORD_BYTES_MAX) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        read => read?,
+    };
+    Ok(unframe(&bytes, RECORD_BYTES_MAX).ok().and_then(|(_, payload, _)| from_bytes(payload, name).ok()))
+}
+
+/// Durably writes a small file, unless it already has this content.
+fn write_record(files: &dyn Files, name: &str, record: &impl Serialize) -> io::Result<()> {
+    let bytes = frame(RECORD_VERSION, &to_bytes(record));
+    if files.read_at(name, 0, RECORD_BYTES_MAX).is_ok_and(|stored| stored == bytes) {
+        return Ok(());
+    }
+    let mut file = files.create(name)?;
+    file.write(&bytes)?;
+    file.finish()
+}

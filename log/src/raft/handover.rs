@@ -1,0 +1,90 @@
+//! Brings a running log to a handover point (see [`crate::handover`]).
+
+use super::Core;
+use crate::handover::{self, Handover};
+use crate::log::NotReady;
+use crate::snapshot;
+use forge_event::Version;
+use openraft::async_runtime::WatchReceiver;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// How often a node checks whether its format has ended. Polling keeps the check off the path of every append.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a shutdown waits for its snapshot.
+const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(60);
+
+impl Core {
+    /// See [`Log::handover`](crate::Log::handover).
+    pub(super) async fn wait_for_handover(&self) -> Result<(), NotReady> {
+        while !*self.stopped.borrow() {
+            if self.progress.has_format_ended(&*self.machine) && self.snapshot_and_mark().await.is_ok() {
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Err(NotReady::Stopped)
+    }
+
+    /// Takes a snapshot, and marks it as a handover point if this build can apply no further batch.
+    pub(super) async fn snapshot_and_mark(&self) -> Result<u64, NotReady> {
+        let has_ended = self.progress.has_format_ended(&*self.machine);
+        let point = Handover { head: self.machine.head(), version: Version::with_format(self.machine.format()) };
+        let index = self.take_snapshot().await?;
+        if has_ended {
+            let files = self.archive.files.clone();
+            // With a pending snapshot, this node's own state is outdated and is not handed over.
+            let mark = move || if handover::pending(&files)?.is_some() { Ok(()) } else { point.mark(&*files) };
+            let marked = self.executor.offload("forge-handover", mark).await;
+            marked.map_err(|error| NotReady::Storage { reason: error.to_string() })?;
+        }
+        Ok(index)
+    }
+
+    /// See [`Log::shutdown_with_snapshot`](crate::Log::shutdown_with_snapshot).
+    pub(super) async fn stop_with_snapshot(self: Arc<Self>) {
+        self.is_closing.store(true, Ordering::SeqCst);
+        let is_running = self.fault.borrow().is_none() && !*self.stopped.borrow();
+        if is_running && self.store.end() > 0 {
+            let written = timeout(SHUTDOWN_DEADLINE, self.write_last_snapshot()).await;
+            if let Err(error) = written.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                tracing::warn!(%error, "failed to write a snapshot at shutdown; run this release again before an upgrade");
+            }
+        }
+        self.stop().await;
+    }
+
+    async fn write_last_snapshot(&self) -> io::Result<()> {
+        if self.space.is_degraded() {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        if self.progress.has_format_ended(&*self.machine) {
+            return self.snapshot_and_mark().await.map(drop).map_err(io::Error::other);
+        }
+        let is_alone = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let members: Vec<u64> = metrics.membership_config.membership().nodes().map(|(id, _)| *id).collect();
+            members == [self.node.0]
+        };
+        if !is_alone {
+            // The other members may append further batches, so no snapshot of this node is a handover point.
+            return Ok(());
+        }
+        // The read barrier waits for the election, and passes through Raft's queue behind the last proposals.
+        self.barrier(&mut NotReady::Deadline).await.map_err(io::Error::other)?;
+        loop {
+            self.reach(self.store.end() - 1).await.map_err(io::Error::other)?;
+            if self.take_snapshot().await.map_err(io::Error::other)? + 1 == self.store.end() {
+                break;
+            }
+        }
+        self.raft.shutdown().await.map_err(|error| io::Error::other(error.to_string()))?;
+        let files = self.archive.files.clone();
+        let end = self.store.end();
+        self.executor.offload("forge-handover", move || snapshot::mark_if_complete(&files, end)).await
+    }
+}
