@@ -53,9 +53,11 @@ impl Version {
     /// The version of this build.
     pub const CURRENT: Version = Version::with_format(CLUSTER_FORMAT);
 
-    /// Returns this build's release with the given cluster format, which only tests and simulations vary.
+    /// Returns the version of a node that runs `format`, which only tests and simulations vary. A release has only one
+    /// format, so the minor version moves with it.
     pub const fn with_format(format: u8) -> Version {
-        Version { format, release: Release::CURRENT }
+        let minor = (Release::CURRENT.minor + format as u16).saturating_sub(CLUSTER_FORMAT as u16);
+        Version { format, release: Release { minor, ..Release::CURRENT } }
     }
 
     /// Tells the operator of a node with this version what to do about a peer with another cluster format.

@@ -1,10 +1,12 @@
 //! The outcome of a replay, and its JSON form for `forge audit verify` and `forge audit verify --results`.
 
+use super::coverage::{Check, CheckedRange, CheckedUpgrade};
 use crate::world::World;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
+use alloc::vec::Vec;
 use forge_event::unit::signed;
-use forge_event::{Digest, EventIndex, Head, JobId, Timestamp};
+use forge_event::{Digest, EventIndex, Head, JobId, Release, Timestamp};
 use serde::Serialize;
 
 forge_event::named! {
@@ -18,7 +20,7 @@ forge_event::named! {
         Truncated = "truncated",
         /// An event or field is unknown to this build, or is not in canonical form.
         UnknownEvent = "unknown_event",
-        /// The file needs a format, rules or adapter version that this build does not support.
+        /// A batch names this release with another format or other rules, or needs an adapter that this build lacks.
         UnsupportedFormat = "unsupported_format",
         /// A recorded fact is one that the rules reject.
         FactRejected = "fact_rejected",
@@ -34,6 +36,10 @@ forge_event::named! {
         SnapshotDiffers = "snapshot_differs",
         /// The accounts do not sum to zero.
         Ledger = "ledger",
+        /// The cluster format changes in a way that no upgrade does, or a batch follows the barrier of an upgrade.
+        Upgrade = "upgrade",
+        /// A batch's events cannot be applied to the state.
+        NotApplicable = "not_applicable",
     }
 }
 
@@ -45,7 +51,7 @@ pub struct Fault {
     pub index: EventIndex,
     /// The number of the batch, starting at 1.
     pub batch: u64,
-    /// The byte offset of the batch in the file, not counting a snapshot at its start.
+    /// The byte offset of the batch from the archive header that precedes it.
     pub offset: usize,
     /// The last event that is known to be valid.
     pub last_good_index: EventIndex,
@@ -55,14 +61,23 @@ pub struct Fault {
 /// The outcome of replaying a log.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// The final state. After a fault only its head is meaningful, and marks the end of the valid batches.
+    /// The state after the last batch of this build's cluster format. It is meaningless after a fault.
     pub world: World,
+    /// The head after the last valid batch, of whatever format.
+    pub head: Head,
+    /// The cluster's ID.
+    pub cluster: Digest,
+    /// The valid batches, in order, and how each was checked.
+    pub ranges: Vec<CheckedRange>,
+    pub upgrades: Vec<CheckedUpgrade>,
     /// The head before the first batch. Unless it is the empty head, the state at that point came from a snapshot.
     pub start: Head,
     /// The result digests of the jobs that retired during the replay, or `None` if they were not kept.
     pub retired_results: Option<BTreeMap<JobId, Digest>>,
     /// The log time of the first batch.
     pub first_at: Option<Timestamp>,
+    /// The log time of the last valid batch.
+    pub last_at: Timestamp,
     /// The last event that the expected head covers, once that head has been found.
     pub expected_head_at: Option<EventIndex>,
     /// The number of decisions that were derived again and matched.
@@ -84,6 +99,16 @@ impl Report {
         self.fault.is_none()
     }
 
+    /// Returns the releases that have to verify the batches that this build could not derive again.
+    pub fn releases_needed(&self) -> BTreeSet<Release> {
+        self.ranges.iter().filter(|range| range.check != Check::Derived).map(|range| range.release).collect()
+    }
+
+    /// Returns the replayed state, or `None` if nothing in the log has this build's cluster format.
+    pub fn state(&self) -> Option<&World> {
+        (self.world.head.batches > 0).then_some(&self.world)
+    }
+
     /// Returns the sum of all balances, in micro-credits.
     pub fn ledger_sum(&self) -> i128 {
         self.world.ledger.sum()
@@ -96,6 +121,9 @@ impl Report {
 
     /// Returns the output of `forge audit verify --results -o json`, which adds the final state to that of `verify`.
     pub fn replay_json(&self) -> String {
+        if self.state().is_none() {
+            return self.verify_json();
+        }
         let mut jobs = self.retired_results.clone().unwrap_or_default();
         jobs.extend(self.world.jobs.iter().filter_map(|(id, job)| Some((id, job.result.as_ref()?.digest))));
         let balances = self.world.ledger.balances().map(|(account, amount)| (account.to_string(), signed(amount)));
@@ -105,23 +133,30 @@ impl Report {
 
     fn json(&self, state: Option<FinalState>) -> String {
         let verified = self.is_ok().then(|| Verified {
-            events: self.world.head.events,
-            batches: self.world.head.batches,
-            head: self.world.head.digest,
-            cluster: self.world.genesis.hex(),
+            events: self.head.events,
+            batches: self.head.batches,
+            head: self.head.digest,
+            cluster: self.cluster.hex(),
             first_index: self.start.events + 1,
             first_at: self.first_at,
-            last_at: self.world.at,
+            last_at: self.last_at,
             expected_head_index: self.expected_head_at,
             // `differ` is always 0, because the replay stops at a differing decision and reports it as a fault.
             decisions: Decisions { rederived: self.rederived, differ: 0 },
-            ledger_sum: signed(self.ledger_sum()),
+            ledger_sum: self.state().map(|world| signed(world.ledger.sum())),
             results_rechecked: self.rechecked,
             documents_refinished: self.recomputed,
             documents_unchecked: self.not_recomputed,
             signatures_checked: self.signatures,
+            ranges: &self.ranges,
+            upgrades: &self.upgrades,
         });
-        let output = Output { ok: self.is_ok(), error: self.fault.as_ref(), verified, state };
+        let status = match self.fault {
+            Some(_) => Status::Invalid,
+            None if self.releases_needed().is_empty() => Status::Valid,
+            None => Status::Partial,
+        };
+        let output = Output { ok: status == Status::Valid, status, error: self.fault.as_ref(), verified, state };
         serde_json::to_string(&output).expect("a report serializes to JSON")
     }
 }
@@ -130,16 +165,26 @@ impl Report {
 #[derive(Serialize)]
 struct Output<'r> {
     ok: bool,
+    status: Status,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<&'r Fault>,
     #[serde(flatten)]
-    verified: Option<Verified>,
+    verified: Option<Verified<'r>>,
     #[serde(flatten)]
     state: Option<FinalState>,
 }
 
+#[derive(PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Status {
+    Valid,
+    /// No fault was found, but other releases have to verify some ranges.
+    Partial,
+    Invalid,
+}
+
 #[derive(Serialize)]
-struct Verified {
+struct Verified<'r> {
     events: u64,
     batches: u64,
     head: Digest,
@@ -149,11 +194,13 @@ struct Verified {
     last_at: Timestamp,
     expected_head_index: Option<EventIndex>,
     decisions: Decisions,
-    ledger_sum: String,
+    ledger_sum: Option<String>,
     results_rechecked: u64,
     documents_refinished: u64,
     documents_unchecked: u64,
     signatures_checked: u64,
+    ranges: &'r [CheckedRange],
+    upgrades: &'r [CheckedUpgrade],
 }
 
 #[derive(Serialize)]

@@ -1,17 +1,15 @@
 //! Replays an archive batch by batch. It stops at the first fault, since the state after that is meaningless.
 
+use super::coverage::{Check, CheckedRange, CheckedUpgrade};
+use super::recheck::Rechecker;
 use super::report::{Fault, FaultCode, Report};
 use crate::adapter::Adapters;
-use crate::rules::check_compatible;
+use crate::rules::{Incompatible, RecordedBatch, check_compatible};
 use crate::world::{RetiredChange, World};
 use alloc::string::{String, ToString};
-use forge_event::archive::{ArchiveError, ArchivedBatch, Cursor, Header};
-use forge_event::codec::DecodeError;
-use forge_event::limits::BATCH_BYTES_MAX;
-use forge_event::{
-    AgentId, AgentKeyReplaced, CheckpointReceived, Digest, Event, EventBatch, EventIndex, Head, JobReduced, LeaseId,
-    ResultReceived, ResultsSigned, signing,
-};
+use forge_event::archive::{ArchiveError, Cursor, Header, OpaqueBatch};
+use forge_event::codec::{DecodeError, EventSpans, decode_as};
+use forge_event::{Digest, Event, EventBatch, EventIndex, Head, Version};
 
 /// Verifies an Ed25519 signature, given the public key, the message and the signature.
 pub type SignatureCheck<'a> = &'a dyn Fn(&[u8; 32], &[u8], &[[u8; 32]; 2]) -> bool;
@@ -27,13 +25,28 @@ pub struct Options<'a> {
     pub signature_check: Option<SignatureCheck<'a>>,
 }
 
-/// Minimum number of bytes that a `Source` returns before the end of its file. It exceeds the largest frame.
-pub const SOURCE_BYTES_MIN: usize = 2 * BATCH_BYTES_MAX;
+/// The snapshot that precedes an archive file whose log was pruned or upgraded at that point.
+pub struct Snapshot {
+    /// The cluster format of the state.
+    pub format: u8,
+    pub head: Head,
+    /// The state, or why this build cannot decode it. That is a fault only if this build needs the state.
+    pub state: Result<World, String>,
+}
+
+impl Snapshot {
+    fn world(&self) -> Result<World, BatchFault> {
+        let world = self.state.clone().map_err(|reason| snapshot_fault(&reason))?;
+        if world.head != self.head || world.cluster.versions().format() != self.format {
+            return Err(snapshot_fault("the snapshot's header does not describe its state"));
+        }
+        Ok(world)
+    }
+}
 
 /// An archive file that is read from start to end.
 pub trait Source {
-    /// Returns the bytes from `offset`: at least [`SOURCE_BYTES_MIN`], or all that remain. `offset` never decreases,
-    /// and never passes the end of what was returned before.
+    /// Returns at least the frame at `offset`, or as much of it as there is. The frames are requested once each, in order.
     fn bytes_from(&mut self, offset: usize) -> &[u8];
 }
 
@@ -56,14 +69,19 @@ pub struct Verifier<'a> {
     adapters: &'a dyn Adapters,
     options: Options<'a>,
     expected_head: Option<Digest>,
+    build: Version,
+    /// The cluster format of the last batch or snapshot.
+    format: Option<u8>,
+    /// The position of the current batch in its archive file.
+    offset: usize,
     report: Report,
 }
 
 /// A fault's code, its event unless that is the first of the batch, and a message.
 type BatchFault = (FaultCode, Option<EventIndex>, String);
 
-/// The outcome of rechecking a fact.
-type Checked = Result<(), (FaultCode, String)>;
+/// Maximum number of ranges in a report. A range ends when a leader with another release takes over.
+const RANGES_MAX: usize = 65_536;
 
 /// How much of two differing events is shown, and how much of that precedes the difference.
 const SHOWN_CHARS: usize = 120;
@@ -80,11 +98,39 @@ fn unreadable(error: ArchiveError) -> BatchFault {
     (code, None, error.to_string())
 }
 
+fn snapshot_fault(detail: &str) -> BatchFault {
+    (FaultCode::SnapshotDiffers, None, detail.into())
+}
+
+fn incompatible(error: &Incompatible) -> BatchFault {
+    let code = if *error == Incompatible::AfterBarrier { FaultCode::Upgrade } else { FaultCode::UnsupportedFormat };
+    (code, None, error.to_string())
+}
+
 impl<'a> Verifier<'a> {
     /// Creates a verifier. With `expected_head`, the log is valid only if the hash chain has that digest after one of
     /// its batches.
     pub fn new(adapters: &'a dyn Adapters, options: Options<'a>, expected_head: Option<Digest>) -> Self {
-        Verifier { adapters, options, expected_head, report: Report::default() }
+        Verifier {
+            adapters,
+            options,
+            expected_head,
+            build: Version::CURRENT,
+            format: None,
+            offset: 0,
+            report: Report::default(),
+        }
+    }
+
+    /// Verifies as a build of another cluster format would, so that tests can upgrade within one binary.
+    #[must_use]
+    pub fn with_format(self, format: u8) -> Self {
+        Verifier { build: Version::with_format(format), ..self }
+    }
+
+    /// Returns the cluster format whose batches this verifier can replay.
+    pub fn format(&self) -> u8 {
+        self.build.format
     }
 
     /// Keeps the result digests of retired jobs for [`Report::replay_json`], which takes memory for each.
@@ -96,13 +142,17 @@ impl<'a> Verifier<'a> {
     ///
     /// `snapshot` is the state that the file claims to start from. The first file's snapshot is trusted until a
     /// `state.rooted` event confirms it. A later file's snapshot must equal the replayed state.
-    pub fn file(&mut self, snapshot: Option<World>, source: &mut dyn Source) -> bool {
-        let mut offset = 0;
-        let replayed = snapshot.map_or(Ok(()), |snapshot| self.start_from(snapshot));
-        if let Err(fault) = replayed.and_then(|()| self.archive(source, &mut offset)) {
-            self.fail(fault, offset);
+    pub fn file(&mut self, snapshot: Option<Snapshot>, source: &mut dyn Source) -> bool {
+        self.offset = 0;
+        if let Err(fault) = self.archive(snapshot, source) {
+            self.fail(fault);
         }
         self.report.is_ok() && !self.is_at_end()
+    }
+
+    /// Records that [`Verifier::file`] panicked with this message, as it may on a forged batch.
+    pub fn record_panic(&mut self, message: &str) {
+        self.fail((FaultCode::NotApplicable, None, alloc::format!("the batch cannot be applied: {message}")));
     }
 
     /// Ends the replay, checks that any expected head was seen, and returns the report.
@@ -112,39 +162,61 @@ impl<'a> Verifier<'a> {
             let detail = alloc::format!(
                 "no batch has the expected head {expected}: the log is incomplete, was rewritten or is another cluster's"
             );
-            self.fail((FaultCode::HeadMissing, None, detail), 0);
+            self.offset = 0;
+            self.fail((FaultCode::HeadMissing, None, detail));
         }
         self.report
     }
 
-    fn fail(&mut self, (code, index, detail): BatchFault, offset: usize) {
-        let Head { events, batches, .. } = self.report.world.head;
+    fn fail(&mut self, (code, index, detail): BatchFault) {
+        let Head { events, batches, .. } = self.report.head;
+        let offset = self.offset;
         let index = index.unwrap_or(EventIndex(events.saturating_add(1)));
         let batch = batches.saturating_add(1);
         self.report.fault = Some(Fault { code, index, batch, offset, last_good_index: EventIndex(events), detail });
     }
 
     fn is_at_end(&self) -> bool {
-        self.options.until.is_some_and(|until| self.report.world.head.events >= until.0)
+        self.options.until.is_some_and(|until| self.report.head.events >= until.0)
     }
 
-    fn start_from(&mut self, snapshot: World) -> Result<(), BatchFault> {
-        let world = &self.report.world;
-        if world.head == Head::default() {
-            self.report.start = snapshot.head;
-            self.report.world = snapshot;
-        } else if snapshot.head == world.head && snapshot.state_digest() != world.state_digest() {
-            let detail = "the file's snapshot differs from the replayed state";
-            return Err((FaultCode::SnapshotDiffers, None, detail.into()));
+    /// Starts the replay at the first file's snapshot.
+    fn start_from(&mut self, snapshot: &Snapshot, cluster: Digest) -> Result<(), BatchFault> {
+        if snapshot.head.events == 0 || snapshot.head.batches == 0 {
+            return Err(snapshot_fault("a snapshot precedes the beginning of the log"));
+        }
+        self.format = Some(snapshot.format);
+        self.report.start = snapshot.head;
+        self.report.head = snapshot.head;
+        self.report.cluster = cluster;
+        if snapshot.format == self.build.format {
+            self.report.world = snapshot.world()?;
+            self.report.last_at = self.report.world.at;
         }
         Ok(())
     }
 
-    /// Replays the batches of one archive file, keeping `offset` at the start of the current batch.
-    fn archive(&mut self, source: &mut dyn Source, offset: &mut usize) -> Result<(), BatchFault> {
+    /// Checks that a snapshot belongs at this point of the log and, if it has this build's format, has the right state.
+    fn compare_snapshot(&self, snapshot: &Snapshot) -> Result<(), BatchFault> {
+        if snapshot.head != self.report.head || Some(snapshot.format) != self.format {
+            return Err(snapshot_fault("the snapshot does not have the head and the format of the batch before it"));
+        }
+        let identity = |world: &World| (world.state_digest(), world.at, world.genesis);
+        if snapshot.format == self.build.format && identity(&snapshot.world()?) != identity(&self.report.world) {
+            return Err(snapshot_fault("the file's snapshot differs from the replayed state"));
+        }
+        Ok(())
+    }
+
+    /// Replays the batches of one archive file.
+    fn archive(&mut self, mut snapshot: Option<Snapshot>, source: &mut dyn Source) -> Result<(), BatchFault> {
         let (mut cursor, Header { before, cluster, .. }) = Cursor::open(source.bytes_from(0)).map_err(unreadable)?;
-        if before != self.report.world.head {
-            let detail = match (before.events, self.report.world.head.events) {
+        let is_first = self.format.is_none();
+        if let Some(snapshot) = snapshot.as_ref().filter(|_| is_first) {
+            self.start_from(snapshot, cluster)?;
+        }
+        if before != self.report.head {
+            let detail = match (before.events, self.report.head.events) {
                 (found, 0) => {
                     alloc::format!("the file starts after event {found} instead of at the beginning of the log")
                 }
@@ -153,17 +225,14 @@ impl<'a> Verifier<'a> {
             };
             return Err((FaultCode::Chain, None, detail));
         }
+        if let Some(snapshot) = snapshot.as_ref().filter(|_| !is_first) {
+            self.compare_snapshot(snapshot)?;
+        }
         while !self.is_at_end() {
-            *offset = cursor.offset();
-            match cursor.step(source.bytes_from(*offset)).map_err(unreadable)? {
-                Some(step) => {
-                    self.batch(&step)?;
-                    self.report.first_at.get_or_insert(step.batch.at);
-                    if self.expected_head == Some(step.head.digest) {
-                        self.report.expected_head_at = Some(EventIndex(step.head.events));
-                    }
-                }
-                None if cluster == self.report.world.genesis => break,
+            self.offset = cursor.offset();
+            match cursor.skip(source.bytes_from(self.offset)).map_err(unreadable)? {
+                Some(step) => self.batch(&step, snapshot.take().as_ref())?,
+                None if self.is_cluster(cluster) => break,
                 None => return Err((FaultCode::Chain, None, "the header names a different cluster".into())),
             }
         }
@@ -173,20 +242,101 @@ impl<'a> Verifier<'a> {
         Ok(())
     }
 
-    fn batch(&mut self, step: &ArchivedBatch<'_>) -> Result<(), BatchFault> {
-        let batch = &step.batch;
+    fn is_cluster(&self, cluster: Digest) -> bool {
+        cluster == self.report.cluster && self.report.state().is_none_or(|world| world.genesis == cluster)
+    }
+
+    /// Checks a batch as thoroughly as this build can. `snapshot` is the one that directly precedes it, if any.
+    fn batch(&mut self, step: &OpaqueBatch<'_>, snapshot: Option<&Snapshot>) -> Result<(), BatchFault> {
+        let format = step.header.version.format;
+        let check =
+            Check::of(&step.header, self.build).map_err(|detail| (FaultCode::UnsupportedFormat, None, detail))?;
+        if let Some(previous) = self.format.replace(format).filter(|previous| *previous != format) {
+            self.upgrade(previous, format, snapshot)?;
+        }
+        if check != Check::Hashed {
+            self.replay(step, check)?;
+        }
+        self.advance(step, check)
+    }
+
+    /// Checks a change of the cluster format, and repeats the import if the new format is this build's.
+    fn upgrade(&mut self, previous: u8, format: u8, snapshot: Option<&Snapshot>) -> Result<(), BatchFault> {
+        if previous.checked_add(1) != Some(format) {
+            return Err((
+                FaultCode::Upgrade,
+                None,
+                alloc::format!("cluster format {format} follows format {previous}"),
+            ));
+        }
+        let Some(snapshot) = snapshot else {
+            let detail = alloc::format!("cluster format {format} begins without a handover snapshot");
+            return Err((FaultCode::Upgrade, None, detail));
+        };
+        let import_repeated = format == self.build.format;
+        if import_repeated {
+            // The batch that follows records the digests that this import has to arrive at.
+            self.report.world = snapshot.world()?;
+            self.report.world.import(format).map_err(|error| incompatible(&error))?;
+        }
+        let snapshot_compared = previous == self.build.format && !self.report.ranges.is_empty();
+        let last_index = snapshot.head.events;
+        self.report.upgrades.push(CheckedUpgrade { last_index, format, snapshot_compared, import_repeated });
+        Ok(())
+    }
+
+    /// Adds a batch that has passed `check` to the report.
+    fn advance(&mut self, step: &OpaqueBatch<'_>, check: Check) -> Result<(), BatchFault> {
+        let report = &mut self.report;
+        let range = report.ranges.pop_if(|range| range.has_writer_of(&step.header));
+        let range = range.unwrap_or_else(|| CheckedRange::starting_at(&step.header, check));
+        if report.ranges.len() == RANGES_MAX {
+            return Err((FaultCode::Upgrade, None, alloc::format!("the release changes {RANGES_MAX} times")));
+        }
+        report.ranges.push(CheckedRange { last_index: step.head.events, batches: range.batches + 1, ..range });
+        if report.head.batches == 0 {
+            report.cluster = Digest::of(step.frame);
+        }
+        report.head = step.head;
+        report.first_at.get_or_insert(step.header.at);
+        report.last_at = step.header.at;
+        if self.expected_head == Some(step.head.digest) {
+            report.expected_head_at = Some(EventIndex(step.head.events));
+        }
+        Ok(())
+    }
+
+    /// Applies a batch of this build's format to the state.
+    fn replay(&mut self, step: &OpaqueBatch<'_>, check: Check) -> Result<(), BatchFault> {
+        let decoded = decode_as(self.build.format, step.frame);
+        let (batch, spans, _) = decoded.map_err(ArchiveError::Frame).map_err(unreadable)?;
         if batch.elapsed < self.report.world.elapsed() {
             return Err((FaultCode::Chain, None, "the elapsed time goes backwards".into()));
         }
-        check_compatible(&self.report.world, batch, self.adapters)
-            .map_err(|error| (FaultCode::UnsupportedFormat, None, error.to_string()))?;
+        if check == Check::Derived {
+            self.derive(step, &batch, &spans)?;
+        } else {
+            let recorded = RecordedBatch { batch: &batch, frame: step.frame, head: step.head, spans: Some(&spans) };
+            self.report.world.fold(recorded, self.adapters).map_err(|error| incompatible(&error))?;
+        }
+        let Some(results) = &mut self.report.retired_results else { return Ok(()) };
+        for change in self.report.world.retired_changes() {
+            if let RetiredChange::Add(record) = change {
+                results.extend(record.job.result.as_ref().map(|result| (record.id, result.digest)));
+            }
+        }
+        Ok(())
+    }
+
+    fn derive(&mut self, step: &OpaqueBatch<'_>, batch: &EventBatch, spans: &EventSpans) -> Result<(), BatchFault> {
+        check_compatible(&self.report.world, batch, self.adapters).map_err(|error| incompatible(&error))?;
         self.report.world.begin_batch(batch.clocks(), batch.salt);
-        let read = batch.facts.iter().zip(step.spans.events(step.frame));
+        let read = batch.facts.iter().zip(spans.events(step.frame));
         for ((index, _), (fact, bytes)) in batch.events().zip(read) {
             let admitted = self.report.world.admit(fact, batch.at, self.adapters);
             admitted.map_err(|rejection| (FaultCode::FactRejected, Some(index), rejection.to_string()))?;
-            let checked = self.recheck(&fact.event);
-            checked.map_err(|(code, detail)| (code, Some(index), detail))?;
+            let mut rechecker = Rechecker { adapters: self.adapters, options: self.options, report: &mut self.report };
+            rechecker.recheck(&fact.event).map_err(|(code, detail)| (code, Some(index), detail))?;
             self.report.world.apply_encoded(fact.origin.as_ref(), &fact.event, Some(bytes), self.adapters);
         }
         let derived = self.report.world.decide(self.adapters);
@@ -194,12 +344,6 @@ impl<'a> Verifier<'a> {
         self.compare(batch, &derived)?;
         self.report.rederived += derived.len() as u64;
         self.report.world.end_batch(step.frame, step.head);
-        let Some(results) = &mut self.report.retired_results else { return Ok(()) };
-        for change in self.report.world.retired_changes() {
-            if let RetiredChange::Add(record) = change {
-                results.extend(record.job.result.as_ref().map(|result| (record.id, result.digest)));
-            }
-        }
         Ok(())
     }
 
@@ -218,127 +362,6 @@ impl<'a> Verifier<'a> {
         };
         let detail = alloc::format!("the rules derive {ours}, but the log has {theirs}");
         Err((FaultCode::DecisionDiffers, Some(index), detail))
-    }
-
-    /// Rechecks what was computed outside the state machine, as far as the log allows.
-    fn recheck(&mut self, event: &Event) -> Checked {
-        match event {
-            Event::ResultReceived(e) if self.options.recheck => self.recheck_results(e),
-            Event::JobReduced(e) if self.options.recheck => self.recheck_document(e),
-            Event::CheckpointReceived(e) => self.recheck_checkpoint(e),
-            Event::ResultsSigned(e) => self.check_results_signature(e),
-            Event::AgentKeyReplaced(e) => self.check_new_key(e),
-            _ => Ok(()),
-        }
-    }
-
-    fn recheck_results(&mut self, e: &ResultReceived) -> Checked {
-        // There is nothing to check if the job has retired, because its late results are rejected whatever they
-        // contain.
-        let Some(job) = self.report.world.jobs.get(e.job) else { return Ok(()) };
-        let submitted = &job.submitted;
-        let adapter = self.adapters.adapter(&submitted.kind, submitted.adapter_version);
-        let Some(adapter) = adapter else { return Ok(()) };
-        let mut shards = e.shards.iter();
-        for run in &e.results {
-            for shard in shards.by_ref().take(run.count as usize) {
-                let (Some(bytes), Some(stage)) = (&run.inline, job.stage_of(shard)) else { continue };
-                let spec = stage.spec(submitted);
-                let plan = &stage.plan_body;
-                let local = stage.local(shard);
-                // A later attempt may cover only the remaining cells of a shard. Once its lease has ended, the state no
-                // longer says which, but the result does not count then either.
-                let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
-                let is_later = e.attempt > 1
-                    && adapter.reducer().is_some_and(|reducer| reducer.resumable_cells(spec, plan, local).is_some());
-                if is_later && !self.report.world.scheduler.leases().holds(e.agent, lease) {
-                    continue;
-                }
-                let rest = self.report.world.remaining_part(e.job, shard, self.adapters).filter(|_| is_later);
-                let whole = || adapter.check_result(spec, plan, local, bytes);
-                let bits = rest.map_or_else(whole, |part| part.check(bytes).bits);
-
-                // For jobs with tasks or inputs, a recorded failure may come from a check that reads blobs, which an
-                // export lacks.
-                if bits == 0 && (job.has_tasks() || !submitted.inputs.is_empty()) && e.checks.bits != 0 {
-                    continue;
-                }
-                if bits != e.checks.bits {
-                    let detail = alloc::format!(
-                        "validating {}.{shard} yields {bits:#x}, but the log has {:#x}",
-                        e.job,
-                        e.checks.bits
-                    );
-                    return Err((FaultCode::ResultDiffers, detail));
-                }
-                self.report.rechecked += 1;
-            }
-        }
-        Ok(())
-    }
-
-    fn recheck_document(&mut self, e: &JobReduced) -> Checked {
-        let job = &self.report.world.jobs[e.job];
-        let submitted = &job.submitted;
-        let adapter = self.adapters.adapter(&submitted.kind, submitted.adapter_version);
-        let (Some(adapter), Some(stage)) = (adapter, job.stages.last()) else { return Ok(()) };
-        let stored = self.report.world.aggregation.accumulators().of_stage(e.job, job.stages.len() as u16 - 1);
-        let decode = |bytes: &[u8]| adapter.reducer()?.decode_accumulator(&submitted.spec, &stage.plan_body, bytes);
-        let accumulator = stored.and_then(|stored| stored.merged(decode));
-        // A document that depends on blobs, or on the rows of tasks, cannot be recomputed from the state.
-        let Some(document) = accumulator.and_then(|accumulator| accumulator.finish()) else {
-            self.report.not_recomputed += 1;
-            return Ok(());
-        };
-        let digest = Digest::of(&document);
-        if digest != e.digest {
-            let detail = alloc::format!("the results of {} reduce to {digest}, but the log has {}", e.job, e.digest);
-            return Err((FaultCode::ResultDiffers, detail));
-        }
-        self.report.recomputed += 1;
-        Ok(())
-    }
-
-    fn recheck_checkpoint(&mut self, e: &CheckpointReceived) -> Checked {
-        let lease = LeaseId { job: e.job, shard: e.shard, attempt: e.attempt };
-        if self.options.recheck {
-            let part = self.report.world.checkpoint_part(lease, e.cells, self.adapters);
-            let checks = part.map(|part| part.check(&e.inline));
-            if checks != Some(e.checks) {
-                let detail = alloc::format!("validating the checkpoint of {lease} yields {checks:?}");
-                return Err((FaultCode::ResultDiffers, detail));
-            }
-            self.report.rechecked += 1;
-        }
-        let message = signing::checkpoint_message(e.agent, lease, e.cells, &e.digest);
-        self.check_signature(e.agent, &message, &e.signature, || alloc::format!("the checkpoint of {lease}"))
-    }
-
-    fn check_results_signature(&mut self, e: &ResultsSigned) -> Checked {
-        let message = signing::message(e.agent, e.upto, &e.head);
-        self.check_signature(e.agent, &message, &e.signature, || alloc::format!("its results up to {}", e.upto))
-    }
-
-    fn check_new_key(&mut self, e: &AgentKeyReplaced) -> Checked {
-        let message = signing::key_message(e.agent, &e.public_key);
-        self.check_signature(e.agent, &message, &e.signature, || "its new key".into())
-    }
-
-    fn check_signature(
-        &mut self,
-        agent: AgentId,
-        message: &[u8],
-        signature: &[[u8; 32]; 2],
-        what: impl FnOnce() -> String,
-    ) -> Checked {
-        let Some(check) = self.options.signature_check else { return Ok(()) };
-        let key = self.report.world.agents[agent].public_key;
-        if !check(&key, message, signature) {
-            let detail = alloc::format!("the signature of {agent} on {} is invalid", what());
-            return Err((FaultCode::BadSignature, detail));
-        }
-        self.report.signatures += 1;
-        Ok(())
     }
 }
 

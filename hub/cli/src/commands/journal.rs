@@ -19,7 +19,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Starts a journal for a pruned log, whose first transaction brings these balances forward.
+    /// Starts a journal for a pruned or upgraded log, whose first transaction brings these balances forward.
     pub fn opening_with<'a>(balances: impl Iterator<Item = &'a AccountBalance>) -> Journal {
         let opening = balances.map(|balance| posting(&balance.account, &balance.balance)).collect();
         Journal { opening, ..Journal::default() }

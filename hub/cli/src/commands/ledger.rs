@@ -115,14 +115,14 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             }
         }
         Verb::Statement { journal: Some(file), .. } => {
-            let pruned = client.json::<Body<Pruning>>(Request::get("/v1/log/pruning")).await?.pruned_index;
+            let start = client.json::<Body<Pruning>>(Request::get("/v1/log/pruning")).await?.unreadable_index;
             let mut journal = Journal::default();
-            if pruned > 0 {
-                let balances = format!("/v1/ledger/accounts?all=true&at={pruned}");
+            if start > 0 {
+                let balances = format!("/v1/ledger/accounts?all=true&at={start}");
                 let balances = client.list::<AccountBalance>(&balances, usize::MAX).await?.data;
                 journal = Journal::opening_with(balances.iter().map(|balance| &**balance));
             }
-            export(session, &file, (Some(pruned + 1), None), "ndjson", |chunk| journal.convert(chunk)).await?;
+            export(session, &file, (Some(start + 1), None), "ndjson", |chunk| journal.convert(chunk)).await?;
         }
         Verb::Prices { set, kind: kinds } => {
             let request = match set {

@@ -52,8 +52,9 @@ pub async fn run(session: &Session, args: Args) -> CommandResult {
         output::json(&json!({key: status.prunable, "export": file, "pruned_index": status.pruned_index}));
         return Ok(0);
     }
-    let what =
-        status.prunable.as_ref().map_or(format!("nothing: no segment ends before {}", args.older_than), describe);
+    let scope = if status.unreadable_index > status.pruned_index { "after the last upgrade and " } else { "" };
+    let nothing = format!("nothing: no segment ends {scope}before {}", args.older_than);
+    let what = status.prunable.as_ref().map_or(nothing, describe);
     let mut lines = vec![(if args.dry_run { "would prune" } else { "pruned" }, what)];
     lines.extend(file.map(|file| ("export", file)));
     lines.push(("log starts at", format!("event {}", status.pruned_index + 1)));
@@ -99,11 +100,15 @@ async fn export(session: &Session, dir: &Path, prunable: &Prunable) -> Result<(P
     let report = tokio::task::spawn_blocking(move || offline::check(&checked, None));
     let report = report.await.context("verifying the export")??;
     let start = report.start.events + 1;
-    let end = report.world.head.events;
+    let end = report.head.events;
+    if let Some(work) = offline::remaining_work(&report).filter(|_| report.is_ok()) {
+        output::warn(&format!("the hash chain of {} is intact, but for a full audit, {work}", file.display()));
+    }
     let reason = match report.fault {
         Some(fault) => format!("failed verification at event {}: {}", fault.index, fault.detail),
-        None if (start, end) != (first, last) => format!("has events {start} to {end} instead of {first} to {last}"),
-        None => return Ok((file, report.world.head.digest)),
+        // The export starts earlier if an upgrade kept this node from carrying out the previous pruning.
+        None if start > first || end != last => format!("has events {start} to {end} instead of {first} to {last}"),
+        None => return Ok((file, report.head.digest)),
     };
     Err(Failure::new(VERIFICATION, "unverified", format!("{} {reason}; nothing was pruned", file.display())))
 }

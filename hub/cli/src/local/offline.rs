@@ -1,18 +1,19 @@
 //! `forge audit verify`, which works on an export and needs no hub.
 
-use super::export_file::ExportFile;
-use crate::terminal::fail::{CommandResult, Failure, VERIFICATION};
+use super::export_file;
+use crate::terminal::fail::{CommandResult, Failure, PARTLY_VERIFIED, VERIFICATION};
 use crate::terminal::output::{self, Format, join};
 use forge_adapters::Registry;
 use forge_api::readable::counted;
 use forge_event::{Digest, EventIndex};
-use forge_projections::replay::{FaultCode, Options, Report, Verifier};
+use forge_projections::replay::{Check, CheckedRange, CheckedUpgrade, FaultCode, Options, Report, Verifier};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// The state that `forge audit verify --results` reports in addition to the verification result.
 #[derive(Default, Deserialize)]
+#[serde(default)]
 pub struct FinalState {
     /// Result digests by job ID.
     pub jobs: BTreeMap<String, String>,
@@ -34,24 +35,32 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
             ("last valid event", fault.last_good_index.to_string()),
         ];
     }
-    let head = &report.world.head;
+    let head = &report.head;
     let checked =
         [(report.signatures, "signature"), (report.rechecked, "shard result"), (report.recomputed, "job result")];
     let start = &report.start;
     // A range, not a count, because a recovery skips indices.
     let events = format!("{} to {} in {} batches", start.events + 1, head.events, head.batches - start.batches);
     let snapshot = (start.events > 0).then(|| format!(", replayed from the snapshot at event {}", start.events));
+    let verdict = match remaining_work(report) {
+        None => "✓ valid".into(),
+        Some(work) => format!("partly verified: no fault so far, but {work}"),
+    };
     let mut lines = vec![
-        ("log", "✓ valid".into()),
-        ("cluster", report.world.genesis.hex()),
-        ("time span", format!("{} to {}", report.first_at.unwrap_or(report.world.at), report.world.at)),
+        ("log", verdict),
+        ("cluster", report.cluster.hex()),
+        ("time span", format!("{} to {}", report.first_at.unwrap_or(report.last_at), report.last_at)),
         ("events", events + &snapshot.unwrap_or_default()),
+        ("ranges", join(&report.ranges, "\n", describe_range)),
+    ];
+    lines.extend(report.upgrades.iter().map(|upgrade| ("upgrade", describe_upgrade(upgrade))));
+    lines.extend([
         ("decisions", format!("{} re-derived, all match", report.rederived)),
         ("checked", join(checked, ", ", |(count, noun)| counted(count, noun))),
         ("not checked", not_checked(report).join("\n")),
-        ("trial balance", forge_api::text::signed_credits(report.ledger_sum())),
-        ("head", head.digest.to_string()),
-    ];
+    ]);
+    lines.extend(report.state().map(|_| ("trial balance", forge_api::text::signed_credits(report.ledger_sum()))));
+    lines.push(("head", head.digest.to_string()));
     lines.extend(report.expected_head_at.map(|at| match head.events - at.0 {
         0 => ("expected head", "✓ matches".into()),
         later => {
@@ -59,6 +68,32 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
         }
     }));
     lines
+}
+
+/// Says which other releases have to verify the export, if any.
+pub fn remaining_work(report: &Report) -> Option<String> {
+    let releases = join(report.releases_needed(), " and ", |release| format!("release {release}"));
+    (!releases.is_empty()).then(|| format!("`forge audit verify` of {releases} has to check the same export"))
+}
+
+fn describe_range(range: &CheckedRange) -> String {
+    let CheckedRange { first_index, last_index, format, rules_version, release, .. } = range;
+    let outcome = match range.check {
+        Check::Derived => "re-derived",
+        Check::Folded => "not re-derived, only applied as recorded",
+        Check::Hashed => "not re-derived, only the hash chain checked",
+    };
+    format!(
+        "{first_index} to {last_index} by release {release} (format {format}, rules {}): {outcome}",
+        rules_version.0
+    )
+}
+
+fn describe_upgrade(upgrade: &CheckedUpgrade) -> String {
+    let snapshot = if upgrade.snapshot_compared { "matches" } else { "not compared with" };
+    let import = if upgrade.import_repeated { "repeated" } else { "not repeated" };
+    let CheckedUpgrade { format, last_index, .. } = upgrade;
+    format!("to format {format} after event {last_index}: snapshot {snapshot} the earlier events, import {import}")
 }
 
 /// Lists what verification does not establish, even for a valid log.
@@ -94,10 +129,7 @@ fn check_all(
         verifier.keep_results();
     }
     for file in files {
-        let (mut export, snapshot) = ExportFile::open(file)?;
-        let continues = verifier.file(snapshot, &mut export);
-        export.close()?;
-        if !continues {
+        if !export_file::replay(&mut verifier, file)? {
             let mut report = verifier.finish();
             if let Some(fault) = report.fault.as_mut().filter(|_| files.len() > 1) {
                 fault.detail = format!("{}: {}", file.display(), fault.detail);
@@ -134,12 +166,19 @@ pub fn run(
         output::out(&format!("{}\n", if replay { report.replay_json() } else { report.verify_json() }));
     } else {
         let mut lines = describe(&report);
-        if replay {
+        if let Some(world) = report.state().filter(|_| replay) {
+            if world.head != report.head {
+                lines.push(("as of", format!("event {}, the last in this build's format", world.head.events)));
+            }
             let FinalState { jobs, balances, state_digest } = FinalState::of(&report);
             let pairs = |map| join(map, "\n", |(name, value)| format!("{name}  {value}"));
             lines.extend([("results", pairs(jobs)), ("balances", pairs(balances)), ("state", state_digest)]);
         }
         output::lines(&lines);
     }
-    Ok(if report.is_ok() { 0 } else { VERIFICATION })
+    Ok(match report.fault {
+        Some(_) => VERIFICATION,
+        None if report.releases_needed().is_empty() => 0,
+        None => PARTLY_VERIFIED,
+    })
 }

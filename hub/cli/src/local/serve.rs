@@ -1,13 +1,13 @@
 //! `forge audit serve`: browse an exported log through the dashboard and the REST API.
 
-use super::export_file::{ExportFile, failure};
+use super::export_file::{self, failure};
 use super::signal;
-use crate::terminal::fail::{CommandResult, Failure, VERIFICATION};
+use crate::terminal::fail::{CommandResult, Failure, OTHER, VERIFICATION};
 use crate::terminal::output::{self, Format};
 use anyhow::Context;
 use forge_adapters::Registry;
 use forge_hub::node::exported;
-use forge_projections::replay::{Options, Verifier};
+use forge_projections::replay::{Check, CheckedRange, Options, Report, Verifier};
 use serde_json::json;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -17,17 +17,16 @@ use std::path::Path;
 /// # Errors
 /// Fails if the export does not verify or the address is in use.
 pub fn run(format: Format, file: &Path, listen: SocketAddr) -> CommandResult {
-    let (mut export, snapshot) = ExportFile::open(file)?;
     // Only decisions are verified here, which is enough to trust the state. `forge audit verify` also checks results
     // and signatures.
     let mut verifier = Verifier::new(&Registry, Options::default(), None);
-    verifier.file(snapshot, &mut export);
-    export.close()?;
+    export_file::replay(&mut verifier, file)?;
     let report = verifier.finish();
     if let Some(fault) = report.fault {
         let detail = format!("{} failed verification at event {}: {}", file.display(), fault.index, fault.detail);
         return Err(Failure::new(VERIFICATION, "unverified", detail));
     }
+    report_other_releases(&report, file)?;
     let bytes = std::fs::read(file).map_err(|error| failure(file, &error))?;
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the async runtime")?;
@@ -48,4 +47,23 @@ pub fn run(format: Format, file: &Path, listen: SocketAddr) -> CommandResult {
         exported::serve(services, listener, shutdown).await.context("serving")?;
         Ok(0)
     })
+}
+
+/// Warns about the events that this build cannot serve or verify, and fails if it can serve none.
+fn report_other_releases(report: &Report, file: &Path) -> Result<(), Failure> {
+    let is_unreadable = report.ranges.iter().all(|range| range.check == Check::Hashed);
+    if let Some(range) = report.ranges.last().filter(|_| is_unreadable) {
+        let detail = format!("{} has no events in this build's cluster format", file.display());
+        let fix = format!("use `forge audit serve` of release {}", range.release);
+        return Err(Failure::new(OTHER, "unsupported_format", detail).with_fix(fix));
+    }
+    for CheckedRange { first_index, last_index, release, check, .. } in &report.ranges {
+        let advice = match check {
+            Check::Derived => continue,
+            Check::Folded => "are shown as recorded; verify them with `forge audit verify`",
+            Check::Hashed => "are not shown; open them with `forge audit serve`",
+        };
+        output::warn(&format!("events {first_index} to {last_index} {advice} of release {release}"));
+    }
+    Ok(())
 }

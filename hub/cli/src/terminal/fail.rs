@@ -21,6 +21,8 @@ pub const AUTH: u8 = 6;
 pub const CONFLICT: u8 = 7;
 pub const UNAVAILABLE: u8 = 8;
 pub const VERIFICATION: u8 = 9;
+/// A log has no fault that this build can find, but another release has to verify a part of it.
+pub const PARTLY_VERIFIED: u8 = 10;
 /// A node's storage failed (`EX_IOERR` in `sysexits.h`).
 pub const STORAGE_FAILED: u8 = 74;
 /// The program of `forge run` exceeded its memory limit.
@@ -302,13 +304,14 @@ mod tests {
             CONFLICT,
             UNAVAILABLE,
             VERIFICATION,
+            PARTLY_VERIFIED,
             OUT_OF_MEMORY,
             TIMED_OUT,
             RUN_FAILED,
             NOT_STARTED,
             INTERRUPTED,
         ];
-        assert_eq!(all, [1, 2, 3, 4, 5, 6, 7, 8, 9, 123, 124, 125, 127, 130]);
+        assert_eq!(all, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 123, 124, 125, 127, 130]);
         let exit = |code| Failure::from(Problem::new(code, "x")).exit;
         assert_eq!(exit(Code::NotFound), 5);
         assert_eq!(exit(Code::EnrolmentSpent), 6);

@@ -54,6 +54,7 @@ fn exit_codes_are_up_to_date() {
         (fail::CONFLICT, "The request conflicts with the current state"),
         (fail::UNAVAILABLE, "The hub is unreachable or overloaded; retry later"),
         (fail::VERIFICATION, "Log verification or the demo failed"),
+        (fail::PARTLY_VERIFIED, "Log verification found no fault, but another release has to verify some events"),
         (fail::STORAGE_FAILED, "A node's storage failed; see stderr for recovery steps"),
         (fail::OUT_OF_MEMORY, "The program of `forge run` ran out of memory"),
         (fail::TIMED_OUT, "`--timeout` expired, or the program of `forge run` exceeded its time limit"),

@@ -1,12 +1,14 @@
 //! A read-only [`Log`] backed by an export file.
 
+use super::parts;
+use crate::handle::horizon;
 use bytes::Bytes;
-use forge_event::archive::{ArchiveError, Reader};
+use forge_event::archive::Cursor;
 use forge_event::codec::decode_with_spans;
-use forge_event::{EventIndex, NodeId, Term};
+use forge_event::{CLUSTER_FORMAT, EventIndex, Head, NodeId, Term};
 use forge_log::{
-    AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, Role, RoleState,
-    SealedSegment, SnapshotBytes, Status,
+    AppendRejection, Appended, Fault, Handover, Log, MembershipError, NotReady, ReadBatch, ReadError, Role, RoleState,
+    SealedSegment, SnapshotBytes, SnapshotReader, Status,
 };
 use futures::future::{BoxFuture, pending, ready};
 use futures::stream::{self, BoxStream};
@@ -17,11 +19,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// An export file, presented as a log that can only be read.
+/// One part of an export, presented as a log that can only be read.
 pub struct ExportedLog {
-    /// The snapshot that the export of a pruned log begins with, and its last event.
+    /// The snapshot that the part begins with, and its last event.
     snapshot: Option<(Bytes, EventIndex)>,
-    /// The rest of the export.
+    /// Set if that snapshot is the previous format's.
+    handover: Option<Handover>,
+    /// The rest of the part.
     file: Bytes,
     /// For each batch, the index of its last event and the offset of its frame in the file.
     batches: Arc<[(u64, usize)]>,
@@ -33,18 +37,32 @@ pub struct ExportedLog {
 }
 
 impl ExportedLog {
-    /// Indexes the batches in `file`. `snapshot` is empty unless the exported log had been pruned.
+    /// Indexes the part of `export` that ends at `end`.
     ///
     /// # Errors
-    /// Fails if the file is corrupt.
-    pub fn open(snapshot: Bytes, file: Bytes) -> Result<ExportedLog, ArchiveError> {
-        let mut reader = Reader::new(&file)?;
-        let snapshot = (!snapshot.is_empty()).then_some((snapshot, EventIndex(reader.head().events)));
-        let mut batches = Vec::new();
-        while let Some(read) = reader.next() {
-            let read = read?;
-            batches.push((read.head.events, read.offset));
+    /// Fails if the export is corrupt or has no such part.
+    pub fn open(export: &Bytes, end: Head) -> io::Result<ExportedLog> {
+        let mut rest = &export[..];
+        loop {
+            let (snapshot, file) = parts::split_off(&mut rest)?;
+            let (mut cursor, header) = Cursor::open(file).map_err(io::Error::other)?;
+            let mut head = header.before;
+            let mut batches = Vec::new();
+            while let Some(batch) = cursor.skip(&file[cursor.offset()..]).map_err(io::Error::other)? {
+                head = batch.head;
+                batches.push((head.events, batch.offset));
+            }
+            if head == end {
+                return ExportedLog::new(export.slice_ref(snapshot), export.slice_ref(file), batches);
+            }
         }
+    }
+
+    fn new(snapshot: Bytes, file: Bytes, batches: Vec<(u64, usize)>) -> io::Result<ExportedLog> {
+        let reader = (!snapshot.is_empty()).then(|| SnapshotReader::open(&snapshot[..])).transpose()?;
+        let start = reader.map(|reader| Handover { head: reader.head(), version: reader.version() });
+        let snapshot = start.map(|start| (snapshot, start.last()));
+        let handover = start.filter(|start| start.version.format != CLUSTER_FORMAT);
         let count = batches.len() as u64;
         Ok(ExportedLog {
             batches: batches.into(),
@@ -53,6 +71,7 @@ impl ExportedLog {
             segments: watch::Sender::new(0),
             degraded: watch::Sender::new(false),
             snapshot,
+            handover,
             file,
         })
     }
@@ -135,6 +154,10 @@ impl Log for ExportedLog {
         self.snapshot.as_ref().map_or(EventIndex(0), |(_, last)| *last)
     }
 
+    fn handovers(&self) -> Vec<Handover> {
+        self.handover.into_iter().collect()
+    }
+
     fn purge(&self, _archived: EventIndex) -> BoxFuture<'static, Result<(), NotReady>> {
         ready(Err(NotReady::Stopped)).boxed()
     }
@@ -153,7 +176,7 @@ impl Log for ExportedLog {
 
     fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
         if self.snapshot.is_some() && from <= self.pruned() {
-            return stream::iter([Err(ReadError::Pruned { last: self.pruned() })]).boxed();
+            return stream::iter([Err(horizon::error_at(self, from))]).boxed();
         }
         let file = self.file.clone();
         let batches = self.batches.clone();

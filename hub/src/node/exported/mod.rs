@@ -1,6 +1,9 @@
 //! Serves an exported log through the regular REST API and dashboard, read-only and without a cluster.
 
 mod log;
+mod parts;
+
+pub use parts::replay;
 
 use super::init::NoPeers;
 use crate::budget::{Budget, WorkMemory};
@@ -16,7 +19,7 @@ use bytes::Bytes;
 use forge_adapters::Registry;
 use forge_api::key;
 use forge_dashboard::LoginLinks;
-use forge_event::{KeyId, Scope};
+use forge_event::{CLUSTER_FORMAT, KeyId, Scope};
 use forge_log::Log;
 use forge_network::{Identity, Transport};
 use forge_projections::World;
@@ -35,15 +38,13 @@ const SCOPES: [Scope; 6] =
 const DESCRIPTORS: u64 = 1024;
 
 /// Opens an export and returns the services that expose it, along with an API key. `world` must be the state obtained
-/// by verifying `file`.
+/// by verifying `file`. Only the part of the export that leads to this state is served.
 ///
 /// # Errors
 /// Fails if the file is corrupt.
 pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, String)> {
-    let mut rest = &file[..];
-    let snapshot = forge_log::is_snapshot(rest).then(|| committed::load(&mut rest)).transpose()?;
-    let log = ExportedLog::open(file.slice(..file.len() - rest.len()), file.slice_ref(rest));
-    let log: Arc<dyn Log> = Arc::new(log.map_err(std::io::Error::other)?);
+    let log: Arc<dyn Log> = Arc::new(ExportedLog::open(&file, world.head)?);
+    let snapshot = committed::earliest_state(&*log, CLUSTER_FORMAT)?;
     // Freeze time at the end of the log.
     let clock = Clock::stopped(world.at);
     let label = "export";

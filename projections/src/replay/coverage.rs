@@ -1,0 +1,94 @@
+//! Which parts of a log a build has verified, and how thoroughly.
+
+use crate::rules::RULES_VERSION;
+use alloc::format;
+use alloc::string::String;
+use forge_event::codec::BatchHeader;
+use forge_event::{Release, RulesVersion, Version};
+use serde::{Serialize, Serializer};
+
+/// How thoroughly a build checks a batch.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum Check {
+    /// The facts were admitted and the decisions were derived again. Only this verifies a batch in full.
+    Derived,
+    /// The batch has other rules, so its events were applied as recorded.
+    Folded,
+    /// The batch has another cluster format, so only its place in the hash chain was checked.
+    Hashed,
+}
+
+impl Check {
+    /// Returns the most thorough check that `build` can make of a batch.
+    ///
+    /// # Errors
+    /// If the batch names this very release, which cannot derive it. Every other build refers the auditor to that
+    /// release, so a forged batch would otherwise be rejected by none.
+    pub(super) fn of(batch: &BatchHeader, build: Version) -> Result<Check, String> {
+        let has_format = batch.version.format == build.format;
+        if has_format && batch.rules_version == RULES_VERSION {
+            return Ok(Check::Derived);
+        }
+        if batch.version.release != build.release {
+            return Ok(if has_format { Check::Folded } else { Check::Hashed });
+        }
+        Err(format!(
+            "the batch claims release {} with rules version {}, but this is release {build} with rules version {}; \
+             the batch is forged, or an unreleased build wrote it",
+            batch.version, batch.rules_version.0, RULES_VERSION.0
+        ))
+    }
+}
+
+/// Consecutive batches that one release wrote.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Debug)]
+pub struct CheckedRange {
+    pub first_index: u64,
+    pub last_index: u64,
+    pub batches: u64,
+    pub format: u8,
+    pub rules_version: RulesVersion,
+    /// The release that the batches name, which either derives or rejects each of them.
+    #[serde(serialize_with = "as_text")]
+    pub release: Release,
+    pub check: Check,
+}
+
+impl CheckedRange {
+    /// Returns an empty range that starts at `batch`.
+    pub(super) fn starting_at(batch: &BatchHeader, check: Check) -> CheckedRange {
+        CheckedRange {
+            first_index: batch.expected.events.saturating_add(1),
+            last_index: batch.expected.events,
+            batches: 0,
+            format: batch.version.format,
+            rules_version: batch.rules_version,
+            release: batch.version.release,
+            check,
+        }
+    }
+
+    /// Returns whether the same build wrote this range and `batch`.
+    pub(super) fn has_writer_of(&self, batch: &BatchHeader) -> bool {
+        let version = Version { format: self.format, release: self.release };
+        version == batch.version && self.rules_version == batch.rules_version
+    }
+}
+
+/// A change of the cluster format. A build of each format checks one side of its handover snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Debug)]
+pub struct CheckedUpgrade {
+    /// The last event of the previous format.
+    pub last_index: u64,
+    /// The new format.
+    pub format: u8,
+    /// Whether the snapshot was found to equal the state that the previous format's batches lead to.
+    pub snapshot_compared: bool,
+    /// Whether the new format's batches were replayed from an import of the snapshot.
+    pub import_repeated: bool,
+}
+
+fn as_text<S: Serializer>(release: &Release, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(release)
+}

@@ -1,0 +1,143 @@
+//! Checks the parts of a fact that were computed outside the state machine: results, documents and signatures.
+
+use super::report::{FaultCode, Report};
+use super::verifier::Options;
+use crate::adapter::Adapters;
+use alloc::string::String;
+use forge_event::{
+    AgentId, AgentKeyReplaced, CheckpointReceived, Digest, Event, JobReduced, LeaseId, ResultReceived, ResultsSigned,
+    signing,
+};
+
+/// The outcome of rechecking a fact.
+type Checked = Result<(), (FaultCode, String)>;
+
+/// Rechecks facts against the state in `report`, and counts the checks there.
+pub(super) struct Rechecker<'a> {
+    pub adapters: &'a dyn Adapters,
+    pub options: Options<'a>,
+    pub report: &'a mut Report,
+}
+
+impl Rechecker<'_> {
+    /// Rechecks what was computed outside the state machine, as far as the log allows.
+    pub fn recheck(&mut self, event: &Event) -> Checked {
+        match event {
+            Event::ResultReceived(e) if self.options.recheck => self.recheck_results(e),
+            Event::JobReduced(e) if self.options.recheck => self.recheck_document(e),
+            Event::CheckpointReceived(e) => self.recheck_checkpoint(e),
+            Event::ResultsSigned(e) => self.check_results_signature(e),
+            Event::AgentKeyReplaced(e) => self.check_new_key(e),
+            _ => Ok(()),
+        }
+    }
+
+    fn recheck_results(&mut self, e: &ResultReceived) -> Checked {
+        // There is nothing to check if the job has retired, because its late results are rejected whatever they
+        // contain.
+        let Some(job) = self.report.world.jobs.get(e.job) else { return Ok(()) };
+        let submitted = &job.submitted;
+        let adapter = self.adapters.adapter(&submitted.kind, submitted.adapter_version);
+        let Some(adapter) = adapter else { return Ok(()) };
+        let mut shards = e.shards.iter();
+        for run in &e.results {
+            for shard in shards.by_ref().take(run.count as usize) {
+                let (Some(bytes), Some(stage)) = (&run.inline, job.stage_of(shard)) else { continue };
+                let spec = stage.spec(submitted);
+                let plan = &stage.plan_body;
+                let local = stage.local(shard);
+                // A later attempt may cover only the remaining cells of a shard. Once its lease has ended, the state no
+                // longer says which, but the result does not count then either.
+                let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
+                let is_later = e.attempt > 1
+                    && adapter.reducer().is_some_and(|reducer| reducer.resumable_cells(spec, plan, local).is_some());
+                if is_later && !self.report.world.scheduler.leases().holds(e.agent, lease) {
+                    continue;
+                }
+                let rest = self.report.world.remaining_part(e.job, shard, self.adapters).filter(|_| is_later);
+                let whole = || adapter.check_result(spec, plan, local, bytes);
+                let bits = rest.map_or_else(whole, |part| part.check(bytes).bits);
+
+                // For jobs with tasks or inputs, a recorded failure may come from a check that reads blobs, which an
+                // export lacks.
+                if bits == 0 && (job.has_tasks() || !submitted.inputs.is_empty()) && e.checks.bits != 0 {
+                    continue;
+                }
+                if bits != e.checks.bits {
+                    let detail = alloc::format!(
+                        "validating {}.{shard} yields {bits:#x}, but the log has {:#x}",
+                        e.job,
+                        e.checks.bits
+                    );
+                    return Err((FaultCode::ResultDiffers, detail));
+                }
+                self.report.rechecked += 1;
+            }
+        }
+        Ok(())
+    }
+
+    fn recheck_document(&mut self, e: &JobReduced) -> Checked {
+        let job = &self.report.world.jobs[e.job];
+        let submitted = &job.submitted;
+        let adapter = self.adapters.adapter(&submitted.kind, submitted.adapter_version);
+        let (Some(adapter), Some(stage)) = (adapter, job.stages.last()) else { return Ok(()) };
+        let stored = self.report.world.aggregation.accumulators().of_stage(e.job, job.stages.len() as u16 - 1);
+        let decode = |bytes: &[u8]| adapter.reducer()?.decode_accumulator(&submitted.spec, &stage.plan_body, bytes);
+        let accumulator = stored.and_then(|stored| stored.merged(decode));
+        // A document that depends on blobs, or on the rows of tasks, cannot be recomputed from the state.
+        let Some(document) = accumulator.and_then(|accumulator| accumulator.finish()) else {
+            self.report.not_recomputed += 1;
+            return Ok(());
+        };
+        let digest = Digest::of(&document);
+        if digest != e.digest {
+            let detail = alloc::format!("the results of {} reduce to {digest}, but the log has {}", e.job, e.digest);
+            return Err((FaultCode::ResultDiffers, detail));
+        }
+        self.report.recomputed += 1;
+        Ok(())
+    }
+
+    fn recheck_checkpoint(&mut self, e: &CheckpointReceived) -> Checked {
+        let lease = LeaseId { job: e.job, shard: e.shard, attempt: e.attempt };
+        if self.options.recheck {
+            let part = self.report.world.checkpoint_part(lease, e.cells, self.adapters);
+            let checks = part.map(|part| part.check(&e.inline));
+            if checks != Some(e.checks) {
+                let detail = alloc::format!("validating the checkpoint of {lease} yields {checks:?}");
+                return Err((FaultCode::ResultDiffers, detail));
+            }
+            self.report.rechecked += 1;
+        }
+        let message = signing::checkpoint_message(e.agent, lease, e.cells, &e.digest);
+        self.check_signature(e.agent, &message, &e.signature, || alloc::format!("the checkpoint of {lease}"))
+    }
+
+    fn check_results_signature(&mut self, e: &ResultsSigned) -> Checked {
+        let message = signing::message(e.agent, e.upto, &e.head);
+        self.check_signature(e.agent, &message, &e.signature, || alloc::format!("its results up to {}", e.upto))
+    }
+
+    fn check_new_key(&mut self, e: &AgentKeyReplaced) -> Checked {
+        let message = signing::key_message(e.agent, &e.public_key);
+        self.check_signature(e.agent, &message, &e.signature, || "its new key".into())
+    }
+
+    fn check_signature(
+        &mut self,
+        agent: AgentId,
+        message: &[u8],
+        signature: &[[u8; 32]; 2],
+        what: impl FnOnce() -> String,
+    ) -> Checked {
+        let Some(check) = self.options.signature_check else { return Ok(()) };
+        let key = self.report.world.agents[agent].public_key;
+        if !check(&key, message, signature) {
+            let detail = alloc::format!("the signature of {agent} on {} is invalid", what());
+            return Err((FaultCode::BadSignature, detail));
+        }
+        self.report.signatures += 1;
+        Ok(())
+    }
+}
