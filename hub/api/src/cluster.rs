@@ -240,6 +240,8 @@ pub struct LostBlob {
 pub struct Pruning {
     /// The last event that has been deleted, or 0.
     pub pruned_index: u64,
+    /// The last event that cannot be read, because it has been deleted or precedes an upgrade, or 0.
+    pub unreadable_index: u64,
     /// Whether the node is still carrying out a request to prune further.
     pub pending: bool,
     /// What can be pruned before the time in `before`; null if that is nothing.

@@ -134,6 +134,9 @@ codes! {
     HistoryPruned "history_pruned" 410 no "History pruned"
         "The operator has exported the oldest part of the log and deleted it from every node. `pruned_index` is the last event that is gone. Ask for a later point, or ask the operator for the export, which `forge audit serve` can open."
         "the log has been pruned up to event 65540";
+    HistoryBeforeUpgrade "history_before_upgrade" 410 no "History precedes an upgrade"
+        "The events up to `last_index` have an earlier cluster format. The hub still stores and exports them, but only `release` can read them. Ask for a later point, or open an export with that release's `forge audit serve`."
+        "events up to 65540 were written by release 0.1.0, before an upgrade";
     StaleEtag "stale_etag" 412 no "Stale ETag"
         "The object has changed since it was read, so `If-Match` no longer matches. Fetch it again before retrying."
         "the job is at j1842@1911, not j1842@1907";

@@ -62,6 +62,11 @@ impl Suggestion {
         Suggestion { change: change.into(), ..Suggestion::default() }
     }
 
+    /// Returns the way to read the events that an earlier release wrote in another cluster format.
+    pub fn serve_export(release: forge_event::Release) -> Suggestion {
+        row!("export the log, and open the export with release {release}", "forge audit serve FILE")
+    }
+
     /// Returns the step as the CLI shows it.
     pub fn for_cli(&self) -> String {
         match (&self.command, self.additional_agents) {

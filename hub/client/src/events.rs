@@ -99,8 +99,14 @@ impl Client {
             loop {
                 let frame = match frames.next().await {
                     Ok(Some(frame)) if frame.event == "end" => return Ok(()),
-                    Ok(Some(frame)) if frame.event != "bye" => frame,
-                    Ok(_) | Err(Error::ConnectionLost(_)) => break,
+                    Ok(Some(frame)) if frame.event == "bye" => {
+                        // The hub says how far it has read, which may be well past the last matching event.
+                        let bye: serde_json::Value = serde_json::from_str(&frame.data).unwrap_or_default();
+                        last = bye["index"].as_u64().map(|index| index.to_string()).or(last);
+                        break;
+                    }
+                    Ok(Some(frame)) => frame,
+                    Ok(None) | Err(Error::ConnectionLost(_)) => break,
                     Err(error) => return Err(error),
                 };
                 if let Ok(event) = frame.json() {

@@ -70,6 +70,17 @@ impl Api {
         json(self.get_raw(&path.to_string()).await?).await
     }
 
+    /// Like [`Api::get`], but also returns the hub's warning about the response, if there is one.
+    pub async fn get_with_warning<T: DeserializeOwned>(
+        &self,
+        path: impl Display,
+    ) -> Result<(T, Option<String>), Problem> {
+        let response = self.get_raw(&path.to_string()).await?;
+        let warning = response.headers().get(forge_api::blob::WARNING_HEADER);
+        let warning = warning.and_then(|value| value.to_str().ok()).map(String::from);
+        Ok((json(response).await?, warning))
+    }
+
     /// Sends a `GET` request and returns the response with its body unread.
     pub async fn get_raw(&self, path: &str) -> Result<Response, Problem> {
         self.send(Method::GET, path, HeaderMap::new(), Body::empty()).await

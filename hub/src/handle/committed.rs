@@ -1,6 +1,7 @@
 //! The committed state: written by the log, read by everything else.
 
 use super::cbor;
+use super::horizon;
 use super::retired::{self, RetiredJobs};
 use forge_adapters::Registry;
 use forge_event::{CLUSTER_FORMAT, Credits, Event, EventIndex, Head, JobId};
@@ -128,7 +129,7 @@ impl CommittedWorld {
             return Ok(());
         }
         tracing::warn!(file = retired::FILE, "rebuilding retired jobs from the log");
-        let mut world = Self::rebuild_start(retired, log)?;
+        let mut world = self.rebuild_start(retired, log)?;
         while is_behind() {
             let mut batches = log.read(EventIndex(world.head.events + 1));
             while let Some(read) = batches.next().await {
@@ -154,12 +155,9 @@ impl CommittedWorld {
         retired.sync(world.head)
     }
 
-    /// Returns the state at the start of a pruned log if the projection reaches that far, or else the empty state.
-    fn rebuild_start(retired: &RetiredJobs, log: &dyn Log) -> io::Result<World> {
-        let Some(mut snapshot) = log.snapshot_between(EventIndex(0), log.pruned())? else {
-            return Ok(World::default());
-        };
-        let world = load(&mut snapshot)?;
+    /// Returns the state at the horizon if the projection reaches that far, or else the empty state.
+    fn rebuild_start(&self, retired: &RetiredJobs, log: &dyn Log) -> io::Result<World> {
+        let Some(world) = earliest_state(log, self.format)? else { return Ok(World::default()) };
         retired.adopt(&world)?;
         Ok(if retired.event_count() >= world.head.events { world } else { World::default() })
     }
@@ -216,6 +214,22 @@ pub fn encode(world: &World, out: &mut dyn Write) -> io::Result<()> {
     let mut out = BufWriter::new(out);
     cbor::write(world, &mut out)?;
     out.flush()
+}
+
+/// Loads the state at the log's horizon for a node that runs `format`. Returns `None` if there is no snapshot there.
+pub(crate) fn earliest_state(log: &dyn Log, format: u8) -> io::Result<Option<World>> {
+    let last = horizon::of(log);
+    let snapshot = log.snapshot_between(EventIndex(last.0.saturating_sub(1)), last)?;
+    snapshot.map(|mut snapshot| load_as(&mut snapshot, format)).transpose()
+}
+
+/// Loads the state from a snapshot, and imports it if it has the format before `format`.
+pub(crate) fn load_as(snapshot: &mut dyn Read, format: u8) -> io::Result<World> {
+    let mut reader = SnapshotReader::open(snapshot)?;
+    reader.check_readable(format)?;
+    let mut world = reader.section(decode)??;
+    world.import(format).map_err(io::Error::other)?;
+    Ok(world)
 }
 
 /// Decodes the state from a snapshot.

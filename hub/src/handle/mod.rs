@@ -3,6 +3,7 @@
 mod blob_health;
 mod cbor;
 pub mod committed;
+pub mod horizon;
 mod leader_health;
 mod progress;
 mod queues;
@@ -268,6 +269,11 @@ impl Hub {
     /// Returns the cluster format that this node runs.
     pub fn format(&self) -> u8 {
         self.0.committed.format()
+    }
+
+    /// Returns the last event that cannot be read, or 0. See [`horizon`].
+    pub fn horizon(&self) -> EventIndex {
+        horizon::of(self.log().as_ref())
     }
 
     /// Returns this node's ID.

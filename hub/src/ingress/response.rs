@@ -1,10 +1,13 @@
 //! Response builders: JSON bodies, problems, and conditional and range responses.
 
+use crate::handle::{Hub, horizon};
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use forge_api::blob::WARNING_HEADER;
+use forge_api::remedy::Suggestion;
 use forge_api::{Code, Problem};
-use forge_event::EventIndex;
+use forge_event::{EventIndex, Release};
 use forge_log::ReadError;
 use forge_projections::{CommandError, FieldFault, Rejection};
 use serde::Serialize;
@@ -103,6 +106,12 @@ pub fn history_problem(error: &ReadError) -> Problem {
         ReadError::Pruned { last } => Problem::new(Code::HistoryPruned, error.to_string())
             .with("pruned_index", last.0)
             .with_fix(format!("start after event {last}; earlier events are in the operator's exports")),
+        ReadError::OtherFormat { last, version } => {
+            Problem::new(Code::HistoryBeforeUpgrade, before_upgrade(*last, version.release))
+                .with("last_index", last.0)
+                .with("release", version.release.to_string())
+                .with_remedies(vec![Suggestion::serve_export(version.release)])
+        }
         ReadError::Unsupported { .. } => Problem::new(Code::HistoryArchived, error.to_string()),
         ReadError::BeyondEnd { .. } => Problem::new(Code::NotFound, error.to_string()),
         ReadError::Corrupt { .. } | ReadError::Io { .. } => {
@@ -110,6 +119,20 @@ pub fn history_problem(error: &ReadError) -> Problem {
             Problem::new(Code::Internal, Code::Internal.example())
         }
     }
+}
+
+fn before_upgrade(last: EventIndex, release: Release) -> String {
+    format!("events up to {last} were written by release {release}, before an upgrade")
+}
+
+/// Adds a warning to a response that should cover the events after `after`, if an upgrade has made some of them unreadable.
+pub fn with_upgrade_warning(mut response: Response, hub: &Hub, after: EventIndex) -> Response {
+    if let Some(handover) = horizon::upgrade(hub.log().as_ref()).filter(|handover| after < handover.last()) {
+        let reason = before_upgrade(handover.last(), handover.version.release);
+        let text = format!("{reason}, and are not shown; that release can serve them from an export of the log");
+        set_header(response.headers_mut(), HeaderName::from_static(WARNING_HEADER), &text);
+    }
+    response
 }
 
 /// Builds a response with a JSON body.

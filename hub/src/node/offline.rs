@@ -120,7 +120,7 @@ impl OfflineLog {
 
     /// Returns whether every retained event is readable, and the hash chain is intact.
     pub async fn history_is_readable(&self) -> bool {
-        let mut history = self.log.read(EventIndex(self.log.pruned().0 + 1));
+        let mut history = self.log.read_frames(EventIndex(self.log.pruned().0 + 1));
         while let Some(batch) = history.next().await {
             if batch.is_err() {
                 return false;

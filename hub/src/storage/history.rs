@@ -3,7 +3,7 @@
 //! Sealed segments are immutable, so each is scanned once in the background and the keys it mentions are stored in the
 //! local database ([`Kv`]). Segments that have not been indexed yet are always read.
 
-use crate::handle::Hub;
+use crate::handle::{Hub, horizon};
 use crate::storage::kv::Kv;
 use crate::telemetry::metrics::Metrics;
 use forge_event::{Event, EventIndex, JobId, ProjectId, ProviderId};
@@ -78,12 +78,12 @@ impl History {
     }
 
     /// Streams batches from the one containing the event after `after` to the end of the log, skipping segments that do
-    /// not match. Fails if that event has been pruned.
+    /// not match. Fails if that event is not after the horizon.
     pub fn read(&self, after: EventIndex, search: Search) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
         let reader =
             HistoryReader { log: self.hub.log().clone(), ranges: self.event_ranges(after, search), reading: None };
         if after < reader.ranges.after {
-            return stream::iter([Err(ReadError::Pruned { last: reader.ranges.after })]).boxed();
+            return stream::iter([Err(horizon::error_at(&*reader.log, EventIndex(after.0 + 1)))]).boxed();
         }
         stream::unfold(Some(reader), |reader| async move {
             let mut reader = reader?;
@@ -94,11 +94,11 @@ impl History {
         .boxed()
     }
 
-    /// Returns the ranges of events after `after` that may match `search` and have not been pruned.
+    /// Returns the ranges of events after `after` that may match `search` and are after the horizon.
     pub fn event_ranges(&self, after: EventIndex, search: Search) -> EventRanges {
         let mut segments: VecDeque<SealedSegment> = self.hub.log().segments(after).into();
-        // Read the pruned index after listing the segments, so that a concurrent prune cannot leave an unnoticed gap.
-        let after = after.max(self.hub.log().pruned());
+        // Read the horizon after listing the segments, so that a concurrent prune cannot leave an unnoticed gap.
+        let after = after.max(self.hub.horizon());
         segments.retain(|segment| segment.last() > after);
         let tail = segments.back().map_or(after, |segment| segment.last().max(after));
         EventRanges { kv: self.kv.clone(), search, after, segments, tail: Some(tail) }
@@ -197,9 +197,9 @@ pub async fn index(History { hub, kv }: History, metrics: Arc<Metrics>) {
         if let Err(error) = forgotten.map_err(io::Error::other).and_then(|forgotten| forgotten) {
             warn!(%error, "failed to remove pruned segments from the index");
         }
-        for segment in hub.log().segments(EventIndex(0)) {
+        for segment in hub.log().segments(hub.horizon()) {
             if let Err(error) = index_segment(&hub, kv, segment).await
-                && segment.last() > hub.log().pruned()
+                && segment.last() > hub.horizon()
             {
                 warn!(%error, first = %segment.first(), "failed to index segment; searches will scan it in full");
             }
@@ -216,7 +216,7 @@ async fn index_segment(hub: &Hub, kv: &Arc<Kv>, segment: SealedSegment) -> io::R
         return Ok(());
     }
     let mut keys = BTreeSet::new();
-    let mut batches = hub.log().read(segment.first());
+    let mut batches = hub.log().read(segment.first().max(EventIndex(hub.horizon().0 + 1)));
     let mut started = Instant::now();
     while let Some(read) = batches.next().await {
         let read = read.map_err(io::Error::other)?;

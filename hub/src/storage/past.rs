@@ -8,6 +8,7 @@ use crate::blocking::{block_on, spawn_thread};
 use crate::budget::{Budget, Class, Lane};
 use crate::handle::Hub;
 use crate::handle::committed;
+use crate::handle::horizon;
 use forge_event::{EventBatch, EventIndex, ProjectId, Timestamp};
 use forge_log::{ReadBatch, ReadError, SnapshotBytes};
 use forge_projections::{RecordedBatch, World};
@@ -213,9 +214,10 @@ impl PastStates {
         if let Some(latest) = self.latest_state(moment) {
             return latest;
         }
-        let last = self.hub.log().pruned();
-        if matches!(moment, Moment::Event(index) if index < last) {
-            return Err(ReadError::Pruned { last }.into());
+        if let Moment::Event(index) = moment
+            && index < self.hub.horizon()
+        {
+            return Err(horizon::error_at(self.hub.log().as_ref(), EventIndex(index.0 + 1)).into());
         }
         if let Some(world) = self.cache().find(moment) {
             return Ok(world);
@@ -279,37 +281,39 @@ pub fn recorded(read: &ReadBatch) -> RecordedBatch<'_> {
 /// Replays the log up to `moment`, or until `stop` is cancelled.
 async fn replay(past: &PastStates, moment: Moment, stop: &CancellationToken) -> Result<Arc<World>, PastError> {
     let hub = &past.hub;
-    let pruned = hub.log().pruned();
+    let earliest = hub.horizon();
     let start = {
         let mut cache = past.cache();
         // A concurrent query may have produced the same state.
         if let Some(world) = cache.find(moment) {
             return Ok(world);
         }
-        cache.nearest(moment).filter(|cached| cached.world.head.events >= pruned.0)
+        cache.nearest(moment).filter(|cached| cached.world.head.events >= earliest.0)
     };
-    let needs_snapshot = start.is_none() && pruned.0 > 0;
+    let needs_snapshot = start.is_none() && earliest.0 > 0;
     let near = start.as_ref().map_or(0, |cached| cached.world.head.events);
-    let after = EventIndex(if needs_snapshot { 0 } else { near + SNAPSHOT_EVENTS });
+    let after = EventIndex(if needs_snapshot { earliest.0 - 1 } else { near + SNAPSHOT_EVENTS });
     let upto = match moment {
         Moment::Event(index) => index,
-        Moment::Time(time) => event_before(hub, time).await.max(pruned),
+        Moment::Time(time) => event_before(hub, time).await.max(earliest),
     };
     // Load the latest snapshot up to the requested point. If that fails and the replay cannot start without one, fall
-    // back to the snapshot at the point up to which the log was pruned.
+    // back to the snapshot at the horizon.
     let saved =
-        load_snapshot(hub, after, upto).or_else(|| load_snapshot(hub, after, needs_snapshot.then_some(pruned)?));
+        load_snapshot(hub, after, upto).or_else(|| load_snapshot(hub, after, needs_snapshot.then_some(earliest)?));
     let (mut world, origin) = match (saved, start) {
         (Some((world, origin)), _) => {
             past.cache().add_checkpoint(world.clone(), origin);
             (world, origin)
         }
         (None, Some(cached)) => (Arc::unwrap_or_clone(cached.world), cached.origin),
-        (None, None) if needs_snapshot => return Err(ReadError::Damaged { first: EventIndex(1), last: pruned }.into()),
+        (None, None) if needs_snapshot => {
+            return Err(ReadError::Damaged { first: EventIndex(1), last: earliest }.into());
+        }
         (None, None) => Default::default(),
     };
     if !moment.is_at_or_after(&world) {
-        return Err(ReadError::Pruned { last: pruned }.into());
+        return Err(horizon::error_at(hub.log().as_ref(), earliest).into());
     }
     let mut batches = hub.log().read(EventIndex(world.head.events + 1));
     while let Some(read) = batches.next().await {
@@ -341,7 +345,7 @@ async fn replay(past: &PastStates, moment: Moment, stop: &CancellationToken) -> 
 fn load_snapshot(hub: &Hub, after: EventIndex, upto: EventIndex) -> Option<(World, Origin)> {
     let load = |mut file: SnapshotBytes| {
         let bytes = file.limit() * LOADED_BYTES_PER_BYTE;
-        let world = committed::load(&mut file)?;
+        let world = committed::load_as(&mut file, hub.format())?;
         let origin = Origin { events: world.head.events, bytes };
         Ok((world, origin))
     };
@@ -351,14 +355,14 @@ fn load_snapshot(hub: &Hub, after: EventIndex, upto: EventIndex) -> Option<(Worl
 
 /// Returns the first event of the last archived segment that starts at or before `time`.
 async fn event_before(hub: &Hub, time: Timestamp) -> EventIndex {
-    let segments = hub.log().segments(EventIndex(0));
+    let segments = hub.log().segments(hub.horizon());
     let mut from = 0;
     let mut to = segments.len();
     while from < to {
         let middle = usize::midpoint(from, to);
-        let first = hub.log().read(segments[middle].first()).next().await;
+        let first = hub.log().read_frames(segments[middle].first()).next().await;
         match first {
-            Some(Ok(read)) if read.batch.at <= time => from = middle + 1,
+            Some(Ok(read)) if read.header.at <= time => from = middle + 1,
             _ => to = middle,
         }
     }

@@ -22,8 +22,8 @@ pub async fn run(hub: Hub, past: Arc<PastStates>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let last = hub.read(|world| world.cluster.pruned().last);
         // Prune only once this node has the archive segment that ends at `last`. It may still be writing or fetching
-        // it.
-        let is_due = hub.log().pruned() < last && !hub.log().segments(EventIndex(last.0 - 1)).is_empty();
+        // it. A point before an upgrade cannot be replayed any more, so those segments stay until the next pruning.
+        let is_due = hub.horizon() < last && !hub.log().segments(EventIndex(last.0 - 1)).is_empty();
         if is_due && let Err(error) = prune(&hub, &past, last).await {
             warn!(%error, last = last.0, "failed to prune the archive; will retry");
             tokio::time::sleep(RETRY_DELAY).await;

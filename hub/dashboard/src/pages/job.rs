@@ -132,7 +132,7 @@ async fn recent_events(session: &Session, job: &Job) -> Result<Markup, Problem> 
         format!("{EVENT_TYPES},{ESCROW_EVENT_TYPES}")
     };
     let query = [("subject", job.id.as_str()), ("type", &*types), ("order", "desc"), ("limit", EVENTS_MAX)];
-    let events = session.api.get::<page::Page<LogEntry>>(with_query("/v1/events", query));
+    let events = session.api.get_with_warning::<page::Page<LogEntry>>(with_query("/v1/events", query));
     let events = timeout(HISTORY_TIMEOUT, events).await.ok().transpose()?;
     Ok(html! {
         section #events {
@@ -140,7 +140,10 @@ async fn recent_events(session: &Session, job: &Job) -> Result<Markup, Problem> 
                 h2 { "Recent events" } a href={ "/log?subject=" (job.id) } { "All events" }
             }
             @match &events {
-                Some(events) => (events::table(session, &events.data)),
+                Some((events, warning)) => {
+                    (events::table(session, &events.data))
+                    @if let Some(warning) = warning { p class="muted" { "The " (warning) "." } }
+                }
                 None => { p class="muted" { "Loading the events timed out." } }
             }
         }

@@ -57,7 +57,8 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     let Params { r#type: types, subject, page, comparison } = &params;
     let filters = [("subject", subject.trim()), ("type", &**types)];
     let query = filters.into_iter().chain([("order", "desc"), ("limit", PAGE_SIZE), ("page_token", page)]);
-    let events: page::Page<LogEntry> = session.api.get(with_query("/v1/events", query)).await?;
+    let (events, warning) =
+        session.api.get_with_warning::<page::Page<LogEntry>>(with_query("/v1/events", query)).await?;
     let next_url = |token: &str| with_query("/log", filters.into_iter().chain([("page", token)]));
     let cluster: Option<Cluster> = match session.may(Permission::ObserveCluster) {
         true => session.api.get_if_allowed("/v1/cluster").await?,
@@ -92,6 +93,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
             } @else {
                 (table(&COLUMNS, events.data.iter().map(|event| row(&session, event))))
             }
+            @if let Some(warning) = &warning { p class="muted" { "The " (warning) "." } }
             (pagination(events.data.len(), None, "event", events.next_page_token.as_deref().map(next_url)))
         }
     };

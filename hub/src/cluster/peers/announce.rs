@@ -164,7 +164,7 @@ async fn has_batch(hub: &Hub, head: Head) -> Option<bool> {
     if head.events == 0 || head.events >= own.events {
         return Some(head.events == 0 || head == own);
     }
-    let read = hub.log().read(EventIndex(head.events)).next().await;
+    let read = hub.log().read_frames(EventIndex(head.events)).next().await;
     Some(read.and_then(Result::ok).is_none_or(|read| read.head == head))
 }
 

@@ -24,7 +24,7 @@ pub async fn read(request: &ApiRequest, view: &View, job: JobId, shards: Run) ->
         view.find(|world| request.job(world, &job.to_string()).map(|(_, job)| (job.submitted.clone(), job.ended)))?;
     let upto = view.index();
     let end = ended.map_or(upto.0, |ended| upto.0.min(ended.0 + AFTER_END_MAX));
-    let from = first_event(rest, job, end).max(rest.hub.log().pruned().0 + 1);
+    let from = first_event(rest, job, end).max(rest.hub.horizon().0 + 1);
     let adapter = rest.hub.adapters().adapter(&submitted.kind, submitted.adapter_version);
     let mut history = AttemptHistory::new(job, shards, adapter.and_then(|adapter| adapter.tasks()), from == job.0);
     let _permit = rest.permit_long_read(Some(submitted.project)).await;

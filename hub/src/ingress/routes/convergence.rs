@@ -19,7 +19,8 @@ const EVENTS_MAX: u64 = 200_000;
 
 /// Returns a job's running estimate after 1, 2, 4, … results.
 ///
-/// The series is empty for job kinds that have no running estimate, and once the job's first events have been pruned.
+/// The series is empty for job kinds that have no running estimate, and once the job's first events have been pruned
+/// or precede an upgrade.
 #[utoipa::path(get, path = "/v1/jobs/{id}/convergence", operation_id = "getJobConvergence", tag = "jobs",
     params(("id" = String, Path)), responses((status = 200, body = Convergence)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -55,7 +56,7 @@ async fn estimates(rest: &RestState, job: JobId, known: &Job, upto: EventIndex) 
     let (Some(adapter), [stage]) = (adapter.and_then(|adapter| adapter.reducer()), &known.stages[..]) else {
         return Ok(Vec::new());
     };
-    if job.0 <= rest.hub.log().pruned().0 {
+    if job.0 <= rest.hub.horizon().0 {
         return Ok(Vec::new());
     }
     let new = |known_withdrawn| Folded {

@@ -1,6 +1,7 @@
 //! Events, as pages or as server-sent event streams.
 
 use super::stream::{self, EventFilter, EventStream};
+use crate::handle::horizon;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
 use crate::ingress::view::View;
@@ -13,7 +14,6 @@ use forge_api::event::{LogEntry, type_fits};
 use forge_api::page::PageParams;
 use forge_api::{Problem, page};
 use forge_event::{Event, EventIndex, JobId, Permission};
-use forge_log::ReadError;
 use std::time::Duration;
 
 const HEARTBEAT: Duration = Duration::from_secs(15);
@@ -86,7 +86,7 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     let view = view.fixed();
     let filters = ["type", "subject", "after"];
     let paging = crate::ingress::pagination::PageRequest::parse(&request, &filters, false)?;
-    let (after, pruned) = first_after(&request, after(&request)?, start)?;
+    let (after, skipped) = first_after(&request, after(&request)?, start)?;
     let as_of_index = view.index();
     // Treat a provider's query as a long scan, which needs a permit. Its events can be spread thinly over every archive
     // segment, so the index may not let it skip any.
@@ -104,12 +104,21 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
             stream::page_back(&request.rest, &view, &filter, after, upto, paging.limit).await?
         }
     };
-    let pruned = pruned.filter(|_| filter.job.is_some());
-    if let Some(last) = pruned.filter(|_| data.is_empty() && !paging.descending && paging.after.is_none()) {
-        // Report that the events have been pruned. An empty list would wrongly say that the job had none.
-        return Err(history_problem(&ReadError::Pruned { last }).into());
+    let log = request.hub().log().as_ref();
+    let pruned = skipped.filter(|_| filter.job.is_some() && horizon::upgrade(log).is_none());
+    let is_first_page = !paging.descending && paging.after.is_none();
+    if let Some(last) = skipped.filter(|_| data.is_empty() && is_first_page) {
+        let ended = filter.job.and_then(|job| view.read(|world| world.jobs.get(job)?.ended));
+        // An empty list would wrongly say that the job had no events.
+        if pruned.is_some() || ended.is_some_and(|ended| ended <= last) {
+            return Err(history_problem(&horizon::error_at(log, last)).into());
+        }
     }
+    let has_oldest_events = is_first_page || (paging.descending && last.is_none());
     let mark = |mut response: Response| {
+        if skipped.is_some() && has_oldest_events {
+            response = response::with_upgrade_warning(response, request.hub(), start);
+        }
         response.headers_mut().extend(pruned.map(|last| (response::PRUNED_INDEX, HeaderValue::from(last.0))));
         view.mark(response::with_log_index(response, as_of_index))
     };
@@ -130,29 +139,35 @@ fn follow(request: &ApiRequest, filter: EventFilter, start: EventIndex, until_te
     let resumed = resumed.map(str::parse::<u64>).transpose();
     let resumed = resumed.map_err(|_| Problem::bad_parameter("Last-Event-ID", "expected a log index"))?.map(EventIndex);
     let requested = if resumed.is_some() { resumed } else { after(request)? };
-    let (after, _) = first_after(request, requested, start)?;
+    let after = match horizon::upgrade(request.hub().log().as_ref()) {
+        // An upgrade makes every client reconnect, so the stream reports a gap instead of failing.
+        Some(_) => requested.unwrap_or(start).max(start),
+        None => first_after(request, requested, start)?.0,
+    };
     let follow = EventStream::new(request, filter, after, until_terminal)?;
     let stream = Sse::new(follow.frames()).keep_alive(KeepAlive::new().interval(HEARTBEAT).text("alive"));
     let mut response: Response = stream.into_response();
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
-    Ok(response)
+    Ok(response::with_upgrade_warning(response, request.hub(), after))
 }
 
 /// Returns the event to start after, given that nothing matches up to `start`. Unless the caller `requested` a position,
-/// pruned events are skipped, and the last of them is returned too.
+/// the events up to the horizon are skipped, and the last of them is returned too.
 ///
 /// # Errors
-/// 410 if events after the requested position have been pruned.
+/// 410 if events after the requested position have been pruned, or precede an upgrade.
 fn first_after(
     request: &ApiRequest,
     requested: Option<EventIndex>,
     start: EventIndex,
 ) -> Result<(EventIndex, Option<EventIndex>), ApiError> {
     let after = requested.unwrap_or(start).max(start);
-    let last = request.hub().log().pruned();
+    let last = request.hub().horizon();
     match requested {
         _ if after >= last => Ok((after, None)),
-        Some(_) => Err(history_problem(&ReadError::Pruned { last }).into()),
+        Some(_) => {
+            Err(history_problem(&horizon::error_at(request.hub().log().as_ref(), EventIndex(after.0 + 1))).into())
+        }
         None => Ok((last, Some(last))),
     }
 }

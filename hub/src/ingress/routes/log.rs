@@ -1,6 +1,7 @@
 //! Reading and exporting the replicated log, and the state digest.
 
 use super::replay::{self, Replay, ReplayEnd};
+use crate::handle::{Hub, horizon};
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
@@ -12,7 +13,7 @@ use forge_api::event::LogEntry;
 use forge_api::page::{Page, PageParams};
 use forge_api::{Code, Problem};
 use forge_event::{EventIndex, Head};
-use forge_log::{ReadError, SnapshotBytes};
+use forge_log::{Handover, ReadError, SnapshotBytes};
 use forge_projections::World;
 use forge_projections::export::Exported;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -30,8 +31,8 @@ pub async fn read(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["from", "to"], false)?;
     let view = request.view().await?;
     let end = view.index();
-    let first_kept = request.hub().log().pruned().0 + 1;
-    let from = request.parse_parameter("from", str::parse::<u64>)?.unwrap_or(first_kept).max(1);
+    let requested = request.parse_parameter("from", str::parse::<u64>)?;
+    let from = requested.unwrap_or(request.hub().horizon().0 + 1).max(1);
     let to = request.parse_parameter("to", str::parse::<u64>)?.unwrap_or(u64::MAX).min(end.0);
     let (first, last) = paging.window(from, to, paging.limit as u64);
     let mut data = entries(&request, first, last).await?;
@@ -45,7 +46,11 @@ pub async fn read(request: ApiRequest) -> ApiResult {
     let more = first <= last && if paging.descending { shown_to > from } else { shown_to < to };
     let next_page_token = more.then(|| paging.token(shown_to));
     let page = Page { data, next_page_token, as_of_index: end.0 };
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), end)))
+    let mut response = response::json(StatusCode::OK, &page);
+    if requested.is_none() && first == from {
+        response = response::with_upgrade_warning(response, request.hub(), EventIndex(0));
+    }
+    Ok(view.mark(response::with_log_index(response, end)))
 }
 
 /// Returns the far end of the indices that a recovery skipped, if `index` is one of them, and otherwise `index`.
@@ -81,6 +86,7 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntr
 /// Exports this node's copy of the log for offline verification and replay.
 ///
 /// If the log has been pruned and `from` is omitted, the binary format begins with a snapshot of the state at that point.
+/// It also has a snapshot at each upgrade. NDJSON covers only the events since the last upgrade.
 #[utoipa::path(get, path = "/v1/log/export", operation_id = "exportLog", tag = "log",
     params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query, description = "Rounded down to the end of an event batch"),
         ("format" = Option<String>, Query, description = "Default: `forge`, the binary archive format")),
@@ -98,11 +104,13 @@ pub async fn export(request: ApiRequest) -> ApiResult {
     };
     let log = request.hub().log();
     let requested = index("from")?;
-    let pruned = log.pruned();
-    let from = EventIndex(requested.unwrap_or(pruned.0 + 1));
+    // Only the binary format can carry batches that this build cannot decode.
+    let is_decoded = request.parameter("format") == Some("ndjson");
+    let unavailable = if is_decoded { request.hub().horizon() } else { log.pruned() };
+    let from = EventIndex(requested.unwrap_or(unavailable.0 + 1));
     let to = EventIndex(index("to")?.unwrap_or(end.0)).min(end);
-    if from.min(to) <= pruned {
-        return Err(history_problem(&ReadError::Pruned { last: pruned }).into());
+    if from.min(to) <= unavailable {
+        return Err(history_problem(&horizon::error_at(log.as_ref(), from.min(to))).into());
     }
     if from > to {
         return Err(
@@ -116,23 +124,41 @@ pub async fn export(request: ApiRequest) -> ApiResult {
     }
     let (kind, body) = match request.parameter("format") {
         None | Some("forge") => {
-            let snapshot = (requested.is_none() && pruned.0 > 0).then(|| snapshot_at(log.as_ref(), pruned)).transpose();
-            let snapshot = stream::iter(snapshot.map_err(|error| history_problem(&error))?).flat_map(chunks);
-            let batches = log.export(request.hub().cluster(), from, to).map_err(io::Error::other);
-            ("application/octet-stream", Body::from_stream(snapshot.chain(batches)))
+            let parts = parts(request.hub(), from, to, requested.is_none() && from.0 > 1);
+            ("application/octet-stream", parts.map_err(|error| history_problem(&error))?)
         }
         Some("ndjson") => ("application/x-ndjson", replay::ndjson(&request.rest, request.key_project, from, to).await?),
         Some(_) => return Err(Problem::bad_parameter("format", "expected `forge` or `ndjson`").into()),
     };
     let mut response = response::with_type(StatusCode::OK, kind, body);
     response.headers_mut().insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
+    if is_decoded && requested.is_none() {
+        response = response::with_upgrade_warning(response, request.hub(), EventIndex(0));
+    }
     Ok(fresh.mark(response::with_log_index(response, end)))
 }
 
-fn snapshot_at(log: &dyn forge_log::Log, pruned: EventIndex) -> Result<SnapshotBytes, ReadError> {
-    let found = log.snapshot_between(EventIndex(pruned.0 - 1), pruned);
+/// Streams one archive file for each cluster format in `from..=to`, with the handover snapshot before each new format.
+fn parts(hub: &Hub, from: EventIndex, to: EventIndex, starts_with_snapshot: bool) -> Result<Body, ReadError> {
+    let log = hub.log().as_ref();
+    let handovers: Vec<EventIndex> = log.handovers().iter().map(Handover::last).collect();
+    let ends = handovers.iter().copied().filter(|last| (from..to).contains(last)).chain([to]);
+    let mut before = EventIndex(from.0 - 1);
+    let mut parts = Vec::new();
+    for last in ends {
+        if starts_with_snapshot || handovers.contains(&before) {
+            parts.push(chunks(snapshot_at(log, before)?).boxed());
+        }
+        parts.push(log.export(hub.cluster(), EventIndex(before.0 + 1), last).map_err(io::Error::other).boxed());
+        before = last;
+    }
+    Ok(Body::from_stream(stream::iter(parts).flatten()))
+}
+
+fn snapshot_at(log: &dyn forge_log::Log, last: EventIndex) -> Result<SnapshotBytes, ReadError> {
+    let found = log.snapshot_between(EventIndex(last.0 - 1), last);
     let found = found.map_err(|source| ReadError::Io { what: "the snapshot".into(), source: Arc::new(source) })?;
-    found.ok_or(ReadError::Damaged { first: EventIndex(1), last: pruned })
+    found.ok_or(ReadError::Damaged { first: EventIndex(1), last })
 }
 
 fn chunks(file: SnapshotBytes) -> impl Stream<Item = io::Result<Bytes>> + Send {

@@ -49,9 +49,14 @@ pub async fn prune(request: ApiRequest, body: Body) -> ApiResult {
 }
 
 fn status(hub: &Hub) -> Pruning {
-    let local = hub.log().pruned();
+    let horizon = hub.horizon();
     let logged = hub.read(|world| world.cluster.pruned().last);
-    Pruning { pruned_index: local.0, pending: local < logged, prunable: None }
+    Pruning {
+        pruned_index: hub.log().pruned().0,
+        unreadable_index: horizon.0,
+        pending: horizon < logged,
+        prunable: None,
+    }
 }
 
 /// Returns the segment that an export ends with.
@@ -64,6 +69,10 @@ fn exported_segment(hub: &Hub, last: EventIndex, head: Digest) -> Result<SealedS
         Some(segment) if segment.head.digest != head => {
             Err(rejected(format!("prune: `head` is not the head of an export that ends at event {last}")))
         }
+        Some(_) if last <= hub.horizon() => Err(rejected(format!(
+            "prune: `last` must be after event {}, where the log was last pruned or upgraded",
+            hub.horizon()
+        ))),
         Some(segment) => Ok(*segment),
     }
 }
@@ -83,6 +92,8 @@ async fn prunable(hub: &Hub, before: Timestamp) -> Result<Option<Prunable>, ApiE
             _ => limit = middle,
         }
     }
+    // The state that replaces the pruned events can only be replayed for a point after the last upgrade.
+    let last = last.filter(|(last, _)| *last > hub.horizon());
     Ok(last.map(|(last, at)| Prunable {
         first: pruned.0 + 1,
         last: last.0,
@@ -94,7 +105,7 @@ async fn prunable(hub: &Hub, before: Timestamp) -> Result<Option<Prunable>, ApiE
 
 /// Returns the log time of a segment's last batch.
 async fn end_time(hub: &Hub, segment: &SealedSegment) -> Result<Timestamp, Problem> {
-    let read = hub.log().read(segment.last()).next().await;
+    let read = hub.log().read_frames(segment.last()).next().await;
     let read = read.unwrap_or(Err(ReadError::Incomplete { from: segment.last() }));
-    read.map(|read| read.batch.at).map_err(|error| history_problem(&error))
+    read.map(|read| read.header.at).map_err(|error| history_problem(&error))
 }

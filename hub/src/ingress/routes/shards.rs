@@ -54,7 +54,9 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         }
         Ok::<_, Problem>(page)
     })?;
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), upto)))
+    let response =
+        response::with_upgrade_warning(response::json(StatusCode::OK, &page), request.hub(), EventIndex(job.0));
+    Ok(view.mark(response::with_log_index(response, upto)))
 }
 
 /// Returns a shard or task with all its attempts.
@@ -74,5 +76,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         let running = view.running_shards(shard.job, world);
         bodies::shard(shard, known, world, &running, &history, request.may_see_agents()).ok_or_else(missing)
     })?;
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &shown), view.index())))
+    let response =
+        response::with_upgrade_warning(response::json(StatusCode::OK, &shown), request.hub(), EventIndex(shard.job.0));
+    Ok(view.mark(response::with_log_index(response, view.index())))
 }

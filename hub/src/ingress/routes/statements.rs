@@ -2,6 +2,7 @@
 
 use super::ledger::belongs;
 use super::stream::{self, EventFilter};
+use crate::handle::horizon;
 use crate::ingress::pagination::PageRequest;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
@@ -11,6 +12,7 @@ use axum::http::{StatusCode, header};
 use forge_api::ledger::{LedgerEntry, Statement};
 use forge_api::{Code, Problem, page::Page, text};
 use forge_event::{EventIndex, JobId, Permission, Timestamp};
+use forge_log::ReadError;
 use forge_projections::World;
 use forge_projections::export::Exported;
 use forge_projections::ledger::Account;
@@ -43,7 +45,7 @@ pub async fn entries(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Returns an account statement for a period: opening balance, entries and closing balance.
 #[utoipa::path(get, path = "/v1/ledger/statements", operation_id = "getStatement", tag = "ledger",
     params(("account" = Option<String>, Query, description = "Default: the project's available credits, or a provider key's payable credits"),
-        ("from" = Option<String>, Query, description = "Start of the period, as a date or timestamp. Default: the account's first entry that has not been pruned"),
+        ("from" = Option<String>, Query, description = "Start of the period, as a date or timestamp. Default: the account's first entry since the log was last pruned or upgraded"),
         ("to" = Option<String>, Query, description = "End of the period (exclusive). Default: now"),
         ("format" = Option<String>, Query, description = "`json` or `csv`")),
     responses((status = 200, content((Statement = "application/json"), (String = "text/csv")))),
@@ -82,6 +84,7 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
         }
     }
     // Checked last, because the log may have been pruned in the meantime.
+    check_not_upgraded(&request, from.unwrap_or(to).min(to))?;
     check_not_pruned(&request, from.unwrap_or(to).min(to))?;
     entries.reverse();
     let statement = Statement {
@@ -97,7 +100,24 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
         true => response::with_type(StatusCode::OK, "text/csv; charset=utf-8", statement.csv()),
         false => response::json(StatusCode::OK, &statement),
     };
+    let response = match from {
+        Some(_) => response,
+        None => response::with_upgrade_warning(response, request.hub(), EventIndex(0)),
+    };
     Ok(view.mark(response::with_log_index(response, head)))
+}
+
+/// Checks that a period that starts at `time` lies after the last upgrade.
+///
+/// # Errors
+/// 410 if events at or after `time` have an earlier cluster format.
+fn check_not_upgraded(request: &ApiRequest, time: Timestamp) -> Result<(), Problem> {
+    let Some(handover) = horizon::upgrade(request.hub().log().as_ref()) else { return Ok(()) };
+    let previous = request.hub().read(|world| world.cluster.versions().previous().cloned());
+    let Some(previous) = previous.filter(|previous| time <= previous.at) else { return Ok(()) };
+    let problem =
+        response::history_problem(&ReadError::OtherFormat { last: handover.last(), version: handover.version });
+    Err(problem.with_fix(format!("request a period that starts after {}", previous.at)))
 }
 
 /// Checks that the log still covers a period that starts at `time`.

@@ -1,7 +1,8 @@
-//! Pages and streams of events. A stream sends history and then live events, without gaps.
+//! Pages and streams of events. A stream sends history and then live events, with no gap that it does not report.
 
 use super::hidden_events::reveals_spot_check;
 use super::replay::{Replay, ReplayEnd};
+use crate::handle::horizon;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{ApiError, history_problem};
 use crate::ingress::state::RestState;
@@ -16,6 +17,7 @@ use forge_projections::export::{self, EventPlace, Exported};
 use forge_projections::job_of;
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use serde_json::json;
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -194,7 +196,7 @@ pub async fn page(
     Ok((events, None))
 }
 
-/// Returns the last `limit` matching events in `(after, upto]` that have not been pruned, newest first, and the index
+/// Returns the last `limit` matching events in `(after, upto]` that are after the horizon, newest first, and the index
 /// of the last one returned if more follow.
 ///
 /// # Errors
@@ -295,8 +297,19 @@ impl EventStream {
             has_ended: false,
             _permits: permits,
         };
+        stream.skip_earlier_formats();
         stream.catch_up();
         Ok(stream)
+    }
+
+    /// Moves the cursor past the last upgrade, so that a client can resume across it, and tells the client of the gap.
+    fn skip_earlier_formats(&mut self) {
+        let upgrade = horizon::upgrade(self.rest.hub.log().as_ref());
+        let Some(handover) = upgrade.filter(|handover| self.cursor < handover.last()) else { return };
+        let release = handover.version.release.to_string();
+        let gap = json!({"first_index": self.cursor.0 + 1, "last_index": handover.last().0, "release": release});
+        self.ready.push_back(Frame::default().event("gap").data(gap.to_string()));
+        self.cursor = handover.last();
     }
 
     /// Starts reading history from the cursor: initially, and whenever the client falls behind the live events.

@@ -1,0 +1,27 @@
+//! The *horizon*: the last event that this build cannot read, because it has been pruned or has an earlier cluster format.
+//!
+//! Every reader of events starts after it, and the log keeps a snapshot of the state at that point.
+
+use forge_event::EventIndex;
+use forge_log::{Handover, Log, ReadError};
+
+/// Returns the horizon, or 0 if the whole log can be read.
+pub fn of(log: &dyn Log) -> EventIndex {
+    upgrade(log).map_or_else(|| log.pruned(), |handover| handover.last())
+}
+
+/// Returns the upgrade at the horizon, unless the log has been pruned beyond it.
+pub fn upgrade(log: &dyn Log) -> Option<Handover> {
+    log.handovers().pop().filter(|handover| handover.last() >= log.pruned())
+}
+
+/// Returns why an event up to the horizon cannot be read.
+pub fn error_at(log: &dyn Log, index: EventIndex) -> ReadError {
+    let pruned = log.pruned();
+    match log.handovers().into_iter().find(|handover| index <= handover.last()) {
+        Some(handover) if index > pruned || handover.last() == pruned => {
+            ReadError::OtherFormat { last: handover.last(), version: handover.version }
+        }
+        _ => ReadError::Pruned { last: pruned },
+    }
+}
