@@ -11,4 +11,5 @@ mod quic;
 mod recover;
 mod rest;
 mod retention;
+mod upgraded_history;
 mod verify_log;

@@ -243,16 +243,6 @@ pub fn decode(state: &mut dyn Read) -> io::Result<World> {
     Ok(world)
 }
 
-/// Reads a snapshot up to the end of its state.
-///
-/// # Errors
-/// `InvalidData` if it is corrupt, or `Unsupported` if its cluster format is neither this build's nor the previous one.
-pub fn load(snapshot: &mut dyn Read) -> io::Result<World> {
-    let mut reader = SnapshotReader::open(snapshot)?;
-    reader.check_readable(CLUSTER_FORMAT)?;
-    reader.section(decode)?
-}
-
 impl Machine for CommittedWorld {
     fn format(&self) -> u8 {
         self.format

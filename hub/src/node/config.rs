@@ -101,6 +101,9 @@ pub struct Testing {
     /// Log entries between two snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot_entries: Option<std::num::NonZeroU64>,
+    /// The cluster format that the node pretends to have. No real release can open its data directory afterwards.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_format: Option<u8>,
 }
 
 fn is_default<T: Default + PartialEq>(table: &T) -> bool {
@@ -125,6 +128,11 @@ pub enum ConfigError {
 }
 
 impl NodeFile {
+    /// Returns the cluster format that the node runs.
+    pub(super) fn cluster_format(&self) -> u8 {
+        self.testing.and_then(|testing| testing.cluster_format).unwrap_or(forge_event::CLUSTER_FORMAT)
+    }
+
     /// Returns the path of `node.toml` in a data directory.
     pub fn path(dir: &Path) -> PathBuf {
         dir.join("node.toml")

@@ -3,7 +3,6 @@
 use super::NodeError;
 use super::config::{ConfigError, NodeFile};
 use crate::ingress::RestCa;
-use forge_event::CLUSTER_FORMAT;
 use forge_log::files::{Files, RealFiles, private_folder, sync_folder};
 use forge_log::{OpenError, POISON_FILE};
 use std::fs::{self, Permissions};
@@ -115,10 +114,10 @@ pub fn check(dir: &Path) -> Result<(), DataDirError> {
     Ok(())
 }
 
-/// Checks that this build can run or import the directory. Call it first, because opening a database modifies it.
-pub(super) fn check_version(dir: &Path) -> Result<(), OpenError> {
+/// Checks that `format` can run or import the directory. Call it first, because opening a database modifies it.
+pub(super) fn check_version(dir: &Path, format: u8) -> Result<(), OpenError> {
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(dir.join(LOG_DIR)));
-    forge_log::check_version(&files, CLUSTER_FORMAT)?;
+    forge_log::check_version(&files, format)?;
     Ok(())
 }
 

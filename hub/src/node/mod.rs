@@ -148,7 +148,8 @@ impl Node {
     ) -> Result<Node, NodeError> {
         let node = file.node(dir)?;
         data_dir::check(dir)?;
-        data_dir::check_version(dir).map_err(|source| NodeError::Log { dir: dir.to_owned(), source })?;
+        data_dir::check_version(dir, file.cluster_format())
+            .map_err(|source| NodeError::Log { dir: dir.to_owned(), source })?;
         if recover::is_unfinished(dir) {
             return Err(NodeError::Recovering(dir.to_owned()));
         }
@@ -381,7 +382,8 @@ async fn open(
     metrics: Arc<Metrics>,
     stop: CancellationToken,
 ) -> Result<(Arc<QuicTransport>, core::Core), NodeError> {
-    let committed = Arc::new(CommittedWorld::new(RetiredJobs::open(&dir).map_err(NodeError::Retired)?));
+    let retired = RetiredJobs::open(&dir).map_err(NodeError::Retired)?;
+    let committed = Arc::new(CommittedWorld::new(retired).with_format(file.cluster_format()));
     let directory = Arc::new(NodeDirectory::new(committed.clone(), seed_nodes(&file), file.peer_hints()?));
     let bound = QuicTransport::bind(identity.clone(), file.listen.peers, directory.clone());
     let (transport, inbox) = bound.map_err(cannot_listen("peers", file.listen.peers))?;

@@ -1,5 +1,6 @@
 //! Black-box tests that drive the binary as a script would: exit codes, output, and the cluster lifecycle.
 
+mod audit;
 mod backup;
 mod complaints;
 mod consent;

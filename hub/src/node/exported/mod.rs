@@ -2,6 +2,8 @@
 
 mod log;
 mod parts;
+#[cfg(test)]
+mod tests;
 
 pub use parts::replay;
 

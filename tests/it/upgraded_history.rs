@@ -1,0 +1,112 @@
+//! After an upgrade, every reader of history either works or names the release that can read the rest.
+
+use forge_adapters::Registry;
+use forge_event::{CLUSTER_FORMAT, Release};
+use forge_hub::node::exported;
+use forge_projections::replay::{Check, Options, Verifier};
+use forge_tests::{Client, EventStream, Job, LocalCluster, null_job, until};
+use serde_json::json;
+use std::io::Write;
+
+const NEXT_FORMAT: u8 = CLUSTER_FORMAT + 1;
+
+/// Verifies consecutive exports as a build of `format`, and returns the first event and the check of each range.
+fn ranges(exports: &[&[u8]], format: u8) -> Vec<(u64, Check)> {
+    let mut verifier = Verifier::new(&Registry, Options::default(), None).with_format(format);
+    let is_complete = exports.iter().all(|export| exported::replay(&mut verifier, *export).expect("read the export"));
+    let report = verifier.finish();
+    assert!(is_complete, "format {format}: {:?}", report.fault);
+    report.ranges.iter().map(|range| (range.first_index, range.check)).collect()
+}
+
+#[tokio::test]
+async fn history_crosses_an_upgrade() {
+    let mut cluster = LocalCluster::start_with("[testing]\nsegment_events = 8\n".into(), Vec::new()).await;
+    cluster.start_agents(1, 2).await;
+    let client = cluster.client();
+    let job = Job::submit(&client, null_job(4, 0)).await;
+    let result = job.result(&client).await;
+    let closing = client.get("/v1/ledger/statements").await.is(200).json()["closing"].take();
+
+    cluster.drain_node("n1").await;
+    let settings = std::fs::File::options().append(true).open(format!("{}/node.toml", cluster.data_dir("n1")));
+    writeln!(settings.expect("open node.toml"), "cluster_format = {NEXT_FORMAT}").expect("edit node.toml");
+    cluster.start_node("n1").await;
+    cluster.provider().await;
+    let client = cluster.client();
+    let last = client.get("/v1/log/pruning").await.is(200).json()["unreadable_index"].as_u64().expect("an index");
+
+    assert_eq!(job.result(&client).await, result);
+    assert_eq!(client.get("/v1/ledger/statements").await.is(200).json()["opening"], closing);
+    readers_name_the_release(&client, &job, last).await;
+    let path = format!("/v1/events?subject={}&until=terminal", job.id);
+    let frames = EventStream::open(&client, &path, Some(last - 1)).await.until("end").await;
+    assert_eq!(frames.iter().map(|frame| frame.event.as_str()).collect::<Vec<_>>(), ["gap"]);
+
+    let whole = cluster.export(&client).await;
+    assert_eq!(ranges(&[&whole], CLUSTER_FORMAT), [(1, Check::Derived), (last + 1, Check::Hashed)]);
+    assert_eq!(ranges(&[&whole], NEXT_FORMAT), [(1, Check::Hashed), (last + 1, Check::Derived)]);
+    let pruned = prune(&cluster, last).await;
+    let rest = cluster.export(&client).await;
+    for format in [CLUSTER_FORMAT, NEXT_FORMAT] {
+        assert_eq!(ranges(&[&pruned, &rest], format), ranges(&[&whole], format));
+    }
+    assert_eq!(client.get("/v1/log?from=1").await.is(410).problem(), "history_pruned");
+}
+
+async fn readers_name_the_release(client: &Client, job: &Job, last: u64) {
+    let release = Release::CURRENT.to_string();
+    for path in [
+        format!("/v1/state/digest?at={}", last - 1),
+        format!("/v1/log?from={last}&limit=1"),
+        format!("/v1/events?after={}", last - 1),
+        format!("/v1/events?subject={}", job.id),
+        "/v1/diff?from=1".into(),
+        "/v1/log/export?from=1&format=ndjson".into(),
+        "/v1/jobs?at=2020-01-01".into(),
+        "/v1/ledger/statements?from=2020-01-01".into(),
+    ] {
+        let response = client.get(&path).await.is(410);
+        assert_eq!(response.problem(), "history_before_upgrade", "{path}");
+        assert_eq!(response.json()["last_index"], last, "{path}");
+        assert_eq!(response.text("release"), release, "{path}");
+    }
+    for path in [
+        "/v1/events".into(),
+        "/v1/log".into(),
+        "/v1/log/export?format=ndjson".into(),
+        "/v1/ledger/statements".into(),
+        format!("/v1/events?subject={}&order=desc", job.id),
+        format!("/v1/jobs/{}/shards", job.id),
+        format!("/v1/shards/{}.0", job.id),
+    ] {
+        let response = client.get(&path).await.is(200);
+        let warning = response.header("forge-warning");
+        assert!(warning.is_some_and(|text| text.contains(&release)), "{path}: {warning:?}");
+    }
+    for path in [
+        format!("/v1/jobs?at={last}"),
+        format!("/v1/diff?from={last}"),
+        format!("/v1/events?after={last}"),
+        format!("/v1/shards/{}.0/explain", job.id),
+    ] {
+        assert_eq!(client.get(&path).await.is(200).header("forge-warning"), None, "{path}");
+    }
+}
+
+/// Prunes the log beyond the upgrade after event `upgraded`, and returns the export of the pruned events.
+async fn prune(cluster: &LocalCluster, upgraded: u64) -> Vec<u8> {
+    let client = cluster.client();
+    let status = async || client.get("/v1/log/pruning?before=2999-01-01").await.is(200).json();
+    let last = until("a segment can be pruned", async || {
+        cluster.provider().await;
+        status().await["prunable"]["last"].as_u64()
+    })
+    .await;
+    assert!(last > upgraded, "event {last} was offered, which cannot be replayed");
+    let export = client.get(&format!("/v1/log/export?to={last}")).await.is(200).bytes.to_vec();
+    let head = client.get(&format!("/v1/log?from={last}&limit=1")).await.is(200).json()["data"][0]["hash"].take();
+    client.post("/v1/log/pruning", json!({"first": 1, "last": last, "head": head})).await.is(200);
+    until("the node has pruned", async || (status().await["pruned_index"] == last).then_some(())).await;
+    export
+}
