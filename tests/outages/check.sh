@@ -9,7 +9,8 @@ script=$here/${1:?expected matrix or soak}.py
 skip() { exec "$here/../support/skip" "the outage tests require $1"; }
 
 FORGE=$(realpath "${FORGE:-${CARGO_TARGET_DIR:-$here/../../target}/debug/forge}")
-PYTHONPATH=$(realpath "$here/../../hub/python")
+package=$(realpath "$here/../../hub/python")
+PYTHONPATH=$package:$(realpath "$here/../harness")
 ISOLATE='unshare --net --mount'
 [ "$UID" = 0 ] || ISOLATE+=' --map-root-user'
 export FORGE PYTHONPATH ISOLATE PATH=$PATH:/usr/sbin:/sbin
@@ -18,5 +19,5 @@ unset PYTHONDONTWRITEBYTECODE # Compiling Snakemake again would take most of the
 command -v cc > /dev/null || skip 'a C compiler'
 $ISOLATE sh -c 'ip link set lo up && iptables -w -A INPUT -j DROP && mount -t tmpfs none /mnt' ||
     skip 'network and mount namespaces, iproute2 and iptables'
-python=$("$here/../python" "$PYTHONPATH/requirements-test.txt") || skip 'Python and a package index'
+python=$("$here/../python" "$package/requirements-test.txt") || skip 'Python and a package index'
 exec $ISOLATE "$python" -u "$script" "${@:2}"

@@ -6,7 +6,7 @@ import signal
 from contextlib import contextmanager
 from pathlib import Path
 
-from cluster import system
+from isolated import system
 
 #: An outage of this length exceeds an agent's timeout, a short task's grace period and the term of its lease.
 OUTAGE_SECONDS = 40

@@ -16,6 +16,7 @@ from pathlib import Path
 import faults
 import store
 from cluster import run
+from isolated import IsolatedCluster
 from faults import OUTAGE_SECONDS
 from workload import Workload, announce, release
 
@@ -198,7 +199,7 @@ def main():
     cells = [cell for cell in CELLS if cell in names or cell.partition(":")[0] in names]
     if len(cells) == 1:
         fault, node_count = cells[0].split(":")
-        run(cells[0], lambda cluster, report: Cell(cluster, report).run(fault, int(node_count)))
+        run(cells[0], lambda cluster, report: Cell(cluster, report).run(fault, int(node_count)), IsolatedCluster)
     elif failed := run_cells(cells, arguments.jobs):
         sys.exit(f"FAIL {' '.join(failed)}")
     else:

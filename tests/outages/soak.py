@@ -17,6 +17,7 @@ import forge_hub
 
 import faults
 from cluster import CALL_OPTIONS, run, wait_for
+from isolated import IsolatedCluster
 
 MIB = 1 << 20
 #: A result has to outlast an outage and its client's return.
@@ -221,7 +222,11 @@ def main():
     parser.add_argument("minutes", nargs="?", type=float, default=45)
     parser.add_argument("--snapshot-entries", type=int, default=1000, help="0 keeps the hub's own interval")
     arguments = parser.parse_args()
-    run("soak", lambda cluster, report: Soak(cluster, report, arguments.snapshot_entries).run(arguments.minutes))
+
+    def scenario(cluster, report):
+        Soak(cluster, report, arguments.snapshot_entries).run(arguments.minutes)
+
+    run("soak", scenario, IsolatedCluster)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import numpy
 
-from cluster import FORGE, HERE, wait_for
+from cluster import FORGE, wait_for
+from isolated import HERE
 
 #: A file of this many lines exceeds the buffers of a connection, and needs no multipart upload.
 LINE_COUNT = 300_000

@@ -1,4 +1,4 @@
-"""A cluster of real processes in the current folder, and the report of a run. Both need namespaces of their own."""
+"""A cluster of real processes in the current folder, and the report of a run."""
 
 import contextlib
 import json
@@ -15,9 +15,7 @@ import traceback
 import urllib.request
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
 FORGE = os.environ["FORGE"]
-PORT = 7400
 #: The options of every Python call.
 CALL_OPTIONS = {"packages": False, "memory": "200M"}
 
@@ -34,10 +32,6 @@ def wait_for(what, condition, seconds=90):
             last = error
         assert time.monotonic() < deadline, f"waited {seconds} s for {what}; last got {last!r}"
         time.sleep(0.3)
-
-
-def system(line):
-    subprocess.run(shlex.split(line), check=True)
 
 
 class Report:
@@ -63,16 +57,15 @@ class Report:
             self.note(f"FAIL {what}: {detail}")
 
 
-def run(name, scenario):
+def run(name, scenario, cluster_type):
     """Call `scenario(cluster, report)` in a new folder, which is kept if anything fails, and exit."""
-    assert "ISOLATE" in os.environ, "start this with check.sh, which isolates its mounts and firewall rules"
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("FAIL stopped"))
     folder = tempfile.mkdtemp(prefix=f"forge-{name.replace(':', '-')}-")
     # Under root, tasks run as another user, who has to reach their folders.
     os.chmod(folder, 0o711)
     os.chdir(folder)
     report = Report(name)
-    with contextlib.closing(Cluster()) as cluster, report.checking("the run"):
+    with contextlib.closing(cluster_type()) as cluster, report.checking("the run"):
         scenario(cluster, report)
     if report.failure_count:
         report.note(f"FAIL {report.failure_count} checks; the logs are in {folder}")
@@ -86,13 +79,11 @@ def run(name, scenario):
 class Cluster:
     """Nodes n1, n2, … on loopback addresses, their agents and their clients. Each has `NAME.out` and `NAME.log`."""
 
-    def __init__(self):
+    def __init__(self, port):
+        self.port = port
         self.nodes = []
         self.processes = {}
         self._launches = {}
-        self._mounts = []
-        system("ip link set lo up")
-        subprocess.run(["cc", "-O1", "-U_FORTIFY_SOURCE", "-shared", "-fPIC", "-oshim.so", HERE / "shim.c"], check=True)
         for name in list(os.environ):
             if name.startswith(("FORGE_", "AWS_")) or name.lower().endswith("_proxy"):
                 del os.environ[name]
@@ -110,51 +101,58 @@ class Cluster:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
-        for folder in self._mounts:
-            system(f"umount --lazy {folder}")
 
-    def start(self, node_count, settings="", disk=None):
-        """Start the nodes and two agents. `settings` go into node.toml, and `disk` is the size of each node's own."""
-        self._add_node("n1", "", settings, disk)
+    def binary(self, name):
+        """Return the path that a node or an agent is started from."""
+        return FORGE
+
+    def environment(self, role):
+        """Return the variables for a process whose role is `node`, `agent` or `client`."""
+        return os.environ
+
+    def start(self, node_count, settings=""):
+        """Start the nodes and two agents. `settings` go into node.toml."""
+        self.add_node("n1", settings)
         os.environ["FORGE_KEY"] = Path("n1/admin.key").read_text().strip()
         os.environ["FORGE_CA"] = os.path.abspath("n1/ca.pem")
         self._tls = ssl.create_default_context(cafile="n1/ca.pem")
         for number in range(2, node_count + 1):
-            token = json.loads(self.forge("invite --node -o json"))["token"]
-            self._add_node(f"n{number}", f"--join {token}", settings, disk)
+            self.add_node(f"n{number}", settings)
         self.wait_until_healthy()
         self.forge("project credits default 1000000")
         self.forge("provider create owner")
         self.forge("project set default --allow-provider owner")
         for name in ("a1", "a2"):
-            self._add_agent(name)
+            self.add_agent(name)
 
-    def _add_node(self, name, options, settings, disk):
-        if disk:
-            Path(name).mkdir()
-            system(f"mount -t tmpfs -o size={disk},mode=700 none {name}")
-            self._mounts.append(name)
-        self.forge(f"hub init --data {name} --listen {self.address(name)}:{PORT} {options}")
+    def add_node(self, name, settings=""):
+        """Start a node, which joins the others if there are any."""
+        line = f"hub init --data {name} --listen {self.address(name)}:{self.port}"
+        if self.nodes:
+            token = json.loads(self.forge("invite --node -o json"))["token"]
+            line += f" --join {token}"
+        self.forge(line, binary=self.binary(name))
         with open(f"{name}/node.toml", "a") as file:
             file.write(f"\n{settings}")
-        self.spawn(name, "node", [FORGE, "hub", "start", "--no-create", "--data", name, "-o", "json"])
+        self.start_node(name)
+
+    def start_node(self, name):
+        """Start a node from its data directory, and direct clients to it too."""
+        self.spawn(name, "node", [self.binary(name), "hub", "start", "--no-create", "--data", name, "-o", "json"])
         wait_for(f"{name} to start", Path(f"{name}.out").read_text)
         self.nodes.append(name)
         os.environ["FORGE_URL"] = ",".join(map(self.url, self.nodes))
 
-    def _add_agent(self, name):
+    def add_agent(self, name):
         token = self.forge("invite --provider owner --anchor -o id")
         options = f"--data {name} --token {token} --cpus 8 --memory 8GiB --allow-project default --sandbox auto"
         paths = [f"--python={sys.executable}", f"--volume=shared={os.path.abspath('shared')}:rw"]
-        self.spawn(name, "agent", [FORGE, "agent", "run", "--region", name, *options.split(), *paths])
+        self.spawn(name, "agent", [self.binary(name), "agent", "run", "--region", name, *options.split(), *paths])
         wait_for(f"{name} to start", Path(f"{name}.out").read_text)
 
     def spawn(self, name, role, command):
-        """Start a process, whose shim obeys the folder `shim/ROLE`."""
         self._launches[name] = (role, command)
-        shim = Path("shim", role).absolute()
-        shim.mkdir(parents=True, exist_ok=True)
-        variables = os.environ | {"LD_PRELOAD": os.path.abspath("shim.so"), "OUTAGE_SHIM": str(shim)}
+        variables = self.environment(role)
         with open(f"{name}.out", "w") as out, open(f"{name}.log", "a") as log:
             self.processes[name] = subprocess.Popen(
                 command, env=variables, stdin=subprocess.DEVNULL, stdout=out, stderr=log, start_new_session=True
@@ -169,11 +167,11 @@ class Cluster:
         return f"127.0.1.{node[1:]}"
 
     def url(self, node):
-        return f"https://{self.address(node)}:{PORT}"
+        return f"https://{self.address(node)}:{self.port}"
 
-    def forge(self, line, cwd=None, seconds=60, code=0):
+    def forge(self, line, cwd=None, seconds=60, code=0, binary=FORGE):
         """Run a command that has to exit with `code`, and return its stdout."""
-        command = [FORGE, *shlex.split(line)]
+        command = [binary, *shlex.split(line)]
         done = subprocess.run(command, cwd=cwd, input="", capture_output=True, text=True, timeout=seconds)
         assert done.returncode == code, f"`forge {line}` exited with {done.returncode}: {done.stderr[-600:]}"
         return done.stdout.strip()
