@@ -295,7 +295,7 @@ fn finish(
     response::set_header(headers, response::REQUEST_ID, id);
     response::set_header(headers, response::TERM, &rest.hub.term().to_string());
     response::set_header(headers, response::NODE, &rest.hub.node().to_string());
-    response::set_header(headers, response::VERSION, env!("CARGO_PKG_VERSION"));
+    response::set_header(headers, response::VERSION, forge_event::RELEASE);
     headers.entry(response::LOG_INDEX).or_insert(HeaderValue::from(applied.0));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));

@@ -180,7 +180,7 @@ impl View {
             return response;
         }
         // The representation depends on the build, so include its version.
-        let etag = format!("\"@{index}-{}\"", env!("CARGO_PKG_VERSION"));
+        let etag = format!("\"@{index}-{}\"", forge_event::RELEASE);
         if response::etag_matches(&past.headers, &etag) {
             response = response::with_log_index(response::not_modified(), index);
         }

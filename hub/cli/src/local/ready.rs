@@ -38,11 +38,7 @@ impl Ready {
 
     /// Tells the user of `forge dev` what is running, including this many agents.
     pub fn print_banner(&self, agents: usize) {
-        output::err(&format!(
-            " Forge Hub {}   (data in {}; press Ctrl-C to stop)",
-            env!("CARGO_PKG_VERSION"),
-            self.data
-        ));
+        output::err(&format!(" Forge Hub {}   (data in {}; press Ctrl-C to stop)", forge_event::RELEASE, self.data));
         for (url, agents_address) in self.urls.iter().zip(&self.agents) {
             output::err(&format!("  ✓ hub        REST {url}   agents {agents_address}/udp"));
         }

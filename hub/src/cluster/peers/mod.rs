@@ -109,7 +109,7 @@ impl Peers {
                 Condition::Intact => None,
                 Condition::Damaged(damage) | Condition::Unrepaired(damage) => Some(damage),
             },
-            version: env!("CARGO_PKG_VERSION").into(),
+            version: forge_event::RELEASE.into(),
             disk_free_bytes: self.log_dir.clone().and_then(|dir| RealFiles::new(dir).free_bytes().ok()),
             wall: self.hub.clock().uncorrected(),
             kept_alive: self.statuses.kept_alive(),

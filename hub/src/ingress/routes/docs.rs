@@ -30,7 +30,7 @@ const WITHOUT_AT: [&str; 7] = [
 /// common parameters, error responses, constraints on values, and the schemas of each job kind.
 pub fn description(derived: &OpenApi) -> Value {
     let mut description = serde_json::to_value(derived).expect("the description is JSON");
-    description["info"]["version"] = env!("CARGO_PKG_VERSION").into();
+    description["info"]["version"] = forge_event::RELEASE.into();
     schemas::add_specs(&mut description["components"]["schemas"]);
     schemas::add_results(&mut description["components"]["schemas"]);
     description["paths"]["/v1/jobs/{id}/result"]["get"]["responses"]["200"]["content"]["application/json"]["schema"] =

@@ -73,7 +73,7 @@ pub async fn metrics(State(rest): State<RestState>, mut parts: Parts) -> ApiResu
 pub async fn version(State(rest): State<RestState>) -> Response {
     let hub = &rest.hub;
     let version = Version {
-        version: env!("CARGO_PKG_VERSION").into(),
+        version: forge_event::RELEASE.into(),
         rules_version: RULES_VERSION.0,
         node: hub.node().to_string(),
         cluster: hub.cluster().hex(),

@@ -43,7 +43,7 @@ impl<'a> NodeState<'a> {
         let labels = ["version", "rules_version", "node", "cluster"];
         let node = self.status.node.to_string();
         let cluster = self.cluster.hex();
-        let build = [env!("CARGO_PKG_VERSION").into(), RULES_VERSION.0.to_string(), node, cluster];
+        let build = [forge_event::RELEASE.into(), RULES_VERSION.0.to_string(), node, cluster];
         all.add_by("forge_build_info", "Build and cluster identity. Always 1", labels, [(build, 1.0)]);
         let help = "1 for the current state of the rules, which is `healthy` unless they have hit a bug";
         let states = RulesState::ALL.map(|state| ([state.to_string()], f64::from(state == self.rules)));

@@ -121,7 +121,7 @@ impl Installed {
     }
 
     fn origin(&self, isolation: Isolation) -> Origin {
-        Origin { agent_version: env!("CARGO_PKG_VERSION").into(), isolation, folder: self.folder.clone().into() }
+        Origin { agent_version: forge_event::RELEASE.into(), isolation, folder: self.folder.clone().into() }
     }
 
     /// Returns the absolute path at which the software is installed.
