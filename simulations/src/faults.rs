@@ -9,7 +9,9 @@ use crate::plan::{Fault, NODES, Plan, Target};
 use crate::setup;
 use crate::trace::{Kind, Trace};
 use forge_event::codec::encode_batch;
-use forge_event::{AgentsObserved, Clocks, Digest, EventBatch, EventIndex, Head, LogPruned, NodeId, Term, codec};
+use forge_event::{
+    AgentsObserved, Clocks, Digest, EventBatch, EventIndex, Head, LogPruned, NodeId, Term, Version, codec,
+};
 use forge_log::{Appended, Log};
 use forge_projections::RULES_VERSION;
 use forge_projections::jobs::Job;
@@ -49,7 +51,7 @@ impl FaultInjector {
         // The remaining tasks are only waiting to undo their fault.
         running.abort_all();
         while running.join_next().await.is_some() {}
-        if !plan.schedule.is_empty() && self.started_term() == first {
+        if !plan.schedule.is_empty() && plan.upgrade.is_none() && self.started_term() == first {
             // Force a leader change if none has happened yet.
             self.clone().inject(Fault::Crash { target: Target::Leader, down_ms: LAST_DOWN_MS }).await;
         }
@@ -86,10 +88,11 @@ impl FaultInjector {
             Target::Node(node) => node,
             Target::Leader => leader,
             Target::Follower => leader % NODES + 1,
+            Target::FirstAt(step) => self.oracle.steps().first_at(step).unwrap_or(leader),
         }
     }
 
-    async fn inject(self, fault: Fault) {
+    pub async fn inject(self, fault: Fault) {
         match fault {
             Fault::Crash { target, down_ms } => self.crash(self.node(target), down_ms).await,
             Fault::CrashMidWrite { target, operations, down_ms } => {
@@ -275,8 +278,8 @@ impl FaultInjector {
         let first = EventIndex(pruned.0 + 1);
         let last = segment.last();
         let Head { digest, batches, .. } = segment.head;
-        let (batch, _) = codec::decode_batch(&self.oracle.frames()[batches as usize - 1]).ok()?;
-        let pruning = LogPruned { first, last, at: batch.at, head: digest };
+        let (header, _) = codec::decode_header(&self.oracle.frames()[batches as usize - 1]).ok()?;
+        let pruning = LogPruned { first, last, at: header.at, head: digest };
         setup::admin(&self.cluster, &format!("prune {last}"), pruning.into()).await.ok()
     }
 
@@ -288,7 +291,7 @@ impl FaultInjector {
         let expected = Head { digest: Digest::of(&head.digest.0), ..head };
         let observed = AgentsObserved { node: NodeId(leader), agents: Vec::new() };
         let batch = EventBatch {
-            version: forge_event::Version::CURRENT,
+            version: Version::with_format(hub.format()),
             expected,
             at,
             elapsed,

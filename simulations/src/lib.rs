@@ -34,8 +34,10 @@ pub mod plan;
 mod report;
 mod rollback;
 mod setup;
+pub mod steps;
 mod storage;
 pub mod trace;
+mod upgrade;
 mod work;
 mod world;
 
@@ -56,6 +58,8 @@ pub struct Options {
     pub durability: bool,
     /// Inject long outages of the hub, and no fault of any agent.
     pub hub_faults: bool,
+    /// Upgrade the cluster to the next format, with faults at each step.
+    pub upgrade: bool,
     /// Run long shards among short ones, instead of the usual jobs and faults.
     pub long_shards: Option<long_shards::LongShards>,
 }

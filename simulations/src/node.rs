@@ -1,5 +1,8 @@
 //! Starts and crashes nodes. A node restarts from whatever survived in its storage.
 
+mod agents;
+mod binary;
+
 use crate::blob_folder::BlobFolder;
 use crate::broken_kind::BrokenKind;
 use crate::clock::{self, Skew};
@@ -7,15 +10,15 @@ use crate::disk::VirtualDisk;
 use crate::files::VirtualFiles;
 use crate::invariants::Observation;
 use crate::lock;
-use crate::network::{Connection, Endpoint, Network, NodeTransport};
+use crate::network::{Endpoint, Network, NodeTransport};
 use crate::oracle::{ObservedMachine, Oracle};
 use crate::plan::{NODES, Plan};
 use crate::rng::SimRng;
 use crate::storage::{Image, Storage};
 use crate::trace::{Kind, Trace};
-use forge_event::{AgentId, Digest, EventIndex, LeaseId, NodeId, Runs};
+use forge_event::{AgentId, CLUSTER_FORMAT, Digest, LeaseId, NodeId};
 use forge_hub::cluster::peers::Peers;
-use forge_hub::dispatcher::{self, Dispatcher, RestAccess, SessionEvent, Sessions};
+use forge_hub::dispatcher::RestAccess;
 use forge_hub::handle::committed::CommittedWorld;
 use forge_hub::handle::retired::RetiredJobs;
 use forge_hub::node::core::{self, CoreParts, NodeResources};
@@ -36,8 +39,6 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of agent connections waiting to be accepted.
 const CONNECTIONS_WAITING_MAX: usize = 64;
-/// Interval at which a faulty node hands out other agents' leases.
-const STEAL_EVERY: Duration = Duration::from_millis(400);
 /// Log entries kept after a snapshot. Small, so that purges happen within a run.
 const PURGE_KEEP_ENTRIES: u64 = 48;
 
@@ -74,6 +75,11 @@ struct NodeSlot {
     skew: Skew,
     clock_step_ms: Arc<AtomicI64>,
     start_count: u64,
+    crash_count: u64,
+    /// The cluster format of the binary that is installed, which need not be the one that is running.
+    installed_format: u8,
+    /// Held while the node starts, as the lock on its data directory would be.
+    starting: Arc<tokio::sync::Mutex<()>>,
     running: Option<Running>,
     rng: SimRng,
 }
@@ -121,6 +127,9 @@ impl Cluster {
                     skew,
                     clock_step_ms: Arc::default(),
                     start_count: 0,
+                    crash_count: 0,
+                    installed_format: CLUSTER_FORMAT,
+                    starting: Arc::default(),
                     running: None,
                     rng,
                 },
@@ -249,6 +258,8 @@ impl Cluster {
     /// Starts a node and returns whether it is running.
     pub async fn start(&self, node: u64) -> bool {
         let shared = &self.0;
+        let starting = lock(&shared.nodes)[&node].starting.clone();
+        let _starting = starting.lock().await;
         let (storage, powered, identity, start_number, clock) = {
             let mut nodes = lock(&shared.nodes);
             let slot = nodes.get_mut(&node).expect("the node exists");
@@ -267,7 +278,8 @@ impl Cluster {
             (slot.storage.clone(), slot.storage.power_on(), slot.identity.clone(), slot.start_count, clock)
         };
         shared.trace.note(Kind::Fault, node, start_number, b"start");
-        let committed = self.recover_projection(node);
+        let format = self.format_to_start(node, VirtualFiles(powered.clone()));
+        let committed = self.recover_projection(node, format);
         let alive = Arc::new(AtomicBool::new(true));
         let up = Arc::new(AtomicBool::new(false));
         let machine = Arc::new(ObservedMachine {
@@ -279,7 +291,7 @@ impl Cluster {
             trace: shared.trace.clone(),
         });
         let options = self.log_options(node, storage.clone(), VirtualDisk(powered.clone()), VirtualFiles(powered));
-        let transport = Arc::new(NodeTransport { network: shared.network.clone(), node, start_number });
+        let transport = Arc::new(NodeTransport { network: shared.network.clone(), node, start_number, format });
         let (links, inbox) = mpsc::channel(INBOX_LINKS_MAX);
         let (agents, waiting) = mpsc::channel(CONNECTIONS_WAITING_MAX);
         let opened = RaftLog::start(options, machine, transport.clone(), inbox).await;
@@ -300,7 +312,7 @@ impl Cluster {
             tokio::task::yield_now().await;
         }
         shared.oracle.observe(&Observation::Recovered { node, term: log.role().borrow().term });
-        shared.network.enter(node, start_number, links, agents);
+        shared.network.enter(node, start_number, format, links, agents);
         let stop = CancellationToken::new();
         let resources = self.resources(node);
         let metrics = Arc::new(Metrics::default());
@@ -322,6 +334,7 @@ impl Cluster {
         tasks.spawn(prune::run(hub.clone(), PastStates::new(hub.clone(), budget)));
         tasks.spawn(self.clone().accept_agents(hub.clone(), dispatcher, waiting, stop.clone()));
         tokio::spawn(self.clone().watch(node, start_number, log.clone()));
+        tokio::spawn(self.clone().switch_when_ready(node, peers.clone(), stop.clone()));
         let running = Running { start_number, hub, blobs, peers, log, committed, alive, stop, tasks };
         let mut nodes = lock(&shared.nodes);
         nodes.get_mut(&node).expect("the node exists").running = Some(running);
@@ -329,11 +342,11 @@ impl Cluster {
     }
 
     /// Returns the state that a node starts from: only the retired jobs that survived its crash.
-    fn recover_projection(&self, node: u64) -> Arc<CommittedWorld> {
+    fn recover_projection(&self, node: u64, format: u8) -> Arc<CommittedWorld> {
         let mut nodes = lock(&self.0.nodes);
         let slot = nodes.get_mut(&node).expect("the node exists");
         slot.retired = slot.retired.after_crash().expect("a database in memory is readable");
-        Arc::new(CommittedWorld::new(slot.retired.clone()))
+        Arc::new(CommittedWorld::new(slot.retired.clone()).with_format(format))
     }
 
     /// Configures a node's log to run on simulated storage.
@@ -360,55 +373,8 @@ impl Cluster {
             blobs: Some(dir),
             rest: Some(RestAccess { ca_pem: Arc::new(|| None) }),
             sequencer_adapters: Some(self.0.adapters),
+            installed: Some(Arc::new(binary::InstalledBinary { cluster: self.clone(), node })),
             ..NodeResources::default()
-        }
-    }
-
-    /// Accepts agent connections until the node crashes.
-    async fn accept_agents(
-        self,
-        hub: Hub,
-        dispatcher: Arc<Dispatcher>,
-        mut waiting: mpsc::Receiver<Connection>,
-        stop: CancellationToken,
-    ) {
-        let mut tasks = JoinSet::new();
-        dispatcher.spawn_background_tasks(&stop, &mut tasks);
-        tasks.spawn(self.clone().steal_leases(hub, dispatcher.sessions().clone()));
-        loop {
-            tokio::select! { biased;
-                Some(_) = tasks.join_next() => {}
-                connection = waiting.recv() => {
-                    let Some(connection) = connection else { return };
-                    let key = lock(&self.0.agents)[&connection.agent()].public_key;
-                    let session = dispatcher::serve_session(dispatcher.clone(), connection, key, stop.clone());
-                    tasks.spawn(session);
-                }
-            }
-        }
-    }
-
-    /// Hands other agents' leases to dishonest agents, as a faulty node might. The leader must reject their results.
-    async fn steal_leases(self, hub: Hub, sessions: Sessions) {
-        loop {
-            tokio::time::sleep(STEAL_EVERY).await;
-            for (number, agent) in lock(&self.0.agents).iter_mut() {
-                let Some(stolen) = &mut agent.stolen_leases else { continue };
-                let found = hub.read(|world| {
-                    let known = world.agents.get(agent.id)?;
-                    known.session.filter(|session| session.node == hub.node())?;
-                    let others = world.scheduler.leases().iter().filter(|(holder, _)| *holder != agent.id);
-                    let lease = others.flat_map(|(_, grant)| grant.leases()).find(|lease| !stolen.contains(lease))?;
-                    Some((lease, known.epoch, EventIndex(world.head.events + 1)))
-                });
-                let Some((lease, epoch, index)) = found else { continue };
-                stolen.insert(lease);
-                self.0.trace.count_fault("lease stolen");
-                self.0.trace.note(Kind::Session, *number, lease.job.0, &[]);
-                let LeaseId { job, shard, attempt } = lease;
-                let shards = Runs::one(shard);
-                sessions.notify(agent.id, || SessionEvent::Assigned { index, epoch, job, attempt, shards });
-            }
         }
     }
 
@@ -438,6 +404,7 @@ impl Cluster {
             let mut nodes = lock(&self.0.nodes);
             let slot = nodes.get_mut(&node).expect("the node exists");
             slot.blob_folder.relocate();
+            slot.crash_count += 1;
             (slot.running.take(), slot.storage.clone())
         };
         let Some(running) = running else { return };

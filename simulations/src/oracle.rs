@@ -3,10 +3,11 @@
 use crate::invariants::{self, Invariant, Observation};
 use crate::lock;
 use crate::report::Failure;
+use crate::steps::{Step, Steps};
 use crate::trace::{Kind, Trace};
 use bytes::Bytes;
 use forge_adapters::Registry;
-use forge_event::{Digest, Event, EventBatch, EventIndex, Fact, Head, RequeueReason};
+use forge_event::{Digest, Event, EventBatch, EventIndex, Fact, Head, RequeueReason, codec};
 use forge_hub::handle::committed::CommittedWorld;
 use forge_log::{CommittedBatch, Machine};
 use forge_projections::{RecordedBatch, World};
@@ -19,6 +20,12 @@ use std::sync::{Arc, Mutex};
 const ROOTS_EVERY: u64 = 64;
 /// Maximum number of failures recorded per invariant.
 const FAILURES_KEPT: usize = 3;
+
+/// Decodes a batch of any format, all of which have the same events in a simulation.
+pub(crate) fn decode(frame: &[u8]) -> Option<EventBatch> {
+    let (header, _) = codec::decode_header(frame).ok()?;
+    codec::decode_as(header.version.format, frame).ok().map(|(batch, ..)| batch)
+}
 
 #[derive(Clone)]
 pub struct Oracle(Arc<Mutex<Inner>>);
@@ -33,6 +40,7 @@ struct Inner {
     roots: BTreeMap<u64, Vec<Digest>>,
     invariants: Vec<Box<dyn Invariant>>,
     failures: Vec<Failure>,
+    steps: Steps,
     trace: Trace,
 }
 
@@ -46,6 +54,7 @@ impl Oracle {
             roots: BTreeMap::new(),
             invariants: invariants::all(),
             failures: Vec::new(),
+            steps: Steps::default(),
             trace,
         })))
     }
@@ -53,6 +62,10 @@ impl Oracle {
     /// Passes an observation to every invariant.
     pub fn observe(&self, seen: &Observation<'_>) {
         lock(&self.0).observe(seen);
+    }
+
+    pub(crate) fn steps(&self) -> Steps {
+        lock(&self.0).steps.clone()
     }
 
     pub fn failures(&self) -> Vec<Failure> {
@@ -98,6 +111,13 @@ impl Oracle {
         inner.observe(&Observation::Folded { node, before, batch, known });
         if known.is_none() && !inner.chain_broken {
             inner.commit(batch);
+            for (_, event) in batch.batch.events() {
+                match event {
+                    Event::UpgradeStarted(_) => inner.steps.reach(Step::Barrier, node),
+                    Event::ClusterUpgraded(_) => inner.steps.reach(Step::Resumed, node),
+                    _ => {}
+                }
+            }
         }
     }
 
@@ -197,6 +217,10 @@ impl Inner {
                     RequeueReason::Unfunded => trace.count_workload("task out of credits"),
                     _ => {}
                 },
+                Event::ClusterUpgraded(_) => {
+                    trace.count_workload("cluster upgraded");
+                    before.scheduler.leases().iter().for_each(|_| trace.count_workload("lease held across an upgrade"));
+                }
                 Event::JobRetired(_) => trace.count_workload("job retired"),
                 Event::RulesFaulted(e) if e.jobs.is_empty() => trace.count_fault("request hit a bug"),
                 Event::RulesFaulted(_) => trace.count_fault("job hit a bug"),
@@ -215,7 +239,7 @@ impl Inner {
 
     /// Appends a batch that no node has applied before.
     fn commit(&mut self, batch: &CommittedBatch) {
-        if batch.batch.expected != self.world.head {
+        if batch.batch.expected != self.world.head || self.world.import(batch.batch.version.format).is_err() {
             self.chain_broken = true;
             return;
         }
@@ -325,7 +349,13 @@ impl Machine for ObservedMachine {
             self.trace.count_workload("retired jobs received");
         }
         self.oracle.check_projection(self.node, &self.inner, false);
-        self.oracle.compare_roots(self.node, &self.inner);
+        let world = self.inner.read(World::clone);
+        if world.cluster.versions().previous().is_some_and(|previous| previous.last.0 == head.events) {
+            self.oracle.observe(&Observation::Imported { node: self.node, world: &world });
+            self.oracle.steps().reach(Step::Imported, self.node);
+        } else {
+            self.oracle.compare_roots(self.node, &self.inner);
+        }
         Ok(())
     }
 }

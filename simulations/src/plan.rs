@@ -4,6 +4,7 @@ use crate::clock::Skew;
 use crate::long_shards::LongShards;
 use crate::network::LinkConditions;
 use crate::rng::SimRng;
+use crate::steps::Step;
 
 /// Number of nodes in a run.
 pub const NODES: u64 = 3;
@@ -49,6 +50,8 @@ pub enum Target {
     Leader,
     /// The node after the leader.
     Follower,
+    /// The first node that took this step of an upgrade, or else the leader.
+    FirstAt(Step),
 }
 
 /// One fault.
@@ -143,6 +146,21 @@ pub enum Fault {
     },
 }
 
+/// A fault that is triggered by a step of an upgrade.
+#[derive(Clone, Copy, Debug)]
+pub struct StepFault {
+    pub step: Step,
+    pub delay_ms: u64,
+    pub fault: Fault,
+}
+
+/// When the new binary is installed, and what goes wrong from then on.
+#[derive(Clone, Debug)]
+pub struct Upgrade {
+    pub at_ms: u64,
+    pub faults: Vec<StepFault>,
+}
+
 /// All random choices made before a run starts.
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -173,6 +191,7 @@ pub struct Plan {
     /// A limit for the scheduler's searches that is small enough to be reached.
     pub search_limit: Option<u16>,
     pub long_shards: Option<LongShards>,
+    pub upgrade: Option<Upgrade>,
     /// Whether all agents are honest and stay up, so that no attempt may be lost.
     pub has_only_hub_faults: bool,
 }
@@ -225,6 +244,7 @@ impl Plan {
             awaits_sweep: is_long,
             search_limit: *rng.pick(&[None, Some(1), Some(1), Some(2)]),
             long_shards: None,
+            upgrade: None,
             has_only_hub_faults: false,
         }
     }

@@ -5,7 +5,7 @@ use crate::faults::FaultInjector;
 use crate::invariants::Observation;
 use crate::network::{LinkConditions, Network};
 use crate::node::Cluster;
-use crate::oracle::Oracle;
+use crate::oracle::{Oracle, decode};
 use crate::plan::{NODES, Plan};
 use crate::report::Report;
 use crate::rng::SimRng;
@@ -44,10 +44,12 @@ pub fn plan_of(seed: u64, options: Options) -> Plan {
     let mut plan = match options.long_shards {
         Some(long_shards) => long_shards.plan(seed),
         None if options.hub_faults => crate::hub_faults::plan(seed),
+        None if options.upgrade => crate::upgrade::plan(seed),
         None => Plan::of(seed),
     };
     if options.without_faults {
         plan.schedule.clear();
+        plan.upgrade.iter_mut().for_each(|upgrade| upgrade.faults.clear());
         plan.conditions = LinkConditions::perfect();
     }
     plan
@@ -113,7 +115,10 @@ async fn run_scenario(
         trace: trace.clone(),
     };
     tasks.spawn(watch_storage(injector.clone()));
-    injector.run(plan).await;
+    match &plan.upgrade {
+        Some(upgrade) => injector.run_upgrade(plan, upgrade).await?,
+        None => injector.run(plan).await,
+    }
     injector.heal().await;
     release.send_replace(true);
     let settled = oracle.clone();
@@ -195,7 +200,9 @@ fn is_healthy(cluster: &Cluster, node: u64) -> bool {
 async fn all_agree(cluster: &Cluster, oracle: &Oracle) {
     loop {
         let (expected, pruned) = oracle.read(|world| (world.head, world.cluster.pruned().last));
-        let has_pruned = |node| cluster.log(node).is_some_and(|log| log.pruned() == pruned);
+        // A node leaves a pruning undone if an upgrade has overtaken it.
+        let is_overtaken = oracle.read(|world| pruned < world.cluster.versions().first_event());
+        let has_pruned = |node| is_overtaken || cluster.log(node).is_some_and(|log| log.pruned() == pruned);
         let agrees = |node| cluster.committed(node).is_some_and(|c| c.read(|world| world.head == expected));
         if (1..=NODES).all(|node| agrees(node) && has_pruned(node) && is_healthy(cluster, node)) {
             return;
@@ -214,7 +221,7 @@ async fn finish(cluster: &Cluster, oracle: &Oracle) {
     }
     for node in 1..=NODES {
         let Some(log) = cluster.log(node) else { continue };
-        let mut history = log.read(EventIndex(log.pruned().0 + 1));
+        let mut history = log.read_frames(EventIndex(log.pruned().0 + 1));
         let mut batches = oracle.batch_count(log.pruned());
         let reason = loop {
             if batches == frames.len() {
@@ -252,7 +259,7 @@ fn report(plan: &Plan, oracle: &Oracle, trace: &Trace, virtual_ms: u64) -> Repor
         report.events = world.head.events;
     });
     for frame in oracle.frames() {
-        let Ok((batch, _)) = forge_event::codec::decode_batch(&frame) else { continue };
+        let Some(batch) = decode(&frame) else { continue };
         for (_, event) in batch.events() {
             match event {
                 Event::LeaderStarted(_) => report.leader_changes += 1,

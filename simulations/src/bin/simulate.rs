@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 const USAGE: &str = "simulate [--seeds N] [--first SEED] [--twice N] [--threads N] [--seed SEED [--trace FILE]] [--no-faults] [--plan] \
-     [--until INVARIANT] [--long-shards [MINUTES]] [--hub-faults] [--durability] [--churn] [--verbose]";
+     [--until INVARIANT] [--long-shards [MINUTES]] [--hub-faults] [--upgrade] [--durability] [--churn] [--verbose]";
 
 struct Arguments {
     seeds: u64,
@@ -56,6 +56,7 @@ fn arguments() -> Result<Arguments, String> {
             }
             "--durability" => parsed.options.durability = true,
             "--hub-faults" => parsed.options.hub_faults = true,
+            "--upgrade" => parsed.options.upgrade = true,
             "--plan" => parsed.plan = true,
             "--churn" => parsed.churn = true,
             "--verbose" => parsed.verbose = true,

@@ -5,6 +5,7 @@ mod additions_leave_the_state;
 mod agents_know_their_work;
 mod archive_covers_purge;
 pub mod arguments_are_complete;
+mod barrier_ends_the_format;
 pub mod batch_is_reproducible;
 mod bugs_are_contained;
 mod builds_hold_no_cpu;
@@ -22,6 +23,7 @@ mod gpus_not_overcommitted;
 mod groups_have_one_owner;
 mod hub_trouble_costs_nothing;
 mod idempotent_submissions;
+mod imports_agree;
 mod job_limits_are_exact;
 mod jobs_keep_their_prices;
 mod jobs_stay_until_deleted;
@@ -76,6 +78,8 @@ pub enum Observation<'a> {
     Roots { node: u64, batches: u64, own: &'a [Digest], reference: &'a [Digest] },
     /// A node restored a snapshot. `known` is the head that other nodes had at that point.
     Restored { node: u64, head: Head, known: Option<Head>, from_peer: bool, entry: u64 },
+    /// A node imported a snapshot of the previous format, which resulted in `world`.
+    Imported { node: u64, world: &'a World },
     /// A client's request was acknowledged as event `index`.
     Acknowledged { idempotency: Digest, index: EventIndex },
     /// A client read a job after its submission was acknowledged, from a node that had applied event `applied`.
@@ -192,6 +196,8 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(hub_trouble_costs_nothing::HubTroubleCostsNothing::default()),
         Box::new(only_unlimited_projects_overdraw::OnlyUnlimitedProjectsOverdraw::default()),
         Box::new(cpu_time_is_kept::CpuTimeIsKept::default()),
+        Box::new(barrier_ends_the_format::BarrierEndsTheFormat::default()),
+        Box::new(imports_agree::ImportsAgree::default()),
         Box::new(nodes_stay_up::NodesStayUp),
         Box::new(every_job_ends::EveryJobEnds),
     ]

@@ -48,6 +48,7 @@ impl Endpoint {
 
 /// Where a node accepts links.
 struct Listener {
+    format: u8,
     start_number: u64,
     links: mpsc::Sender<Incoming>,
     agents: mpsc::Sender<Connection>,
@@ -130,10 +131,11 @@ impl Network {
         &self,
         node: u64,
         start_number: u64,
+        format: u8,
         links: mpsc::Sender<Incoming>,
         agents: mpsc::Sender<Connection>,
     ) {
-        lock(&self.0).listeners.insert(node, Listener { start_number, links, agents });
+        lock(&self.0).listeners.insert(node, Listener { format, start_number, links, agents });
     }
 
     /// Removes an endpoint. Its peers notice after a random delay.

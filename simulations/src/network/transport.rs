@@ -6,7 +6,7 @@ use super::{Connection, End, Endpoint, Network, Pipe};
 use crate::lock;
 use crate::rng::SimRng;
 use bytes::Bytes;
-use forge_event::NodeId;
+use forge_event::{NodeId, Version};
 use forge_network::{FrameReceiver, FrameSender, Incoming, Link, LinkKind, Peer, Transport};
 use futures::future::BoxFuture;
 use std::io;
@@ -20,6 +20,8 @@ pub struct NodeTransport {
     pub network: Network,
     pub node: u64,
     pub start_number: u64,
+    /// The cluster format that the node runs.
+    pub format: u8,
 }
 
 struct Sending(Arc<Pipe>);
@@ -62,10 +64,15 @@ fn is_numbered(kind: LinkKind) -> bool {
 }
 
 impl Transport for NodeTransport {
+    fn version_of(&self, node: NodeId) -> Option<Version> {
+        lock(&self.network.0).listeners.get(&node.0).map(|listener| Version::with_format(listener.format))
+    }
+
     fn open(&self, to: NodeId, kind: LinkKind) -> BoxFuture<'static, io::Result<Link>> {
         let network = self.network.clone();
         let from = self.node;
         let start_number = self.start_number;
+        let format = self.format;
         Box::pin(async move {
             let here = Endpoint::Node(from);
             let there = Endpoint::Node(to.0);
@@ -74,6 +81,10 @@ impl Transport for NodeTransport {
                 |inner: &super::Inner| inner.listeners.get(&from).is_some_and(|d| d.start_number == start_number);
             if !alive(&lock(&network.0)) {
                 return Err(io::ErrorKind::NotConnected.into());
+            }
+            let is_foreign = lock(&network.0).listeners.get(&to.0).is_some_and(|listener| listener.format != format);
+            if is_foreign && kind.is_for_hub() {
+                return Err(io::ErrorKind::Unsupported.into());
             }
             let numbered = is_numbered(kind);
             let (requests, responses) = match kind {

@@ -55,3 +55,13 @@ fn outages_of_the_hub_cost_no_attempt() {
     assert_eq!(report.failures, vec![], "an invariant failed");
     assert!(report.faults.contains_key("leases paused"), "the hub never lost its agents: {report:?}");
 }
+
+#[test]
+fn upgrade_survives_faults_at_its_steps() {
+    let options = Options { upgrade: true, ..Options::default() };
+    let mut corpus = Corpus::default();
+    run_on_threads(&[2, 3], cpu_count(), |seed| run_seed(seed, options)).iter().for_each(|report| corpus.add(report));
+    assert!(corpus.failures.is_empty(), "an invariant failed:\n{corpus}");
+    assert_eq!(corpus.workloads.get("cluster upgraded"), Some(&2), "{corpus}");
+    assert!(corpus.workloads.contains_key("lease held across an upgrade"), "the cluster was idle:\n{corpus}");
+}
