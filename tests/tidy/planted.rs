@@ -1,4 +1,4 @@
-//! Checks that the patches in `simulations/planted`, which inject bugs for the simulator to find, still apply together.
+//! Checks that our patches still apply: the bugs in `simulations/planted`, and the second build of the upgrade rehearsal.
 
 use crate::tree::TREE;
 use crate::{Violation, assert_none};
@@ -8,6 +8,23 @@ use std::collections::BTreeMap;
 fn side(hunk: &str, sign: char) -> String {
     let lines = hunk.lines().skip(1).filter_map(|line| line.strip_prefix([' ', sign]));
     lines.flat_map(|line| ["\n", line]).chain(["\n"]).collect()
+}
+
+/// Applies a patch on top of the files that are already `patched`, and returns a violation for each hunk that does not fit.
+fn apply(patch_path: &str, patch: &str, patched: &mut BTreeMap<String, String>) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for (path, hunks) in patch.split("\n--- a/").skip(1).filter_map(|file| file.split_once('\n')) {
+        let text =
+            patched.entry(path.to_owned()).or_insert_with(|| TREE.file(path).map_or("", |file| &file.text).to_owned());
+        for hunk in hunks.split("\n@@").skip(1) {
+            let before = side(hunk, '-');
+            if text.matches(&before).count() != 1 {
+                violations.push(Violation::of(patch_path, format!("expected exactly once in {path}:{before}")));
+            }
+            *text = text.replace(&before, &side(hunk, '+'));
+        }
+    }
+    violations
 }
 
 #[test]
@@ -22,17 +39,16 @@ fn every_planted_bug_applies() {
                 violations.push(Violation::of(&patch.path, format!("`{wanted}` is missing")));
             }
         }
-        for (path, hunks) in patch.text.split("\n--- a/").skip(1).filter_map(|file| file.split_once('\n')) {
-            let text = patched.entry(path).or_insert_with(|| TREE.file(path).map_or("", |file| &file.text).to_owned());
-            for hunk in hunks.split("\n@@").skip(1) {
-                let before = side(hunk, '-');
-                if text.matches(&before).count() != 1 {
-                    violations.push(Violation::of(&patch.path, format!("expected exactly once in {path}:{before}")));
-                }
-                *text = text.replace(&before, &side(hunk, '+'));
-            }
-        }
+        violations.extend(apply(&patch.path, &patch.text, &mut patched));
     }
     assert!(!patched.is_empty(), "no patches were found");
     assert_none(violations);
+}
+
+#[test]
+fn next_format_patch_applies() {
+    let patch = TREE.file("tests/upgrade/next-format.patch").expect("the patch exists");
+    let mut patched = BTreeMap::new();
+    assert_none(apply(&patch.path, &patch.text, &mut patched));
+    assert!(!patched.is_empty(), "the patch changes no file");
 }

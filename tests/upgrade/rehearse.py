@@ -1,0 +1,190 @@
+"""The scenarios of the rehearsal. Start this with check.sh."""
+
+import functools
+import hashlib
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+from cluster import run, wait_for
+from history import History
+from installation import NEW, OLD, InstalledCluster
+from traffic import TASK_OPTIONS, traffic, wait_for_calls
+
+#: The exit code of `forge audit verify` if it has found no fault, but needs another release for some events.
+PARTLY_VERIFIED = 10
+
+
+def restart(cluster):
+    cluster.install("n1", NEW)
+    cluster.stop("n1")
+    cluster.resume("n1")
+
+
+def command(cluster):
+    for node in cluster.nodes:
+        cluster.install(node, NEW)
+    cluster.forge("cluster upgrade --yes", binary=NEW, seconds=180)
+
+
+def digests(folder):
+    return {path: hashlib.sha256(path.read_bytes()).digest() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+def check_refusal(cluster, binary, needed):
+    """Check that `binary` leaves the directory of n1 alone, and names the release of the binary `needed`."""
+    before = digests("n1")
+    done = subprocess.run([binary, "hub", "start", "--data", "n1"], capture_output=True, text=True, timeout=60)
+    assert done.returncode != 0 and cluster.release(needed) in done.stderr, done
+    changed = {path for path, _ in before.items() ^ digests("n1").items()}
+    assert not changed, f"a refused start has changed {changed}"
+
+
+def crash(cluster):
+    cluster.processes["n1"].kill()
+    cluster.processes["n1"].wait()
+    check_refusal(cluster, NEW, needed=OLD)
+    cluster.resume("n1")
+    restart(cluster)
+
+
+def check_releases(cluster):
+    cluster.wait_until_healthy()
+    nodes = {member["version"] for member in cluster.members().values()}
+    assert nodes == {cluster.release(NEW)}, f"the nodes run {nodes}"
+    agents = {agent["release"] for agent in cluster.get("/v1/agents")["data"]}
+    assert agents == {cluster.release(OLD)}, f"the agents run {agents}"
+
+
+def check_new_event(cluster):
+    """The patch's event reports its state field, which starts from the default."""
+    events = cluster.get("/v1/events?type=import.counted")["data"]
+    assert [event["data"] for event in events] == [{"count": 1}], events
+    listing = cluster.forge("audit events --type import.counted", binary=OLD)
+    assert "import.counted" in listing, f"the old client shows {listing!r}"
+
+
+def check_new_option(cluster):
+    """A job with the patch's option waits for a new agent, while a later job overtakes it on the old ones."""
+    script = 'echo "$LUCKY_NUMBER" >> shared/lucky'
+    line = f"run --detach -o id --allow-wait --lucky-number 7 --each i=1..8 {TASK_OPTIONS} -- sh -c '{script}' {{i}}"
+    job = cluster.forge(line, binary=NEW)
+    cluster.forge(f"run {TASK_OPTIONS} -- true")
+    explanation = cluster.forge(f"explain {job}")
+    assert "lucky" in explanation, f"the explanation omits the option: {explanation}"
+    assert not Path("shared/lucky").exists(), "an old agent has run the job"
+    cluster.install("a2", NEW)
+    cluster.stop("a2")
+    cluster.resume("a2")
+    cluster.forge(f"job wait {job}")
+    assert Path("shared/lucky").read_text() == "7\n" * 8, "a task has run without the option"
+    events = cluster.get(f"/v1/jobs/{job}/events?type=shard.assigned")["data"]
+    assert len({event["data"]["agent"] for event in events}) == 1, f"the old agent was offered a task: {events}"
+
+
+def check_audit(cluster, export):
+    """Between them, the two binaries derive every batch again, and check both sides of the handover."""
+    cluster.forge(f"audit export {export}", binary=NEW)
+    line = f"audit verify {export} -o json"
+    old = json.loads(cluster.forge(line, binary=OLD, code=PARTLY_VERIFIED))
+    new = json.loads(cluster.forge(line, binary=NEW, code=PARTLY_VERIFIED))
+    assert [part["check"] for part in old["ranges"]] == ["derived", "hashed"], old
+    assert [part["check"] for part in new["ranges"]] == ["hashed", "derived"], new
+    before = old["ranges"][0]
+    after = new["ranges"][1]
+    bounds = [before["first_index"], before["last_index"] + 1, after["last_index"]]
+    assert bounds == [1, after["first_index"], new["last_index"]], f"{before} and {after} leave a gap"
+    assert old["head"] == new["head"], "the binaries arrive at different heads"
+    assert old["upgrades"][0]["snapshot_compared"], old
+    assert new["upgrades"][0]["import_repeated"], new
+
+
+def check_new_node(cluster):
+    """A node that has never run the old release joins, and serves the jobs from before the upgrade."""
+    cluster.install("n4", NEW)
+    cluster.add_node("n4")
+    wait_for("n4 to have the jobs", lambda: job_ids(cluster, "n4") == job_ids(cluster, "n1"))
+
+
+def job_ids(cluster, node):
+    return [job["id"] for job in cluster.get("/v1/jobs", node)["data"]]
+
+
+def check_restore(cluster, history, backup, node):
+    cluster.forge(f"backup verify {backup}", binary=NEW)
+    cluster.forge(f"backup restore {backup} --data {node} --listen {cluster.address(node)}:{cluster.port}", binary=NEW)
+    cluster.install(node, NEW)
+    cluster.nodes.clear()
+    cluster.start_node(node)
+    history.check()
+    check_audit(cluster, f"{node}.forge")
+
+
+def upgrade(node_count, switch, cluster, report):
+    cluster.start(node_count)
+    history = History(cluster)
+    with traffic(cluster, report):
+        cluster.forge("backup create old-backup")
+        switch(cluster)
+    with report.checking("the releases"):
+        check_releases(cluster)
+    with report.checking("the earlier jobs, files, users and balances"):
+        history.check()
+    with report.checking("--reuse"):
+        history.check_reuse()
+    with report.checking("a built-in kind on old agents"):
+        history.check_built_in_kind()
+    with report.checking("the new event"):
+        check_new_event(cluster)
+    with report.checking("the new option"):
+        check_new_option(cluster)
+    with report.checking("the audit trail"):
+        check_audit(cluster, "all.forge")
+    with report.checking("a new node"):
+        check_new_node(cluster)
+    cluster.forge("backup create new-backup", binary=NEW)
+    cluster.close()
+    with report.checking("a downgrade"):
+        check_refusal(cluster, OLD, needed=NEW)
+    for backup, node in [("old-backup", "n5"), ("new-backup", "n6")]:
+        with report.checking(f"restoring {backup}"):
+            check_restore(cluster, history, backup, node)
+
+
+def rolling(cluster, report):
+    """Restart the nodes one at a time, as for a release of the same format. Calls must finish while each is away."""
+    cluster.start(3)
+    with traffic(cluster, report):
+        for node in cluster.nodes:
+            cluster.stop(node)
+            wait_for_calls()
+            cluster.resume(node)
+            cluster.wait_until_healthy()
+    cluster.forge("audit export all.forge")
+    cluster.forge("audit verify all.forge")
+
+
+SCENARIOS = {
+    "restart:1": functools.partial(upgrade, 1, restart),
+    "crash:1": functools.partial(upgrade, 1, crash),
+    "command:1": functools.partial(upgrade, 1, command),
+    "command:3": functools.partial(upgrade, 3, command),
+    "rolling:3": rolling,
+}
+
+
+def main(names):
+    unknown = set(names) - SCENARIOS.keys()
+    if unknown:
+        sys.exit(f"unknown scenarios {sorted(unknown)}; expected any of {', '.join(SCENARIOS)}")
+    if len(names) == 1:
+        run(names[0], SCENARIOS[names[0]], InstalledCluster)
+    failed = [name for name in names if subprocess.run([sys.executable, __file__, name]).returncode]
+    if failed:
+        sys.exit(f"FAIL {' '.join(failed)}")
+    print(f"OK {len(names)} scenarios")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:] or list(SCENARIOS))
