@@ -16,6 +16,7 @@ named! {
         Leader = "leader",
         /// Removed, but the cluster still needs its vote or its files.
         Leaving = "leaving",
+        ..
     }
 }
 
@@ -41,6 +42,7 @@ named! {
         Incompatible = "incompatible",
         /// Shut down or not responding.
         Lost = "lost",
+        #[serde(other)]
         Unknown = "unknown",
     }
 }
@@ -172,6 +174,7 @@ named! {
         Degraded = "degraded",
         /// The leader rejects all writes.
         Halted = "halted",
+        ..
     }
 }
 
@@ -272,7 +275,10 @@ pub struct StateDigest {
 /// Software version and identity of a node.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Version {
+    /// The release.
     pub version: String,
+    /// The cluster format, which determines the releases that this node works with.
+    pub format: u8,
     pub rules_version: u32,
     pub node: String,
     pub cluster: String,
@@ -305,6 +311,7 @@ named! {
         Ready = "ready",
         /// Writes in the old format have ended, and the nodes are restarting.
         Switching = "switching",
+        ..
     }
 }
 

@@ -50,6 +50,9 @@ codes! {
     InvalidRequest "invalid_request" 400 no "Malformed request"
         "The body is not valid JSON, or a query parameter or header is malformed. With status 422, a field has an invalid value, and `errors` identifies each such field by JSON pointer. Nothing was applied."
         "#/priority: expected an integer from 0 to 9";
+    IncompatibleClient "incompatible_client" 400 no "Incompatible client"
+        "The cluster format in the request's `Forge-Version` header differs from the hub's by more than one. Install the hub's release of the client. Nothing was applied."
+        "the client is 0.1.0 (cluster format 1), but the hub is 0.3.0 (cluster format 3); install release 0.3.0 of the client";
     UnknownField "unknown_field" 422 no "Unknown field"
         "Unknown fields are rejected so that a typo is never silently ignored. `errors` identifies the field and `suggestions` has the closest match. Nothing was applied."
         "#/spec/sample: unknown field `sample`";

@@ -17,6 +17,7 @@ named! {
         CreditsAvailable = "credits_available",
         CreditsSpent = "credits_spent",
         CreditsEarned = "credits_earned",
+        ..
     }
 }
 

@@ -203,6 +203,7 @@ fn trust_reason(reason: TrustReason) -> &'static str {
         TrustReason::Provider | TrustReason::Suspended => "other agents of its provider were proven wrong",
         TrustReason::Verified => "its results passed spot checks",
         TrustReason::Failing => "repeated failures",
+        TrustReason::Unknown => "unknown reason",
     }
 }
 

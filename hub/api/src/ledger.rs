@@ -113,5 +113,6 @@ named! {
         Pending = "pending",
         Paid = "paid",
         Returned = "returned",
+        ..
     }
 }

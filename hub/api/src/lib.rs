@@ -27,6 +27,7 @@ pub mod change;
 pub mod checkpoint;
 pub mod cluster;
 pub mod code;
+pub mod compatibility;
 pub mod convergence;
 pub mod csv;
 pub mod dependency;

@@ -30,6 +30,7 @@ named! {
         Model = "model",
         /// The job's time limit, which is only an upper bound. The hub cannot estimate a task.
         TimeLimit = "time_limit",
+        ..
     }
 }
 
@@ -123,6 +124,7 @@ named! {
         Software = "software",
         /// The agent's release lacks the job's adapter version or one of its options.
         Feature = "feature",
+        ..
     }
 }
 

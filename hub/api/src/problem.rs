@@ -165,10 +165,10 @@ impl Problem {
         body
     }
 
-    /// Parses a response body. Returns `None` if it is not a problem with a known code.
+    /// Parses a response body. Returns `None` if it is not a problem.
     pub fn from_value(body: &Value) -> Option<Problem> {
         let status = u16::try_from(body.get("status")?.as_u64()?).ok()?;
-        let code = Code::named(body.get("code")?.as_str()?)?;
+        let code = Code::named(body.get("code")?.as_str()?).or_else(|| general_code(body, status))?;
         let text = |field: &str| body.get(field).and_then(Value::as_str).map(String::from);
         let mut problem = Problem::new(code, text("detail").unwrap_or_default());
         problem.status = status;
@@ -182,6 +182,21 @@ impl Problem {
         }
         Some(problem)
     }
+}
+
+/// Returns the code that calls for the same handling as a problem whose own code is from a later release.
+fn general_code(body: &Value, status: u16) -> Option<Code> {
+    let is_retryable = body.get("retryable")?.as_bool()?;
+    let may_be_applied = body.get("outcome")?.as_str()? != "not_applied";
+    Some(match status {
+        _ if may_be_applied && is_retryable => Code::OutcomeUnknown,
+        _ if may_be_applied => Code::Internal,
+        _ if is_retryable => Code::Overloaded,
+        401 => Code::Unauthenticated,
+        403 => Code::Forbidden,
+        404 => Code::NotFound,
+        _ => Code::InvalidRequest,
+    })
 }
 
 fn fragment(pointer: &str) -> String {
@@ -275,6 +290,18 @@ mod tests {
         let problem = Problem::fields(vec![fault]);
         assert_eq!((problem.code, problem.status), (Code::InvalidRequest, 422));
         assert_eq!(problem.to_value()["title"], "Invalid field value");
+    }
+
+    #[test]
+    fn code_of_a_later_release_keeps_its_message_and_handling() {
+        for code in Code::ALL {
+            let mut body = Problem::new(*code, "the cause").with_fix("the fix").to_value();
+            body["code"] = "new".into();
+            let read = Problem::from_value(&body).expect("a problem").to_value();
+            for field in ["status", "detail", "suggestions", "retryable", "outcome"] {
+                assert_eq!(read[field], body[field], "{field} of {code:?}");
+            }
+        }
     }
 
     #[test]

@@ -106,6 +106,7 @@ forge_event::named! {
         Invited = "invited",
         Expired = "expired",
         Revoked = "revoked",
+        ..
     }
 }
 

@@ -44,6 +44,7 @@ named! {
         Failed = "failed",
         /// The second run has not finished, was cancelled, or could not be started.
         NotCompared = "not_compared",
+        ..
     }
 }
 
@@ -68,6 +69,7 @@ named! {
         Changed = "changed",
         Missing = "missing",
         Added = "added",
+        ..
     }
 }
 

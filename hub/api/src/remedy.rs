@@ -29,6 +29,7 @@ pub struct Suggestion {
     /// The Python call or argument that makes the change, if there is one.
     pub python: Option<String>,
     /// If the step is to retry the job: the limits to raise, which may be none.
+    #[serde(default, deserialize_with = "known_limits")]
     pub retry: Option<Vec<RaisedLimit>>,
     /// How many more agents would meet the requirements.
     pub additional_agents: Option<u64>,
@@ -43,6 +44,11 @@ pub enum RaisedLimit {
     MemoryBytes(u64),
     DiskBytes(u64),
     TimeLimitMs(u64),
+}
+
+/// Reads the limits of a retry. If one is from a later release, this client cannot offer the retry, only its text.
+fn known_limits<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<RaisedLimit>>, D::Error> {
+    Ok(serde_json::from_value(serde_json::Value::deserialize(deserializer)?).ok())
 }
 
 /// Builds a `Suggestion` from format strings: its text, then optionally its CLI form and its Python form.
@@ -278,6 +284,7 @@ pub fn of_cause(cause: Cause) -> Vec<Suggestion> {
         Cause::TooManyOutputs => row!("put the files into an archive, and declare that as the output"),
         Cause::NotStarted => row!("check that the agents can run the program and install what it needs"),
         Cause::OutOfDisk => return of_code(FailureCode::InputsTooLarge),
+        Cause::Unknown => return Vec::new(),
         Cause::Lost => return of_code(FailureCode::Lost),
         Cause::QuotaExceeded => return of_code(FailureCode::BlobQuotaExceeded),
     }]

@@ -19,6 +19,7 @@ named! {
         Completed = "completed",
         /// The job finished, or the stage was discarded, before the shard had a result; or the task did not succeed.
         Closed = "closed",
+        ..
     }
 }
 

@@ -48,6 +48,7 @@ named! {
         Failed = "failed",
         /// The task was cancelled, or its job ended first.
         Cancelled = "cancelled",
+        ..
     }
 }
 
@@ -78,6 +79,7 @@ named! {
         Lost = "lost",
         /// No agent could start the program, or deliver its result.
         NotStarted = "not_started",
+        ..
     }
 }
 

@@ -44,6 +44,7 @@ named! {
         /// The log is temporarily unavailable: the task is running, but its agent is disconnected, busy or did not
         /// respond.
         Unreachable = "unreachable",
+        ..
     }
 }
 

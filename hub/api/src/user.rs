@@ -24,6 +24,7 @@ named! {
         Active = "active",
         Inactive = "inactive",
         Removed = "removed",
+        ..
     }
 }
 

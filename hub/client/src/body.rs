@@ -17,7 +17,7 @@ pub struct Body<T> {
 }
 
 impl<T> Body<T> {
-    pub(crate) fn new(json: Value) -> serde_json::Result<Body<T>>
+    fn new(json: Value) -> serde_json::Result<Body<T>>
     where
         T: DeserializeOwned,
     {
@@ -70,7 +70,7 @@ pub fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(bytes).map_err(invalid)
 }
 
-pub(crate) fn invalid(error: serde_json::Error) -> Error {
+fn invalid(error: serde_json::Error) -> Error {
     Error::InvalidResponse(error.to_string())
 }
 

@@ -6,7 +6,9 @@ use crate::failed_attempts::{FailedAttempts, TIMEOUT_CAUSE};
 use crate::link::{LIVENESS_INTERVAL, Link, STALL_TIMEOUT};
 use crate::outage::{Outage, Patience, Wait};
 use crate::request::{self, Request, Response};
+use forge_api::compatibility::{self, VERSION_HEADER};
 use forge_api::{Code, Problem};
+use forge_event::Version;
 use futures::future::{BoxFuture, Shared};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -178,7 +180,8 @@ impl Client {
         let url = request::path(&self.config.url(node, path), &[("project", self.project.get().cloned()), ("at", at)]);
         // A key that cannot be a header is left out, so that the hub reports it as missing.
         let key = self.config.key.iter().filter(|key| !key.contains(char::is_control));
-        key.fold(http.request(method, url), RequestBuilder::bearer_auth)
+        let request = http.request(method, url).header(VERSION_HEADER, compatibility::header(Version::CURRENT));
+        key.fold(request, RequestBuilder::bearer_auth)
     }
 
     /// Sends a request, failing over between nodes until one returns a definitive response or time runs out.
@@ -326,6 +329,11 @@ impl Client {
         }
         if let Some(warning) = response.header(forge_api::blob::WARNING_HEADER) {
             self.notify(Notice::Warning(warning));
+        }
+        if let Some(hub) = response.hub_version()
+            && hub.format < Version::CURRENT.format
+        {
+            self.notify(Notice::Warning(&compatibility::advice(Version::CURRENT, hub)));
         }
         let number = |name| response.header(name)?.parse().ok();
         if let Some(index) = number("forge-pruned-index") {

@@ -73,7 +73,7 @@ pub enum Notice<'a> {
     Delayed { cause: &'a str, remaining: Duration },
     /// An outage has begun, and the client waits for its end. See [`Patience`](crate::Patience).
     Waiting { cause: &'a str },
-    /// The hub has sent a warning.
+    /// The hub has sent a warning, or has an older cluster format than this client.
     Warning(&'a str),
     /// A response lacks the events up to `index`, because they have been pruned.
     Pruned { index: u64 },

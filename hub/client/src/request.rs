@@ -1,8 +1,9 @@
 //! Buffered requests and responses.
 
-use crate::body::parse_json;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use bytes::Bytes;
+use forge_api::compatibility::{self, VERSION_HEADER};
+use forge_event::Version;
 use reqwest::Method;
 use reqwest::header::HeaderMap;
 use serde::Serialize;
@@ -89,7 +90,20 @@ impl Response {
     /// # Errors
     /// `Error::InvalidResponse` if the body is not a `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        parse_json(&self.bytes)
+        serde_json::from_slice(&self.bytes).map_err(|error| self.invalid(&error))
+    }
+
+    /// Returns the error for a body that cannot be read, with both versions if they differ.
+    fn invalid(&self, error: &serde_json::Error) -> Error {
+        Error::InvalidResponse(match self.hub_version().filter(|hub| *hub != Version::CURRENT) {
+            Some(hub) => format!("{error}; {}", compatibility::advice(Version::CURRENT, hub)),
+            None => error.to_string(),
+        })
+    }
+
+    /// Returns the version of the node that has responded.
+    pub fn hub_version(&self) -> Option<Version> {
+        compatibility::parse_header(self.header(VERSION_HEADER)?)
     }
 
     /// Returns a header, if it is present and ASCII.

@@ -1,6 +1,6 @@
 //! Calls with the types of `forge-api`.
 
-use crate::body::{Body, invalid};
+use crate::body::Body;
 use crate::client::Client;
 use crate::error::Result;
 use crate::request::{self, Request};
@@ -9,7 +9,6 @@ use forge_api::page::{LIMIT_MAX, Page};
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use std::time::Duration;
 
 impl Client {
@@ -36,16 +35,10 @@ impl Client {
     /// # Errors
     /// If the hub rejects the request, no node responds in time, or the response is malformed.
     pub async fn list<T: DeserializeOwned>(&self, path: &str, count: usize) -> Result<Page<Body<T>>> {
-        let Page { data, next_page_token, as_of_index } = self.list_json(path, count).await?;
-        let data = data.into_iter().map(Body::new).collect::<serde_json::Result<_>>().map_err(invalid)?;
-        Ok(Page { data, next_page_token, as_of_index })
-    }
-
-    async fn list_json(&self, path: &str, count: usize) -> Result<Page<Value>> {
         let fetch = |remaining: usize, token: Option<String>| {
             let limit = remaining.clamp(1, LIMIT_MAX).to_string();
             let path = request::path(path, &[("limit", Some(limit)), ("page_token", token)]);
-            self.json::<Page<Value>>(Request::get(path))
+            self.json::<Page<Body<T>>>(Request::get(path))
         };
         let mut page = fetch(count, None).await?;
         while page.next_page_token.is_some() && page.data.len() < count {

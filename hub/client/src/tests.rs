@@ -1,6 +1,9 @@
 //! Failover and resumption, against nodes that follow a script.
 
-use crate::{Client, Config, Error, EventStream, Frame, Request};
+use crate::{Body, Client, Config, Error, EventStream, Frame, Request, parse_json};
+use forge_api::cluster::MemberState;
+use forge_api::job::JobState;
+use forge_api::remedy::Suggestion;
 use forge_event::Digest;
 use futures::StreamExt;
 use std::time::Duration;
@@ -157,4 +160,25 @@ async fn transfers_share_a_liveness_check() {
     let (url, _) = node(&[OK]).await;
     let client = client(vec![url.clone()]);
     assert_eq!(futures::future::join_all((0..8).map(|_| client.is_alive(&url))).await, [true; 8]);
+}
+
+#[tokio::test]
+async fn unreadable_response_of_another_release_names_both_versions() {
+    let response = OK.replace("connection", "forge-version: 77.1.2; new=1; format=9\r\nconnection");
+    let (url, served) = node(&[&response]).await;
+    let error = client(vec![url]).get::<u32>("/").await.expect_err("not a number").to_string();
+    let own = forge_event::Version::CURRENT;
+    let expected = format!("the client is {own}, but the hub is 77.1.2 (cluster format 9); install release 77.1.2");
+    assert!(error.contains(&expected), "{error}");
+    let head = served.await.expect("a head").concat();
+    assert!(head.contains(&format!("forge-version: {}; format={}", own.release, own.format)), "{head}");
+}
+
+#[test]
+fn enum_values_of_a_later_release_are_unknown_and_preserved() {
+    let json = r#"[["running","hibernating"],"new",{"change":"use more GPUs","retry":[{"gpus":2}]}]"#;
+    let body: Body<(Vec<JobState>, MemberState, Suggestion)> = parse_json(json.as_bytes()).expect("a valid body");
+    let states = vec![JobState::Running, JobState::Unknown];
+    assert_eq!(*body, (states, MemberState::Unknown, Suggestion::plain("use more GPUs")));
+    assert_eq!(serde_json::json!(body).to_string(), json);
 }

@@ -1,6 +1,7 @@
 //! Middleware applied to every request: admission control, deadlines, problem bodies, common headers and the audit log.
 
 use super::body_drain::drain_unread;
+use super::client_version;
 use super::connections::{BusyGuard, Connection, TrackedBody};
 use super::origin::Origin;
 use super::rate_limits::Remaining;
@@ -12,8 +13,8 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use forge_api::{Code, Problem};
-use forge_event::KeyId;
+use forge_api::{Code, Problem, compatibility};
+use forge_event::{KeyId, Version};
 use futures::FutureExt;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -172,9 +173,12 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     request.extensions_mut().insert(Deadline(deadline));
     let browser = is_from_browser(&request).then(|| request.headers().clone());
     let wants_nodes = request.headers().contains_key(response::NODES);
-    let admitted = admit(&rest, request.uri(), kind, is_surplus);
+    let (client, admitted) = match client_version::check(request.headers(), &rest) {
+        Ok(client) => (client, admit(&rest, request.uri(), kind, is_surplus)),
+        Err(problem) => (None, Err(ApiError::from(problem))),
+    };
     drain_unread(&mut request, &caller, &rest.drains);
-    let response = match admitted {
+    let mut response = match admitted {
         Err(error) => {
             drop(request);
             error.into_response()
@@ -185,6 +189,11 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
             response
         }
     };
+    if let Some(client) = client
+        && let Some(problem) = response.extensions_mut().get_mut::<Problem>()
+    {
+        client_version::explain(problem, client, &rest);
+    }
     let caller = caller.state();
     let code = response.extensions().get::<Problem>().map(|p| p.code);
     if code == Some(Code::RateLimited) {
@@ -295,7 +304,7 @@ fn finish(
     response::set_header(headers, response::REQUEST_ID, id);
     response::set_header(headers, response::TERM, &rest.hub.term().to_string());
     response::set_header(headers, response::NODE, &rest.hub.node().to_string());
-    response::set_header(headers, response::VERSION, forge_event::RELEASE);
+    response::set_header(headers, response::VERSION, &compatibility::header(Version::with_format(rest.hub.format())));
     headers.entry(response::LOG_INDEX).or_insert(HeaderValue::from(applied.0));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));

@@ -7,6 +7,7 @@ mod acceptor;
 mod access;
 mod authentication;
 mod body_drain;
+mod client_version;
 mod concurrency;
 mod connections;
 mod dry_run;

@@ -23,7 +23,7 @@ pub const TERM: HeaderName = HeaderName::from_static("forge-term");
 pub const NODE: HeaderName = HeaderName::from_static("forge-node");
 /// The URLs of all nodes. Only sent if the request also includes this header.
 pub const NODES: HeaderName = HeaderName::from_static("forge-nodes");
-pub const VERSION: HeaderName = HeaderName::from_static("forge-version");
+pub const VERSION: HeaderName = HeaderName::from_static(forge_api::compatibility::VERSION_HEADER);
 pub const MIN_INDEX: HeaderName = HeaderName::from_static("forge-min-index");
 pub const RESULT_DIGEST: HeaderName = HeaderName::from_static("forge-result-digest");
 /// The token of the next page, for a list whose body is not JSON.

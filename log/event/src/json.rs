@@ -31,7 +31,20 @@ impl<'de> Deserialize<'de> for Run {
     }
 }
 
+/// Reads a string for [`named!`](crate::named), whose callers may not have `String` in scope.
+///
+/// # Errors
+/// If the value is not a string.
+#[doc(hidden)]
+pub fn deserialize_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<alloc::string::String, D::Error> {
+    Deserialize::deserialize(deserializer)
+}
+
 /// Defines a fieldless enum with an `ALL` constant and a `name` method that returns each variant's wire name.
+///
+/// An enum that ends with `..` is open: a later release may add values to it. It gets the variant `Unknown`, which is
+/// how a client reads such a value from JSON. `Unknown` is not in `ALL`, and no binary encoding decodes to it, so it
+/// cannot reach the log or the state.
 #[macro_export]
 macro_rules! named {
     // `$name` is a `tt` because utoipa ignores a `rename` whose value was captured as a `literal`.
@@ -42,6 +55,38 @@ macro_rules! named {
             $($(#[$value_doc])* #[serde(rename = $name)] $value,)*
         }
 
+        $crate::named!(@names $type { $($value = $name,)* });
+    };
+    ($(#[$doc:meta])* pub enum $type:ident { $($(#[$value_doc:meta])* $value:ident = $name:tt,)* .. }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, Debug)]
+        pub enum $type {
+            $($(#[$value_doc])* #[serde(rename = $name)] $value,)*
+            /// A value that a later release has added.
+            #[serde(rename = "unknown", skip_deserializing)]
+            Unknown,
+        }
+
+        impl<'de> serde::Deserialize<'de> for $type {
+            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> core::result::Result<Self, D::Error> {
+                #[derive(serde::Deserialize)]
+                enum $type {
+                    $(#[serde(rename = $name)] $value,)*
+                }
+
+                if deserializer.is_human_readable() {
+                    let name = $crate::deserialize_name(deserializer)?;
+                    return Ok(Self::ALL.into_iter().find(|value| value.name() == name).unwrap_or(Self::Unknown));
+                }
+                Ok(match <$type as serde::Deserialize>::deserialize(deserializer)? {
+                    $($type::$value => Self::$value,)*
+                })
+            }
+        }
+
+        $crate::named!(@names $type { $($value = $name,)* } Unknown);
+    };
+    (@names $type:ident { $($value:ident = $name:tt,)* } $($unknown:ident)?) => {
         impl $type {
             pub const ALL: [$type; [$($name),*].len()] = [$($type::$value),*];
 
@@ -49,6 +94,7 @@ macro_rules! named {
             pub fn name(self) -> &'static str {
                 match self {
                     $($type::$value => $name,)*
+                    $($type::$unknown => "unknown",)?
                 }
             }
         }
@@ -59,4 +105,16 @@ macro_rules! named {
             }
         }
     };
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Phase;
+
+    #[test]
+    fn binary_encoding_of_an_open_enum_rejects_unknown_values() {
+        for index in 0..=Phase::ALL.len() {
+            assert_eq!(postcard::from_bytes::<Phase>(&[index as u8]).ok(), Phase::ALL.get(index).copied());
+        }
+    }
 }

@@ -79,6 +79,7 @@ pub use gpu::{GpuLoad, GpuSet, Gpus};
 pub use id::*;
 pub use job_limits::{JobLimit, LimitUnit, Limits};
 pub use jobs::*;
+pub use json::deserialize_name;
 pub use ledger::*;
 pub use outages::*;
 pub use permissions::{Credential, Grantee, Permission, Reach};

@@ -19,6 +19,7 @@ named! {
         Speculative = "speculative",
         SpotCheck = "spot_check",
         Anchor = "anchor",
+        ..
     }
 }
 

@@ -21,6 +21,7 @@ named! {
         Running = "running",
         /// Its program has ended, and its outputs and its result are on their way.
         Delivering = "delivering",
+        ..
     }
 }
 

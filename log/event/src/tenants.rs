@@ -92,6 +92,7 @@ named! {
         AuditRead = "audit:read",
         AgentsAdmin = "agents:admin",
         ClusterAdmin = "cluster:admin",
+        ..
     }
 }
 
@@ -112,6 +113,7 @@ named! {
         #[default]
         Member = "member",
         Admin = "admin",
+        ..
     }
 }
 

@@ -107,6 +107,7 @@ named! {
         Refuted = "refuted",
         /// A result failed the hub's structural checks, and another agent's result for the same shard passed them.
         InvalidResult = "invalid_result",
+        ..
     }
 }
 

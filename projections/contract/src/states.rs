@@ -20,6 +20,7 @@ named! {
         Verifying = "verifying",
         /// The client paused the job. This state is only reported, and never stored.
         Paused = "paused",
+        ..
     }
 }
 
@@ -48,6 +49,7 @@ named! {
         Offline = "offline",
         /// The agent cannot connect, because its release is too old or too new.
         Incompatible = "incompatible",
+        ..
     }
 }
 
@@ -58,6 +60,7 @@ named! {
         Spent = "spent",
         Expired = "expired",
         Revoked = "revoked",
+        ..
     }
 }
 
@@ -71,6 +74,7 @@ named! {
         Offline = "offline",
         /// The process that runs the pool was stopped.
         Stopped = "stopped",
+        ..
     }
 }
 
@@ -155,6 +159,7 @@ named! {
         NothingPending = "nothing_pending",
         /// The agent does not meet the requirements of any pending shard.
         NoMatchingWork = "no_matching_work",
+        ..
     }
 }
 
@@ -174,5 +179,6 @@ named! {
         Avoided = "avoided",
         /// Holds the shard's lease.
         Assigned = "assigned",
+        ..
     }
 }

@@ -133,7 +133,9 @@ impl Enrolments {
         match enrolment.state(at) {
             EnrolmentState::Active => {}
             EnrolmentState::Spent => return Err(Rejection::EnrolmentSpent),
-            EnrolmentState::Expired | EnrolmentState::Revoked => return Err(Rejection::TokenUnknown),
+            EnrolmentState::Expired | EnrolmentState::Revoked | EnrolmentState::Unknown => {
+                return Err(Rejection::TokenUnknown);
+            }
         }
         ensure((enrolment.provider, enrolment.anchor) == (e.provider, e.anchor), || {
             Rejection::internal("the agent does not match its enrolment")

@@ -55,6 +55,7 @@ impl Explainer<'_> {
             (TrustReason::Failing, _) => {
                 "it failed repeatedly, including on a shard that other agents completed".into()
             }
+            (TrustReason::Unknown, _) => return None,
             (TrustReason::Verified, _) => "enough of its results passed spot checks".into(),
         })
     }

@@ -77,7 +77,7 @@ impl Explainer<'_> {
             Phase::Assigned => "leased to",
             Phase::Fetching => "fetching its inputs on",
             Phase::Building => "building its software on",
-            Phase::Running => "running on",
+            Phase::Running | Phase::Unknown => "running on",
             Phase::Delivering => "delivering its result from",
         };
         let headline = match self.agents[agent].session {

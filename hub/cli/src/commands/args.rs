@@ -6,7 +6,7 @@ use clap::{Parser, Subcommand};
 
 /// Run large computations across many machines, with reproducible, verifiable results
 #[derive(Parser)]
-#[command(name = "forge", version = forge_event::RELEASE, arg_required_else_help = true)]
+#[command(name = "forge", version = format!("{} (cluster format {})", forge_event::RELEASE, forge_event::CLUSTER_FORMAT), arg_required_else_help = true)]
 pub struct Cli {
     #[command(flatten)]
     pub global: Global,

@@ -28,7 +28,7 @@ from urllib3 import BaseHTTPResponse, HTTPConnectionPool
 from urllib3.exceptions import ConnectTimeoutError, HTTPError, SSLError
 
 from ..errors import AuthenticationError, ForgeError, InvalidRequestError, UnavailableError, from_problem, warn
-from . import _waiting
+from . import _version, _waiting
 from ._context import Context
 
 T = TypeVar("T")
@@ -87,6 +87,8 @@ class Link:
     #: The time of the quickest recent response.
     delay: float = math.inf
     has_warned: bool = False
+    #: The `Forge-Version` header of the latest response.
+    hub_version: str = ""
     has_searched: bool = False
     has_used_store: bool = False
     store_failed_at: float = -math.inf
@@ -111,7 +113,7 @@ class Transport:
         self.is_patient = False
         self._check = check
         self._pools: dict[tuple[int, str], HTTPConnectionPool] = {}
-        self._headers = {"User-Agent": "forge-hub-python", "Forge-Nodes": "?"}
+        self._headers = {"User-Agent": "forge-hub-python", "Forge-Version": _version.header(), "Forge-Nodes": "?"}
         if context.key:
             self._headers["Authorization"] = f"Bearer {context.key}"
 
@@ -380,7 +382,14 @@ class Transport:
         if "Forge-Warning" in response.headers and not self.link.has_warned:
             self.link.has_warned = True
             warn(response.headers["Forge-Warning"])
+        self._read_version(response.headers.get("Forge-Version", ""))
         return response
+
+    def _read_version(self, header: str) -> None:
+        if header != self.link.hub_version:
+            self.link.hub_version = header
+            if warning := _version.warning(header):
+                warn(warning)
 
     def _pool(self, node: str, ca: str | None) -> HTTPConnectionPool:
         key = (os.getpid(), node)

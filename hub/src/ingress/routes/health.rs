@@ -68,12 +68,13 @@ pub async fn metrics(State(rest): State<RestState>, mut parts: Parts) -> ApiResu
     Ok(response::with_type(StatusCode::OK, "application/openmetrics-text; version=1.0.0; charset=utf-8", text))
 }
 
-/// Returns the node's software version and rules version.
+/// Returns the node's release, cluster format and rules version.
 #[utoipa::path(get, path = "/version", operation_id = "version", tag = "health", responses((status = 200, body = Version)), security(()))]
 pub async fn version(State(rest): State<RestState>) -> Response {
     let hub = &rest.hub;
     let version = Version {
         version: forge_event::RELEASE.into(),
+        format: hub.format(),
         rules_version: RULES_VERSION.0,
         node: hub.node().to_string(),
         cluster: hub.cluster().hex(),

@@ -109,7 +109,7 @@ fn why_empty(task: &Task, source: LogSource) -> &'static str {
     match (source, task.state) {
         (LogSource::Unreachable, _) => "The agent is not responding. The log is kept with the task’s result.",
         (LogSource::Stored, _) => "Empty.",
-        (LogSource::Live, _) => "Nothing so far.",
+        (LogSource::Live | LogSource::Unknown, _) => "Nothing so far.",
         (LogSource::None, TaskState::Queued) => "The task is waiting for an agent.",
         (LogSource::None, TaskState::Running) => "Nothing so far.",
         (LogSource::None, _) => "The task ended without a result, so it has no log.",
