@@ -187,7 +187,7 @@ pub async fn restore(options: Options, machine: &dyn Machine, backup: &Path) -> 
     let open = |name| File::open(backup.join(name)).map(BufReader::new);
     let mut entries = open(ENTRIES_FILE)?;
     let header: Header = from_bytes(&read_record(&mut entries)?, "a backup's header").map_err(io::Error::other)?;
-    let mut names = header.segments.iter().map(|(name, _)| name).chain([&header.snapshot]);
+    let mut names = header.segments.iter().map(|(name, _)| name).chain(std::iter::once(&header.snapshot));
     if let Some(name) = names.find(|name| !is_restorable(name)) {
         return Err(io::Error::other(format!("the backup has an invalid segment or snapshot name: {name}")));
     }

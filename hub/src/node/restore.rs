@@ -135,7 +135,7 @@ pub async fn restore(
         Ok::<_, RestoreError>(new_incarnation(&offline, world, moved).await?)
     };
     let started = started.await;
-    offline.log.shutdown().await;
+    offline.log.shutdown_with_snapshot().await;
     let (incarnation, removed) = started?;
     // Write `node.toml` last, so that a node cannot start from an interrupted restore.
     file.save(dir)?;
