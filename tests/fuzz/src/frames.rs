@@ -4,7 +4,7 @@ use crate::Sample;
 use crate::input::Input;
 use forge_event::codec::{self, FRAME_HEADER_BYTES};
 use forge_event::{Digest, EventBatch, archive};
-use forge_protocol::{AgentToHub, Assembler, HubToAgent, frame};
+use forge_protocol::{AgentToHub, Assembler, Greeting, HubToAgent, frame};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;
@@ -12,7 +12,10 @@ use std::fmt::Debug;
 /// A message survives a round trip, and decodes the same however the stream is split.
 pub fn agent_message(input: &Input<'_>) -> bool {
     let framed = codec::frame(frame::FRAME_VERSION, input.bytes);
-    message::<AgentToHub>(input.bytes) | message::<AgentToHub>(&framed) | message::<HubToAgent>(&framed)
+    message::<AgentToHub>(input.bytes)
+        | message::<AgentToHub>(&framed)
+        | message::<HubToAgent>(&framed)
+        | message::<Greeting>(&framed)
 }
 
 fn message<T: Serialize + DeserializeOwned + PartialEq + Debug>(stream: &[u8]) -> bool {
