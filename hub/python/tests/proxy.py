@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import http.client
 import http.server
+import json
 import socket
 from collections.abc import Callable
+from typing import Any
 from urllib.parse import urlsplit
 
 
@@ -22,6 +24,8 @@ class Proxy(http.server.ThreadingHTTPServer):
         self.faults: list[str] = []
         #: Returns the fault, if any, for a method and a path.
         self.rule: Callable[[str, str], str | None] = lambda method, path: None
+        #: Changes each object in the JSON responses.
+        self.rewrite: Callable[[dict[str, Any]], dict[str, Any]] | None = None
         self.requests: list[tuple[str, dict[str, str]]] = []
 
 
@@ -51,6 +55,9 @@ class Forward(http.server.BaseHTTPRequestHandler):
             data = response.read()
         if fault == "lose response":
             return
+        if self.server.rewrite and data and response.headers["Content-Type"] == "application/json":
+            data = json.dumps(json.loads(data, object_hook=self.server.rewrite)).encode()
+            response.headers.replace_header("Content-Length", str(len(data)))
         self.send_response_only(response.status)
         for name, value in response.getheaders():
             self.send_header(name, value)
