@@ -79,7 +79,7 @@ fn walk(root: &Path, dir: &Path, files: &mut Vec<File>) {
         let path = entry.expect("read directory entry").path();
         let name = path.file_name().and_then(|n| n.to_str()).expect("file names are UTF-8");
         if path.is_dir() {
-            let ours = !name.starts_with('.') || name == ".ci" || name == ".cargo";
+            let ours = !name.starts_with('.') || name == ".ci" || name == ".cargo" || name == ".github";
             let built = name == "target" || name == "__pycache__";
             if ours && !built {
                 walk(root, &path, files);
