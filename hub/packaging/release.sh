@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the release files for one architecture into target/release-files: a wheel, a tarball and a Debian package, which
 # contain the same binary for glibc 2.17 and later, and a pure-Python wheel for every other platform. Requires Linux, Rust,
-# Python (see tests/python), and dpkg for the Debian package. check.sh tests the result.
+# Python (see tests/python), and dpkg for the Debian package. SHA256SUMS has the checksums, and check.sh tests the files.
 #   release.sh [--profile NAME] [--arch x86_64|aarch64]   NAME is a Cargo profile (default: dist)
 # Another architecture than this machine's also requires Rust's standard library for it, qemu-user-static, and Debian's
 # libc6-arm64-cross or libc6-amd64-cross.
@@ -52,7 +52,7 @@ rm -rf pure/*.data pure/*.dist-info/{sboms,licenses/THIRD-PARTY-NOTICES}
 sed -i -e '/^Tag: /d' -e 's/^Root-Is-Purelib: .*/Root-Is-Purelib: true\nTag: py3-none-any/' pure/*.dist-info/WHEEL
 "$python" -m wheel pack --dest-dir "$out" pure >/dev/null
 version=$(run --version | cut -d ' ' -f 2)
-cp "$here/../docs/changelog.md" docs
+cp "$here"/../docs/{changelog,release-notes}.md docs
 
 # The wheel depends on uv, and the other files contain it.
 "$python" "$here/fetch-uv.py" . --arch "$arch"
@@ -76,6 +76,7 @@ if command -v dpkg-deb >/dev/null; then
     run completions zsh | put 644 usr/share/zsh/vendor-completions/_forge
     cat docs/LICENSE-{MIT,APACHE,UV} docs/THIRD-PARTY-NOTICES | put 644 usr/share/doc/forge-hub/copyright
     gzip -9n < docs/changelog.md | put 644 usr/share/doc/forge-hub/changelog.gz
+    gzip -9n < docs/release-notes.md | put 644 usr/share/doc/forge-hub/NEWS.gz
     for service in forge-agent forge-node; do
         put 644 "usr/lib/systemd/system/$service.service" < "$here/systemd/$service.service"
         put 644 "etc/default/$service" < "$here/systemd/$service.default"
