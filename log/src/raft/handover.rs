@@ -1,10 +1,13 @@
 //! Brings a running log to a handover point (see [`crate::handover`]).
 
 use super::Core;
+use crate::apply::{AppliedProgress, Applier};
 use crate::handover::{self, Handover};
 use crate::log::NotReady;
 use crate::snapshot;
+use crate::types::Types;
 use forge_event::Version;
+use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use std::io;
 use std::sync::Arc;
@@ -16,6 +19,17 @@ use tokio::time::{sleep, timeout};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a shutdown waits for its snapshot.
 const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(60);
+
+/// Takes a snapshot once a batch has been applied to an imported state. From then on, the previous build refuses the
+/// directory instead of opening a projection that this build has changed.
+pub(super) async fn conclude_import(raft: Raft<Types, Applier>, progress: AppliedProgress) {
+    let mut applied = progress.applied.subscribe();
+    let has_continued = applied.wait_for(|applied| !progress.is_imported(applied.head)).await.is_ok();
+    if has_continued {
+        // An error means that Raft has stopped. The next start then repeats the import.
+        let _ = raft.trigger().snapshot().await;
+    }
+}
 
 impl Core {
     /// See [`Log::handover`](crate::Log::handover).

@@ -179,6 +179,9 @@ impl RaftLog {
         tasks.spawn(server.run(inbox, hub));
         let role = watch::Sender::new(Role { term: 0, leader: None, state: RoleState::Learner });
         tasks.spawn(roles::run(raft.metrics(), raft.server_metrics(), role.clone(), fault.clone()));
+        if is_import {
+            tasks.spawn(handover::conclude_import(raft.clone(), progress.clone()));
+        }
         tasks.spawn(watch_space(space.clone()));
         let stopped = watch::Sender::new(false);
         let archiving = ArchiveTask {

@@ -26,6 +26,15 @@ fn handover_file(node: &Node) -> PathBuf {
     node.folder.path().join(format!("handovers/{OLD:03}.snapshot"))
 }
 
+async fn until(condition: impl Fn() -> bool) {
+    within(async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+}
+
 /// Stops a node without a snapshot, and starts it with `format`.
 async fn restart(cluster: &Cluster, node: Node, format: u8) -> Node {
     let (folder, id) = node.stop().await;
@@ -52,12 +61,7 @@ async fn stopped_node(cluster: &Cluster) -> (Node, Head) {
 async fn assert_upgraded(node: &Node, boundary: Head, head: Head) {
     within(node.log.read_barrier(DEADLINE)).await.expect("the cluster has a leader");
     node.history_complete().await;
-    within(async {
-        while !handover_file(node).exists() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
+    until(|| handover_file(node).exists()).await;
     assert_eq!(node.machine.counted().events, head.events);
     assert_eq!(node.log.handovers(), [Handover { head: boundary, version: Version::CURRENT }]);
 
@@ -101,7 +105,13 @@ async fn single_node_is_handed_over_only_after_a_clean_shutdown() {
     let node = restart(&cluster, node, NEW).await;
     let head = append_many(&node, boundary, 10).await;
 
-    // The old build now stops at the boundary, and the new one repeats the import.
+    // Undo the snapshot that follows the first batch, as if the node had crashed before it. The old build then stops
+    // at the boundary, and the new one repeats the import.
+    until(|| matches!(check(node.folder.path(), OLD), Err(VersionError::Newer { .. }))).await;
+    within(node.log.shutdown()).await;
+    let snapshots = std::fs::read_dir(node.folder.path().join("snapshots")).expect("list");
+    let newest = snapshots.map(|entry| entry.expect("list").path()).max().expect("a snapshot");
+    std::fs::remove_file(newest).expect("remove");
     let node = restart(&cluster, node, OLD).await;
     within(node.log.handover()).await.expect("the old build hands over");
     assert_eq!((node.machine.counted().head, node.log.superseded_by()), (boundary, Some(Version::with_format(NEW))));
