@@ -115,7 +115,12 @@ class Cell:
             self.endure(cause="disk")
             with faults.stopped(self.cluster, "n1"):
                 outage.enter_context(faults.disk_full("n1", "second-filler"))
-            for line in ("blob list --by-job", "cancel unwanted", "job delete finished", "project set default --retention 1d"):
+            for line in (
+                "blob list --by-job",
+                "cancel unwanted",
+                "job delete finished",
+                "project set default --retention 1d",
+            ):
                 with self.report.checking("the way out"):
                     self.cluster.forge(f"{line} --yes", seconds=20)
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import tempfile
 from pathlib import Path
 
@@ -24,7 +25,7 @@ class History:
         self._cluster = cluster
         cluster.forge("project create savings")
         cluster.forge(f"project credits savings {SAVINGS}")
-        invitation = cluster.forge("invite ben -o id")
+        invitation = re.search(r"fi_\S+", cluster.forge("invite ben"))[0]
         cluster.forge(f"join {invitation}")
         Path("upload").write_bytes(os.urandom(3 << 20))
         self._blob = cluster.forge("blob put upload -o id")
@@ -41,7 +42,7 @@ class History:
 
     def _read_users(self, binary):
         users = json.loads(self._cluster.forge("user list -o json", binary=binary))
-        return [(user["id"], user["name"], user["role"]) for user in users]
+        return [(user["id"], user["name"], user["role"]) for user in users["data"]]
 
     def _read_result(self, job, binary):
         return json.loads(self._cluster.forge(f"job result {job} -o json", binary=binary))
@@ -69,4 +70,4 @@ class History:
         """Repeat the estimate, which must have the same bits."""
         job = self._cluster.forge(ESTIMATE)
         self._cluster.forge(f"job wait {job}")
-        assert self._read_result(job, NEW)["digest"] == self._result["digest"], "the result differs"
+        assert self._read_result(job, NEW) == self._result, "the result differs"

@@ -79,7 +79,7 @@ def check_new_option(cluster):
     cluster.resume("a2")
     cluster.forge(f"job wait {job}")
     assert Path("shared/lucky").read_text() == "7\n" * 8, "a task has run without the option"
-    events = cluster.get(f"/v1/jobs/{job}/events?type=shard.assigned")["data"]
+    events = cluster.get(f"/v1/events?subject={job}&type=shard.assigned")["data"]
     assert len({event["data"]["agent"] for event in events}) == 1, f"the old agent was offered a task: {events}"
 
 
@@ -94,7 +94,7 @@ def check_audit(cluster, export):
     before = old["ranges"][0]
     after = new["ranges"][1]
     bounds = [before["first_index"], before["last_index"] + 1, after["last_index"]]
-    assert bounds == [1, after["first_index"], new["last_index"]], f"{before} and {after} leave a gap"
+    assert bounds == [1, after["first_index"], new["events"]], f"{before} and {after} leave a gap"
     assert old["head"] == new["head"], "the binaries arrive at different heads"
     assert old["upgrades"][0]["snapshot_compared"], old
     assert new["upgrades"][0]["import_repeated"], new

@@ -32,7 +32,7 @@ def check_nothing_ran_twice():
 def balance(cluster, project):
     """Return a project's balance in credits."""
     projects = cluster.get("/v1/projects", cluster.nodes[0])["data"]
-    return next(float(found["balance"]) for found in projects if found["name"] == project)
+    return next(float(found["available"]) for found in projects if found["name"] == project)
 
 
 def keep_writing(cluster, stop):
