@@ -41,7 +41,7 @@ def test_python_accepts_new_fields_and_enum_values(client: forge_hub.Client, pro
 def test_cli_accepts_new_fields_and_enum_values(client: forge_hub.Client, proxy: Proxy) -> None:
     proxy.rewrite = from_next_release
     for command in ("agent list", "cluster status", "user list"):
-        assert '"novel"' in _program.run(client._transport, command.split()), command
+        assert '"novel"' in _program.run(client._transport, [*command.split(), "-o", "json"]), command
     assert client.run(["true"]).wait().status()["state"] == "succeeded"
 
 
