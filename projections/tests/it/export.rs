@@ -98,7 +98,7 @@ fn stable_part_of_the_export_matches_its_snapshot() {
         }
     }
     let current = String::from_iter(shape);
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/stable-export.txt");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/stable-export.txt");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(path, &current).expect("write the snapshot");
     }
