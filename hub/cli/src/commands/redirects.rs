@@ -126,6 +126,20 @@ fn look_up(table: &[(&[&str], &str)], word: &str) -> Vec<String> {
     counterparts(table, word).iter().map(|line| format!("try `{line}`")).collect()
 }
 
+/// Returns the flags of `forge run` that take the place of a flag of `sbatch`.
+pub fn in_place_of_sbatch_flag(flag: &str) -> Vec<&'static str> {
+    match flag {
+        // These flags are not in `FLAGS`, because the command line accepts them.
+        "--mem" => vec!["--memory"],
+        "--gpus" => vec!["--gpu"],
+        "--output" | "-o" => vec!["--stdout"],
+        _ => {
+            let lines = counterparts(FLAGS, flag).into_iter();
+            lines.filter_map(|line| line.split(' ').find(|word| word.starts_with("--") && *word != "--")).collect()
+        }
+    }
+}
+
 /// Returns a tip for each command of `forge` or `forge job` that is named `word`, or has a flag of that name.
 fn namesakes(root: &Command, word: &str) -> Vec<String> {
     let job = root.find_subcommand("job").expect("`forge job` exists");

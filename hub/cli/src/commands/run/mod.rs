@@ -9,6 +9,7 @@ mod options;
 mod parameters;
 mod request;
 mod retry;
+mod sbatch;
 mod single;
 mod upload;
 

@@ -5,6 +5,7 @@ use super::earlier::{self, Earlier};
 use super::inputs::{Inputs, Role};
 use super::options::RunOptions;
 use super::parameters::{ADD_EACH, Origin, Parameters};
+use super::sbatch;
 use super::upload::{self, Blobs};
 use crate::arguments::each::Each;
 use crate::arguments::flags;
@@ -65,6 +66,9 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     arguments::check(options, &spec.options, &inputs, &parameters.first_values(), has_dependencies)?;
     arguments::warn_about_parallel_syntax(&options.command, &parameters.axes);
     arguments::warn_about_script(&options.command, &parameters.files());
+    if let Some(warning) = sbatch::warning(&options.command, &inputs) {
+        output::warn(&warning);
+    }
 
     if options.stdin {
         inputs.add_pipe(std::io::stdin().lock(), "stdin", STDIN)?;
