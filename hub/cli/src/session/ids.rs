@@ -72,6 +72,18 @@ impl Named {
 }
 
 impl Resource {
+    /// Returns how to write the ID if `text` is a bare number, or a task as Slurm writes it, such as `46_3`.
+    fn id_hint(&self, text: &str) -> Option<String> {
+        let letter = self.letter;
+        if let Ok(number) = text.parse::<u64>() {
+            return Some(format!("did you mean the ID `{letter}{number}`?"));
+        }
+        let (job, task) = text.split_once('_').filter(|_| self.name == JOB.name)?;
+        let job: u64 = job.trim_start_matches(letter).parse().ok()?;
+        let task: u32 = task.parse().ok()?;
+        Some(format!("did you mean `{letter}{job}`, or its task `{letter}{job}.{task}`? Tasks count from 0"))
+    }
+
     /// Returns the ID of the object that `text` refers to.
     pub async fn find(&self, client: &Client, text: &str) -> Result<String, Failure> {
         if text.strip_prefix(self.letter).is_some_and(|number| number.parse::<u64>().is_ok()) {
@@ -116,6 +128,9 @@ impl Resource {
         found.truncate(CANDIDATES_MAX);
         match found.as_slice() {
             [] => {
+                if let Some(hint) = self.id_hint(text) {
+                    return Err(Failure::not_found(format!("{name} `{text}` not found")).with_fix(hint));
+                }
                 let recent = newest("name", None, SUGGESTED_FROM_MAX).await?;
                 let names = Vec::from_iter(recent.iter().filter_map(|object| object.name.as_deref()));
                 Err(forge_api::text::near_miss(text, &names).into_iter().fold(not_found(), Failure::with_fix))
@@ -164,5 +179,22 @@ pub async fn job_or_shard(client: &Client, text: &str) -> Result<String, Failure
             Ok(format!("{}.{shard}", JOB.find(client, name).await?))
         }
         _ => JOB.find(client, text).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{AGENT, JOB};
+
+    #[test]
+    fn numbers_lead_to_the_id() {
+        for (resource, text, expected) in
+            [(JOB, "46", "`j46`"), (JOB, "46_3", "`j46.3`"), (JOB, "j46_3", "`j46.3`"), (AGENT, "7", "`a7`")]
+        {
+            let hint = resource.id_hint(text).expect(text);
+            assert!(hint.contains(expected), "{text}: {hint}");
+        }
+        assert_eq!(JOB.id_hint("run_3"), None);
+        assert_eq!(AGENT.id_hint("7_3"), None);
     }
 }
