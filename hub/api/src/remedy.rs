@@ -267,11 +267,17 @@ pub fn of_cause(cause: Cause) -> Vec<Suggestion> {
             return vec![row!("reserve more memory", "--memory SIZE", "hub.options(memory=...)"), grow];
         }
         Cause::MissingOutput => {
-            row!(
+            let correct_path = row!(
                 "submit the job again with outputs relative to the program's working directory",
                 "forge run --output PATH",
                 "outputs="
-            )
+            );
+            let keep_stdout = row!(
+                "if the file should hold what a command prints, keep its stdout instead",
+                "forge run --stdout PATH",
+                "hub.run(stdout=...)"
+            );
+            return vec![correct_path, keep_stdout];
         }
         Cause::MissingCheckpoint => {
             row!(

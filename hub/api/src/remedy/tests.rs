@@ -55,6 +55,12 @@ fn every_cause_has_a_remedy() {
 }
 
 #[test]
+fn missing_output_may_have_been_meant_for_stdout() {
+    let steps = of_cause(Cause::MissingOutput);
+    assert!(steps.iter().any(|step| step.for_cli().ends_with("--stdout PATH")), "{steps:?}");
+}
+
+#[test]
 fn python_package_has_the_current_remedies_for_calls() {
     let rows = [Cause::Timeout, Cause::OutOfMemory, Cause::OutOfDisk].map(|cause| {
         let steps = of_cause(cause).into_iter().map(|step| json!({"change": step.change, "python": step.python}));
