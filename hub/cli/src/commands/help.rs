@@ -126,6 +126,7 @@ mod tests {
         };
         let short = page("-h");
         assert!(short.lines().count() <= 24 && short.contains("--memory <"), "{short}");
+        assert!(short.contains("--name <"), "{short}");
         assert!(page("--help").contains("--checkpoint <"));
     }
 

@@ -29,7 +29,7 @@ pub struct Cancel {
     /// Job, task or group IDs, names, or `last`
     #[arg(required_unless_present = "Filters", conflicts_with = "Filters")]
     ids: Vec<String>,
-    /// Cancel only these tasks of the job (comma-separated)
+    /// Cancel only these tasks of the job, counting from 0 (comma-separated)
     #[arg(long, value_name = "N", value_delimiter = ',', conflicts_with_all = ["Filters", "reason"])]
     task: Vec<u32>,
     /// Reason to record in the log

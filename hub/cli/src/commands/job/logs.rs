@@ -24,7 +24,7 @@ use serde_json::json;
 pub struct Logs {
     /// Job ID, name or `last`, with .N for one of its tasks or shards; or an attempt ID
     id: String,
-    /// Show only this task, without prefixes
+    /// Show only this task, without prefixes; tasks count from 0
     #[arg(long, value_name = "N", conflicts_with = "failed")]
     task: Option<u32>,
     /// Keep printing until the job finishes

@@ -108,7 +108,7 @@ pub enum Verb {
         /// Job or group ID, name, or `last`
         id: String,
     },
-    /// Resubmit a failed, cancelled or recalled job as a new job
+    /// Resubmit a job that failed, was cancelled or has results from an agent proven wrong
     Retry(change::Retry),
     /// Run a sample of a finished job's tasks again, and report which outputs differ
     Recheck(recheck::Recheck),

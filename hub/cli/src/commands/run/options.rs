@@ -11,7 +11,7 @@ const TASK: &str = "The tasks";
 const JOB: &str = "The job";
 
 /// The flags that `-h` shows, each with a description that fits on one line of an 80-column terminal.
-const COMMON_FLAGS: [(&str, &str); 11] = [
+const COMMON_FLAGS: [(&str, &str); 12] = [
     ("each", "One task per value or row: i=1..9, FILE.csv"),
     ("input", "Files or folders that the program reads"),
     ("output", "A file that it writes and you want to keep"),
@@ -23,11 +23,11 @@ const COMMON_FLAGS: [(&str, &str); 11] = [
     ("cpus", "CPUs per task [default: 1]"),
     ("gpu", "GPUs per task, e.g. 1 or a100:2"),
     ("memory", "Memory per task [default: 1GiB]"),
+    ("name", "A name to use in place of the job's ID"),
 ];
 
 const SHORT_HELP: &str = "Examples:
   forge run --cpus 4 --memory 8GiB --input job.sh -- bash job.sh
-  forge run --each params.csv --input sim.py -- python3 sim.py --rate {rate}
   forge run --each 'f=@*.tif' --output '{f.stem}.txt' --save out -- ocr {f}";
 
 const LONG_HELP: &str = "Examples:

@@ -44,7 +44,7 @@ const SOFTWARE: &str = "software";
   bug/run.sh                              run it in a sandbox, as an agent does
   bug/run.sh -- python3 -m pdb sim.py     run a debugger or a shell in its place")]
 pub struct Reproduce {
-    /// The task, such as j1842.17 or last.17; a job with one task needs no number
+    /// The task, such as j1842.17 or last.17, counting from 0; a job with one task needs no number
     #[arg(required_unless_present = "run", conflicts_with = "RunLocal")]
     task: Option<String>,
     /// A new or empty folder [default: the task's ID]
