@@ -64,7 +64,8 @@ crate::named! {
 /// A limit on the credits that a job can reserve.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum CreditLimit {
-    /// The job's own `max_credits`. `spent` is what counts against it besides the cost.
+    /// The job's own spending limit, `max_credits`. `spent` is what the job has been charged so far. It is 0 if the
+    /// amount that could not be reserved is the total for all planned stages, which includes those charges.
     Job { max: Credits, spent: Credits },
     /// The project's balance.
     Balance { available: Credits, reserved: Credits },

@@ -35,8 +35,9 @@ pub(crate) enum Progress {
     Requeued,
     /// Started shards were given up without a result, because their stage will be discarded.
     Skipped,
-    /// Tasks need no further attempt, although they have no result of their own: they were in a batch, abandoned or
-    /// cancelled.
+    /// Tasks count as finished although no result was accepted under a lease of their own. They were cancelled, or
+    /// the hub gave up on them, or they ran in a batch of calls under the lease of its first call. `were_started` says
+    /// whether the job's `started_count` includes them, and so has to be reduced.
     Settled { were_started: bool },
 }
 

@@ -14,10 +14,13 @@ use forge_event::{
     Runs, ShardAssigned, ShardIndex,
 };
 
-/// An attempt becomes a straggler after this multiple of the job's median turnaround, but no sooner than this many ms.
+/// When an attempt counts as a straggler, as `(factor, min_ms)`: once it has taken `factor` times the job's median
+/// turnaround time, and at least `min_ms`.
 const STRAGGLER_AFTER: (u64, u64) = (2, 1_000);
-/// The multiple and the minimum that apply until the job has [`MEDIAN_RESULTS_MIN`] results.
+/// When an attempt counts as a straggler while its job has too few results for a reliable median, as
+/// `(factor, min_ms)`: once it has taken `factor` times its estimated time, and at least `min_ms`.
 const EARLY_STRAGGLER_AFTER: (u64, u64) = (4, 5_000);
+/// The number of results that a job needs before its median turnaround time is reliable.
 const MEDIAN_RESULTS_MIN: u64 = 8;
 
 /// Leases of one agent, job and attempt that ended together.

@@ -130,7 +130,8 @@ pub struct Encoder<'a> {
 /// One run of ffmpeg on a segment.
 #[derive(Default)]
 struct Attempt {
-    /// The encoded frames, in output time.
+    /// The video stream that ffmpeg wrote for the segment. Its frames' timestamps are shifted to their positions in the
+    /// complete output video.
     written: Written,
     /// The source frames that are missing from the output.
     missing: Vec<usize>,
