@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import tempfile
@@ -24,6 +25,17 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     if os.environ.get("CI") == "true" and reporter and reporter.stats.get("skipped"):
         reporter.write_line("\nFAIL cannot skip a test with CI=true")
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+
+def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
+    """Cancel the jobs that a failed test leaves on the shared hubs, or later tests would wait for their CPUs."""
+    fixtures = getattr(node, "funcargs", None) or {}
+    for name in fixtures.keys() & {"hub", "host"}:
+        # The hub may be what has failed, and an exception in this hook would end the whole session.
+        with contextlib.suppress(Exception):
+            for job in fixtures[name].jobs():
+                if not job.done():
+                    job.cancel()
 
 
 @pytest.fixture(scope="session", autouse=True)

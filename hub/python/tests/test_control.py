@@ -31,7 +31,9 @@ def test_only_the_call_that_failed_is_retried(hub: Client) -> None:
 
 def test_calls_behind_a_slow_one_do_not_wait_for_it(hub: Client) -> None:
     job = hub.options(batch_size=100).map_async(time.sleep, [600 if n == 503 else 0 for n in range(1000)])
-    wait_until(lambda: job.status()["progress"]["succeeded"] > 900 and job.tasks()[504].state == "succeeded")
+    # The slow call's batch has no result yet, and may hold up to 99 calls before it.
+    wait_until(lambda: job.status()["progress"]["succeeded"] >= 900)
+    wait_until(lambda: {task.state for task in job.tasks()[504:]} == {"succeeded"})
     job.cancel_tasks([503])
     values = job.result(return_exceptions=True)
     assert {n: type(value) for n, value in enumerate(values) if value is not None} == {503: JobCancelledError}
