@@ -106,7 +106,7 @@ async fn retired_jobs_read_the_same_on_every_node_and_after_a_restart() {
     client.post(&format!("/v1/jobs/{}/cancel", cancelled.id), json!({})).await.is(200);
     let outsider = cluster.project("other").await;
     let outsider = admin.with_key(&cluster.key(&outsider, &["jobs:read", "ledger:read"]).await);
-    for path in &paths[..8] {
+    for path in paths.iter().filter(|path| path.contains(id.as_str())) {
         outsider.get(path).await.is(404);
     }
 
