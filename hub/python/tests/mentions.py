@@ -36,16 +36,22 @@ def problem(arguments: str) -> str | None:
     """Returns the subcommand or the option that `forge` does not have. Values are often placeholders, and ignored."""
     path: list[str] = []
     for word in arguments.split():
-        if not re.search(r"Usage: .*[<\[]COMMAND[>\]]$", _help(*path).stdout, re.MULTILINE):
+        forms = _help(*path).stdout.partition("Usage: ")[2].partition("\n\n")[0].splitlines()
+        takes_command = [form.endswith(("<COMMAND>", "[COMMAND]")) for form in forms]
+        if not any(takes_command) or (path and word.startswith("-")):
             break
-        if not re.fullmatch(r"[a-z][a-z-]*", word) or word == "help":
+        is_name = re.fullmatch(r"[a-z][a-z-]*", word) and word != "help"
+        command = " ".join([*path, word])
+        if is_name and re.search(rf"Usage: \S+ {command}\b", _help(*path, word).stdout):
+            path.append(word)
+        elif not all(takes_command):
+            # The word is a value, as in `forge invite ben`.
+            break
+        elif is_name:
+            return f"no command `forge {command}`"
+        else:
             # A placeholder or a global option hides which subcommand the other options belong to.
-            if word.startswith("-") and path:
-                break
             return None
-        path.append(word)
-        if not re.search(rf"Usage: \S+ {' '.join(path)}\b", _help(*path).stdout):
-            return f"no command `forge {' '.join(path)}`"
     for option in OPTION.findall(arguments):
         is_listed = re.search(rf"(?m)^ {{2,6}}(-\w, )?{option}(?![\w-])", _help(*path).stdout)
         if not is_listed and "unexpected argument" in _help(*path, option).stderr:

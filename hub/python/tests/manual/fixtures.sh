@@ -37,7 +37,7 @@ serve() {
     server_log=$(mktemp -p "$STATE")
     env "$@" > "$server_log" 2>&1 &
     server=$!
-    until grep -qE '"ready": ?true|^ node n|Next: |FORGE_AGENT_TOKEN=' "$server_log"; do
+    until grep -qE '"ready": ?true|^ node n|Next: |adds a colleague' "$server_log"; do
         kill -0 $server || { cat "$server_log"; return 1; }
         sleep 0.05
     done
