@@ -34,9 +34,6 @@ impl Machine for Nothing {
     fn head(&self) -> Head {
         Head::default()
     }
-    fn rules_version(&self) -> forge_event::RulesVersion {
-        forge_event::RulesVersion(1)
-    }
     fn fold(&self, _batches: &[Arc<CommittedBatch>]) -> Result<(), String> {
         Ok(())
     }
