@@ -278,7 +278,7 @@ pub struct Version {
     /// The release.
     pub version: String,
     /// The cluster format, which determines the releases that this node works with.
-    pub format: u8,
+    pub cluster_format: u8,
     pub rules_version: u32,
     pub node: String,
     pub cluster: String,

@@ -28,7 +28,7 @@ def from_next_release(fields: dict[str, Any]) -> dict[str, Any]:
 
 def test_package_program_and_hub_state_the_same_version(hub: forge_hub.LocalClient) -> None:
     assert subprocess.check_output([_program.find(), "--version"], text=True) == f"forge {HUB}\n"
-    assert hub.request("GET", "/version")["format"] == _version.CLUSTER_FORMAT
+    assert hub.request("GET", "/version")["cluster_format"] == _version.CLUSTER_FORMAT
     assert hub._transport.link.hub_version == _version.header()
 
 

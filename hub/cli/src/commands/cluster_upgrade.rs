@@ -85,6 +85,7 @@ fn summary(upgrade: &Upgrade) -> String {
     match upgrade.state {
         UpgradeState::Ready => format!("All checks passed. `forge cluster upgrade` will switch to {target}."),
         UpgradeState::Switching => format!("The nodes are switching to {target}."),
+        UpgradeState::Unknown => format!("This client cannot describe the upgrade; use release {target}."),
         _ if is_restart_due => "The cluster format stays the same, so restart the nodes one at a time.".into(),
         _ => format!("Every node runs its installed release, with cluster format {}.", upgrade.cluster_format),
     }

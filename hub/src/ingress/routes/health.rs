@@ -74,7 +74,7 @@ pub async fn version(State(rest): State<RestState>) -> Response {
     let hub = &rest.hub;
     let version = Version {
         version: forge_event::RELEASE.into(),
-        format: hub.format(),
+        cluster_format: hub.format(),
         rules_version: RULES_VERSION.0,
         node: hub.node().to_string(),
         cluster: hub.cluster().hex(),
