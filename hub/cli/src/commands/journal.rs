@@ -1,6 +1,6 @@
 //! Converts an NDJSON export of the log into an [hledger](https://hledger.org) journal.
 
-use forge_api::event::{EventData, LogEntry};
+use forge_api::event::LogEntry;
 use forge_api::ledger::AccountBalance;
 use std::collections::BTreeSet;
 
@@ -66,19 +66,20 @@ fn posting(account: &str, amount: &str) -> String {
 }
 
 /// Formats an event as a transaction, or returns `None` if it moves no credits.
+///
+/// It reads the fields by name, so that no transaction is left out because a newer hub wrote its event.
 fn transaction(event: &LogEntry) -> Option<String> {
-    let payload = event.payload().filter(|payload| !payload.entries().is_empty())?;
+    let entries = event.data["entries"].as_array().filter(|entries| !entries.is_empty())?;
     let (date, time) = event.at.split_once('T')?;
     let subject = event.subject.as_deref().unwrap_or_default();
     let mut lines = format!("{date} * ({}) {} | {subject}  ; time:{time}\n", event.index, event.r#type);
-    if let EventData::PayoutConfirmed { payout, .. } = &payload {
-        lines.push_str(&format!("    ; payout: {payout}\n"));
+    for tag in ["payout", "reference"] {
+        if let Some(value) = event.data[tag].as_str().filter(|value| !value.is_empty()) {
+            lines.push_str(&format!("    ; {tag}: {value}\n"));
+        }
     }
-    if let Some(reference) = payload.reference() {
-        lines.push_str(&format!("    ; reference: {reference}\n"));
-    }
-    for entry in payload.entries() {
-        lines.push_str(&posting(&entry.account, &entry.amount));
+    for entry in entries {
+        lines.push_str(&posting(entry["account"].as_str()?, entry["amount"].as_str()?));
     }
     lines.push('\n');
     Some(lines)

@@ -198,8 +198,8 @@ fn each_outcome_has_its_exit_code() {
     home.run(&["job", "show", "j999999"]).with(5);
     home.run(&["jobs", "--key", "fk_dev_k1_nonsense"]).with(6);
     home.run(&["jobs", "--url", "http://127.0.0.1:1"]).with(8);
-    for noun in ["agents", "project", "provider"] {
-        home.run(&[noun, "show", "last"]).with(0);
+    for (noun, verb) in [("agent", "show"), ("project", "show"), ("provider", "list")] {
+        home.run(&[noun, verb, "last"]).with(0);
     }
     home.run(&["project", "show", "de"]).with(5).and_error("did you mean `demo`");
     // The hub reads the uploaded file and rejects it as not being an array.
