@@ -273,3 +273,19 @@ def test_attribute_that_would_break_scipy_is_renamed(hub: LocalClient, tmp_path:
     pytest.importorskip("netCDF4")
     ARRAY.to_dataset(name="o3").assign_attrs(mode="delayed").to_netcdf(tmp_path / "a.nc")
     assert KINDS["climate_pca"](hub, tmp_path / "a.nc").result().attrs["mode_"] == "delayed"
+
+
+@pytest.mark.parametrize("format", ["NETCDF3_64BIT", "NETCDF4"])
+def test_areas_of_other_stations_are_rejected(hub: LocalClient, tmp_path: Path, format: str) -> None:
+    pytest.importorskip("netCDF4")
+    field = ARRAY.assign_coords(time=DAYS, site=NAMES, lat=("site", [47.4, 46.9, 46.8]))
+    field.rename("o3").to_netcdf(tmp_path / "field.nc", format=format)
+    areas = xr.DataArray([1.0, 4, 16], {"site": NAMES}, name="area")
+    path = tmp_path / "area.nc"
+    submit = functools.partial(hub.kinds.climate_pca, tmp_path / "field.nc", modes=1, area=path, area_var="area")
+    areas.to_netcdf(path, format=format)
+    expected = np.linalg.eigvalsh(np.cov((VALUES * [0.25, 0.5, 1]).T))[-1]
+    np.testing.assert_allclose(submit().result()["eigenvalue"], expected)
+    areas.sortby("site").to_netcdf(path, format=format)
+    with pytest.raises(ForgeError, match=r"the labels \(`site`\) of `area` do not match"):
+        submit().result()

@@ -2,6 +2,7 @@
 //!
 //! They may be in a NetCDF-4 file, so the shard that converts the first member reads them.
 
+use super::annotations::Annotations;
 use super::anomalies::bits_of;
 use super::cf;
 use super::grid::{Coordinate, Grid};
@@ -44,11 +45,12 @@ impl AreaFile {
         }))
     }
 
-    /// Reads the area of each point in canonical order from a `.npy` or classic NetCDF file.
+    /// Reads the area of each point in canonical order from a `.npy` or classic NetCDF file. Only an agent has the
+    /// annotations of the `field`, and compares their labels with those of the areas.
     ///
     /// # Errors
     /// If the file is malformed, or see [`of_source`].
-    pub fn read(&self, grid: &Grid, blobs: &dyn Blobs) -> Result<Vec<f64>, SpecFault> {
+    pub fn read(&self, grid: &Grid, field: Option<&Annotations>, blobs: &dyn Blobs) -> Result<Vec<f64>, SpecFault> {
         let Input { blob, format, .. } = &self.input;
         if *format == Format::Npy {
             if self.selection.var.is_some() {
@@ -58,13 +60,17 @@ impl AreaFile {
                 array_on(grid, blob, ("area", FailureCode::BadArea), blobs).map_err(|f| f.at(POINTER))?;
             return spread(grid, &axes, &values);
         }
-        let (header, source) = cf::open(blobs, blob, *format, &self.selection).map_err(|fault| SpecFault {
+        let (header, mut source) = cf::open(blobs, blob, *format, &self.selection).map_err(|fault| SpecFault {
             pointer: POINTER.into(),
             fix: fault.fix.as_deref().map(reworded),
             ..fault
         })?;
-        let slab = source.read(&PlainFile { blobs, blob, header: &header }, 0..1).map_err(|f| f.at(POINTER))?;
-        of_source(grid, &source, &slab)
+        let file = PlainFile { blobs, blob, header: &header };
+        if field.is_some() {
+            source.annotations = Annotations::read(&file, &source).map_err(|f| f.at(POINTER))?;
+        }
+        let slab = source.read(&file, 0..1).map_err(|f| f.at(POINTER))?;
+        of_source(grid, field, &source, &slab)
     }
 }
 
@@ -112,7 +118,12 @@ pub fn array_on(
 ///
 /// # Errors
 /// `bad_area` if the variable is not on the grid, or its values are not areas.
-pub fn of_source(grid: &Grid, source: &Source, slab: &[u8]) -> Result<Vec<f64>, SpecFault> {
+pub fn of_source(
+    grid: &Grid,
+    field: Option<&Annotations>,
+    source: &Source,
+    slab: &[u8],
+) -> Result<Vec<f64>, SpecFault> {
     let name = &source.member.variable;
     let samples = source.member.samples;
     if samples > 1 {
@@ -129,6 +140,10 @@ pub fn of_source(grid: &Grid, source: &Source, slab: &[u8]) -> Result<Vec<f64>, 
     let [ours, theirs] = shared_coordinates(grid, &source.grid, &axes);
     if ours.check_matches(&theirs).is_err() {
         return Err(fault(format!("the coordinates of `{name}` do not match those of the field"), fix));
+    }
+    if let Some(labels) = field.and_then(|field| source.annotations.differing_labels(&theirs, field)) {
+        let detail = format!("the labels (`{labels}`) of `{name}` do not match those of the field");
+        return Err(fault(detail, "give the areas the same labels, in the same order"));
     }
     let mut stored = vec![0.0; source.sample_values() as usize];
     source.decoding.decode(slab, f64::NAN, &mut stored);

@@ -186,7 +186,7 @@ pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
         Some(file) if file.input.format == Format::Hdf5 => return Ok(()),
         Some(file) => {
             memory::reserve(blobs, held + 2 * memory::POINT_BYTES * grid.points()).map_err(at_area)?;
-            Some(file.read(&grid, blobs)?)
+            Some(file.read(&grid, None, blobs)?)
         }
         None => None,
     };

@@ -66,7 +66,7 @@ pub fn run(
     }
     output.flush(host)?;
     let grid = output.grid.ok_or(Stop::BadPayload)?;
-    let areas = conversion.area_of(shard).map(|file| areas(file, &grid, host, hdf5)).transpose();
+    let areas = conversion.area_of(shard).map(|file| areas(file, &grid, &output.annotations, host, hdf5)).transpose();
     let areas = areas.map_err(|stop| match stop {
         Stop::Failed { code, detail } => Stop::failed(code, format!("cell areas: {}", area::reworded(&detail))),
         other => other,
@@ -76,12 +76,18 @@ pub fn run(
     Ok(ShardResult(core::iter::once(host.put(&encode(&listing))?).chain(pieces).collect()))
 }
 
-fn areas(file: &AreaFile, grid: &Grid, host: &mut dyn Host, hdf5: Hdf5Reader<'_>) -> Result<Vec<f64>, Stop> {
+fn areas(
+    file: &AreaFile,
+    grid: &Grid,
+    field: &Annotations,
+    host: &mut dyn Host,
+    hdf5: Hdf5Reader<'_>,
+) -> Result<Vec<f64>, Stop> {
     let areas = if file.input.format == Format::Hdf5 {
         let (source, slab) = hdf5(&file.input, &file.selection, 0, host)?;
-        area::of_source(grid, &source, &slab)
+        area::of_source(grid, Some(field), &source, &slab)
     } else {
-        file.read(grid, host.blobs())
+        file.read(grid, Some(field), host.blobs())
     };
     Ok(areas.map_err(job_fault)?)
 }

@@ -207,11 +207,26 @@ impl Annotations {
             && self.omissions.0.iter().all(|(_, name)| name.len() <= TEXT_BYTES_MAX)
     }
 
+    /// Returns the name of a text coordinate that identifies the points of `grid`, and has other values in `other`.
+    pub(super) fn differing_labels(&self, grid: &Grid, other: &Annotations) -> Option<&str> {
+        let differs = |ours: &Companion| {
+            let theirs = other.companions.iter().find(|theirs| theirs.name == ours.name);
+            theirs.is_some_and(|theirs| theirs.values != ours.values)
+        };
+        let found = self.companions.iter().find(|ours| ours.identifies_points(grid) && differs(ours));
+        found.map(|labels| labels.name.as_str())
+    }
+
     /// Adds the annotations of later files. `grid` is that of the first file, and `later_grid` must match it.
     ///
     /// # Errors
     /// `coordinate_differs` if the files label their points differently.
     pub fn append(&mut self, grid: &Grid, later: &Annotations, later_grid: &Grid) -> Result<(), SpecFault> {
+        if let Some(labels) = self.differing_labels(grid, later) {
+            let detail = format!("its labels (`{labels}`) do not match those of earlier files");
+            let fix = "give all files the same labels, in the same order";
+            return Err(file_fault(FailureCode::CoordinateDiffers, detail, fix));
+        }
         for (reason, name) in &later.omissions.0 {
             self.omissions.add(*reason, name);
         }
@@ -219,11 +234,6 @@ impl Annotations {
         let mut unmatched = Vec::from_iter(&later.companions);
         for mut ours in core::mem::take(&mut self.companions) {
             let theirs = unmatched.iter().position(|theirs| theirs.name == ours.name).map(|at| unmatched.remove(at));
-            if ours.identifies_points(grid) && theirs.is_some_and(|theirs| theirs.values != ours.values) {
-                let detail = format!("its labels (`{}`) do not match those of earlier files", ours.name);
-                let fix = "give all files the same labels, in the same order";
-                return Err(file_fault(FailureCode::CoordinateDiffers, detail, fix));
-            }
             match theirs {
                 Some(theirs) if ours.append(theirs, is_same_grid) => {
                     ours.attributes.intersect(&theirs.attributes, &ours.name, &mut self.omissions);
