@@ -289,3 +289,14 @@ def test_areas_of_other_stations_are_rejected(hub: LocalClient, tmp_path: Path, 
     areas.sortby("site").to_netcdf(path, format=format)
     with pytest.raises(ForgeError, match=r"the labels \(`site`\) of `area` do not match"):
         submit().result()
+
+
+@pytest.mark.parametrize("format", ["NETCDF3_64BIT", "NETCDF4"])
+@pytest.mark.parametrize("drift", [0, 5])
+def test_grid_that_moves_is_reported(hub: LocalClient, tmp_path: Path, format: str, drift: int) -> None:
+    pytest.importorskip("netCDF4")
+    latitudes = [[10.0, 20, 30], [10, 20, 30 + drift], [10, 20, 30]]
+    field = ARRAY.assign_coords(time=DAYS, lat=(ARRAY.dims, latitudes))
+    field.rename("o3").to_netcdf(tmp_path / "field.nc", format=format)
+    _, said = recorded(hub.kinds.climate_pca(tmp_path / "field.nc", modes=1).result)
+    assert ("`lat` changes over time" in said) == bool(drift)

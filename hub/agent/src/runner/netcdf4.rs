@@ -3,7 +3,6 @@
 //! This runs in the sandbox: a crafted file can make `netcdf-reader` overflow its stack or allocate without end.
 
 use crate::machine::disk;
-use forge_adapters::climate_pca::annotations::Annotations;
 use forge_adapters::climate_pca::cf;
 use forge_adapters::climate_pca::convert::{SLAB_BYTES, hdf5_slab_bytes_max};
 use forge_adapters::climate_pca::members::job_fault;
@@ -66,7 +65,7 @@ fn extract(variable: Option<&str>, first: u64) -> Result<(), Fault> {
     let file = Netcdf4::open(INPUT).map_err(|error| with_fix(unreadable(error)))?;
     let mut source = cf::describe(&file, variable).map_err(job_fault)?;
     if first == 0 {
-        source.annotations = Annotations::read(&file, &source).map_err(with_fix)?;
+        source.inspect(&file).map_err(with_fix)?;
     }
     let end = source.member.samples.min(first + slab_samples(&file.header, &source));
     let slab = source.read(&file, first..end).map_err(with_fix)?;

@@ -3,15 +3,16 @@
 use super::annotations::Annotations;
 use super::attributes::Decoding;
 use super::calendar::{TIME_MAX, Times};
+use super::cf::split_path;
 use super::grid::{Grid, TEXT_BYTES_MAX};
 use super::memory;
 use super::netcdf::{HEADER_MEMORY_BYTES, Header, Variable};
 use super::spec::Layout;
 use crate::encoding::at_most;
-use crate::faults::FileFault;
+use crate::faults::{FileFault, excerpt};
 use alloc::string::String;
-use alloc::vec;
 use alloc::vec::Vec;
+use alloc::{format, vec};
 use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
@@ -26,6 +27,8 @@ const HDF5_SIGNATURE: [u8; 8] = *b"\x89HDF\r\n\x1a\n";
 const USER_BLOCKS: [u64; 5] = [0, 512, 1024, 2048, 4096];
 /// A coordinate up to this length is read without reserving memory.
 const SMALL_COORDINATE_MAX: u64 = 1 << 14;
+/// A coordinate that has a time axis is compared in blocks of about this many values.
+const COMPARED_VALUES_MAX: u64 = 1 << 20;
 
 /// What a file says about its samples.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -80,11 +83,55 @@ pub struct Source {
     pub version_stride: Option<u64>,
     /// The index of the time coordinate in the header.
     pub time_variable: Option<usize>,
-    /// Empty until an agent fills it in with [`Annotations::read`].
+    /// Empty until an agent fills it in with [`Source::inspect`].
     pub annotations: Annotations,
 }
 
 impl Source {
+    /// Adds what is too costly for the hub to read: the annotations, and a warning if the grid moves.
+    ///
+    /// # Errors
+    /// See [`Dataset::read`].
+    pub fn inspect(&mut self, file: &dyn Dataset) -> Result<(), FileFault> {
+        self.annotations = Annotations::read(file, self)?;
+        for variable in &file.header().variables {
+            if self.is_moving_coordinate(file, variable)? {
+                let name = excerpt(&variable.name);
+                let effect = "all samples were given the positions of the first; regrid them to a fixed grid";
+                self.member.warnings.push(format!("`{name}` changes over time, but {effect}"));
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a variable is a coordinate of the grid that differs between samples.
+    fn is_moving_coordinate(&self, file: &dyn Dataset, variable: &Variable) -> Result<bool, FileFault> {
+        let field = &file.header().variables[self.variable];
+        let (group, name) = split_path(variable);
+        let name = excerpt(name);
+        let is_coordinate = field.name.starts_with(group)
+            && variable.kind.is_some()
+            && self.grid.coordinates().any(|coordinate| coordinate.name == name);
+        let time = self.axis.map(|axis| field.dimensions[axis]);
+        let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == time);
+        let count = file.header().shape(variable).into_iter().fold(1, u64::saturating_mul);
+        let points = count / self.member.samples;
+        let Some(axis) = axis.filter(|_| is_coordinate && (1..=self.grid.points()).contains(&points)) else {
+            return Ok(false);
+        };
+        let step = (COMPARED_VALUES_MAX / points).max(1);
+        // Compare each sample with the one before it.
+        for first in (1..self.member.samples).step_by(step as usize) {
+            let end = self.member.samples.min(first + step);
+            let earlier = file.read(variable, Some((axis, first - 1..end - 1)))?;
+            if file.read(variable, Some((axis, first..end)))? != earlier {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns the size of one sample as it is stored.
     pub fn sample_bytes(&self) -> u64 {
         self.sample_values() * self.decoding.number.bytes()

@@ -107,9 +107,8 @@ fn open<'a>(
         return Ok((source, Box::new(slabs)));
     }
     let (header, source) = cf::open(host.blobs(), &input.blob, input.format, selection).map_err(job_fault)?;
-    let annotations =
-        Annotations::read(&PlainFile { blobs: host.blobs(), blob: &input.blob, header: &header }, &source)?;
-    let described = Source { annotations, ..source.clone() };
+    let mut described = source.clone();
+    described.inspect(&PlainFile { blobs: host.blobs(), blob: &input.blob, header: &header })?;
     let slabs = move |first: u64, host: &mut dyn Host| {
         let end = source.member.samples.min(first + (SLAB_BYTES / source.sample_bytes()).max(1));
         Ok(source.read(&PlainFile { blobs: host.blobs(), blob: &input.blob, header: &header }, first..end)?)
