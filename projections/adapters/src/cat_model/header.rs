@@ -2,6 +2,7 @@
 
 use super::table::{Row, fault, is_data};
 use crate::faults::excerpt;
+use crate::warnings::Warnings;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -79,6 +80,15 @@ impl Header {
         let names: Vec<&str> = columns.iter().take(LISTED_MAX).map(|at| self.given(*at)).collect();
         let more = columns.len() - names.len();
         format!("`{}`{}", names.join("`, `"), if more > 0 { format!(" and {more} more") } else { String::new() })
+    }
+
+    /// Warns about the named columns of a track table, unless `is_known` accepts their index and normalized name.
+    pub fn report_unknown(&self, warnings: &mut Warnings, is_known: impl Fn(usize, &str) -> bool) {
+        let unknown = self.names.iter().enumerate().filter(|(at, name)| !name.is_empty() && !is_known(*at, name));
+        let unknown = Vec::from_iter(unknown.map(|(at, _)| at));
+        if !unknown.is_empty() {
+            warnings.add(FailureCode::IgnoredColumn, format!("ignored track columns: {}", self.listed(&unknown)));
+        }
     }
 
     /// Whether a row repeats the header, as in concatenated files.

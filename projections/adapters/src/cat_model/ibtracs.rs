@@ -70,6 +70,18 @@ const PCEN: [&str; 23] = [
     "neumann_pres",
     "mlc_pres",
 ];
+/// The columns of IBTrACS, IRIS and their exports that cannot change a loss, or repeat what another column says.
+const DESCRIPTIVE: &str = "category data_provider date date_time dist2land iflag index iso_time landfall month name \
+    nature node number numobs original_data r18 storm_dir storm_speed subbasin tc time time_step tint unnamed_0 year";
+
+/// Whether a column belongs to a published format, so that its meaning is known even if the model does not need it.
+fn is_published(name: &str) -> bool {
+    let mut agencies =
+        VMAX.iter().filter_map(|wind| wind.strip_suffix("wind")).filter(|prefix| !prefix.starts_with("max"));
+    ID.contains(&name)
+        || DESCRIPTIVE.split(' ').any(|known| known == name)
+        || agencies.any(|prefix| name.starts_with(prefix))
+}
 
 /// What the time column holds.
 #[derive(Clone, Copy, Debug)]
@@ -153,7 +165,8 @@ impl Columns {
         if columns.quantities[..2].iter().all(Vec::is_empty) {
             return Err(columns.header.missing(&["pcen", "usa_pres", "wmo_pres", "usa_wind", "wmo_wind"]));
         }
-        if let Some(at) = columns.header.find(&["rate", "annual_rate", "frequency", "weight"])? {
+        let rate = columns.header.find(&["rate", "annual_rate", "frequency", "weight"])?;
+        if let Some(at) = rate {
             let name = columns.header.listed(&[at]);
             builder
                 .warnings
@@ -161,11 +174,17 @@ impl Columns {
         }
         let is_radius = |name: &str| ["rmw", "rmax", "radius"].iter().any(|word| name.contains(word));
         let radius = columns.header.names().iter().position(|name| is_radius(name));
-        if let Some(at) = radius.filter(|_| columns.quantities[3].is_empty()) {
+        let radius = radius.filter(|_| columns.quantities[3].is_empty());
+        if let Some(at) = radius {
             let name = columns.header.listed(&[at]);
             let fix = "if it is the radius of maximum wind, name it `rmax_km` or `rmax_nm`";
             builder.warnings.add(FailureCode::IgnoredColumn, format!("ignored track column {name}; {fix}"));
         }
+        let Columns { id, basin, season, agency, track_type, .. } = columns;
+        let mut known = Vec::from([time, lat, lon]);
+        known.extend([id, basin, season, agency, track_type, rate, radius].into_iter().flatten());
+        known.extend(columns.quantities.iter().flatten().map(|column| column.at));
+        columns.header.report_unknown(&mut builder.warnings, |at, name| known.contains(&at) || is_published(name));
         Ok(columns)
     }
 

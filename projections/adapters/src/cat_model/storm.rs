@@ -1,9 +1,9 @@
 //! Parser for the STORM synthetic catalogue, with or without a header.
 //!
 //! The columns are year, month, storm number, time step, basin, latitude, longitude, pressure in hPa, 10-minute wind in
-//! m/s and radius of maximum wind in km; further ones are ignored. A time step is three hours. Index
-//! columns may come first, and the header may be the numbers of the columns, as pandas writes them. A date may follow
-//! the month, and is ignored.
+//! m/s and radius of maximum wind in km; the three that follow are not needed. A time step is three hours.
+//! Index columns may come first, and the header may be the numbers of the columns, as pandas writes them. A date may
+//! follow the month, and is ignored.
 //!
 //! Every published file counts its years from 0. In concatenated files, those of one basin add up their years, and
 //! different basins cover the same years. The storms may be in any order; see [`Reader::file_count`].
@@ -41,6 +41,8 @@ const NAMES: [&[&str]; FIELDS_MIN] = [
     &["wind"],
     &["rmw", "rmax", "radius"],
 ];
+/// Like [`NAMES`], for the remaining columns of a published file: category, landfall and distance to land.
+const UNUSED_NAMES: [&str; 3] = ["cat", "land", "dist"];
 const STEP_S: i64 = 3 * 3600;
 const BASINS: [&str; 6] = ["EP", "NA", "NI", "SI", "SP", "WP"];
 /// Environmental pressure in hPa by basin.
@@ -62,6 +64,8 @@ struct Start {
 pub struct Reader {
     /// Number of index columns, once the first row has been read.
     indexes: Option<usize>,
+    /// The header, until the first row of data has shown where the unused columns start.
+    header: Option<Header>,
     /// Storm ID and time step of the previous row.
     previous: Option<([i32; 3], i32)>,
     /// For each basin: the year of the previous storm, and how many times the year numbering has restarted.
@@ -109,6 +113,20 @@ fn data_indexes(row: &Row<'_>) -> usize {
 }
 
 impl Reader {
+    /// Warns about the columns after the first `used_count` that a published file does not have.
+    fn report_unknown(&mut self, row: &Row<'_>, used_count: usize, builder: &mut Builder) {
+        let published_count = used_count + UNUSED_NAMES.len();
+        if let Some(header) = self.header.take() {
+            header.report_unknown(&mut builder.warnings, |at, name| {
+                let is_numbered = at < published_count && name.parse::<usize>().is_ok();
+                at < used_count || is_numbered || UNUSED_NAMES.iter().any(|word| name.contains(word))
+            });
+        } else if row.fields().iter().skip(published_count).any(|field| !field.is_empty()) {
+            let text = format!("ignored track columns: all after the first {published_count}");
+            builder.warnings.add(FailureCode::IgnoredColumn, text);
+        }
+    }
+
     /// Returns how many published files of one basin were concatenated.
     ///
     /// Whatever the order of the rows, the number of files equals the number of copies of a storm ID. A regional
@@ -139,6 +157,7 @@ impl FormatReader for Reader {
     fn row(&mut self, row: &Row<'_>, builder: &mut Builder) -> Result<(), Fault> {
         if let Some(indexes) = header_indexes(row)? {
             self.indexes = Some(indexes);
+            self.header = Some(Header::new(row));
             return Ok(());
         }
         let indexes = *self.indexes.get_or_insert_with(|| data_indexes(row));
@@ -146,6 +165,9 @@ impl FormatReader for Reader {
         if row.len() < first + FIELDS_MIN {
             let detail = format!("expected at least {} fields, found {}", first + FIELDS_MIN, row.len());
             return Err(fault(row.line, FailureCode::BadLine, &detail));
+        }
+        if self.previous.is_none() {
+            self.report_unknown(row, first + FIELDS_MIN, builder);
         }
         let integer =
             |name, at: usize, max| row.within(name, row.number(name, row.field(at))?, 0.0, max).map(|n| n as i32);

@@ -47,13 +47,7 @@ impl Columns {
         }
         let year = header.find(&["year", "season"])?;
         let used: Vec<usize> = needed.into_iter().chain(others.iter().flatten().map(|c| c.at)).chain(year).collect();
-        let is_ignored = |at: &usize| !used.contains(at) && !matches!(&*header.names()[*at], "" | "name" | "basin");
-        let ignored: Vec<usize> = (0..header.names().len()).filter(is_ignored).collect();
-        if !ignored.is_empty() {
-            builder
-                .warnings
-                .add(FailureCode::IgnoredColumn, format!("ignored track columns: {}", header.listed(&ignored)));
-        }
+        header.report_unknown(&mut builder.warnings, |at, name| used.contains(&at) || matches!(name, "name" | "basin"));
         Ok(Columns { header, needed, others, year })
     }
 }

@@ -101,3 +101,24 @@ fn guesses_and_truncated_ids_cause_warnings() {
         assert!(warning(&document, text).is_some(), "{text}: {document}");
     }
 }
+
+#[test]
+fn only_columns_that_the_published_formats_lack_are_reported() {
+    let storm = "year,month,date,tc_number,time_step,basin,lat,lon,pressure,wind,rmw,category,landfall,distance";
+    let ibtracs = ["SID,NAME,ISO_TIME,LAT,LON,USA_PRES,USA_R34_NE,DIST2LAND", "a,ANDREW,{date},25.5,{lon},940,90,7"];
+    for (layout @ [header, row], added_name, added_value, expected) in [
+        (NATIVE, ",poci", ",1002", "`poci`"),
+        (ibtracs, ",poci", ",1002", "`poci`"),
+        (IRIS, " poci", " 1002", "`poci`"),
+        ([storm, STORM], ",rate", ",0.1", "`rate`"),
+        (["", STORM], "", ",0.1", "all after the first 14"),
+    ] {
+        let published = job(&table(layout), json!({})).run();
+        assert!(warning(&published, "ignored track").is_none(), "{header}: {published}");
+        let header = format!("{header}{added_name}");
+        let row = format!("{row}{added_value}");
+        let extended = job(&table([header.as_str(), row.as_str()]), json!({})).run();
+        let expected = format!("ignored track columns: {expected}");
+        assert!(warning(&extended, &expected).is_some(), "{header}: {extended}");
+    }
+}
