@@ -37,7 +37,8 @@ pub(crate) const REPORTED_AGE_MIN: Duration = Duration::from_secs(1);
 /// program just before it signals the agent, and the delay lets the agent report that as an interruption.
 const HOLD_DIVISOR: u32 = 50;
 const HOLD: std::ops::Range<Duration> = Duration::from_millis(2)..Duration::from_secs(1);
-/// Limits the grace period of a task that has lost its lease, because nobody pays for it or counts its CPUs.
+/// Limits the grace period of a task that has lost its lease, because nobody pays for it or counts its CPUs. A task
+/// that saves a checkpoint may take as long as it has run, which is the work that would otherwise be lost.
 const REVOKED_GRACE_MAX: Duration = Duration::from_secs(10);
 const SIGTERM: u8 = 15;
 
@@ -74,6 +75,8 @@ struct Course {
     is_revoked: bool,
     /// Whether the task is being suspended, in which case its checkpoint is wanted even after its lease is revoked.
     is_suspended: bool,
+    /// How long the program had run when it was suspended.
+    unsaved_time: Duration,
     /// Whether the program may yet save a checkpoint, or has saved one.
     may_checkpoint: bool,
 }
@@ -244,7 +247,10 @@ impl Attempt {
     /// Lets a task that is about to be revoked save a checkpoint, or finish uploading one. Returns `false` if it has none.
     pub(crate) fn suspend(&self) -> bool {
         let mut course = self.course();
-        course.is_suspended |= course.may_checkpoint;
+        if course.may_checkpoint && !course.is_suspended {
+            course.is_suspended = true;
+            course.unsaved_time = course.started.map_or(Duration::ZERO, |started| started.elapsed());
+        }
         course.is_suspended
     }
 
@@ -265,9 +271,11 @@ impl Attempt {
     /// Returns `None` while the program may keep running. Once it has to get SIGTERM, because the agent is shutting
     /// down or the lease was revoked, returns how long it may take to exit.
     pub(crate) fn stop_within(&self, grace_period: Duration, can_checkpoint: bool) -> Option<Duration> {
+        let course = *self.course();
+        let revoked_grace = grace_period.min(REVOKED_GRACE_MAX.max(course.unsaved_time));
         self.shutdown
             .stop_within(Instant::now(), grace_period, can_checkpoint)
-            .or(self.is_revoked().then_some(grace_period.min(REVOKED_GRACE_MAX)))
+            .or(course.is_revoked.then_some(revoked_grace))
     }
 
     /// Returns the task's status for the hub. Reporting that it is building its software may make it give up its CPU.
@@ -351,5 +359,25 @@ impl ShardBlobs {
     /// Returns the blobs of a shard that runs on an agent.
     pub(crate) fn of(host: &dyn Host) -> Option<&ShardBlobs> {
         Attempt::of(host)?.blobs()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Attempt, Duration, Instant, LeaseId};
+
+    #[test]
+    fn stopped_task_gets_its_whole_grace_period_only_to_save_as_much_work() {
+        let grace_period = Duration::from_secs(600);
+        for (may_checkpoint, ran_s, expected_s) in [(true, 3600, 600..601), (true, 60, 60..600), (false, 3600, 10..11)]
+        {
+            let attempt = Attempt::new(LeaseId { job: forge_event::JobId(7), shard: 0, attempt: 1 }, None);
+            attempt.course().started = Instant::now().checked_sub(Duration::from_secs(ran_s));
+            attempt.set_may_checkpoint(may_checkpoint);
+            attempt.suspend();
+            attempt.revoke();
+            let granted = attempt.stop_within(grace_period, may_checkpoint).expect("the task has to stop");
+            assert!(expected_s.contains(&granted.as_secs()), "got {granted:?} after {ran_s} s");
+        }
     }
 }

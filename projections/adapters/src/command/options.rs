@@ -34,8 +34,8 @@ crate::described! {
         /// How long one task may run. For Python, it applies to each call. At most `30d`.
         #[serde(with = "duration")]
         time_limit: DurationMs = with_default(time_limit(), "1h"),
-        /// How long a task gets between SIGTERM and SIGKILL at the time limit, on cancellation (max 10 s) and when the
-        /// agent shuts down. At most `10m`.
+        /// How long a task gets between SIGTERM and SIGKILL at the time limit, on cancellation (max 10 s without a
+        /// checkpoint) and when the agent shuts down. At most `10m`.
         #[serde(with = "duration")]
         grace_period: DurationMs = with_default(grace_period(), "10s"),
         /// How many times a task that fails is run again.
