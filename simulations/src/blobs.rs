@@ -115,7 +115,7 @@ pub async fn put(hub: Hub, store: BlobStore, access: Access, body: Bytes) -> Res
     let digest = Digest::of(&body);
     let bytes = body.len() as u64;
     let uploader = authorise((&hub, &store), &access, "PUT", &digest).await?;
-    let partial = forge_hub::storage::blobs::Partial { project: PROJECT, uploader, digest, part: None };
+    let partial = forge_hub::storage::blobs::Partial { project: PROJECT, user: None, uploader, digest, part: None };
     let writer = Writer::Upload(partial);
     let owner = partial.owner();
     let mut reservation = store.reserve(PROJECT, writer);

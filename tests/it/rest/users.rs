@@ -151,3 +151,15 @@ async fn backlog_holds_up_only_the_submissions_of_its_owner() {
     until("the project has too many jobs", is_refused).await;
     cluster.client().post("/v1/jobs", job).await.is(201);
 }
+
+#[tokio::test]
+async fn unfinished_upload_is_out_of_reach_of_colleagues() {
+    let cluster = LocalCluster::start().await;
+    let ana = join(&cluster.client(), "ana", "member").await;
+    let ben = join(&cluster.client(), "ben", "member").await;
+    let path = format!("/v1/blobs/{}", Digest::of(b"a large file"));
+    ana.put_partially(&path, b"a large".to_vec()).await;
+    ben.put_partially(&path, b"junk".to_vec()).await;
+    let progress = ana.send(Method::HEAD, &path, &[], None).await;
+    assert_eq!(progress.header("upload-offset"), Some("7"));
+}

@@ -13,7 +13,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method};
 use forge_adapters::command::Slice;
 use forge_api::{Code, Problem};
-use forge_event::{AgentId, Digest, FailureCode, LeaseId, ProjectId, RequestOrigin};
+use forge_event::{AgentId, Digest, FailureCode, LeaseId, ProjectId, RequestOrigin, UserId};
 use forge_log::is_shortage;
 use forge_projections::tenants::Blob;
 
@@ -122,9 +122,15 @@ impl BlobRequest {
         }))
     }
 
+    /// Returns the user whose key has made the request or signed its URL.
+    pub fn user(&self) -> Option<UserId> {
+        let key = self.origin?.key;
+        self.hub.read(|world| world.tenants.user_of(key))
+    }
+
     /// Names the caller's upload of a blob, or of one of its parts.
     pub fn partial(&self, digest: Digest, part: Option<u64>) -> Partial {
-        Partial { project: self.project, uploader: self.lease(), digest, part }
+        Partial { project: self.project, user: self.user(), uploader: self.lease(), digest, part }
     }
 }
 

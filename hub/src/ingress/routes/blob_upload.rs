@@ -4,7 +4,7 @@ use super::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error};
 use super::blobs::digest_in;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::state::RestState;
-use crate::ingress::upload_queues::Uploader;
+use crate::ingress::upload_queues::{Slot, Uploader};
 use crate::storage::blobs::{
     self, BLOB_BYTES_MAX, BlobDir, BlobError, LimitError, Operation, Partial, Reservation, UploadError, Writer,
 };
@@ -21,7 +21,6 @@ use forge_projections::{CommandError, Rejection};
 use futures::{Stream, StreamExt};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
@@ -183,14 +182,14 @@ impl Upload {
 
     /// Stores and records the blob. A caller that disconnects only interrupts the body: if it could cancel the whole
     /// upload, it could leave complete files behind that are neither reserved nor recorded.
-    async fn run(self, body: Body, slot: OwnedSemaphorePermit) -> ApiResult {
+    async fn run(self, body: Body, slot: Slot) -> ApiResult {
         let abandoned = CancellationToken::new();
         let _on_drop = abandoned.clone().drop_guard();
         let task = tokio::spawn(self.store(body, slot, abandoned).in_current_span());
         task.await.map_err(|error| blob_error(std::io::Error::other(error).into()))?
     }
 
-    async fn store(mut self, body: Body, slot: OwnedSemaphorePermit, abandoned: CancellationToken) -> ApiResult {
+    async fn store(mut self, body: Body, slot: Slot, abandoned: CancellationToken) -> ApiResult {
         let Some((digest, bytes)) = self.receive(body, abandoned).await? else {
             return Ok(StatusCode::NO_CONTENT.into_response());
         };
@@ -299,10 +298,10 @@ fn byte_count(request: &BlobRequest, name: HeaderName) -> Result<Option<u64>, Ap
 }
 
 /// Waits until the project is below its limit of concurrent uploads on this node.
-async fn wait_for_slot(rest: &RestState, request: &BlobRequest) -> Result<OwnedSemaphorePermit, Problem> {
+async fn wait_for_slot(rest: &RestState, request: &BlobRequest) -> Result<Slot, Problem> {
     let slot_count = request.hub.read(|w| w.tenants.project(request.project).map_or(0, Project::uploads_max));
     let uploader = if request.lease().is_some() { Uploader::Task } else { Uploader::Client };
-    rest.uploads.acquire(request.project, uploader, slot_count).await
+    rest.uploads.acquire(request.project, uploader, request.user(), slot_count).await
 }
 
 fn stored(request: &BlobRequest, status: StatusCode, digest: Digest, bytes: u64) -> Response {

@@ -1,8 +1,9 @@
 //! Accounts for the bytes on this node's disk that the log does not know yet: blobs being written, and interrupted
 //! uploads. Pure.
 
-use forge_event::{AgentId, Digest, LeaseId, ProjectId};
+use forge_event::{AgentId, Digest, LeaseId, ProjectId, UserId};
 use forge_projections::adapter::UploadLimit;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Maximum number of interrupted uploads that are kept for one project. A part counts as one until it is joined.
@@ -12,6 +13,8 @@ const INTERRUPTED_MAX: usize = 1024;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Partial {
     pub project: ProjectId,
+    /// The uploading user. Each has their own uploads, so that nobody can block or spoil those of a colleague.
+    pub user: Option<UserId>,
     /// The uploading agent and its lease. Each attempt has its own uploads, so that agents cannot detect each other.
     pub uploader: Option<(AgentId, LeaseId)>,
     /// The blob's digest, or a random value if it is not known yet.
@@ -23,14 +26,16 @@ impl Partial {
     /// Returns the upload's namespace in the blob directory.
     pub fn owner(&self) -> String {
         let uploader = self.uploader.map(|(agent, lease)| format!("-{agent}-{lease}")).unwrap_or_default();
-        format!("{}{uploader}{}", self.project, self.part.map(|part| format!("-{part}")).unwrap_or_default())
+        let user = self.user.map(|user| format!("-{user}")).unwrap_or_default();
+        format!("{}{user}{uploader}{}", self.project, self.part.map(|part| format!("-{part}")).unwrap_or_default())
     }
 
     /// The inverse of [`Partial::owner`].
     pub(super) fn parse(owner: &str, digest: Digest) -> Option<Partial> {
         let fields = Vec::from_iter(owner.split('-'));
         let uploader = fields.get(1..3).and_then(|pair| pair[0].parse().ok().zip(pair[1].parse().ok()));
-        Some(Partial { project: fields[0].parse().ok()?, uploader, digest, part: fields.last()?.parse().ok() })
+        let user = fields.get(1).and_then(|field| field.parse().ok());
+        Some(Partial { project: fields[0].parse().ok()?, user, uploader, digest, part: fields.last()?.parse().ok() })
     }
 }
 
@@ -109,12 +114,17 @@ impl Claims {
     }
 
     /// Forgets the oldest of a project's interrupted uploads that are `selected` until the rest of those fit into
-    /// `bytes_max`, and returns them for deletion.
+    /// `bytes_max`, and returns them for deletion. If there are too many uploads, whoever has the most loses some.
     pub fn evict(&mut self, project: ProjectId, bytes_max: u64, selected: impl Fn(&Partial) -> bool) -> Vec<Partial> {
         let Some(uploads) = self.interrupted.get_mut(&project) else { return Vec::new() };
-        let mut total: u64 = uploads.iter().filter(|(upload, _)| selected(upload)).map(|(_, bytes)| bytes).sum();
         let mut evicted = Vec::new();
-        while (total > bytes_max || uploads.len() > INTERRUPTED_MAX)
+        while uploads.len() > INTERRUPTED_MAX
+            && let Some(at) = oldest_of_busiest_sender(uploads)
+        {
+            evicted.extend(uploads.remove(at).map(|(upload, _)| upload));
+        }
+        let mut total: u64 = uploads.iter().filter(|(upload, _)| selected(upload)).map(|(_, bytes)| bytes).sum();
+        while total > bytes_max
             && let Some(at) = uploads.iter().position(|(upload, _)| selected(upload))
             && let Some((upload, bytes)) = uploads.remove(at)
         {
@@ -123,6 +133,17 @@ impl Claims {
         }
         evicted
     }
+}
+
+/// Returns the position of the oldest upload of the user or agent that has the most.
+fn oldest_of_busiest_sender(uploads: &VecDeque<(Partial, u64)>) -> Option<usize> {
+    let mut senders = BTreeMap::new();
+    for (at, (upload, _)) in uploads.iter().enumerate() {
+        let sender = (upload.user, upload.uploader.map(|(agent, _)| agent));
+        let (count, _) = senders.entry(sender).or_insert((0_usize, Reverse(at)));
+        *count += 1;
+    }
+    senders.into_values().max().map(|(_, Reverse(oldest))| oldest)
 }
 
 #[cfg(test)]
@@ -151,7 +172,13 @@ mod tests {
     #[test]
     fn oldest_interrupted_uploads_are_evicted() {
         let mut claims = Claims::default();
-        let upload = |number| Partial { project: PROJECT, uploader: None, digest: Digest([1; 32]), part: Some(number) };
+        let upload = |number| Partial {
+            project: PROJECT,
+            user: None,
+            uploader: None,
+            digest: Digest([1; 32]),
+            part: Some(number),
+        };
         (0..INTERRUPTED_MAX as u64 + 2).for_each(|number| claims.set_interrupted(upload(number), 10));
         claims.set_interrupted(upload(0), 0);
         assert_eq!(claims.evict(PROJECT, u64::MAX, |_| true), [upload(1)]);
@@ -160,11 +187,22 @@ mod tests {
     }
 
     #[test]
+    fn many_tiny_uploads_do_not_evict_those_of_a_colleague() {
+        let mut claims = Claims::default();
+        let first =
+            Partial { project: PROJECT, user: Some(UserId(5)), uploader: None, digest: Digest([1; 32]), part: None };
+        let tiny = |number| Partial { user: Some(UserId(6)), part: Some(number), ..first };
+        claims.set_interrupted(first, 1000);
+        (0..INTERRUPTED_MAX as u64).for_each(|number| claims.set_interrupted(tiny(number), 1));
+        assert_eq!(claims.evict(PROJECT, u64::MAX, |_| true), [tiny(0)]);
+    }
+
+    #[test]
     fn uploads_are_recognised_after_a_restart() {
         let lease = LeaseId { job: forge_event::JobId(7), shard: 3, attempt: 1 };
-        for uploader in [None, Some((AgentId(9), lease))] {
+        for (user, uploader) in [(None, None), (Some(UserId(5)), None), (None, Some((AgentId(9), lease)))] {
             for part in [None, Some(5)] {
-                let upload = Partial { project: PROJECT, uploader, digest: Digest([1; 32]), part };
+                let upload = Partial { project: PROJECT, user, uploader, digest: Digest([1; 32]), part };
                 assert_eq!(Partial::parse(&upload.owner(), upload.digest), Some(upload));
             }
         }
