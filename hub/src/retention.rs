@@ -94,6 +94,14 @@ fn expired(hub: &Hub, world: &World, cutoffs: &BTreeMap<ProjectId, Timestamp>) -
             let jobs = retired.ended_by(project, cutoff, EXPIRED_MAX + needed_max)?.into_iter();
             let jobs = jobs.filter(|(_, job)| world.jobs.get(*job).is_none() && is_unneeded(*job)).take(EXPIRED_MAX);
             found.extend(jobs.map(|(ended_at, job)| Event::from(JobDeleted { project, job, ended_at })));
+            // A recovery can leave jobs that hold files but have no record. They go last when a project is deleted.
+            let has_leftovers =
+                world.tenants.project(project).is_none() && world.tenants.blobs().usage(project).count > 0;
+            if has_leftovers && retired.ended_by(project, cutoff, 1)?.is_empty() {
+                let holders = world.tenants.blobs().footprints(project).into_keys();
+                let jobs = holders.filter(|job| world.jobs.may_be_retired(*job)).take(EXPIRED_MAX);
+                found.extend(jobs.map(|job| Event::from(JobDeleted { project, job, ended_at: Timestamp(0) })));
+            }
             let unused = world.tenants.blobs().unused(project).take_while(|(used_at, _)| *used_at <= cutoff);
             found.extend(unused.take(EXPIRED_MAX).map(|(_, digest)| Event::from(BlobDeleted { project, digest })));
         }

@@ -2,7 +2,8 @@
 
 use forge_adapters::Registry;
 use forge_projections::replay::{Options, verify};
-use forge_tests::{Job, LocalCluster, null_job, until};
+use forge_tests::{Job, LocalCluster, PROJECT, null_job, until};
+use reqwest::Method;
 use serde_json::json;
 
 #[tokio::test]
@@ -34,7 +35,7 @@ async fn sole_survivor_is_recovered_and_its_log_verifies() {
     // The agent connects to the remaining node, which still knows its key.
     Job::submit(&client, null_job(20, 0)).await.result(&client).await;
     client.get(&format!("/v1/jobs/{}", forgotten.id)).await.is(404);
-    client.send(reqwest::Method::GET, "/v1/jobs", &[("forge-min-index", &*seen.to_string())], None).await.is(200);
+    client.send(Method::GET, "/v1/jobs", &[("forge-min-index", &*seen.to_string())], None).await.is(200);
     for list in ["/v1/log?limit=50", "/v1/log?limit=50&order=desc", "/v1/events?limit=50&order=desc"] {
         let mut types = String::new();
         let mut page = client.get(list).await.is(200).json();
@@ -108,4 +109,40 @@ async fn single_node_recovers_from_a_disk_failure() {
     cluster.leader().await;
     cluster.client().get(&format!("/v1/projects/{project}")).await.is(200);
     assert!(!std::path::Path::new(&marker).exists(), "the poison marker was not removed");
+}
+
+#[tokio::test]
+async fn files_of_a_job_whose_deletion_was_lost_can_be_deleted() {
+    let mut cluster = LocalCluster::start().await;
+    cluster.start_command_agents(1, 1).await;
+    let client = cluster.client();
+    client.send(Method::PATCH, "/v1/cluster/retention", &[], Some(json!({"retire_after": "0s"}))).await.is(200);
+    let spec = json!({"argv": ["seq", "100000"], "stdout": "numbers"});
+    let job = json!({"kind": "command", "spec": spec, "requirements": {"memory_bytes": 64 << 20}});
+    let path = format!("/v1/jobs/{}", Job::submit(&client, job).await.id);
+    let has_retired = async || client.get("/v1/events?type=job.retired").await.json()["data"].get(0).map(|_| ());
+    until("the job retires", has_retired).await;
+
+    // Roll back only the log, so that `jobs.redb` has seen a deletion that the recovery loses.
+    let log = format!("{}/log", cluster.data_dir("n1"));
+    let earlier = format!("{log}.earlier");
+    cluster.drain_node("n1").await;
+    assert!(std::process::Command::new("cp").args(["-a", &log, &earlier]).status().expect("run cp").success());
+    cluster.start_node("n1").await;
+    cluster.leader().await;
+    cluster.client().delete(&path).await.is(204);
+    cluster.drain_node("n1").await;
+    std::fs::remove_dir_all(&log).expect("remove the log");
+    std::fs::rename(&earlier, &log).expect("put the earlier log back");
+    assert_eq!(cluster.recover("n1", true).await, Ok(Vec::new()));
+    cluster.start_node("n1").await;
+    cluster.leader().await;
+
+    let client = cluster.client();
+    let quota = format!("/v1/projects/{PROJECT}/quota");
+    client.get(&path).await.is(404);
+    assert_ne!(client.get(&quota).await.is(200).json()["used"]["blob_count"], 0);
+    client.delete(&path).await.is(204);
+    assert_eq!(client.get(&quota).await.is(200).json()["used"]["blob_count"], 0);
+    client.delete(&path).await.is(404);
 }

@@ -210,6 +210,12 @@ impl Blobs {
         self.of_job.contains(&((project, job), *digest))
     }
 
+    /// Returns whether a job keeps any of a project's blobs from being deleted.
+    pub fn is_holder(&self, project: ProjectId, job: JobId) -> bool {
+        let is_of_project = |source| self.of_tasks.project(source) == Some(project);
+        self.of_job.of((project, job)).next().is_some() || self.of_tasks.sources_of(job).into_iter().any(is_of_project)
+    }
+
     /// Returns whether a job has declared a blob one of its outputs.
     pub(crate) fn is_output_of(&self, project: ProjectId, digest: &Digest, job: JobId) -> bool {
         self.of_job.get(&((project, job), *digest)) == Some(&true)

@@ -86,7 +86,7 @@ impl TaskBlobs {
         freed
     }
 
-    fn sources_of(&self, job: JobId) -> Vec<JobId> {
+    pub(super) fn sources_of(&self, job: JobId) -> Vec<JobId> {
         self.sources.of(job).map(|(source, ())| *source).collect()
     }
 

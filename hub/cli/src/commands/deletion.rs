@@ -49,7 +49,14 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
     let mut seen = BTreeSet::new();
     for id in targets.iter().filter(|id| seen.insert(*id)) {
         if !ids::is_group(id) {
-            let job = get(id).await?;
+            let job = match get(id).await.map_err(Failure::from) {
+                // After a recovery, a job that is gone can still hold files, which deleting it again frees.
+                Err(failure) if failure.exit == NOT_FOUND => {
+                    delete(session, "jobs", id).await.map_err(|_| failure)?;
+                    continue;
+                }
+                found => found?,
+            };
             files.extend(job.inputs.clone());
             jobs.extend(job.group.as_ref().is_none_or(|group| !targets.contains(&group.id)).then_some(job));
             continue;
@@ -60,6 +67,9 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
                 files.extend(get(&member.id).await?.into_inner().inputs);
             }
         }
+    }
+    if jobs.is_empty() && !targets.iter().any(|id| ids::is_group(id)) {
+        return Ok(0);
     }
     if let Some([one, other]) = jobs.windows(2).find(|pair| pair[0].project != pair[1].project) {
         let one = &one.id;

@@ -6,7 +6,8 @@ use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use axum::extract::Path;
 use forge_api::Problem;
-use forge_event::{DurationMs, JobDeleted};
+use forge_event::{DurationMs, JobDeleted, Permission, Reach, Timestamp};
+use forge_projections::World;
 use serde_json::Value;
 
 /// How long to wait for agents to sign the last results of a job that has only just ended.
@@ -21,6 +22,9 @@ pub(super) const SETTLE_TIMEOUT: DurationMs = DurationMs(5000);
 pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.wait_for_consistency().await?.with_job(&id)?;
     let found = view.find(|world| {
+        if let Some(fact) = without_record(&request, world, &id) {
+            return Ok((String::new(), fact));
+        }
         let (job, known) = request.job(world, &id)?;
         let ended_at =
             known.ended_at.ok_or_else(|| Problem::from(forge_projections::rules::undeletable(job, known)))?;
@@ -37,4 +41,14 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     wait.until(&request, |world| world.jobs.get(fact.job).is_none() || world.jobs.is_settled(fact.job)).await;
     let committed = request.commit(&Value::Null, fact).await?;
     Ok(response::no_content(committed.index, committed.replayed))
+}
+
+/// Returns the deletion of a job that holds files but has no record, as after a recovery that lost its first deletion.
+/// Its owner is unknown, so the caller must be allowed to delete any job of the project.
+fn without_record(request: &ApiRequest, world: &World, id: &str) -> Option<JobDeleted> {
+    let job = id.parse().ok().filter(|job| world.jobs.may_be_retired(*job))?;
+    let mut projects = world.tenants.project_ids().filter(|project| request.access.sees_project(*project));
+    let project = projects.find(|project| world.tenants.blobs().is_holder(*project, job))?;
+    let is_allowed = request.credential().reach(Permission::ChangeJobs) >= Reach::Everything;
+    is_allowed.then_some(JobDeleted { project, job, ended_at: Timestamp(0) })
 }
