@@ -15,7 +15,7 @@ use std::path::Path;
 const ENTRIES_MAX: usize = 10_000;
 /// Python writes this folder next to any module that it imports.
 const BYTECODE_FOLDER: &str = "__pycache__";
-/// The minimum length of a variable's value that counts as private. A shorter one, such as `4`, could occur in any log.
+/// A variable's value that is shorter than this, such as `4`, could occur in any log. It counts only as `NAME=value`.
 const PRIVATE_BYTES_MIN: usize = 8;
 
 /// Handles the files that a task wrote without declaring them. If the task failed and had no secrets, the small ones
@@ -38,11 +38,12 @@ pub fn settle(
 
     let has_room = *outcome != Outcome::TooManyOutputs && outputs.len() + KEPT_FILES_MAX <= TREE_ENTRIES_MAX;
     if !outcome.is_success() && secrets.is_empty() && has_room {
-        let private = invocation
-            .env
-            .iter()
-            .filter(|(name, value)| spec.env.contains_key(name) && value.len() >= PRIVATE_BYTES_MIN);
-        keep_small(workspace, &Vec::from_iter(private.cloned()), &mut paths, outputs);
+        let mut private = Vec::new();
+        for (name, value) in invocation.env.iter().filter(|(name, _)| spec.env.contains_key(name)) {
+            let text = if value.len() < PRIVATE_BYTES_MIN { format!("{name}={value}") } else { value.clone() };
+            private.push((name.clone(), text));
+        }
+        keep_small(workspace, &private, &mut paths, outputs);
     }
     let (secret, public): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| has_secret(path, secrets));
     let mut discarded = Discarded::of(&public);
