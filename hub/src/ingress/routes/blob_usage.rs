@@ -43,20 +43,20 @@ fn usage(
     for project in world.tenants.project_ids().filter(|project| only.is_none_or(|only| only == *project)) {
         usage.bytes += blobs.usage(project).bytes;
         usage.unused_bytes += blobs.unused(project).filter_map(|(_, digest)| blobs.bytes_of(&digest)).sum::<u64>();
-        largest.extend(blobs.footprints(project));
-        largest.sort_by_key(|(_, footprint)| Reverse((footprint.bytes, footprint.exclusive_bytes)));
+        largest.extend(blobs.footprints(project).into_iter().map(|(id, footprint)| (id, project, footprint)));
+        largest.sort_by_key(|(.., footprint)| Reverse((footprint.bytes, footprint.exclusive_bytes)));
         largest.truncate(JOBS_MAX);
     }
-    reinstate(&mut world, &Vec::from_iter(largest.iter().map(|(id, _)| *id)))?;
-    for (id, footprint) in largest {
-        // The job may have been deleted meanwhile.
-        let Some(job) = world.jobs.get(id) else { continue };
+    reinstate(&mut world, &Vec::from_iter(largest.iter().map(|(id, ..)| *id)))?;
+    for (id, project, footprint) in largest {
+        // A job without a record is listed too, because deleting it is what frees its files.
+        let job = world.jobs.get(id);
         usage.jobs.push(JobUsage {
             id: id.to_string(),
-            name: job.submitted.name.clone(),
-            project: world.tenants[job.project()].name.clone(),
-            owner: world.tenants.owner(job.by.key).map(String::from),
-            ended_at: job.ended_at.map(|at| at.to_string()),
+            name: job.and_then(|job| job.submitted.name.clone()),
+            project: world.tenants[project].name.clone(),
+            owner: job.and_then(|job| world.tenants.owner(job.by.key)).map(String::from),
+            ended_at: job.and_then(|job| job.ended_at).map(|at| at.to_string()),
             bytes: footprint.bytes,
             exclusive_bytes: footprint.exclusive_bytes,
         });
