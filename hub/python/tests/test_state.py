@@ -397,3 +397,26 @@ def test_version_of_a_module_is_a_variable(session: Session) -> None:
         import release
         for release.__version__ in "121": check(lambda _: release.__version__)
     """)
+
+
+@pytest.mark.parametrize("load", ["exec(source)", "write('sky.py', source); from sky import *"])
+def test_attributes_of_enum_members_and_special_names_are_variables(session: Session, load: str) -> None:
+    session.run(f"""
+        source = '''if True:
+            import enum
+            class Planet(enum.IntEnum):
+                MARS = RED = 4
+                def __init__(self, _): self.moons = []
+            class Table:
+                __tablename__ = "a"
+                __options__ = []
+        '''
+        {load}
+        def read(planet): return planet.moons, getattr(Planet(4), "mass", 0), Table.__tablename__, Table.__options__
+        for change in (
+            "", "Planet.RED.moons.append(1)", "Planet.MARS.mass = 6", "del Planet.MARS.mass", "Planet.RED.moons.pop()",
+            "Table.__tablename__ = 'b'", "Table.__options__.append(1)",
+        ):
+            exec(change)
+            check(read, Planet.MARS)
+    """)

@@ -37,6 +37,8 @@ Load = Callable[[str], tuple[Any, int]]
 #: The versions that have no pickle. `IMPORTED` is followed by a checksum.
 DELETED = "deleted"
 IMPORTED = "imported"
+#: The `__dict__` of an enum's member counts as a variable of the enum, with the member's name and this suffix.
+MEMBER_SUFFIX = " (attributes)"
 CLASSES_MAX = 1024
 EVICTED_BYTES_MIN = 1 << 20
 #: About how many items of an imported value its checksum covers.
@@ -47,6 +49,13 @@ _ABSOLUTE_PATH = re.compile(r"(^|[\s=:])/(?!/\w)")
 
 class ABSENT:
     """Stands for the value of a variable that does not exist."""
+
+
+def read_variable(owner: Any, name: str) -> Any:
+    """Return a variable of a module or a class, or `ABSENT`."""
+    if name.endswith(MEMBER_SUFFIX):
+        return vars(owner[name.removesuffix(MEMBER_SUFFIX)])
+    return vars(owner).get(name, ABSENT)
 
 
 def imported_version(value: Any, module: str) -> str:
@@ -179,13 +188,16 @@ class Replica:
             self._assign(key, self._originals[key])
 
     def _read(self, key: Key) -> Any:
-        return vars(self.owner(key[0])).get(key[1], ABSENT)
+        return read_variable(self.owner(key[0]), key[1])
 
     def _assign(self, key: Key, obj: Any) -> None:
         if obj is self._read(key):
             return
         if obj is ABSENT:
             delattr(self.owner(key[0]), key[1])
+        elif key[1].endswith(MEMBER_SUFFIX):
+            member = self.owner(key[0])[key[1].removesuffix(MEMBER_SUFFIX)]
+            object.__setattr__(member, "__dict__", obj)
         else:
             setattr(self.owner(key[0]), key[1], obj)
 

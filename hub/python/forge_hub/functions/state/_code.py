@@ -16,6 +16,7 @@ import cloudpickle
 
 from ...project._imports import imported_by
 from ...project._roots import is_local
+from .._replica import MEMBER_SUFFIX
 
 SCRIPT = "__main__"
 CachedFunction = type(functools.cache(abs))
@@ -28,6 +29,12 @@ _SLOT_TYPES = ("member_descriptor", "getset_descriptor", "_tuplegetter", "_abc_d
 _MODULE_BOOKKEEPING = re.compile(
     r"__(name|doc|package|loader|spec|file|cached|path|builtins?|warningregistry|(conditional_)?annotat\w+)__"
 )
+_CLASS_BOOKKEEPING = re.compile(
+    r"__(module|qualname|doc|hash|slots|slotnames|firstlineno|static_attributes|match_args|orig_bases|parameters"
+    r"|type_params|total|class_vars|private_attributes|fields|\w*(annotat|attrs|dataclass|proto|pydantic)\w*)__"
+)
+#: With any other type, a class attribute such as `__table__` is taken for the work of a library.
+_DATA_TYPES = (type(None), bool, int, float, str, bytes, list, tuple, set, dict)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -107,11 +114,18 @@ def variable_names(owner: Any) -> list[str]:
         if is_enum and (name in owner.__members__ or (name[0] == name[-1] == "_" and name[:2] != "__")):
             continue
         if name.startswith("__") and name.endswith("__"):
-            is_data = isinstance(owner, types.ModuleType) and not _MODULE_BOOKKEEPING.fullmatch(name)
+            if isinstance(owner, types.ModuleType):
+                is_data = not _MODULE_BOOKKEEPING.fullmatch(name)
+            else:
+                is_data = type(value) in _DATA_TYPES and not _CLASS_BOOKKEEPING.fullmatch(name)
             if is_data or (type(value) in METHOD_TYPES and not name.startswith("__annotate")):
                 names.append(name)
         elif type(value).__name__ not in _SLOT_TYPES:
             names.append(name)
+    if is_enum:
+        members = (name for name, member in owner.__members__.items() if member._name_ == name)
+        # A dot separates the parts of a variable's path.
+        names += [name + MEMBER_SUFFIX for name in members if "." not in name]
     return names
 
 

@@ -20,6 +20,7 @@ import weakref
 from collections.abc import Collection
 from typing import Any
 
+from .._replica import read_variable
 from . import _code
 
 #: Maximum size of a buffer that is hashed in full. A longer one is sampled.
@@ -166,7 +167,7 @@ class Fingerprint:
             if kind in (bytearray, memoryview, pickle.PickleBuffer) or kind.__module__ == "array":
                 return self._buffer_parts(pickle.PickleBuffer(obj).raw())
             if issubclass(kind, type):
-                return [*obj.__bases__, *(vars(obj)[name] for name in _code.variable_names(obj))]
+                return [*obj.__bases__, *(read_variable(obj, name) for name in _code.variable_names(obj))]
             self.has_paths |= issubclass(kind, pathlib.PurePath)
             return _wrapped(obj) or self._reduced_parts(obj)
         except Exception:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from ...project import _disk
-from .._replica import ABSENT
+from .._replica import ABSENT, read_variable
 from . import _code
 from ._fingerprint import SCALARS, Fingerprint
 from ._source import Source
@@ -48,7 +48,7 @@ class Import:
     def _record(self, path: str, owner: Any) -> None:
         self.owners[path] = owner
         for name in _code.variable_names(owner):
-            value = vars(owner).get(name)
+            value = read_variable(owner, name)
             inner = f"{path}.{name}" if path else name
             self.baselines[inner] = Fingerprint(value)
             if issubclass(type(value), type) and (value.__module__, value.__qualname__) == (self.name, inner):
@@ -71,7 +71,7 @@ class Import:
     def is_pristine(self, path: str) -> bool:
         """Return whether a variable has the value that importing the module gives it."""
         owner, _, name = path.rpartition(".")
-        value = vars(self.owners[owner]).get(name, ABSENT)
+        value = read_variable(self.owners[owner], name)
         if not self.is_reproducible(path):
             return False
         if path in self.baselines:

@@ -88,7 +88,6 @@ class Variable:
         self.key: Key = (owner.key, name)
         self.path = f"{owner.key[1]}.{name}" if owner.key[1] else name
         self.label = name if owner.key == (_code.SCRIPT, "") else f"{owner.obj.__name__}.{name}"
-        self.namespace = vars(owner.obj)
         self.change_count = 0
         self.forget()
 
@@ -103,7 +102,7 @@ class Variable:
         self.problem: str | UnpicklableError | None = None
 
     def read(self) -> Any:
-        return self.namespace.get(self.name, ABSENT)
+        return _replica.read_variable(self.owner.obj, self.name)
 
     def is_unchanged(self) -> bool:
         if self.fingerprint is None:
