@@ -420,3 +420,26 @@ def test_attributes_of_enum_members_and_special_names_are_variables(session: Ses
             exec(change)
             check(read, Planet.MARS)
     """)
+
+
+def test_each_job_compares_all_of_a_large_value_that_a_module_has_created(session: Session) -> None:
+    session.run("""
+        write("tables.py", '''
+            import collections, numpy, os, pandas
+            ARRAY = numpy.zeros(100_000)
+            ROWS = {key: [0] for key in range(20_000)}
+            COUNTS = collections.Counter(range(20_000))
+            FRAME = pandas.DataFrame({"a": ARRAY, "b": "text"})
+            UNTOUCHED = [FRAME.copy(), {str(key): (key, [key]) for key in range(20_000)}, [b"%d" % os.getpid()]]
+        ''')
+        import tables
+        from tables import ARRAY
+        def read(): return ARRAY.sum(), tables.ROWS[77], tables.COUNTS[77], tables.FRAME.a.sum(), ARRAY is tables.ARRAY
+        for change in (
+            "", "ARRAY[77] = 1", "tables.ROWS[77][0] = 2", "tables.COUNTS[77] = 3", "tables.FRAME.iloc[77, 0] = 4"
+        ):
+            exec(change)
+            assert hub.submit(read).result() == read(), change
+        held = [tables.UNTOUCHED[0].describe(), *tables.UNTOUCHED[1].items()]
+        assert hub.submit(lambda: int(tables.UNTOUCHED[2][0]) == os.getpid()).result(), "an unchanged value was sent"
+    """)

@@ -14,6 +14,7 @@ import sys
 import threading
 import traceback
 import types
+import weakref
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -23,6 +24,7 @@ from typing import Any
 from ...project import _disk
 from .._replica import ABSENT, read_variable
 from . import _code
+from ._checksum import checksum
 from ._fingerprint import SCALARS, Fingerprint
 from ._source import Source
 
@@ -37,6 +39,8 @@ class Import:
         #: The module and the classes that it has defined, by path.
         self.owners: dict[str, Any] = {}
         self.baselines: dict[str, Fingerprint] = {}
+        #: For each baseline that is only a sample: its checksum, and the jobs and executors that have compared it.
+        self._checksums: dict[str, tuple[bytes, weakref.WeakSet[object]]] = {}
         #: The variables whose recorded initial values a worker would not get by importing the module.
         self._irreproducible: set[str] = set()
         #: The variables that may have been changed before their initial values were recorded.
@@ -51,6 +55,8 @@ class Import:
             value = read_variable(owner, name)
             inner = f"{path}.{name}" if path else name
             self.baselines[inner] = Fingerprint(value)
+            if self.baselines[inner].is_sampled:
+                self._checksums[inner] = (checksum(self.baselines[inner]), weakref.WeakSet())
             if issubclass(type(value), type) and (value.__module__, value.__qualname__) == (self.name, inner):
                 self._record(inner, value)
 
@@ -79,6 +85,18 @@ class Import:
         is_submodule = value is sys.modules.get(f"{self.name}.{path}", ABSENT)
         is_bookkeeping = name.endswith("__") and name not in _code.variable_names(self.owners[owner])
         return value is ABSENT or is_submodule or is_bookkeeping
+
+    def verify(self, path: str, job: object) -> bool:
+        """Like `is_pristine`, but compare all of a large value, once for each job or executor."""
+        if not self.is_pristine(path):
+            return False
+        if path in self._checksums:
+            expected, verified = self._checksums[path]
+            if job not in verified and checksum(self.baselines[path]) != expected:
+                self.distrust([path])
+                return False
+            verified.add(job)
+        return True
 
     def is_patched(self) -> bool:
         """Return whether the edits to the file have been applied without an import, as ``%autoreload`` does."""

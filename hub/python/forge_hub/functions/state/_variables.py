@@ -174,13 +174,13 @@ class Variables:
 
     def refresh(self, variable: Variable, inputs: Inputs) -> None:
         """Bring a variable's version up to date."""
-        if variable.is_unchanged() and (variable.copy is None or self._verify(variable.copy, inputs)):
+        if variable.is_unchanged() and self._verify_variable(variable, inputs):
             return
         variable.forget()
         obj = variable.read()
         record = variable.owner.record
         fingerprint = Fingerprint(obj)
-        if record and record.is_pristine(variable.path):
+        if record and record.verify(variable.path, inputs):
             variable.version = _replica.imported_version(obj, record.name)
             texts = [str(obj)] if issubclass(type(obj), PurePath) else _strings_in(fingerprint)
             _tree.reach(in_main_project(text) or text for text in texts)
@@ -222,7 +222,7 @@ class Variables:
                 loans |= {identity: copy.loans.get(identity, (copy, at)) for identity, at in common.items()}
         for identity in objects.keys() & self.epoch.origins.keys():
             record, path = self.epoch.origins[identity]
-            if sys.modules.get(record.name) is record.module and record.is_pristine(path):
+            if sys.modules.get(record.name) is record.module and record.verify(path, inputs):
                 owner, _, name = path.rpartition(".")
                 loans[identity] = ((record.name, owner), name)
         if any(type(each).__module__ == "argparse" for each in objects.values()):
@@ -230,11 +230,22 @@ class Variables:
             loans[id(sys.modules["argparse"].SUPPRESS)] = (("argparse", ""), "SUPPRESS")
         return loans
 
+    def _verify_variable(self, variable: Variable, inputs: Inputs) -> bool:
+        """Return whether all of a variable is as in its pickle, or as its module's import has left it."""
+        if variable.copy:
+            return self._verify(variable.copy, inputs)
+        record = variable.owner.record
+        is_sampled = variable.fingerprint and variable.fingerprint.is_sampled
+        return record.verify(variable.path, inputs) if record and variable.version and is_sampled else True
+
     def _verify(self, copy: _Copy, inputs: Inputs) -> bool:
         """Compare what a fingerprint leaves out, once for each job or executor. Its inputs also relocate paths."""
         if inputs in copy.verified:
             return True
         if copy.fingerprint.is_sampled or copy.fingerprint.has_paths:
+            imported = [self.epoch.origins.get(each) for each, (place, _) in copy.loans.items() if type(place) is tuple]
+            if not all(record.verify(path, inputs) for record, path in filter(None, imported)):
+                return False
             lenders = {place for place, _ in copy.loans.values() if isinstance(place, _Copy)}
             try:
                 packed = self._pickler(copy.loans, copy.fingerprint, inputs).pack(copy.objects, "a variable")
