@@ -218,3 +218,13 @@ def test_retry_keeps_results_despite_new_files_and_names_old_lambdas(run):
             again = job.retry()
         assert again.result() == [(1, job.id), (1, again.id)]
     """)
+
+
+def test_retry_names_old_lambdas_in_shared_values(run):
+    run("""
+        def f(model):
+            return 1 // model["get"]()
+        job = hub.submit(f, hub.put({"get": lambda: 0})).wait()
+        with warns(forge_hub.ForgeWarning, "a copy of `<lambda>`"):
+            job.retry().wait()
+    """)

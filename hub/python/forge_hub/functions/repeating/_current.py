@@ -60,6 +60,8 @@ class CurrentCode:
 
     def __init__(self, spec: StoredSpec) -> None:
         self.spec = spec
+        #: The stored functions inside the values from `Client.put` that have been loaded.
+        self.shared_functions: set[types.FunctionType] = set()
         #: The classes that have no counterpart here, and so are rebuilt from their pickles.
         self._rebuilt: set[type] = set()
         self._classes: dict[_replica.OwnerKey, Any] = {}
@@ -72,7 +74,7 @@ class CurrentCode:
             _replica.make_class: self._end_definition,
             _replica.owner: self._class,
             _replica.look_up: self._function,
-            _remote.shared: functools.cache(lambda key: Ref(self.load(spec.settings["shared"][key]))),
+            _remote.shared: functools.cache(self._shared),
             _remote.result_of: functools.cache(lambda job_id, _: spec.job.argument_job(job_id)),
         }
 
@@ -81,6 +83,12 @@ class CurrentCode:
 
     def load_call(self, item: Any) -> Call:
         return self.spec.load_call(item, self._substitutes)
+
+    def _shared(self, key: str) -> Ref[Any]:
+        known = set(stored_functions)
+        value = self.load(self.spec.settings["shared"][key])
+        self.shared_functions |= set(stored_functions) - known
+        return Ref(value)
 
     def _function(self, module: str, path: str) -> Any:
         found = find(module, path)

@@ -108,6 +108,9 @@ class _Retry:
         if initializer := self._first.spec.settings["initializer"]:
             self._sender.pack_initializer(self._first.load(initializer[0]))
         items = self._pack_all()
+        for code in {self._first, *self._tasks.values()}:
+            for function in code.shared_functions:
+                self._note_stored(function)
         for module in _imports.epoch.sources(self._sender.imported, only_edited=True):
             if not _imports.epoch.imports[module].is_patched():
                 warn(f"the retry lacks your edits to `{module}` since its import; use `importlib.reload` first")
