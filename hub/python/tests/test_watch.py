@@ -126,3 +126,10 @@ def test_long_build_is_reported_once_without_a_bar(monkeypatch, caplog):
     for _ in range(2):
         watch.note({"waiting_reason": {"code": "building_software", "text": "Building"}, "progress": {"running": 0}})
     assert caplog.messages == ["Job 1 is waiting: Building"]
+
+
+def test_wait_for_the_hubs_disk_is_reported_while_tasks_run(caplog):
+    status = {"waiting_reason": {"code": "waiting_for_storage", "text": "The disk is full"}, "progress": {"running": 2}}
+    with _progress.Watch("j7", None, False) as watch:
+        assert [watch.note(status), watch.note(status)] == ["The disk is full"] * 2
+    assert caplog.messages == ["Job j7 is waiting: The disk is full"]

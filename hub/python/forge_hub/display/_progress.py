@@ -24,6 +24,7 @@ QUIET_BUILD_SECONDS = 5.0
 _STUCK = (
     "waiting_for_credits",
     "waiting_for_machines",
+    "waiting_for_storage",
     "no_agents",
     "no_matching_agent",
     "all_agents_lost",
@@ -158,7 +159,8 @@ class Watch:
             if news not in self._reported:
                 self._reported.add(news)
                 _log.warning("Job %s is waiting: %s", self.job_id, plain(reason["text"]))
-        if reason and not status["progress"]["running"]:
+        # A task that cannot deliver its outputs still counts as running.
+        if reason and (not status["progress"]["running"] or reason["code"] == "waiting_for_storage"):
             return str(reason["text"])
         tasks = _task_counts(status)
         counts = [f"{tasks[state]:,} {state}" for state in ("running", "failed") if tasks and tasks[state]]
