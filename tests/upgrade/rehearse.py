@@ -10,6 +10,7 @@ from pathlib import Path
 from cluster import run, wait_for
 from history import History
 from installation import NEW, OLD, InstalledCluster
+from mishaps import cancelled, straggler
 from traffic import TASK_OPTIONS, traffic, wait_for_calls
 
 #: The exit code of `forge audit verify` if it has found no fault, but needs another release for some events.
@@ -171,6 +172,8 @@ SCENARIOS = {
     "command:1": functools.partial(upgrade, 1, command),
     "command:3": functools.partial(upgrade, 3, command),
     "rolling:3": rolling,
+    "straggler:3": straggler,
+    "cancelled:3": cancelled,
 }
 
 
