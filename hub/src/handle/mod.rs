@@ -213,7 +213,13 @@ impl Hub {
 
     pub(crate) async fn barrier_within(&self, deadline: Duration) -> Result<EventIndex, CommandError> {
         let started = Instant::now();
-        match self.0.log.read_barrier(deadline).await {
+        let log = &self.0.log;
+        let outcome = tokio::select! { biased;
+            outcome = log.read_barrier(deadline) => outcome,
+            // Once the log continues in a newer format, this process never catches up. Waiting would delay its restart.
+            () = self.eventually(|_| log.superseded_by().is_some()) => Err(NotReady::Stopped),
+        };
+        match outcome {
             Ok(()) => {
                 self.0.leader_health.confirm(started.elapsed());
                 Ok(self.read(|w| EventIndex(w.head.events)))

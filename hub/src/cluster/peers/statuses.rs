@@ -227,7 +227,11 @@ async fn poll_leader(hub: &Hub, statuses: &PeerStatuses) {
                 info!(leader = %name(leader), term = hub.term(), "new leader elected");
             }
             last_leader = leader;
-        } else if lost_at.is_none() && statuses.had_time_to_poll() && !statuses.is_stopped(hub.node()) {
+        } else if lost_at.is_none()
+            && statuses.had_time_to_poll()
+            && !statuses.is_stopped(hub.node())
+            && hub.log().superseded_by().is_none()
+        {
             lost_at = Some(Instant::now());
             warn!(
                 last = %name(last_leader),
