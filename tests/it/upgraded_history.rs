@@ -24,8 +24,14 @@ async fn history_crosses_an_upgrade() {
     let mut cluster = LocalCluster::start_with("[testing]\nsegment_events = 8\n".into(), Vec::new()).await;
     cluster.start_agents(1, 2).await;
     let client = cluster.client();
+    client
+        .send(reqwest::Method::PATCH, "/v1/cluster/retention", &[], Some(json!({"retire_after": "0s"})))
+        .await
+        .is(200);
     let job = Job::submit(&client, null_job(4, 0)).await;
     let result = job.result(&client).await;
+    let retirements = async || client.get("/v1/events?type=job.retired").await.is(200).json();
+    until("the job has retired", async || retirements().await["data"][0].is_object().then_some(())).await;
     let closing = client.get("/v1/ledger/statements").await.is(200).json()["closing"].take();
 
     cluster.drain_node("n1").await;
@@ -79,17 +85,13 @@ async fn readers_name_the_release(client: &Client, job: &Job, last: u64) {
         format!("/v1/events?subject={}&order=desc", job.id),
         format!("/v1/jobs/{}/shards", job.id),
         format!("/v1/shards/{}.0", job.id),
+        format!("/v1/shards/{}.0/explain", job.id),
     ] {
         let response = client.get(&path).await.is(200);
         let warning = response.header("forge-warning");
         assert!(warning.is_some_and(|text| text.contains(&release)), "{path}: {warning:?}");
     }
-    for path in [
-        format!("/v1/jobs?at={last}"),
-        format!("/v1/diff?from={last}"),
-        format!("/v1/events?after={last}"),
-        format!("/v1/shards/{}.0/explain", job.id),
-    ] {
+    for path in [format!("/v1/jobs?at={last}"), format!("/v1/diff?from={last}"), format!("/v1/events?after={last}")] {
         assert_eq!(client.get(&path).await.is(200).header("forge-warning"), None, "{path}");
     }
 }

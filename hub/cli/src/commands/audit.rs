@@ -98,7 +98,7 @@ pub enum Verb {
     },
     /// Serve an export as a read-only hub, with the dashboard and the REST API
     #[command(
-        after_help = "Examples:\n  forge audit serve all.forge                    prints a one-time dashboard link\n  forge jobs --url http://127.0.0.1:7480 --key KEY"
+        after_help = "Examples:\n  forge audit serve all.forge                    prints a one-time dashboard link\n  forge jobs --url http://127.0.0.1:7480 --key KEY --in-project default"
     )]
     Serve {
         /// Path to an export from `forge audit export`

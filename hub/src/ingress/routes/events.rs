@@ -108,7 +108,7 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     let pruned = skipped.filter(|_| filter.job.is_some() && horizon::upgrade(log).is_none());
     let is_first_page = !paging.descending && paging.after.is_none();
     if let Some(last) = skipped.filter(|_| data.is_empty() && is_first_page) {
-        let ended = filter.job.and_then(|job| view.read(|world| world.jobs.get(job)?.ended));
+        let ended = filter.job.map(|job| end_of(&view, job)).transpose()?.flatten();
         // An empty list would wrongly say that the job had no events.
         if pruned.is_some() || ended.is_some_and(|ended| ended <= last) {
             return Err(history_problem(&horizon::error_at(log, last)).into());
@@ -131,6 +131,14 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     let next_page_token = last.map(|last| paging.token(last.0));
     let page = page::Page { data: data.collect(), next_page_token, as_of_index: as_of_index.0 };
     Ok(mark(response::json(StatusCode::OK, &page)))
+}
+
+/// Returns the event with which a job ended, even if it has retired.
+fn end_of(view: &View, job: JobId) -> Result<Option<EventIndex>, Problem> {
+    Ok(match view.retired_job(job)? {
+        Some(record) => record.job.ended,
+        None => view.read(|world| world.jobs.get(job)?.ended),
+    })
 }
 
 fn follow(request: &ApiRequest, filter: EventFilter, start: EventIndex, until_terminal: bool) -> ApiResult {

@@ -95,7 +95,11 @@ async fn explained(
     } else if failed {
         explanation.last_failure = last_failure(request, &view, job, shard, index).await?;
     }
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &explanation), index)))
+    let mut response = response::json(StatusCode::OK, &explanation);
+    if shard.is_some() {
+        response = response::with_upgrade_warning(response, request.hub(), EventIndex(job.0));
+    }
+    Ok(view.mark(response::with_log_index(response, index)))
 }
 
 /// Finds the last failed attempt of a job or of one of its shards.
