@@ -14,13 +14,14 @@ const REBOOT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const REBOOT_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the stream of SIGHUPs. From now on, neither they nor SIGUSR1 and SIGUSR2, which log rotation often sends,
-/// end the process.
+/// end the process. Nor does SIGXFSZ, so a write that exceeds the file size limit fails like any other.
 ///
 /// # Errors
 /// Fails if the signal handlers cannot be installed.
 pub fn hangups() -> std::io::Result<Signal> {
-    // Tokio keeps a signal's handler installed after its stream is dropped, so this ignores both signals for good.
+    // Tokio keeps a signal's handler installed after its stream is dropped, so this ignores these signals for good.
     drop((signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?));
+    drop(signal(SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw()))?);
     signal(SignalKind::hangup())
 }
 

@@ -175,3 +175,20 @@ fn standby_refuses_to_follow_a_leader_that_was_rolled_back() {
     until("the standby exits", || second.child.try_wait().expect("poll the process").is_some());
     assert!(home.log("n2").contains("that the leader n1 does not have"), "{}", home.log("n2"));
 }
+
+#[test]
+fn upload_that_exceeds_the_file_size_limit_fails_alone() {
+    const FILE_BYTES_MAX: u64 = 128 << 20;
+    let home = Home::new();
+    home.init("n1", &ANY_PORT);
+    let (node, url) = home.node("n1", &[]);
+    let limit = [format!("--pid={}", node.child.id()), format!("--fsize={FILE_BYTES_MAX}")];
+    assert!(Command::new("prlimit").args(limit).status().expect("prlimit runs").success());
+    let file = home.path("large");
+    File::create(&file).expect("create a file").set_len(FILE_BYTES_MAX + 1).expect("extend the file");
+    let key = fs::read_to_string(home.path("n1/admin.key")).expect("read the key");
+    let upload = home.run(&["blob", "put", &file, "--url", &url, "--key", key.trim(), "--ca", &home.path("n1/ca.pem")]);
+    assert!(upload.stderr.contains("file size limit"), "{}", upload.stderr);
+    fs::write(&file, "small").expect("replace the file");
+    home.admin(&url, &["blob", "put", &file]).expect("the node still stores files");
+}

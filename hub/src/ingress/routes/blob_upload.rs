@@ -228,7 +228,8 @@ impl Upload {
         // If the disk is full, delete the partial upload. Otherwise several of them could block each other
         // indefinitely.
         let is_full = matches!(&error, UploadError::Io(error) if forge_log::files::is_disk_full(error));
-        let is_resumable = expected.is_some() && denied.is_none() && !is_full;
+        let is_too_large = matches!(&error, UploadError::Io(error) if error.kind() == std::io::ErrorKind::FileTooLarge);
+        let is_resumable = expected.is_some() && denied.is_none() && !is_full && !is_too_large;
         if !is_resumable {
             dir.discard_upload(&owner, name).map_err(|error| blob_error(error.into()))?;
         }
@@ -241,6 +242,11 @@ impl Upload {
             }
             UploadError::Busy => (Code::RateLimited, "another upload of this blob is in progress; try again".into()),
             UploadError::Offset { at } => return Err(offset_mismatch(at)),
+            UploadError::Io(_) if is_too_large => {
+                let detail = "the upload exceeds the file size limit of the node's process (RLIMIT_FSIZE) or file \
+                              system; split the file, or ask the operator to raise the limit";
+                (Code::PayloadTooLarge, detail.into())
+            }
             UploadError::Io(error) => return Err(blob_error(error.into())),
         };
         Err(Problem::new(code, detail).into())
