@@ -15,6 +15,7 @@ use forge_api::agent::AgentStatus;
 use forge_client::{Body, parse_json};
 use forge_event::Gpus;
 use forge_event::limits::{CPUS_MAX, NAME_BYTES_MAX};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -155,7 +156,22 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
     }
 }
 
+/// Raises the soft limit on open files to that of the agent's service, as far as the hard limit allows. Each running
+/// task takes several descriptors, so the usual 1,024 are too few for a large machine.
+fn allow_open_files() {
+    // Tasks inherit the limit, and some programs close every descriptor below it. A hard limit can be a billion.
+    const OPEN_FILES_MAX: u64 = 65_536;
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = maximum.unwrap_or(u64::MAX).min(OPEN_FILES_MAX);
+    if current.is_some_and(|current| current < wanted)
+        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
+    {
+        tracing::warn!(%error, "failed to raise the limit on open files");
+    }
+}
+
 fn run_agent(options: Options) -> CommandResult {
+    allow_open_files();
     let mut lifecycle = options.lifecycle.options(options.data.as_deref())?;
     if let Some(left) = Allocation::this().and_then(|allocation| allocation.time_left()) {
         tracing::info!(seconds_left = left.as_secs(), "this allocation has a time limit");

@@ -192,3 +192,22 @@ fn upload_that_exceeds_the_file_size_limit_fails_alone() {
     fs::write(&file, "small").expect("replace the file");
     home.admin(&url, &["blob", "put", &file]).expect("the node still stores files");
 }
+
+#[test]
+fn agent_raises_its_soft_limit_on_open_files() {
+    let home = Home::new();
+    home.init("n1", &ANY_PORT);
+    let (_node, url) = home.node("n1", &[]);
+    home.admin(&url, &["provider", "create", "acme"]).expect("create a provider");
+    let invite = home.admin(&url, &["invite", "--provider", "acme"]).expect("create a token");
+    let mut command = Command::new("prlimit");
+    command.args(["--nofile=256:999", env!("CARGO_BIN_EXE_forge"), "agent", "run", "--data", &home.path("agent")]);
+    command.env("FORGE_AGENT_TOKEN", invite["token"].as_str().expect("a token"));
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("the process starts");
+    let stdout = std::io::BufReader::new(child.stdout.take().expect("stdout is piped"));
+    let agent = Running { child, stdout };
+    until("the soft limit equals the hard limit", || {
+        let limits = fs::read_to_string(format!("/proc/{}/limits", agent.child.id())).expect("read the limits");
+        limits.lines().any(|line| line.split_whitespace().eq(["Max", "open", "files", "999", "999", "files"]))
+    });
+}
