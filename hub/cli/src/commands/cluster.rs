@@ -63,7 +63,7 @@ pub enum Verb {
     /// Switch all nodes to a newly installed release that has the next cluster format
     #[command(after_help = cluster_upgrade::HELP)]
     Upgrade {
-        /// Only run the checks
+        /// Show the outcome of the checks, and change nothing
         #[arg(long)]
         dry_run: bool,
     },
