@@ -25,7 +25,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// A fault counts as striking at a step if it comes at most this much later.
 const STEP_DELAY_MS_MAX: u64 = 50;
 /// A node that is away for this long finds that the others have purged the entries that it lacks.
-const LONG_ABSENCE_MS: u64 = 15_000;
+const LONG_ABSENCE_MS: u64 = 20_000;
 
 pub(crate) fn plan(seed: u64) -> Plan {
     let rng = &mut SimRng::of(seed, "upgrade");
@@ -37,10 +37,18 @@ pub(crate) fn plan(seed: u64) -> Plan {
             faults.extend(outage(rng, step).into_iter().map(|fault| StepFault { step, delay_ms, fault }));
         }
     }
-    // A node that is away may then be sent a snapshot of the new format, and the others restart from one.
+    if seed.is_multiple_of(3) {
+        // One node misses the barrier. No other crash may bring it back early.
+        faults.retain(|other| !matches!(other.fault, Fault::Crash { .. } | Fault::CrashMidWrite { .. }));
+        let fault = Fault::Crash { target: Target::Follower, down_ms: LONG_ABSENCE_MS };
+        faults.push(StepFault { step: Step::Submitted, delay_ms: 0, fault });
+    }
+    // These snapshots let the others purge their logs, so that an absent node is sent a snapshot of the new format.
     for node in 1..=NODES {
         let fault = Fault::Snapshot { target: Target::Node(node) };
-        faults.push(StepFault { step: Step::Resumed, delay_ms: rng.between(500, 6_000), fault });
+        for delay_ms in [rng.between(500, 6_000), LONG_ABSENCE_MS / 2] {
+            faults.push(StepFault { step: Step::Resumed, delay_ms, fault });
+        }
     }
     let restart = Fault::Crash { target: Target::Leader, down_ms: 500 };
     faults.push(StepFault { step: Step::Resumed, delay_ms: rng.between(1_000, 8_000), fault: restart });

@@ -67,6 +67,9 @@ impl Cluster {
             if stop.run_until_cancelled(ready_to_switch(&peers)).await.is_none() || stop.is_cancelled() {
                 return;
             }
+            if self.committed(node).is_some_and(|committed| !committed.read(World::is_at_barrier)) {
+                self.0.trace.count_fault("barrier skipped by a snapshot");
+            }
             // A real node shuts down cleanly, but what it hands over must already be durable.
             self.crash(node);
             self.0.oracle.steps().reach(Step::Stopped, node);
