@@ -63,7 +63,7 @@ def check_new_event(cluster):
     events = cluster.get("/v1/events?type=import.counted")["data"]
     assert [event["data"] for event in events] == [{"count": 1}], events
     listing = cluster.forge("audit events --type import.counted", binary=OLD)
-    assert "import.counted" in listing, f"the old client shows {listing!r}"
+    assert "Import counted" in listing, f"the old client shows {listing!r}"
 
 
 def check_new_option(cluster):
