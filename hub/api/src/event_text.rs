@@ -101,8 +101,8 @@ fn details(data: EventData) -> Option<String> {
         UpgradeStarted { format, release, .. } => {
             format!("Writes paused for the upgrade to {release} (format {format})")
         }
-        ClusterUpgraded { previous_release, format, .. } => {
-            format!("Upgraded from {previous_release} to format {format}")
+        ClusterUpgraded { previous_format, format } => {
+            format!("Cluster upgraded from format {previous_format} to format {format}")
         }
         NodeAdmitted { node, .. } => format!("Node {node} joined the cluster"),
         NodeMoved { node, .. } => format!("Node {node} changed its address"),

@@ -77,7 +77,7 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
     match event {
         Event::LeaderStarted(e) => line!(info, index, "leader elected", node = %e.node, term = e.term),
         Event::UpgradeStarted(e) => line!(info, index, "writes paused for an upgrade", release = e.release, key),
-        Event::ClusterUpgraded(e) => line!(info, index, "cluster upgraded", from = e.previous_release),
+        Event::ClusterUpgraded(e) => line!(info, index, "cluster upgraded", to_format = e.format),
         Event::NodeAdmitted(e) => line!(info, index, "node joined", node = %e.node, address = e.addresses.peers),
         Event::NodeLost(e) => line!(warn, index, "node lost; its agents will reconnect to other nodes", node = %e.node),
         Event::ClusterRecovered(e) => {

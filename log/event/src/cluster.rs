@@ -41,8 +41,6 @@ pub struct UpgradeStarted {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ClusterUpgraded {
     pub previous_format: u8,
-    /// The release of the previous format's last leader.
-    pub previous_release: String,
     pub format: u8,
 }
 

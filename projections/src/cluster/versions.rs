@@ -67,11 +67,7 @@ impl Versions {
     /// Returns the record of the import if the log, which ends at `last`, has no batch of this format yet.
     pub(crate) fn unrecorded_import(&self, last: EventIndex) -> Option<ClusterUpgraded> {
         let previous = self.previous().filter(|previous| previous.last == last)?;
-        Some(ClusterUpgraded {
-            previous_format: previous.format,
-            previous_release: previous.release.clone(),
-            format: self.format,
-        })
+        Some(ClusterUpgraded { previous_format: previous.format, format: self.format })
     }
 
     pub(super) fn record_leader(&mut self, e: &LeaderStarted) {

@@ -112,7 +112,7 @@ pub fn events() -> Vec<Event> {
     let mut events: Vec<Event> = vec![
         LeaderStarted { node, term: 7, release: "0.1.0".into() }.into(),
         UpgradeStarted { format: 2, release: "0.2.0".into(), incompatible_kinds: vec!["blas".into()] }.into(),
-        ClusterUpgraded { previous_format: 1, previous_release: "0.1.0".into(), format: 2 }.into(),
+        ClusterUpgraded { previous_format: 1, format: 2 }.into(),
         NodeInvited { token_digest: digest(1), expires_at: Timestamp(1_795_428_900_000) }.into(),
         NodeAdmitted { node, invite: Some(EventIndex(12)), addresses: addresses(), public_key: [3; 32] }.into(),
         NodeMoved { node, addresses: addresses() }.into(),

@@ -103,9 +103,7 @@ event_data! { |e, cx|
     UpgradeStarted "upgrade.started" {
         format: u8 = e.format, release: String, incompatible_kinds: Vec<String> = e.incompatible_kinds.clone(),
     }
-    ClusterUpgraded "cluster.upgraded" {
-        previous_format: u8 = e.previous_format, previous_release: String, format: u8 = e.format,
-    }
+    ClusterUpgraded "cluster.upgraded" { previous_format: u8 = e.previous_format, format: u8 = e.format }
     LeaderResumed "leader.resumed" { node: String }
     ClockRead "clock.read" { node: String }
     LeasesPaused "leases.paused" { missing: u64 }
