@@ -100,7 +100,7 @@ impl Explainer<'_> {
             return Why::new(Reason::Removed, since, format!("The agent was removed because {why}"));
         }
         if let Some(reason) = &agent.incompatibility {
-            return Why::new(Reason::Incompatible, None, format!("The hub rejects this agent: {reason}"));
+            return Why::new(Reason::Incompatible, None, format!("The agent was last rejected because {reason}"));
         }
         let Some(session) = agent.session else {
             let Some(lost) = agent.lost else {
