@@ -1,0 +1,204 @@
+"""Records a data directory, a backup and an export of this release, which `test_released.py` makes later builds read.
+
+Run it once for each release, and never replace what a published release has recorded:
+
+    FORGE=target/debug/forge PYTHONPATH=hub/python python3 hub/python/tests/released.py
+
+The keys in the archive belong to a cluster that existed only during that run.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import hashlib
+import json
+import os
+import pickle
+import shlex
+import struct
+import subprocess
+import sys
+import tarfile
+import tempfile
+from collections import Counter
+from collections.abc import Iterator
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+from cluster import WAIT_SECONDS_MAX, wait_until
+
+import forge_hub
+from forge_hub.transport import _program
+
+RELEASES = Path(__file__).resolve().parents[3] / "tests/releases"
+ADDRESS = "--plain-rest --listen 127.0.0.1:0"
+#: Writes `count` files. A task's result lists a few files itself, and refers to a blob for more.
+SWEEP = "--input write.sh --each counts.csv --output out -- sh write.sh {count}"
+WRITE_SH = """mkdir -p out/empty
+for i in $(seq "$1"); do echo "$i" > "out/$i"; done
+ln -s 1 out/link
+echo '{"files": '"$1"'}'
+"""
+FINISHED = ["pi", "sweep", "reused", "failed", "saved", "added", "calls", "recent"]
+
+
+class Site:
+    """A folder with the files of a hub, in which commands run."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._variables = _program.environment(str(folder / "config")) | {"XDG_CACHE_HOME": str(folder / "cache")}
+
+    def run(self, line: str) -> subprocess.CompletedProcess[str]:
+        command = [os.path.abspath(_program.find()), "-o", "json", *shlex.split(line)]
+        return subprocess.run(command, cwd=self.folder, env=self._variables, capture_output=True, text=True, input="")
+
+    def forge(self, line: str, code: int = 0) -> Any:
+        """Run a command, check its exit code, and return the JSON that it has printed."""
+        done = self.run(line)
+        assert done.returncode == code, f"{line}: {done.stderr}"
+        return json.loads(done.stdout or "null")
+
+    @contextlib.contextmanager
+    def hub(self, data: str) -> Iterator[forge_hub.Client]:
+        """Run a node, direct all commands to it, and shut it down cleanly."""
+        with self._serve(f"hub start --no-create --data {data} --listen 127.0.0.1:0") as ready:
+            key = (self.folder / "node/admin.key").read_text().strip()
+            self._variables |= {"FORGE_URL": ready["url"], "FORGE_KEY": key}
+            with forge_hub.Client(ready["url"], key) as client:
+                yield client
+
+    def agent(self) -> contextlib.AbstractContextManager[Any]:
+        """Enrol and run an agent."""
+        token = self.forge("invite --provider owner --anchor")["token"]
+        options = f"--hostname worker --cpus 2 --sandbox off --python {shlex.quote(sys.executable)}"
+        return self._serve(f"agent run --data agent --token {token} --allow-project default {options}")
+
+    @contextlib.contextmanager
+    def _serve(self, line: str) -> Iterator[Any]:
+        command = [os.path.abspath(_program.find()), "-o", "json", *shlex.split(line)]
+        path = self.folder / "stderr"
+        with path.open("ab") as log:
+            process = subprocess.Popen(
+                command, cwd=self.folder, env=self._variables, stdout=subprocess.PIPE, stderr=log
+            )
+        with process:
+            try:
+                ready = process.stdout.readline()
+                assert ready, path.read_text()
+                yield json.loads(ready)
+                process.terminate()
+                assert process.wait(WAIT_SECONDS_MAX) == 0, path.read_text()
+            finally:
+                process.kill()
+
+
+def observe(site: Site, hub: forge_hub.Client) -> dict[str, Any]:
+    """Return what users see of the recorded work. None of it changes with time."""
+    balances: Counter[str] = Counter()
+    for account in hub.request("GET", "/v1/ledger/accounts", all="true")["data"]:
+        # Held earnings become available as time passes.
+        balances[account["account"].replace(":held", ":available")] += Decimal(account["balance"])
+    return {
+        "jobs": {name: _observe_job(site, hub, name) for name in FINISHED},
+        "values": hub.job("calls").result(),
+        "balances": {account: f"{balance:.6f}" for account, balance in balances.items()},
+        "users": [user["name"] for user in hub.request("GET", "/v1/users")["data"]],
+    }
+
+
+def _pick(document: dict[str, Any], fields: str) -> dict[str, Any]:
+    return {field: document[field] for field in fields.split()}
+
+
+def _observe_job(site: Site, hub: forge_hub.Client, name: str) -> dict[str, Any]:
+    job = hub.job(name).status()
+    seen = _pick(job, "id owner state labels credits plan_digest created_at ended_at")
+    seen["result"] = job["result"] and job["result"]["digest"]
+    if job["kind"] == "command":
+        fields = "state exit_code params fields duration_ms attempt finished_at outputs_digest stdout_digest"
+        seen["tasks"] = [_pick(task, fields) for task in hub.request("GET", f"/v1/jobs/{job['id']}/tasks")["data"]]
+        folder = site.folder / "saved" / name
+        site.run(f"job result {name} --save saved/{name} {'--checkpoints' if name == 'saved' else ''}")
+        files = sorted(path for path in folder.glob("**/out/*") if path.is_file())
+        listing = [(str(path.relative_to(folder)), path.is_symlink(), path.read_text()) for path in files]
+        seen["files"] = {"count": len(files), "sha256": hashlib.sha256(json.dumps(listing).encode()).hexdigest()}
+    return seen
+
+
+def _call_abs(hub: forge_hub.Client) -> None:
+    """Run a Python job through REST, because `map` would add this repository's sources and paths to the recording."""
+    item = pickle.dumps(-3)
+    sources = {"function": pickle.dumps(abs), "items": struct.pack("<3Q", 1, 0, len(item)) + item}
+    spec: dict[str, Any] = {name: {"base64": base64.b64encode(data).decode()} for name, data in sources.items()}
+    spec |= {"name": "abs", "python": f"3.{sys.version_info.minor}"}
+    hub.request("POST", "/v1/jobs", {"kind": "python", "name": "calls", "spec": spec})
+    hub.job("calls").wait()
+
+
+def _work(site: Site, hub: forge_hub.Client) -> None:
+    """Leave a record in each table of `jobs.redb`, and both finished and unfinished jobs in the state."""
+    (site.folder / "write.sh").write_text(WRITE_SH)
+    (site.folder / "counts.csv").write_text("count\n1\n30\n")
+    site.forge("project credits default 1000")
+    site.forge("invite alice")
+    project = hub.request("GET", "/v1/projects")["data"][0]["id"]
+    provider = site.forge("provider create owner")["id"]
+    hub.request("PUT", f"/v1/projects/{project}/providers/{provider}")
+    with site.agent():
+        site.forge("submit monte_carlo model=pi samples=20000 seed=7 --name pi")
+        site.forge(f"run --name sweep --label study=files --env MODE=test {SWEEP}")
+        site.forge(f"run --name reused --reuse sweep --env MODE=test {SWEEP}")
+        site.forge("run --name failed --each n=0..2 --retries 1 -- test {n} != 1", code=3)
+        script = "test -e out && exit 1; mkdir out; echo 1 > out/step; exit 85"
+        site.forge(f"run --name saved --checkpoint out -- sh -c '{script}'", code=1)
+        added = hub.options(name="added", open=True).run(["echo", "first"])
+        hub.request("POST", f"/v1/jobs/{added.id}/tasks", {"first": 1, "spec": {"argv": ["echo", "second"]}})
+        added.close().wait()
+        _call_abs(hub)
+        site.forge("cluster set --retire-after 1s")
+        wait_until(lambda: len(hub.request("GET", "/v1/events", type="job.retired")["data"]) == len(FINISHED) - 1)
+        site.forge("cluster set --retire-after 10m")
+        site.forge("run --name recent -- echo recent")
+    site.forge(f"run --name unfinished --detach --allow-wait {SWEEP}")
+    wait_until(lambda: hub.job("unfinished").status()["state"] == "queued")
+    site.forge("job pause unfinished")
+
+
+def _anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+    entry.uid = entry.gid = 0
+    entry.uname = entry.gname = ""
+    return entry
+
+
+def record(site: Site) -> None:
+    site.forge(f"hub init --data node {ADDRESS}")
+    settings = site.folder / "node/node.toml"
+    ordinary = settings.read_text()
+    # Even this short log then has archive segments.
+    settings.write_text(ordinary + "[testing]\nsegment_events = 64\n")
+    with site.hub("node") as hub:
+        _work(site, hub)
+        seen = observe(site, hub)
+        backup = site.folder / site.forge("backup create backups")["backup"]
+        manifest = json.loads((backup / "manifest.json").read_text())
+        site.forge(f"audit export log.forge --to-event {manifest['last_index']}")
+    settings.write_text(ordinary)
+    # This large file only sets disk space aside, and a node creates it again.
+    (site.folder / "node/log/reserve").unlink()
+    expected = _pick(manifest, "release format last_index head state")
+    expected["replayed"] = _pick(site.forge("audit verify log.forge --results"), "state_digest jobs balances")
+    expected["seen"] = seen
+    folder = RELEASES / expected["release"]
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
+    with tarfile.open(folder / "files.tar.gz", "w:gz") as archive:
+        for name in ("node", "backups", "log.forge", "write.sh", "counts.csv"):
+            archive.add(site.folder / name, name, filter=_anonymous)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as scratch:
+        record(Site(Path(scratch)))

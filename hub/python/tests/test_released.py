@@ -1,0 +1,80 @@
+"""This build reads what earlier releases have stored. `released.py` has recorded it in `tests/releases`.
+
+If one of these tests fails, fix the build. Delete a release's folder only once it is two cluster formats behind.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+from released import ADDRESS, RELEASES, SWEEP, Site, observe
+
+import forge_hub
+
+#: The exit code of `forge audit verify` if it has found no fault, but some decisions need another release.
+PARTLY_VERIFIED = 10
+
+
+@pytest.fixture(params=sorted(path.name for path in RELEASES.iterdir()))
+def expected(request: pytest.FixtureRequest) -> Any:
+    return json.loads((RELEASES / request.param / "expected.json").read_text())
+
+
+@pytest.fixture
+def site(expected: Any, tmp_path: Path) -> Site:
+    subprocess.run(["tar", "xzf", RELEASES / expected["release"] / "files.tar.gz"], cwd=tmp_path, check=True)
+    return Site(tmp_path)
+
+
+def verify(site: Site, arguments: str) -> Any:
+    done = site.run(f"audit verify {arguments}")
+    assert done.returncode in (0, PARTLY_VERIFIED), done.stdout + done.stderr
+    return json.loads(done.stdout)
+
+
+def check_contents(site: Site, hub: forge_hub.Client, expected: Any) -> None:
+    assert observe(site, hub) == expected["seen"]
+    # A backup decodes every record of a job or task.
+    site.forge("backup create later")
+    site.forge("audit export later.forge")
+    verify(site, f"later.forge --head {expected['head']}")
+    # A node would hide unreadable files by rebuilding them from the log, which the next format cannot do.
+    messages = (site.folder / "stderr").read_text()
+    assert "corrupt" not in messages
+    assert "rebuilding" not in messages
+
+
+def test_data_directory_keeps_its_contents_and_its_jobs_continue(site: Site, expected: Any) -> None:
+    with site.hub("node") as hub:
+        check_contents(site, hub, expected)
+        with site.agent():
+            site.forge("job resume unfinished")
+            site.forge(f"run --name again --reuse sweep --env MODE=test {SWEEP}")
+            retry = site.forge("job retry failed --failed --detach")["id"]
+            site.forge(f"job wait {retry}", code=3)
+            site.forge("job wait unfinished")
+        for name in ("unfinished", "again"):
+            assert hub.job(name).status()["result"]["digest"] == expected["seen"]["jobs"]["sweep"]["result"]
+        for name in ("again", retry):
+            assert hub.job(name).status()["progress"]["reused"] == 2
+
+
+def test_backup_is_verified_and_restored(site: Site, expected: Any) -> None:
+    assert site.forge("backup verify backups")["head"] == expected["head"]
+    site.forge(f"backup restore backups --data restored {ADDRESS}")
+    with site.hub("restored") as hub:
+        check_contents(site, hub, expected)
+
+
+def test_export_leads_to_the_same_digests_results_and_balances(site: Site, expected: Any) -> None:
+    report = verify(site, "log.forge")
+    assert report["head"] == expected["head"]
+    is_same_format = all(checked["check"] != "hashed" for checked in report["ranges"])
+    if is_same_format:
+        replayed = verify(site, "log.forge --results")
+        assert replayed["state_digest"] == expected["state"]
+        assert {field: replayed[field] for field in expected["replayed"]} == expected["replayed"]
