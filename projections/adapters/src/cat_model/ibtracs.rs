@@ -76,11 +76,10 @@ const DESCRIPTIVE: &str = "category data_provider date date_time dist2land iflag
 
 /// Whether a column belongs to a published format, so that its meaning is known even if the model does not need it.
 fn is_published(name: &str) -> bool {
-    let mut agencies =
-        VMAX.iter().filter_map(|wind| wind.strip_suffix("wind")).filter(|prefix| !prefix.starts_with("max"));
-    ID.contains(&name)
-        || DESCRIPTIVE.split(' ').any(|known| known == name)
-        || agencies.any(|prefix| name.starts_with(prefix))
+    let has_agency = name.split_once('_').is_some_and(|(agency, _)| {
+        agency != "max" && VMAX.iter().any(|wind| wind.strip_suffix("_wind") == Some(agency))
+    });
+    has_agency || ID.contains(&name) || DESCRIPTIVE.split(' ').any(|known| known == name)
 }
 
 /// What the time column holds.
