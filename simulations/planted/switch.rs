@@ -1,4 +1,4 @@
-//! Selects a planted bug. This file belongs to no crate: `check.sh` adds it to a copy of `forge-event`, as `planted`.
+//! Selects a planted bug. This file belongs to no crate: `build.sh` adds it to a copy of `forge-event`, as `planted`.
 
 extern crate std;
 

@@ -324,6 +324,10 @@ impl FaultInjector {
         let majority = self.oracle.entry_of(majority);
         for node in 1..=NODES {
             let Some(log) = self.cluster.log(node) else { continue };
+            // Such a node may have set a snapshot aside, which the oracle sees only once the next format restores it.
+            if log.superseded_by().is_some() {
+                continue;
+            }
             let Some(purged) = log.status().purged.map(|entry| self.oracle.batch_upto(entry)) else { continue };
             // `own` is how far this node has archived. If all its segments have been pruned, that is the point up to
             // which it has pruned.
