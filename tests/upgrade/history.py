@@ -11,7 +11,8 @@ from installation import NEW, OLD
 from traffic import TASK_OPTIONS, balance, check_nothing_ran_twice
 
 SAVINGS = 1234
-SWEEP = f"{TASK_OPTIONS} --output '{{i}}.txt' -- sh -c 'echo started >> shared/sweep-$0.starts; echo $0 > $0.txt' {{i}}"
+SCRIPT = "echo started >> shared/sweep-$0.starts; echo $0 > $0.txt"
+SWEEP = f"{TASK_OPTIONS} --region a1 --output '{{i}}.txt' -- sh -c '{SCRIPT}' {{i}}"
 ESTIMATE = "submit monte_carlo model=pi samples=100000 seed=7 --detach -o id"
 
 
