@@ -1,4 +1,4 @@
-"""Renews the README's picture of the dashboard. Usage: screenshot.py FORGE, with the packages of requirements.txt."""
+"""Renews the README's screenshot of the dashboard. Usage: screenshot.py FORGE, with the packages of requirements.txt."""
 
 import os
 import shutil
