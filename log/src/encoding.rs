@@ -1,6 +1,6 @@
 //! Disk and wire encodings of entries and votes.
 //!
-//! They are frozen, so none of them relies on how openraft serializes its types.
+//! These encodings are frozen, so none of them relies on how openraft serializes its types.
 
 use crate::types::{Entry, LogId, Membership, Payload, Vote};
 use bytes::Bytes;

@@ -180,7 +180,7 @@ pub struct AgentRejected {
     pub agent: AgentId,
     /// The release that the agent runs.
     pub release: String,
-    /// What the node told the agent: both releases, and what to do.
+    /// The node's message to the agent: both releases, and what to do.
     pub reason: String,
 }
 

@@ -71,7 +71,7 @@ pub enum CreditLimit {
     Balance { available: Credits, reserved: Credits },
     /// The project's limit for a whole day.
     Daily(Credits),
-    /// What is left today of the project's daily limit.
+    /// The credits that remain of the project's daily limit.
     Today(Credits),
     /// The project's quota of reserved credits.
     Quota { max: Credits, reserved: Credits },

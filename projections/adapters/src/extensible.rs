@@ -1,6 +1,7 @@
 //! The encoding of the payloads, programs, plans, results and checkpoints of tasks, which outlive a release.
 //!
-//! It is postcard, since there is a payload and a result for every task. To keep it compatible in both directions:
+//! The encoding is postcard, which is compact enough for a payload and a result per task. To keep it compatible in
+//! both directions:
 //!
 //! * add a variant only at the end of its enum;
 //! * add a field only at the very end of a record, with `#[serde(deserialize_with = "extensible::appended")]` and a

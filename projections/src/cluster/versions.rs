@@ -18,7 +18,7 @@ pub struct PreviousFormat {
     pub format: u8,
     /// The release of that format's last leader.
     pub release: String,
-    /// That format's last event, and its time.
+    /// The previous format's last event, and its time.
     pub last: EventIndex,
     pub at: Timestamp,
 }

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 const TICK_MS: u64 = 50;
 const LOAD_MS: u64 = 1_000;
-/// What a Python worker reserves, which is the hub's default for a task.
+/// The resources that a Python worker reserves, which is the hub's default for a task.
 const WORKER: Resources = Resources::one_cpu(1 << 30);
 /// The number of calls in a job: as many as fit into a spec.
 const CALLS_PER_JOB: u64 = 900;

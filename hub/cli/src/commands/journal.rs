@@ -67,7 +67,7 @@ fn posting(account: &str, amount: &str) -> String {
 
 /// Formats an event as a transaction, or returns `None` if it moves no credits.
 ///
-/// It reads the fields by name, so that no transaction is left out because a newer hub wrote its event.
+/// Fields are read by name, so that no transaction is left out because a newer hub wrote its event.
 fn transaction(event: &LogEntry) -> Option<String> {
     let entries = event.data["entries"].as_array().filter(|entries| !entries.is_empty())?;
     let (date, time) = event.at.split_once('T')?;

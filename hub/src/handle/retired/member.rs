@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub struct Member {
     pub id: JobId,
     pub state: JobState,
-    /// What the job was charged, in micro-credits.
+    /// The job's total charge, in micro-credits.
     pub charged: u128,
     pub created_at: Timestamp,
     pub ended_at: Option<Timestamp>,

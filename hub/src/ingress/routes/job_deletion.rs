@@ -44,7 +44,7 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Returns the deletion of a job that holds files but has no record, as after a recovery that lost its first deletion.
-/// Its owner is unknown, so the caller must be allowed to delete any job of the project.
+/// The job's owner is unknown, so the caller must be allowed to delete any job of the project.
 fn without_record(request: &ApiRequest, world: &World, id: &str) -> Option<JobDeleted> {
     let job = id.parse().ok().filter(|job| world.jobs.may_be_retired(*job))?;
     let mut projects = world.tenants.project_ids().filter(|project| request.access.sees_project(*project));
