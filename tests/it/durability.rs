@@ -70,6 +70,23 @@ async fn only_node_hands_over_its_files_before_it_exits() {
 }
 
 #[tokio::test]
+async fn removed_node_hands_over_the_last_intact_copy() {
+    let mut cluster = LocalCluster::start_three().await;
+    let client = cluster.client_of("n1");
+    tolerates_one(&client).await;
+    let path = upload(&client, b"dose=1000".to_vec()).await;
+    for node in ["n1", "n2", "n3"] {
+        cluster.client_of(node).get(&path).await.is(200);
+    }
+    for node in ["n1", "n2"] {
+        assert_eq!(rot(format!("{}/blobs", cluster.data_dir(node)), b"dose=1000"), 1);
+    }
+    remove(&client, "n3").await;
+    cluster.wait_for_exit("n3").await;
+    assert_eq!(client.get(&path).await.is(200).bytes, "dose=1000");
+}
+
+#[tokio::test]
 async fn all_nodes_are_replaced_in_turn_while_jobs_run() {
     let (count, tasks) = if is_full() { (10_000, 600) } else { (60, 40) };
     let mut cluster = LocalCluster::start_three().await;

@@ -138,8 +138,9 @@ async fn update_members(peers: &Peers, status: &Status) {
 /// Returns whether a removed node has no file left to hand over, or no longer can.
 fn may_leave(peers: &Peers, status: &Status, leaver: &PeerStatus) -> bool {
     let voters = || status.members.iter().filter(|member| member.voter);
-    let complete =
-        voters().filter(|voter| peers.blob_health(voter.node).is_some_and(|health| health.is_complete(status)));
+    let complete = voters()
+        .filter_map(|voter| peers.blob_health(voter.node))
+        .filter(|health| health.is_complete(status) && health.verified_for.contains(&leaver.node));
     // A node that has just started may not have checked its files yet. It must stay until it has, because that check
     // moves its files to the object store, if there is one.
     let is_starting = status.health(leaver) == Health::Healthy

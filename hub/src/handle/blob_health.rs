@@ -3,6 +3,7 @@
 use forge_event::NodeId;
 use forge_log::Status;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// What a node found when it last compared its disk with the log, and how far it has repaired the difference.
 ///
@@ -12,6 +13,8 @@ use serde::{Deserialize, Serialize};
 pub struct BlobHealth {
     /// The voters at the time of the comparison, or `None` if there has been none since the node started.
     pub voters: Option<Vec<NodeId>>,
+    /// The removed nodes after whose removal this node has verified the contents of its files.
+    pub verified_for: BTreeSet<NodeId>,
     /// The number of blobs that the node should have. It is 0 with an object store.
     pub total_count: u64,
     /// The number of blobs that the node has yet to copy. `missing_bytes` is their total size.

@@ -15,6 +15,7 @@ mod claims;
 mod dir;
 mod download;
 mod garbage;
+mod leavers;
 mod monitor;
 mod peers;
 mod repair;

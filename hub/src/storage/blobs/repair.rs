@@ -8,11 +8,13 @@ use super::{BlobDir, BlobError, BlobStore, Owner, peers, visit_all};
 use crate::handle::retired::Condition;
 use crate::handle::{BlobHealth, Hub, settled_voters};
 use crate::telemetry::metrics::Metrics;
-use forge_event::Digest;
+use forge_event::{Digest, NodeId};
 use futures::StreamExt;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error, info};
 
@@ -30,7 +32,7 @@ const MISSING_MAX: usize = 100_000;
 const LOST_MAX: usize = 256;
 
 /// Fetches missing blobs periodically, until the future is dropped.
-pub(super) async fn run(store: &BlobStore, metrics: &Metrics) {
+pub(super) async fn run(store: &BlobStore, metrics: &Metrics, verified: watch::Receiver<BTreeSet<NodeId>>) {
     let (hub, Ok(dir)) = (&store.hub, store.dir()) else { return };
     let mut repair = Repair { store, dir, lost_cursor: None };
     loop {
@@ -41,13 +43,17 @@ pub(super) async fn run(store: &BlobStore, metrics: &Metrics) {
             sleep(POLL_INTERVAL).await;
             continue;
         }
-        let passed = repair.pass(BlobHealth { voters: voters.clone(), ..BlobHealth::default() }).await;
+        // Only a comparison that starts after a verification counts all the corrupt files as missing.
+        let verified_for = verified.borrow().clone();
+        let health = BlobHealth { voters: voters.clone(), verified_for: verified_for.clone(), ..BlobHealth::default() };
+        let passed = repair.pass(health).await;
         let pause = passed.inspect_err(|error| dir.report_failure(error)).unwrap_or(RETRY_PAUSE);
         let incidents = dir.take_incidents();
         metrics.blobs_damaged.inc_by(incidents.quarantined_count);
         report(hub, incidents.failure);
         let until = Instant::now() + if incidents.quarantined_count > 0 { RETRY_PAUSE } else { pause };
-        while Instant::now() < until && !dir.has_incidents() && settled_voters(&hub.log().status()) == voters {
+        let is_current = || settled_voters(&hub.log().status()) == voters && *verified.borrow() == verified_for;
+        while Instant::now() < until && !dir.has_incidents() && is_current() {
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -79,7 +85,8 @@ impl Repair<'_> {
         let before = hub.blob_health();
         let shared = store.clone();
         let dir = self.dir.clone();
-        let is_routine = before.is_synced() && before.voters == found.voters;
+        let is_routine =
+            before.is_synced() && before.voters == found.voters && before.verified_for == found.verified_for;
         if let Some(bucket) = store.bucket().filter(|_| before.voters.is_none())
             && let Err(error) = super::bucket_upkeep::upload_local_blobs(hub, self.dir, &bucket).await
         {

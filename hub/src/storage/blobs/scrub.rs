@@ -6,9 +6,11 @@ use crate::blocking::spawn_blocking;
 use crate::handle::Hub;
 use crate::storage::kv::Kv;
 use crate::telemetry::metrics::Metrics;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -18,10 +20,12 @@ const ROUNDS_PER_FULL_SCRUB: u64 = 360;
 
 /// Scrubs, repairs and sweeps the blobs periodically until `stop` is cancelled.
 pub async fn run(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, stop: CancellationToken) {
+    let verified_for = watch::Sender::new(BTreeSet::new());
     // These tasks run concurrently, because a full verification can take hours.
     futures::join!(
         scrub(store.clone(), kv, metrics.clone(), stop.clone()),
-        stop.run_until_cancelled(super::repair::run(&store, &metrics)),
+        stop.run_until_cancelled(super::repair::run(&store, &metrics, verified_for.subscribe())),
+        stop.run_until_cancelled(super::leavers::run(&store, &verified_for)),
         stop.run_until_cancelled(super::monitor::run(&store)),
         stop.run_until_cancelled(sweep::run(&store))
     );

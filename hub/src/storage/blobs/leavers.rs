@@ -1,0 +1,51 @@
+//! Verifies this node's files when a node has been removed, because that *leaver* may have the last intact copy of one.
+
+use super::BlobStore;
+use super::transfer::blocking;
+use super::verify_files::verify_files;
+use crate::handle::Hub;
+use forge_event::NodeId;
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Quarantines the corrupt files after each removal, and then publishes the leavers in `verified_for`. Runs until the
+/// future is dropped.
+pub(super) async fn run(store: &BlobStore, verified_for: &watch::Sender<BTreeSet<NodeId>>) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let leavers = leavers(&store.hub);
+        if leavers.is_subset(&verified_for.borrow()) {
+            continue;
+        }
+        if let Err(error) = verify(store).await {
+            warn!(%error, "failed to verify this node's files, which a removed node is waiting for; will retry");
+            sleep(RETRY_DELAY).await;
+            continue;
+        }
+        verified_for.send_replace(leavers);
+    }
+}
+
+/// Returns the removed nodes that are still in the Raft group.
+fn leavers(hub: &Hub) -> BTreeSet<NodeId> {
+    let is_removed = |node: &NodeId| hub.read(|world| world.cluster.node(*node).is_some_and(|node| node.removed));
+    hub.log().status().members.iter().map(|member| member.node).filter(is_removed).collect()
+}
+
+async fn verify(store: &BlobStore) -> io::Result<()> {
+    // With an object store, local files are only a cache.
+    let Some(dir) = store.dir.clone().filter(|_| store.bucket.is_none()) else { return Ok(()) };
+    let clock = store.hub.clock().clone();
+    let stop = CancellationToken::new();
+    let _stop_on_drop = stop.clone().drop_guard();
+    // The scrubber's saved progress does not count, because it predates the removal.
+    blocking(move || verify_files(&dir, None, &clock, || stop.is_cancelled())).await.map(drop)
+}
