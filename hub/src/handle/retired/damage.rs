@@ -13,7 +13,7 @@ pub enum Condition {
     Intact,
     /// The database is damaged, and this is the first error. Changes stay queued, to be applied to the replacement.
     Damaged(String),
-    /// Neither the log nor a peer could replace the damaged database. Dumps now leave out the damaged records.
+    /// Neither the log nor a peer could replace the damaged database. Backups now leave out the damaged records.
     Unrepaired(String),
 }
 

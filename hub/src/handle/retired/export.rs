@@ -7,10 +7,11 @@ use forge_log::FrozenState;
 use std::io::{self, Write};
 
 impl RetiredJobs {
-    /// Writes a dump that includes at least the events up to `head`.
+    /// Writes a dump that includes at least the events up to `head`, for a snapshot. It fails at any damage, because
+    /// the receiver replaces its own records with the dump, and takes it to be complete.
     pub(crate) fn export(&self, head: Head, out: &mut dyn Write) -> io::Result<()> {
         self.sync(head)?;
-        self.write_dump(&self.watched(|| self.reader())?, out)
+        self.watched(|| dump::export(&self.reader()?.transaction, out, &mut Err))
     }
 
     /// Returns a function that writes a dump of exactly the events up to `head`, however many follow meanwhile. Returns
@@ -27,10 +28,11 @@ impl RetiredJobs {
         self.change(|database| tables::write(database, queue.position, &queue.changes, true))?;
         let reader = self.watched(|| self.reader())?;
         let jobs = self.clone();
-        Ok(Some(Box::new(move |out| jobs.write_dump(&reader, out))))
+        Ok(Some(Box::new(move |out| jobs.write_backup(&reader, out))))
     }
 
-    fn write_dump(&self, reader: &Reader, out: &mut dyn Write) -> io::Result<()> {
+    /// Writes a dump without the records that could not be repaired. The manifest of the backup reports the damage.
+    fn write_backup(&self, reader: &Reader, out: &mut dyn Write) -> io::Result<()> {
         let mut on_damage =
             |error| if matches!(self.condition(), Condition::Unrepaired(_)) { Ok(()) } else { Err(error) };
         self.watched(|| dump::export(&reader.transaction, out, &mut on_damage))

@@ -326,3 +326,25 @@ fn frozen_dump_ends_at_its_head_whatever_follows() {
     restored.import(&mut bytes.as_slice()).expect("import");
     assert_eq!((restored.event_count(), ids(&restored, None)), (1, vec![1]));
 }
+
+#[test]
+fn unrepaired_damage_is_left_out_of_a_backup_but_never_of_a_snapshot() {
+    let jobs = RetiredJobs::default();
+    let head = Head { events: 1, ..Head::default() };
+    queue(&jobs, [job(1, 7), job(2, 7)]);
+    jobs.sync(head).expect("write");
+    let transaction = jobs.database().expect("open").begin_write().expect("begin");
+    transaction.open_table(tables::JOBS).expect("open").insert(1, b"rotten".as_slice()).expect("insert");
+    transaction.commit().expect("commit");
+    jobs.set_condition(Condition::Unrepaired("rotten".into()));
+
+    let error = jobs.export(head, &mut io::sink()).expect_err("the receiver would lose a job");
+    assert_eq!(error.kind(), ErrorKind::InvalidData);
+    let backup = jobs.freeze_at(head).expect("freeze").expect("the database is at the head");
+    backup(&mut io::sink()).expect("dump the other job");
+
+    queue(&jobs, [RetiredChange::RemoveJob(JobId(1))]);
+    let receiver = RetiredJobs::default();
+    receiver.import(&mut dump(&jobs).as_slice()).expect("import");
+    assert_eq!(ids(&receiver, None), [2]);
+}
