@@ -74,6 +74,8 @@ pub struct Verifier<'a> {
     format: Option<u8>,
     /// The position of the current batch in its archive file.
     offset: usize,
+    /// How far the files have repeated earlier batches, while they have yet to reach the verified head.
+    overlap: Option<Head>,
     report: Report,
 }
 
@@ -118,6 +120,7 @@ impl<'a> Verifier<'a> {
             build: Version::CURRENT,
             format: None,
             offset: 0,
+            overlap: None,
             report: Report::default(),
         }
     }
@@ -142,6 +145,9 @@ impl<'a> Verifier<'a> {
     ///
     /// `snapshot` is the state that the file claims to start from. The first file's snapshot is trusted until a
     /// `state.rooted` event confirms it. A later file's snapshot must equal the replayed state.
+    ///
+    /// A file may overlap the previous ones, as it does if an upgrade kept a node from pruning. The repeated batches must
+    /// lead to the verified head, and a snapshot before them is ignored.
     pub fn file(&mut self, snapshot: Option<Snapshot>, source: &mut dyn Source) -> bool {
         self.offset = 0;
         if let Err(fault) = self.archive(snapshot, source) {
@@ -157,6 +163,10 @@ impl<'a> Verifier<'a> {
 
     /// Ends the replay, checks that any expected head was seen, and returns the report.
     pub fn finish(mut self) -> Report {
+        if let Some(end) = self.overlap.filter(|_| self.report.is_ok()) {
+            let detail = alloc::format!("the last file ends at event {}, before an earlier file does", end.events);
+            self.fail((FaultCode::Chain, None, detail));
+        }
         let is_missing = self.report.is_ok() && self.report.expected_head_at.is_none();
         if let Some(expected) = self.expected_head.filter(|_| is_missing) {
             let detail = alloc::format!(
@@ -215,8 +225,13 @@ impl<'a> Verifier<'a> {
         if let Some(snapshot) = snapshot.as_ref().filter(|_| is_first) {
             self.start_from(snapshot, cluster)?;
         }
-        if before != self.report.head {
-            let detail = match (before.events, self.report.head.events) {
+        if (self.report.start.events..self.report.head.events).contains(&before.events) {
+            self.overlap.get_or_insert(before);
+            snapshot = None;
+        }
+        let expected = self.overlap.unwrap_or(self.report.head);
+        if before != expected {
+            let detail = match (before.events, expected.events) {
                 (found, 0) => {
                     alloc::format!("the file starts after event {found} instead of at the beginning of the log")
                 }
@@ -231,6 +246,7 @@ impl<'a> Verifier<'a> {
         while !self.is_at_end() {
             self.offset = cursor.offset();
             match cursor.skip(source.bytes_from(self.offset)).map_err(unreadable)? {
+                Some(step) if self.overlap.is_some() => self.repeated_batch(step.head)?,
                 Some(step) => self.batch(&step, snapshot.take().as_ref())?,
                 None if self.is_cluster(cluster) => break,
                 None => return Err((FaultCode::Chain, None, "the header names a different cluster".into())),
@@ -238,6 +254,15 @@ impl<'a> Verifier<'a> {
         }
         if self.report.ledger_sum() != 0 {
             return Err((FaultCode::Ledger, None, "the accounts do not sum to zero".into()));
+        }
+        Ok(())
+    }
+
+    /// Skips a batch that an earlier file has. The hash chain proves them equal once it reaches the verified head.
+    fn repeated_batch(&mut self, head: Head) -> Result<(), BatchFault> {
+        self.overlap = (head.events < self.report.head.events).then_some(head);
+        if self.overlap.is_none() && head != self.report.head {
+            return Err((FaultCode::Chain, None, "the file overlaps the previous one, but has other events".into()));
         }
         Ok(())
     }

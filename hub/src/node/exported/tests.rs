@@ -215,3 +215,27 @@ async fn old_build_serves_its_own_part() {
     let heads: Vec<Head> = log.read(EventIndex(1)).map(|read| read.expect("read a batch").head).collect().await;
     assert_eq!(heads, [end]);
 }
+
+#[test]
+fn overlapping_exports_verify_together_only_if_they_agree() {
+    let short = Writer::default().finish_with(|_| ());
+    let forked = Writer::with_one_batch().finish_with(|_| ());
+    let middle = upgraded().finish_with(|_| ());
+    let mut writer = upgraded();
+    writer.batch(|_| ());
+    let long = writer.finish_with(|_| ());
+    for format in [OLD, NEW] {
+        let together = |first: &[u8], second: &[u8]| {
+            let mut verifier = Verifier::new(&Registry, Options::default(), None).with_format(format);
+            assert!(replay(&mut verifier, first).expect("read the export"));
+            replay(&mut verifier, second).expect("read the export");
+            verifier.finish()
+        };
+        for first in [&short, &middle] {
+            assert_eq!(together(first, &long).verify_json(), verify(&long, format).verify_json());
+        }
+        for (first, second) in [(&forked, &long), (&long, &middle)] {
+            assert_eq!(together(first, second).fault.map(|fault| fault.code), Some(FaultCode::Chain));
+        }
+    }
+}
