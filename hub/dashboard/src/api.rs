@@ -31,6 +31,8 @@ pub struct Api {
     pub project: Option<String>,
     /// The point in time to read, as the `at` parameter; defaults to now.
     pub at: Option<String>,
+    /// Whether `at` is the end of an exported log, where the present is the same state.
+    pub is_at_end: bool,
     context: Extensions,
 }
 
@@ -42,7 +44,7 @@ impl Api {
         key.set_sensitive(true);
         let mut copied = Extensions::new();
         (node.copy_context)(context, &mut copied);
-        Ok(Api { node, key, project: None, at: None, context: copied })
+        Ok(Api { node, key, project: None, at: None, is_at_end: false, context: copied })
     }
 
     /// Returns the node's current time, regardless of [`Api::at`].
@@ -155,6 +157,12 @@ impl Api {
         }
     }
 
+    /// Returns whether a resource that has no history is known to be unchanged since [`Api::at`].
+    fn is_same_as_now(&self, path: &str) -> bool {
+        let below_job = path.strip_prefix("/v1/jobs/").and_then(|rest| rest.split(['/', '?']).nth(1));
+        path.starts_with("/v1/blobs/") || (self.is_at_end && below_job == Some("tasks"))
+    }
+
     /// Sends any request and returns the response with its body unread.
     pub async fn send(&self, method: Method, path: &str, headers: HeaderMap, body: Body) -> Result<Response, Problem> {
         // Local reads may be slightly stale, but they need no leader, so pages keep working during an election.
@@ -162,8 +170,7 @@ impl Api {
         if let Some(project) = &self.project {
             uri += &format!("&project={project}");
         }
-        // Blobs are immutable and have no history.
-        if let Some(at) = self.at.as_ref().filter(|_| !path.starts_with("/v1/blobs/")) {
+        if let Some(at) = self.at.as_ref().filter(|_| !self.is_same_as_now(path)) {
             uri += &format!("&at={}", form_urlencoded::byte_serialize(at.as_bytes()).collect::<String>());
         }
         let mut request = Request::new(body);

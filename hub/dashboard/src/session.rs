@@ -134,6 +134,8 @@ impl FromRequestParts<Arc<Site>> for Session {
             let headers = response.headers().clone();
             let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
             index = header("forge-log-index").parse().unwrap_or(index);
+            // The last applied event is not in the export: it creates the API key.
+            api.is_at_end = node.is_export && index + 1 >= node.applied.borrow().0;
             let time = text::time(header("forge-log-time")).unwrap_or(clock.now);
             clock = Clock::new(time, zone);
             if project.is_some() {

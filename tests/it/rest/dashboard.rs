@@ -1,6 +1,8 @@
 //! The dashboard over HTTP: login, page contents, project isolation and CSRF protection.
 
 use forge_event::Digest;
+use forge_hub::node::exported;
+use forge_projections::replay::{Options, verify};
 use forge_tests::{Client, Job, LocalCluster, PROJECT, call_option_job, null_job};
 use reqwest::Method;
 use serde_json::json;
@@ -295,4 +297,32 @@ async fn logging_out_ends_that_session_only() {
     // The logged-out browser still sends its cookie, as someone with a stolen copy would.
     assert_ne!(browser.get("/jobs").await.status, 200);
     assert_eq!(other.get("/jobs").await.status, 200);
+}
+
+#[tokio::test]
+async fn export_shows_its_tasks_only_as_of_its_end() {
+    let mut cluster = LocalCluster::start().await;
+    cluster.start_command_agents(1, 1).await;
+    let client = cluster.client();
+    let request = json!({"kind": "command", "spec": {"argv": ["true"]}, "requirements": {"memory_bytes": 64 << 20}});
+    let job = Job::submit(&client, request).await;
+    job.finished(&client).await;
+    let export = client.get("/v1/log/export").await.is(200).bytes.to_vec();
+    let world = verify(&export, &forge_adapters::Registry, Options::default()).world;
+    let end = world.head.events;
+    let (services, key) = exported::open(export.into(), world).await.expect("open the export");
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("listen");
+    listener.set_nonblocking(true).expect("configure the listener");
+    let address = listener.local_addr().expect("an address");
+    let browse = async {
+        let headers = [(forge_api::key::DASHBOARD_HEADER, key.as_str())];
+        for (query, status) in
+            [(String::new(), 200), (format!("?at={end}"), 200), (format!("?at={}", &job.id[1..]), 400)]
+        {
+            let url = format!("http://{address}/jobs/{}/tasks/0{query}", job.id);
+            let response = client.send_as_browser(Method::GET, &url, &headers, "").await;
+            assert_eq!(response.status().as_u16(), status, "{url}");
+        }
+    };
+    exported::serve(services, listener, browse).await.expect("serve the export");
 }
