@@ -191,6 +191,8 @@ fn upload_that_exceeds_the_file_size_limit_fails_alone() {
     assert!(upload.stderr.contains("file size limit"), "{}", upload.stderr);
     fs::write(&file, "small").expect("replace the file");
     home.admin(&url, &["blob", "put", &file]).expect("the node still stores files");
+    let cluster = home.admin(&url, &["cluster", "status"]).expect("read the status");
+    assert_ne!(cluster["members"][0]["state"], "degraded", "{cluster}");
 }
 
 #[test]

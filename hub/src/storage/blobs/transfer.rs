@@ -116,6 +116,7 @@ async fn write<T: Send + 'static>(
     let slot = timeout(UPLOAD_PERMIT_TIMEOUT, UPLOADS.acquire()).await.map_err(|_| UploadError::Cut)?;
     let _slot = slot.map_err(io::Error::other)?;
     let (to_disk, mut queue) = mpsc::channel::<Option<Vec<u8>>>(1);
+    let is_replica = owner == super::peers::OWNER;
     let target = dir.clone();
     let owner = owner.to_owned();
     let writing = spawn_blocking(move || {
@@ -149,7 +150,11 @@ async fn write<T: Send + 'static>(
     match writing.await.map_err(io::Error::other)? {
         Err(UploadError::Cut) => Err(failure),
         Err(UploadError::Io(error)) => {
-            dir.report_failure(&error);
+            if is_replica {
+                dir.report_failure(&error);
+            } else {
+                dir.report_new_blob_failure(&error);
+            }
             Err(error.into())
         }
         written => written,

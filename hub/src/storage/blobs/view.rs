@@ -135,7 +135,7 @@ impl<'h> View<'h> {
     ) -> Result<(Digest, u64), Fault> {
         let dir = self.store.dir().map_err(|e| unwritable(&e))?;
         let failed = |error: io::Error| {
-            dir.report_failure(&error);
+            dir.report_new_blob_failure(&error);
             unwritable(&self.noted(error.into()))
         };
         let mut blob = dir.create().map_err(failed)?;

@@ -45,6 +45,14 @@ impl BlobDir {
         }
     }
 
+    /// Records that a blob that the cluster does not have yet could not be written. If it exceeds the file size limit,
+    /// only its writer fails, and the node stays healthy.
+    pub fn report_new_blob_failure(&self, error: &io::Error) {
+        if error.kind() != io::ErrorKind::FileTooLarge {
+            self.report_failure(error);
+        }
+    }
+
     /// Writes, syncs and reads a file.
     ///
     /// # Errors

@@ -168,3 +168,13 @@ fn damaged_index_does_not_condemn_its_blob() {
     }
     let _ = fs::remove_dir_all(&dir.root);
 }
+
+#[test]
+fn file_size_limit_is_an_incident_only_for_a_replica() {
+    let dir = dir("too-large");
+    let error = io::Error::from(rustix::io::Errno::FBIG);
+    dir.report_new_blob_failure(&error);
+    assert!(!dir.has_incidents());
+    dir.report_failure(&error);
+    assert!(dir.has_incidents());
+}
