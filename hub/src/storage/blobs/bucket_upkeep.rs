@@ -5,7 +5,8 @@ use super::BlobDir;
 use super::Owner;
 use super::bucket::{Bucket, StoreError};
 use crate::handle::{DiskState, Hub};
-use forge_event::Timestamp;
+use forge_event::{Digest, Timestamp};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tracing::info;
@@ -19,13 +20,25 @@ const IN_USE: Duration = Duration::from_secs(60);
 /// [`StoreError`].
 pub(super) async fn round(hub: &Hub, dir: &Arc<BlobDir>, bucket: &Bucket, full: bool) -> Result<(), StoreError> {
     trim_cache(dir, bucket, hub.clock().uncorrected()).await?;
+    for digest in dir.unrestored()? {
+        restore(dir, bucket, digest).await?;
+    }
     if !full {
         return Ok(());
     }
     upload_local_blobs(hub, dir, bucket).await
 }
 
-/// Evicts the oldest files until the cache fits its limit and the disk. Files missing from the store are kept.
+/// Replaces a missing or corrupt object with the local copy, unless that has been deleted.
+pub(super) async fn restore(dir: &Arc<BlobDir>, bucket: &Bucket, digest: Digest) -> Result<(), StoreError> {
+    if dir.bytes(&digest)?.is_some() {
+        bucket.put(dir, digest).await?;
+    }
+    Ok(dir.clear_unrestored(&digest)?)
+}
+
+/// Evicts the oldest files until the cache fits its limit and the disk. Files that are missing from the store, or known
+/// to be corrupt there, are kept.
 async fn trim_cache(dir: &Arc<BlobDir>, bucket: &Bucket, now: Timestamp) -> Result<(), StoreError> {
     let listing = dir.clone();
     let list = move || -> std::io::Result<_> {
@@ -37,13 +50,14 @@ async fn trim_cache(dir: &Arc<BlobDir>, bucket: &Bucket, now: Timestamp) -> Resu
         Ok(files)
     };
     let files = tokio::task::spawn_blocking(list).await.map_err(std::io::Error::other)??;
+    let unrestored = BTreeSet::from_iter(dir.unrestored()?);
     let mut total: u64 = files.iter().map(|(_, _, bytes)| bytes).sum();
     for (age, digest, bytes) in files {
         let fits = total <= bucket.cache_bytes && dir.disk_state(0) == DiskState::Ample;
         if fits || age < IN_USE {
             break;
         }
-        if bucket.has(&digest).await? {
+        if !unrestored.contains(&digest) && bucket.has(&digest).await? {
             dir.remove(&digest)?;
             total -= bytes;
         }
@@ -64,4 +78,27 @@ pub(super) async fn upload_local_blobs(hub: &Hub, dir: &Arc<BlobDir>, bucket: &B
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn copy_of_a_corrupt_object_is_evicted_only_once_it_is_restored() {
+        let root = tempfile::tempdir().expect("create temp dir");
+        let dir = Arc::new(BlobDir::open(root.path().join("blobs")).expect("disk I/O"));
+        let bucket = Bucket::in_memory();
+        let (digest, bytes) = dir.store(&mut [Ok(vec![7; 100])].into_iter()).expect("disk I/O");
+        bucket.put(&dir, digest).await.expect("upload");
+        let much_later = Timestamp(u64::MAX);
+
+        dir.mark_unrestored(&digest).expect("disk I/O");
+        trim_cache(&dir, &bucket, much_later).await.expect("trim");
+        assert_eq!(dir.bytes(&digest).expect("disk I/O"), Some(bytes));
+
+        restore(&dir, &bucket, digest).await.expect("restore");
+        trim_cache(&dir, &bucket, much_later).await.expect("trim");
+        assert_eq!(dir.bytes(&digest).expect("disk I/O"), None);
+    }
 }

@@ -139,8 +139,9 @@ impl BlobStore {
         let fetched = peers::fetch(self, digest).await;
         match (&fetched, self.bucket()) {
             (Ok(_), Some(bucket)) => {
-                if let Err(error) = bucket.put(&dir, digest).await {
-                    tracing::warn!(%digest, %error, "failed to restore a blob to the object store");
+                dir.mark_unrestored(&digest)?;
+                if let Err(error) = bucket_upkeep::restore(&dir, &bucket, digest).await {
+                    tracing::warn!(%digest, %error, "failed to restore a blob to the object store; will retry");
                 }
             }
             (Err(BlobError::Missing { unreachable: 0, .. }), _) if !dir.is_lost(&digest) => {

@@ -12,6 +12,8 @@ use std::sync::{MutexGuard, PoisonError};
 
 /// Subdirectory for corrupt files, each named after its expected digest.
 const QUARANTINE: &str = "quarantine";
+/// Subdirectory with an empty file for each blob that has to be restored to the object store, named after its digest.
+const UNRESTORED: &str = "unrestored";
 
 /// The disk problems since the repair task last collected them.
 #[derive(Debug, Default)]
@@ -111,7 +113,26 @@ impl BlobDir {
     /// # Errors
     /// Fails on I/O errors.
     pub fn damaged(&self) -> io::Result<Vec<Digest>> {
-        let files = if_exists(fs::read_dir(self.root.join(QUARANTINE)))?;
+        self.digests_in(QUARANTINE)
+    }
+
+    /// Records that the object store has no intact copy of a blob, so that the local one must be kept.
+    pub(crate) fn mark_unrestored(&self, digest: &Digest) -> io::Result<()> {
+        let folder = self.root.join(UNRESTORED);
+        fs::create_dir_all(&folder)?;
+        fs::write(folder.join(digest.hex()), "")
+    }
+
+    pub(crate) fn clear_unrestored(&self, digest: &Digest) -> io::Result<()> {
+        if_exists(fs::remove_file(self.root.join(UNRESTORED).join(digest.hex()))).map(drop)
+    }
+
+    pub(crate) fn unrestored(&self) -> io::Result<Vec<Digest>> {
+        self.digests_in(UNRESTORED)
+    }
+
+    fn digests_in(&self, folder: &str) -> io::Result<Vec<Digest>> {
+        let files = if_exists(fs::read_dir(self.root.join(folder)))?;
         let names = files.into_iter().flatten().flatten().filter_map(|file| file.file_name().into_string().ok());
         Ok(names.filter_map(|name| forge_event::digest::unhex::<32>(&name).map(Digest)).collect())
     }
