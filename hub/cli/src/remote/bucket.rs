@@ -141,7 +141,11 @@ impl Bucket {
             }
             let mut reader = tokio::io::BufReader::with_capacity(PART_BYTES, tokio::fs::File::open(file).await?);
             let mut writer = BufWriter::with_capacity(self.store.clone(), key, PART_BYTES).with_max_concurrency(2);
-            tokio::io::copy_buf(&mut reader, &mut writer).await?;
+            if let Err(error) = tokio::io::copy_buf(&mut reader, &mut writer).await {
+                // The store charges for the parts until the upload is aborted. The first error is the one to report.
+                let _ = writer.abort().await;
+                return Err(anyhow::Error::from(error));
+            }
             Ok(writer.shutdown().await?)
         };
         upload.await.map_err(|error| std::io::Error::other(causes(&error)))
