@@ -28,7 +28,7 @@ def square(number):
 
 
 if __name__ == "__main__":
-    with forge_hub.Client().options(volumes="shared:rw", regions="a1", **CALL_OPTIONS).executor(3) as pool:
+    with forge_hub.Client().options(volumes="shared:rw", **CALL_OPTIONS).executor(3) as pool:
         long_future = pool.submit(long_call)
         for number in itertools.count():
             assert pool.submit(square, number).result() == number * number

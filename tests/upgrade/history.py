@@ -11,8 +11,7 @@ from installation import NEW, OLD
 from traffic import TASK_OPTIONS, balance, check_nothing_ran_twice
 
 SAVINGS = 1234
-SCRIPT = "echo started >> shared/sweep-$0.starts; echo $0 > $0.txt"
-SWEEP = f"{TASK_OPTIONS} --region a1 --output '{{i}}.txt' -- sh -c '{SCRIPT}' {{i}}"
+SWEEP = f"{TASK_OPTIONS} --output '{{i}}.txt' -- sh -c 'echo started >> shared/sweep-$0.starts; echo $0 > $0.txt' {{i}}"
 ESTIMATE = "submit monte_carlo model=pi samples=100000 seed=7 --detach -o id"
 
 

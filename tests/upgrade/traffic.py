@@ -1,8 +1,4 @@
-"""Clients of the old release that are at work throughout an upgrade. Tasks count their starts in `shared`.
-
-Each job that counts starts is confined to one agent. Otherwise the scheduler may move a task whose start has not been
-reported yet, which starts it twice even without an upgrade.
-"""
+"""Clients of the old release that are at work throughout an upgrade. Tasks count their starts in `shared`."""
 
 import contextlib
 import itertools
@@ -57,7 +53,7 @@ def wait_for_calls():
 def traffic(cluster, report):
     """Run a long command, an executor and a stream of writes around the block, and check that none of them suffers."""
     cluster.forge("project create counter")
-    options = f"{TASK_OPTIONS} --region a2 --output long.txt --save long".split()
+    options = f"{TASK_OPTIONS} --output long.txt --save long".split()
     cluster.spawn("command", "client", [OLD, "run", *options, "--", "sh", "-c", LONG_TASK])
     cluster.spawn("executor", "client", [sys.executable, Path(__file__).with_name("executor.py")])
     for task in ("long-task", "long-call"):

@@ -52,6 +52,9 @@ fn details(data: EventData) -> Option<String> {
         CheckpointReceived { shard, agent, .. } => format!("Checkpoint for shard {shard} received from {agent}"),
         AttemptLogged { shard, agent, .. } => format!("Error output for shard {shard} received from {agent}"),
         LeaseExpired { shards, agent, .. } => format!("{} timed out on {agent}", shard_list(&shards)),
+        MoveRequested { shard, agent, target, .. } => {
+            format!("Task {shard} will move from {agent} to {target} unless it has started")
+        }
         LeaseRevoked { shards, agent, reason, .. } => {
             format!("{} revoked from {agent}: {}", shard_list(&shards), reason.name())
         }

@@ -97,6 +97,8 @@ pub enum HubToAgent {
     TimeRaised(Vec<(LeaseId, DurationMs)>),
     /// Request stream, only message: asks the idle workers of a group to exit.
     RetireWorkers(WorkerGroup),
+    /// Control stream: asks the agent to hand back those of these tasks that have not started. It may be repeated.
+    HandBack(Vec<LeaseId>),
 }
 
 /// The Python workers of one client process or executor.

@@ -2,7 +2,7 @@
 
 use super::requests::{self, Requester};
 use crate::handle::Hub;
-use forge_event::{AgentId, AttemptNumber, Epoch, Event, EventIndex, JobId, Observation, Runs};
+use forge_event::{AgentId, AttemptNumber, Epoch, Event, EventIndex, JobId, LeaseId, Observation, Runs};
 use forge_log::CommittedBatch;
 use forge_network::Connection;
 use forge_protocol::{AgentToHub, CancelReason, HubToAgent};
@@ -37,6 +37,8 @@ pub enum SessionEvent {
         shards: Runs,
         reason: CancelReason,
     },
+    /// The scheduler wants this task back unless it has started.
+    MoveRequested(LeaseId),
     /// Resynchronise from the state: events were dropped, or the session may have been closed.
     Resync,
     /// The set of node addresses changed.
@@ -295,6 +297,7 @@ fn route_batch(hub: &Hub, sessions: &Sessions, batch: &CommittedBatch) {
                 shards: e.shards.clone(),
                 reason: CancelReason::Revoked(e.reason),
             }),
+            Event::MoveRequested(e) => sessions.notify(e.agent, || SessionEvent::MoveRequested(e.lease())),
             Event::AgentJoined(e) => sessions.notify(e.agent, || SessionEvent::Resync),
             Event::AgentLost(e) => sessions.notify(e.agent, || SessionEvent::Resync),
             Event::AgentRemoved(e) => sessions.notify(e.agent, || SessionEvent::Resync),

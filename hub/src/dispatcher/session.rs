@@ -173,7 +173,7 @@ impl<'a, C: Connection> Session<'a, C> {
                     Box::pin(self.handle_report(load_permille, shards, attempts, samples)).await;
                 }
                 Input::Control(message) => self.handle_control(message),
-                Input::Session(event) => self.handle_session_event(event),
+                Input::Session(event) => self.handle_session_event(event).await,
                 Input::Stream(done) => {
                     self.handle_stream(done);
                     // One packet can carry responses for several streams, so also handle all others that are ready.
@@ -331,7 +331,7 @@ impl<'a, C: Connection> Session<'a, C> {
         }
     }
 
-    fn handle_session_event(&mut self, event: Option<SessionEvent>) {
+    async fn handle_session_event(&mut self, event: Option<SessionEvent>) {
         match event {
             Some(SessionEvent::Assigned { index, epoch, job, attempt, shards }) if epoch == self.epoch => {
                 for shard in shards.iter() {
@@ -343,6 +343,9 @@ impl<'a, C: Connection> Session<'a, C> {
                 for shard in shards.iter() {
                     self.machine.handle_ended(index, LeaseId { job, shard, attempt }, reason);
                 }
+            }
+            Some(SessionEvent::MoveRequested(lease)) => {
+                Box::pin(self.send_control(&HubToAgent::HandBack(vec![lease]))).await
             }
             Some(SessionEvent::Resync) => self.resync(),
             Some(SessionEvent::HubsChanged) => self.send_hubs(),

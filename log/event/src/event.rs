@@ -201,6 +201,7 @@ events! {
     UpgradeStarted Fact(OperateCluster) "upgrade.started",
     ClusterUpgraded Decision "cluster.upgraded",
     AgentRejected Fact "agent.rejected" boxed,
+    MoveRequested Decision "move.requested" (job),
 }
 
 impl Event {

@@ -85,8 +85,6 @@ named! {
         Disallowed = "disallowed",
         /// The job has no credits left for the task.
         Unfunded = "unfunded",
-        /// The task had not started, and an idle agent can start it sooner.
-        Moved = "moved",
         /// The agent reported a preemption, but the task has had as many as it may.
         PreemptedTooOften = "preempted_too_often",
     }
@@ -100,6 +98,24 @@ pub struct LeaseRevoked {
     pub shards: Runs,
     pub attempt: AttemptNumber,
     pub reason: RevokeReason,
+}
+
+/// The scheduler asks an agent to hand a task back unless it has started. The lease stays live until the agent does so.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct MoveRequested {
+    pub job: JobId,
+    pub agent: AgentId,
+    pub shard: ShardIndex,
+    pub attempt: AttemptNumber,
+    /// The idle agent that is expected to start the task sooner.
+    pub target: AgentId,
+}
+
+impl MoveRequested {
+    /// Returns the lease of the attempt that the event is about.
+    pub fn lease(&self) -> LeaseId {
+        LeaseId { job: self.job, shard: self.shard, attempt: self.attempt }
+    }
 }
 
 /// Diagnostic output of a failed attempt. The matching `shard.reported_failed` follows immediately.

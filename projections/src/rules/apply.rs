@@ -136,6 +136,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.scheduler.reserve_prefetched_tasks(e.agent, &world.jobs);
         }
         Event::LeaseExpired(e) => scheduling::apply::expired(world, e),
+        Event::MoveRequested(e) => scheduling::moves::requested(world, e),
         Event::LeaseRevoked(e) => scheduling::apply::revoked(world, e),
         Event::AttemptLogged(e) => world.batch.attempt_log = Some((e.lease(), e.text.clone())),
         Event::ShardReportedFailed(e) => scheduling::apply::reported_failed(world, e),

@@ -9,7 +9,7 @@ use crate::random::Random;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, AttemptNumber, Clocks, DurationMs, Epoch, EventIndex, GpuSet, JobId, LeaseId, Phase, ShardIndex,
+    AgentId, AttemptNumber, Clocks, DurationMs, Elapsed, Epoch, EventIndex, GpuSet, JobId, LeaseId, Phase, ShardIndex,
 };
 use serde::{Deserialize, Serialize};
 
@@ -92,6 +92,10 @@ pub struct Attempts {
     observed: CowMap<Key, Observed>,
     /// The observed attempts that have not started.
     fetching: CowMap<Key, AgentId>,
+    /// The attempts whose agents have been asked to hand them back, each with the agent that should get its task.
+    move_targets: CowMap<Key, AgentId>,
+    /// The same attempts by target, each with the time at which its move was requested.
+    incoming_moves: CowMap<(AgentId, Key), Elapsed>,
     /// The meters of the jobs that have observed attempts.
     meters: CowMap<JobId, Meter>,
     /// The metered jobs, ordered by when their escrow runs out ([`Meter::due`]).
@@ -99,7 +103,7 @@ pub struct Attempts {
     interrupted: CowMap<Key, Interrupted>,
 }
 
-impl_root!(Attempts { observed, fetching, meters, top_ups, interrupted });
+impl_root!(Attempts { observed, fetching, move_targets, incoming_moves, meters, top_ups, interrupted });
 
 impl Attempts {
     /// Returns the last report on a live attempt, if there has been one.
@@ -130,6 +134,27 @@ impl Attempts {
         (attempts.collect(), is_partial)
     }
 
+    /// Returns the agent that a task should move to, if its own agent has been asked for it and has not answered.
+    pub fn move_target(&self, lease: LeaseId) -> Option<AgentId> {
+        self.move_targets.get(&key(lease)).copied()
+    }
+
+    /// Returns when each of the unanswered moves to an agent was requested.
+    pub(crate) fn incoming_moves(&self, target: AgentId) -> impl Iterator<Item = Elapsed> {
+        self.incoming_moves.of(target).map(|(_, requested_at)| *requested_at)
+    }
+
+    pub(crate) fn request_move(&mut self, lease: LeaseId, target: AgentId, now: Elapsed) {
+        self.move_targets.insert(key(lease), target);
+        self.incoming_moves.insert((target, key(lease)), now);
+    }
+
+    fn forget_move(&mut self, lease: LeaseId) {
+        if let Some(target) = self.move_targets.remove(&key(lease)) {
+            self.incoming_moves.remove(&(target, key(lease)));
+        }
+    }
+
     pub(crate) fn meter(&self, job: JobId) -> Meter {
         self.meters.get(&job).copied().unwrap_or_default()
     }
@@ -151,7 +176,10 @@ impl Attempts {
     }
 
     pub(crate) fn observe(&mut self, lease: LeaseId, seen: Observed) {
-        self.end(lease);
+        if seen.phase >= Phase::Running {
+            self.forget_move(lease);
+        }
+        self.forget_report(lease);
         self.meters.get_or_default(lease.job).add(&seen, 1);
         self.observed.insert(key(lease), seen);
         if matches!(seen.phase, Phase::Fetching | Phase::Building) {
@@ -160,6 +188,11 @@ impl Attempts {
     }
 
     pub(super) fn end(&mut self, lease: LeaseId) {
+        self.forget_move(lease);
+        self.forget_report(lease);
+    }
+
+    fn forget_report(&mut self, lease: LeaseId) {
         let Some(seen) = self.observed.remove(&key(lease)) else { return };
         self.fetching.remove(&key(lease));
         let meter = self.meters.get_or_default(lease.job);

@@ -36,8 +36,8 @@ pub struct History {
     pub saved_usage: TaskUsage,
     /// How long a task's next agent has to stay, because the task has outlasted others without saving a checkpoint.
     pub stay_min: DurationMs,
-    /// The agent that has built the job's software for this task, and is therefore preferred.
-    pub(crate) built_by: Option<AgentId>,
+    /// The agent that has built the job's software for this task, or to which the task is moving.
+    pub(crate) preferred_agent: Option<AgentId>,
     has_seen_crash: bool,
     pub setbacks: Setbacks,
 }
@@ -74,7 +74,7 @@ pub(super) static EMPTY: History = History {
     used_time: DurationMs(0),
     saved_usage: TaskUsage::NONE,
     stay_min: DurationMs(0),
-    built_by: None,
+    preferred_agent: None,
     has_seen_crash: false,
     setbacks: Setbacks { failed_by: Vec::new(), crashed: Vec::new(), lost: Vec::new(), overruns: 0 },
 };

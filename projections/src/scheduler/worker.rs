@@ -180,7 +180,12 @@ impl Worker {
 
     /// Returns whether a shard could start without waiting for any other.
     pub(crate) fn is_idle_for(&self, demand: &Demand) -> bool {
-        self.prefetched < self.free().count_of(demand.resources())
+        self.idle_count_for(demand) > 0
+    }
+
+    /// Returns how many more such shards the agent could start at once.
+    pub(crate) fn idle_count_for(&self, demand: &Demand) -> u32 {
+        self.free().count_of(demand.resources()).saturating_sub(self.prefetched)
     }
 
     /// Returns the share of the agent that a shard takes up, in CPUs.

@@ -7,6 +7,7 @@ mod dependencies;
 mod export;
 mod harness;
 mod manual;
+mod moves;
 mod outages;
 mod placement;
 mod properties;

@@ -51,6 +51,8 @@ pub(super) struct SimHost {
     building: BTreeMap<LeaseId, Instant>,
     /// The cancelled tasks whose logs have yet to be delivered.
     salvaged: Vec<LeaseId>,
+    /// The tasks that have been given up unstarted, until the session is told.
+    handed_back: Vec<LeaseId>,
     /// The unsent checkpoint events of suspended commands, last first.
     suspended: Vec<ShardEvent>,
 }
@@ -69,6 +71,7 @@ impl SimHost {
             running: BTreeMap::new(),
             building: BTreeMap::new(),
             salvaged: Vec::new(),
+            handed_back: Vec::new(),
             suspended: Vec::new(),
         }
     }
@@ -78,6 +81,7 @@ impl SimHost {
         let running: Vec<LeaseId> = self.running.keys().copied().collect();
         self.queue = RunQueue::new(self.capacity);
         self.building.clear();
+        self.handed_back.clear();
         self.start_number += 1;
         running.iter().for_each(|lease| self.stop(*lease));
         running
@@ -139,7 +143,8 @@ impl SimHost {
             ));
         }
         let now = Instant::now();
-        if let Some((lease, _)) = self.building.extract_if(.., |_, end| *end <= now).next() {
+        self.handed_back.extend(self.building.extract_if(.., |_, end| *end <= now).map(|(lease, _)| lease));
+        if let Some(lease) = self.handed_back.pop() {
             let outcome = AttemptOutcome::Failed { code: FailureCode::NotStartedInTime, detail: String::new() };
             return Some(ShardEvent::Ended(lease, outcome));
         }
@@ -227,10 +232,20 @@ impl Host for SimHost {
         shard.done_at = shard.done_at.map(|at| at + extra);
     }
 
+    fn hand_back(&mut self, lease: LeaseId) {
+        let is_fetching = self.running.get(&lease).is_some_and(|shard| shard.started > Instant::now());
+        if is_fetching || self.building.contains_key(&lease) {
+            self.stop(lease);
+            self.cancel(lease);
+            self.handed_back.push(lease);
+        }
+    }
+
     fn cancel(&mut self, lease: LeaseId) {
         self.salvaged.extend(self.running.get(&lease).and_then(|shard| shard.assign.task.as_ref()).map(|_| lease));
         self.queue.withdraw(lease);
         self.building.remove(&lease);
+        self.handed_back.retain(|other| *other != lease);
         self.stop(lease);
         self.start_waiting();
     }

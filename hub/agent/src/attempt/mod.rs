@@ -3,7 +3,8 @@
 //! Such an executor
 //!
 //! 1. finds its [`Attempt`] with [`Attempt::of`],
-//! 2. calls [`Attempt::capture`] before it starts the program, and appends what that prints to the [`Logs`],
+//! 2. calls [`Attempt::capture`] and [`Attempt::commit_to_start`] before it starts the program, and appends what that
+//!    prints to the [`Logs`],
 //! 3. calls [`Attempt::attach`] with the output files, or [`Attempt::attach_value`] with a large value, and
 //! 4. returns an encoded `TaskResult` that has no logs and no outputs.
 //!
@@ -23,7 +24,7 @@ use crate::blobs::ShardBlobs;
 use build::BuildWait;
 use forge_adapters::command::{CallSums, Outcome, TreeEntry};
 use forge_event::{AttemptStatus, DurationMs, EventIndex, LeaseId, Phase, ProjectId, Resources};
-use forge_kernels::host::Host;
+use forge_kernels::host::{Host, Stop};
 use forge_protocol::{TaskSample, TaskTerms};
 use gauge::Gauge;
 use std::fs::File;
@@ -59,6 +60,8 @@ pub struct Attempt {
     shutdown: Shutdown,
     created: Instant,
     course: Mutex<Course>,
+    /// Whether the program may start. The executor and a hand-back race to set it, and the first one wins.
+    may_start: OnceLock<bool>,
 }
 
 /// How far an attempt at a task has got.
@@ -156,6 +159,7 @@ impl Attempt {
             shutdown: Shutdown::default(),
             created: Instant::now(),
             course: Mutex::default(),
+            may_start: OnceLock::new(),
         }
     }
 
@@ -179,8 +183,22 @@ impl Attempt {
         self.course.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Rules out handing the task back. Call it before the step that lets the user's program or call run.
+    ///
+    /// # Errors
+    /// [`Stop::Cancelled`] if the task has been handed back, so that it must not start.
+    pub fn commit_to_start(&self) -> Result<(), Stop> {
+        if *self.may_start.get_or_init(|| true) { Ok(()) } else { Err(Stop::Cancelled) }
+    }
+
+    /// Makes sure that the program never starts. Returns `false` if it is too late for that.
+    pub(crate) fn forbid_start(&self) -> bool {
+        !*self.may_start.get_or_init(|| false)
+    }
+
     /// Records that the program, or the next call of a batch, is starting.
     pub(crate) fn start(&self) {
+        assert_eq!(self.may_start.get(), Some(&true), "an executor must commit to starting a program first");
         let mut course = self.course();
         course.started.get_or_insert_with(Instant::now);
         course.call_count += 1;

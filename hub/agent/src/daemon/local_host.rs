@@ -57,6 +57,10 @@ impl Host for LocalHost {
         self.work.suspend(lease);
     }
 
+    fn hand_back(&mut self, lease: LeaseId) {
+        self.work.hand_back(lease, "another agent can start the task sooner");
+    }
+
     fn renew(&mut self, assign: Assign) {
         self.work.renew(assign);
     }

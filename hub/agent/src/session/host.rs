@@ -34,6 +34,10 @@ pub trait Host: Send {
     /// Raises a task's total time limit to this duration, unless it is already higher.
     fn raise_time(&mut self, _: LeaseId, _: DurationMs) {}
 
+    /// Ends a task with `not_started_in_time` if its program has not started, and makes sure that it never does. Does
+    /// nothing for any other lease.
+    fn hand_back(&mut self, lease: LeaseId);
+
     /// Stops a shard, or drops it if it has not started.
     fn cancel(&mut self, lease: LeaseId);
 

@@ -340,28 +340,23 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             Err(end) => return Err(end),
         };
         match message {
-            HubToAgent::Addresses(hubs) => {
-                self.agent.host.hubs_changed(&hubs);
-                Ok(())
-            }
-            HubToAgent::Evict(digests) => {
-                self.agent.host.evict(digests);
-                Ok(())
-            }
+            HubToAgent::Addresses(hubs) => self.agent.host.hubs_changed(&hubs),
+            HubToAgent::Evict(digests) => self.agent.host.evict(digests),
             HubToAgent::TimeRaised(times) => {
                 times.into_iter().for_each(|(lease, time_left)| self.agent.host.raise_time(lease, time_left));
-                Ok(())
             }
+            HubToAgent::HandBack(leases) => leases.into_iter().for_each(|lease| self.agent.host.hand_back(lease)),
             // The node is shutting down. The agent keeps its leases and moves to another node.
-            HubToAgent::Drain => Err(End::Closed { code: CloseCode::GoingAway, was_up: true }),
+            HubToAgent::Drain => return Err(End::Closed { code: CloseCode::GoingAway, was_up: true }),
             // Reconnect. The hub's `Welcome` then shows whether its hash chain of this agent's results differs from the
             // agent's own.
             HubToAgent::SignatureRejected { position } => {
                 tracing::warn!(agent = %self.agent.machine.agent(), position, "the hub rejected a signature");
-                Err(End::Closed { code: CloseCode::Rejoin, was_up: true })
+                return Err(End::Closed { code: CloseCode::Rejoin, was_up: true });
             }
-            other => Err(End::Protocol(format!("unexpected {other:?} on the control stream"))),
+            other => return Err(End::Protocol(format!("unexpected {other:?} on the control stream"))),
         }
+        Ok(())
     }
 
     /// Handles one task's result, then those of all other tasks that are ready.

@@ -6,6 +6,8 @@ mod packs;
 pub(crate) mod pool;
 mod prefetch;
 mod report;
+#[cfg(test)]
+mod tests;
 
 use crate::attempt::{Attempt, Placement, REPORTED_AGE_MIN, Shutdown};
 use crate::blobs::{Blobs, ShardBlobs};
@@ -264,7 +266,8 @@ impl Work {
             let hold_end = self.affinity.next_due().map(|due| self.created + due);
             let hand_back = self.waiting_tasks.iter().filter_map(|(lease, (_, at))| Some(((*at)?, *lease))).min();
             if let Some((_, lease)) = hand_back.filter(|(at, _)| *at <= now) {
-                return ShardEvent::Ended(lease, self.hand_back(lease));
+                self.hand_back(lease, "the agent had no free CPU in time");
+                continue;
             }
             while let Some((job, members)) = self.packs.take_ready(now, |job| self.queue.has_shard_of(job)) {
                 self.pool.upload(job, members, self.report_sender.clone());
@@ -309,8 +312,7 @@ impl Work {
         }
         self.release(lease);
         if self.shutdown.has_begun() {
-            self.cancel(lease);
-            self.events.push_back(ShardEvent::Ended(lease, handed_back(SHUTTING_DOWN)));
+            self.hand_back(lease, SHUTTING_DOWN);
         }
     }
 
@@ -344,12 +346,17 @@ impl Work {
         self.events.extend(outcome.map(|outcome| ShardEvent::Ended(lease, outcome)));
     }
 
-    /// Gives up a shard that has not started, so that an agent with a free CPU can run it.
-    fn hand_back(&mut self, lease: LeaseId) -> AttemptOutcome {
-        tracing::debug!(%lease, "handing back a shard that has not started");
-        self.withdraw(lease);
-        self.start_waiting();
-        handed_back("the agent had no free CPU in time")
+    /// Gives a task back to the hub, unless its program has started. It then never starts under this lease.
+    pub(crate) fn hand_back(&mut self, lease: LeaseId, why: &str) {
+        let is_unstarted = match self.running.get(&lease) {
+            Some(host) => host.is_task() && !host.is_cancelled() && host.attempt().is_some_and(Attempt::forbid_start),
+            None => self.waiting_tasks.contains_key(&lease),
+        };
+        if is_unstarted {
+            tracing::debug!(%lease, why, "handing back a task that has not started");
+            self.cancel(lease);
+            self.events.push_back(ShardEvent::Ended(lease, handed_back(why)));
+        }
     }
 
     /// Returns what a task has printed so far.

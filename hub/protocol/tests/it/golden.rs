@@ -170,6 +170,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
             HubToAgent::RetireWorkers(WorkerGroup { project: ProjectId(7), submitter: KeyId(9), name: "9f2c".into() }),
         ),
         ("evict", HubToAgent::Evict(vec![Digest([7; 32])])),
+        ("hand_back", HubToAgent::HandBack(vec![lease()])),
     ]
 }
 

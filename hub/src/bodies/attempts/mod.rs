@@ -306,7 +306,6 @@ fn reason_of(revocation: RevokeReason) -> RequeueReason {
         RevokeReason::Cancelled => RequeueReason::Cancelled,
         RevokeReason::Disallowed => RequeueReason::Disallowed,
         RevokeReason::Unfunded => RequeueReason::Unfunded,
-        RevokeReason::Moved => RequeueReason::Moved,
         RevokeReason::PreemptedTooOften => RequeueReason::PreemptedTooOften,
     }
 }

@@ -69,6 +69,16 @@ impl<C: Connection> Session<'_, C> {
             self.record(AttemptsObserved { agent: self.agent, epoch: self.epoch, attempts }.into());
         }
         self.send_raised_times(&shards).await;
+        self.repeat_move_requests(&shards).await;
+    }
+
+    /// Asks again for the reported tasks that should move, in case the agent or this session has missed the request.
+    async fn repeat_move_requests(&mut self, shards: &[(LeaseId, u16)]) {
+        let mut leases = Vec::from_iter(shards.iter().map(|(lease, _)| *lease));
+        self.hub.read(|world| leases.retain(|lease| world.scheduler.attempts().move_target(*lease).is_some()));
+        if !leases.is_empty() {
+            self.send_control(&HubToAgent::HandBack(leases)).await;
+        }
     }
 
     /// Tells the agent of the raised time limits that this session has not sent yet.

@@ -82,6 +82,7 @@ pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
         | Event::AttemptsObserved(_)
         | Event::AttemptSalvaged(_)
         | Event::AttemptSaving(_)
+        | Event::MoveRequested(_)
         | Event::TasksResumed(_)
         | Event::AgentsObserved(_)
         | Event::JobSubmitted(_)

@@ -316,6 +316,9 @@ event_data! { |e, cx|
     }
     LeasesRenewed "leases.renewed" { agent: String, epoch: Epoch, grants: Vec<EventIndex> }
     LeaseExpired "lease.expired" { job: String, agent: String, shards: Runs, attempt: AttemptNumber }
+    MoveRequested "move.requested" {
+        job: String, agent: String, shard: ShardIndex, attempt: AttemptNumber, target: String
+    }
     LeaseRevoked "lease.revoked" {
         job: String, agent: String, shards: Runs, attempt: AttemptNumber, reason: RevokeReason,
     }

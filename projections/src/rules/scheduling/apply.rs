@@ -1,6 +1,7 @@
 //! How events about leases affect the subsystems.
 
 use super::assign::terms;
+use super::moves;
 use super::retry::candidates;
 use crate::jobs::Progress;
 use crate::rules::jobs::apply::advance;
@@ -102,7 +103,6 @@ pub fn revoked(world: &mut World, e: &LeaseRevoked) {
             RequeueReason::Cancelled,
         ),
         RevokeReason::Unfunded => (Some(world.jobs[e.job].updated), RequeueReason::Unfunded),
-        RevokeReason::Moved => (Some(world.jobs[e.job].updated), RequeueReason::Moved),
         RevokeReason::Lost => (world.agents[e.agent].lost.map(|lost| lost.index), RequeueReason::Revoked),
         RevokeReason::Disallowed => (withdrawal(world, end), RequeueReason::Disallowed),
         RevokeReason::PreemptedTooOften => (Some(world.jobs[e.job].updated), RequeueReason::PreemptedTooOften),
@@ -136,7 +136,9 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
         text.truncate(text.floor_char_boundary(QUOTED_BYTES_MAX));
         text.push('…');
     }
+    let move_target = moves::confirmed_target(world, e);
     let reason = match e.code {
+        _ if move_target.is_some() => RequeueReason::Moved,
         FailureCode::AgentDiskFull => RequeueReason::DiskFull,
         FailureCode::NotStartedInTime if may_hand_back(world, e) => RequeueReason::HandedBack,
         _ if raise_reservation(world, e) => RequeueReason::Underestimated,
@@ -146,9 +148,19 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
     let built = Vec::from_iter(end.leases().filter(|lease| world.scheduler.is_set_aside(e.agent, *lease)));
     end_without_result(world, end, reason, Some(Diagnostic { code: e.code, text }));
+    if let Some(target) = move_target {
+        prefer_agent(world, e.job, e.shards.0[0].first, target);
+    }
     if reason == RequeueReason::HandedBack {
         metering::handed_back(world, e.job, e.agent);
         built.into_iter().for_each(|lease| record_build(world, e.agent, lease));
+    }
+}
+
+/// Makes the next attempt at a task go to an agent if that has room.
+fn prefer_agent(world: &mut World, job: JobId, task: ShardIndex, agent: AgentId) {
+    if world.scheduler.work(job).is_some_and(|work| !work.is_accepted(task)) {
+        amend_history(world, job, task, |history| history.preferred_agent = Some(agent));
     }
 }
 
@@ -156,7 +168,7 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
 fn record_build(world: &mut World, agent: AgentId, lease: LeaseId) {
     if world.scheduler.work(lease.job).is_some_and(|work| !work.is_accepted(lease.shard)) {
         world.scheduler.record_start(&world.jobs[lease.job], lease, agent);
-        amend_history(world, lease.job, lease.shard, |history| history.built_by = Some(agent));
+        prefer_agent(world, lease.job, lease.shard, agent);
     }
 }
 

@@ -136,16 +136,16 @@ pub(super) fn place(
     Some((agent, world.scheduler.workers()[agent].room_for(demand).into()))
 }
 
-/// Like [`place`], but considers only the agent that has built the software for a task, if that will stay long enough.
-pub(super) fn place_with_builder(
+/// Like [`place`], but considers only a task's preferred agent, if that will stay long enough.
+pub(super) fn place_with_preferred_agent(
     d: &Decider<'_>,
     (id, task): (JobId, ShardIndex),
     demand: &Demand,
     is_eligible: impl Fn(AgentId) -> bool,
 ) -> Option<(AgentId, u64)> {
     let world = &*d.world;
-    // Ignore the agent that built the software if it has been removed from the state since.
-    let agent = world.scheduler.history(id, task).built_by.filter(|agent| world.agents.get(*agent).is_some())?;
+    // Ignore the preferred agent if it has been removed from the state since.
+    let agent = world.scheduler.history(id, task).preferred_agent.filter(|agent| world.agents.get(*agent).is_some())?;
     let workers = world.scheduler.workers();
     let room = workers[agent].room_for(demand);
     let is_usable = room > 0

@@ -1,44 +1,67 @@
 //! Moving tasks that have not started to idle agents, so that a slow link or a long queue does not hold up a job.
+//!
+//! Only a task's agent knows whether it has started, because its last report may be out of date. The hub therefore asks
+//! for the task and leaves its lease alone. The agent either hands it back, or goes on to report it as running.
 
-use super::assign::{assign, place, startable_count};
-use super::revoke;
+use super::assign::place;
 use crate::demand::Demand;
 use crate::rules::decide::Decider;
-use crate::rules::{metering, outages};
+use crate::rules::outages;
+use crate::world::World;
 use alloc::collections::BTreeSet;
-use forge_event::{AgentId, AttemptLimit, JobId, LeaseId, RevokeReason, Role, Runs};
+use forge_event::{AgentId, AttemptLimit, DurationMs, FailureCode, JobId, LeaseId, MoveRequested, ShardReportedFailed};
 
 /// One batch considers this many unstarted attempts of the oldest jobs, plus a random sample of the same size.
 const UNSTARTED_SEEN_MAX: usize = 128;
 /// An attempt that has been reported as fetching is assumed to need at least this much longer.
 const REMAINING_US_MIN: u64 = 1_000_000;
+/// How long an unanswered request keeps other tasks from moving to the same CPUs.
+const ANSWER_TIME_MAX: DurationMs = DurationMs(10_000);
 
-/// Moves tasks to agents that have nothing better to do. Call it after everything else has been assigned.
+/// Requests moves to agents that have nothing better to do. Call it after everything else has been assigned.
 pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
     if !d.world.scheduler.workers().any_ready() {
         return;
     }
     let unstarted = d.sample(UNSTARTED_SEEN_MAX, |count, random| d.world.scheduler.attempts().fetching(count, random));
     let mut unplaceable = BTreeSet::new();
-    for (lease @ LeaseId { job, shard, .. }, holder) in unstarted {
+    for (lease @ LeaseId { job, shard, attempt }, holder) in unstarted {
         d.working_on(job);
         let Some(target) = better_agent(d, lease, holder, &mut unplaceable).filter(|_| d.may_assign()) else {
             continue;
         };
-        revoke::stop(d, holder, lease, RevokeReason::Moved);
-        // Ask for another event batch to assign what the revocation has put back into the queue: the other tasks that
-        // shared this lease, and this task too if the job cannot afford to restart it now.
-        d.defer_if(true);
-        let is_ready = d.world.scheduler.work(job).is_some_and(|work| !work.is_paused && work.wait(shard).is_some());
-        if is_ready && startable_count(d.world, job) > 0 {
-            let attempt = d.world.scheduler.history(job, shard).last_attempt + 1;
-            assign(d, job, target, Runs::one(shard), attempt, Role::Work);
-        } else {
-            // Check the job's credits now. If the revoked lease was its last, no later batch would notice that it has
-            // run out of them.
-            metering::settle(d);
+        d.emit(MoveRequested { job, agent: holder, shard, attempt, target });
+    }
+}
+
+/// Records that an agent is being asked to hand a task back.
+pub fn requested(world: &mut World, e: &MoveRequested) {
+    world.batch.because(world.jobs[e.job].updated);
+    let now = world.elapsed();
+    world.scheduler.attempts_mut().request_move(e.lease(), e.target, now);
+}
+
+/// Returns the agent that a task moves to, if this report hands it back as requested.
+pub(super) fn confirmed_target(world: &World, e: &ShardReportedFailed) -> Option<AgentId> {
+    if e.code != FailureCode::NotStartedInTime || e.shards.count() != 1 {
+        return None;
+    }
+    let lease = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
+    world.scheduler.attempts().move_target(lease)
+}
+
+/// Returns whether an agent could start a task at once, besides those that are about to move to it.
+fn has_idle_room(d: &Decider<'_>, agent: AgentId, demand: &Demand) -> bool {
+    let scheduler = &d.world.scheduler;
+    let mut idle_count = scheduler.workers()[agent].idle_count_for(demand);
+    for requested_at in scheduler.attempts().incoming_moves(agent) {
+        let answer_due = requested_at.after(ANSWER_TIME_MAX);
+        if answer_due > d.world.elapsed() {
+            idle_count = idle_count.saturating_sub(1);
+            d.wake_at(d.world.clocks().date_of(answer_due));
         }
     }
+    idle_count > 0
 }
 
 /// Returns an idle agent that is expected to start a task in less than half the time that its holder still needs.
@@ -58,10 +81,11 @@ fn better_agent(
     let grant = scheduler.leases().find(holder, lease)?;
     let history = work.history(shard);
     if work.is_paused
+        || scheduler.attempts().move_target(lease).is_some()
         || history.has_reached(AttemptLimit::Moves)
         || work.race(shard).is_some()
         || history.setbacks.is_suspect()
-        // A disconnected agent may have started the task without being able to report that.
+        // A disconnected agent cannot answer.
         || d.world.agents[holder].session.is_none()
         || outages::may_have_held_up(d, grant)
     {
@@ -75,12 +99,12 @@ fn better_agent(
     }
     let is_idle = |agent| {
         agent != holder
-            && workers[agent].is_idle_for(&demand)
+            && has_idle_room(d, agent, &demand)
             && workers[agent].stays_for(history.stay_min, d.world.elapsed())
             && !history.setbacks.failed_by.contains(&agent)
     };
     let Some((target, _)) = place(d, (id, shard), &demand, is_idle) else {
-        let any_idle = place(d, (id, shard), &demand, |agent| workers[agent].is_idle_for(&demand));
+        let any_idle = place(d, (id, shard), &demand, |agent| has_idle_room(d, agent, &demand));
         unplaceable.extend(any_idle.is_none().then_some(key));
         return None;
     };

@@ -8,7 +8,7 @@
 
 use super::affinity::FreedCpus;
 use super::assign::{
-    agents_to_withhold, assign_batches, even_share, has_software, place, place_with_builder, startable_count,
+    agents_to_withhold, assign_batches, even_share, has_software, place, place_with_preferred_agent, startable_count,
 };
 use super::crashes;
 use super::retry::candidates;
@@ -225,7 +225,7 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
         let history = work.history(shard);
         let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);
         let numbers = (history.last_attempt, history.attempt_number(history.last_attempt));
-        let agents = (avoids_until, avoided_agent(world, id, shard), history.built_by);
+        let agents = (avoids_until, avoided_agent(world, id, shard), history.preferred_agent);
         (numbers, &history.setbacks, agents, job.time_limit(shard), work.demand(job, shard).resources())
     };
     let first_terms = terms(first);
@@ -234,8 +234,8 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
 
     let may_retry = may_retry(d, id, first, demand);
     let may_retry = |agent| stays(agent) && may_retry(agent);
-    let builder = place_with_builder(d, (id, first), demand, may_retry);
-    if let Some((agent, room)) = builder.or_else(|| place(d, (id, first), demand, may_retry)) {
+    let preferred = place_with_preferred_agent(d, (id, first), demand, may_retry);
+    if let Some((agent, room)) = preferred.or_else(|| place(d, (id, first), demand, may_retry)) {
         let shards = Runs::ascending(alike.take(room.min(count_max) as usize));
         return Offer::Leases { agent, shards, batch_size: 1, attempt: work.history(first).last_attempt + 1 };
     }

@@ -79,6 +79,7 @@ impl Runner {
             "job.agent_excluded" => format!("{agent} from {job} until {}s", seconds(&text("until"))),
             "job.agent_readmitted" => format!("{agent} to {job}"),
             "lease.expired" => format!("{} on {agent}, attempt {attempt}", shards()),
+            "move.requested" => format!("{job}/{} from {agent} to {}", text("shard"), self.name_of(&text("target"))),
             "lease.revoked" => format!("{} on {agent}, attempt {attempt}, {}", shards(), text("reason")),
             "result.accepted" => format!("{} from {agent}, attempt {attempt}", shards()),
             "result.rejected" => format!("{} from {agent}, attempt {attempt}, {}", shards(), text("code")),

@@ -40,8 +40,8 @@ pub struct EmulatedHost {
 
 struct Attempt {
     arrived: Instant,
-    /// When the program started.
-    started: Arc<OnceLock<Instant>>,
+    /// When the program started. It is set to `None` if the task is handed back first.
+    started: Arc<OnceLock<Option<Instant>>>,
     /// The async task that emulates the attempt. `None` while the attempt waits for a CPU.
     task: Option<AbortHandle>,
 }
@@ -78,7 +78,9 @@ impl EmulatedHost {
                     let detail = error.to_string();
                     return (lease, AttemptOutcome::Failed { code: FailureCode::BlobUnreachable, detail });
                 }
-                started.get_or_init(Instant::now);
+                if started.get_or_init(|| Some(Instant::now())).is_none() {
+                    return (lease, handed_back());
+                }
                 sleep(workload.duration(lease.shard)).await;
                 let (pack, result) = workload.products(lease.shard);
                 transfers.deliver(pack, &access).await;
@@ -95,6 +97,10 @@ impl EmulatedHost {
     }
 }
 
+fn handed_back() -> AttemptOutcome {
+    AttemptOutcome::Failed { code: FailureCode::NotStartedInTime, detail: String::new() }
+}
+
 impl Host for EmulatedHost {
     fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
         self.attempts.insert(assign.lease, Attempt { arrived: Instant::now(), started: Arc::default(), task: None });
@@ -103,10 +109,22 @@ impl Host for EmulatedHost {
         None
     }
 
+    fn hand_back(&mut self, lease: LeaseId) {
+        let Some(attempt) = self.attempts.get_mut(&lease) else { return };
+        if attempt.started.set(None).is_err() {
+            return;
+        }
+        self.queue.withdraw(lease);
+        let answer = self.tasks.spawn(async move { (lease, handed_back()) });
+        if let Some(download) = attempt.task.replace(answer) {
+            download.abort();
+        }
+    }
+
     fn cancel(&mut self, lease: LeaseId) {
         if let Some(Attempt { started, task: Some(task), .. }) = self.end(lease) {
             task.abort();
-            self.workload.stopped_count.fetch_add(started.get().is_some().into(), Relaxed);
+            self.workload.stopped_count.fetch_add(started.get().is_some_and(Option::is_some).into(), Relaxed);
         }
     }
 
@@ -132,7 +150,7 @@ impl Host for EmulatedHost {
     fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
         let attempt = self.attempts.get(&lease).filter(|attempt| attempt.arrived.elapsed() >= REPORTED_AGE_MIN)?;
         let run_time = self.workload.duration(lease.shard).saturating_sub(HOLD);
-        let (phase, ran) = match attempt.started.get().map(Instant::elapsed) {
+        let (phase, ran) = match attempt.started.get().and_then(Option::as_ref).map(Instant::elapsed) {
             None => (Phase::Fetching, Duration::ZERO),
             Some(ran) if ran < run_time => (Phase::Running, ran),
             Some(_) => (Phase::Delivering, run_time),

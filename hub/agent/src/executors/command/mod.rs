@@ -238,6 +238,7 @@ impl Executor for Commands {
         );
         process.stdout.clone_from(&invocation.stdout);
         let logs = attempt_of(host)?.capture(options.log_limit_bytes);
+        attempt_of(host)?.commit_to_start()?;
         attempt_of(host)?.start();
         let grace_period = limits.grace_period;
         let can_checkpoint = !invocation.checkpoint.is_empty();

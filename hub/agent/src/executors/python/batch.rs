@@ -309,6 +309,7 @@ impl<'a> Batch<'a> {
             self.spec.items.read(first, items, self.capture.host.blobs())?;
         }
         let request = serde_json::to_vec(&request).expect("a request is JSON");
+        attempt_of(self.capture.host)?.commit_to_start()?;
         process.send(&[Some(&request), items.as_deref()], Instant::now() + START_TIME_MAX, &mut self.capture)?;
         let start = Instant::now();
         loop {
