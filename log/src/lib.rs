@@ -25,6 +25,8 @@ mod backup;
 mod election;
 mod encoding;
 pub mod files;
+#[cfg(test)]
+mod golden;
 mod handover;
 pub mod log;
 pub mod machine;

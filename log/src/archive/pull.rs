@@ -392,3 +392,38 @@ impl Archive {
         respond(sender, &PullResponse::End).await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{Listing, PullRequest, PullResponse};
+    use crate::encoding::to_bytes;
+    use crate::golden::assert_golden;
+    use crate::log::SealedSegment;
+    use forge_event::{Digest, Head};
+
+    #[test]
+    fn pull_messages_match_the_golden_file() {
+        let before = Head { batches: 5, events: 9, digest: Digest([1; 32]) };
+        let head = Head { batches: 6, events: 11, digest: Digest([2; 32]) };
+        let segment = SealedSegment {
+            cluster: Digest([3; 32]),
+            before,
+            head,
+            raft_index: 200,
+            digest: Digest([4; 32]),
+            bytes: 300,
+        };
+        let listing = Listing { base: Some(SealedSegment { bytes: 400, ..segment }), segments: vec![segment] };
+        let messages = [
+            ("request list", to_bytes(&PullRequest::List { after: 9 })),
+            ("request segment", to_bytes(&PullRequest::Segment { first: 10 })),
+            ("request batches", to_bytes(&PullRequest::Batches { after: before, upto: 200 })),
+            ("request handover", to_bytes(&PullRequest::Handover { format: 7 })),
+            ("response list", to_bytes(&PullResponse::List(listing))),
+            ("response part", to_bytes(&PullResponse::Part(b"part"))),
+            ("response end", to_bytes(&PullResponse::End)),
+            ("response rejected", to_bytes(&PullResponse::Rejected("why".into()))),
+        ];
+        assert_golden("pull.txt", &messages);
+    }
+}

@@ -2,10 +2,12 @@
 
 use super::format::{SegmentReader, SegmentWriter};
 use super::segment::{SegmentFile, base_name, list, segment_name};
+use crate::encoding::to_bytes;
 use crate::files::{Files, RealFiles};
+use crate::golden::assert_golden;
 use crate::log::{ReadError, ReadFrame, SealedSegment};
-use forge_event::codec::encode_batch;
-use forge_event::{Digest, EventBatch, EventIndex, Fact, Head, ProjectCreated, RulesVersion, Timestamp};
+use forge_event::codec::{encode_batch, frame};
+use forge_event::{Digest, EventBatch, EventIndex, Fact, Head, ProjectCreated, Release, RulesVersion, Timestamp};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
@@ -41,6 +43,28 @@ fn read(files: &Arc<dyn Files>, file: &SegmentFile) -> Result<Vec<ReadFrame>, Re
         batches.push(batch);
     }
     Ok(batches)
+}
+
+/// The layout is frozen. Only another version of the compressor may change the bytes of a block.
+#[test]
+fn segment_matches_the_golden_file() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
+    let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
+    // The archive reads only a batch's header, so this batch depends on neither the release nor its events.
+    let before = Head { batches: 5, events: 9, digest: Digest([3; 32]) };
+    let release = Release { major: 1, minor: 2, patch: 3 };
+    let event_count = 2_u64;
+    let payload = to_bytes(&(release, before, Timestamp(1000), RulesVersion(1), event_count, "events"));
+    let batch = ReadFrame::first_in(&frame(1, &payload).into()).expect("the header is valid");
+
+    let name = segment_name(EventIndex(10));
+    let mut writer = SegmentWriter::create(&files, name.clone(), Digest([4; 32]), before).expect("create");
+    writer.push(&batch).expect("write");
+    writer.finish(&files, 200).expect("verify").write_sidecar(&files).expect("write the sidecar");
+    let sidecar = format!("{name}.note");
+    let written =
+        [name.as_str(), sidecar.as_str()].map(|name| (name, std::fs::read(folder.path().join(name)).expect("read")));
+    assert_golden("segment.txt", &written);
 }
 
 #[test]

@@ -2,5 +2,7 @@
 
 pub mod client;
 pub mod server;
+#[cfg(test)]
+mod tests;
 mod transfer;
 pub mod wire;

@@ -3,6 +3,7 @@
 use super::stream::{MAGIC, VERSION};
 use super::*;
 use crate::files::RealFiles;
+use crate::golden::assert_golden;
 use crate::types::{LogId, Membership, StoredMembership, log_id};
 use forge_event::codec::frame;
 use forge_event::{Head, Release, Version};
@@ -36,12 +37,7 @@ fn snapshot_matches_the_golden_file() {
     let head = SnapshotHead::new(BUILD, head, Some(log_id(3, 9)), members);
     let file = SnapshotFile::write(files.clone(), &head, |out| out.write_all(b"state")).expect("write");
     let bytes = files.read_at(&file.name, 0, 1 << 20).expect("read");
-    let line = format!("snapshot {}\n", forge_event::digest::hex(&bytes));
-    let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/snapshot.txt");
-    if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::write(golden, &line).expect("write the golden file");
-    }
-    assert_eq!(std::fs::read_to_string(golden).expect("read the golden file"), line);
+    assert_golden("snapshot.txt", &[("snapshot", bytes)]);
 }
 
 #[test]

@@ -94,6 +94,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn record_matches_the_golden_file() {
+        let mut bytes = Vec::new();
+        append(&mut bytes, &[7; 32], (b"ent", b"ry"));
+        crate::golden::assert_golden("record.txt", &[("record", bytes)]);
+    }
+
+    #[test]
     fn record_round_trips_and_detects_every_bit_flip() {
         let before = [7; 32];
         let mut bytes = Vec::new();
