@@ -2,6 +2,9 @@
 //!
 //! They are derived from the descriptions of the specs, so a new optional field is advertised and matched as soon as it
 //! is declared. Its default has to mean what agents did before it existed.
+//!
+//! A feature names a field and not its values, so a released field never accepts more values: add a field for them.
+//! `tests/golden/task-values.txt` pins what each field accepts.
 
 use crate::canonical::parse_checked;
 use crate::fields::{Field, Kind, Presence, Type};

@@ -10,3 +10,4 @@ mod prices;
 mod python;
 mod released;
 mod results;
+mod task_values;
