@@ -1,6 +1,8 @@
 //! The folders that tasks share in a container that is dedicated to their agent.
 
-use super::{readable, tree, writable};
+use super::process::unavailable;
+use super::{listing, readable, tree, writable};
+use forge_kernels::host::Stop;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,13 +24,13 @@ pub struct SharedFolders(());
 
 impl SharedFolders {
     /// Registers a sandbox as a user of the shared folders. The first user records which entries cleanup must spare.
-    pub fn join() -> SharedFolders {
+    pub fn join() -> Result<SharedFolders, Stop> {
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         if shared.user_count == 0 {
-            shared.kept = entries();
+            shared.kept = entries()?;
         }
         shared.user_count += 1;
-        SharedFolders(())
+        Ok(SharedFolders(()))
     }
 }
 
@@ -39,7 +41,11 @@ impl Drop for SharedFolders {
         if shared.user_count > 0 {
             return;
         }
-        for path in entries().difference(&shared.kept) {
+        let Ok(entries) = entries() else {
+            tracing::warn!("failed to list what tasks have left");
+            return;
+        };
+        for path in entries.difference(&shared.kept) {
             if let Err(error) = tree::remove(rustix::fs::CWD, path) {
                 tracing::warn!(?path, %error, "failed to remove what a task has left");
             }
@@ -52,8 +58,14 @@ pub fn spare_shared_folders() {
     SHARED.lock().unwrap_or_else(PoisonError::into_inner).user_count += 1;
 }
 
-fn entries() -> BTreeSet<PathBuf> {
-    SHARED_FOLDERS.into_iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path()).collect()
+fn entries() -> Result<BTreeSet<PathBuf>, Stop> {
+    let mut paths = BTreeSet::new();
+    for folder in SHARED_FOLDERS {
+        let listed = listing::list(Path::new(folder), usize::MAX)
+            .map_err(|error| unavailable(format!("cannot list {folder}: {error}")))?;
+        paths.extend(listed.iter().flatten().map(fs::DirEntry::path));
+    }
+    Ok(paths)
 }
 
 /// Returns whether this process runs in a container. Source: systemd's `CONTAINER_INTERFACE.md` and `virt.c`.

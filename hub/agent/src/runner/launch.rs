@@ -102,7 +102,7 @@ impl Sandbox {
         let profile = Profile {
             isolation: self.isolation,
             limits,
-            private: super::private_files::find(self.isolation, &readable, &[]),
+            private: super::private_files::find(self.isolation, &readable, &[])?,
             readable,
             input_inodes,
             commands: None,

@@ -21,6 +21,7 @@ mod held;
 mod input_space;
 mod launch;
 pub(crate) mod layers;
+mod listing;
 mod message;
 mod mode;
 pub(crate) mod netcdf4;

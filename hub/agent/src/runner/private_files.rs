@@ -1,15 +1,18 @@
 //! Finds the credentials and data directories within the paths that a sandbox is given, so that it can hide them.
 
+use super::listing::{if_reachable, list};
 use super::message::Mount;
+use super::process::unavailable;
 use super::readable;
 use super::request::Isolation;
 use forge_api::private::{CREDENTIALS, holds_credentials};
+use forge_kernels::host::Stop;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsString;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
+use std::{fs, io};
 
 /// How many entries are searched in a volume or a path that the owner has granted.
 const GRANTED_ENTRIES_MAX: usize = 20_000;
@@ -33,9 +36,12 @@ struct Search {
 }
 
 /// Returns the value for [`Profile::private`](super::message::Profile::private), and logs each finding once.
-pub fn find(isolation: Isolation, readable: &[String], mounts: &[Mount]) -> Vec<OsString> {
+///
+/// # Errors
+/// If a path cannot be searched, so that tasks must not be given it.
+pub fn find(isolation: Isolation, readable: &[String], mounts: &[Mount]) -> Result<Vec<OsString>, Stop> {
     if isolation == Isolation::Host {
-        return Vec::new();
+        return Ok(Vec::new());
     }
     let granted = Vec::from_iter(readable::granted().iter().filter_map(|path| path.canonicalize().ok()));
     // The owner's own credentials are found however large a folder is, and wherever their links lead.
@@ -43,19 +49,21 @@ pub fn find(isolation: Isolation, readable: &[String], mounts: &[Mount]) -> Vec<
     let software = readable.iter().map(|path| (Mount::in_place(path.clone(), false), false));
     let mut private = BTreeSet::new();
     for (mount, is_volume) in software.chain(mounts.iter().map(|mount| (mount.clone(), true))) {
-        let Ok(root) = fs::canonicalize(&mount.source) else { continue };
+        let unsearchable =
+            |error: io::Error| unavailable(format!("cannot search {} for credentials: {error}", mount.source));
+        let Some(root) = if_reachable(fs::canonicalize(&mount.source)).map_err(unsearchable)? else { continue };
         if readable::is_public(&root) {
             continue;
         }
         let is_granted = is_volume || granted.iter().any(|path| root.starts_with(path));
-        for path in find_below(&root, is_granted, &in_home) {
+        for path in find_below(&root, is_granted, &in_home).map_err(unsearchable)? {
             report(&path, isolation, mount.is_writable);
             let mut seen = if isolation.has_namespaces() { PathBuf::from(&mount.target) } else { root.clone() };
             seen.extend(path.components().skip(root.components().count()));
             private.insert(seen.into_os_string());
         }
     }
-    private.into_iter().collect()
+    Ok(private.into_iter().collect())
 }
 
 /// Logs, at the agent's start, which private files are hidden from tasks and which cannot be hidden.
@@ -67,23 +75,26 @@ pub fn survey(isolation: Isolation, volumes: &[Mount]) {
     if !isolation.has_seccomp() {
         warn_once(format!("{} cannot keep tasks from leaving setuid files", isolation.name()));
     }
-    find(isolation, &readable::resolve(readable::for_commands().into_iter()), volumes);
+    let readable = readable::resolve(readable::for_commands().into_iter());
+    if let Err(Stop::Failed { detail, .. }) = find(isolation, &readable, volumes) {
+        tracing::warn!("{detail}");
+    }
 }
 
 /// Returns the private paths in `root`, or `root` itself. None of these paths contains a link.
-fn find_below(root: &Path, is_granted: bool, in_home: &[PathBuf]) -> Vec<PathBuf> {
+fn find_below(root: &Path, is_granted: bool, in_home: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
     let is_private = |step: &Path| in_home.iter().any(|own| own == step) || holds_credentials(step, step.is_dir());
     if root.ancestors().any(is_private) {
-        return vec![root.into()];
+        return Ok(vec![root.into()]);
     }
-    let search = recent_search(root, if is_granted { GRANTED_ENTRIES_MAX } else { SOFTWARE_ENTRIES_MAX });
+    let search = recent_search(root, if is_granted { GRANTED_ENTRIES_MAX } else { SOFTWARE_ENTRIES_MAX })?;
     if is_granted && !search.is_complete {
         warn_once(format!(
             "only the first {GRANTED_ENTRIES_MAX} entries of {} are searched for credentials; tasks can read any beyond them",
             root.display()
         ));
     }
-    search.found.iter().chain(in_home).filter(|path| path.starts_with(root)).cloned().collect()
+    Ok(search.found.iter().chain(in_home).filter(|path| path.starts_with(root)).cloned().collect())
 }
 
 /// Returns the real paths of the well-known credentials directly in a folder, without listing it.
@@ -96,22 +107,23 @@ fn listed_in(folder: &Path) -> Vec<PathBuf> {
     CREDENTIALS.iter().filter_map(existing).collect()
 }
 
-fn recent_search(root: &Path, entries_max: usize) -> Search {
+fn recent_search(root: &Path, entries_max: usize) -> io::Result<Search> {
     let searches = || SEARCHES.lock().unwrap_or_else(PoisonError::into_inner);
     let key = (root.to_owned(), entries_max);
     let now = Instant::now();
     searches().retain(|_, search| now < search.expires);
     let recent = searches().get(&key).cloned();
     // Search again if a file from the cached result is gone, because its folder may have been renamed.
-    recent.filter(|search| search.found.iter().all(|path| path.exists())).unwrap_or_else(|| {
-        let fresh = search(root, entries_max);
-        searches().insert(key, fresh.clone());
-        fresh
-    })
+    if let Some(recent) = recent.filter(|search| search.found.iter().all(|path| path.exists())) {
+        return Ok(recent);
+    }
+    let fresh = search(root, entries_max)?;
+    searches().insert(key, fresh.clone());
+    Ok(fresh)
 }
 
 /// Searches a folder for private files. The search is breadth first, because credentials are usually near the top.
-fn search(root: &Path, entries_max: usize) -> Search {
+fn search(root: &Path, entries_max: usize) -> io::Result<Search> {
     let started = Instant::now();
     let mut found = Vec::new();
     let mut folders = VecDeque::from([root.to_owned()]);
@@ -119,12 +131,19 @@ fn search(root: &Path, entries_max: usize) -> Search {
     while entries_left > 0
         && let Some(folder) = folders.pop_front()
     {
-        for entry in fs::read_dir(&folder).into_iter().flatten().flatten().take(entries_left) {
+        let Some(entries) = list(&folder, entries_left)? else {
+            // A task could open files by name in a folder that it can enter but not list, so all of it is hidden.
+            if if_reachable(folder.join(".").metadata())?.is_some() {
+                found.push(folder);
+            }
+            continue;
+        };
+        for entry in entries {
             entries_left -= 1;
-            let Ok(kind) = entry.file_type() else { continue };
+            let Some(kind) = if_reachable(entry.file_type())? else { continue };
             let path = entry.path();
             if holds_credentials(&path, kind.is_dir() || kind.is_symlink() && path.is_dir()) {
-                found.extend(path.canonicalize());
+                found.extend(if_reachable(path.canonicalize())?);
             } else if kind.is_dir() {
                 folders.push_back(path);
             }
@@ -133,7 +152,7 @@ fn search(root: &Path, entries_max: usize) -> Search {
             found.extend(listed_in(&folder));
         }
     }
-    Search { found, is_complete: entries_left > 0, expires: started + started.elapsed() * REUSE_FACTOR }
+    Ok(Search { found, is_complete: entries_left > 0, expires: started + started.elapsed() * REUSE_FACTOR })
 }
 
 fn report(path: &Path, isolation: Isolation, is_writable: bool) {
@@ -166,13 +185,39 @@ mod tests {
     use super::*;
 
     #[test]
+    fn folder_that_fails_to_be_listed_fails_the_search() {
+        assert!(search(Path::new("/invalid\0name"), 10).is_err());
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn folder_that_can_be_entered_but_not_listed_is_hidden() {
+        use rustix::fs::{Mode, chmod, mkdir};
+        use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
+
+        let folder = tempfile::tempdir().expect("create a directory");
+        let root = folder.path();
+        mkdir(root.join("closed"), Mode::empty()).expect("create a directory");
+        mkdir(root.join("unlisted"), Mode::XUSR).expect("create a directory");
+        // Without its capabilities, a thread of root has to obey the modes too.
+        let own = capabilities(None).expect("read the capabilities");
+        set_capabilities(None, CapabilitySets { effective: CapabilitySet::empty(), ..own }).expect("drop them");
+        let searched = search(root, 10);
+        set_capabilities(None, own).expect("restore them");
+        for name in ["closed", "unlisted"] {
+            chmod(root.join(name), Mode::RWXU).expect("allow the cleanup");
+        }
+        assert_eq!(searched.expect("search the directory").found, [root.join("unlisted")]);
+    }
+
+    #[test]
     fn search_that_is_cut_short_still_finds_the_credentials_at_the_top() {
         let folder = tempfile::tempdir().expect("create a directory");
         let root = folder.path().canonicalize().expect("the directory exists");
         for name in ["a", "b", ".env", "c", "d"] {
             fs::write(root.join(name), "").expect("write a file");
         }
-        let Search { found, is_complete, .. } = search(&root, 1);
+        let Search { found, is_complete, .. } = search(&root, 1).expect("search the directory");
         assert!(!is_complete && found.contains(&root.join(".env")), "{found:?}");
     }
 }

@@ -104,7 +104,7 @@ impl Workspace {
         host: &mut dyn Host,
     ) -> Result<Workspace, Stop> {
         let isolation = sandbox.isolation();
-        let shared_folders = (isolation == Isolation::Container).then(SharedFolders::join);
+        let shared_folders = (isolation == Isolation::Container).then(SharedFolders::join).transpose()?;
         // An agent that runs as root runs its tasks as `nobody`. Without a mount namespace, that user cannot reach
         // absolute paths in the private data directory, so the workspace goes in the system's temporary directory.
         let is_public = is_root() && !isolation.has_namespaces() && isolation != Isolation::Host;
@@ -123,7 +123,7 @@ impl Workspace {
             profile: Profile {
                 isolation,
                 limits,
-                private: super::private_files::find(isolation, &readable, &mounts),
+                private: super::private_files::find(isolation, &readable, &mounts)?,
                 readable,
                 input_inodes: BTreeSet::new(),
                 commands: None,

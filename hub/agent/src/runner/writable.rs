@@ -3,7 +3,7 @@
 //! The agent runs its owner's interpreters and tools outside the sandbox whenever they have changed, so a task that could
 //! change one would act as the owner.
 
-use super::readable;
+use super::{listing, readable};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -19,12 +19,17 @@ pub fn protect(program: &Path) {
 }
 
 /// Returns a part of the agent's software that tasks could change if they could write to `folder`, which has no links.
+/// A folder of programs that fails to be listed counts as exposed, because its links could lead anywhere.
 pub fn exposed_software(folder: &Path) -> Option<PathBuf> {
     let listed = |variable| Vec::from_iter(std::env::split_paths(&std::env::var_os(variable).unwrap_or_default()));
     let programs = PROGRAMS.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let mut bins = Vec::from_iter(listed("PATH").into_iter().flat_map(std::path::absolute));
     bins.extend(programs.iter().filter_map(|program| program.parent().map(Path::to_owned)));
-    let links = linked_programs(&bins);
+    let mut links = Vec::new();
+    for bin in BTreeSet::from_iter(bins.iter().flat_map(std::fs::canonicalize)) {
+        let Ok(entries) = listing::list(&bin, usize::MAX) else { return Some(bin) };
+        links.extend(linked_programs(entries.into_iter().flatten()));
+    }
     bins.extend(BTreeSet::from_iter(links.iter().flat_map(|link| bins_behind(link))));
     let libraries =
         Vec::from_iter(bins.iter().flat_map(|bin| readable::installation(bin)).filter(|part| !part.ends_with("share")));
@@ -37,10 +42,8 @@ pub fn exposed_software(folder: &Path) -> Option<PathBuf> {
     software.find(|path| path.canonicalize().is_ok_and(|real| real == folder) || can_be_redirected(path, &writable))
 }
 
-/// Returns the links in `bins` that lead to another folder. A broken one counts, because a task could create its target.
-fn linked_programs(bins: &[PathBuf]) -> Vec<PathBuf> {
-    let bins = BTreeSet::from_iter(bins.iter().flat_map(std::fs::canonicalize));
-    let entries = bins.iter().flat_map(std::fs::read_dir).flatten().flatten();
+/// Returns the links that lead to another folder. A broken one counts, because a task could create its target.
+fn linked_programs(entries: impl Iterator<Item = std::fs::DirEntry>) -> Vec<PathBuf> {
     let links = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_symlink())).map(|entry| entry.path());
     links
         .filter(|link| link.read_link().is_ok_and(|target| target.components().count() > 1) && !link.is_dir())

@@ -1,6 +1,7 @@
 //! Builds a root directory that contains only what a task may see.
 
 use super::{SHARED_MEMORY, devices};
+use crate::runner::listing::if_reachable;
 use crate::runner::message::{CommandProfile, Context, HOME, MOUNTED_BASE, Mount, NOBODY, Profile, TMP, USER, WORK};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::mount::{
@@ -87,7 +88,7 @@ fn cover(paths: &[OsString]) -> io::Result<()> {
         });
         match covered {
             // The path has been deleted, lies in a folder that is covered already, or is closed to tasks too.
-            Err(_) if !target.exists() => {}
+            Err(_) if if_reachable(target.metadata())?.is_none() => {}
             covered => covered.context(&format!("hide {}", path.display()))?,
         }
     }
