@@ -44,10 +44,10 @@ fn failed_task_keeps_its_small_files() {
     forge(&home, "job result last --failed --save out", "").with(0).and_error("saved 2 files");
     assert_eq!(read(&home, "out/run.log"), "diverged\n");
 
-    let dump = "echo $TOKEN > crash.log; env | grep ^THREADS > env.log; echo $THREADS > run.log; exit 9";
-    forge(&home, "run --env TOKEN=correct-horse --env THREADS=4", dump).with(9).and_error("discarded: `crash.log`");
+    let dump = "echo $TOKEN | base64 > crash.log; echo 4 > own.log; exit 9";
+    forge(&home, "run --env TOKEN=correct-horse --output own.log", dump).with(9).and_error("discarded: `crash.log`");
     forge(&home, "job result last --failed --save public", "").with(0).and_error("saved 1 file");
-    assert_eq!(read(&home, "public/run.log"), "4\n");
+    assert_eq!(read(&home, "public/own.log"), "4\n");
 
     forge(&home, "run --checkpoint stat", "touch state; exit 85")
         .with(125)

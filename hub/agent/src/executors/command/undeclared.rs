@@ -8,18 +8,15 @@ use forge_api::private::holds_credentials;
 use rustix::fs::FileType;
 use std::collections::{BTreeSet, VecDeque};
 use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// The search ends once it has found this many files and folders.
 const ENTRIES_MAX: usize = 10_000;
 /// Python writes this folder next to any module that it imports.
 const BYTECODE_FOLDER: &str = "__pycache__";
-/// A variable's value that is shorter than this, such as `4`, could occur in any log. It counts only as `NAME=value`.
-const PRIVATE_BYTES_MIN: usize = 8;
 
-/// Handles the files that a task wrote without declaring them. If the task failed and had no secrets, the small ones
-/// are added to `outputs`. Returns the files that are discarded.
+/// Handles the files that a task wrote without declaring them. If the task failed and had neither secrets nor
+/// variables, the small ones are added to `outputs`. Returns the files that are discarded.
 pub fn settle(
     workspace: &Workspace,
     spec: &Spec,
@@ -37,13 +34,10 @@ pub fn settle(
     paths.retain(|path| !sources.contains(path));
 
     let has_room = *outcome != Outcome::TooManyOutputs && outputs.len() + KEPT_FILES_MAX <= TREE_ENTRIES_MAX;
-    if !outcome.is_success() && secrets.is_empty() && has_room {
-        let mut private = Vec::new();
-        for (name, value) in invocation.env.iter().filter(|(name, _)| spec.env.contains_key(name)) {
-            let text = if value.len() < PRIVATE_BYTES_MIN { format!("{name}={value}") } else { value.clone() };
-            private.push((name.clone(), text));
-        }
-        keep_small(workspace, &private, &mut paths, outputs);
+    // Colleagues can read kept files, and any file, such as a crash report, may hold the environment in some encoding.
+    let has_private_values = !secrets.is_empty() || !spec.env.is_empty();
+    if !outcome.is_success() && !has_private_values && has_room {
+        keep_small(workspace, &mut paths, outputs);
     }
     let (secret, public): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| has_secret(path, secrets));
     let mut discarded = Discarded::of(&public);
@@ -63,18 +57,8 @@ fn has_secret(text: &str, secrets: &[(String, String)]) -> bool {
     secrets.iter().any(|(_, value)| text.contains(value.as_str()))
 }
 
-/// Returns whether a small file may contain the value of a `private` variable, which only the job's owner may see.
-fn may_reveal(workspace: &Workspace, file: &Found, private: &[(String, String)]) -> bool {
-    if private.is_empty() {
-        return false;
-    }
-    let mut bytes = vec![0; file.entry.bytes() as usize];
-    let read = workspace.open_file(&file.entry.path).and_then(|file| file.read_exact_at(&mut bytes, 0));
-    read.is_err() || has_secret(&String::from_utf8_lossy(&bytes), private)
-}
-
 /// Moves the files that may be kept from `paths` to `outputs`. Logs come first, and then the outermost files.
-fn keep_small(workspace: &Workspace, private: &[(String, String)], paths: &mut Vec<String>, outputs: &mut Vec<Found>) {
+fn keep_small(workspace: &Workspace, paths: &mut Vec<String>, outputs: &mut Vec<Found>) {
     let is_log = |path: &str| ["log", "err", ".out"].iter().any(|word| path.to_ascii_lowercase().contains(word));
     paths.sort_by_cached_key(|path| (!is_log(path), path.matches('/').count(), path.clone()));
     let mut allowance = Allowance::default();
@@ -83,7 +67,6 @@ fn keep_small(workspace: &Workspace, private: &[(String, String)], paths: &mut V
             && !holds_credentials(&Path::new("/").join(&path), false)
             && let Ok(found) = Found::file(workspace, &path, path.clone())
             && allowance.take(&found.entry)
-            && !may_reveal(workspace, &found, private)
         {
             outputs.push(Found { is_declared: false, ..found });
         } else {
