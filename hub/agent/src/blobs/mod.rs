@@ -28,9 +28,9 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use tokio::runtime::Handle;
+use tokio::runtime::{Builder, Runtime};
 use transfer::Transfers;
 pub(crate) use transfer::is_refusal;
 
@@ -44,6 +44,17 @@ const INVENTORY_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How often a transfer checks whether its shard has been cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of threads that serve the connections of transfers.
+const TRANSFER_THREADS_MAX: u32 = 8;
+
+/// The runtime for transfers, which is never shut down. Nothing waits for the compute threads of a stopped agent, and
+/// Tokio panics if one of them polls a timer whose runtime has shut down.
+static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+    let thread_count = crate::machine::cpus().clamp(1, TRANSFER_THREADS_MAX) as usize;
+    let runtime =
+        Builder::new_multi_thread().thread_name("forge-transfer").worker_threads(thread_count).enable_all().build();
+    runtime.expect("an agent that is starting can create threads")
+});
 
 /// Blob access shared by all shards of an agent.
 #[derive(Debug)]
@@ -55,16 +66,16 @@ pub struct Blobs {
     /// When the agent's session began, or `None` while it has none.
     connected_at: Mutex<Option<Instant>>,
     scratch: PathBuf,
-    runtime: Handle,
+    runtime: &'static Runtime,
     /// How far the current round of [`Blobs::inventory`] has got, and when the next may start.
     round: Mutex<(cache::Cursor, Instant)>,
 }
 
 impl Blobs {
-    /// Opens the cache in the data directory `data`. HTTP requests run on `runtime`.
+    /// Opens the cache in the data directory `data`.
     ///
     /// The cache exceeds `cache_bytes_max` only while running shards have more than that open.
-    pub fn new(data: &Path, cache_bytes_max: u64, runtime: Handle) -> Blobs {
+    pub fn new(data: &Path, cache_bytes_max: u64) -> Blobs {
         let cache = Cache::open(data.join(FOLDER), cache_bytes_max);
         Blobs {
             cache,
@@ -72,7 +83,7 @@ impl Blobs {
             prefetched_bytes: Arc::default(),
             connected_at: Mutex::new(Some(Instant::now())),
             scratch: data.join(disk::SCRATCH_FOLDER),
-            runtime,
+            runtime: LazyLock::force(&RUNTIME),
             round: Mutex::new((None, Instant::now())),
         }
     }

@@ -24,7 +24,6 @@ pub(crate) struct Rig {
     base: String,
     blobs: Arc<Blobs>,
     data: TempDir,
-    _runtime: Runtime,
 }
 
 #[derive(Default)]
@@ -105,10 +104,9 @@ impl Rig {
                 }
             }
         });
-        let runtime = Runtime::new().expect("a runtime");
         let data = tempfile::tempdir().expect("a directory");
-        let blobs = Arc::new(Blobs::new(data.path(), cache_bytes_max, runtime.handle().clone()));
-        Rig { hub, base, blobs, data, _runtime: runtime }
+        let blobs = Arc::new(Blobs::new(data.path(), cache_bytes_max));
+        Rig { hub, base, blobs, data }
     }
 
     pub(crate) fn empty() -> Rig {
@@ -284,7 +282,7 @@ fn only_complete_blobs_survive_a_restart() {
     let mut rig = Rig::new(Hub::with([pattern(1000), pattern(LARGE_BYTES)]), AMPLE_CACHE_BYTES);
     for _ in 0..2 {
         rig.read(0, 0..1).and(rig.link(1, 0..1)).expect("read");
-        rig.blobs = Arc::new(Blobs::new(rig.data.path(), AMPLE_CACHE_BYTES, rig.blobs.runtime.clone()));
+        rig.blobs = Arc::new(Blobs::new(rig.data.path(), AMPLE_CACHE_BYTES));
     }
     assert_eq!(rig.downloaded_bytes(), 1000 + 2 * CHUNK_BYTES);
     assert_eq!(fs::read_dir(rig.data.path().join(FOLDER)).expect("the cache exists").count(), 1);
@@ -378,4 +376,12 @@ fn corrupt_excerpt_never_reaches_a_verified_read() {
         rig.shard().fetch_files([slice(offset)]).expect("fetch");
     }
     rig.read(0, 0..CHUNK_BYTES).expect("read");
+}
+
+#[test]
+fn transfer_outlives_the_runtime_of_its_agent() {
+    let runtime = Runtime::new().expect("a runtime");
+    let rig = runtime.block_on(async { Rig::new(Hub::with([pattern(10)]), AMPLE_CACHE_BYTES) });
+    drop(runtime);
+    rig.read(0, 0..10).expect("read");
 }

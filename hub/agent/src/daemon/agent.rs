@@ -150,7 +150,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
     let agent = stored.agent;
     let cpus = config.cpus.max(1);
     crate::executors::prepare(&config.data);
-    let blobs = Blobs::new(&config.data, config.cache_bytes(), tokio::runtime::Handle::current());
+    let blobs = Blobs::new(&config.data, config.cache_bytes());
     let (running_file, crashed) = RunningFile::open(&config.data);
     if !crashed.is_empty() {
         tracing::warn!(%agent, shards = crashed.len(), "the previous process ended while shards were running");
