@@ -10,7 +10,7 @@ use crate::runner::{
     tree,
 };
 use forge_adapters::command::{InputFile, TreeEntry};
-use forge_event::{Digest, FailureCode, ProjectId};
+use forge_event::{Digest, FailureCode, ProjectId, Resources};
 use forge_kernels::host::{Host, Stop};
 use rustix::fs::{CWD, renameat};
 use rustix::process::geteuid;
@@ -27,6 +27,8 @@ const STEP_TIME_MAX: Duration = Duration::from_secs(30 * 60);
 const MEMORY_BYTES_MIN: u64 = 256 << 20;
 /// The highest memory limit of a build. It holds no reservation, so it may not use all that a large task asked for.
 const MEMORY_BYTES_MAX: u64 = 2 << 30;
+/// The CPUs of a build. It runs beside the tasks that have reserved them, so it gets one whatever its task asked for.
+pub const CPUS: u32 = 1;
 /// How much of the end of a step's output is kept.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
@@ -34,6 +36,14 @@ const OUTPUT_BYTES_MAX: usize = 64 << 10;
 pub const FOLDER: &str = "environments";
 /// uv's cache of downloads. In the agent's data directory it has a folder for each project, which a build borrows.
 pub const DOWNLOADS: &str = "uv-cache";
+
+/// Returns the limits of each step of a build, given what its task has asked for.
+fn limits(task: Resources, disk_bytes: u64) -> Limits {
+    let mut limits = Limits::new(Resources { cpus: CPUS, ..task }, STEP_TIME_MAX);
+    limits.memory_bytes = limits.memory_bytes.map(|bytes| bytes.clamp(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX));
+    limits.disk_bytes = Some(disk_bytes);
+    limits
+}
 
 /// The settings for the builds of one agent.
 #[derive(Debug)]
@@ -110,9 +120,7 @@ impl Builder {
         archives: impl IntoIterator<Item = (String, Digest)>,
         host: &mut dyn Host,
     ) -> Result<Build<'_>, Stop> {
-        let mut limits = Limits::new(host.resources(), STEP_TIME_MAX);
-        limits.memory_bytes = limits.memory_bytes.map(|bytes| bytes.clamp(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX));
-        limits.disk_bytes = Some(self.bytes_max);
+        let limits = limits(host.resources(), self.bytes_max);
         let archives = Vec::from_iter(archives);
         // Fetch the first byte of every archive concurrently, which also caches their sizes. Asking for each size below
         // would otherwise take one round trip after another.
@@ -261,4 +269,16 @@ pub fn failed(reason: &str) -> Stop {
 /// Converts an error writing an environment's directory to a shard failure.
 pub fn unwritable(error: io::Error) -> Stop {
     disk::fault(FailureCode::ScratchUnwritable, "the directory of an environment", &error).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_task_does_not_get_a_large_build() {
+        let limits = limits(Resources { cpus: 64, memory_bytes: 1 << 40, ..Resources::NONE }, 1);
+        assert_eq!(limits.cpus, Some(1));
+        assert_eq!(limits.memory_bytes, Some(2 << 30));
+    }
 }

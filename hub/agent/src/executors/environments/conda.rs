@@ -3,7 +3,7 @@
 //! The packages' link and activation scripts run too, so a build has only the rights of the job's tasks, plus write
 //! access to its prefix. Packages record the prefix's path, so they are installed at their final location.
 
-use super::build::{Builder, failed, unwritable};
+use super::build::{Builder, CPUS, failed, unwritable};
 use super::installed::Installed;
 use crate::runner::{Access, Mount, readable, tree};
 use forge_adapters::command::check_path;
@@ -47,7 +47,7 @@ pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mu
     let [work, home, _] = build.workspace.directories();
     let lines: String = packages.iter().map(|(path, checksum)| format!("file://{work}/{path}{checksum}\n")).collect();
     build.workspace.add_setting("list.txt", &format!("@EXPLICIT\n{lines}")).map_err(unwritable)?;
-    build.variables.push(("MAMBA_EXTRACT_THREADS".into(), host.resources().cpus.max(1).to_string()));
+    build.variables.push(("MAMBA_EXTRACT_THREADS".into(), CPUS.to_string()));
     build.variables.push(("MAMBA_SKIP_RUN_LINK_SCRIPTS".into(), "true".into()));
     let create = [&*micromamba.to_string_lossy(), "create", "--no-rc", "--no-pyc", "--offline", "--yes", "--quiet"];
     let places =
