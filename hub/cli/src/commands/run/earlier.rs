@@ -36,6 +36,18 @@ pub fn reference(text: &str) -> Option<(&str, &str)> {
     (!is_local && !path.starts_with('/')).then_some((job, path))
 }
 
+/// Warns if a job request would reuse results of the agents' own programs, unless these are assumed unchanged.
+pub fn warn_of_unseen_upgrades(request: &serde_json::Value) {
+    let mut after = request["after"].as_array().into_iter().flatten();
+    let is_unconfirmed = after.any(|earlier| earlier["reuse"] == true && earlier["assume_unchanged"] != true);
+    if is_unconfirmed && request["spec"]["image"].is_null() {
+        warn(
+            "results are reused even if a program that is installed on the agents has been upgraded since; \
+             if none has, `--assume-unchanged` turns this warning off",
+        );
+    }
+}
+
 impl Earlier {
     /// Looks up the jobs, and waits for those that `--each` ranges over.
     pub async fn resolve(session: &Session, options: &RunOptions) -> Result<Earlier, Failure> {

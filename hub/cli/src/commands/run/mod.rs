@@ -50,6 +50,10 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     if let Some((field, software)) = options.software.resolve(session, architecture).await? {
         body["spec"][field] = json!(software);
     }
+    // Other runs end with a note on what was compared.
+    if options.is_detached() || format.is_json() {
+        earlier::warn_of_unseen_upgrades(&body);
+    }
     // Reading the inputs can take minutes, so it comes last.
     if !inputs.files.is_empty() {
         let manifest = [upload::copy_remote(session, &inputs).await?, blobs.add_inputs(&inputs)?].concat();
