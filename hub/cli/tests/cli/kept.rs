@@ -104,3 +104,14 @@ fn result_that_resumed_with_other_inputs_is_not_reused() {
     forge(&home, "job retry last --input model", "").with(0).and_error("`--from-start`");
     assert_eq!(forge(&home, "run --reuse last --input model --checkpoint state", script).with(0).stdout, "new\n");
 }
+
+#[test]
+fn git_accepts_a_repository_that_was_sent() {
+    let (home, _dev) = start(&[("notes", "")]);
+    for folder in ["project", "project/nested"] {
+        let mut git = std::process::Command::new("git");
+        let created = git.args(["init", "--quiet", &home.path(folder)]).output().expect("Git is installed");
+        assert!(created.status.success(), "{created:?}");
+    }
+    forge(&home, "run --each n=1,2 --input .git --input nested/.git", "git status && git -C nested status").with(0);
+}

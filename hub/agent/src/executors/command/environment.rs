@@ -4,7 +4,7 @@ use crate::attempt::Identity;
 use crate::executors::environments::Installed;
 use crate::executors::gpus;
 use crate::runner::{self, Isolation, ProcessSpec, Workspace, readable};
-use forge_adapters::command::check_path;
+use forge_adapters::command::{InputFile, check_path};
 use forge_event::{FailureCode, Resources};
 use forge_kernels::host::Stop;
 use rustix::io::Errno;
@@ -33,6 +33,24 @@ const THREAD_COUNTS: &str = "BLIS_NUM_THREADS CARGO_BUILD_JOBS CMAKE_BUILD_PARAL
 const HEAP_PERCENT: u64 = 75;
 /// The maximum length of a `#!` line that Linux reads.
 const INTERPRETER_BYTES_MAX: u64 = 256;
+/// Maximum number of repositories among a task's inputs that Git is told to trust.
+const REPOSITORIES_MAX: usize = 256;
+
+/// Returns the variables that make Git trust the repositories among a task's inputs. Under an agent that runs as root,
+/// read-only inputs belong to another user than the task, which Git rejects. Source: `safe.directory` in git-config(1).
+pub fn git_variables<'a>(inputs: impl Iterator<Item = &'a InputFile>, workspace: &Workspace) -> Vec<(String, String)> {
+    let repositories =
+        inputs.filter_map(|input| input.path().strip_suffix("/HEAD")).filter(|path| path.ends_with(".git"));
+    let mut variables = BTreeMap::new();
+    for (index, repository) in repositories.take(REPOSITORIES_MAX).enumerate() {
+        let [work, ..] = workspace.directories();
+        let path = format!("{work}/{repository}");
+        variables.insert(format!("GIT_CONFIG_KEY_{index}"), "safe.directory".to_owned());
+        variables.insert(format!("GIT_CONFIG_VALUE_{index}"), path.trim_end_matches("/.git").to_owned());
+        variables.insert("GIT_CONFIG_COUNT".to_owned(), (index + 1).to_string());
+    }
+    variables.into_iter().collect()
+}
 
 /// Returns the variables that keep runtimes from sizing their heaps by the machine's memory. Their own flags take precedence.
 fn heap_sizes(Resources { cpus, memory_bytes, .. }: Resources) -> impl Iterator<Item = (String, String)> {

@@ -227,9 +227,12 @@ impl Executor for Commands {
         let mut workspace = self.workspace(&key, &program, &provided, host)?;
         stage_task(&invocation, &mut workspace, host)?;
 
+        let mut variables =
+            environment::git_variables(program.shared_inputs().iter().chain(&invocation.inputs), &workspace);
+        variables.extend_from_slice(&invocation.env);
         let mut process = sandboxes.program(
             &invocation.argv,
-            &invocation.env,
+            &variables,
             attempt_of(host)?.identity(),
             reserved,
             &gpus,
