@@ -74,6 +74,24 @@ fn failed_start_is_explained_without_its_token() {
 }
 
 #[test]
+fn rejected_enrolment_is_explained_although_the_engine_forgets_the_machine() {
+    // Another agent spends the machine's token first.
+    let engine = r#"
+start = """
+cd "$POOL_FOLDER"
+cat > script
+eval "$(grep ^export script)"
+"$POOL_PROGRAM" agent enrol "$FORGE_AGENT_TOKEN" --data "$1/$POOL_MACHINE"
+sh script > $POOL_MACHINE.log 2>&1 || true
+"""
+list = 'true'
+cancel = 'true'
+"#;
+    let (home, _running) = start(engine);
+    home.wait_for(&["pool", "list"], "the rejection", |pools| pools.to_string().contains("did not enrol the agent"));
+}
+
+#[test]
 fn options_that_do_not_suit_the_engine_are_rejected() {
     let home = Home::new();
     for (line, error) in [

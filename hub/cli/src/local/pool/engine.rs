@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
 use tokio::process::{Child, Command};
@@ -150,6 +151,13 @@ impl Drop for ProcessGroup {
             let _ = kill_process_group(leader, Signal::KILL);
         }
     }
+}
+
+/// Returns the error with which an agent has exited, if its log can be read and has one.
+pub fn logged_error(log: &Path) -> Option<String> {
+    let text = read_end(&File::open(log).ok()?, STDERR_BYTES_MAX).ok()?;
+    let line = text.lines().rfind(|line| line.starts_with("error["))?;
+    Some(last_part(line).to_owned())
 }
 
 fn read_end(file: &File, bytes_max: u64) -> io::Result<String> {

@@ -166,6 +166,9 @@ impl Pool<'_> {
             tracing::warn!("cannot list the machines, so none will start: {error}");
         }
         self.report.error = error;
+        if let Ok(listed) = &listed {
+            self.explain_missing(listed);
+        }
         self.report.machines = listed.ok();
 
         // Unlisted machines may exist if the engine's `list` is wrong. Reporting them as failed makes the hub cancel
@@ -178,6 +181,23 @@ impl Pool<'_> {
         let overdue =
             self.unlisted.extract_if(.., |_, started_at| is_stopping || started_at.elapsed() > LISTING_DELAY_MAX);
         machines.extend(overdue.map(|(name, _)| ListedMachine { name, note: Some(NEVER_LISTED.into()), failed: true }));
+    }
+
+    /// Reports the machines that are no longer `listed` as failed, if their agents have logged an error such as a
+    /// rejected enrolment. Many engines forget a machine as soon as it ends.
+    fn explain_missing(&mut self, listed: &[ListedMachine]) {
+        let earlier = self.report.machines.iter().flatten().filter(|machine| !machine.failed);
+        let mut missing = BTreeSet::from_iter(earlier.map(|machine| machine.name.clone()));
+        missing.extend(self.unlisted.keys().cloned());
+        for machine in listed {
+            missing.remove(&machine.name);
+        }
+        for name in missing {
+            if let Some(error) = engine::logged_error(&self.folder.path.join(format!("{name}.log"))) {
+                self.unlisted.remove(&name);
+                self.failed_starts.push(ListedMachine { name, note: Some(error), failed: true });
+            }
+        }
     }
 
     async fn send_report(&mut self) -> Result<PoolOrders, Failure> {
