@@ -10,7 +10,7 @@ mod installed;
 pub(super) mod manifest;
 
 pub(crate) use build::FOLDER;
-pub(super) use build::{Build, Builder, DOWNLOADS, failed, tree_bytes, unwritable};
+pub(super) use build::{Build, Builder, CPUS, DOWNLOADS, failed, tree_bytes, unwritable};
 pub(super) use installed::Installed;
 
 use super::TaskConfig;

@@ -6,7 +6,7 @@
 use super::discovery::Python;
 use super::settings::Settings;
 use crate::executors::environments::manifest::{self, Depth};
-use crate::executors::environments::{Build, Builder, DOWNLOADS, Installed, failed, tree_bytes, unwritable};
+use crate::executors::environments::{Build, Builder, CPUS, DOWNLOADS, Installed, failed, tree_bytes, unwritable};
 use crate::runner::{Access, readable, tree};
 use forge_adapters::python::is_requirement;
 use forge_event::ProjectId;
@@ -82,10 +82,8 @@ fn start<'b>(builder: &'b Builder, uv: &Path, python: &Python, host: &mut dyn Ho
     let mut build = builder.start(Access { readable, has_network: true, ..Access::default() }, [], host)?;
     settings.files.iter().try_for_each(|(path, text)| build.workspace.add_setting(path, text)).map_err(unwritable)?;
     let [_, home, _] = build.workspace.directories();
-    let own = [
-        ("XDG_CONFIG_DIRS", format!("{home}/{}", Settings::SYSTEM)),
-        ("UV_CONCURRENT_INSTALLS", host.resources().cpus.clamp(1, crate::machine::cpus()).to_string()),
-    ];
+    let own =
+        [("XDG_CONFIG_DIRS", format!("{home}/{}", Settings::SYSTEM)), ("UV_CONCURRENT_INSTALLS", CPUS.to_string())];
     build.variables.extend(settings.variables.into_iter().chain(own.map(|(name, value)| (name.into(), value))));
     build.variables.extend(std::env::var("LD_LIBRARY_PATH").map(|path| ("LD_LIBRARY_PATH".into(), path)));
     Ok(build)
