@@ -319,7 +319,7 @@ impl FormatReader for Reader {
                 if lat.is_none() && is_missing(text) {
                     return Ok(());
                 }
-                let forms = "expected `1992-08-16 18:00:00` or `1992081618`";
+                let forms = "expected `1992-08-16 18:00:00` or `1992081618`, in UTC";
                 let detail = || format!("invalid time `{}`; {forms}", crate::faults::excerpt(text));
                 Time::At(iso(text).ok_or_else(|| fault(row.line, FailureCode::BadTime, &detail()))?)
             }

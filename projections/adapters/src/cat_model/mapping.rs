@@ -16,7 +16,8 @@ pub type Mapping = BTreeMap<String, String>;
 pub const STEP_NUMBERS: [(&str, f64); 3] = [("step_1h", 1.0), ("step_3h", 3.0), ("step_6h", 6.0)];
 const NAME_BYTES_MAX: usize = 255;
 /// The default column mapping for IRIS files. Source: N. Sparks and R. Toumi, "The Imperial College Storm Model (IRIS)
-/// Dataset", Scientific Data 11 (2024) 424.
+/// Dataset", Scientific Data 11 (2024) 424. Winds are taken as 1-minute means, as in open-gira, which converts those of
+/// STORM to that period and leaves those of IRIS alone.
 const IRIS: [(&str, &str); 5] =
     [("track", "tcid"), ("step_3h", "timestep"), ("vmax_ms", "vmax"), ("pcen_mb", "pmin"), ("rmax_km", "rmw")];
 

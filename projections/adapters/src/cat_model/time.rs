@@ -85,4 +85,13 @@ mod tests {
         }
         assert_eq!(compact("19000229", "0000"), None);
     }
+
+    #[test]
+    fn local_time_is_not_taken_for_utc() {
+        for time in ["1992-08-16 18:00:00", "1992-08-16T18:00", "1992-08-16 24:00", "1992081618", "1992-08-16"] {
+            for zone in ["+09:00", "-05", "-0500", "+00:30", " JST", " UTC+9"] {
+                assert_eq!(iso(&format!("{time}{zone}")), None, "{time}{zone}");
+            }
+        }
+    }
 }
