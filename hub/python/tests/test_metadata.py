@@ -269,6 +269,21 @@ def test_metadata_of_files_is_joined_as_by_xarray(hub: LocalClient, tmp_path: Pa
         submit().result()
 
 
+def test_attributes_of_unusable_types_are_named(hub: LocalClient, tmp_path: Path) -> None:
+    netcdf = pytest.importorskip("netCDF4")
+    path = tmp_path / "a.nc"
+    ARRAY.assign_coords(site=[1, 2, 3]).to_dataset(name="o3").to_netcdf(path, engine="netcdf4")
+    pair = np.array([(1.0, 2.0)], [("low", "f8"), ("high", "f8")])
+    with netcdf.Dataset(path, "a") as file:
+        file.createCompoundType(pair.dtype, "pair")
+        for owner in (file, file["o3"], file["site"]):
+            owner.setncattr("span", pair)
+        file["o3"].setncattr("missing_value", "9")
+    _, said = recorded(KINDS["climate_pca"](hub, path).result)
+    assert "unsupported type or shape: `input:span`, `:span`, `site:span`" in said
+    assert "ignored attribute `missing_value` of `o3`" in said
+
+
 def test_attribute_that_would_break_scipy_is_renamed(hub: LocalClient, tmp_path: Path) -> None:
     pytest.importorskip("netCDF4")
     ARRAY.to_dataset(name="o3").assign_attrs(mode="delayed").to_netcdf(tmp_path / "a.nc")

@@ -237,14 +237,14 @@ fn kind(dtype: &NcType) -> Option<Number> {
 
 /// Converts attributes, and puts `prefix` before their names.
 fn attributes(all: &[NcAttribute], prefix: &str) -> Vec<(String, AttributeValue)> {
-    all.iter().filter_map(|found| Some((format!("{prefix}{}", found.name), attribute_value(&found.value)?))).collect()
+    all.iter().map(|found| (format!("{prefix}{}", found.name), attribute_value(&found.value))).collect()
 }
 
-/// Converts an attribute, or returns `None` if classic files do not support its type.
-fn attribute_value(value: &NcAttrValue) -> Option<AttributeValue> {
+/// Converts the value of an attribute.
+fn attribute_value(value: &NcAttrValue) -> AttributeValue {
     let kind = match value {
-        NcAttrValue::Chars(words) => return Some(AttributeValue::Text(words.clone())),
-        NcAttrValue::Strings(words) => return Some(AttributeValue::Text(words.join(" "))),
+        NcAttrValue::Chars(words) => return AttributeValue::Text(words.clone()),
+        NcAttrValue::Strings(words) => return AttributeValue::Text(words.join(" ")),
         NcAttrValue::Bytes(_) => Number::BigI8,
         NcAttrValue::Shorts(_) => Number::BigI16,
         NcAttrValue::Ints(_) => Number::BigI32,
@@ -255,7 +255,7 @@ fn attribute_value(value: &NcAttrValue) -> Option<AttributeValue> {
         NcAttrValue::UInts(_) => Number::BigU32,
         NcAttrValue::Int64s(_) => Number::BigI64,
         NcAttrValue::UInt64s(_) => Number::BigU64,
-        NcAttrValue::UserDefined { .. } => return None,
+        NcAttrValue::UserDefined { .. } => return AttributeValue::UserDefined,
     };
-    Some(AttributeValue::Numbers(kind, value.as_f64_vec()?))
+    AttributeValue::Numbers(kind, value.as_f64_vec().expect("the attribute is numeric"))
 }

@@ -106,6 +106,11 @@ impl Decoding {
         let unsigned = unsigned.filter(|_| matches!(variable.text("_Unsigned"), Some("true" | "True")));
         let stored = Stored { variable, number, unsigned: unsigned.is_some() };
         let mut warnings = Vec::new();
+        for attribute in ["_FillValue", "missing_value"] {
+            if matches!(variable.attribute(attribute), Some(AttributeValue::Text(_) | AttributeValue::UserDefined)) {
+                warnings.push(format!("ignored attribute `{attribute}` of `{name}`: expected a number"));
+            }
+        }
         let mut valid = stored.valid_range(&mut warnings);
         // Some versions of NEMO write a minimum above the maximum, which would mask every value.
         if valid.take_if(|(low, high)| *low > *high).is_some() {

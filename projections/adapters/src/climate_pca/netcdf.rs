@@ -73,6 +73,9 @@ pub(super) const KINDS: [Kind; 11] = [
 pub enum AttributeValue {
     Text(String),
     Numbers(Number, Vec<f64>),
+    /// A compound, opaque or variable-length value. It occurs only in a [`Header`], so that messages can name it.
+    #[serde(skip)]
+    UserDefined,
 }
 
 /// The description of a variable in a NetCDF header.

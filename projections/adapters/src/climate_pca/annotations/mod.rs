@@ -98,6 +98,7 @@ impl Omissions {
 pub(super) fn extent(values: &AttributeValue) -> (u64, u64) {
     match values {
         AttributeValue::Numbers(_, numbers) => (numbers.len() as u64, 8),
+        AttributeValue::UserDefined => (0, 0),
         AttributeValue::Text(text) => {
             text.split('\0').fold((0, 1), |(count, width), string| (count + 1, width.max(string.len() as u64)))
         }

@@ -81,6 +81,10 @@ impl Annotations {
         let mut kept = Attributes::default();
         let mut bytes = 0;
         for (name, value) in all {
+            if *value == AttributeValue::UserDefined {
+                self.omissions.add(Reason::Unsupported, &format!("{owner}:{name}"));
+                continue;
+            }
             let is_stale = is_decoded && (ENCODING.contains(&name.as_str()) || name == "actual_range");
             if is_stale || LAYOUT.contains(&name.as_str()) {
                 continue;

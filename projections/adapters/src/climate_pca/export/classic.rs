@@ -46,6 +46,7 @@ impl Variable {
     /// Encodes the variable's values for the data section of the file.
     pub fn encode(&self) -> Vec<u8> {
         match &self.values {
+            AttributeValue::UserDefined => unreachable!("annotations hold no user-defined values"),
             AttributeValue::Numbers(kind, values) => numbers(self.kind().unwrap_or(*kind), values),
             AttributeValue::Text(text) => {
                 let (_, width) = extent(&self.values);
@@ -132,6 +133,7 @@ fn attributes(out: &mut Vec<u8>, all: &[(String, AttributeValue)], owner: Kind) 
         let suffix = if RESERVED_ATTRIBUTES.contains(&name.as_str()) { "_" } else { "" };
         text(out, &[name.as_str(), suffix].concat());
         match value {
+            AttributeValue::UserDefined => unreachable!("annotations hold no user-defined values"),
             AttributeValue::Text(value) => {
                 words(out, &[nc_type(None)]);
                 text(out, value);
