@@ -31,10 +31,10 @@ _MODULE_BOOKKEEPING = re.compile(
 )
 _CLASS_BOOKKEEPING = re.compile(
     r"__(module|qualname|doc|hash|slots|slotnames|firstlineno|static_attributes|match_args|orig_bases|parameters"
-    r"|type_params|total|class_vars|private_attributes|fields|\w*(annotat|attrs|dataclass|proto|pydantic)\w*)__"
+    r"|type_params|total|class_vars|private_attributes|fields|abstractmethods"
+    r"|\w*(annotat|attrs|dataclass|proto|pydantic)\w*)__"
 )
-#: With any other type, a class attribute such as `__table__` is taken for the work of a library.
-_DATA_TYPES = (type(None), bool, int, float, str, bytes, list, tuple, set, dict)
+_C_METHOD_TYPES = (types.BuiltinFunctionType, types.MethodDescriptorType, types.WrapperDescriptorType)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -117,7 +117,7 @@ def variable_names(owner: Any) -> list[str]:
             if isinstance(owner, types.ModuleType):
                 is_data = not _MODULE_BOOKKEEPING.fullmatch(name)
             else:
-                is_data = type(value) in _DATA_TYPES and not _CLASS_BOOKKEEPING.fullmatch(name)
+                is_data = not (_CLASS_BOOKKEEPING.fullmatch(name) or _is_generated(value, owner))
             if is_data or (type(value) in METHOD_TYPES and not name.startswith("__annotate")):
                 names.append(name)
         elif type(value).__name__ not in _SLOT_TYPES:
@@ -127,6 +127,18 @@ def variable_names(owner: Any) -> list[str]:
         # A dot separates the parts of a variable's path.
         names += [name + MEMBER_SUFFIX for name in members if "." not in name]
     return names
+
+
+def _is_generated(value: Any, owner: type) -> bool:
+    """Return whether an attribute such as `__table__` is the work of Python, or of a library that builds the class."""
+    kind = type(value)
+    if kind in _C_METHOD_TYPES or kind.__name__ in _SLOT_TYPES:
+        return True
+    package = str(kind.__module__).partition(".")[0]
+    if package in sys.stdlib_module_names or is_own(kind.__module__):
+        return False
+    metaclass: type = type(owner)
+    return any(str(each.__module__).partition(".")[0] == package for each in (*owner.__mro__, *metaclass.__mro__))
 
 
 @dataclass
