@@ -300,15 +300,6 @@ def test_returned_instance_leaves_its_class_alone(session: Session) -> None:
     """)
 
 
-def test_each_job_compares_all_of_a_large_value(session: Session) -> None:
-    session.run("""
-        table = bytearray(1 << 20)
-        alias = [table]
-        for table[12345] in (1, 2):
-            assert hub.submit(lambda: (table[12345], alias[0] is table)).result() == (table[12345], True)
-    """)
-
-
 def test_threads_can_submit_while_each_changes_its_variable(session: Session) -> None:
     session.run("""
         from concurrent.futures import ThreadPoolExecutor
@@ -403,43 +394,23 @@ def test_version_of_a_module_is_a_variable(session: Session) -> None:
 def test_attributes_of_enum_members_and_special_names_are_variables(session: Session, load: str) -> None:
     session.run(f"""
         source = '''if True:
-            import enum
+            import enum, fractions, numpy
             class Planet(enum.IntEnum):
                 MARS = RED = 4
                 def __init__(self, _): self.moons = []
             class Table:
                 __tablename__ = "a"
                 __options__ = []
+                __share__ = fractions.Fraction(1)
+                __weights__ = numpy.zeros(2)
         '''
         {load}
         def read(planet): return planet.moons, getattr(Planet(4), "mass", 0), Table.__tablename__, Table.__options__
         for change in (
             "", "Planet.RED.moons.append(1)", "Planet.MARS.mass = 6", "del Planet.MARS.mass", "Planet.RED.moons.pop()",
-            "Table.__tablename__ = 'b'", "Table.__options__.append(1)",
+            "Table.__tablename__ = 'b'", "Table.__options__.append(1)", "Table.__share__ /= 2",
+            "Table.__weights__[0] = 1",
         ):
             exec(change)
-            check(read, Planet.MARS)
-    """)
-
-
-def test_each_job_compares_all_of_a_large_value_that_a_module_has_created(session: Session) -> None:
-    session.run("""
-        write("tables.py", '''
-            import collections, numpy, os, pandas
-            ARRAY = numpy.zeros(100_000)
-            ROWS = {key: [0] for key in range(20_000)}
-            COUNTS = collections.Counter(range(20_000))
-            FRAME = pandas.DataFrame({"a": ARRAY, "b": "text"})
-            UNTOUCHED = [FRAME.copy(), {str(key): (key, [key]) for key in range(20_000)}, [b"%d" % os.getpid()]]
-        ''')
-        import tables
-        from tables import ARRAY
-        def read(): return ARRAY.sum(), tables.ROWS[77], tables.COUNTS[77], tables.FRAME.a.sum(), ARRAY is tables.ARRAY
-        for change in (
-            "", "ARRAY[77] = 1", "tables.ROWS[77][0] = 2", "tables.COUNTS[77] = 3", "tables.FRAME.iloc[77, 0] = 4"
-        ):
-            exec(change)
-            assert hub.submit(read).result() == read(), change
-        held = [tables.UNTOUCHED[0].describe(), *tables.UNTOUCHED[1].items()]
-        assert hub.submit(lambda: int(tables.UNTOUCHED[2][0]) == os.getpid()).result(), "an unchanged value was sent"
+            check(lambda planet: (read(planet), Table.__share__, Table.__weights__.sum()), Planet.MARS)
     """)

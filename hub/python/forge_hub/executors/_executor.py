@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 import itertools
 import time
 import weakref
@@ -14,6 +15,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from ..functions import _remote
 from ..functions._calls import Caller, name_of
+from ..functions.state._comparisons import one_submission
 from ._pool import Pool
 
 P = ParamSpec("P")
@@ -77,7 +79,9 @@ class Executor(concurrent.futures.Executor):
         else:
             chunks = iter(lambda: list(itertools.islice(calls, chunksize)), [])
             unsent = (self._pool.submit(name, _remote.call_each, (fn, each), {}, (each[0], {})) for each in chunks)
-        values = _results(deque(itertools.islice(unsent, buffersize)), unsent, deadline)
+        with contextlib.nullcontext() if any(map(_may_run_code, iterables)) else one_submission():
+            futures = deque(itertools.islice(unsent, buffersize))
+        values = _results(futures, unsent, deadline)
         return values if chunksize == 1 else (value for chunk in values for value in chunk)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
@@ -101,6 +105,13 @@ class Executor(concurrent.futures.Executor):
             self.terminate_workers()
         else:
             self.shutdown()
+
+
+def _may_run_code(iterable: Iterable[Any]) -> bool:
+    """Return whether reading the next item could run the user's code, and so change a variable."""
+    if isinstance(iterable, Iterator):
+        return type(iterable) not in (itertools.repeat, itertools.count)
+    return type(iterable).__module__.partition(".")[0] not in ("builtins", "numpy", "pandas")
 
 
 def _check_positive(**counts: int | None) -> None:

@@ -1,31 +1,39 @@
-"""Hashes the data that a fingerprint only samples. That is too slow for each call, so it happens once for each job."""
+"""Hashes all of a value that a fingerprint only samples, whether or not it can be pickled."""
 
 from __future__ import annotations
 
-import collections
-import contextlib
 import pickle
 import sys
-from typing import Any
+from typing import Any, NamedTuple
 
 from blake3 import blake3
 
-from . import _code
 from ._fingerprint import Fingerprint
 
 #: A checksum covers about this much of a value, which bounds what it adds to an import and to a job.
 HASHED_BYTES_MAX = 256 << 20
+HASHED_OBJECTS_MAX = 500_000
 _CHUNK_BYTES = 1 << 20
-_COLLECTIONS = (collections.Counter, collections.OrderedDict, collections.defaultdict, collections.deque)
 
 
-def checksum(fingerprint: Fingerprint) -> bytes:
-    """Hash the current contents of the arrays, containers and user's objects that a fingerprint has visited."""
+class Checksum(NamedTuple):
+    """A hash that is comparable only within this process, and whether it covers all of the value."""
+
+    digest: bytes
+    is_complete: bool
+
+
+def checksum(value: Any) -> Checksum:
+    """Hash the current contents of a value."""
     sink = _Sink()
-    # The checksum covers what precedes the limit, too deep a structure, or a change by another thread.
-    with contextlib.suppress(OverflowError, RuntimeError, pickle.PicklingError):
-        _DataPickler(sink).dump(list(fingerprint.objects.values()))
-    return sink.hasher.digest()
+    try:
+        _DataPickler(sink).dump(value)
+    except OverflowError:
+        return Checksum(sink.hasher.digest(), is_complete=False)
+    except (RuntimeError, pickle.PicklingError):
+        # The structure is too deep, or another thread is changing it. Where that ends the hash is not reproducible.
+        return Checksum(b"", is_complete=False)
+    return Checksum(sink.hasher.digest(), is_complete=True)
 
 
 class _Sink:
@@ -42,25 +50,22 @@ class _Sink:
 
 
 class _DataPickler(pickle.Pickler):
-    """Walks through built-in containers at the speed of C, and skips the objects of libraries."""
+    """Walks through built-in containers at the speed of C, and takes other objects apart as a fingerprint does."""
 
     def __init__(self, sink: _Sink) -> None:
         super().__init__(sink, protocol=5)
         self._sink = sink
+        self._walker = Fingerprint(None)
+        self._objects_left = HASHED_OBJECTS_MAX
 
     def reducer_override(self, obj: Any) -> Any:
-        kind = type(obj)
-        contents: Any = None
         if obj is list:
             return NotImplemented
-        if kind is getattr(sys.modules.get("numpy"), "ndarray", None):
-            contents = self._hash_array(obj)
-        elif kind in _COLLECTIONS:
-            contents = dict(obj) if issubclass(kind, dict) else list(obj)
-        elif _code.is_own(kind.__module__):
-            with contextlib.suppress(AttributeError):
-                contents = object.__getattribute__(obj, "__dict__")
-        return list, (), contents
+        self._objects_left -= 1
+        if self._objects_left < 0:
+            raise OverflowError
+        is_array = type(obj) is getattr(sys.modules.get("numpy"), "ndarray", None)
+        return list, (), self._hash_array(obj) if is_array else self._walker.all_parts(obj)
 
     def _hash_array(self, array: Any) -> Any:
         """Hash an array of numbers, or return the items of an array of objects."""
@@ -70,4 +75,4 @@ class _DataPickler(pickle.Pickler):
         step = _CHUNK_BYTES // (array.itemsize or 1) + 1
         for start in range(0, array.size, step):
             self._sink.write(items[start : start + step].tobytes())
-        return None
+        return repr((array.shape, array.dtype.str))

@@ -172,10 +172,27 @@ class Fingerprint:
             return _wrapped(obj) or self._reduced_parts(obj)
         except Exception:
             # The object cannot be pickled, like a lock, or another thread is changing it.
-            with contextlib.suppress(AttributeError):
-                if _code.is_own(kind.__module__):
-                    return [object.__getattribute__(obj, "__dict__")]
-            return ()
+            return _own_attributes(obj)
+
+    def all_parts(self, obj: Any) -> Collection[Any]:
+        """Return what makes up an object that is neither an array nor one of pickle's basic types, without sampling."""
+        kind = type(obj)
+        try:
+            # The contents of a memory map belong to its file.
+            if self._is_named(obj) or kind is getattr(sys.modules.get("numpy"), "memmap", None):
+                return [id(obj)]
+            if issubclass(kind, (type, types.FunctionType, _code.CachedFunction)) or _wrapped(obj):
+                return self._parts(obj)
+            if kind is types.MappingProxyType:
+                return dict(obj)
+            if kind is memoryview:
+                return [pickle.PickleBuffer(obj)]
+            reduced = _reduce(obj)
+            return [id(kind), *reduced[1:3], *(list(items) for items in reduced[3:5] if items)]
+        except RecursionError:
+            raise
+        except Exception:
+            return _own_attributes(obj)
 
     def _items(self, container: Any) -> list[Any]:
         self._tokens.append(len(container))
@@ -247,20 +264,11 @@ class Fingerprint:
             # A tensor makes a new wrapper for its storage each time, which would serialize all of it.
             self.is_sampled = True
             return []
-        if kind.__module__ == "itertools":
-            # Pickling these is deprecated.
-            return [repr(obj)]
-        if any("__class__" in vars(base) for base in kind.__mro__[:-1]):
-            # Pickling a lazy proxy would make it load its target.
-            return []
         if id(obj) not in self._opaque:
-            reducer = copyreg.dispatch_table.get(kind)
-            reduced: Any = reducer(obj) if reducer else kind.__reduce_ex__(obj, 5)
-            if isinstance(reduced, str):
-                return [reduced, getattr(obj, "__wrapped__", None)]
+            reduced = _reduce(obj)
             parts = [*reduced[1], *reduced[2:3]]
             if not any(type(part) is bytes and len(part) > BUFFER_BYTES_MAX for part in parts):
-                if issubclass(kind, dict):
+                if reduced[0] and issubclass(kind, dict):
                     return [*parts, len(obj), self._sample(obj.keys()), self._sample(obj.values())]
                 return parts + [list(itertools.islice(items, ITEMS_MAX + 1)) for items in reduced[3:5] if items]
             self._opaque[id(obj)] = obj
@@ -280,6 +288,28 @@ class _Contents:
         if list(map(len, self._views)) != self._lengths:
             return False
         return all(map(operator.is_, self._items, itertools.chain.from_iterable(self._views)))
+
+
+def _reduce(obj: Any) -> tuple[Any, ...]:
+    """Take an object apart into a tuple like that of `__reduce__`, whose callable may be None."""
+    kind: Any = type(obj)
+    if kind.__module__ == "itertools":
+        # Pickling these is deprecated.
+        return None, [repr(obj)]
+    if any("__class__" in vars(base) for base in kind.__mro__[:-1]):
+        # Pickling a lazy proxy would make it load its target.
+        return None, []
+    reducer = copyreg.dispatch_table.get(kind)
+    reduced = reducer(obj) if reducer else kind.__reduce_ex__(obj, 5)
+    return (None, [reduced, getattr(obj, "__wrapped__", None)]) if isinstance(reduced, str) else tuple(reduced)
+
+
+def _own_attributes(obj: Any) -> list[Any]:
+    """Return the `__dict__` of an instance of the user's classes, and nothing for other objects."""
+    with contextlib.suppress(AttributeError):
+        if _code.is_own(type(obj).__module__):
+            return [object.__getattribute__(obj, "__dict__")]
+    return []
 
 
 def _wrapped(obj: Any) -> list[Any]:

@@ -14,7 +14,6 @@ import sys
 import threading
 import traceback
 import types
-import weakref
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -24,7 +23,8 @@ from typing import Any
 from ...project import _disk
 from .._replica import ABSENT, read_variable
 from . import _code
-from ._checksum import checksum
+from ._checksum import Checksum, checksum
+from ._comparisons import Comparisons
 from ._fingerprint import SCALARS, Fingerprint
 from ._source import Source
 
@@ -39,8 +39,8 @@ class Import:
         #: The module and the classes that it has defined, by path.
         self.owners: dict[str, Any] = {}
         self.baselines: dict[str, Fingerprint] = {}
-        #: For each baseline that is only a sample: its checksum, and the jobs and executors that have compared it.
-        self._checksums: dict[str, tuple[bytes, weakref.WeakSet[object]]] = {}
+        #: The checksum of each variable whose baseline is only a sample.
+        self._checksums: dict[str, Checksum] = {}
         #: The variables whose recorded initial values a worker would not get by importing the module.
         self._irreproducible: set[str] = set()
         #: The variables that may have been changed before their initial values were recorded.
@@ -56,7 +56,7 @@ class Import:
             inner = f"{path}.{name}" if path else name
             self.baselines[inner] = Fingerprint(value)
             if self.baselines[inner].is_sampled:
-                self._checksums[inner] = (checksum(self.baselines[inner]), weakref.WeakSet())
+                self._checksums[inner] = checksum(value)
             if issubclass(type(value), type) and (value.__module__, value.__qualname__) == (self.name, inner):
                 self._record(inner, value)
 
@@ -86,16 +86,18 @@ class Import:
         is_bookkeeping = name.endswith("__") and name not in _code.variable_names(self.owners[owner])
         return value is ABSENT or is_submodule or is_bookkeeping
 
-    def verify(self, path: str, job: object) -> bool:
-        """Like `is_pristine`, but compare all of a large value, once for each job or executor."""
+    def verify(self, path: str, comparisons: Comparisons) -> bool:
+        """Like `is_pristine`, but compare all of a large value."""
         if not self.is_pristine(path):
             return False
-        if path in self._checksums:
-            expected, verified = self._checksums[path]
-            if job not in verified and checksum(self.baselines[path]) != expected:
+        if expected := self._checksums.get(path):
+            baseline = self.baselines[path]
+            label = f"{self.name}.{path}"
+            if not comparisons.verify(baseline, label, lambda: checksum(baseline.value) == expected):
                 self.distrust([path])
                 return False
-            verified.add(job)
+            if not expected.is_complete:
+                comparisons.incomplete.add(label)
         return True
 
     def is_patched(self) -> bool:
@@ -104,11 +106,13 @@ class Import:
         edited = current.edited_since(self.source) & self.baselines.keys()
         return bool(edited) and not any(map(self.is_pristine, edited))
 
-    def changed_paths(self) -> set[str]:
-        """Return the variables that have been changed, added or deleted since the import."""
+    def changed_paths(self, comparisons: Comparisons | None = None) -> set[str]:
+        """Return the variables that have been changed, added or deleted. Without `comparisons`, go by samples."""
         paths = set(self.baselines)
         for path, owner in self.owners.items():
             paths.update(f"{path}.{name}" if path else name for name in _code.variable_names(owner))
+        if comparisons:
+            return {path for path in paths if not self.verify(path, comparisons)}
         return {path for path in paths if not self.is_pristine(path)}
 
     def changed_names(self) -> set[str]:

@@ -24,6 +24,7 @@ from .. import _replica
 from .._pickling import Packed, Pickler, Snapshot
 from . import _code, _imports, _reflection
 from ._code import SCRIPT, Uses
+from ._comparisons import Comparisons
 from ._source import absolute
 from ._variables import Owner, Value, Variable, Variables
 
@@ -68,12 +69,14 @@ class Tracker:
         self.tracks_script = True
         self.imported = imported
         self.inputs = inputs
+        self.comparisons = Comparisons(inputs)
         #: The user's classes that the calls can reach, and whose instances they thus may return.
         self.classes: weakref.WeakSet[type] = weakref.WeakSet()
         self._searches: dict[tuple[Any, ...], tuple[_Search, Snapshot]] = {}
         #: The variables that the initializer or a call assigns, and which workers thus can do without.
         self._assigned: set[_replica.Key] = set()
         self._warned: set[str] = set()
+        self._warned_incomplete: set[str] = set()
 
     def snapshot(self, uses: Uses, may_have_changed: bool = True) -> Snapshot | None:
         """Return the state that some code needs, if any. Raises `UnpicklableError` for a variable of the script."""
@@ -81,17 +84,31 @@ class Tracker:
         if not key:
             return None
         with _lock:
+            if may_have_changed:
+                self.comparisons.start_submission()
             known = self._searches.get(key)
             if known and (not may_have_changed or known[0].is_current()):
-                return known[1]
-            _current().release()
-            search = _Search(self, uses)
-            self._report(search)
-            snapshot = self._pack(search)
-            if len(self._searches) >= SEARCHES_MAX:
-                del self._searches[next(iter(self._searches))]
-            self._searches[key] = (search, snapshot)
+                snapshot = known[1]
+            else:
+                snapshot = self._take_snapshot(uses)
+            self._report_incomplete()
             return snapshot
+
+    def _take_snapshot(self, uses: Uses) -> Snapshot:
+        _current().release()
+        search = _Search(self, uses)
+        self._report(search)
+        snapshot = self._pack(search)
+        if len(self._searches) >= SEARCHES_MAX:
+            del self._searches[next(iter(self._searches))]
+        self._searches[uses.key()] = (search, snapshot)
+        return snapshot
+
+    def _report_incomplete(self) -> None:
+        for label in sorted(self.comparisons.incomplete - self._warned_incomplete):
+            problem = "is too large to compare for each call, so calls may miss changes that you make to it in place"
+            warn(f"`{label}` {problem}; assign a new object to change it, or share it with `hub.put`")
+            self._warned_incomplete.add(label)
 
     def _report(self, search: _Search) -> None:
         self._assigned |= search.assigned
@@ -248,6 +265,7 @@ class _Search:
             for owner, aliases in list(self._held.items()):
                 self._add_members(owner, is_whole=not aliases.isdisjoint(self._escaping))
             self._add_reflected()
+        self._sampled = [each for each in self.found if each.fingerprint and each.fingerprint.is_sampled]
         self._import_count = len(self._variables.epoch.imports)
 
     def is_current(self) -> bool:
@@ -258,12 +276,14 @@ class _Search:
             if names is not None and vars(owner.obj).keys() != names:
                 return False
         for record, paths in self.changes.items():
-            if record.changed_paths() != paths:
+            if record.changed_paths(self._tracker.comparisons) != paths:
                 return False
         for owner, kinds in self.subclasses.items():
             if _reflection.subclasses(owner.obj) != kinds:
                 return False
-        return all(each.stamp is seen and each.is_unchanged() for each, seen in self.found.items())
+        if not all(each.stamp is seen and each.is_unchanged() for each, seen in self.found.items()):
+            return False
+        return all(self._variables.verify(each, self._tracker.comparisons) for each in self._sampled)
 
     def _module(self, name: str | None) -> Owner | None:
         if not (name and _code.is_own(name)) or (name != SCRIPT and not self._tracker.tracks_modules):
@@ -290,7 +310,7 @@ class _Search:
         """Add the changed variables of all modules, since a loader can reach any of them."""
         for name, record in list(self._variables.epoch.imports.items()):
             if sys.modules.get(name) is record.module and _code.is_own(name):
-                self.changes[record] = record.changed_paths()
+                self.changes[record] = record.changed_paths(self._tracker.comparisons)
         changed = {record.name: record.changed_names() for record, paths in self.changes.items() if paths}
         for record, paths in self.changes.items():
             module = self._variables.module(record.name)
@@ -302,7 +322,7 @@ class _Search:
                 # A worker has to run `from config import RATE` before it installs the change, as the client did.
                 self.owners.setdefault(module)
             for variable in filter(_is_cache, map(module.variable, module.names())):
-                self._variables.refresh(variable, self._tracker.inputs)
+                self._variables.refresh(variable, self._tracker.comparisons)
                 self.loadable_caches.append(variable)
 
     def _add_annotations(self, obj: Any) -> None:
@@ -384,7 +404,7 @@ class _Search:
             self.named.add(variable)
         if variable in self.found:
             return
-        self._variables.refresh(variable, self._tracker.inputs)
+        self._variables.refresh(variable, self._tracker.comparisons)
         self.found[variable] = variable.stamp
         uses = variable.uses()
         if issubclass(type(variable.read()), types.ModuleType):

@@ -9,8 +9,8 @@ from __future__ import annotations
 import enum
 import itertools
 import sys
+import time
 import types
-import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import PurePath
@@ -28,6 +28,7 @@ from .. import _replica
 from .._pickling import Packed, Pickler
 from .._replica import ABSENT, CLASSES_MAX, Key, OwnerKey
 from . import _code, _imports
+from ._comparisons import Comparisons
 from ._fingerprint import ITEMS_MAX, Fingerprint
 
 
@@ -53,8 +54,8 @@ class _Copy:
     objects: list[Any]
     #: Where a worker finds each borrowed object, by ID: at an index of another copy, or in an imported variable.
     loans: dict[int, tuple[_Copy, int] | Key]
-    #: The inputs of the jobs and executors that have compared all of the value.
-    verified: weakref.WeakSet[Inputs] = field(default_factory=weakref.WeakSet)
+    #: The label of the variable, for warnings.
+    label: str
 
 
 @dataclass(eq=False)
@@ -172,15 +173,15 @@ class Variables:
             if variable.copy and variable.copy.objects[0] is not variable.read() and not variable.is_unchanged():
                 variable.forget()
 
-    def refresh(self, variable: Variable, inputs: Inputs) -> None:
+    def refresh(self, variable: Variable, comparisons: Comparisons) -> None:
         """Bring a variable's version up to date."""
-        if variable.is_unchanged() and self._verify_variable(variable, inputs):
+        if variable.is_unchanged() and self.verify(variable, comparisons):
             return
         variable.forget()
         obj = variable.read()
         record = variable.owner.record
         fingerprint = Fingerprint(obj)
-        if record and record.verify(variable.path, inputs):
+        if record and record.verify(variable.path, comparisons):
             variable.version = _replica.imported_version(obj, record.name)
             texts = [str(obj)] if issubclass(type(obj), PurePath) else _strings_in(fingerprint)
             _tree.reach(in_main_project(text) or text for text in texts)
@@ -191,38 +192,40 @@ class Variables:
             variable.problem = "seems to record that this process has been set up"
         elif obj is not ABSENT:
             try:
-                variable.copy = self._copy(variable, fingerprint, inputs)
+                variable.copy = self._copy(variable, fingerprint, comparisons)
                 variable.version = variable.copy.value.version
             except UnpicklableError as error:
                 variable.version = None
                 variable.problem = error
         variable.fingerprint = fingerprint
 
-    def _copy(self, variable: Variable, fingerprint: Fingerprint, inputs: Inputs) -> _Copy:
+    def _copy(self, variable: Variable, fingerprint: Fingerprint, comparisons: Comparisons) -> _Copy:
         # Walk the value again to drop temporary objects, which the first walk itself created.
         lasting = Fingerprint(fingerprint.value, fingerprint).objects
         objects = [fingerprint.value, *(each for each in fingerprint.shareable if id(each) in lasting)]
-        loans = self._loans(lasting, inputs)
-        pickler = self._pickler(loans, fingerprint, inputs)
+        loans = self._loans(lasting, comparisons)
+        pickler = self._pickler(loans, fingerprint, comparisons.inputs)
+        started = time.thread_time()
         packed = pickler.pack(objects, f"the variable `{variable.label}`")
+        comparisons.record(fingerprint, time.thread_time() - started)
         variable.change_count += 1
         version = _version(variable.key, variable.change_count, packed.digest)
         lenders = [place.value for place, _ in loans.values() if isinstance(place, _Copy)]
         value = Value(version, packed, pickler.uses, pickler.imported, list(dict.fromkeys(lenders)))
-        return _Copy(value, fingerprint, objects, loans, weakref.WeakSet([inputs]))
+        return _Copy(value, fingerprint, objects, loans, variable.label)
 
-    def _loans(self, objects: dict[int, Any], inputs: Inputs) -> dict[int, tuple[_Copy, int] | Key]:
+    def _loans(self, objects: dict[int, Any], comparisons: Comparisons) -> dict[int, tuple[_Copy, int] | Key]:
         loans: dict[int, tuple[_Copy, int] | Key] = {}
         for other in self._all() if objects else ():
             copy = other.copy
             if copy is None or objects.keys().isdisjoint(copy.fingerprint.objects.keys()):
                 continue
             common = {id(each): at for at, each in enumerate(copy.objects) if at and id(each) in objects}
-            if common and other.is_unchanged() and self._verify(copy, inputs):
+            if common and other.is_unchanged() and self._verify(copy, comparisons):
                 loans |= {identity: copy.loans.get(identity, (copy, at)) for identity, at in common.items()}
         for identity in objects.keys() & self.epoch.origins.keys():
             record, path = self.epoch.origins[identity]
-            if sys.modules.get(record.name) is record.module and record.verify(path, inputs):
+            if sys.modules.get(record.name) is record.module and record.verify(path, comparisons):
                 owner, _, name = path.rpartition(".")
                 loans[identity] = ((record.name, owner), name)
         if any(type(each).__module__ == "argparse" for each in objects.values()):
@@ -230,33 +233,36 @@ class Variables:
             loans[id(sys.modules["argparse"].SUPPRESS)] = (("argparse", ""), "SUPPRESS")
         return loans
 
-    def _verify_variable(self, variable: Variable, inputs: Inputs) -> bool:
+    def verify(self, variable: Variable, comparisons: Comparisons) -> bool:
         """Return whether all of a variable is as in its pickle, or as its module's import has left it."""
         if variable.copy:
-            return self._verify(variable.copy, inputs)
+            return self._verify(variable.copy, comparisons)
         record = variable.owner.record
         is_sampled = variable.fingerprint and variable.fingerprint.is_sampled
-        return record.verify(variable.path, inputs) if record and variable.version and is_sampled else True
+        return record.verify(variable.path, comparisons) if record and variable.version and is_sampled else True
 
-    def _verify(self, copy: _Copy, inputs: Inputs) -> bool:
-        """Compare what a fingerprint leaves out, once for each job or executor. Its inputs also relocate paths."""
-        if inputs in copy.verified:
-            return True
+    def _verify(self, copy: _Copy, comparisons: Comparisons) -> bool:
+        return comparisons.verify(copy.fingerprint, copy.label, lambda: self._compare(copy, comparisons))
+
+    def _compare(self, copy: _Copy, comparisons: Comparisons) -> bool:
+        """Compare what a fingerprint leaves out: the rest of a large value, and where a job's inputs put its paths."""
+        inputs = comparisons.inputs
         if copy.fingerprint.is_sampled or copy.fingerprint.has_paths:
             imported = [self.epoch.origins.get(each) for each, (place, _) in copy.loans.items() if type(place) is tuple]
-            if not all(record.verify(path, inputs) for record, path in filter(None, imported)):
+            if not all(record.verify(path, comparisons) for record, path in filter(None, imported)):
                 return False
             lenders = {place for place, _ in copy.loans.values() if isinstance(place, _Copy)}
             try:
                 packed = self._pickler(copy.loans, copy.fingerprint, inputs).pack(copy.objects, "a variable")
             except UnpicklableError:
                 return False
-            if packed.digest != copy.value.packed.digest or not all(self._verify(each, inputs) for each in lenders):
+            if packed.digest != copy.value.packed.digest or not all(
+                self._verify(each, comparisons) for each in lenders
+            ):
                 return False
         value = copy.objects[0]
         if not (type(value) is str and inputs.notice_in_project(value)):
             inputs.notice(value)
-        copy.verified.add(inputs)
         return True
 
     def _pickler(self, loans: dict[int, tuple[_Copy, int] | Key], fingerprint: Fingerprint, inputs: Inputs) -> Pickler:
