@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import functools
-import sys
 import threading
 import warnings
 from collections.abc import Callable
@@ -12,11 +11,10 @@ from concurrent.futures import Future
 from concurrent.futures.process import BrokenProcessPool
 from typing import TYPE_CHECKING, Any
 
-from joblib import _memmapping_reducer
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
 from ..errors import ForgeWarning
-from ..functions import _calls
+from ..functions import _calls, _memmaps
 from . import _pool
 
 if TYPE_CHECKING:
@@ -75,7 +73,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         caller, options = self._caller(), self._options
         self.terminate()
         self._workers = _pool.Pool(caller, self._n_jobs, options.get("initializer"), options.get("initargs", ()), True)
-        self._workers.sender.reduce = _share_mapped if caller._host else _protect_mapped
+        self._workers.sender.reduce = _memmaps.share if caller._host else None
         self.MIN_IDEAL_BATCH_DURATION = self._workers.horizon()
         self.MAX_IDEAL_BATCH_DURATION = 10 * self.MIN_IDEAL_BATCH_DURATION
 
@@ -128,24 +126,3 @@ def _gather(futures: list[Future[list[Any]]]) -> Future[Any]:
     for position, future in enumerate(futures):
         future.add_done_callback(functools.partial(note, position))
     return batch
-
-
-def _mapping_of(value: Any) -> Any:
-    """Return the `numpy.memmap` through which changes to an array reach a file, if there is one."""
-    is_array = "numpy" in sys.modules and type(value) in (sys.modules["numpy"].ndarray, sys.modules["numpy"].memmap)
-    mapping = _memmapping_reducer._get_backing_memmap(value) if is_array else None
-    return mapping if getattr(mapping, "mode", None) in ("r+", "w+") else None
-
-
-def _share_mapped(value: Any) -> Any:
-    """Pickle a memory-mapped array so that calls can write to its file, as they can with loky."""
-    mapping = _mapping_of(value)
-    return None if mapping is None else _memmapping_reducer._reduce_memmap_backed(value, mapping)
-
-
-def _protect_mapped(value: Any) -> Any:
-    """Pickle a memory-mapped array as read-only, because changes on another machine would be lost."""
-    if _mapping_of(value) is None:
-        return None
-    numpy = sys.modules["numpy"]
-    return numpy.asarray, (numpy.array(value),), False, None, None, numpy.ndarray.setflags

@@ -27,7 +27,7 @@ from ..files._spool import SHARED_BYTES_MIN, Part, Span, Spool, Writer
 from ..jobs._job import Job
 from ..project._environment import RecordingPickler
 from ..project._roots import in_main_project
-from . import _remote, _replica
+from . import _memmaps, _remote, _replica
 from .state import _code, _imports
 
 T = TypeVar("T")
@@ -171,6 +171,8 @@ class Pickler(RecordingPickler):
             self._packed.jobs[obj.id] = obj
             return _remote.result_of, (obj.id, obj._is_single)
         if self._reduce and (reduced := self._reduce(obj)):
+            return reduced
+        if reduced := _memmaps.protect(obj):
             return reduced
         if kind in (pathlib.PosixPath, pathlib.WindowsPath):
             path = self._inputs.relocate(obj) if self._inputs else obj

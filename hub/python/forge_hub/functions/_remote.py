@@ -105,6 +105,15 @@ def writable_array(rebuild: Callable[..., Any], buffer: bytes | memoryview, *lay
     return rebuild(buffer.obj if isinstance(buffer, memoryview) else bytearray(buffer), *layout)
 
 
+def mapped_array(path: str, shape: tuple[int, ...], dtype: Any, offset: int, strides: tuple[int, ...]) -> Any:
+    """Return a writable `numpy.memmap` whose first item is at `offset` in a file."""
+    numpy = sys.modules["numpy"]
+    whole = numpy.memmap(path, mode="r+")
+    view = numpy.ndarray.__new__(numpy.memmap, shape, dtype, whole, offset, strides)
+    view.__array_finalize__(whole)
+    return view
+
+
 def call_each(function: Callable[..., Any], chunk: Iterable[tuple[Any, ...]]) -> list[Any]:
     """Return the values for one chunk of `Executor.map`."""
     return [function(*args) for args in chunk]

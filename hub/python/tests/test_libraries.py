@@ -1,0 +1,49 @@
+"""What calls get of the state that libraries keep, in each way of making them. A direct call is the oracle."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+import pytest
+from sessions import Session
+
+from forge_hub import LocalClient
+
+pytest.importorskip("joblib")
+pytest.importorskip("numpy")
+
+
+@pytest.fixture(scope="module")
+def session(host: LocalClient, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Session]:
+    with contextlib.closing(Session(host, tmp_path_factory.mktemp("project"))) as started:
+        started.run("""
+            import joblib, numpy
+            def loop(function, items):
+                with joblib.parallel_config(backend="forge", client=hub):
+                    return joblib.Parallel(2)(map(joblib.delayed(function), items))""")
+        yield started
+
+
+def test_joblib_shares_any_view_of_a_memory_map(session: Session) -> None:
+    session.run("""
+        mapped = numpy.memmap("mapped", "i4", "w+", offset=5000, shape=(2, 6))
+        mapped.flat = range(12)
+        views = [mapped.T, mapped[::-1, ::-2], mapped.ravel().reshape(4, 3)[1:], mapped.view("i2"), mapped[:0]]
+        assert loop(lambda view: view.tolist(), views) == [view.tolist() for view in views]
+        loop(lambda view: view.fill(-1), [numpy.asarray(mapped)[0, ::-2]])
+        assert mapped[0].tolist() == [0, -1, 2, -1, 4, -1], mapped""")
+
+
+def test_write_to_the_copy_of_a_memory_map_raises(session: Session) -> None:
+    session.run("""
+        output = numpy.memmap("output", mode="w+", shape=3)
+        for call in (hub.submit, pool.submit):
+            for started in (call(lambda: output.fill(1)), call(lambda view: view.fill(1), output[1:])):
+                try:
+                    started.result()
+                except ValueError as error:
+                    assert "read-only" in str(error)
+                else:
+                    raise AssertionError("the write was lost")
+        check(lambda _: output.tolist())""")
