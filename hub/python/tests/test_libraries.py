@@ -47,3 +47,25 @@ def test_write_to_the_copy_of_a_memory_map_raises(session: Session) -> None:
                 else:
                     raise AssertionError("the write was lost")
         check(lambda _: output.tolist())""")
+
+
+def test_global_generators_are_not_copied(session: Session) -> None:
+    session.run("""
+        from random import random
+        from numpy.random import rand
+        for each_way in (hub.map, pool.map, loop):
+            drawn = list(each_way(lambda draw: (draw(), random(), rand()), [random, rand] * 3))
+            assert len(set(sum(drawn, ()))) == 18, drawn""")
+
+
+@pytest.mark.parametrize("way", ["hub.map", "pool.map", "loop"])
+def test_copied_generator_causes_a_warning(session: Session, way: str) -> None:
+    name = way.replace(".", "_")
+    session.run(f"""
+        {name}_rng = numpy.random.default_rng()
+        def resample(_): return {name}_rng.random()
+        warned.clear()
+        list({way}(lambda rng: rng.random(), {name}_rng.spawn(2)))
+        assert not warned
+        list({way}(resample, range(2)))
+        assert "`{name}_rng` is copied" in str(warned.pop().message)""")

@@ -27,7 +27,7 @@ from ..files._spool import SHARED_BYTES_MIN, Part, Span, Spool, Writer
 from ..jobs._job import Job
 from ..project._environment import RecordingPickler
 from ..project._roots import in_main_project
-from . import _memmaps, _remote, _replica
+from . import _generators, _memmaps, _remote, _replica
 from .state import _code, _imports
 
 T = TypeVar("T")
@@ -184,6 +184,9 @@ class Pickler(RecordingPickler):
                 if type(arguments[0]) is pickle.PickleBuffer
                 else reduced
             )
+        if generator := _generators.global_name(obj):
+            self.imported.add(kind.__module__)
+            return pkgutil.resolve_name, (generator,)
         if id(obj) in _PORTABLE_NAMES:
             return pkgutil.resolve_name, (_PORTABLE_NAMES[id(obj)],)
         if kind is NewType and obj.__module__ == _code.SCRIPT:
@@ -252,6 +255,7 @@ class Pickler(RecordingPickler):
 
     def _note(self, function: types.FunctionType, module: str | None) -> None:
         self.record_imports(function)
+        _generators.warn_of_copies(function)
         self.uses.functions[module, function.__code__] = None
 
 
