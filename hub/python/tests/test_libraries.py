@@ -69,3 +69,18 @@ def test_copied_generator_causes_a_warning(session: Session, way: str) -> None:
         assert not warned
         list({way}(resample, range(2)))
         assert "`{name}_rng` is copied" in str(warned.pop().message)""")
+
+
+def test_calls_follow_the_settings_of_libraries(session: Session) -> None:
+    pytest.importorskip("pandas")
+    pytest.importorskip("sklearn")
+    session.run("""
+        import pandas, sklearn
+        def settings(_): return numpy.geterr(), pandas.options.mode.string_storage, sklearn.get_config()
+        with (
+            numpy.errstate(divide="raise"),
+            pandas.option_context("mode.string_storage", "python"),
+            sklearn.config_context(transform_output="pandas"),
+        ):
+            assert hub.map(settings, [0]) == [settings(0)]
+        assert hub.submit(numpy.geterr).result() == numpy.geterr()""")

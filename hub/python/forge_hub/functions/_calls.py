@@ -154,7 +154,7 @@ class Sender:
         self.fields: dict[str, Any] = {}
         self.workers = _workers.of_client(caller._transport)
         self.reduce: Callable[[Any], Any] | None = None
-        self.inherits_settings = False
+        self.is_executor = False
         self.imported: set[str] = set()
         outputs = [path for paths in caller._outputs.values() for path in paths]
         if caller._host:
@@ -194,7 +194,7 @@ class Sender:
     def _pickler(self) -> CallPickler:
         if not self._context:
             host, options = self._caller._host, self._caller._options
-            self._context = {"pool": self.pool} | ({"settings": _settings.describe()} if self.inherits_settings else {})
+            self._context = {"pool": self.pool, "settings": _settings.describe(self.is_executor)}
             self._context |= host.process([*options.get("env", ()), *listed(options.get("secrets"))]) if host else {}
         return CallPickler(self._spool, self.tracker, self.reduce)
 

@@ -252,12 +252,19 @@ def _adopt_settings(settings: dict[str, Any]) -> None:
     import warnings
     from importlib import import_module
 
-    sys.setrecursionlimit(settings["recursion"])
+    if "recursion" in settings:
+        sys.setrecursionlimit(settings["recursion"])
     decimal.getcontext().prec, decimal.getcontext().rounding = settings["decimal"]
     with contextlib.suppress(ImportError):
         if settings["numpy"]:
             import_module("numpy").seterr(**settings["numpy"])
-    for action, text, kind, module in settings["warnings"]:
+    with contextlib.suppress(ImportError):
+        for name, value in settings["pandas"].items():
+            import_module("pandas").set_option(name, value)
+    with contextlib.suppress(ImportError):
+        if settings["sklearn"]:
+            import_module("sklearn").set_config(**settings["sklearn"])
+    for action, text, kind, module in settings.get("warnings", ()):
         warnings.filterwarnings(action, text, getattr(builtins, kind), module)
 
 

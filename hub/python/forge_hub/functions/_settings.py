@@ -1,4 +1,4 @@
-"""What a script has configured before it uses an executor.
+"""What a script has configured in libraries before it makes its calls.
 
 The workers of a process pool get that by forking, or by running the script's top level again. Ours can do neither.
 """
@@ -10,18 +10,50 @@ import sys
 import warnings
 from typing import Any
 
+#: Settings that do not affect values, and thus are no reason to replace warm workers.
+_IGNORED = ("display", "print_changed_only", "skip_parameter_validation", "mode.chained_assignment")
+_PANDAS_GROUPS = ("compute", "future", "mode")
 
-def describe() -> dict[str, Any]:
-    """Return the settings for `_remote`, as JSON."""
+
+def describe(is_executor: bool) -> dict[str, Any]:
+    """Return the settings for `_remote`, as JSON. Only calls with equal settings share workers."""
     context = decimal.getcontext()
     numpy = sys.modules.get("numpy")
-    return {
-        "recursion": sys.getrecursionlimit(),
+    settings: dict[str, Any] = {
         "decimal": [context.prec, context.rounding],
         "numpy": {name: "raise" for name, mode in (numpy.geterr() if numpy else {}).items() if mode == "raise"},
-        "warnings": [
+        "pandas": _pandas_options(),
+        "sklearn": _sklearn_config(),
+    }
+    # Mere imports change these two, which would keep replacing the workers that jobs share.
+    if is_executor:
+        settings["recursion"] = sys.getrecursionlimit()
+        settings["warnings"] = [
             [action, getattr(text, "pattern", text) or "", kind.__name__, getattr(module, "pattern", module) or ""]
             for action, text, kind, module, _ in reversed(warnings.filters)
             if isinstance(kind, type) and kind.__module__ == "builtins"
-        ],
-    }
+        ]
+    return settings
+
+
+def _pandas_options() -> dict[str, Any]:
+    registered = getattr(sys.modules.get("pandas._config.config"), "_registered_options", {})
+    # `get_option` would warn about each deprecated option.
+    groups = getattr(getattr(sys.modules.get("pandas"), "options", None), "d", {})
+    values = {f"{group}.{name}": value for group in _PANDAS_GROUPS for name, value in groups.get(group, {}).items()}
+    return _changed(values, {name: option.defval for name, option in registered.items()})
+
+
+def _sklearn_config() -> dict[str, Any]:
+    config: Any = sys.modules.get("sklearn._config")
+    defaults = getattr(config, "_global_config", None)
+    return _changed(config.get_config(), defaults) if defaults else {}
+
+
+def _changed(values: dict[str, Any], defaults: dict[str, Any]) -> dict[str, Any]:
+    changed = {}
+    for name, value in values.items():
+        if name not in _IGNORED and value != defaults.get(name, value):
+            # JSON has no NumPy scalars.
+            changed[name] = value.item() if hasattr(value, "item") else value
+    return changed

@@ -70,7 +70,7 @@ class _Retry:
         # An initializer needs workers of its own.
         pool = os.urandom(16).hex() if self._first.spec.settings["initializer"] else None
         self._sender = Sender(self._caller, job._transport, pool)
-        self._sender.inherits_settings = self._first.spec.settings["is_pool"]
+        self._sender.is_executor = self._first.spec.settings["is_pool"]
         self._warnings: dict[str, str] = {}
         self._sender.reduce = self._note_stored
 
