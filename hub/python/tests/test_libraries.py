@@ -84,3 +84,22 @@ def test_calls_follow_the_settings_of_libraries(session: Session) -> None:
         ):
             assert hub.map(settings, [0]) == [settings(0)]
         assert hub.submit(numpy.geterr).result() == numpy.geterr()""")
+
+
+def test_joblib_follows_modules_and_copies_the_script(session: Session) -> None:
+    session.run("""
+        write("features.py", '''
+            CONFIG = {"scale": 1}
+            class Step:
+                shift = 0
+                def run(self): return CONFIG["scale"] + self.shift''')
+        import features
+        seen = []
+        class Scaled(features.Step):
+            def run(self):
+                seen.append(0)
+                return super().run(), features.CONFIG, len(seen)
+        for scale in (2, 3):
+            features.CONFIG["scale"] = features.Step.shift = scale
+            assert loop(features.Step.run, [features.Step()]) == [2 * scale]
+            assert loop(Scaled.run, [Scaled()] * 3) == [(2 * scale, {"scale": scale}, 1)] * 3""")

@@ -140,7 +140,6 @@ class Pool:
         self.sender = Sender(caller, caller._transport.patient(self._check), os.urandom(16).hex())
         self._initializer = initializer and functools.partial(initializer, *initargs)
         self.sender.is_executor = not is_for_joblib
-        self.sender.tracker.tracks_modules = not is_for_joblib
         self.sender.tracker.tracks_script = initializer is not None or not is_for_joblib
         packed = self.sender.pack_initializer(self._initializer) if self._initializer else None
         if is_for_joblib:

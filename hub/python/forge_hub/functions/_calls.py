@@ -289,9 +289,6 @@ class Sender:
         new = self.inputs.mentioned - self._mentioned
         self._mentioned |= new
         _tree.mention(new)
-        if not self.tracker.tracks_modules:
-            for name in self._epoch.sources(imported, only_edited=False):
-                _tree.reach_code(self._epoch.imports[name].source.code)
         return _environment.capture(
             imported,
             pin=self._caller._pin,

@@ -7,6 +7,7 @@ what an initializer or a call has set stays until the client changes that variab
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import sys
 import threading
@@ -58,14 +59,11 @@ class Tracker:
 
     Attributes
     ----------
-    tracks_modules : bool
-        False to leave all modules to the worker's import, as loky does.
     tracks_script : bool
         False to copy the script's globals with each call, as loky does. Cached functions still keep their caches.
     """
 
     def __init__(self, imported: set[str], inputs: Inputs) -> None:
-        self.tracks_modules = True
         self.tracks_script = True
         self.imported = imported
         self.inputs = inputs
@@ -184,11 +182,12 @@ class CallPickler(Pickler):
     def __init__(self, spool: Spool, tracker: Tracker, reduce: Callable[[Any], Any] | None = None) -> None:
         super().__init__(spool, tracker.imported, tracker.inputs, reduce)
         self._tracker = tracker
-        self._cached = Uses()
 
     def pack_call(self, value: Any, what: str, may_have_changed: bool = True) -> Packed:
         packed = self.pack(value, what)
-        uses = self.uses if self._tracker.tracks_script else self._cached
+        uses = self.uses
+        if not self._tracker.tracks_script:
+            uses = dataclasses.replace(uses, classes={kind: None for kind in uses.classes if kind.__module__ != SCRIPT})
         packed.snapshot = self._tracker.snapshot(uses, may_have_changed)
         packed.epoch = _imports.epoch
         if packed.snapshot:
@@ -196,9 +195,9 @@ class CallPickler(Pickler):
         return packed
 
     def reducer_override(self, obj: Any) -> Any:
-        if self._tracker.tracks_modules and _reflection.is_loader(obj):
+        if _reflection.is_loader(obj):
             self.uses.has_loader = True
-        if type(obj) is object and self._tracker.tracks_modules:
+        if type(obj) is object:
             # Pickle a sentinel by reference: it is compared by identity, which a copy would lose.
             record, path = _imports.epoch.origins.get(id(obj), (None, ""))
             if record and record.is_pristine(path):
@@ -212,20 +211,18 @@ class CallPickler(Pickler):
 
     def reduce_own(self, obj: Any) -> Any:
         tracker = self._tracker
-        if obj.__module__ != SCRIPT and not tracker.tracks_modules:
-            return super().reduce_own(obj)
+        is_tracked = tracker.tracks_script or obj.__module__ != SCRIPT
         if not isinstance(obj, type) and _code.is_global(obj):
-            if tracker.tracks_script or type(obj) is _code.CachedFunction:
-                uses = self.uses if tracker.tracks_script else self._cached
-                uses.variables[obj.__module__, obj.__qualname__.partition(".")[0]] = None
+            if is_tracked or type(obj) is _code.CachedFunction:
+                self.uses.variables[obj.__module__, obj.__qualname__.partition(".")[0]] = None
                 return _replica.look_up, (obj.__module__, obj.__qualname__)
-        elif tracker.tracks_script and isinstance(obj, type):
+        elif is_tracked and isinstance(obj, type):
             with _lock:
                 return _current().reduce_class(obj)
-        elif tracker.tracks_modules and type(obj) is types.FunctionType:
+        elif type(obj) is types.FunctionType:
             home = _code.home_of(obj)
             # Bind only to a module that workers load anyway. A lambda alone should not make them import its module.
-            if home and (home == SCRIPT or home in self.imported):
+            if home and (tracker.tracks_script if home == SCRIPT else home in self.imported):
                 return self.reduce_bound(obj, home)
         return super().reduce_own(obj)
 
@@ -286,7 +283,7 @@ class _Search:
         return all(self._variables.verify(each, self._tracker.comparisons) for each in self._sampled)
 
     def _module(self, name: str | None) -> Owner | None:
-        if not (name and _code.is_own(name)) or (name != SCRIPT and not self._tracker.tracks_modules):
+        if not (name and _code.is_own(name)):
             return None
         owner = self._variables.module(name)
         self.owners.setdefault(owner)
@@ -294,7 +291,7 @@ class _Search:
 
     def _add_reflected(self) -> None:
         """Add what the code that has been found so far can reach without naming it."""
-        if self._has_loader and self._tracker.tracks_modules and not self.changes:
+        if self._has_loader and not self.changes:
             self._add_changes()
         if "__subclasses__" in self._attributes:
             for owner in self.owners:
@@ -373,7 +370,7 @@ class _Search:
             if owner := self._module(module):
                 self._held.setdefault(owner, set()).add(module.rpartition(".")[2])
                 self._add_members(owner, is_whole=names.has_computed_imports or f"{module}.*" in modules)
-            elif module not in self._seen and self._tracker.tracks_modules:
+            elif module not in self._seen:
                 self._seen.add(module)
                 if source := _imports.unimported_source(module):
                     self._has_loader |= _reflection.calls_loader(source.names, {})
@@ -383,9 +380,6 @@ class _Search:
         if owner.definition:
             self._add_value(owner.definition)
             self._add_annotations(owner.obj)
-        elif not self._tracker.tracks_modules:
-            self._tracker.imported.add(owner.key[0])
-            return
         self.owners[owner] = set(vars(owner.obj))
         self.listed.add(owner)
         for name in owner.names():
