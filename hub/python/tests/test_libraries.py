@@ -103,3 +103,10 @@ def test_joblib_follows_modules_and_copies_the_script(session: Session) -> None:
             features.CONFIG["scale"] = features.Step.shift = scale
             assert loop(features.Step.run, [features.Step()]) == [2 * scale]
             assert loop(Scaled.run, [Scaled()] * 3) == [(2 * scale, {"scale": scale}, 1)] * 3""")
+
+
+def test_call_can_pickle_an_instance_of_the_scripts_class(session: Session) -> None:
+    session.run("""
+        import pickle
+        class Model: pass
+        check(pickle.dumps, Model())""")

@@ -380,6 +380,9 @@ class _Search:
         if owner.definition:
             self._add_value(owner.definition)
             self._add_annotations(owner.obj)
+            if owner.obj.__module__ == SCRIPT and _code.is_global(owner.obj):
+                # A call that saves an instance with `pickle` needs the class under its name.
+                self._pending.append(Uses(variables={(SCRIPT, owner.obj.__qualname__.partition(".")[0]): None}))
         self.owners[owner] = set(vars(owner.obj))
         self.listed.add(owner)
         for name in owner.names():
