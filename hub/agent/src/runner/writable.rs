@@ -36,7 +36,9 @@ pub fn exposed_software(folder: &Path) -> Option<PathBuf> {
     if let Some(around) = libraries.iter().find(|part| part.canonicalize().is_ok_and(|real| folder.starts_with(real))) {
         return Some(around.clone());
     }
-    let others = listed("LD_LIBRARY_PATH").into_iter().chain(std::env::current_exe()).filter(|path| path.is_absolute());
+    // A service restarts the agent by the path in its first argument, which may be a link.
+    let own_paths = std::env::args_os().take(1).map(PathBuf::from).chain(std::env::current_exe());
+    let others = listed("LD_LIBRARY_PATH").into_iter().chain(own_paths).filter(|path| path.is_absolute());
     let writable = [folder.to_owned()];
     let mut software = bins.into_iter().chain(libraries).chain(programs).chain(links).chain(others);
     software.find(|path| path.canonicalize().is_ok_and(|real| real == folder) || can_be_redirected(path, &writable))

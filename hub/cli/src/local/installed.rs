@@ -19,7 +19,7 @@ use forge_projections::World;
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,6 +83,11 @@ impl Program {
         let started_as = candidates.into_iter().find(|path| path.canonicalize().is_ok_and(|path| path == resolved));
         let path = std::path::absolute(started_as.unwrap_or(resolved))?;
         Ok(Arc::new(Program { path, trials: Semaphore::new(1) }))
+    }
+
+    /// Returns the absolute path, whose symbolic links are unresolved.
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Replaces this process with the program, keeping its ID and its arguments. Returns only if that fails.

@@ -4,6 +4,7 @@ mod unit;
 
 pub use unit::{Role, Unit};
 
+use crate::local::installed::Program;
 use crate::session::contexts::Contexts;
 use crate::terminal::fail::{Failure, OTHER, UNAVAILABLE};
 use crate::terminal::{output, systemd};
@@ -68,8 +69,8 @@ impl Service {
     pub fn install(&self, unit: &Unit) -> Result<(), Failure> {
         wait_for_manager()?;
         let is_new = self.data().is_none();
-        let program = std::env::current_exe().context("finding this program")?;
-        let text = unit.text(&program, &host_name(), &Service::hub(None)?.name, &self.environment_file);
+        let program = Program::locate()?;
+        let text = unit.text(program.path(), &host_name(), &Service::hub(None)?.name, &self.environment_file);
         write(&self.environment_file, &unit.environment())?;
         write(&self.unit_file, &text)?;
         // With a path, this also works if systemd has another XDG_CONFIG_HOME than this shell.
