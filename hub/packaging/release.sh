@@ -81,6 +81,7 @@ if command -v dpkg-deb >/dev/null; then
         put 644 "usr/lib/systemd/system/$service.service" < "$here/systemd/$service.service"
         put 644 "etc/default/$service" < "$here/systemd/$service.default"
     done
+    put 644 etc/needrestart/conf.d/forge-hub.conf < "$here/debian/needrestart.conf"
     for script in postinst postrm prerm; do
         put 755 "DEBIAN/$script" < "$here/debian/$script"
     done

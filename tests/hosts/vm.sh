@@ -32,7 +32,7 @@ build)
         --essential-hook='mkdir -p "$1/etc/initramfs-tools/conf.d"; printf "MODULES=list\nRESUME=none\n" > "$1/etc/initramfs-tools/conf.d/vm"' \
         --essential-hook='mkdir -p "$1/usr/share/initramfs-tools/modules.d"; printf "virtio_pci\nvirtio_blk\next4\ncrc32c_generic\n" > "$1/usr/share/initramfs-tools/modules.d/vm"' \
         --include=linux-image-amd64,initramfs-tools,zstd,systemd-sysv,udev,dbus,dbus-user-session,libpam-systemd,polkitd,apparmor,openssh-server,sudo \
-        --include=python3,python3-venv,procps,iproute2,e2fsprogs,ca-certificates,curl,openssl,nginx,nfs-kernel-server,tmux,strace,jq \
+        --include=python3,python3-venv,procps,iproute2,e2fsprogs,ca-certificates,curl,openssl,nginx,nfs-kernel-server,tmux,strace,jq,needrestart \
         "$suite" "$tree" "deb $mirror $suite main"
     echo lab1 > "$tree/etc/hostname"
     printf '127.0.0.1 localhost\n127.0.1.1 lab1\n' > "$tree/etc/hosts"
@@ -54,6 +54,7 @@ deb)
     install -D --strip "${FORGE:?set FORGE to the binary}" "$tree/usr/bin/forge"
     for unit in "$from"/systemd/*.service; do install -D -m 644 -t "$tree/usr/lib/systemd/system" "$unit"; done
     for file in "$from"/systemd/*.default; do install -D -m 644 "$file" "$tree/etc/default/$(basename "$file" .default)"; done
+    install -D -m 644 "$from/debian/needrestart.conf" "$tree/etc/needrestart/conf.d/forge-hub.conf"
     install -D -t "$tree/DEBIAN" "$from"/debian/p*
     (cd "$tree" && find etc -type f -printf '/%p\n') > "$tree/DEBIAN/conffiles"
     sed "s/@VERSION@/0.1.0/; s/@ARCHITECTURE@/amd64/; s/@KIB@/1/" "$from/debian/control" > "$tree/DEBIAN/control"
