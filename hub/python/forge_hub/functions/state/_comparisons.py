@@ -39,6 +39,8 @@ class _Match(NamedTuple):
 
     submission: object
     seconds: float
+    #: Whether a later submission has only sampled the value.
+    was_skipped: bool = False
 
 
 class Comparisons:
@@ -53,13 +55,16 @@ class Comparisons:
         self._submission = object()
         self._budget_seconds = BUDGET_SECONDS_INITIAL
         self._filled_at = time.monotonic()
+        #: The time between the previous submission and the current one.
+        self._interval_seconds = 0.0
 
     def start_submission(self) -> None:
         """Assume that the user's code has run since the last comparisons."""
         self._submission = _joint_submission.get() or object()
         self.incomplete.clear()
         now = time.monotonic()
-        self._budget_seconds = min(self._budget_seconds + BUDGET_SHARE * (now - self._filled_at), BUDGET_SECONDS_MAX)
+        self._interval_seconds = now - self._filled_at
+        self._budget_seconds = min(self._budget_seconds + BUDGET_SHARE * self._interval_seconds, BUDGET_SECONDS_MAX)
         self._filled_at = now
 
     def record(self, fingerprint: Fingerprint, seconds: float) -> None:
@@ -71,7 +76,8 @@ class Comparisons:
         last = self._matches.get(fingerprint)
         if last and (last.submission is self._submission or not fingerprint.is_sampled):
             return True
-        if last and last.seconds > self._budget_seconds:
+        if last and not self._should_repeat(last):
+            self._matches[fingerprint] = _Match(last.submission, last.seconds, was_skipped=True)
             self.incomplete.add(label)
             return True
         self._matches.pop(fingerprint, None)
@@ -83,3 +89,9 @@ class Comparisons:
         if last:
             self._budget_seconds -= seconds
         return True
+
+    def _should_repeat(self, last: _Match) -> bool:
+        # Once a burst of calls has exhausted the budget, save it for after a pause, when a change is more likely.
+        if last.was_skipped and self._interval_seconds < last.seconds:
+            return False
+        return last.seconds <= self._budget_seconds
