@@ -72,6 +72,8 @@ struct Course {
     ended: Option<Instant>,
     /// The number of calls in the task's batch that have started.
     call_count: u32,
+    /// Whether no further call of the batch can start.
+    is_batch_final: bool,
     /// By how much the task's time limit has been raised since it was assigned.
     extra_time: Duration,
     gauge: Gauge,
@@ -204,6 +206,16 @@ impl Attempt {
         course.call_count += 1;
     }
 
+    /// Records that the worker cannot pass the current call, so that the hub may queue the rest of the batch again.
+    pub(crate) fn finalize_batch(&self) {
+        self.course().is_batch_final = true;
+    }
+
+    /// Returns whether the current call has been declared the last of its batch.
+    pub(crate) fn is_batch_final(&self) -> bool {
+        self.course().is_batch_final
+    }
+
     /// Records that the program has ended, and returns whether that coincides with a signal to the agent.
     ///
     /// A batch system signals one process after another, and a program may exit with 0 before it is the agent's turn.
@@ -309,9 +321,8 @@ impl Attempt {
             _ => Phase::Delivering,
         };
         let ran = course.started.map_or(Duration::ZERO, |started| course.ended.unwrap_or(now) - started);
-        // A Python worker ends its batch of calls early once that has become slow. After `REPORTED_AGE_MIN`, the number
-        // of started calls is therefore final, and is reported as the batch's actual size.
-        let batch_size = (terms.batch_size > 1 && ran >= REPORTED_AGE_MIN).then_some(course.call_count);
+        let is_final = course.is_batch_final || course.ended.is_some();
+        let batch_size = (terms.batch_size > 1 && is_final && ran >= REPORTED_AGE_MIN).then_some(course.call_count);
         let ran = DurationMs(ran.as_millis() as u64);
         Some(AttemptStatus { lease: self.lease, phase, ran, batch_size, transferred_bytes })
     }

@@ -116,7 +116,7 @@ impl Worker {
         observer: &mut dyn Observer,
     ) -> Result<usize, Halt> {
         loop {
-            let is_ready = self.end.is_none() && self.wait(PollFlags::IN, deadline, observer)?;
+            let is_ready = self.end.is_none() && self.await_reply(deadline, observer)?;
             match self.channel.as_mut().filter(|_| is_ready || self.end.is_some()).map(|channel| channel.read(buffer)) {
                 Some(Ok(count @ 1..)) => return Ok(count),
                 Some(Err(error)) if is_transient(&error) => {}
@@ -127,6 +127,19 @@ impl Worker {
                 return Err(Halt::Ended(end.clone()));
             }
         }
+    }
+
+    /// Returns whether the program is running, and all that it has sent has been received.
+    pub fn is_silent(&self) -> bool {
+        self.end.is_none() && self.channel.as_ref().is_some_and(|channel| rustix::io::ioctl_fionread(channel) == Ok(0))
+    }
+
+    /// Waits for one tick at most, and returns whether there is something to receive.
+    ///
+    /// # Errors
+    /// See [`Halt`].
+    pub fn await_reply(&mut self, deadline: Instant, observer: &mut dyn Observer) -> Result<bool, Halt> {
+        self.wait(PollFlags::IN, deadline, observer)
     }
 
     /// Waits for one tick at most, and returns whether the channel is ready for `events`.

@@ -8,6 +8,7 @@
 use super::files;
 use super::process::{Process, Tag};
 use super::records::{MEMORY_BYTES_MAX, Records};
+use super::request::{Cutoff, Request};
 use crate::attempt::Identity;
 use crate::attempt::{Contents, Stream};
 use crate::executors::command::{Capture, attempt_of, outcome_of, outputs};
@@ -21,7 +22,6 @@ use forge_adapters::python::{Call, Payload, Source, Spec, VALUE_BYTES_MAX};
 use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode, LeaseId};
 use forge_kernels::host::Stop;
-use serde::Serialize;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -41,27 +41,6 @@ const ADDED_BYTES_MAX: u64 = 16 << 10;
 const DISCARDED_MAX: usize = 3;
 const REPEAT_NOTICE: &[u8] =
     b"forge: repeating the call on a new worker, without the memory and files of earlier calls\n";
-
-/// The calls that a worker is asked to make.
-#[derive(Serialize)]
-struct Request {
-    /// Whether the worker has to load the function again.
-    is_new_job: bool,
-    memory_bytes: u64,
-    disk_bytes: u64,
-    /// A folder for temporary files.
-    scratch: String,
-    /// The outputs of the previous call, which the worker deletes before it creates `folders` for the next outputs.
-    collected: Vec<String>,
-    folders: Vec<String>,
-    variables: [(&'static str, String); 2],
-    /// The number of the first call.
-    task: u32,
-    has_fields: bool,
-    /// Where each item starts, and where the last one ends.
-    offsets: Vec<u64>,
-    seeds: Vec<u32>,
-}
 
 /// Why a call has no record from its worker, which has to be replaced.
 enum Interruption {
@@ -288,6 +267,14 @@ impl<'a> Batch<'a> {
         let job = Some((self.lease.job, self.payload.spec));
         let calls = &self.calls[usize::from(self.earlier.count)..];
         let task = self.lease.shard + u32::from(self.earlier.count);
+        let first = calls[0].pickle.start;
+        let end = calls[calls.len() - 1].pickle.end;
+        let mut items =
+            end.checked_sub(first).filter(|bytes| *bytes <= READ_BYTES_MAX).map(|bytes| vec![0; bytes as usize]);
+        if let Some(items) = &mut items {
+            self.spec.items.read(first, items, self.capture.host.blobs())?;
+        }
+        let cutoff = Cutoff::from_now();
         let request = Request {
             is_new_job: std::mem::replace(&mut process.job, job) != job,
             memory_bytes: self.capture.host.resources().memory_bytes,
@@ -300,14 +287,8 @@ impl<'a> Batch<'a> {
             has_fields: self.spec.batch_size == 1,
             offsets: [calls[0].pickle.start].into_iter().chain(calls.iter().map(|call| call.pickle.end)).collect(),
             seeds: (task..).take(calls.len()).map(|task| self.spec.item_seed(task)).collect(),
+            cutoff,
         };
-        let first = calls[0].pickle.start;
-        let end = calls[calls.len() - 1].pickle.end;
-        let mut items =
-            end.checked_sub(first).filter(|bytes| *bytes <= READ_BYTES_MAX).map(|bytes| vec![0; bytes as usize]);
-        if let Some(items) = &mut items {
-            self.spec.items.read(first, items, self.capture.host.blobs())?;
-        }
         let request = serde_json::to_vec(&request).expect("a request is JSON");
         attempt_of(self.capture.host)?.commit_to_start()?;
         process.send(&[Some(&request), items.as_deref()], Instant::now() + START_TIME_MAX, &mut self.capture)?;
@@ -318,11 +299,12 @@ impl<'a> Batch<'a> {
                 self.started_count += 1;
             }
             process.calls += 1;
-            self.outcome = self.receive_call(process)?;
+            self.outcome = self.receive_call(process, cutoff)?;
             let count = self.earlier.count + 1;
             match (usize::from(count) == self.calls.len(), self.outcome.is_success()) {
                 (true, _) => return Ok(()),
                 (false, false) => return Err(Interruption::InvalidReply),
+                (false, true) if attempt_of(self.capture.host)?.is_batch_final() => return self.refuse_next(process),
                 (false, true) => {
                     self.sums = CallSums { earlier: self.sums.earlier + self.sums.last, ..CallSums::default() };
                     self.earlier = EarlierCalls {
@@ -335,20 +317,37 @@ impl<'a> Batch<'a> {
         }
     }
 
+    /// Ends the batch of a worker that has passed the cutoff while it was sending a record.
+    fn refuse_next(&mut self, process: &mut Process) -> Result<(), Interruption> {
+        let deadline = Instant::now() + START_TIME_MAX;
+        match process.header(deadline, &mut self.capture)? {
+            (Tag::Late, 0) => Ok(process.send(&[None], deadline, &mut self.capture)?),
+            _ => Err(Interruption::InvalidReply),
+        }
+    }
+
     /// Serves the worker's reads until it has sent the record of the next call.
-    fn receive_call(&mut self, process: &mut Process) -> Result<Outcome, Interruption> {
+    fn receive_call(&mut self, process: &mut Process, cutoff: Cutoff) -> Result<Outcome, Interruption> {
         if !std::mem::take(&mut self.has_read) && self.earlier.count > 0 {
             process.coalesce_replies(self.calls.len() as u32 - u32::from(self.earlier.count));
         }
         let mut deadline = Instant::now() + self.time_limit;
         let mut note = Vec::new();
         let (status, mut bytes) = loop {
+            let is_last = usize::from(self.earlier.count) + 1 == self.calls.len();
+            if is_last || process.is_silent_until(cutoff, deadline, &mut self.capture)? {
+                attempt_of(self.capture.host)?.finalize_batch();
+            }
             let (tag, bytes) = process.header(deadline, &mut self.capture)?;
             match tag {
                 Tag::Returned => break (Status::Returned, bytes),
                 Tag::Raised => break (Status::Raised, bytes),
                 Tag::Last if bytes == 0 => {
                     self.calls.truncate(usize::from(self.earlier.count) + 1);
+                    continue;
+                }
+                Tag::Late if bytes == 0 => {
+                    process.send(&[Some(b"".as_slice())], deadline, &mut self.capture)?;
                     continue;
                 }
                 Tag::Leftovers if bytes == 0 => {

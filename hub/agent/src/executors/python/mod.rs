@@ -8,6 +8,7 @@ mod files;
 pub(crate) mod interpreters;
 mod process;
 mod records;
+mod request;
 mod warm;
 
 use super::command::{Capture, Commands, Sandboxes, attempt_of, writable_folders};

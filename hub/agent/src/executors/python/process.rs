@@ -1,12 +1,13 @@
 //! A Python process that runs `worker.py`, and the messages that the agent exchanges with it.
 //!
 //! The agent sends a length (`i64`, little-endian; -1 for nothing) and that many bytes. It starts a batch with a request as
-//! JSON and then the pickles of the items, if they are small. Otherwise it only answers reads. The worker sends a [`Tag`], a
+//! JSON and then the pickles of the items, if they are small. Otherwise it only answers questions. The worker sends a [`Tag`], a
 //! length (`u64`) and that many bytes, which for the end of a call is its record. It goes on to the next call without waiting.
 //!
 //! The function can write to the socket too, so nothing that arrives is trusted.
 
 use super::interpreters::Interpreter;
+use super::request::Cutoff;
 use crate::runner::{Halt, Observer, Worker};
 use forge_adapters::python::record::HEADER_BYTES;
 use forge_event::{Digest, JobId};
@@ -40,6 +41,9 @@ pub enum Tag {
     Last,
     /// Precedes the record of an exception that may be due to what earlier calls have left behind.
     Leftovers,
+    /// Asks whether the next call may start although the [`Cutoff`] has passed. An empty reply permits it, and a length
+    /// of -1 ends the batch.
+    Late,
     Unknown,
 }
 
@@ -129,6 +133,28 @@ impl Process {
         }
     }
 
+    /// Waits for a message or the cutoff. Returns whether there was nothing to read at some time after the cutoff.
+    pub fn is_silent_until(
+        &mut self,
+        cutoff: Cutoff,
+        deadline: Instant,
+        observer: &mut dyn Observer,
+    ) -> Result<bool, Halt> {
+        loop {
+            // The clock has to be read before the socket is examined.
+            let has_passed = cutoff.has_passed();
+            if !self.unread.is_empty() || !self.worker.is_silent() {
+                return Ok(false);
+            }
+            if has_passed {
+                return Ok(true);
+            }
+            if self.worker.await_reply(deadline, observer)? {
+                return Ok(false);
+            }
+        }
+    }
+
     /// Returns the kind and the length of the next message.
     pub fn header(&mut self, deadline: Instant, observer: &mut dyn Observer) -> Result<(Tag, u64), Halt> {
         let mut header = [0; HEADER_BYTES];
@@ -142,6 +168,7 @@ impl Process {
             5 => Tag::Ready,
             6 => Tag::Last,
             7 => Tag::Leftovers,
+            8 => Tag::Late,
             _ => Tag::Unknown,
         };
         Ok((tag, u64::from_le_bytes(length)))

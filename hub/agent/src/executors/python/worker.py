@@ -14,14 +14,15 @@ import os
 import pickle
 import struct
 import sys
-import time
 import traceback
 import types
+from time import CLOCK_MONOTONIC, clock_gettime_ns
 from typing import Any
 
 __tracebackhide__ = True
 
 RETURNED, RAISED, NOTE, READ, READY, LAST, LEFTOVERS = 0, 1, 3, 4, 5, 6, 7
+LATE = 8
 HEADER = struct.Struct("<BQ")
 LENGTH = struct.Struct("<q")
 READ_BYTES_MAX = 1 << 20
@@ -29,8 +30,7 @@ FIELDS_BYTES_MAX = 4096
 SUMMARY_CHARACTERS_MAX = 1000
 SCALARS = (type(None), bool, int, float, str)
 PROTOCOL = 5
-# A batch ends early once it has taken this long or returned this much, so that other CPUs can take the rest.
-BATCH_SECONDS_MAX = 0.2
+# A batch ends early once it has returned this much, so that other CPUs can take the rest.
 BATCH_BYTES_MAX = 1 << 19
 # Besides Python's own, these are the exceptions of PyTorch, CuPy and TensorFlow for a full GPU.
 MEMORY_ERRORS = {"MemoryError", "OutOfMemoryError", "ResourceExhaustedError"}
@@ -251,8 +251,14 @@ def run(job: Job, batch: dict[str, Any]) -> None:
     os.environ.update(batch["variables"])
     first, length = offsets[0], channel.length()
     items = channel.reader.read(length) if length >= 0 else None
-    deadline, size = time.monotonic() + BATCH_SECONDS_MAX, 0
+    cutoff = batch["cutoff"]
+    size = 0
     for task, (seed, start, end) in enumerate(zip(batch["seeds"], offsets, offsets[1:], strict=False), batch["task"]):
+        # If the previous record was sent after the cutoff, the agent may have handed this call back to the hub.
+        if clock_gettime_ns(CLOCK_MONOTONIC) > cutoff and task > batch["task"]:
+            channel.send(LATE, [])
+            if channel.length() < 0:
+                return
         os.environ["FORGE_TASK"] = str(task)
         os.environ["FORGE_SEED"] = str(seed)
         item = job.open("items", start, end) if items is None else items[start - first : end - first]
@@ -265,7 +271,7 @@ def run(job: Job, batch: dict[str, Any]) -> None:
         if note is not None:
             channel.send(NOTE, [note.encode(errors="backslashreplace")])
         size += sum(map(len, parts))
-        if is_last := status == RAISED or size > BATCH_BYTES_MAX or time.monotonic() > deadline:
+        if is_last := status == RAISED or size > BATCH_BYTES_MAX or clock_gettime_ns(CLOCK_MONOTONIC) > cutoff:
             channel.send(LAST, [])
         channel.send(status, parts)
         del parts

@@ -161,6 +161,20 @@ fn batch_ends_with_its_first_failure_at_every_level() {
 }
 
 #[test]
+fn worker_that_stalls_around_a_record_makes_only_the_calls_that_are_reported() {
+    for steps in ["time.sleep(0.6), send(*message)", "send(*message), time.sleep(0.6)"] {
+        let Some(agent) = confining().next().and_then(Agent::new) else { return };
+        let stall = format!(
+            "import time; Channel.send = lambda *message, time=time, send=Channel.send: \
+             (setattr(Channel, 'send', send), {steps})"
+        );
+        let task = agent.run(&[&stall, COUNT, COUNT], &[]).expect("the task runs");
+        assert!(task.outcome.is_success() && task.records.len() <= 2, "{steps}: {task:?}");
+        assert_eq!(agent.count(), task.records.len().to_string(), "{steps}");
+    }
+}
+
+#[test]
 fn file_that_is_not_an_output_is_reported_once_at_every_level() {
     for agent in SANDBOXES.iter().filter_map(Agent::new) {
         let write = |name| agent.run(&[&format!("open('{name}', 'w').close()")], &[]).expect("the task runs").records;
