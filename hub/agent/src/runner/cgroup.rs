@@ -24,6 +24,8 @@ const PAGE_CACHE_BYTES: u64 = 32 << 20;
 const CPU_PERIOD_US: u64 = 100_000;
 /// Maximum number of processes and threads for each reserved CPU.
 const PROCESSES_PER_CPU_MAX: u64 = 1024;
+/// A build has a task's CPU weight divided by this. At idle priority, it would time out on every busy agent.
+const BUILD_WEIGHT_DIVISOR: u32 = 4;
 /// An empty cgroup of this age has lost its supervisor.
 const STALE_AFTER: Duration = Duration::from_secs(60);
 const SYSTEMCTL_TIME_MAX: Duration = Duration::from_secs(30);
@@ -193,7 +195,7 @@ impl Cgroup {
     }
 
     /// Creates the cgroup and moves this process, which has a single thread, into it.
-    pub fn enter(&self, limits: Limits) -> io::Result<()> {
+    pub fn enter(&self, limits: Limits, is_installer: bool) -> io::Result<()> {
         // A runner that was killed may have left this cgroup behind. Remove it first, so that its old out-of-memory
         // counters are not blamed on the next task.
         self.remove();
@@ -206,6 +208,11 @@ impl Cgroup {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
                 written => written.context("set a cgroup's limit")?,
             }
+        }
+        if is_installer && let Some(folder) = self.folders.get(&Controller::Cpu) {
+            let (file, default) = if self.is_v2 { ("cpu.weight", 100) } else { ("cpu.shares", 1024) };
+            let weight = default / BUILD_WEIGHT_DIVISOR;
+            fs::write(folder.join(file), weight.to_string()).context("set a cgroup's CPU weight")?;
         }
         // In cgroup v1, write to `tasks`, which moves just this thread and avoids a slow global lock in the kernel. In
         // v2, only the whole process can be moved. "0" stands for the writer itself.

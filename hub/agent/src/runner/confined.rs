@@ -52,7 +52,7 @@ fn confine(profile: &Profile) -> io::Result<()> {
             let _ = setrlimit(resource, Rlimit { current: limit, maximum: limit });
         }
     }
-    profile.cgroup.iter().try_for_each(|cgroup| cgroup.enter(profile.limits))?;
+    profile.cgroup.iter().try_for_each(|cgroup| cgroup.enter(profile.limits, profile.is_installer()))?;
     platform::confine(profile)?;
     if profile.isolation != Isolation::Host && (getuid().is_root() || geteuid().is_root()) {
         return Err(io::Error::other("cannot run tasks as root; start the agent as another user"));

@@ -87,6 +87,11 @@ impl Mount {
 }
 
 impl Profile {
+    /// Returns whether the runner builds a job's software.
+    pub(super) fn is_installer(&self) -> bool {
+        self.commands.as_ref().is_some_and(|commands| commands.is_installer)
+    }
+
     pub(super) fn mounts(&self) -> impl Iterator<Item = &Mount> {
         self.commands.iter().flat_map(|commands| &commands.mounts)
     }

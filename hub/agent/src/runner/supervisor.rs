@@ -260,10 +260,9 @@ impl Confined {
 
     fn exceeds_scratch(&self, order: &Order, held: &Held) -> bool {
         let lost_bytes = || self.free_bytes.saturating_sub(usage::free_bytes());
-        let Profile { limits, input_inodes, commands, .. } = &self.profile;
+        let Profile { limits, input_inodes, .. } = &self.profile;
         // An installer's mounts are on the agent's disk, so they count towards the limit. A task's volumes do not.
-        let prefixes =
-            self.profile.mounts().filter(|_| commands.as_ref().is_some_and(|commands| commands.is_installer));
+        let prefixes = self.profile.mounts().filter(|_| self.profile.is_installer());
         let folders = Vec::from_iter(prefixes.map(|mount| &*mount.source).chain([WORK, HOME, TMP]));
         let exceeds = |limit: u64| {
             held.disk_bytes(usage::disk_bytes(&folders, input_inodes), lost_bytes)

@@ -27,8 +27,11 @@ use std::time::{Duration, Instant};
 
 /// How many environments an agent keeps, unless its tasks use more.
 const ENVIRONMENTS_MAX: usize = 16;
-/// How many environments of one project are built at a time. Projects do not wait for each other.
-const PROJECT_BUILDS_MAX: usize = 4;
+/// An agent runs one build at a time for this many of its CPUs, within the bounds below.
+const CPUS_PER_BUILD: usize = 4;
+/// Even on a small agent, one slow build does not block the other jobs of its project.
+const BUILDS_MIN: usize = 2;
+const BUILDS_MAX: usize = 4;
 /// For how long a failed build is not repeated, so that the other tasks of its job fail at once.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(30);
 
@@ -81,9 +84,12 @@ impl Cache {
     }
 
     /// Starts a build, unless it is under way already or has to wait for others.
-    fn try_start(&mut self, key: &Key) -> bool {
-        let project_count = self.building.iter().filter(|(project, _)| *project == key.0).count();
-        let may_start = project_count < PROJECT_BUILDS_MAX && !self.building.contains(key);
+    ///
+    /// A project can always run one build, so that no other project can block it.
+    fn try_start(&mut self, key: &Key, agent_cpus: u32) -> bool {
+        let is_first = self.building.iter().all(|(project, _)| *project != key.0);
+        let limit = (agent_cpus as usize / CPUS_PER_BUILD).clamp(BUILDS_MIN, BUILDS_MAX);
+        let may_start = (is_first || self.building.len() < limit) && !self.building.contains(key);
         self.building.extend(may_start.then(|| key.clone()));
         may_start
     }
@@ -165,6 +171,7 @@ pub fn micromamba() -> Option<std::path::PathBuf> {
 pub struct Environments {
     cache: Mutex<Cache>,
     builder: Builder,
+    agent_cpus: u32,
 }
 
 impl Environments {
@@ -172,7 +179,7 @@ impl Environments {
         let builder = Builder::new(config, sandbox);
         let saved = builder.load().into_iter().map(|(key, installed)| (key, Arc::new(installed)));
         let cache = Mutex::new(Cache { environments: saved.collect(), ..Cache::default() });
-        let environments = Environments { cache, builder };
+        let environments = Environments { cache, builder, agent_cpus: config.cpus };
         environments.prune();
         environments
     }
@@ -245,7 +252,7 @@ impl Environments {
         let _turn = loop {
             let mut cache = self.cache();
             let known = cache.get(&key, memory_bytes);
-            let has_turn = known.is_none() && cache.try_start(&key);
+            let has_turn = known.is_none() && cache.try_start(&key, self.agent_cpus);
             drop(cache);
             match known {
                 Some(Ok(known)) if !known.is_intact() => self.discard_damaged(key.0, &known),
@@ -270,5 +277,22 @@ impl Environments {
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Cache, Digest, ProjectId, Recipe};
+
+    #[test]
+    fn builds_are_limited_by_the_size_of_the_agent_but_every_project_gets_one() {
+        for (cpus, expected) in [(1, 2), (12, 3), (128, 4)] {
+            let mut cache = Cache::default();
+            let started = [ProjectId(1), ProjectId(2)].map(|project| {
+                let keys = (0..8_u8).map(|number| (project, Recipe::Image(vec![Digest::of(&[number])])));
+                keys.filter(|key| cache.try_start(key, cpus)).count()
+            });
+            assert_eq!(started, [expected, 1], "{cpus} CPUs");
+        }
     }
 }

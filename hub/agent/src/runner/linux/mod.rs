@@ -27,6 +27,10 @@ const PROC_FILES: [&str; 3] = ["/proc/cpuinfo", "/proc/meminfo", "/proc/stat"];
 /// The niceness of tasks, which is the default of `nice`. A task gets about 10% of a CPU that a normal process also
 /// wants.
 const NICENESS: i32 = 10;
+/// The niceness of builds, which gives them about a quarter of a task's CPU weight.
+const BUILD_NICENESS: i32 = 16;
+const OOM_SCORE_FILE: &str = "/proc/self/oom_score_adj";
+const OOM_SCORE_MAX: i32 = 1000;
 /// The newest Landlock version that the rules were written for. An older kernel enforces the part that it knows.
 const LANDLOCK: ABI = ABI::V6;
 
@@ -80,8 +84,7 @@ fn unshare(namespaces: UnshareFlags) -> io::Result<()> {
 /// If the kernel refuses a step. The process must then run no task.
 pub fn confine(profile: &Profile) -> io::Result<()> {
     let isolation = profile.isolation;
-    // If the machine runs out of memory, the kernel should kill a task rather than the agent.
-    let _ = fs::write("/proc/self/oom_score_adj", "1000");
+    raise_oom_score(profile);
     // Our allocator turns huge pages off, and tasks would inherit that. NumPy relies on them for large arrays.
     let _ = thread::disable_transparent_huge_pages(false);
     if isolation == Isolation::Host {
@@ -91,7 +94,7 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
         // A process group spans PID namespaces, so `kill(0, SIGSTOP)` would otherwise reach the supervisor.
         process::setsid().context("start a session")?;
     }
-    lower_priority();
+    lower_priority(profile);
     process::umask(Mode::from_raw_mode(0o022));
     let is_root = process::geteuid().is_root();
     if is_root {
@@ -162,12 +165,21 @@ fn allowed_calls(profile: &Profile, was_root: bool, has_sockets: bool, may_set_g
     }
 }
 
+/// Asks the kernel to kill builds first if the machine runs out of memory, then tasks, and the agent last.
+fn raise_oom_score(profile: &Profile) {
+    let inherited: i32 = fs::read_to_string(OOM_SCORE_FILE).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
+    let task_score = OOM_SCORE_MAX - (OOM_SCORE_MAX - inherited.max(0)) / 2;
+    let score = if profile.is_installer() { OOM_SCORE_MAX } else { task_score };
+    let _ = fs::write(OOM_SCORE_FILE, score.to_string());
+}
+
 /// Lowers this process's CPU and I/O priority, so that the machine's other users go first.
-fn lower_priority() {
-    let _ = process::nice(NICENESS);
+fn lower_priority(profile: &Profile) {
+    let niceness = if profile.is_installer() { BUILD_NICENESS } else { NICENESS };
+    let _ = process::nice(niceness);
     // Lower the priority of the whole session too. Without a CPU cgroup, the kernel divides time among sessions first,
     // and `nice` counts only within one. Source: sched(7), "The autogroup feature".
-    let _ = fs::write("/proc/self/autogroup", NICENESS.to_string());
+    let _ = fs::write("/proc/self/autogroup", niceness.to_string());
 }
 
 fn has_all_cpus(profile: &Profile) -> bool {
@@ -181,9 +193,8 @@ fn has_all_cpus(profile: &Profile) -> bool {
 /// group's shared folder, whose subfolders all have the bit, so that `cp -a` and `chmod -R` would otherwise fail.
 fn allows_setgid(profile: &Profile) -> bool {
     let is_shared = |folder: &str| fs::metadata(folder).is_ok_and(|found| found.mode() & libc::S_ISGID != 0);
-    let is_installer = profile.commands.as_ref().is_some_and(|commands| commands.is_installer);
     let is_contained = profile.isolation.confines_files() && profile.mounts().all(|mount| !mount.is_writable);
-    is_installer || is_contained || profile.mounts().any(|mount| is_shared(&mount.source))
+    profile.is_installer() || is_contained || profile.mounts().any(|mount| is_shared(&mount.source))
 }
 
 /// Makes this process adopt the task's orphans, and end with its supervisor.
