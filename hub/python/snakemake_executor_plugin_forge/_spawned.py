@@ -5,6 +5,7 @@ that the client has worked out therefore replace them. An ellipsis stands for a 
 """
 
 import collections  # noqa: F401  The call of `main` uses it.
+import datetime  # noqa: F401
 import os
 import pathlib  # noqa: F401
 import sys
@@ -38,7 +39,7 @@ def _override(part: str, jobs: dict[Any, dict[str, Any]]) -> None:
         try:
             own = original(rule, wildcards, *args, **kwargs)
         except Exception:
-            if ... in values:
+            if any(value is ... for value in values):
                 raise
             own = []
         own = own[0] if isinstance(own, tuple) else own

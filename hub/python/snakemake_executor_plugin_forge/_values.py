@@ -1,22 +1,33 @@
 """Writes the values of jobs as Python source for `_spawned`. Unlike a pickle, that suits any version of Python."""
 
+import datetime
+import functools
+import logging
 import os
 import re
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path, PurePath
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from snakemake.io import is_flagged
 
+from ._forge import warn
 from ._layout import TOP, VOLUME
 
 #: Minimum length of a variable's value that is treated as a secret. A shorter one would occur in file names by chance.
 SECRET_LENGTH_MIN = 8
+#: The most cells of an array or a table that are written into each job's program.
+CELLS_MAX = 100_000
 
 
 class _NotPortableError(Exception):
-    pass
+    """The agent has to compute a value itself."""
+
+
+class _UnsupportedError(_NotPortableError):
+    """The user's data has no literal, so the job may see another value than a local run would."""
 
 
 def program(jobs: list[Any], has_conda: bool, relocate: Callable[[str], str]) -> str:
@@ -32,21 +43,33 @@ def program(jobs: list[Any], has_conda: bool, relocate: Callable[[str], str]) ->
         parts = re.split(f"({TOP}|{VOLUME})", relocate(str(value)))
         return " + ".join(f"os.environ[{part.strip('@')!r}]" if part in (TOP, VOLUME) else repr(part) for part in parts)
 
-    def source(value: Any) -> str:
+    def source(value: Any, name: str) -> str:
         try:
             return _literal(value, text)
-        except (_NotPortableError, RecursionError):
+        except (_UnsupportedError, RecursionError):
+            _warn_once(name)
+            return "..."
+        except _NotPortableError:
             return "..."
 
     def describe(job: Any) -> Iterator[str]:
         for part in ("input", "output", "log", "params"):
             values = getattr(job, part)
-            yield f"{part}=([{', '.join(map(source, values))}], {list(values._get_names())})"
-        used = {name: source(value) for name, value in _globals_used(job).items()}
+            sources = (source(value, f"a value in the `{part}:` of rule {job.name}") for value in values)
+            yield f"{part}=([{', '.join(sources)}], {list(values._get_names())})"
+        used = {name: source(value, f"the variable `{name}`") for name, value in _globals_used(job).items()}
         yield f"globals=dict({', '.join(f'{name}={value}' for name, value in used.items() if value != '...')})"
 
     entries = (f"{(job.name, *sorted(job.wildcards_dict.items()))}: dict({', '.join(describe(job))})" for job in jobs)
     return f"{Path(__file__).with_name('_spawned.py').read_text()}\nmain({{{', '.join(entries)}}}, {has_conda})\n"
+
+
+@functools.cache
+def _warn_once(name: str) -> None:
+    warn(
+        f"{name} cannot be sent, so agents compute it again, without your shell's variables and the files that are not "
+        "sent; if it depends on those, convert it to numbers, strings, lists or dicts"
+    )
 
 
 def _literal(value: Any, text: Callable[[str], str]) -> str:
@@ -64,7 +87,53 @@ def _literal(value: Any, text: Callable[[str], str]) -> str:
         literals = [_literal(item, text) for item in items]
         # The order of a set differs between runs, and a restarted one has to recognise its program.
         return f"{kind.__name__}([{', '.join(sorted(literals) if kind in (set, frozenset) else literals)}])"
-    raise _NotPortableError
+    if kind is datetime.date or (kind is datetime.datetime and value.tzinfo is None):
+        return repr(value)
+    package = kind.__module__.partition(".")[0]
+    if callable(value) or isinstance(value, ModuleType | logging.Logger) or package.startswith("snakemake"):
+        raise _NotPortableError
+    if package in ("numpy", "pandas") and getattr(value, "size", 1) <= CELLS_MAX:
+        write = _numpy_literal if package == "numpy" else _pandas_literal
+        return f"__import__({package!r}).{write(value, lambda part: _literal(part, text))}"
+    raise _UnsupportedError
+
+
+def _numpy_literal(value: Any, literal: Callable[[Any], str]) -> str:
+    """Return the expression that follows ``numpy.``."""
+    numpy = sys.modules["numpy"]
+    if isinstance(value, numpy.generic):
+        return f"array({literal(value.item())}, {_dtype(value)!r})[()]"
+    if type(value) is numpy.ndarray and (value.dtype.kind != "O" or all(map(numpy.isscalar, value.flat))):
+        return f"array({literal(value.tolist())}, {_dtype(value)!r}).reshape({value.shape})"
+    raise _UnsupportedError
+
+
+def _pandas_literal(value: Any, literal: Callable[[Any], str]) -> str:
+    """Return the expression that follows ``pandas.``."""
+    match type(value).__name__:
+        case "NAType":
+            return "NA"
+        case "MultiIndex":
+            levels = [value.get_level_values(level) for level in range(value.nlevels)]
+            return f"MultiIndex.from_arrays({literal(levels)})"
+        case "Index" | "RangeIndex":
+            return f"Index({literal(value.tolist())}, {_dtype(value)!r}, name={literal(value.name)})"
+        case "Series":
+            return f"Series(*{literal([value.tolist(), value.index, _dtype(value), value.name])})"
+        case "DataFrame":
+            # Labels may repeat, so the table is put together by position.
+            columns = dict(enumerate(column.reset_index(drop=True) for _, column in value.items()))
+            table = f"DataFrame({literal(columns)}, range({len(value)}))"
+            return f"{table}.set_axis({literal(value.index)}).set_axis({literal(value.columns)}, axis=1)"
+    raise _UnsupportedError
+
+
+def _dtype(value: Any) -> str:
+    """Return the name of an array's element type, if that name describes it completely."""
+    name = "str" if value.dtype.kind == "U" else str(value.dtype)
+    if not re.fullmatch(r"(u?int|float)(8|16|32|64)|bool(ean)?|str(ing)?|object", name.lower()):
+        raise _UnsupportedError
+    return name
 
 
 def _globals_used(job: Any) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """The executor plugin: Snakemake's own tests for plugins, and what those leave out."""
 
+import datetime
 import json
 from pathlib import Path
 
@@ -141,3 +142,20 @@ def test_job_has_the_values_of_the_client_and_changes_only_its_own_files(lab):
         lab.sh("cd analysis; echo $(cat a.txt b.txt logs/slow; ls logs)") == "a 2 x.copy b 2 x.copy why new old slow\n"
     )
     assert not Path("analysis/stolen").is_symlink()
+
+
+def test_sample_sheet_is_sent_unchanged_or_not_at_all():
+    from snakemake_executor_plugin_forge._values import _literal, _UnsupportedError
+
+    pandas = pytest.importorskip("pandas")
+
+    def sent(value):
+        return eval(_literal(value, repr), {"datetime": datetime})
+
+    sheet = pandas.DataFrame({"id": ["007", "007"], "lane": [1, 2], "mate": ["b", None], "depth": [0.1, None]})
+    for table in sheet, sheet.set_index("id"), sheet.set_index(["id", "lane"]), sheet.convert_dtypes(), sheet[:0]:
+        pandas.testing.assert_frame_equal(sent(table), table)
+    for value in sheet.loc[0], sheet.lane.sum(), sheet.depth.to_numpy(), datetime.date(2020, 1, 2):
+        assert repr(sent(value)) == repr(value)
+    with pytest.raises(_UnsupportedError):
+        sent(sheet.astype("category"))
