@@ -189,8 +189,14 @@ def scripts(rules: Iterable[Any]) -> set[str]:
     return set(filter(os.path.isfile, map(os.path.abspath, paths)))
 
 
+def start_folder(workflow: Any) -> str:
+    """Return the folder in which Snakemake began to read the Snakefile, before any `workdir:`."""
+    return os.getcwd() if workflow.overwrite_workdir else workflow.workdir_init
+
+
 def _sources(workflow: Any) -> set[str]:
     """Return the workflow's source files. Snakemake's own list needs Git, and has no size limit."""
     local = (file for file in workflow.included if isinstance(file, LocalSourceFile))
     paths = [*(file.get_path_or_uri(secret_free=True) for file in local), *workflow.configfiles]
+    paths += [os.path.join(start_folder(workflow), path) for path in workflow.configfiles]
     return {*filter(os.path.isfile, map(os.path.abspath, paths)), *scripts(workflow.rules)}

@@ -14,6 +14,7 @@ from typing import Any
 import snakemake.cli
 from snakemake import rules
 from snakemake.io import IOFile, is_flagged
+from snakemake.workflow import Workflow
 
 
 def main(jobs: dict[Any, dict[str, Any]], has_conda: bool) -> None:
@@ -23,7 +24,24 @@ def main(jobs: dict[Any, dict[str, Any]], has_conda: bool) -> None:
     sys.executable = own if has_conda and os.path.exists(own) else sys.executable
     for part in ("input", "output", "log", "params"):
         _override(part, jobs)
+    _read_snakefile_from(sys.argv.pop(1))
     snakemake.cli.main()
+
+
+def _read_snakefile_from(start: str) -> None:
+    """Have the paths that precede a `workdir:` lead from the folder `start`, as they did on the client."""
+    workdir = os.getcwd()
+    original = Workflow.include
+
+    def include(workflow: Any, *args: Any, **kwargs: Any) -> None:
+        Workflow.include = original
+        if os.path.isdir(start):
+            os.chdir(start)
+        original(workflow, *args, **kwargs)
+        os.chdir(workdir)
+
+    Workflow.include = include
+    Workflow.workdir = lambda _workflow, _path: os.chdir(workdir)
 
 
 def _override(part: str, jobs: dict[Any, dict[str, Any]]) -> None:

@@ -21,7 +21,7 @@ from snakemake.shell import shell
 from snakemake_interface_common.exceptions import WorkflowError
 
 from . import _software
-from ._folder import Folder, describe, scripts
+from ._folder import Folder, describe, scripts, start_folder
 from ._forge import Options
 from ._layout import TOP, Layout, Volume
 from ._returns import CONFLICT, LOCK, PRODUCTS, Changes, Returns
@@ -228,7 +228,7 @@ class Task:
 
     def _snakemake_body(self, spawn_command: str) -> str:
         """Return the commands with which a Snakemake on the agent runs just this job."""
-        arguments = [f"{TOP}/.forge-main.py"]
+        arguments = [f"{TOP}/.forge-main.py", self._layout.absolute(start_folder(self._workflow))]
         option = ""
         for word in shlex.split(spawn_command.partition("python -m snakemake")[2]):
             option = word if word.startswith("--") else option

@@ -33,7 +33,8 @@ SCRIPT = """from snakemake.shell import shell
 shell("(cat {snakemake.input[0]:q} parts/x; tool) > {snakemake.output}")"""
 #: An agent has none of the files from which these jobs are worked out.
 DERIVED = """
-workdir: "analysis"
+configfile: "config.json"
+workdir: config["folder"]
 SAMPLES = glob_wildcards("data/{s}.fq").s
 def parts(_):
     return expand("{p}.copy", p=sorted(glob_wildcards(checkpoints.split.get().output[0] + "/{p,[a-z]}").p))
@@ -135,6 +136,7 @@ def test_share_of_a_gpu_that_is_rounded_to_none_is_reported(lab):
 
 def test_job_has_the_values_of_the_client_and_changes_only_its_own_files(lab):
     Path("Snakefile").write_text(DERIVED)
+    Path("config.json").write_text('{"folder": "analysis"}')
     Path(".forgeignore").write_text("data")
     lab.sh(f"mkdir -p analysis/data analysis/logs; (cd analysis; touch data/a.fq data/b.fq logs/old); {SNAKEMAKE}")
     lab.sh(f"{SNAKEMAKE} --keep-going -- slow hostile", 1)
