@@ -24,7 +24,7 @@ from . import _software
 from ._folder import Folder, describe, scripts, start_folder
 from ._forge import Options
 from ._layout import TOP, Layout, Volume
-from ._returns import CONFLICT, LOCK, PRODUCTS, Changes, Returns
+from ._returns import CONFLICT, LOCK, PRODUCTS, Changes, Returns, is_program
 from ._staging import Stage, links, stamp, stamps
 from ._values import program
 from ._variables import Variables
@@ -99,7 +99,7 @@ class Task:
         """Return whether the recorded job did what this one would, and if so, prepare for its files."""
         dag = self._job.dag
         is_forced = any(member.rule in dag.forcerules for member in self._members)
-        if is_forced or self._read_record()["fingerprint"] != self._fingerprint():
+        if is_forced or self._read_record()["fingerprint"] != self._fingerprint() or self._has_outdated_files():
             return False
         if self._layout.volume:
             # Its outputs are the only copy, and may have been deleted since.
@@ -107,6 +107,18 @@ class Task:
             return not has_ended or all(map(os.path.lexists, outputs))
         self._remove_outputs()
         return True
+
+    def _has_outdated_files(self) -> bool:
+        """Return whether a sent file has changed that is a program, or that the rule names.
+
+        Other files do not count, because some change in every run, such as Snakemake's redirected output.
+        """
+        code = self._code()
+        sent = self._read_record()["sent"]
+        # The fingerprint has the part of the workflow's sources that concerns this job.
+        undeclared = sent.keys() - self._folder.sources - self._folder.products
+        used = {path: sent[path] for path in undeclared if is_program(path) or os.path.basename(path) in code}
+        return dict(stamps(used)) != used
 
     def _fingerprint(self) -> str:
         """Return a digest of everything whose change would make Snakemake run a finished job again."""
