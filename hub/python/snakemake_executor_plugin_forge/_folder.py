@@ -60,6 +60,8 @@ class Folder:
         self.products: set[str] = set()
         #: The Snakefiles, configuration files and scripts.
         self.sources = _sources(workflow)
+        #: The text of each Snakefile at the start of the run, which later edits do not affect.
+        self.snakefiles = {path: Path(path).read_text(encoding="utf-8") for path in _snakefiles(workflow)}
         folders = {os.getcwd(), *filter(os.path.isdir, [os.path.abspath(str(workflow.basedir))])}
         self.roots = sorted(folders, key=len, reverse=True)
 
@@ -194,9 +196,14 @@ def start_folder(workflow: Any) -> str:
     return os.getcwd() if workflow.overwrite_workdir else workflow.workdir_init
 
 
+def _snakefiles(workflow: Any) -> list[str]:
+    local = (file for file in workflow.included if isinstance(file, LocalSourceFile))
+    paths = (os.path.abspath(file.get_path_or_uri(secret_free=True)) for file in local)
+    return list(filter(os.path.isfile, paths))
+
+
 def _sources(workflow: Any) -> set[str]:
     """Return the workflow's source files. Snakemake's own list needs Git, and has no size limit."""
-    local = (file for file in workflow.included if isinstance(file, LocalSourceFile))
-    paths = [*(file.get_path_or_uri(secret_free=True) for file in local), *workflow.configfiles]
+    paths = [*_snakefiles(workflow), *workflow.configfiles]
     paths += [os.path.join(start_folder(workflow), path) for path in workflow.configfiles]
     return {*filter(os.path.isfile, map(os.path.abspath, paths)), *scripts(workflow.rules)}

@@ -6,14 +6,17 @@ that the client has worked out therefore replace them. An ellipsis stands for a 
 
 import collections  # noqa: F401  The call of `main` uses it.
 import datetime  # noqa: F401
+import io
+import json
 import os
-import pathlib  # noqa: F401
+import pathlib
 import sys
 from typing import Any
 
 import snakemake.cli
 from snakemake import rules
 from snakemake.io import IOFile, is_flagged
+from snakemake.sourcecache import SourceCache
 from snakemake.workflow import Workflow
 
 
@@ -25,7 +28,22 @@ def main(jobs: dict[Any, dict[str, Any]], has_conda: bool) -> None:
     for part in ("input", "output", "log", "params"):
         _override(part, jobs)
     _read_snakefile_from(sys.argv.pop(1))
+    _pin_snakefiles()
     snakemake.cli.main()
+
+
+def _pin_snakefiles() -> None:
+    """Have Snakemake read the Snakefiles as they were when the run began, even if they have been edited since."""
+    top = pathlib.Path(__file__).parent
+    sent = json.loads((top / ".forge-snakefiles.json").read_text())
+    texts = {os.path.realpath(top / place): text for place, text in sent.items()}
+    original = SourceCache.open
+
+    def open_source(cache: Any, file: Any, mode: str = "r") -> Any:
+        path = os.path.realpath(file.get_path_or_uri(secret_free=True))
+        return io.StringIO(texts[path]) if path in texts and mode == "r" else original(cache, file, mode)
+
+    SourceCache.open = open_source
 
 
 def _read_snakefile_from(start: str) -> None:

@@ -150,6 +150,8 @@ class Task:
         sent, left_out = self._stage_files(stage)
         if self.needs_snakemake:
             (stage.own / ".forge-main.py").write_text(self._program())
+            snakefiles = {self._layout.place(path): text for path, text in self._folder.snakefiles.items()}
+            (stage.own / ".forge-snakefiles.json").write_text(json.dumps(snakefiles))
         body = self._snakemake_body(spawn_command) if self.needs_snakemake else self._shell_body()
         (stage.own / ".forge-task.sh").write_text(self._script(body, sent))
         record = {"fingerprint": self._fingerprint(), "sent": sent, "left_out": left_out}

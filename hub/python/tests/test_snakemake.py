@@ -31,10 +31,12 @@ rule broken:
 """
 SCRIPT = """from snakemake.shell import shell
 shell("(cat {snakemake.input[0]:q} parts/x; tool) > {snakemake.output}")"""
-#: An agent has none of the files from which these jobs are worked out.
+#: An agent has none of the files from which these jobs are worked out, and the Snakefile is edited during the run.
 DERIVED = """
 configfile: "config.json"
 workdir: config["folder"]
+onstart:
+    shell("sed -i s/echo/false/ {workflow.basedir}/Snakefile")
 SAMPLES = glob_wildcards("data/{s}.fq").s
 def parts(_):
     return expand("{p}.copy", p=sorted(glob_wildcards(checkpoints.split.get().output[0] + "/{p,[a-z]}").p))
@@ -139,6 +141,7 @@ def test_job_has_the_values_of_the_client_and_changes_only_its_own_files(lab):
     Path("config.json").write_text('{"folder": "analysis"}')
     Path(".forgeignore").write_text("data")
     lab.sh(f"mkdir -p analysis/data analysis/logs; (cd analysis; touch data/a.fq data/b.fq logs/old); {SNAKEMAKE}")
+    Path("Snakefile").write_text(DERIVED)
     lab.sh(f"{SNAKEMAKE} --keep-going -- slow hostile", 1)
     assert (
         lab.sh("cd analysis; echo $(cat a.txt b.txt logs/slow; ls logs)") == "a 2 x.copy b 2 x.copy why new old slow\n"
