@@ -76,7 +76,7 @@ async fn only_tasks_that_have_not_started_are_handed_back() {
     let executor = Stepped { barrier: Arc::new(Barrier::new(2)), started: Arc::default() };
     let registry = Registry::default().with(executor.clone());
     let (running_file, _) = RunningFile::open(folder.path());
-    let blobs = Arc::new(Blobs::new(folder.path(), 1 << 20, tokio::runtime::Handle::current()));
+    let blobs = Arc::new(Blobs::new(folder.path(), 1 << 20));
     let capacity = Resources::one_cpu(1 << 30);
     let mut work = Work::new(registry, Vec::new(), Duration::ZERO, capacity, running_file, Pool::default(), blobs);
     let [running, queued, fetching] = [0, 1, 2].map(|shard| LeaseId { job: JobId(1), shard, attempt: 1 });
