@@ -11,7 +11,7 @@ step_install() {
     mkdir "$scratch/hosts"
     cp -r "$here"/{expect.sh,guest.sh,probe.py} "$here/../../hub/python/forge_hub" "$scratch/hosts"
     "$("$here/../python" "$here/../../hub/python/requirements-test.txt")" -m pip install --quiet --no-compile \
-        --target "$scratch/hosts" --python-version 3.13 --only-binary :all: blake3 cloudpickle tqdm urllib3 &&
+        --target "$scratch/hosts" --python-version 3.13 --only-binary :all: blake3 cloudpickle packaging tqdm urllib3 &&
         mv "$(vm deb)" "$scratch/hosts" && vm put "$scratch/hosts" /opt && as root install_package
 }
 step_packaged() { as root packaged; }
@@ -19,6 +19,9 @@ step_ubuntu() { as root ubuntu; }
 step_login() { as root only_other_agents && as ben login_shell; }
 step_user() { as anna install_services && as anna user_service; }
 step_reboot() { as root start_long_tasks && vm reboot && as root back_at_work; }
+step_upgrade() {
+    vm put "$(FORGE=${FORGE_NEXT:-$FORGE} vm deb)" /opt/hosts && as root start_long_tasks && as root upgrade_package
+}
 step_pool() { as root pool_service; }
 step_uninstall() { as anna uninstall_services; }
 
@@ -35,7 +38,7 @@ if [ $# = 0 ]; then
     vm reset
     vm start
     step_install
-    set -- packaged ubuntu login user reboot uninstall pool
+    set -- packaged ubuntu login user reboot upgrade uninstall pool
 fi
 failed=()
 for step; do

@@ -6,6 +6,7 @@ set -Eeuo pipefail
 trap 'echo "FAIL guest.sh, line $LINENO: $BASH_COMMAND" >&2' ERR
 cd /opt/hosts
 user_agent=forge-agent-$HOSTNAME
+user_hub=forge-hub-$HOSTNAME
 
 . ./expect.sh
 
@@ -91,7 +92,8 @@ install_services() {
         --listen-agents 0.0.0.0:7401 --advertise localhost 2>&1 || true)" 'another process is using this port'
     expect 'the journal has its level' "$(journalctl --user --priority err --output cat)" 'failed to listen'
     local line
-    line=$(forge hub install --listen 0.0.0.0:7500 -o json | jq --raw-output .agent_command)
+    ln -sf /usr/bin/forge ~/forge
+    line=$(~/forge hub install --listen 0.0.0.0:7500 -o json | jq --raw-output .agent_command)
     ODD='a "b" \ $c %h' sh -c "${line/agent run/agent install} --cpus 2 --secret ODD"
 }
 
@@ -100,6 +102,7 @@ user_service() {
     check_limits cpu.max memory.max pids.max
     expect 'variables reach the service unchanged' "$(run --secret ODD -- sh -c 'printenv ODD | cksum')" \
         "^$(cksum <<< 'a "b" \ $c %h')$"
+    expect 'a service keeps the link that installed it' "$(systemctl --user cat "$user_hub")" "ExecStart=\"$HOME/forge\""
 }
 
 # The engine's machines are background processes of the service, as the sessions of the SSH engine are.
@@ -128,8 +131,14 @@ both_tasks_run() { pgrep -u forge-agent -fx 'sleep 3500' && pgrep -u anna -fx 's
 
 start_long_tasks() {
     systemctl start forge-agent
+    within 180 is_connected
     for user in root anna; do as $user forge run --detach -o id --name long -- sleep 3500; done
     within 180 both_tasks_run
+}
+
+cancel_long_tasks() {
+    for user in root anna; do as $user forge cancel --name long --yes > /dev/null; done
+    within 120 sh -c '! pgrep -fx "sleep 3500"'
 }
 
 # Anna has not logged in since the reboot.
@@ -137,7 +146,32 @@ back_at_work() {
     within 300 both_tasks_run
     echo "ok both services are back at work"
     expect 'the agent has kept its identity' "$(as anna forge agent list -o id)" '^a[0-9]+$'
-    for user in root anna; do as $user forge cancel long > /dev/null; done
+    cancel_long_tasks
+}
+
+# The packaged node switches with `forge cluster upgrade`, and Anna's hub with a restart.
+upgrade_package() {
+    local services tasks format
+    services=$(main_pid forge-node forge-agent)
+    tasks=$(pgrep -fx 'sleep 3500')
+    dpkg --install forge-hub.deb > /dev/null
+    expect 'needrestart leaves the node alone' "$(needrestart -l -r a 2>&1)" 'deferred:.*forge-node'
+
+    forge cluster upgrade
+    systemctl --user --machine anna@ restart "$user_hub"
+    within 180 curl --insecure --fail https://127.0.0.1:7500/readyz
+    format=$(forge __upgrade version | jq .format)
+    for user in root anna; do
+        expect "$user's hub has format $format" \
+            "$(as $user forge cluster status -o json | jq '.members[0].cluster_format')" "^$format$"
+        expect "$user's agent works although its program was replaced" "$(as $user timeout 240 forge run -- echo yes)" '^yes$'
+    done
+    expect 'the packaged services have kept their processes' "$(main_pid forge-node forge-agent)" "^$services$"
+    expect 'the tasks have kept running' "$(pgrep -fx 'sleep 3500')" "^$tasks$"
+
+    cancel_long_tasks
+    restart_agent
+    expect 'the upgraded agent works' "$(run -- echo yes)" '^yes$'
 }
 
 uninstall_services() {
