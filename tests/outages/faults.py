@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shutil
 import signal
 from contextlib import contextmanager
 from pathlib import Path
@@ -49,10 +50,13 @@ def disk_full(node, name="filler"):
     """Take the last byte of a node's disk, as another program might."""
     assert os.path.ismount(node), f"{node} has no disk of its own"
     filler = Path(node, name)
+    # The node releases a portion of its reserve as the disk fills up. Writing until the first error would take that
+    # portion too, but only in runs where the node is quicker than this loop.
+    remaining_bytes = shutil.disk_usage(node).free
     with filler.open("wb", buffering=0) as file:
         try:
-            while True:
-                file.write(bytes(1 << 20))
+            while remaining_bytes:
+                remaining_bytes -= file.write(bytes(min(remaining_bytes, 1 << 20)))
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
