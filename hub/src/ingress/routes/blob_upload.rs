@@ -37,7 +37,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 #[utoipa::path(put, path = "/v1/blobs/{digest}", operation_id = "putBlob", tag = "blobs",
     params(("digest" = String, Path), ("Upload-Offset" = Option<u64>, Header), ("Content-Disposition" = Option<String>, Header),
         ("Forge-Part" = Option<u64>, Header, description = "The number of this part, from 0"),
-        ("Forge-Join" = Option<u64>, Header, description = "The number of parts that make up the blob"),
+        ("Forge-Join" = Option<u64>, Header, description = "The number of parts that make up the blob. Excludes `Forge-Part` and `Upload-Offset`"),
         ("Forge-Implicit" = Option<String>, Header, description = "With `1`, the blob is deleted with the last job that uses it, or after a day if none does")),
     request_body(content = String, content_type = "application/octet-stream"),
     responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob),
@@ -51,6 +51,8 @@ pub async fn put(
 ) -> ApiResult {
     let digest = digest_in(&digest)?;
     let from = byte_count(&request, UPLOAD_OFFSET)?.unwrap_or(0);
+    let part = part_number(&request, PART_HEADER, 0..PARTS_MAX)?;
+    let join_count = part_number(&request, JOIN_HEADER, 1..PARTS_MAX + 1)?;
     let dir = request.blobs.dir().map_err(blob_error)?.clone();
     // Agents always upload, even if the blob exists. Skipping the upload would reveal that they are doing a spot check.
     if request.lease().is_none()
@@ -72,9 +74,8 @@ pub async fn put(
             Err(error) => return Err(blob_error(error)),
         }
     }
-    let part = part_number(&request, PART_HEADER, 0..PARTS_MAX)?;
     let partial = request.partial(digest, part);
-    if let Some(count) = part_number(&request, JOIN_HEADER, 1..PARTS_MAX + 1)? {
+    if let Some(count) = join_count {
         if part.is_some() || from != 0 {
             return Err(Problem::bad_parameter(JOIN_HEADER, "send it without a part number or an offset").into());
         }

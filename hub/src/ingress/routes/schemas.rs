@@ -4,7 +4,7 @@ use forge_adapters::fields::{Presence, Type};
 use forge_adapters::results::{File, Float};
 use serde_json::{Map, Value, json};
 
-/// Adds a schema for each kind's spec and references them from `JobRequest`.
+/// Adds a schema for each kind's spec, references them from `JobRequest`, and lists the kinds that requests can name.
 pub fn add_specs(schemas: &mut Value) {
     let mut references = Vec::new();
     let mut kinds = Vec::new();
@@ -20,6 +20,7 @@ pub fn add_specs(schemas: &mut Value) {
     let fields = &mut schemas["JobRequest"]["properties"];
     fields["kind"] = json!({"type": "string", "description": "The job kind.", "enum": kinds});
     fields["spec"] = json!({"description": "Depends on `kind`.", "anyOf": references});
+    schemas["PricesRequest"]["properties"]["kinds"]["items"] = json!({"type": "string", "enum": kinds});
 }
 
 /// Adds a schema for each kind's result document, and their union as `ResultDocument`.

@@ -1,6 +1,7 @@
-//! Constraints on path and query parameters, for the OpenAPI document.
+//! Constraints on path, query and header parameters, for the OpenAPI document.
 
 use forge_adapters::Registry;
+use forge_api::blob::{JOIN_HEADER, PART_HEADER, PARTS_MAX};
 use forge_api::ledger::PayoutState;
 use forge_api::page;
 use forge_api::project::KeyState;
@@ -28,6 +29,7 @@ pub fn describe_parameters(path: &str, operation: &mut Value) {
         let values = match parameter["in"].as_str() {
             Some("path") => path_values(path, &name),
             Some("query") => query_values(path, &name),
+            Some("header") => header_values(&name),
             _ => None,
         };
         // An optional header is absent, never null.
@@ -76,11 +78,20 @@ fn path_values(path: &str, name: &str) -> Option<Value> {
         ("n", "jobs") => numbers(0, OPEN_JOB_TASKS_MAX - 1),
         ("id", "shards") => json!({"pattern": r"^j(0|[1-9][0-9]{0,18})\.(0|[1-9][0-9]{0,8})$"}),
         ("id", "groups") => json!({"pattern": "^g[0-9]{1,19}-[0-9a-f]{10}$"}),
+        ("name", "worker-groups") => json!({"pattern": "^[A-Za-z0-9-]{1,64}$"}),
         ("id", "cluster") => id('n'),
         ("id", "providers") => id('v'),
         ("id", "jobs" | "agents" | "keys") => id(resource.chars().next()?),
         _ => return None,
     })
+}
+
+fn header_values(name: &str) -> Option<Value> {
+    match name.to_ascii_lowercase().as_str() {
+        PART_HEADER => Some(numbers(0, PARTS_MAX - 1)),
+        JOIN_HEADER => Some(numbers(1, PARTS_MAX)),
+        _ => None,
+    }
 }
 
 fn query_values(path: &str, name: &str) -> Option<Value> {
@@ -102,7 +113,7 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
         ("key", _) => json!({"pattern": "^(self|k(0|[1-9][0-9]{0,18}))$"}),
         ("project", _) => json!({"minLength": 1}),
         ("provider", _) => id('v'),
-        ("job", _) => id('j'),
+        ("job" | "first_job", _) => id('j'),
         ("trust_level", _) => list_of(TrustLevel::ALL.map(TrustLevel::name)),
         ("state", _) if path.ends_with("/enrolments") => list_of(EnrolmentState::ALL.map(EnrolmentState::name)),
         ("state", "agents") => list_of(AgentState::ALL.map(AgentState::name)),
