@@ -15,17 +15,21 @@ JOB = ("#/after", "#/requirements/gpu")
 TASK_OPTIONS = (
     "#/inputs",
     "#/time_limit",
+    "#/grace_period",
     "#/retries",
     "#/max_failures",
     "#/max_memory_bytes",
     "#/network",
+    "#/secrets",
+    "#/volumes",
     "#/log_limit_bytes",
 )
 RELATED = {
     "submitJob": (*JOB, "#/spec", "#/shard_cells", "#/verify"),
     "planJob": (*JOB, "#/spec", "#/shard_cells", "#/verify"),
-    "changeJob": JOB,
-    "retryJob": (*JOB, *TASK_OPTIONS, "#/failed_only"),
+    "changeJob": (*JOB, "#/time_limit"),
+    "retryJob": (*JOB, *TASK_OPTIONS, "#/spec", "#/failed_only", "#/from_start"),
+    "changeUser": ("#/name",),
     "inviteAgent": ("#/provider", "#/anchor"),
     "createKey": ("#/project", "#/provider", "#/scopes"),
     "revokeCredits": ("#/amount",),
@@ -86,6 +90,10 @@ def before_call(ctx, case, kwargs):
             case.query.pop("at", None)  # Mutually exclusive with `wait`, which the schema cannot express.
     if case.headers and "Idempotency-Key" in case.headers and case.meta and case.meta.generation.mode.is_positive:
         case.headers["Idempotency-Key"] = str(uuid.uuid4())
+    if case.headers and "Forge-Join" in case.headers and case.meta and case.meta.generation.mode.is_positive:
+        # These headers are mutually exclusive with `Forge-Join`, which the schema cannot express.
+        case.headers.pop("Forge-Part", None)
+        case.headers.pop("Upload-Offset", None)
     if operation == "revokeKey":
         case.path_parameters["id"] = "k1"
 
