@@ -165,6 +165,12 @@ async fn take(
     downloads: &mut Downloads,
 ) -> Result<(Backup, BTreeSet<Digest>), Failure> {
     let query = if local { "?consistency=local" } else { "" };
+    // This check comes first because it can take long, and the node keeps deleted blobs only while it serves a backup.
+    let corrupt = folder.corrupt_objects()?;
+    if !corrupt.is_empty() {
+        let found = counted(corrupt.len() as u64, "corrupt object");
+        output::warn(&format!("earlier backups have {found}; any that this backup needs will be downloaded again"));
+    }
     let mut gone_before = BTreeSet::new();
     for _ in 0..ROUNDS_MAX {
         let mut receiver = folder.receive()?;
@@ -173,7 +179,7 @@ async fn take(
             receiver.push(&chunk?)?;
         }
         let backup = folder.check(receiver)?;
-        let gone = download(session, &backup, query, downloads).await?;
+        let gone = download(session, &backup, &corrupt, query, downloads).await?;
         // An object can be deleted between being listed and being downloaded, but then the next round no longer lists
         // it. One that is missing in two consecutive rounds has been lost, so further rounds would not help.
         if gone.is_subset(&gone_before) {
@@ -185,14 +191,16 @@ async fn take(
     Err(Failure::new(UNAVAILABLE, "backup_failed", detail).with_fix("repeat this command; it keeps what it has"))
 }
 
-/// Downloads the objects that the directory lacks. Returns those that the cluster no longer has.
+/// Downloads the objects that are missing or `corrupt`. Returns those that the cluster no longer has.
 async fn download(
     session: &Session,
     backup: &Backup,
+    corrupt: &BTreeSet<Digest>,
     query: &str,
     done: &mut Downloads,
 ) -> Result<BTreeSet<Digest>, Failure> {
-    let wanted = backup.objects()?.filter(|object| !object.as_ref().is_ok_and(|object| backup.has(object)));
+    let is_stored = |object: &Object| backup.has(object) && !corrupt.contains(&object.digest);
+    let wanted = backup.objects()?.filter(|object| !object.as_ref().is_ok_and(is_stored));
     let fetch = async |object: Result<Object, BackupError>| {
         let digest = object?.digest;
         let file = backup.object_path(&digest);
@@ -226,8 +234,7 @@ pub fn verify(global: &Global, path: &Path) -> CommandResult {
     let backup = Backup::open(path)?;
     let scratch = tempfile::tempdir().context("creating a temporary directory")?;
     forge_log::files::private_folder(scratch.path()).context("restricting the temporary directory")?;
-    let fix =
-        "delete corrupt objects and run `forge backup create` again, which fetches whatever the cluster still has";
+    let fix = "run `forge backup create` again, which fetches whatever the cluster still has";
     block(restore::verify(&backup, scratch.path()))?.map_err(|error| restore_failure(error, fix))?;
     let (status, exit) = match backup.manifest.is_intact() {
         true => ("✓ intact, and restores to the recorded state", 0),

@@ -154,6 +154,20 @@ fn damaged_backup_is_reported_and_never_replaces_a_complete_one() {
 }
 
 #[test]
+fn new_backup_replaces_a_corrupt_object() {
+    let home = Home::new();
+    let key = home.found();
+    let backups = home.path("backups");
+    let _node = home.serve("n1", &key);
+    let blob = home.put("input", "first");
+    home.json(&["backup", "create", &backups]);
+    let object = blob_path(&format!("{backups}/objects"), &blob);
+    fs::write(&object, "fIrst").expect("corrupt the blob");
+    home.run(&["backup", "create", &backups]).with(0).and_error("1 corrupt object");
+    assert_eq!(fs::read_to_string(&object).expect("read the blob"), "first");
+}
+
+#[test]
 fn data_directory_yields_an_admin_key_whether_or_not_the_node_runs() {
     let home = Home::new();
     let first = home.found();

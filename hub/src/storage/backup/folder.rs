@@ -62,6 +62,11 @@ fn digest_of(path: &Path) -> io::Result<Digest> {
     Ok(Digest(blake3::Hasher::new().update_reader(File::open(path)?)?.finalize().into()))
 }
 
+/// Returns the digest that an object's file is named after.
+fn digest_in_name(path: &Path) -> Option<Digest> {
+    path.file_name().and_then(|name| unhex(name.to_str()?)).map(Digest)
+}
+
 /// One backup.
 #[derive(Debug)]
 pub struct Backup {
@@ -154,6 +159,23 @@ impl BackupFolder {
         }
     }
 
+    /// Reads all objects, and returns those that are unreadable or do not match their digest.
+    ///
+    /// # Errors
+    /// If the objects cannot be listed.
+    pub fn corrupt_objects(&self) -> Result<BTreeSet<Digest>, BackupError> {
+        let mut corrupt = BTreeSet::new();
+        for dir in list(&self.root.join(OBJECTS_DIR))?.into_iter().filter(|dir| dir.is_dir()) {
+            for path in list(&dir)? {
+                let Some(digest) = digest_in_name(&path) else { continue };
+                if digest_of(&path).ok() != Some(digest) {
+                    corrupt.insert(digest);
+                }
+            }
+        }
+        Ok(corrupt)
+    }
+
     /// Starts to receive a backup, in place of any that was not published.
     ///
     /// # Errors
@@ -230,7 +252,7 @@ impl BackupFolder {
         }
         for dir in list(&self.root.join(OBJECTS_DIR))?.into_iter().filter(|dir| dir.is_dir()) {
             for path in list(&dir)? {
-                let digest = path.file_name().and_then(|name| unhex(name.to_str()?)).map(Digest);
+                let digest = digest_in_name(&path);
                 let is_partial = path.extension().is_some_and(|extension| extension == "part");
                 if is_partial || digest.is_some_and(|digest| !needed.contains(&digest)) {
                     fs::remove_file(&path).map_err(at(&path))?;
