@@ -168,6 +168,21 @@ fn new_backup_replaces_a_corrupt_object() {
 }
 
 #[test]
+fn newest_backup_is_the_one_taken_last_whatever_its_date() {
+    let home = Home::new();
+    let key = home.found();
+    let backups = home.path("backups");
+    let _node = home.serve("n1", &key);
+    let create = || text(&home.json(&["backup", "create", &backups, "--keep", "2"])["backup"]);
+    let misdated = format!("{backups}/2999-01-01T00-00-00.000Z");
+    fs::rename(create(), &misdated).expect("rename the backup");
+    let second = create();
+    assert_eq!(text(&home.json(&["backup", "verify", &backups])["backup"]), second);
+    create();
+    assert!(!fs::exists(&misdated).expect("look for the backup"), "the first backup should have expired");
+}
+
+#[test]
 fn data_directory_yields_an_admin_key_whether_or_not_the_node_runs() {
     let home = Home::new();
     let first = home.found();

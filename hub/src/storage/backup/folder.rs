@@ -12,12 +12,15 @@ use forge_event::digest::unhex;
 use forge_log::files::{private_folder, sync_folder};
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 
 const OBJECTS_DIR: &str = "objects";
 const INCOMPLETE_DIR: &str = ".incomplete";
 const LOCK_FILE: &str = ".lock";
+/// Holds a backup's position in its directory. Names cannot order backups, because a clock can be wrong, and neither can
+/// event indices, because those of a restored copy run ahead of the original's.
+const SEQUENCE_FILE: &str = "sequence";
 
 /// Why a backup could not be received, read or deleted.
 #[derive(Debug, thiserror::Error)]
@@ -51,11 +54,34 @@ fn list(dir: &Path) -> Result<Vec<PathBuf>, BackupError> {
     Ok(paths)
 }
 
+/// Returns the sequence number of the backup in `dir`, or 0 if it has none.
+fn read_sequence(dir: &Path) -> Result<u64, BackupError> {
+    let path = dir.join(SEQUENCE_FILE);
+    if !path.exists() {
+        return Ok(0);
+    }
+    let contents = fs::read(&path).map_err(at(&path))?;
+    let sequence = String::from_utf8_lossy(&contents).trim().parse::<u64>();
+    let reason = "it is not a number; delete it to make this backup count as the oldest";
+    sequence.map_err(|_| BackupError::Corrupt { path, reason: reason.into() })
+}
+
+fn write_sequence(dir: &Path, sequence: u64) -> io::Result<()> {
+    let mut file = File::create(dir.join(SEQUENCE_FILE))?;
+    writeln!(file, "{sequence}")?;
+    file.sync_all()
+}
+
 /// Returns the directories of the backups in `root`, oldest first.
 fn backups(root: &Path) -> Result<Vec<PathBuf>, BackupError> {
     let mut dirs = list(root)?;
     dirs.retain(|dir| !dir.ends_with(INCOMPLETE_DIR) && dir.join(MANIFEST_FILE).exists());
-    Ok(dirs)
+    let mut numbered = BTreeSet::new();
+    for dir in dirs {
+        let sequence = read_sequence(&dir)?;
+        numbered.insert((sequence, dir));
+    }
+    Ok(numbered.into_iter().map(|(_, dir)| dir).collect())
 }
 
 fn digest_of(path: &Path) -> io::Result<Digest> {
@@ -219,6 +245,8 @@ impl BackupFolder {
     /// # Errors
     /// On I/O errors.
     pub fn publish(&self, backup: Backup) -> Result<Backup, BackupError> {
+        let previous = backups(&self.root)?.pop().map_or(Ok(0), |dir| read_sequence(&dir))?;
+        write_sequence(&backup.dir, previous.saturating_add(1)).map_err(at(&backup.dir))?;
         let objects = self.root.join(OBJECTS_DIR);
         for dir in list(&objects)?.iter().chain([&objects, &backup.dir]) {
             sync_folder(dir).map_err(at(dir))?;
