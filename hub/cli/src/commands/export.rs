@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use forge_client::path;
 use futures::StreamExt;
 use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -33,9 +34,9 @@ pub(super) async fn export(
     // Write to a temporary name, so that a partial export cannot be mistaken for a complete one.
     let partial = forge_client::partial_path(file)?;
     let written = async {
-        let mut out = std::io::BufWriter::new(
-            std::fs::File::create(&partial).with_context(|| format!("creating {}", file.display()))?,
-        );
+        // An export has the events of every project, so other users of this machine must not read it.
+        let created = std::fs::File::options().write(true).create_new(true).mode(0o600).open(&partial);
+        let mut out = std::io::BufWriter::new(created.with_context(|| format!("creating {}", file.display()))?);
         while let Some(chunk) = stream.next().await {
             out.write_all(&convert(&chunk?)).context("writing the export")?;
         }

@@ -111,6 +111,8 @@ fn backup_taken_under_load_is_restored_on_new_addresses() {
     home.run(&["job", "show", &lost]).with(5);
     let log = home.path("log.forge");
     home.run(&["audit", "export", &log]).with(0);
+    let mode = fs::metadata(&log).expect("an export").permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
     assert_eq!(home.json(&["audit", "verify", &log])["ok"], true);
     home.json(&["backup", "create", &backups]);
     assert!(home.json(&["backup", "verify", &backups])["last_index"].as_u64() > Some(incarnation));
