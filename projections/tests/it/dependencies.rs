@@ -1,7 +1,7 @@
 //! Dependencies at a scale that scripts cannot show.
 
 use crate::harness::Hub;
-use forge_event::{Dependency, JobCancelRequested, JobId, JobSubmitted, ProjectId};
+use forge_event::{Dependency, Digest, JobCancelRequested, JobId, JobSubmitted, KeyCreated, KeyId, ProjectId, Scope};
 use forge_projections::Rejection;
 use forge_projections::jobs::JobState;
 
@@ -15,7 +15,7 @@ fn submit(hub: &mut Hub, project: ProjectId, after: impl Iterator<Item = Vec<Job
     hub.batch(facts).map(JobId::from_event)
 }
 
-/// Nearly as many dependencies as a project can have.
+/// Nearly as many dependencies as a user can have.
 const CHAIN_LENGTH: u64 = 4000;
 
 /// Submits a job and a chain of jobs after it, and returns the first.
@@ -46,4 +46,25 @@ fn long_chains_fail_over_several_batches_and_hold_up_no_other_submission() {
     assert_eq!(*hub.follower.jobs[last].awaited, [], "a finished job waits for nothing");
     let load = hub.follower.jobs.load(project);
     assert_eq!((load.unfinished_count, load.dependency_count), (1, 0), "only {unrelated} should be left");
+}
+
+#[test]
+fn one_user_cannot_take_all_dependencies_of_a_project() {
+    let (mut hub, project, _) = Hub::with_project_and_agent();
+    let root = chain(&mut hub, project);
+    let on_a_thousand = || std::iter::once((0..1000).map(|at| JobId(root.0 + at)).collect::<Vec<_>>());
+    let over_user_limit = submit(&mut hub, project, on_a_thousand());
+    assert!(matches!(over_user_limit, Err(Rejection::TooManyJobs { .. })), "{over_user_limit:?}");
+
+    let key = KeyCreated {
+        label: "ann".into(),
+        scopes: Scope::ALL.to_vec(),
+        project: Some(project),
+        digest: Digest::of(b"ann"),
+        ..KeyCreated::default()
+    };
+    hub.key = KeyId::from_event(hub.batch(vec![hub.api_fact(key)]).expect("the key is admitted"));
+    submit(&mut hub, project, on_a_thousand()).expect("a colleague still has room");
+    let over_project_limit = submit(&mut hub, project, on_a_thousand());
+    assert!(matches!(over_project_limit, Err(Rejection::TooManyJobs { .. })), "{over_project_limit:?}");
 }

@@ -40,9 +40,10 @@ const STAGES_MAX: usize = 1024;
 pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
     world.tenants.require_access(by, e.project)?;
     e.name.as_deref().map_or(Ok(()), |name| check_name("/name", name))?;
+    let user = world.tenants.user_of(by.and_then(|by| by.key));
     if let Some(group) = &e.group {
         check_name("/group", &group.name)?;
-        let is_own = world.tenants.user_of(by.and_then(|by| by.key)) == Some(group.owner);
+        let is_own = user == Some(group.owner);
         ensure(is_own, || Rejection::out_of_range("/group", "belongs to another user"))?;
     }
     check_label_count(e.labels.len())?;
@@ -75,7 +76,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
         Rejection::out_of_range("/open", "only a new job with tasks can be open")
     })?;
 
-    super::dependencies::admit(world, e, adapter)?;
+    super::dependencies::admit(world, user, e, adapter)?;
     check_inputs(e, |digest| world.tenants.blobs().usable(e.project, digest).is_some())?;
     tasks::reuse::admit(e, adapter)?;
     tasks::rechecks::admit(e, adapter)?;
@@ -83,7 +84,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     check_project_limits(
         world,
         e.project,
-        world.tenants.user_of(by.and_then(|by| by.key)),
+        user,
         adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_expected(&e.spec)),
         e.allow_wait,
     )?;

@@ -12,11 +12,13 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use forge_contract::limits::is_dependency_folder;
 use forge_event::limits::{DEPENDENCIES_MAX, INLINE_BYTES_MAX};
-use forge_event::{Dependency, Failure, JobSubmitted, ProjectId};
+use forge_event::{Dependency, Failure, JobId, JobSubmitted, ProjectId, UserId};
 
 /// Maximum number of dependencies of a project's unfinished jobs together. It also bounds the number of jobs that are
 /// waiting, and so the cost of the event that ends a dependency.
-const PROJECT_DEPENDENCIES_MAX: u64 = 4096;
+const PROJECT_DEPENDENCIES_MAX: u64 = 5120;
+/// Maximum number of dependencies of one user's unfinished jobs, which leaves some of the project's to colleagues.
+const USER_DEPENDENCIES_MAX: u64 = 4096;
 /// An upper bound on the encoded size of a dependency without its folder.
 const DEPENDENCY_BYTES: usize = 16;
 
@@ -44,8 +46,8 @@ pub fn check_dependency(world: &World, project: ProjectId, position: usize, depe
     }
 }
 
-/// Checks the dependencies of a submitted job.
-pub fn admit(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
+/// Checks the dependencies of a job that `user` has submitted.
+pub fn admit(world: &World, user: Option<UserId>, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
     let folders = || e.after.iter().filter_map(|dependency| dependency.folder.as_deref());
     ensure(e.after.len() <= DEPENDENCIES_MAX && folders().all(is_dependency_folder), || {
         Rejection::internal("too many dependencies, or an invalid folder")
@@ -75,8 +77,26 @@ pub fn admit(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted
         })?;
         check_dependency(world, e.project, position, dependency)?;
     }
+    check_totals(world, user, e)
+}
+
+/// Checks that the user and the project have room for the dependencies of a submitted job.
+fn check_totals(world: &World, user: Option<UserId>, e: &JobSubmitted) -> Admitted {
+    let added = e.after.len() as u64;
     let count = world.jobs.load(e.project).dependency_count;
-    ensure(count + e.after.len() as u64 <= PROJECT_DEPENDENCIES_MAX, || Rejection::TooManyJobs {
+    if added == 0 || count + added <= USER_DEPENDENCIES_MAX {
+        return Ok(());
+    }
+    let jobs = world.jobs.of_project_before(e.project, JobId(u64::MAX)).map(|job| &world.jobs[job]);
+    let own = jobs.filter(|job| job.ended.is_none() && world.tenants.user_of(job.by.key) == user);
+    let own_count: u64 = own.map(|job| job.submitted.after.len() as u64).sum();
+    ensure(own_count + added <= USER_DEPENDENCIES_MAX, || Rejection::TooManyJobs {
+        detail: format!(
+            "your unfinished jobs already have {own_count} dependencies, and the limit is {USER_DEPENDENCIES_MAX}; \
+             retry when some have finished"
+        ),
+    })?;
+    ensure(count + added <= PROJECT_DEPENDENCIES_MAX, || Rejection::TooManyJobs {
         detail: format!(
             "the unfinished jobs of project {} already have {count} dependencies, and the limit is \
              {PROJECT_DEPENDENCIES_MAX}; retry when some have finished",
