@@ -22,7 +22,7 @@ from snakemake_interface_common.exceptions import WorkflowError
 
 from . import _software
 from ._folder import Folder, describe, scripts, start_folder
-from ._forge import Options
+from ._forge import Options, warn
 from ._layout import TOP, Layout, Volume
 from ._returns import CONFLICT, LOCK, PRODUCTS, Changes, Returns, is_program
 from ._staging import Stage, links, stamp, stamps
@@ -33,6 +33,8 @@ from ._variables import Variables
 MEMORY_MB_MIN = {False: 64, True: 512}
 #: Maximum number of logs that are declared as separate outputs, which come back even if the task is killed.
 LOGS_MAX = 16
+#: How much of a file is searched for Snakemake's first message.
+LOG_START_BYTES = 1 << 16
 #: The options of a spawned Snakemake that describe this machine, and those that name files which travel.
 _LOCAL_OPTIONS = {"--deployment-method", "--directory", "--shared-fs-usage"}
 _FILE_OPTIONS = {"--snakefile", "--configfiles"}
@@ -109,16 +111,20 @@ class Task:
         return True
 
     def _has_outdated_files(self) -> bool:
-        """Return whether a sent file has changed that is a program, or that the rule names.
-
-        Other files do not count, because some change in every run, such as Snakemake's redirected output.
-        """
+        """Return whether a file has changed since it was sent, and name it. The job may have read any of them."""
         code = self._code()
         sent = self._read_record()["sent"]
-        # The fingerprint has the part of the workflow's sources that concerns this job.
-        undeclared = sent.keys() - self._folder.sources - self._folder.products
-        used = {path: sent[path] for path in undeclared if is_program(path) or os.path.basename(path) in code}
-        return dict(stamps(used)) != used
+        current = dict(stamps(sent))
+        for path in sorted(sent.keys() - self._folder.products):
+            if current.get(path) == sent[path]:
+                continue
+            # The fingerprint has the sources and the inputs that concern this job. Correcting one sample's data must
+            # not cancel the jobs of all others.
+            is_declared = path in self._folder.sources or (path in self._folder.inputs and not is_program(path))
+            if os.path.basename(path) in code or not (is_declared or _is_log(path)):
+                warn(f"{self.name} runs again, because `{os.path.relpath(path)}` has changed since it was submitted")
+                return True
+        return False
 
     def _fingerprint(self) -> str:
         """Return a digest of everything whose change would make Snakemake run a finished job again."""
@@ -306,6 +312,19 @@ class Task:
             return False
         # A shallow shadow directory links to the top-level folders, so files written in those are kept.
         return not ("shallow" in self._shadows and os.path.isdir(os.path.relpath(path).split("/")[0]))
+
+
+def _is_log(path: str) -> bool:
+    """Return whether a file is a log, such as Snakemake's redirected output, which changes in every run."""
+    if path.endswith(".log"):
+        return True
+    try:
+        if any(os.path.samestat(os.stat(path), os.fstat(stream)) for stream in (1, 2)):
+            return True
+        with open(path, "rb") as file:
+            return b"Building DAG of jobs" in file.read(LOG_START_BYTES)
+    except OSError:
+        return False
 
 
 def _shell_command(job: Any) -> str | None:

@@ -46,11 +46,11 @@ rule sum:
 """
 GATED = """
 rule all:
-    input: "finished.out", "running.out", "changed.out", "edited.out"
+    input: "finished.out", "running.out", "changed.out"
 rule wait:
     input: "{name}.in"
     output: "{name}.out"
-    shell: "until [ -e v/{wildcards.name} ]; do sleep 0.1; done; cat {input} {wildcards.name}.txt > {output}"
+    shell: "until [ -e v/{wildcards.name} ]; do sleep 0.1; done; cat {input} *.txt > {output}"
 """
 
 
@@ -73,7 +73,7 @@ def volume_lab(tmp_path_factory):
     folder = tmp_path_factory.mktemp("lab")
     (folder / "volume").mkdir()
     (folder / "volume").chmod(0o777)
-    with Lab(folder, options=f"--volume v={folder}/volume:rw", cpus=4) as lab:
+    with Lab(folder, options=f"--volume v={folder}/volume:rw", cpus=3) as lab:
         yield lab
 
 
@@ -124,31 +124,36 @@ def test_dishonest_agent_reaches_neither_code_nor_private_files_nor_edits(tmp_pa
 
 def test_restarted_snakemake_attaches_to_the_jobs_that_are_up_to_date(volume_lab, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    write({"Snakefile": GATED, "finished.in": "1", "running.in": "2", "changed.in": "3", "edited.in": "4"})
-    write({f"{name}.txt": "" for name in ("finished", "running", "changed", "edited")})
+    write({"Snakefile": GATED, "finished.in": "1", "running.in": "2", "changed.in": "3", "data.txt": ""})
+    write({"nohup.out": "Building DAG of jobs..."})
     gates = volume_lab.folder / "volume"
-    command = [*SNAKEMAKE.split(), "--jobs=4", "--nolock", "--forge-options=--volume v --memory 64MB"]
+    command = [*SNAKEMAKE.split(), "--jobs=3", "--nolock", "--forge-options=--volume v --memory 64MB"]
 
     def start():
-        """Return a Snakemake once it has named its four jobs, and their IDs."""
+        """Return a Snakemake once it has named its three jobs, and their IDs."""
         process = subprocess.Popen(
             command, env=volume_lab.variables, stderr=subprocess.PIPE, text=True, process_group=0
         )
         lines = (line for line in process.stderr if line.startswith(("Submitted", "Attaching")))
-        named = [next(lines) for _ in range(4)]
+        named = [next(lines) for _ in range(3)]
         return process, {re.search(r"wait (\w+)", line)[1]: re.search(r"j\d+", line)[0] for line in named}
 
-    process, first = start()
+    process, outdated = start()
     os.killpg(process.pid, signal.SIGKILL)
     process.communicate()
-    write({gates / "finished": "", "changed.in": "new", "edited.txt": "edit"})
+    write({"data.txt": "+"})
+    process, first = start()
+    assert not outdated.items() & first.items()
+    os.killpg(process.pid, signal.SIGKILL)
+    process.communicate()
+    write({gates / "finished": "", "changed.in": "new", "nohup.out": "Building DAG of jobs... again"})
     volume_lab.sh(f"forge job wait {first['finished']}")
     process, second = start()
-    write({gates / "running": "", gates / "changed": "", gates / "edited": ""})
+    write({gates / "running": "", gates / "changed": ""})
     _, said = process.communicate()
     assert process.returncode == 0, said
-    assert volume_lab.sh("cat finished.out running.out changed.out edited.out") == "12new4edit"
-    assert {name for name in first if first[name] != second[name]} == {"changed", "edited"}
+    assert volume_lab.sh("cat finished.out running.out changed.out") == "1+2+new+"
+    assert {name for name in first if first[name] != second[name]} == {"changed"}
     assert json.loads(volume_lab.sh(f"forge job show {first['changed']} -o json"))["state"] == "cancelled"
 
 
