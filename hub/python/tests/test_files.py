@@ -64,6 +64,10 @@ def test_inputs_arrive_and_each_call_has_its_own_outputs(hub: Client) -> None:
     assert job.result() == [([f"data/{name}.out"], []) for name in "abc"]
     assert [os.path.getsize(f"data/{name}.out") for name in "abc"] == [0, 4, 3_000_000]
     assert (job.save("saved") / "1/data/b.out").read_text() == "bbbb"
+    Path("saved/3/data").mkdir(parents=True)
+    Path("saved/3/data/d.out").touch()
+    with pytest.warns(ForgeWarning, match="such as `saved/3/data/d.out`"):
+        job.save("saved")
     Path("saved/1/data/b.out").write_text("mine")
     with pytest.raises(ConflictError, match="other contents"):
         job.save("saved")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import itertools
 import json
 import os
@@ -24,6 +25,8 @@ Entry = Mapping[str, Any]
 
 #: Smaller files are downloaded together, about this much at a time.
 BUNDLE_BYTES = 1 << 20
+#: Maximum number of paths that are examined for files of an earlier run.
+EXAMINED_MAX = 100_000
 
 
 def outputs_of(transport: Transport, job_path: str, task: int) -> list[Entry]:
@@ -79,6 +82,21 @@ def save(
         if (link := _prepare(folder, entry["path"])).is_symlink():
             link.unlink()
         link.symlink_to(entry["target"])
+
+
+def warn_of_leftovers(folder: Path, outputs: Iterable[str], saved: Iterable[str]) -> None:
+    """Warn of a file that matches a job's `outputs`, directly or in a call's folder, but was not `saved` from it."""
+    patterns = [re.sub(r"\{\w+\}", "*", output) for output in outputs]
+    patterns += [f"[0-9]*/{pattern}" for pattern in patterns]
+    patterns += [f"{pattern}/**" for pattern in patterns]
+    found = (name for pattern in patterns for name in glob.iglob(pattern, root_dir=folder, recursive=True))
+    own = {os.path.realpath(folder / name) for name in saved}
+    for name in itertools.islice(found, EXAMINED_MAX):
+        path = folder / name
+        if path.is_file() and os.path.realpath(path) not in own:
+            fix = "for this job's files alone, save to an empty folder"
+            warn(f"the outputs also match files not from this download, such as `{path}`; {fix}")
+            return
 
 
 def _protected_part(folder: Path, path: str, declared: Sequence[str]) -> str | None:

@@ -3,7 +3,7 @@
 use super::RunOptions;
 use super::inputs::Inputs;
 use crate::jobs::command_output;
-use crate::jobs::save::Save;
+use crate::jobs::save::{Save, leftovers};
 use crate::jobs::tasks::{self, LogReader};
 use crate::jobs::watch;
 use crate::session::Session;
@@ -128,6 +128,9 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
     }
     if let Some(save) = save {
         save.finish(id).await?;
+        if task.state == TaskState::Succeeded {
+            leftovers::warn(session, &job, &save).await;
+        }
         if options.save.is_some() {
             save.warn_if_empty("the task wrote none of its outputs");
         }

@@ -1,59 +1,158 @@
-//! Finds the files in a saved output folder that are not from this job, such as the surplus parts of an earlier run.
+//! Finds the files at a destination that match a job's outputs but were not saved from it, such as the results of a
+//! sample that has been renamed since an earlier run.
 //!
-//! They are only reported, because they may be the user's own.
+//! They are only reported, because they may be the user's own, or the results of another batch.
 
+use super::Save;
+use super::names::pattern_for_any_task;
+use crate::jobs::command_output;
+use crate::session::Session;
+use crate::terminal::output;
 use forge_adapters::command::Pattern;
-use forge_api::task::TaskOutput;
-use std::collections::HashSet;
+use forge_api::job::Job;
+use forge_api::readable::counted;
+use forge_api::tree::InputTree;
+use forge_client::Request;
+use std::collections::{HashSet, VecDeque};
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-/// Returns the saved path of the outermost folder around a file that is itself a declared output.
-pub fn output_folder(declared: &[Pattern], output: &TaskOutput) -> Option<String> {
-    let path = output.entry.path.as_str();
-    let mut ends = path.match_indices('/').map(|(end, _)| end);
-    let end = ends.find(|end| declared.iter().any(|pattern| pattern.matches(&path[..*end])))?;
-    output.saved_path.strip_suffix(&path[end..]).map(str::to_owned)
+/// Maximum number of entries of a destination that are examined.
+const ENTRIES_MAX: usize = 100_000;
+
+/// The paths under which any run of a command could have saved a file. Hidden names are not among them.
+struct OutputPaths {
+    patterns: Vec<Pattern>,
+    has_task_folders: bool,
 }
 
-/// Returns a file below `folders` whose device and inode are not among the `saved` ones.
-pub fn find(mut folders: Vec<PathBuf>, saved: &HashSet<(u64, u64)>) -> Option<PathBuf> {
-    while let Some(folder) = folders.pop() {
-        let Ok(entries) = folder.read_dir() else { continue };
-        for entry in entries.flatten() {
-            let Ok(metadata) = entry.metadata() else { continue };
-            if metadata.is_dir() {
-                folders.push(entry.path());
-            } else if metadata.is_file() && !saved.contains(&(metadata.dev(), metadata.ino())) {
-                return Some(entry.path());
+impl OutputPaths {
+    fn contains(&self, path: &str) -> bool {
+        self.any_pattern(path, Pattern::matches)
+    }
+
+    fn may_be_below(&self, folder: &str) -> bool {
+        self.is_task_folder(folder) || self.any_pattern(folder, Pattern::may_match_below)
+    }
+
+    /// Returns whether a pattern passes `test` with this path, or with the part of it inside a task's folder.
+    fn any_pattern(&self, path: &str, test: fn(&Pattern, &str) -> bool) -> bool {
+        if path.split('/').any(|name| name.starts_with('.')) {
+            return false;
+        }
+        let passes = |path: &str| self.patterns.iter().any(|pattern| test(pattern, path));
+        passes(path) || path.split_once('/').is_some_and(|(folder, rest)| self.is_task_folder(folder) && passes(rest))
+    }
+
+    /// Returns whether a path has the form of a task's own folder, such as `7` or `rate-0.1`.
+    fn is_task_folder(&self, path: &str) -> bool {
+        self.has_task_folders && !path.contains('/') && (path.contains('-') || path.parse::<u32>().is_ok())
+    }
+
+    /// Lists the files of those folders below `root` that can have an output.
+    fn list(&self, root: &Path) -> Vec<String> {
+        let mut files = Vec::new();
+        let mut prefixes = VecDeque::from([String::new()]);
+        let mut examined_count = 0;
+        while let Some(prefix) = prefixes.pop_front() {
+            let Ok(entries) = root.join(&prefix).read_dir() else { continue };
+            for entry in entries.flatten() {
+                examined_count += 1;
+                if examined_count > ENTRIES_MAX {
+                    return files;
+                }
+                let Ok(kind) = entry.file_type() else { continue };
+                let path = format!("{prefix}{}", entry.file_name().to_string_lossy());
+                // The outermost folder may be the user's link to a larger disk.
+                let is_folder = kind.is_dir() || (kind.is_symlink() && prefix.is_empty());
+                if kind.is_file() {
+                    files.push(path);
+                } else if is_folder && self.may_be_below(&path) {
+                    prefixes.push_back(format!("{path}/"));
+                }
             }
         }
+        files
     }
-    None
+}
+
+/// Warns if the destination of a finished save has leftovers.
+pub async fn warn(session: &Session, job: &Job, save: &Save) {
+    let mut leftovers = find(job, save).await;
+    if leftovers.is_empty() {
+        return;
+    }
+    let id = &job.id;
+    // An output such as `*.txt` can also match the job's own inputs.
+    if let Ok(inputs) = session.client.json::<InputTree>(Request::get(format!("/v1/jobs/{id}/inputs"))).await {
+        let inputs: HashSet<&Path> = inputs.files.iter().map(|file| Path::new(&file.path)).collect();
+        leftovers.retain(|path| !inputs.contains(path.as_path()));
+    }
+    if let Some(first) = leftovers.iter().min() {
+        let files = counted(leftovers.len() as u64, "file");
+        output::warn(&format!(
+            "the outputs also match {files} not from this download, such as `{}`; for the files of {id} alone, save to \
+             an empty folder with `forge job result {id} --save DIR`",
+            first.display()
+        ));
+    }
+}
+
+async fn find(job: &Job, save: &Save) -> Vec<PathBuf> {
+    let patterns = save.declared.clone().unwrap_or_else(|| declared_by(job));
+    let has_task_folders = save.tally().has_task_folders;
+    let paths = OutputPaths { patterns, has_task_folders };
+    let names = match &save.bucket {
+        Some((bucket, _)) => bucket.names(ENTRIES_MAX).await.unwrap_or_else(|error| {
+            output::warn(&format!("cannot check {} for files of earlier runs: {error}", save.path.display()));
+            Vec::new()
+        }),
+        None if save.was_empty => Vec::new(),
+        None => paths.list(&save.path),
+    };
+    let is_saved = |name: &str| {
+        let found = save.local_path().join(name).metadata();
+        found.is_ok_and(|found| save.tally().saved.contains(&(found.dev(), found.ino())))
+    };
+    let destination = save.path.strip_prefix(".").unwrap_or(save.path.as_path());
+    let leftovers = names.iter().filter(|name| paths.contains(name) && !is_saved(name.as_str()));
+    leftovers.map(|name| destination.join(name)).collect()
+}
+
+fn declared_by(job: &Job) -> Vec<Pattern> {
+    let outputs: Vec<String> = match command_output::spec(job) {
+        Some(spec) => spec.all_outputs().cloned().collect(),
+        None => command_output::python_spec(job)
+            .map(|spec| [spec.outputs, spec.optional_outputs].concat())
+            .unwrap_or_default(),
+    };
+    outputs.iter().map(|output| pattern_for_any_task(output)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_api::tree::FileEntry;
 
     #[test]
-    fn only_a_declared_folder_is_searched() {
-        let entry = FileEntry { path: "out/parts/a/b".into(), ..FileEntry::default() };
-        let output = TaskOutput { entry, saved_path: "n-1/out/parts/a/b".into() };
-        assert_eq!(output_folder(&[Pattern::new("out/parts")], &output).as_deref(), Some("n-1/out/parts"));
-        assert_eq!(output_folder(&[Pattern::new("out/parts/a/b")], &output), None);
-    }
-
-    #[test]
-    fn file_that_was_not_saved_is_found() {
+    fn every_form_of_output_is_found() {
         let directory = tempfile::tempdir().expect("a directory");
-        let file = directory.path().join("inner/a");
-        std::fs::create_dir(directory.path().join("inner")).expect("a folder");
-        std::fs::write(&file, "").expect("a file");
-        let metadata = file.metadata().expect("a file");
-        let saved = HashSet::from([(metadata.dev(), metadata.ino())]);
-        assert_eq!(find(vec![directory.path().into()], &saved), None);
-        assert_eq!(find(vec![directory.path().into()], &HashSet::new()), Some(file));
+        for name in ["a.bam", "notes.txt", "parts/x/1", "parts/.hidden", "n-1/plot.png", "mine/plot.png"] {
+            let file = directory.path().join(name);
+            std::fs::create_dir_all(file.parent().expect("a parent")).expect("a folder");
+            std::fs::write(file, "").expect("a file");
+        }
+        for (output, has_task_folders, expected) in [
+            ("a.bam", false, "a.bam"),
+            ("*.bam", false, "a.bam"),
+            ("{sample}.bam", false, "a.bam"),
+            ("parts", false, "parts/x/1"),
+            ("plot.png", true, "n-1/plot.png"),
+            ("plot.png", false, ""),
+        ] {
+            let paths = OutputPaths { patterns: vec![pattern_for_any_task(output)], has_task_folders };
+            let mut found = paths.list(directory.path());
+            found.retain(|name| paths.contains(name));
+            assert_eq!(found.join(" "), expected, "{output}");
+        }
     }
 }

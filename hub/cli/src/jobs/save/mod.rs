@@ -1,7 +1,7 @@
 //! `--save`: downloads the files of a job, of its tasks or of a group into a folder, or copies them to a bucket.
 
 mod folder;
-mod leftovers;
+pub mod leftovers;
 mod links;
 mod names;
 pub mod results;
@@ -79,8 +79,8 @@ struct Tally {
     has_lost_files: bool,
     /// The protected paths, such as `.git`, that the user has already been warned about.
     protected: HashSet<String>,
-    /// The saved folders that are declared outputs as a whole.
-    output_folders: HashSet<String>,
+    /// Whether any output was saved in a folder that is named after its task.
+    has_task_folders: bool,
 }
 
 /// The error for a file that a failed task has kept, but that matches no `--output`, and so must not replace a local
@@ -231,9 +231,7 @@ impl Save {
         };
         stream::iter(groups).map(download).buffer_unordered(DOWNLOADS_MAX).try_collect::<()>().await?;
         links.create();
-        let declared = self.declared.as_deref().unwrap_or_default();
-        let folders = outputs.iter().filter_map(|output| leftovers::output_folder(declared, output));
-        self.tally().output_folders.extend(folders);
+        self.tally().has_task_folders |= outputs.iter().any(|output| output.folder().is_some());
         Ok(())
     }
 
@@ -353,18 +351,6 @@ impl Save {
         Ok(())
     }
 
-    fn warn_about_leftovers(&self, job: &str) {
-        let tally = self.tally();
-        let folders = tally.output_folders.iter().map(|folder| self.local_path().join(folder)).collect();
-        if let Some(file) = leftovers::find(folders, &tally.saved) {
-            output::warn(&format!(
-                "an output folder also has files that are not from {job}, such as `{}`; for this job's files alone, \
-                 save to an empty folder with `forge job result {job} --save DIR`",
-                file.display()
-            ));
-        }
-    }
-
     /// Fails if any file was not saved.
     pub async fn finish(&self, job: &str) -> Result<(), Failure> {
         if let Some((bucket, temporary)) = &self.bucket {
@@ -373,7 +359,6 @@ impl Save {
             self.note(".", self.folder.sync());
         }
         if self.tally().skipped == 0 {
-            self.warn_about_leftovers(job);
             return Ok(());
         }
         let detail = format!("{} could not be saved", counted(self.tally().skipped, "file"));
