@@ -71,6 +71,35 @@ def test_copied_generator_causes_a_warning(session: Session, way: str) -> None:
         assert "`{name}_rng` is copied" in str(warned.pop().message)""")
 
 
+@pytest.mark.parametrize("way", ["hub.map", "pool.map", "loop"])
+def test_generator_in_an_argument_or_an_object_causes_a_warning(session: Session, way: str) -> None:
+    session.run(f"""
+        import warnings
+        class Sampler:
+            def __init__(self): self.rng = numpy.random.RandomState(1)
+            def draw(self, _=None): return self.rng.random()
+        sampler = Sampler()
+        for function, items, is_shared in [
+            (lambda rng: rng.random(), [numpy.random.default_rng()] * 2, True),
+            (Sampler().draw, range(2), True),
+            (lambda _: sampler.draw(), range(2), True),
+            (Sampler.draw, [Sampler(), Sampler()], False),
+        ]:
+            with warnings.catch_warnings(record=True) as caught:
+                list({way}(function, items))
+            assert any("same numbers" in str(each.message) for each in caught) == is_shared, (function, items)""")
+
+
+def test_generator_that_an_import_seeds_causes_a_warning(session: Session) -> None:
+    session.run("""
+        write("noise.py", "from numpy.random import default_rng; seeded = default_rng(1); fresh = default_rng()")
+        import noise
+        job = hub.submit(lambda: noise.seeded.random() + noise.fresh.random())
+        job.result()
+        log = job.log(0, stream="stderr")
+        assert "`noise.seeded` the same seed" in log and "fresh" not in log, log""")
+
+
 def test_calls_follow_the_settings_of_libraries(session: Session) -> None:
     pytest.importorskip("pandas")
     pytest.importorskip("sklearn")

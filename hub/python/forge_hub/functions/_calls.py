@@ -221,6 +221,7 @@ class Sender:
         if not seen:
             seen_args = args = tuple(map(self._shared_if_constant, args, itertools.count()))
         pickler = self._pickler()
+        pickler.is_for_one_call = True
         if self._head:
             pickler.follow(self._head[0])
         first = _likely_shared([*([] if seen else [function]), *seen_args, *seen_kwargs.values()])

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-import contextlib
-import random
+import collections
 import sys
-import types
 from typing import Any
 
 from ..errors import warn
+from ._replica import SEED_EACH_CALL, is_generator
 from .state import _code
+from .state._fingerprint import Fingerprint
+
+REMEMBERED_MAX = 256
+#: The generators that the most recent calls got a copy of.
+_sent: collections.deque[Any] = collections.deque(maxlen=REMEMBERED_MAX)
 
 #: The variable that holds a module's global generator, by the module of the generator's class.
 _GLOBAL = {"random": "_inst", "numpy.random.mtrand": "_rand"}
@@ -23,16 +27,17 @@ def global_name(obj: Any) -> str | None:
     return None
 
 
-def warn_of_copies(function: types.FunctionType) -> None:
-    """Warn if a function gets a generator from outside, other than as an argument."""
-    names = _code.names_in(function.__code__)
-    variables = {name: function.__globals__.get(name) for name in names.globals - names.assigned}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with contextlib.suppress(ValueError):
-            variables[name] = cell.cell_contents
-    numpy_random = sys.modules.get("numpy.random")
-    kinds = [random.Random, getattr(numpy_random, "Generator", None), getattr(numpy_random, "RandomState", None)]
-    for name, value in variables.items():
-        if type(value) in kinds and not global_name(value):
-            problem = f"the random generator `{name}` is copied, so different calls can draw the same numbers"
-            warn(f"{problem}; pass each call its own seed, and create the generator in the call")
+def warn_of_copies(values: list[Any], what: str, is_for_one_call: bool) -> None:
+    """Warn if several calls get a copy of a generator that these values hold.
+
+    The objects of libraries are not searched, because many fitted models keep a generator that they no longer use.
+    """
+    for generator in filter(is_generator, Fingerprint(values).shareable):
+        if global_name(generator):
+            continue
+        if is_for_one_call and generator not in _sent:
+            _sent.append(generator)
+            continue
+        names = (f"`{name}`" for name, value in list(vars(sys.modules[_code.SCRIPT]).items()) if value is generator)
+        which = next(names, "in the function or its arguments" if is_for_one_call else f"in {what}")
+        warn(f"the random generator {which} is copied, so {SEED_EACH_CALL}")

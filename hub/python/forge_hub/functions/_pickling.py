@@ -123,6 +123,11 @@ class Pickler(RecordingPickler):
         self._reduce = reduce
         #: The user's code that the pickles refer to.
         self.uses = _code.Uses()
+        #: False if several calls may load the same pickle.
+        self.is_for_one_call = False
+        self._has_generator = False
+        #: The functions that were copied, and their globals.
+        self._copied: list[Any] = []
 
     def follow(self, first: Pickler) -> None:
         """Refer to the objects that another pickler has written, whose pickle thus has to be loaded first."""
@@ -141,6 +146,9 @@ class Pickler(RecordingPickler):
             fix = "create generators, files, locks and connections inside the function or an initializer"
             raise UnpicklableError(f"{what} cannot be pickled: {error}", "unpicklable", [fix]) from error
         packed.stream, packed.buffers = self._writer.take()
+        if self._has_generator:
+            own = [each for _, each in self.memo.copy().values() if _code.is_own(type(each).__module__)]
+            _generators.warn_of_copies([*own, *self._copied, value], what, self.is_for_one_call)
         if (
             self._inputs
             and self._inputs.warns
@@ -187,6 +195,7 @@ class Pickler(RecordingPickler):
         if generator := _generators.global_name(obj):
             self.imported.add(kind.__module__)
             return pkgutil.resolve_name, (generator,)
+        self._has_generator |= _replica.is_generator(obj)
         if id(obj) in _PORTABLE_NAMES:
             return pkgutil.resolve_name, (_PORTABLE_NAMES[id(obj)],)
         if kind is NewType and obj.__module__ == _code.SCRIPT:
@@ -237,6 +246,7 @@ class Pickler(RecordingPickler):
             return _replica.make_single_dispatch, (dict(function.registry),)
         self._note(function, None)
         make, (code, module, *others), (attributes, slots), *rest = self._dynamic_function_reduce(function)
+        self._copied += [function, *slots["__globals__"].values()]
         for variables in (module, slots["__globals__"]):
             for name, value in variables.items():
                 if type(value) is str:
@@ -255,7 +265,6 @@ class Pickler(RecordingPickler):
 
     def _note(self, function: types.FunctionType, module: str | None) -> None:
         self.record_imports(function)
-        _generators.warn_of_copies(function)
         self.uses.functions[module, function.__code__] = None
 
 

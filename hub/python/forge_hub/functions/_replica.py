@@ -8,6 +8,7 @@ It may import only the standard library and cloudpickle.
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import importlib.util
 import itertools
@@ -45,6 +46,12 @@ EVICTED_BYTES_MIN = 1 << 20
 CHECKED_ITEMS_MAX = 1000
 #: Matches absolute paths, which are expected to differ between machines.
 _ABSOLUTE_PATH = re.compile(r"(^|[\s=:])/(?!/\w)")
+_GENERATOR_TYPES = {
+    ("random", "Random"),
+    ("numpy.random._generator", "Generator"),
+    ("numpy.random.mtrand", "RandomState"),
+}
+SEED_EACH_CALL = "different calls can draw the same numbers; pass each call its own seed or generator"
 
 
 class ABSENT:
@@ -58,8 +65,15 @@ def read_variable(owner: Any, name: str) -> Any:
     return vars(owner).get(name, ABSENT)
 
 
+def is_generator(obj: Any) -> bool:
+    """Return whether this is a random number generator."""
+    return (str(type(obj).__module__), type(obj).__name__) in _GENERATOR_TYPES
+
+
 def imported_version(value: Any, module: str) -> str:
     """Return the version of a variable that workers get by import. Its checksum is too short to reveal a secret."""
+    if is_generator(value):
+        return f"{IMPORTED} {copy.deepcopy(value).random():.6f}"
     checksum = 0
     found = [value]
     for each in found:
@@ -164,11 +178,8 @@ class Replica:
         if version.startswith(IMPORTED):
             if not is_first:
                 self._assign(key, original)
-            elif version != imported_version(original, key[0][0]):
-                name = ".".join(filter(None, (*key[0], key[1])))
-                problem = f"importing its module gave `{name}` another value on this worker than on the client"
-                fix = "if they should agree, import `forge_hub` before your modules, or pass it as an argument"
-                print(f"warning: {problem}; {fix}", file=sys.stderr)
+            else:
+                _check_import(key, original, version)
         elif version == DELETED:
             # An initializer may have created a variable of the script in a way that the client cannot see.
             if not (is_first and key[0] == ("__main__", "")):
@@ -274,6 +285,19 @@ class Replica:
         """Give all variables their original values, after a call was repeated in the client's own process."""
         for key, original in self._originals.items():
             self._assign(key, original)
+
+
+def _check_import(key: Key, value: Any, version: str) -> None:
+    """Compare an imported value with the client's `version`. A generator should differ, and all else should agree."""
+    name = ".".join(filter(None, (*key[0], key[1])))
+    agrees = version == imported_version(value, key[0][0])
+    if is_generator(value):
+        if agrees:
+            print(f"warning: each worker's import gives `{name}` the same seed, so {SEED_EACH_CALL}", file=sys.stderr)
+    elif not agrees:
+        problem = f"importing its module gave `{name}` another value on this worker than on the client"
+        fix = "if they should agree, import `forge_hub` before your modules, or pass it as an argument"
+        print(f"warning: {problem}; {fix}", file=sys.stderr)
 
 
 def subclass_names(kind: type) -> list[str]:
