@@ -180,3 +180,14 @@ def test_result_of_a_built_in_kind_is_saved_without_the_program(hub: Client, mon
     monkeypatch.setenv("FORGE", "missing")
     folder = (job := hub.kinds.blas([[2.0]], [[3.0]])).save("product")
     assert numpy.load(folder / "C.npy") == 6 and "C" in json.loads((folder / f"{job.id}.json").read_text())
+
+
+def test_environment_variable_that_calls_lack_is_named(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def cutoff() -> str:
+        return os.environ.get("CUTOFF", "0.5")
+
+    assert hub.submit(cutoff).result() == "0.5"
+    monkeypatch.setenv("CUTOFF", "0.9")
+    assert hub.options(env={"CUTOFF": "0.9"}).submit(cutoff).result() == cutoff()
+    with pytest.warns(ForgeWarning, match="`CUTOFF` is set here"):
+        hub.submit(lambda: cutoff()).result()

@@ -95,6 +95,10 @@ class Caller:
             self._pin = packages is not False
             self._packages = None if packages in (True, False) else _options._list(packages)
 
+    def _given_environ(self) -> set[str]:
+        """Return the names of the environment variables that the options set."""
+        return {*self._options.get("env", ()), *listed(self._options.get("secrets"))}
+
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> PythonJob[T]:
         """Start ``function(*args, **kwargs)``, like `Client.submit`."""
         name, sender = name_of(function), Sender(self, self._transport)
@@ -169,6 +173,7 @@ class Sender:
         self._uploaded: list[dict[str, Any]] | None = None
         self._spool, self._shipper = Spool(), Shipper(transport, is_open=pool is not None)
         self.tracker = Tracker(self.imported, self.inputs)
+        self.tracker.known_environ = None if caller._host else caller._given_environ()
         #: The initializer's pickle for each epoch that has calls.
         self._initializers: weakref.WeakKeyDictionary[_imports.Epoch, Packed] = weakref.WeakKeyDictionary()
         #: The epoch (the imports between two module reloads) of the calls that are being sent.
@@ -193,9 +198,9 @@ class Sender:
 
     def _pickler(self) -> CallPickler:
         if not self._context:
-            host, options = self._caller._host, self._caller._options
             self._context = {"pool": self.pool, "settings": _settings.describe(self.is_executor)}
-            self._context |= host.process([*options.get("env", ()), *listed(options.get("secrets"))]) if host else {}
+            if self._caller._host:
+                self._context |= self._caller._host.process(self._caller._given_environ())
         return CallPickler(self._spool, self.tracker, self.reduce)
 
     def pack(

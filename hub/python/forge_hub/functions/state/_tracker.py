@@ -23,7 +23,7 @@ from ...files._spool import Spool
 from ...project import _tree
 from .. import _replica
 from .._pickling import Packed, Pickler, Snapshot
-from . import _code, _imports, _reflection
+from . import _code, _environ, _imports, _reflection
 from ._code import SCRIPT, Uses
 from ._comparisons import Comparisons
 from ._source import absolute
@@ -61,10 +61,13 @@ class Tracker:
     ----------
     tracks_script : bool
         False to copy the script's globals with each call, as loky does. Cached functions still keep their caches.
+    known_environ : set or None
+        The environment variables that calls are given, or that a warning has named. None if calls inherit all.
     """
 
     def __init__(self, imported: set[str], inputs: Inputs) -> None:
         self.tracks_script = True
+        self.known_environ: set[str] | None = None
         self.imported = imported
         self.inputs = inputs
         self.comparisons = Comparisons(inputs)
@@ -111,6 +114,7 @@ class Tracker:
     def _report(self, search: _Search) -> None:
         self._assigned |= search.assigned
         self._report_unnamed(search)
+        self._report_environ(search)
         for variable in search.found:
             problem = variable.problem
             if isinstance(problem, UnpicklableError):
@@ -122,6 +126,15 @@ class Tracker:
             if problem and variable.label not in self._warned:
                 self._warned.add(variable.label)
                 warn(f"`{variable.label}` {problem}; workers keep their own value, if they have one")
+
+    def _report_environ(self, search: _Search) -> None:
+        """Warn about the environment variables that calls lack. They are not sent unasked, since they may be secret."""
+        if self.known_environ is None:
+            return
+        for name in sorted(search.environ - self.known_environ):
+            self.known_environ.add(name)
+            fix = "pass it with `hub.options(env=...)`, or with `secrets=` if it is a credential"
+            warn(f"the environment variable `{name}` is set here, but calls will not get it; {fix}")
 
     def _report_unnamed(self, search: _Search) -> None:
         """Warn about the script's data that travels only because code computes names. It may be secret, or large."""
@@ -238,6 +251,8 @@ class _Search:
         #: The variables that code spells out, unlike those that it might reach by a computed name.
         self.named: set[Variable] = set()
         self.assigned: set[_replica.Key] = set()
+        #: The environment variables that the code reads.
+        self.environ: set[str] = set()
         self.values: dict[Value, None] = {}
         #: The modules and classes that were reached. Where a new variable would matter, the value has their names so
         #: far.
@@ -335,6 +350,7 @@ class _Search:
             if (home, code) not in self._seen:
                 self._seen.add((home, code))
                 _tree.reach_code(code)
+                self.environ |= _environ.read_by(code)
                 self._add_function(self._module(home), _code.names_in(code))
         for kind in uses.classes:
             for each in (*kind.__mro__, type(kind)):
