@@ -191,3 +191,12 @@ def test_environment_variable_that_calls_lack_is_named(hub: Client, monkeypatch:
     assert hub.options(env={"CUTOFF": "0.9"}).submit(cutoff).result() == cutoff()
     with pytest.warns(ForgeWarning, match="`CUTOFF` is set here"):
         hub.submit(lambda: cutoff()).result()
+
+
+def test_file_in_the_workers_home_is_named(hub: Client) -> None:
+    # The variable keeps other tests off this worker.
+    runner = hub.options(env={"TEST": "home"})
+    for name, is_named in {".cache": False, "model.bin": True}.items():
+        job = runner.submit(lambda name: (Path.home() / name).touch(), name)
+        job.result()
+        assert (f"`~/{name}` will be discarded" in job.log(stream="stderr")) == is_named

@@ -236,6 +236,9 @@ def _adopt_context(work: str) -> None:
                 os.environ.pop(name, None)
             else:
                 os.environ[name] = value
+    elif not _visible_files(home := os.path.expanduser("~")):
+        # A sandbox starts with an empty home folder, which ends with the worker.
+        _context["home"] = home
     if folders := [f"{work}/{folder}" for folder in _context["import_path"]]:
         sys.path[:0] = folders
         # A call may start another interpreter.
@@ -280,6 +283,8 @@ class Function:
         self._module_count = 0
         if not _context:
             _adopt_context(job.work)
+        #: The worker's temporary home folder, until this job has been warned about the files in it.
+        self._home: str | None = _context.get("home")
         if settings["sources"]:
             _replica.use_sources(Loader().load_from(settings["sources"][0]))
         if settings["is_pool"]:
@@ -308,13 +313,22 @@ class Function:
             joblib.BACKENDS["forge"] = joblib.ThreadingBackend
         files = [] if type(item) is tuple else item.pop()
         if not files and not _context["outputs"]:
-            return function(*args, **kwargs)
-        with contextlib.ExitStack() as cleanup:
-            while files:
-                self._stage(cleanup, *files.pop())
             value = function(*args, **kwargs)
-        _report_open_outputs(self.job.work)
+        else:
+            with contextlib.ExitStack() as cleanup:
+                while files:
+                    self._stage(cleanup, *files.pop())
+                value = function(*args, **kwargs)
+            _report_open_outputs(self.job.work)
+        self._report_home()
         return value
+
+    def _report_home(self) -> None:
+        """Warn of files in the home folder. The agent reports only those in the working directory."""
+        if self._home and (names := _visible_files(self._home)):
+            self._home = None
+            fix = "to keep files, write them to a relative path, and list it in the option `outputs`"
+            print(f"warning: `~/{min(names)}` will be discarded with this worker; {fix}", file=sys.stderr)
 
     def _adopt_logging(self) -> None:
         """Apply the client's settings after the imports, which is the order that they had there."""
@@ -386,6 +400,14 @@ def _report_open_outputs(work: str) -> None:
             if is_output and is_in_work and os.lstat(link).st_mode & stat.S_IWUSR:
                 problem = f"the output `{path}` is still open, so what is buffered or written later will be lost"
                 print(f"warning: {problem}; open and close it within each call", file=sys.stderr)
+
+
+def _visible_files(folder: str) -> list[str]:
+    """Return the names in a folder, except hidden ones such as the caches of libraries."""
+    try:
+        return [name for name in os.listdir(folder) if not name.startswith(".")]
+    except OSError:
+        return []
 
 
 def _try(remove: Callable[[str], None], path: str) -> None:
