@@ -139,3 +139,11 @@ def test_call_can_pickle_an_instance_of_the_scripts_class(session: Session) -> N
         import pickle
         class Model: pass
         check(pickle.dumps, Model())""")
+
+
+def test_formula_sees_the_variables_that_it_names(session: Session) -> None:
+    session.run("""
+        import inspect
+        def last_term(formula): return inspect.currentframe().f_back.f_globals[formula.split()[-1]]
+        for POWER in (1, 3):
+            check(lambda _: last_term("y ~ x ** POWER"))""")

@@ -34,6 +34,8 @@ _CLASS_BOOKKEEPING = re.compile(
     r"|type_params|total|class_vars|private_attributes|fields|abstractmethods"
     r"|\w*(annotat|attrs|dataclass|proto|pydantic)\w*)__"
 )
+#: Matches a model formula, such as ``y ~ np.log(x)``, but not a path or ``takes ~5 s``.
+_FORMULA = re.compile(r"[\w)]~[\w(]|(^| )~ ")
 _C_METHOD_TYPES = (types.BuiltinFunctionType, types.MethodDescriptorType, types.WrapperDescriptorType)
 
 
@@ -206,6 +208,11 @@ def _scan(code: types.CodeType, names: Names) -> None:
         # pandas looks up `@name` among its caller's variables.
         mentioned = {name for text in strings for name in re.findall(r"@(\w+)", text)}
         names.globals |= mentioned.difference(code.co_varnames)
+    # Unlike `strings`, this excludes the docstring.
+    literals = (step.argval for step in steps if step.opname == "LOAD_CONST" and isinstance(step.argval, str))
+    for formula in filter(_FORMULA.search, literals):
+        # patsy and formulaic look up the terms of a formula among their caller's variables.
+        names.globals |= set(re.findall(r"(?<![.\w])[^\W\d]\w*", formula)).difference(code.co_varnames)
     names.imports |= imported_by(code)
     names.globals |= loaded | names.assigned
     if {"import_module", "__import__", "modules"}.intersection(code.co_names):
