@@ -29,8 +29,9 @@ use std::time::Duration;
 
 /// Credits issued to the dev project.
 const DEV_CREDITS: &str = "1000000.000000";
-/// Timeout for the nodes to form a cluster, and for each agent to connect.
-const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for the nodes to form a cluster, and for each agent to connect. An agent first probes its machine, for which
+/// it allows more than a minute.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Port offset between consecutive nodes.
 const PORT_STEP: u16 = 10;
 const STATE_FILE: &str = "dev.json";
