@@ -86,7 +86,8 @@ pub(crate) fn prepare(data: &Path) {
 /// Returns the names of the environment variables that decide which software and devices this process would give to
 /// tasks. A service needs them to behave like an agent in this shell.
 pub fn variable_names() -> Vec<String> {
-    const SETTINGS: &str = "CUDA_DEVICE_ORDER CUDA_VISIBLE_DEVICES FORGE_SANDBOX_READ MAMBA_EXE NETRC SSL_CLIENT_CERT";
+    const SETTINGS: &str =
+        "CUDA_DEVICE_ORDER CUDA_VISIBLE_DEVICES FORGE_SANDBOX_READ LANG LC_ALL MAMBA_EXE NETRC SSL_CLIENT_CERT TZ";
     let fixed = SETTINGS.split(' ').chain(command::environment::INHERITED.split(' ')).map(String::from);
     let software = runner::readable::software_variables().into_iter().map(|(name, _)| name);
     let all = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());

@@ -13,10 +13,12 @@ use std::io::Read;
 use std::path::PathBuf;
 
 /// The variables of the agent that tasks inherit, besides [those that locate software](readable::software_variables).
-pub(crate) const INHERITED: &str = "AR CC CFLAGS CONDA_PREFIX CPPFLAGS CXX CXXFLAGS FC FFLAGS JAVA_HOME LANG LC_ALL LDFLAGS \
-    LOADEDMODULES PATH PYENV_VERSION TZ VIRTUAL_ENV";
-const DEFAULTS: [(&str, &str); 5] = [
+pub(crate) const INHERITED: &str = "AR CC CFLAGS CONDA_PREFIX CPPFLAGS CXX CXXFLAGS FC FFLAGS JAVA_HOME LDFLAGS \
+    LOADEDMODULES PATH PYENV_VERSION VIRTUAL_ENV";
+const DEFAULTS: [(&str, &str); 6] = [
+    // The locale and the time zone are not inherited, or sort orders and dates would differ between agents.
     ("LANG", "C.UTF-8"),
+    ("TZ", "UTC"),
     ("PATH", "/usr/local/bin:/usr/bin:/bin"),
     // Python buffers its output when that goes to a pipe, which would delay a running task's logs.
     ("PYTHONUNBUFFERED", "1"),

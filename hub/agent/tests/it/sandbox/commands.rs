@@ -45,6 +45,14 @@ fn the_environment_describes_the_reservation() {
 }
 
 #[test]
+fn the_locale_and_the_time_zone_are_fixed_unless_the_job_sets_them() {
+    let text = "echo $LANG $LC_ALL $TZ $(date -d @0 +%H)";
+    assert_eq!(Job::new(&SANDBOXES[0], script(text), &[]).run(0).stdout, "C.UTF-8 UTC 00\n");
+    let spec = with(script(text), "env", json!({"LANG": "C", "TZ": "JST-9"}));
+    assert_eq!(Job::new(&SANDBOXES[0], spec, &[]).run(0).stdout, "C JST-9 09\n");
+}
+
+#[test]
 fn a_runner_is_reused_until_a_task_leaves_a_process() {
     let marker = marker(4);
     let text = format!("if [ {{n}} = 2 ]; then (setsid sleep {marker} &); fi; echo $PPID");
