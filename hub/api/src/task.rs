@@ -252,6 +252,12 @@ impl TaskFailure {
                 failure(Cause::OutOfMemory, &format!("exceeded its memory limit of {limit}{peak}"))
             }
             Outcome::OutOfDisk => failure(Cause::OutOfDisk, "ran out of disk space"),
+            Outcome::MissingOutput { pattern, written, .. } if is_unescaped(&pattern, &written) => {
+                failure(Cause::MissingOutput, &escaping_advice("output", &pattern))
+            }
+            Outcome::MissingCheckpoint { pattern, written, .. } if is_unescaped(&pattern, &written) => {
+                failure(Cause::MissingCheckpoint, &escaping_advice("checkpoint", &pattern))
+            }
             Outcome::MissingOutput { pattern, written, written_count } => {
                 let instead = written_instead(&written, written_count);
                 failure(Cause::MissingOutput, &format!("did not produce the output `{pattern}`; it wrote {instead}"))
@@ -277,6 +283,17 @@ impl TaskFailure {
             }
         }
     }
+}
+
+/// Returns whether a pattern would have matched one of the `written` paths if its brackets were not wildcards.
+fn is_unescaped(pattern: &str, written: &str) -> bool {
+    let mut rests = written.lines().filter_map(|path| path.strip_prefix(pattern));
+    pattern.contains('[') && rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+fn escaping_advice(what: &str, pattern: &str) -> String {
+    let escaped = pattern.replace('[', "[[]");
+    format!("wrote `{pattern}`, but brackets are wildcards; declare the {what} as `{escaped}`")
 }
 
 /// Lists the files that a task wrote instead of a missing one. `written` has some of their paths, one per line.

@@ -57,6 +57,8 @@ fn failed_task_keeps_its_small_files() {
         .with(125)
         .and_error("the checkpoint `stat`; it wrote `state`");
 
+    forge(&home, "run --output m[1].png", "touch 'm[1].png'").with(125).and_error("as `m[[]1].png`");
+
     forge(&home, "project set demo --blob-bytes 1e5", "").with(0);
     forge(&home, "run", "head -c 200000 /dev/urandom > run.log; exit 9").with(9).and_error("discarded: `run.log`");
 }
