@@ -6,20 +6,23 @@ use super::{netcdf4, platform};
 use forge_adapters::command::checkpoint;
 use rustix::fs::{Mode, OFlags, fchmod, fcntl_setfl};
 use rustix::io::Errno;
-use rustix::process::{Pid, Resource, Rlimit, Signal, WaitOptions, geteuid, getuid, setrlimit, wait};
+use rustix::process::{Pid, Resource, Rlimit, Signal, WaitOptions, geteuid, getuid, setrlimit, wait, waitpgid};
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often starting a program is retried after `ETXTBSY`. A file that the agent has just written is busy for as long
 /// as a child that another thread is starting has it open.
 const BUSY_RETRIES_MAX: u32 = 100;
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
+const BACKGROUND_INTERVAL: Duration = Duration::from_millis(5);
+const BACKGROUND_NOTE: &str = "forge: killing the processes that the program has left running. If they write its outputs, \
+    those are incomplete: wait for them in the program, or raise the job's grace period.\n";
 
 /// Starts in the base of the scratch directory, and runs until the supervisor kills it.
 pub fn main() -> io::Result<()> {
@@ -89,6 +92,10 @@ fn run(
             Err(error) => return Err(error.into()),
         }
     };
+    let has_succeeded = is_command && !is_worker && End::of(status) == End::Exited(0);
+    if has_succeeded {
+        await_group(child, profile.limits.grace_period);
+    }
     if is_signalled.load(Ordering::Relaxed) {
         return Ok(Report::new(await_orphans(End::of(status)), false));
     }
@@ -98,7 +105,23 @@ fn run(
             other => break other.is_ok(),
         }
     };
+    if has_succeeded && has_children {
+        let _ = io::stderr().write_all(BACKGROUND_NOTE.as_bytes());
+    }
     Ok(Report::new(End::of(status), is_command && !is_worker && !has_children && platform::is_clean(profile)))
+}
+
+/// Waits up to `time_max` for the rest of a program's process group. A shell does not wait for `>(gzip > out.gz)`, which
+/// is still writing when the shell exits. A daemon leaves the group, and so does not delay its task.
+fn await_group(group: Pid, time_max: Duration) {
+    let start = Instant::now();
+    while start.elapsed() < time_max {
+        match waitpgid(group, WaitOptions::NOHANG) {
+            Ok(Some(_)) => {}
+            Ok(None) => std::thread::sleep(BACKGROUND_INTERVAL),
+            Err(_) => return,
+        }
+    }
 }
 
 /// Lets all of a task's processes use the grace period. SIGTERM ends a wrapper script at once, while the program that

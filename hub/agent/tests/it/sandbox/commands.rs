@@ -66,6 +66,20 @@ fn a_runner_is_reused_until_a_task_leaves_a_process() {
 }
 
 #[test]
+fn background_processes_get_the_grace_period_to_finish_the_outputs() {
+    // `tail` sees the end of its input only when the shell exits.
+    let spec = with(script("exec 3> >(tail -n 1 | gzip | gunzip > out); echo done >&3"), "outputs", json!(["out"]));
+    for sandbox in &*SANDBOXES {
+        let ended = Job::new(sandbox, spec.clone(), &[]).run(0);
+        assert_eq!(ended.outputs, ["out=done"], "{:?}", sandbox.isolation());
+    }
+    let spec = with(script("sleep 1000 &"), "grace_period", json!("1s"));
+    let ended = Job::new(&SANDBOXES[0], spec, &[]).run(0);
+    assert_eq!(ended.result.outcome, Outcome::Exited(0));
+    assert!(ended.stderr.contains("left running"), "{ended:?}");
+}
+
+#[test]
 fn no_process_survives_its_task() {
     let marker = marker(5);
     let text = format!(
