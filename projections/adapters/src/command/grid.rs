@@ -209,7 +209,7 @@ pub(super) fn select_provided(
             .flat_map(|(tree, all)| all.into_iter().map(move |one| (InputFile::from(one), tree))),
     );
     entries.sort_by(|(a, _), (b, _)| a.path().cmp(b.path()));
-    let (files, trees): (Vec<InputFile>, Vec<usize>) = entries.into_iter().unzip();
+    let (mut files, trees): (Vec<InputFile>, Vec<usize>) = entries.into_iter().unzip();
     // The paths that are named, each with whether all tasks name it.
     let mut named: BTreeMap<String, bool> = BTreeMap::new();
     let inputs = spec.task_inputs.iter().filter_map(|text| TaskInput::parse(text, &grid.names).ok());
@@ -221,6 +221,7 @@ pub(super) fn select_provided(
             }
         }
     }
+    super::links::copy_targets(&mut files, &trees, &named);
     let sharing = |path: &str| {
         let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
         ends.filter_map(|end| named.get(&path[..end]).copied()).max()

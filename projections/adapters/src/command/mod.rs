@@ -10,6 +10,7 @@ pub(crate) mod contents;
 pub(crate) mod fields;
 mod folders;
 mod grid;
+mod links;
 pub mod manifest;
 mod needs;
 mod options;

@@ -137,6 +137,24 @@ fn task_gets_only_its_own_files_of_a_job_that_the_task_inputs_name() {
 }
 
 #[test]
+fn link_that_is_selected_without_its_target_becomes_the_file() {
+    let link = |path: &str, target: &str| TreeEntry {
+        path: path.into(),
+        kind: EntryKind::Link { target: target.into() },
+        mtime_ns: None,
+    };
+    let tree = vec![link("a/best", "v1"), input("a/v1", true).entry, link("b/best", "../a/best"), link("c", "a/v1")];
+    let spec = json!({"argv": ["wc"], "task_inputs": ["a", "b", "c"]});
+    let spec = Command.check_spec(&spec, None).expect("a valid spec").spec;
+    let job = Job::plan(json!({"argv": ["wc"]}), MemoryBlobs::default());
+    let plan = command::plan(&spec, vec![tree], &job.blobs).expect("all files exist");
+    let job = Job { spec, plan, ..job };
+    let mut files = job.run(0).0.shared_inputs().to_vec();
+    files.retain(|file| matches!(file.entry.kind, EntryKind::File { .. }));
+    assert_eq!(paths(&files), ["a/v1", "b/best", "c"]);
+}
+
+#[test]
 fn small_spec_cannot_have_millions_of_paths_looked_up() {
     let empty = command::Axis::Values { name: "e".into(), values: vec![String::new()] };
     let each = vec![empty, command::Axis::Range { name: "n".into(), from: 1, to: 100_000, step: 1 }];
