@@ -49,6 +49,11 @@ use forge_event::EventIndex;
 /// Runs a command.
 pub fn run(cli: Cli) -> CommandResult {
     let Cli { global, command } = cli;
+    if global.in_project.is_some() && affects_all_projects(&command) {
+        return Err(Failure::usage("this command applies to all projects, so it does not accept `--in-project`")
+            .with_fix("to apply it to all projects, leave out `--in-project`")
+            .with_fix("to change one project's retention or quota, use `forge project set PROJECT`"));
+    }
     match command {
         TopLevel::Context(verb) => context::run(&global, verb),
         TopLevel::Join { invitation } => local::block(invite::join(global, &invitation))?,
@@ -94,6 +99,18 @@ pub fn run(cli: Cli) -> CommandResult {
             })
         }
     }
+}
+
+/// Returns whether a command changes or exports every project's data, although it could be mistaken for one project's.
+fn affects_all_projects(command: &TopLevel) -> bool {
+    matches!(
+        command,
+        TopLevel::Cluster { verb: Some(cluster::Verb::Set(_)) }
+            | TopLevel::Audit(audit::Verb::Prune(_) | audit::Verb::Export { .. })
+            | TopLevel::Backup(_)
+            | TopLevel::Ledger(ledger::Verb::Prices { set: Some(_), .. })
+            | TopLevel::Ledger(ledger::Verb::Statement { journal: Some(_), .. })
+    )
 }
 
 async fn run_with_client(global: Global, command: TopLevel) -> CommandResult {
@@ -154,5 +171,29 @@ async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
         | TopLevel::Hub(_)
         | TopLevel::Backup(_)
         | TopLevel::Agent(_) => unreachable!("handled without a client"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Cli, affects_all_projects};
+    use clap::Parser;
+
+    #[test]
+    fn cluster_wide_commands_are_told_from_those_of_a_project() {
+        let cases = [
+            ("forge cluster set --retention 1s", true),
+            ("forge audit prune --older-than 90d --export old", true),
+            ("forge audit export all.forge", true),
+            ("forge backup create backups", true),
+            ("forge ledger prices --set 20", true),
+            ("forge ledger statement --journal books", true),
+            ("forge ledger statement", false),
+            ("forge jobs", false),
+        ];
+        for (line, expected) in cases {
+            let cli = Cli::try_parse_from(line.split(' ')).expect("a valid command");
+            assert_eq!(affects_all_projects(&cli.command), expected, "{line}");
+        }
     }
 }
