@@ -1,5 +1,6 @@
 //! What the user sees: results, errors, progress, prompts and log lines.
 
+mod credentials;
 pub mod diagnostics;
 pub mod fail;
 pub mod logging;

@@ -4,7 +4,7 @@
 //! everything but the output that `forge run` [relays](relay) passes through [`escaped`].
 
 use super::diagnostics::{self, Kind};
-use super::stdio;
+use super::{credentials, stdio};
 use forge_api::csv;
 use forge_api::task_log::LogStream;
 use forge_api::text::is_control;
@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde_json::Value;
 use std::borrow::{Borrow, Cow};
 use std::io::{ErrorKind, IsTerminal};
+use std::os::fd::AsFd;
 use tracing::Level;
 use unicode_width::UnicodeWidthStr;
 
@@ -90,6 +91,7 @@ pub fn abbreviate(text: &mut String, chars_max: usize) {
 
 /// Prints to stdout. Exits quietly if stdout is a closed pipe.
 pub fn out(text: &str) {
+    protect_credentials(std::io::stdout(), text);
     bytes(escaped(text).as_bytes());
 }
 
@@ -144,8 +146,15 @@ pub fn styled(style: Style, prefix: &str, text: &str) {
 
 /// Like [`styled`], for a line that the journal records at `level`.
 pub fn styled_at(level: Level, style: Style, prefix: &str, text: &str) {
+    protect_credentials(std::io::stderr(), text);
     let style = if stderr_has_color() { style } else { Style::new() };
     stdio::log(level, format!("{}{}\n", escaped(prefix).style(style), escaped(text)).as_bytes());
+}
+
+fn protect_credentials(stream: impl AsFd, text: &str) {
+    if let Err(error) = credentials::protect(stream, text) {
+        warn(&format!("this output contains a credential, and its file could not be made private: {error}"));
+    }
 }
 
 fn exit_if_closed(written: std::io::Result<()>) {
