@@ -1,8 +1,8 @@
-//! Limits concurrent long polls and event streams, per node and per project.
+//! Limits concurrent long polls and event streams, per node, project and user.
 
 use super::response::ApiError;
 use forge_api::{Code, Problem};
-use forge_event::ProjectId;
+use forge_event::{ProjectId, UserId};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -15,11 +15,14 @@ const HISTORY_READS_MAX: usize = 64;
 /// One project may use at most 1/N of each limit.
 const PROJECT_DIVISOR: usize = 4;
 
-/// Limits the long-running requests on this node, in total and for each project.
+/// Limits the long-running requests on this node, in total and for each project and user.
 pub struct ConcurrencyLimits {
     node: Limits,
     /// The limits of each project. All cluster-wide API keys share the `None` entry.
     projects: Mutex<HashMap<Option<ProjectId>, Limits>>,
+    /// The permits for each user's long polls and event streams, across all their keys.
+    users: Mutex<HashMap<UserId, Arc<Semaphore>>>,
+    waiters_per_user: usize,
 }
 
 #[derive(Clone)]
@@ -38,8 +41,16 @@ impl Limits {
 }
 
 impl ConcurrencyLimits {
-    pub fn new() -> ConcurrencyLimits {
-        ConcurrencyLimits { node: Limits::new(1), projects: Mutex::default() }
+    /// Creates the limits of a node that accepts `connections` from one address. A user gets at most half of those, and
+    /// half of the project's limit, because colleagues can share both.
+    pub fn new(connections: usize) -> ConcurrencyLimits {
+        let waiters_per_user = connections.min(WAITERS_MAX / PROJECT_DIVISOR).div_ceil(2);
+        ConcurrencyLimits {
+            node: Limits::new(1),
+            projects: Mutex::default(),
+            users: Mutex::default(),
+            waiters_per_user,
+        }
     }
 
     fn project(&self, project: Option<ProjectId>) -> Limits {
@@ -61,11 +72,35 @@ impl ConcurrencyLimits {
         Ok(self.node.waiters.clone().try_acquire_owned().map_err(full)?)
     }
 
-    /// Acquires a per-project permit for a long poll or event stream.
+    /// Acquires the user's and the project's permits for a long poll or event stream.
     ///
     /// # Errors
-    /// 429 if none is available.
-    pub fn acquire_in_project(&self, project: Option<ProjectId>) -> Result<OwnedSemaphorePermit, ApiError> {
+    /// 429 if either is unavailable.
+    pub fn acquire_for(
+        &self,
+        project: Option<ProjectId>,
+        user: Option<UserId>,
+    ) -> Result<Vec<OwnedSemaphorePermit>, ApiError> {
+        let mut permits = Vec::new();
+        if let Some(user) = user {
+            permits.push(self.acquire_for_user(user)?);
+        }
+        permits.push(self.acquire_in_project(project)?);
+        Ok(permits)
+    }
+
+    fn acquire_for_user(&self, user: UserId) -> Result<OwnedSemaphorePermit, ApiError> {
+        let most = self.waiters_per_user;
+        let full = |_| {
+            let detail = format!("user {user} has reached the limit of {most} long polls and event streams per node");
+            Problem::new(Code::RateLimited, detail)
+        };
+        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let waiters = users.entry(user).or_insert_with(|| Arc::new(Semaphore::new(most))).clone();
+        Ok(waiters.try_acquire_owned().map_err(full)?)
+    }
+
+    fn acquire_in_project(&self, project: Option<ProjectId>) -> Result<OwnedSemaphorePermit, ApiError> {
         let full = |_| {
             let who = if project.is_some() { "this key's project or provider" } else { "cluster keys" };
             let most = WAITERS_MAX / PROJECT_DIVISOR;
@@ -92,8 +127,21 @@ mod tests {
     use futures::FutureExt;
 
     #[test]
+    fn user_leaves_streams_and_connections_for_colleagues() {
+        for (connections, expected) in [(8192, 1024), (100, 50)] {
+            let limits = ConcurrencyLimits::new(connections);
+            let acquire = |user| limits.acquire_for(Some(ProjectId(4)), Some(UserId(user)));
+            let mut held: Vec<_> = std::iter::from_fn(|| acquire(1).ok()).collect();
+            assert_eq!(held.len(), expected);
+            assert!(acquire(2).is_ok());
+            held.pop();
+            assert!(acquire(1).is_ok(), "a permit was released");
+        }
+    }
+
+    #[test]
     fn project_at_its_limit_does_not_starve_others() {
-        let limits = ConcurrencyLimits::new();
+        let limits = ConcurrencyLimits::new(8192);
         let greedy = Some(ProjectId(4));
         let other = Some(ProjectId(5));
         let mut held: Vec<_> = std::iter::from_fn(|| limits.acquire_in_project(greedy).ok()).collect();

@@ -1,11 +1,11 @@
-//! Rate limits per API key, project and provider. Each node counts independently, since the limits exist to protect
-//! that node.
+//! Rate limits per API key, user, project and provider. Each node counts independently, since the limits exist to
+//! protect that node.
 
 use super::limits::RestLimits;
 use super::response::{self, ApiError};
 use axum::http::{HeaderMap, HeaderName};
 use forge_api::{Code, Problem};
-use forge_event::{KeyId, PoolPolled, ProjectId, ProviderId, codec};
+use forge_event::{KeyId, PoolPolled, ProjectId, ProviderId, UserId, codec};
 use governor::clock::DefaultClock;
 use governor::middleware::StateInformationMiddleware;
 use governor::state::keyed::HashMapStateStore;
@@ -22,10 +22,11 @@ const POLL_KIB_PER_SECOND: NonZeroU32 = NonZeroU32::new(2).unwrap();
 /// The burst that is allowed beyond `POLL_KIB_PER_SECOND`. It has room for several polls of the largest size.
 const POLL_BURST_KIB: NonZeroU32 = NonZeroU32::new(2048).unwrap();
 
-/// This node's rate limiters: for requests by key and by project, and for pool polls by provider.
+/// This node's rate limiters: for requests by key, user and project, and for pool polls by provider.
 pub struct RateLimits {
     limits: RestLimits,
     keys: Limiter<KeyId>,
+    users: Limiter<UserId>,
     projects: Limiter<ProjectId>,
     polls: Limiter<ProviderId>,
 }
@@ -46,6 +47,7 @@ impl RateLimits {
         RateLimits {
             limits,
             keys: limiter(limits.requests_per_key),
+            users: limiter(requests_per_user(limits)),
             projects: limiter(limits.requests_per_project),
             polls: RateLimiter::hashmap(polls).with_middleware(),
         }
@@ -72,9 +74,24 @@ impl RateLimits {
     ///
     /// # Errors
     /// 429 if a limit is exceeded.
-    pub fn count(&self, key: KeyId, project: Option<ProjectId>) -> (Remaining, Result<(), ApiError>) {
+    pub fn count(
+        &self,
+        key: KeyId,
+        user: Option<UserId>,
+        project: Option<ProjectId>,
+    ) -> (Remaining, Result<(), ApiError>) {
         let of_key = available(&self.keys, &key);
-        // Requests over the key's limit do not count against the project's.
+        // A request that exceeds one limit does not count against the wider ones.
+        if of_key > 0
+            && project.is_some()
+            && let Some(user) = user
+            && available(&self.users, &user) == 0
+        {
+            let most = requests_per_user(self.limits);
+            let detail = format!("user {user} exceeded {most} requests per second, half of the project's limit");
+            let remaining = Remaining { limits: self.limits, key: of_key - 1, project: Some(0) };
+            return (remaining, Err(Problem::new(Code::RateLimited, detail).into()));
+        }
         let of_project = project.map(|project| if of_key > 0 { available(&self.projects, &project) } else { 1 });
         let remaining = Remaining {
             limits: self.limits,
@@ -116,6 +133,11 @@ impl Remaining {
     }
 }
 
+/// Returns one user's share of a project's rate. The limit per key is not enough, because users can create keys.
+fn requests_per_user(limits: RestLimits) -> NonZeroU32 {
+    NonZeroU32::new(limits.requests_per_project.get() / 2).unwrap_or(NonZeroU32::MIN)
+}
+
 fn limiter<K: Hash + Eq + Clone>(per_second: NonZeroU32) -> Limiter<K> {
     RateLimiter::hashmap(Quota::per_second(per_second)).with_middleware()
 }
@@ -131,6 +153,15 @@ mod tests {
     use crate::ingress::LimitsConfig;
 
     #[test]
+    fn user_with_many_keys_leaves_requests_for_colleagues() {
+        let set = LimitsConfig { requests_per_project: NonZeroU32::new(4), ..LimitsConfig::default() };
+        let rates = RateLimits::new(RestLimits::of(&set, 100));
+        let is_accepted = |key, user| rates.count(KeyId(key), Some(UserId(user)), Some(ProjectId(4))).1.is_ok();
+        assert!((1..100).filter(|key| is_accepted(*key, 1)).count() < 99);
+        assert!(is_accepted(100, 2));
+    }
+
+    #[test]
     fn requests_count_against_both_key_and_project() {
         let limit = NonZeroU32::new;
         let set =
@@ -139,18 +170,18 @@ mod tests {
         let one = KeyId(1);
         let other = KeyId(2);
         let project = Some(ProjectId(4));
-        let first = rates.count(one, project);
+        let first = rates.count(one, None, project);
         assert!(first.1.is_ok());
         let mut headers = HeaderMap::new();
         first.0.write(&mut headers);
         assert_eq!(headers[RATE_LIMIT_POLICY], "\"key\";q=3;w=1, \"project\";q=4;w=1");
         assert_eq!(headers[RATE_LIMIT], "\"key\";r=2;t=1, \"project\";r=3;t=1");
-        assert!(rates.count(one, project).1.is_ok() && rates.count(one, project).1.is_ok());
-        let over = rates.count(one, project).1.expect_err("the key's limit is 3");
+        assert!(rates.count(one, None, project).1.is_ok() && rates.count(one, None, project).1.is_ok());
+        let over = rates.count(one, None, project).1.expect_err("the key's limit is 3");
         assert!(over.0.detail.contains("key k1"), "{}", over.0.detail);
-        assert!(rates.count(other, project).1.is_ok());
-        let over = rates.count(other, project).1.expect_err("the project's limit is 4");
+        assert!(rates.count(other, None, project).1.is_ok());
+        let over = rates.count(other, None, project).1.expect_err("the project's limit is 4");
         assert!(over.0.detail.contains("project p4"), "{}", over.0.detail);
-        assert!(rates.count(other, None).1.is_ok(), "a cluster key has no project limit");
+        assert!(rates.count(other, None, None).1.is_ok(), "a cluster key has no project limit");
     }
 }

@@ -66,8 +66,8 @@ pub struct ApiRequest {
     pub access: Access,
     /// Whose share of the node's streams and replays the request uses. See [`Key::tenant`].
     pub tenant: Option<ProjectId>,
-    /// Held by long polls to count them against their project's limit.
-    _long_poll: Option<OwnedSemaphorePermit>,
+    /// Held by long polls to count them against the limits of their user and project.
+    _long_poll: Option<Vec<OwnedSemaphorePermit>>,
 }
 
 impl FromRequestParts<RestState> for ApiRequest {
@@ -81,14 +81,14 @@ impl FromRequestParts<RestState> for ApiRequest {
         let role = rest.hub.read(|world| world.tenants.users().role_of(&key));
         let access = Access::of(&key, role);
         let tenant = key.tenant();
-        let (remaining, counted) = rest.rate_limits.count(presented.id, key_project);
+        let (remaining, counted) = rest.rate_limits.count(presented.id, key.user, key_project);
         if let Some(caller) = parts.extensions.get::<Caller>() {
             caller.set_key(presented.id);
             caller.set_rate_limit(remaining);
         }
         counted?;
         let is_long_poll = RequestKind::of(&parts.uri, &parts.headers) == RequestKind::LongPoll;
-        let long_poll = is_long_poll.then(|| rest.concurrency.acquire_in_project(tenant)).transpose()?;
+        let long_poll = is_long_poll.then(|| rest.concurrency.acquire_for(tenant, key.user)).transpose()?;
         if rest.is_export && !matches!(parts.method, Method::GET | Method::HEAD) {
             return Err(Problem::new(Code::MethodNotAllowed, "this is an exported log, which is read-only").into());
         }

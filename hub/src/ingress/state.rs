@@ -130,7 +130,7 @@ impl RestState {
             long_reads: Arc::new(Semaphore::new(LONG_READS_MAX)),
             exports: Arc::new(Semaphore::new(EXPORTS_MAX)),
             drains: Arc::new(Semaphore::new(DRAINS_MAX)),
-            concurrency: ConcurrencyLimits::new(),
+            concurrency: ConcurrencyLimits::new(limits.connections_per_address.min(limits.connections)),
             uploads: UploadQueues::default(),
             rate_limits: RateLimits::new(limits),
             operations: Operations::of(description),

@@ -263,14 +263,14 @@ pub struct EventStream {
     live: Receiver<Arc<CommittedBatch>>,
     ready: VecDeque<Frame>,
     has_ended: bool,
-    _permits: [OwnedSemaphorePermit; 2],
+    _permits: Vec<OwnedSemaphorePermit>,
 }
 
 impl EventStream {
     /// Opens a stream of the events after `after`.
     ///
     /// # Errors
-    /// 429 if the project has too many open streams, 503 if the node does.
+    /// 429 if the user or project has too many open streams, 503 if the node does.
     pub fn new(
         request: &ApiRequest,
         filter: EventFilter,
@@ -279,7 +279,8 @@ impl EventStream {
     ) -> Result<EventStream, ApiError> {
         let rest = &request.rest;
         let project = request.tenant;
-        let permits = [rest.concurrency.acquire_in_project(project)?, rest.concurrency.acquire_at_node()?];
+        let mut permits = rest.concurrency.acquire_for(project, request.user)?;
+        permits.push(rest.concurrency.acquire_at_node()?);
         rest.metrics.sse_clients.inc();
         let mut stream = EventStream {
             // Subscribe before reading history. Batches committed in between arrive twice, and the cursor drops the duplicate.
