@@ -80,9 +80,28 @@ impl Peers {
         let is_short = |node: &NodeId| self.blob_health(*node).is_some_and(|health| health.disk != DiskState::Ample);
         let short = members.into_iter().filter(is_short);
         let (free, node) = short.filter_map(|node| Some((self.info_of(node)?.disk_free_bytes?, node))).min()?;
-        Some(format!(
-            "Hub node {node} has only {} of disk space left; `forge blob list --by-job` shows what takes it",
-            bytes(free)
-        ))
+        let shortage = describe_shortage(self.blob_health(node)?.disk, free);
+        Some(format!("Hub node {node} {shortage}; `forge blob list --by-job` shows what the hub stores"))
+    }
+}
+
+fn describe_shortage(disk: DiskState, free_bytes: u64) -> String {
+    let free = bytes(free_bytes);
+    if disk == DiskState::Full {
+        // A disk counts as full once it refuses a file, however many bytes are free.
+        format!("cannot store files for lack of inodes (see `df -i`), quota or disk space ({free} free)")
+    } else {
+        format!("has only {free} of disk space left")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{DiskState, describe_shortage};
+
+    #[test]
+    fn refused_file_is_not_blamed_on_bytes_alone() {
+        assert!(describe_shortage(DiskState::Full, 447_000_000).contains("inodes"));
+        assert!(describe_shortage(DiskState::Low, 200_000_000).ends_with("of disk space left"));
     }
 }
