@@ -1,5 +1,6 @@
 //! Lets a node discover that it has been removed from the cluster, even after Raft has stopped contacting it.
 
+use super::directory::SeedNode;
 use super::peers::Peers;
 use crate::handle::Hub;
 use bytes::Bytes;
@@ -21,7 +22,7 @@ const RESPONSE_TIMEOUT: Duration = forge_network::round_trips(3);
 ///
 /// Removal is permanent, so confirmation from a single node is enough. This matters most after `forge hub recover`:
 /// restarted nodes of the old cluster could otherwise form a quorum among themselves.
-pub async fn wait(peers: &Peers) {
+pub async fn wait(peers: &Peers, seeds: &[SeedNode]) {
     let hub = &peers.hub;
     loop {
         let node = hub.node();
@@ -32,13 +33,27 @@ pub async fn wait(peers: &Peers) {
         }
         let others: Vec<NodeId> = hub.read(|w| w.cluster.members().map(|(id, _)| id).collect());
         let silent = others.into_iter().filter(|id| *id != node && (removed || peers.statuses().of(*id).is_none()));
-        let responses = silent
-            .map(async |other| matches!(timeout(RESPONSE_TIMEOUT, ask_if_removed(peers, other)).await, Ok(Ok(true))));
-        if join_all(responses).await.contains(&true) {
+        let silent: Vec<NodeId> = silent.collect();
+        if is_confirmed_by_any(peers, silent).await || is_removed_before_sync(peers, seeds).await {
             return;
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns whether this node was removed before it received the log. Such a node knows no members, so it asks `seeds`.
+pub async fn is_removed_before_sync(peers: &Peers, seeds: &[SeedNode]) -> bool {
+    let node = peers.hub.node();
+    if peers.hub.read(|w| w.cluster.node(node).is_some()) {
+        return false;
+    }
+    let others: Vec<NodeId> = seeds.iter().map(|seed| seed.node).filter(|id| *id != node).collect();
+    is_confirmed_by_any(peers, others).await
+}
+
+async fn is_confirmed_by_any(peers: &Peers, others: Vec<NodeId>) -> bool {
+    let requests = others.into_iter().map(|other| timeout(RESPONSE_TIMEOUT, ask_if_removed(peers, other)));
+    join_all(requests).await.iter().any(|response| matches!(response, Ok(Ok(true))))
 }
 
 async fn ask_if_removed(peers: &Peers, other: NodeId) -> io::Result<bool> {

@@ -288,7 +288,12 @@ impl Node {
 
     /// Resolves once this node has been removed from the cluster.
     pub async fn removed(&self) {
-        removal::wait(&self.services.peers).await;
+        removal::wait(&self.services.peers, &seed_nodes(&self.file)).await;
+    }
+
+    /// Returns whether this node was removed from the cluster before it received the log.
+    pub async fn is_removed_before_sync(&self) -> bool {
+        removal::is_removed_before_sync(&self.services.peers, &seed_nodes(&self.file)).await
     }
 
     /// Resolves once an upgrade needs this node to be drained, and the installed program to be started in its place.

@@ -265,6 +265,11 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
         () = &mut shutdown => exit_now(0),
         node = start => node.map_err(|error| startup_failure(error.into(), &name, data))?,
     };
+    if node.is_removed_before_sync().await {
+        print_removal(&node);
+        node.drain().await;
+        return Ok(0);
+    }
     let set_up = tokio::select! {
         biased;
         () = &mut shutdown, if is_for_team => exit_now(0),
@@ -304,8 +309,7 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
         () = shutdown => tracing::info!("shutting down; send the signal again to exit immediately"),
         () = node.removed() => {
             is_removed = true;
-            let id = node.hub.node();
-            output::err(&format!("{id} was removed from the cluster; shutting down (its data can be deleted)"));
+            print_removal(&node);
         }
         () = node.ready_to_switch() => {
             is_upgrading = true;
@@ -321,6 +325,11 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
         () = node.drain() => tracing::info!("stopped"),
     }
     if is_upgrading { Err(program.exec()) } else { Ok(0) }
+}
+
+fn print_removal(node: &Node) {
+    let id = node.hub.node();
+    output::err(&format!("{id} was removed from the cluster; shutting down (its data can be deleted)"));
 }
 
 /// Keeps a running node up to date with the machine's address and, at each SIGHUP, with its certificates.
