@@ -24,7 +24,7 @@ pub(super) fn protect(stream: impl AsFd, text: &str) -> io::Result<()> {
 }
 
 fn has_credential(text: &str) -> bool {
-    let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '_' && c != '-';
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '_' | '-' | '.');
     let has_prefix = |word: &str| PREFIXES.into_iter().any(|prefix| word.starts_with(prefix));
     let mut words = text.split(is_separator);
     text.contains(LOGIN_LINK) || words.any(|word| word.len() >= CREDENTIAL_BYTES_MIN && has_prefix(word))
@@ -41,7 +41,7 @@ mod tests {
         let cases = [
             ("FORGE_AGENT_TOKEN=fa_SECRET forge agent run", 0o600),
             ("FORGE_INVITATION=fi_SECRET forge join", 0o600),
-            (r#"{"key":"fk_dev_k9_SECRET"}"#, 0o600),
+            (r#"{"key":"fk_a.b_k9_SECRET"}"#, 0o600),
             ("--join fn_SECRET", 0o600),
             ("http://localhost/login?once=7c", 0o600),
             ("FORGE_AGENT_TOKEN=fa_… forge agent run", 0o644),
