@@ -56,6 +56,7 @@ node=$!
 url=$(grep -o -m 1 'https://127[0-9.:]*' init.log)
 forge context set hub --url "$url" --ca /var/lib/forge-node/ca.pem --key "$(cat /var/lib/forge-node/admin.key)" > cli.log 2>&1
 { forge project credits default 1000 && forge provider create lab && forge project set default --allow-provider lab; } >> cli.log 2>&1
+install -m 640 -g forge-agent /dev/null /etc/forge/token
 forge invite --provider lab --reusable --ttl never -o id > /etc/forge/token 2>> cli.log
 (as forge-agent test ! -r /var/lib/forge-node/admin.key)
 (as forge-node test ! -r /etc/forge/token)

@@ -53,6 +53,7 @@ install_package() {
         forge provider create lab
         forge project set default --allow-provider lab
     } > /dev/null
+    install -m 640 -g forge-agent /dev/null /etc/forge/token
     forge invite --provider lab --reusable -o id > /etc/forge/token
     echo 'AGENT_OPTIONS="--drain-timeout 5m --allow-project default --cpus 2"' >> /etc/default/forge-agent
     systemctl --quiet enable forge-agent

@@ -10,14 +10,15 @@ const PREFIXES: [&str; 4] = ["fa_", "fi_", "fk_", "fn_"];
 const CREDENTIAL_BYTES_MIN: usize = 50;
 const LOGIN_LINK: &str = "/login?once=";
 
-/// Restricts `stream` to its owner if it is a file, and `text` contains a credential.
+/// Restricts `stream` to its owner if it is a world-readable file, and `text` contains a credential. A file that only
+/// its group can read may be meant for a service, and keeps its mode.
 pub(super) fn protect(stream: impl AsFd, text: &str) -> io::Result<()> {
     if !has_credential(text) {
         return Ok(());
     }
     let raw_mode = fstat(&stream)?.st_mode;
     let mode = Mode::from_raw_mode(raw_mode);
-    if FileType::from_raw_mode(raw_mode) == FileType::RegularFile && mode.intersects(Mode::RWXG | Mode::RWXO) {
+    if FileType::from_raw_mode(raw_mode) == FileType::RegularFile && mode.contains(Mode::ROTH) {
         fchmod(&stream, mode & Mode::RWXU)?;
     }
     Ok(())
