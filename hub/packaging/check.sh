@@ -60,8 +60,11 @@ if command -v micromamba >/dev/null && command -v wine >/dev/null; then
     empty/bin/pip install --quiet --platform win_amd64 --only-binary :all: --target windows/Lib/site-packages "$files"/*-any.whl
     # Wine 8 lacks this library of Windows 10, which the blake3 wheel needs (rust-lang/rust#128066).
     echo 'char SystemFunction036(void *, unsigned);
+        int DllMainCRTStartup(void) { return 1; }
         __declspec(dllexport) int ProcessPrng(void *to, unsigned size) { return SystemFunction036(to, size); }' > prng.c
-    "$python" -m ziglang cc -target x86_64-windows-gnu -shared prng.c -ladvapi32 -o windows/bcryptprimitives.dll
+    # Unlike `cc`, `build-lib` does not spend minutes on compiling a C runtime first.
+    "$python" -m ziglang build-lib -dynamic -target x86_64-windows-gnu -O ReleaseSmall -fno-compiler-rt prng.c -ladvapi32 \
+        -femit-bin=windows/bcryptprimitives.dll
     WINEPREFIX=$scratch/wine WINEDEBUG=-all empty/bin/python "$here/other_client.py" wine "$scratch/windows/python.exe"
 else
     "$skip" "Windows requires micromamba and Wine"
