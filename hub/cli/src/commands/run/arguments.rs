@@ -38,13 +38,14 @@ pub fn placeholder(text: &str) -> Option<&str> {
 
 /// Rejects a command that names a local file which is not an input. If the word may mean something else, it only warns.
 ///
-/// Other jobs can supply any file, so a job that `has_dependencies` is never rejected.
+/// `provided` has the inputs and folders that come from earlier jobs. Those can supply any file, so a job that gets
+/// files from them is never rejected.
 pub fn check(
     options: &RunOptions,
     task: &TaskOptions,
     inputs: &Inputs,
     first_values: &BTreeMap<String, String>,
-    has_dependencies: bool,
+    provided: &[String],
 ) -> Result<(), Failure> {
     let mut outputs: Vec<Pattern> =
         options.all_outputs().iter().filter_map(|text| Some(Pattern::new(&relative(text)?))).collect();
@@ -59,6 +60,8 @@ pub fn check(
     }
     // Volumes, like outputs, exist in a task's folder without being inputs.
     outputs.extend(task.volume_names().map(Pattern::new));
+    outputs.extend(provided_patterns(provided, first_values));
+    let has_dependencies = provided.iter().any(|path| !path.is_empty());
     let checker = Checker { inputs, outputs, first_values, has_dependencies };
     let mut warned = Vec::new();
     for Mistake { detail, fix, is_certain } in checker.mistakes(&options.command) {
@@ -70,6 +73,13 @@ pub fn check(
         }
     }
     Ok(())
+}
+
+/// Returns the paths that the first task gets from earlier jobs, except for its folder as a whole.
+fn provided_patterns(provided: &[String], first_values: &BTreeMap<String, String>) -> Vec<Pattern> {
+    let paths = provided.iter().map(|text| placeholder(text).and_then(|name| first_values.get(name)).unwrap_or(text));
+    let names = paths.filter_map(|path| relative(path));
+    names.filter(|name| !name.is_empty()).map(|name| Pattern::new(&name)).collect()
 }
 
 struct Checker<'a> {
@@ -107,7 +117,7 @@ impl Checker<'_> {
                     mistake(format!("`{program}` is an input, not in the PATH"), format!("write ./{quoted}"))
                 }
                 (false, false, true) => {
-                    mistake(not_an_input(program, "file"), format!("add `--input {quoted}`, and write ./{quoted}"))
+                    mistake(self.not_an_input(program, "file"), format!("add `--input {quoted}`, and write ./{quoted}"))
                 }
                 _ if program.contains(' ') => one_word(program),
                 _ => self.word(program).filter(|_| placeholder(program).is_some()),
@@ -161,13 +171,14 @@ impl Checker<'_> {
             }
             _ => format!("add `--input {quoted}`, or `--output {quoted}` if the program writes it"),
         };
-        let detail = not_an_input(path, if local.is_file() { "file" } else { "folder" });
+        let detail = self.not_an_input(path, if local.is_file() { "file" } else { "folder" });
         Some(Mistake { detail, fix, is_certain: local.is_file() && local.is_relative() })
     }
-}
 
-fn not_an_input(path: &str, what: &str) -> String {
-    format!("the command names the local {what} `{path}`, which tasks cannot see")
+    fn not_an_input(&self, path: &str, what: &str) -> String {
+        let exception = if self.has_dependencies { " unless an earlier job provides it" } else { "" };
+        format!("the command names the local {what} `{path}`, which tasks cannot see{exception}")
+    }
 }
 
 fn one_word(program: &str) -> Option<Mistake> {
@@ -269,6 +280,17 @@ mod tests {
             let fixes = fixes(options, command);
             assert!(fixes.starts_with(expected) && !fixes.contains('\n'), "{command:?}: {fixes}");
         }
+    }
+
+    #[test]
+    fn local_copies_of_files_from_earlier_jobs_are_accepted() {
+        let inputs = Inputs::default();
+        let first_values = BTreeMap::from([("f".to_owned(), "README.md".to_owned())]);
+        let outputs = provided_patterns(&["{f}", "src", ".", ""].map(String::from), &first_values);
+        let checker = Checker { inputs: &inputs, outputs, first_values: &first_values, has_dependencies: true };
+        let mistakes = checker.mistakes(&["cat", "{f}", "src/main.rs", "Cargo.toml"].map(String::from));
+        assert_eq!(mistakes.len(), 1);
+        assert!(mistakes[0].detail.ends_with("`Cargo.toml`, which tasks cannot see unless an earlier job provides it"));
     }
 
     #[test]

@@ -60,10 +60,11 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     let task_count = task_count.map_err(|faults| rejected(options, faults.into_iter().map(Into::into).collect()))?;
     // Check only the syntax of inputs from earlier jobs. The hub checks that they exist, once those jobs have finished.
     earlier.inputs.iter().try_for_each(|text| parameters.parse_input(text).map(drop))?;
+    let mut provided = earlier.inputs.clone();
+    provided.extend(after.iter().flatten().map(|after| after.folder.as_ref().unwrap_or(&after.job).clone()));
     parameters.task_inputs.extend(earlier.inputs);
     spec.task_inputs.clone_from(&parameters.task_inputs);
-    let has_dependencies = after.iter().flatten().any(|after| after.folder.as_deref() != Some(""));
-    arguments::check(options, &spec.options, &inputs, &parameters.first_values(), has_dependencies)?;
+    arguments::check(options, &spec.options, &inputs, &parameters.first_values(), &provided)?;
     arguments::warn_about_parallel_syntax(&options.command, &parameters.axes);
     arguments::warn_about_script(&options.command, &parameters.files());
     if let Some(warning) = sbatch::warning(&options.command, &inputs) {
