@@ -286,7 +286,9 @@ pub fn of_cause(cause: Cause) -> Vec<Suggestion> {
                 "checkpoint="
             )
         }
-        Cause::UnsafeOutput => row!("make the link's target an output too, or leave the link or special file out"),
+        Cause::UnsafeOutput => {
+            row!("make the link's target an output too, leave the file out, or wait for the process that writes it")
+        }
         Cause::TooManyOutputs => row!("put the files into an archive, and declare that as the output"),
         Cause::NotStarted => row!("check that the agents can run the program and install what it needs"),
         Cause::OutOfDisk => return of_code(FailureCode::InputsTooLarge),

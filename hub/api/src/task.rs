@@ -69,7 +69,7 @@ named! {
         MissingOutput = "missing_output",
         /// The program asked for a checkpoint, but nothing matches one of its `checkpoint` paths.
         MissingCheckpoint = "missing_checkpoint",
-        /// An output is a special file or a link that cannot be kept, or has an unsafe name.
+        /// An output is a special file or a link that cannot be kept, has an unsafe name, or was still being written.
         UnsafeOutput = "unsafe_output",
         /// The task has more than 100,000 output files.
         TooManyOutputs = "too_many_outputs",
@@ -271,7 +271,8 @@ impl TaskFailure {
             Outcome::UnsafeOutput(path) => failure(
                 Cause::UnsafeOutput,
                 &format!(
-                    "the output `{path}` is unreadable or a special file, links to something that is not an output, or has an unsafe name"
+                    "the output `{path}` is unreadable or a special file, links to something that is not an output, has an unsafe name, \
+                     or was still being written"
                 ),
             ),
             Outcome::TooManyOutputs => {

@@ -20,6 +20,8 @@ const NOT_SCRATCH: [&str; 3] = ["/dev/shm/", "/usr/lib", "/lib"];
 /// How many deleted files of unknown size a task may hold before its disk usage is estimated more strictly. A few are
 /// normal, because runtimes unpack libraries, load them and delete them.
 const UNMEASURED_MAX: usize = 16;
+/// `O_WRONLY` and `O_RDWR`.
+const WRITE_FLAGS: u32 = 0o3;
 
 /// Memory that is not part of any process's resident size.
 #[derive(Clone, Copy, Default)]
@@ -140,6 +142,24 @@ impl Held {
             _ => measured.max(lost_bytes()),
         }
     }
+}
+
+/// Returns the device and inode numbers of the regular files that processes have open for writing.
+pub fn files_being_written(processes: &[Pid]) -> BTreeSet<(u64, u64)> {
+    let mut files = BTreeSet::new();
+    for pid in processes {
+        let process = Path::new("/proc").join(pid.as_raw_pid().to_string());
+        for entry in fs::read_dir(process.join("fd")).into_iter().flatten().flatten() {
+            let Ok(file) = fs::metadata(entry.path()) else { continue };
+            let details = read_proc(process.join("fdinfo").join(entry.file_name())).unwrap_or_default();
+            let octal = details.lines().find_map(|line| line.strip_prefix("flags:")).unwrap_or_default();
+            let is_writable = u32::from_str_radix(octal.trim(), 8).is_ok_and(|flags| flags & WRITE_FLAGS != 0);
+            if file.is_file() && is_writable {
+                files.insert((file.dev(), file.ino()));
+            }
+        }
+    }
+    files
 }
 
 fn hex(text: &str) -> Option<u64> {

@@ -182,6 +182,9 @@ pub struct Report {
     pub peak_memory_bytes: u64,
     /// Whether the task was told to stop, by the agent or by a signal to all of the agent's processes.
     pub is_interrupted: bool,
+    /// The device and inode numbers of the files that processes had open for writing when they were killed, after the
+    /// program had exited with 0.
+    pub unfinished_files: BTreeSet<(u64, u64)>,
     /// Whether the runner accepts another task. If not, it exits.
     pub(super) is_reusable: bool,
 }
@@ -195,6 +198,7 @@ impl Report {
             cpu_time: Duration::ZERO,
             peak_memory_bytes: 0,
             is_interrupted: false,
+            unfinished_files: BTreeSet::new(),
             is_reusable,
         }
     }

@@ -1,11 +1,12 @@
 //! The supervisor process: starts the confined process, enforces each task's limits, and leaves no descendant behind.
 
 use super::cgroup::Cgroup;
-use super::held::{Held, HeldMemory};
+use super::held::{Held, HeldMemory, files_being_written};
 use super::message::{self, Context, End, HOME, Order, Profile, Ready, Report, Request, Status, TMP, Usage, WORK};
 use super::pace::{ACTIVITY_BYTES_MIN, INTERVAL_MIN, Pace};
 use super::{CONFINE, platform, usage};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, setsid, wait, waitpid};
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -121,6 +122,9 @@ impl Confined {
         let is_reusable = is_reusable && self.stopping.is_none() && !is_out_of_memory;
         let total = if is_reusable { usage::reaped_cpu_time(self.pid) } else { usage::cpu_time(self.pid) };
         let cpu_time = self.unreported(total);
+        let may_have_writers = !is_reusable && end == End::Exited(0);
+        let unfinished_files =
+            if may_have_writers { files_being_written(&usage::descendants()) } else { BTreeSet::new() };
         if !is_reusable {
             self.kill();
         }
@@ -141,6 +145,7 @@ impl Confined {
             cpu_time,
             peak_memory_bytes,
             is_interrupted: self.is_interrupted(),
+            unfinished_files,
             is_reusable,
         })
     }

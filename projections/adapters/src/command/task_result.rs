@@ -91,7 +91,8 @@ pub enum Outcome {
         written: String,
         written_count: u32,
     },
-    /// This output is a special file or a link that cannot be kept, or its name is not a safe path.
+    /// This output is a special file or a link that cannot be kept, its name is not a safe path, or it was still being
+    /// written.
     UnsafeOutput(String),
     /// The outputs exceed the limits of a tree. Those that fit are kept.
     TooManyOutputs,

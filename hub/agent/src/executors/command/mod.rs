@@ -163,8 +163,10 @@ impl Commands {
             // Collect the outputs even if the program has failed, because they may help the user to find out why.
             let (files, problem) =
                 outputs::collect(workspace, &invocation.outputs, &invocation.outputs[..invocation.required_count])?;
+            let unfinished =
+                outputs::unfinished(workspace, &files, &report.unfinished_files, invocation.stdout.as_deref());
             *found = files;
-            outcome = problem.filter(|_| outcome.is_success()).unwrap_or(outcome);
+            outcome = problem.or(unfinished).filter(|_| outcome.is_success()).unwrap_or(outcome);
         }
         self.sandboxes.check_disk(&outcome)?;
         // CPU time is counted in ticks of 10 ms, which can overstate it for a very short task. Cap it at what all CPUs

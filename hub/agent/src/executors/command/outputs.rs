@@ -88,6 +88,28 @@ pub fn collect(
     Ok((outputs, problem))
 }
 
+/// Returns the outcome for the first output that is among `files`, which a killed process had open for writing.
+///
+/// The file that receives `stdout` is exempt, because every process inherits it, even a server that prints nothing.
+pub(super) fn unfinished(
+    workspace: &Workspace,
+    outputs: &[Found],
+    files: &BTreeSet<(u64, u64)>,
+    stdout: Option<&str>,
+) -> Option<Outcome> {
+    if files.is_empty() {
+        return None;
+    }
+    for output in outputs {
+        let Some(source) = output.source.as_deref() else { continue };
+        let Ok(file) = workspace.open_file(source).and_then(|file| file.metadata()) else { continue };
+        if Some(source) != stdout && files.contains(&(file.dev(), file.ino())) {
+            return Some(Outcome::UnsafeOutput(output.entry.path.clone()));
+        }
+    }
+    None
+}
+
 /// Returns the outcome for a missing output, which says what the task has written instead.
 fn missing(workspace: &Workspace, pattern: &Pattern) -> Result<Outcome, Fault> {
     let mut all = Search::run(workspace, &[Pattern::new("**")])?.matches;

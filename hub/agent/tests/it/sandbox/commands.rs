@@ -80,6 +80,18 @@ fn background_processes_get_the_grace_period_to_finish_the_outputs() {
 }
 
 #[test]
+fn a_task_fails_if_a_killed_process_was_writing_an_output() {
+    for (text, expected) in [
+        ("exec 3> out; sleep 1000 &", Outcome::UnsafeOutput("out".into())),
+        ("echo done > out; exec 3< out 4> server.log; sleep 1000 &", Outcome::Exited(0)),
+    ] {
+        let spec = with(with(script(text), "outputs", json!(["out"])), "grace_period", json!("1s"));
+        let ended = Job::new(&SANDBOXES[0], spec, &[]).run(0);
+        assert_eq!(ended.result.outcome, expected, "{text}");
+    }
+}
+
+#[test]
 fn no_process_survives_its_task() {
     let marker = marker(5);
     let text = format!(
