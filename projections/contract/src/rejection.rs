@@ -46,8 +46,8 @@ pub enum Rejection {
     /// A request with the same idempotency key is in progress.
     #[error("a request with this Idempotency-Key is still in progress; retry shortly")]
     IdempotencyInFlight,
-    /// The project has too many unexpired idempotency keys.
-    #[error("the project has used too many idempotency keys; each expires after 24 hours")]
+    /// The user or the project has too many unexpired idempotency keys.
+    #[error("the user or the project has used too many idempotency keys; each expires after 24 hours")]
     IdempotencyFull,
     /// No agent meets the job's requirements, or has the consent to run it.
     #[error("{detail}")]

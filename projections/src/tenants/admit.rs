@@ -1,11 +1,11 @@
 //! Admission of idempotency keys, and of facts about projects and blobs.
 
-use super::{IDEMPOTENCY_COUNT_MAX, Project, Tenants};
+use super::{IDEMPOTENCY_COUNT_MAX, Project, Tenants, USER_IDEMPOTENCY_COUNT_MAX};
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
 use forge_event::{BlobRecorded, Elapsed, Event, Fact, ProjectId, RequestOrigin};
 
 impl Tenants {
-    /// Checks that a request's idempotency key is unused.
+    /// Checks that a request's idempotency key is unused, and that its user and project have room for it.
     pub(crate) fn admit_request(&self, by: &RequestOrigin, now: Elapsed) -> Admitted {
         let Some(idempotency) = by.idempotency else { return Ok(()) };
         let scope = self.idempotency_scope(by.key);
@@ -13,9 +13,9 @@ impl Tenants {
             return Err(Rejection::IdempotencyKeyReuse { first: prior.index });
         }
         let count = self.request_counts.get(&scope).copied().unwrap_or(0);
-        ensure(count < IDEMPOTENCY_COUNT_MAX || self.expired_request(scope, now).is_some(), || {
-            Rejection::IdempotencyFull
-        })
+        let user_count = self.user_of(by.key).and_then(|user| self.user_request_counts.get(&user).copied());
+        let has_room = count < IDEMPOTENCY_COUNT_MAX && user_count.unwrap_or(0) < USER_IDEMPOTENCY_COUNT_MAX;
+        ensure(has_room || self.expired_request(scope, now).is_some(), || Rejection::IdempotencyFull)
     }
 
     pub(crate) fn key_of(&self, fact: &Fact) -> Option<&super::Key> {

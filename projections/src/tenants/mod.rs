@@ -27,7 +27,9 @@ use serde::{Deserialize, Serialize};
 /// How long an idempotency key is remembered.
 pub const IDEMPOTENCY_MS: DurationMs = DurationMs(24 * 3600 * 1000);
 /// Maximum number of idempotency keys remembered for one project or provider.
-pub const IDEMPOTENCY_COUNT_MAX: u64 = 1_000_000;
+pub const IDEMPOTENCY_COUNT_MAX: u64 = 1_250_000;
+/// The number of idempotency keys from which a user can only replace expired ones. The rest is left to colleagues.
+const USER_IDEMPOTENCY_COUNT_MAX: u64 = 1_000_000;
 
 /// A committed request that carried an idempotency key.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
@@ -37,6 +39,8 @@ pub struct PriorRequest {
     /// The event that the request produced.
     pub index: EventIndex,
     pub expires_at: Elapsed,
+    /// The user towards whose limit the key counts.
+    user: Option<UserId>,
 }
 
 /// All projects and API keys.
@@ -47,6 +51,7 @@ pub struct Tenants {
     /// Keyed by [`Tenants::idempotency_scope`] and the digest of the idempotency key.
     requests: CowMap<(ProjectId, Digest), PriorRequest>,
     request_counts: CowMap<ProjectId, u64>,
+    user_request_counts: CowMap<UserId, u64>,
     request_expiries: CowMap<(Elapsed, ProjectId, Digest), ()>,
     /// The remembered idempotency keys, by project and then in order of expiry.
     project_request_expiries: CowMap<(ProjectId, (Elapsed, Digest)), ()>,
@@ -59,6 +64,7 @@ impl_root!(Tenants {
     users,
     requests,
     request_counts,
+    user_request_counts,
     request_expiries,
     project_request_expiries,
     blobs;
@@ -222,9 +228,14 @@ impl Tenants {
             self.forget(scope, expired);
         }
         self.project_request_expiries.insert((scope, (expires_at, idempotency)), ());
-        self.requests.insert((scope, idempotency), PriorRequest { request: by.request, index: now.index, expires_at });
+        let user = self.user_of(by.key);
+        let prior = PriorRequest { request: by.request, index: now.index, expires_at, user };
+        self.requests.insert((scope, idempotency), prior);
         self.request_expiries.insert((expires_at, scope, idempotency), ());
         *self.request_counts.get_or_default(scope) += 1;
+        if let Some(user) = user {
+            *self.user_request_counts.get_or_default(user) += 1;
+        }
     }
 
     /// Returns a project's oldest idempotency key if it has expired. Its place can then go to a new key.
@@ -241,6 +252,13 @@ impl Tenants {
         *count -= 1;
         if *count == 0 {
             self.request_counts.remove(&scope);
+        }
+        if let Some(user) = prior.user {
+            let count = self.user_request_counts.get_or_default(user);
+            *count -= 1;
+            if *count == 0 {
+                self.user_request_counts.remove(&user);
+            }
         }
     }
 
@@ -271,6 +289,25 @@ mod tests {
         tenants.admit_request(&by, Elapsed(at_ms))?;
         tenants.remember(&by, Now { index: EventIndex(100), elapsed: Elapsed(at_ms), ..Now::default() });
         Ok(())
+    }
+
+    #[test]
+    fn user_leaves_idempotency_keys_for_colleagues() {
+        let mut tenants = Tenants::default();
+        let (project, greedy) = create_project(&mut tenants, 1);
+        let colleague = KeyCreated { label: "colleague".into(), project: Some(project), ..KeyCreated::default() };
+        tenants.users.apply(&colleague.into(), None, Now { index: EventIndex(3), ..Now::default() });
+        let user = tenants.user_of(Some(greedy)).expect("the key has a user");
+        tenants.request_counts.insert(project, USER_IDEMPOTENCY_COUNT_MAX - 1);
+        tenants.user_request_counts.insert(user, USER_IDEMPOTENCY_COUNT_MAX - 1);
+
+        assert_eq!(submit(&mut tenants, greedy, 0, 0), Ok(()));
+        assert_eq!(submit(&mut tenants, greedy, 1, 10), Err(Rejection::IdempotencyFull));
+        assert_eq!(submit(&mut tenants, KeyId(3), 2, 10), Ok(()));
+        assert_eq!(submit(&mut tenants, greedy, 1, IDEMPOTENCY_MS.0), Ok(()));
+        assert_eq!(tenants.user_request_counts.get(&user), Some(&USER_IDEMPOTENCY_COUNT_MAX));
+        let repeated = submit(&mut tenants, KeyId(3), 2, IDEMPOTENCY_MS.0);
+        assert_eq!(repeated, Err(Rejection::IdempotencyKeyReuse { first: EventIndex(100) }));
     }
 
     #[test]
