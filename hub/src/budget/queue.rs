@@ -3,8 +3,10 @@
 //! Each project has one *lane* for each class of work. Only the first waiter of a lane queues for the shared memory, so
 //! lanes take turns, and large work is never overtaken there. While it waits, or while others' work fills that memory,
 //! each lane can still run one small piece of work in the *express* memory, which no single project can fill.
+//!
+//! A user's work first waits in a lane of their own, with the same limits, so their backlog is never ahead of a colleague.
 
-use forge_event::ProjectId;
+use forge_event::{ProjectId, UserId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -66,6 +68,8 @@ impl Class {
 pub struct Lane {
     /// The project that the work is for. All cluster-wide API keys share `None`.
     pub project: Option<ProjectId>,
+    /// The user who is waiting for the work, if any.
+    pub user: Option<UserId>,
     pub class: Class,
 }
 
@@ -94,6 +98,7 @@ pub(super) struct Queue {
 pub struct Permit {
     units: u64,
     _held: [OwnedSemaphorePermit; 3],
+    _user_turn: Option<OwnedSemaphorePermit>,
 }
 
 impl Permit {
@@ -145,7 +150,15 @@ impl Queue {
     /// If `bytes` exceeds [`Queue::bytes_max`].
     pub async fn admit(&self, lane: Lane, bytes: u64) -> Option<Permit> {
         assert!(bytes <= self.bytes_max(), "work that can never fit must not queue");
-        let limits = self.limits(lane);
+        let (_user_waiting, user_turn) = if lane.user.is_some() {
+            let own = self.limits(lane);
+            let waiting = own.waiting.clone().try_acquire_owned().ok()?;
+            let turn = acquire(&own.running, 1).await;
+            (Some(waiting), Some(turn))
+        } else {
+            (None, None)
+        };
+        let limits = self.limits(Lane { user: None, ..lane });
         let units = bytes.div_ceil(UNIT_BYTES);
         let _waiting = limits.waiting.try_acquire().ok()?;
         let running = acquire(&limits.running, 1).await;
@@ -158,6 +171,6 @@ impl Queue {
             granted = shared => granted,
             granted = express, if bytes <= SMALL_BYTES_MAX => granted,
         };
-        Some(Permit { units, _held: [running, place, memory] })
+        Some(Permit { units, _held: [running, place, memory], _user_turn: user_turn })
     }
 }

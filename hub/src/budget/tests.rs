@@ -1,7 +1,7 @@
 //! Tests of the queue and of running work within the budget.
 
 use super::*;
-use forge_event::ProjectId;
+use forge_event::{ProjectId, UserId};
 use forge_projections::adapter::{Blobs, NoBlobs};
 use futures::FutureExt;
 use std::pin::pin;
@@ -14,7 +14,7 @@ const SHARED_BYTES: u64 = 640 * MIB;
 const CLASSES: [Class; 4] = [Class::Request, Class::Effect, Class::Check, Class::Replay];
 
 fn lane(project: u64, class: Class) -> Lane {
-    Lane { project: Some(ProjectId(project)), class }
+    Lane { project: Some(ProjectId(project)), user: None, class }
 }
 
 /// Polls a future once.
@@ -67,6 +67,22 @@ fn projects_take_turns_at_large_work() {
         running = permit;
     }
     assert_eq!(order, [1, 2, 1, 2, 1]);
+}
+
+#[test]
+fn colleague_passes_the_backlog_of_a_user() {
+    let budget = Budget::new(WorkMemory::default());
+    let greedy = Lane { user: Some(UserId(2)), ..lane(1, Class::Replay) };
+    let running = poll(budget.admit(greedy)).expect("the queue is empty");
+    let mut waiting: Vec<_> = (0..Class::Replay.waiting_max()).map(|_| Box::pin(budget.admit(greedy))).collect();
+    assert!(waiting.iter_mut().all(|admit| poll(admit).is_none()));
+    assert_eq!(poll(budget.admit(greedy)).and_then(Result::err), Some(WorkError::QueueFull));
+
+    let mut colleague = Box::pin(budget.admit(Lane { user: Some(UserId(3)), ..greedy }));
+    assert!(poll(&mut colleague).is_none());
+    drop(running);
+    assert!(waiting.iter_mut().all(|admit| poll(admit).is_none()));
+    assert!(poll(&mut colleague).is_some_and(|permit| permit.is_ok()));
 }
 
 #[test]

@@ -35,7 +35,7 @@ pub async fn run(
         view.owner = Owner::Job(project, job);
         check(&meter.watch(&view))
     };
-    let checked = budget.run_for_job(Lane { project: Some(project), class: Class::Check }, id, work);
+    let checked = budget.run_for_job(Lane { project: Some(project), user: None, class: Class::Check }, id, work);
     let outcome = tokio::select! { biased;
         outcome = checked => outcome,
         () = hub.eventually(|world| world.jobs.unfinished(job).is_none()) => {

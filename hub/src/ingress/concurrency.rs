@@ -21,7 +21,7 @@ pub struct ConcurrencyLimits {
     /// The limits of each project. All cluster-wide API keys share the `None` entry.
     projects: Mutex<HashMap<Option<ProjectId>, Limits>>,
     /// The permits for each user's long polls and event streams, across all their keys.
-    users: Mutex<HashMap<UserId, Arc<Semaphore>>>,
+    users: Mutex<HashMap<UserId, Limits>>,
     waiters_per_user: usize,
 }
 
@@ -56,6 +56,15 @@ impl ConcurrencyLimits {
     fn project(&self, project: Option<ProjectId>) -> Limits {
         let mut projects = self.projects.lock().unwrap_or_else(PoisonError::into_inner);
         projects.entry(project).or_insert_with(|| Limits::new(PROJECT_DIVISOR)).clone()
+    }
+
+    fn user(&self, user: UserId) -> Limits {
+        let new = || Limits {
+            waiters: Arc::new(Semaphore::new(self.waiters_per_user)),
+            history_reads: Arc::new(Semaphore::new(HISTORY_READS_MAX / PROJECT_DIVISOR / 2)),
+        };
+        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        users.entry(user).or_insert_with(new).clone()
     }
 
     /// Acquires a node-wide permit for a long poll or event stream.
@@ -95,9 +104,7 @@ impl ConcurrencyLimits {
             let detail = format!("user {user} has reached the limit of {most} long polls and event streams per node");
             Problem::new(Code::RateLimited, detail)
         };
-        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
-        let waiters = users.entry(user).or_insert_with(|| Arc::new(Semaphore::new(most))).clone();
-        Ok(waiters.try_acquire_owned().map_err(full)?)
+        Ok(self.user(user).waiters.try_acquire_owned().map_err(full)?)
     }
 
     fn acquire_in_project(&self, project: Option<ProjectId>) -> Result<OwnedSemaphorePermit, ApiError> {
@@ -112,12 +119,20 @@ impl ConcurrencyLimits {
         Ok(self.project(project).waiters.try_acquire_owned().map_err(full)?)
     }
 
-    /// Waits for permits to read history for one of the project's event streams.
-    pub async fn acquire_history_read(&self, project: Option<ProjectId>) -> [OwnedSemaphorePermit; 2] {
-        let of_project =
-            self.project(project).history_reads.acquire_owned().await.expect("the semaphore is never closed");
-        let of_node = self.node.history_reads.clone().acquire_owned().await.expect("the semaphore is never closed");
-        [of_project, of_node]
+    /// Waits for permits to read history for an event stream: the user's, the project's and then the node's.
+    pub async fn acquire_history_read(
+        &self,
+        project: Option<ProjectId>,
+        user: Option<UserId>,
+    ) -> Vec<OwnedSemaphorePermit> {
+        let mut levels = Vec::from_iter(user.map(|user| self.user(user)));
+        levels.push(self.project(project));
+        levels.push(self.node.clone());
+        let mut permits = Vec::new();
+        for limits in levels {
+            permits.push(limits.history_reads.acquire_owned().await.expect("the semaphore is never closed"));
+        }
+        permits
     }
 }
 
@@ -140,6 +155,15 @@ mod tests {
     }
 
     #[test]
+    fn user_leaves_history_reads_for_colleagues() {
+        let limits = ConcurrencyLimits::new(8192);
+        let read = |user| limits.acquire_history_read(Some(ProjectId(4)), Some(UserId(user))).now_or_never();
+        let held: Vec<_> = std::iter::from_fn(|| read(1)).collect();
+        assert_eq!(held.len(), 8);
+        assert!(read(2).is_some());
+    }
+
+    #[test]
     fn project_at_its_limit_does_not_starve_others() {
         let limits = ConcurrencyLimits::new(8192);
         let greedy = Some(ProjectId(4));
@@ -153,8 +177,8 @@ mod tests {
         held.pop();
         assert!(limits.acquire_in_project(greedy).is_ok(), "a permit was released");
 
-        let reading: Vec<_> = std::iter::from_fn(|| limits.acquire_history_read(greedy).now_or_never()).collect();
+        let reading: Vec<_> = std::iter::from_fn(|| limits.acquire_history_read(greedy, None).now_or_never()).collect();
         assert_eq!(reading.len(), 16);
-        assert!(limits.acquire_history_read(other).now_or_never().is_some());
+        assert!(limits.acquire_history_read(other, None).now_or_never().is_some());
     }
 }

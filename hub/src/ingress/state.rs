@@ -17,7 +17,7 @@ use crate::telemetry::activity::Activity;
 use crate::telemetry::metrics::Metrics;
 use axum::http::Method;
 use forge_dashboard::LoginLinks;
-use forge_event::ProjectId;
+use forge_event::{ProjectId, UserId};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use serde_json::Value;
 use std::num::NonZeroU32;
@@ -138,9 +138,14 @@ impl RestState {
         }))
     }
 
-    /// Waits for a project's turn to scan a long stretch of the log.
-    pub async fn permit_long_read(&self, project: Option<ProjectId>) -> (Permit, OwnedSemaphorePermit) {
-        let turn = self.budget.admit(Lane { project, class: Class::Scan }).await.expect("any number of scans may wait");
+    /// Waits for a user's and a project's turn to scan a long stretch of the log.
+    pub async fn permit_long_read(
+        &self,
+        project: Option<ProjectId>,
+        user: Option<UserId>,
+    ) -> (Permit, OwnedSemaphorePermit) {
+        let turn =
+            self.budget.admit(Lane { project, user, class: Class::Scan }).await.expect("any number of scans may wait");
         (turn, self.long_reads.clone().acquire_owned().await.expect("the semaphore is never closed"))
     }
 

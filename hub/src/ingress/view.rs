@@ -10,7 +10,7 @@ use axum::response::Response;
 use forge_api::job::Job;
 use forge_api::running::RunningShards;
 use forge_api::{Code, Problem, text};
-use forge_event::{EventIndex, JobId, ProjectId, Timestamp};
+use forge_event::{EventIndex, JobId, ProjectId, Timestamp, UserId};
 use forge_projections::jobs::Job as JobRecord;
 use forge_projections::{RetiredJob, World};
 use serde::Serialize;
@@ -96,7 +96,7 @@ impl View {
             Moment::Event(_) => true,
             Moment::Time(time) => self.hub.read(|world| world.at > time),
         };
-        let world = state_at(&request.rest.past, request.tenant, moment).await?;
+        let world = state_at(&request.rest.past, request.tenant, request.user, moment).await?;
         let time = match moment {
             Moment::Event(_) => world.at,
             Moment::Time(time) => time,
@@ -199,9 +199,10 @@ impl View {
 pub async fn state_at(
     past: &Arc<PastStates>,
     project: Option<ProjectId>,
+    user: Option<UserId>,
     moment: Moment,
 ) -> Result<Arc<World>, ApiError> {
-    Ok(past.state_at(project, moment).await.map_err(past_problem)?)
+    Ok(past.state_at(project, user, moment).await.map_err(past_problem)?)
 }
 
 /// Parses a point in the log: an event index, a date or a timestamp.

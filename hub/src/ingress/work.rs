@@ -11,14 +11,14 @@ use forge_projections::FieldFault;
 /// the request times out.
 ///
 /// # Errors
-/// 422 if it needs too much memory, 429 if too many of the project's requests are waiting, or 503 on a timeout or
+/// 422 if it needs too much memory, 429 if too many of the user's or project's requests are waiting, or 503 on a timeout or
 /// an outage of the storage.
 pub async fn run<T: Send + 'static>(
     request: &ApiRequest,
     project: Option<ProjectId>,
     work: impl Fn(&Meter) -> T + Send + Sync + 'static,
 ) -> Result<T, ApiError> {
-    let work = request.rest.budget.run(Lane { project, class: Class::Request }, work);
+    let work = request.rest.budget.run(Lane { project, user: request.user, class: Class::Request }, work);
     let outcome = tokio::time::timeout_at(request.deadline, work).await.unwrap_or(Err(WorkError::TimedOut));
     Ok(outcome.map_err(|error| match error {
         WorkError::TooLarge { cause, .. } => Problem::fields(vec![FieldFault {

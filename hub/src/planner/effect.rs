@@ -69,7 +69,7 @@ async fn try_run(
         }
     };
     let id = (effect.job(), Digest::of(effect.to_string().as_bytes()));
-    budget.run_for_job(Lane { project: Some(project), class: Class::Effect }, id, work).await?
+    budget.run_for_job(Lane { project: Some(project), user: None, class: Class::Effect }, id, work).await?
 }
 
 /// Calls `call` with a job's adapter, finished stages and blobs. All stages are finished whenever a plan or reduction is

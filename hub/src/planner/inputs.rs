@@ -58,7 +58,8 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
         Ok(provided.filter(is_held).chain(listed.into_iter().flatten()).collect())
     };
     let id = (job, Digest::of(b"list"));
-    let listed = budget.run_for_job(Lane { project: Some(project), class: Class::Effect }, id, list).await??;
+    let listed =
+        budget.run_for_job(Lane { project: Some(project), user: None, class: Class::Effect }, id, list).await??;
     for digests in Vec::from_iter(listed).chunks(LISTED_INPUTS_MAX) {
         let digests: Vec<Digest> = hub.read(|world| {
             digests.iter().copied().filter(|digest| !world.tenants.blobs().is_held_by(project, digest, job)).collect()

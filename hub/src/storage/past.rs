@@ -9,7 +9,7 @@ use crate::budget::{Budget, Class, Lane};
 use crate::handle::Hub;
 use crate::handle::committed;
 use crate::handle::horizon;
-use forge_event::{EventBatch, EventIndex, ProjectId, Timestamp};
+use forge_event::{EventBatch, EventIndex, ProjectId, Timestamp, UserId};
 use forge_log::{ReadBatch, ReadError, SnapshotBytes};
 use forge_projections::{RecordedBatch, World};
 use futures::StreamExt;
@@ -209,6 +209,7 @@ impl PastStates {
     pub async fn state_at(
         self: &Arc<Self>,
         project: Option<ProjectId>,
+        user: Option<UserId>,
         moment: Moment,
     ) -> Result<Arc<World>, PastError> {
         if let Some(latest) = self.latest_state(moment) {
@@ -226,7 +227,8 @@ impl PastStates {
         let stop = CancellationToken::new();
         let _stop_on_drop = stop.clone().drop_guard();
         let result = timeout(QUERY_TIMEOUT, async move {
-            let turn = past.budget.admit(Lane { project, class: Class::Replay }).await.map_err(|_| PastError::Busy)?;
+            let turn =
+                past.budget.admit(Lane { project, user, class: Class::Replay }).await.map_err(|_| PastError::Busy)?;
             let permit = past.replays.clone().acquire_owned().await.map_err(|_| PastError::Busy)?;
             // A dedicated thread keeps the replay from blocking anything else.
             let runtime = tokio::runtime::Handle::current();

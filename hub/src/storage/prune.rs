@@ -32,7 +32,7 @@ pub async fn run(hub: Hub, past: Arc<PastStates>) {
 }
 
 async fn prune(hub: &Hub, past: &Arc<PastStates>, last: EventIndex) -> io::Result<()> {
-    let world = match past.state_at(None, Moment::Event(last)).await {
+    let world = match past.state_at(None, None, Moment::Event(last)).await {
         // The next attempt continues from where this replay got to.
         Err(PastError::Busy) => return Ok(()),
         replayed => replayed.map_err(io::Error::other)?,

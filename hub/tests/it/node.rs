@@ -65,9 +65,9 @@ async fn past_states_match_the_live_states() {
     }
     // The reverse pass loads snapshots from disk, and the forward pass uses checkpoints in memory.
     for (at, digest) in states.iter().rev().chain(&states) {
-        let then = past.state_at(None, Moment::Event(digest.index)).await.expect("replay to event");
+        let then = past.state_at(None, None, Moment::Event(digest.index)).await.expect("replay to event");
         assert_eq!(then.state_digest(), *digest);
-        let then = past.state_at(None, Moment::Time(*at)).await.expect("replay to time");
+        let then = past.state_at(None, None, Moment::Time(*at)).await.expect("replay to time");
         assert!(then.at == *at && then.head.events >= digest.index.0);
     }
     node.drain().await;

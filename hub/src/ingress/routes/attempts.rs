@@ -27,7 +27,7 @@ pub async fn read(request: &ApiRequest, view: &View, job: JobId, shards: Run) ->
     let from = first_event(rest, job, end).max(rest.hub.horizon().0 + 1);
     let adapter = rest.hub.adapters().adapter(&submitted.kind, submitted.adapter_version);
     let mut history = AttemptHistory::new(job, shards, adapter.and_then(|adapter| adapter.tasks()), from == job.0);
-    let _permit = rest.permit_long_read(Some(submitted.project)).await;
+    let _permit = rest.permit_long_read(Some(submitted.project), request.user).await;
     let mut batches = rest.history.read(EventIndex(from - 1), Search::default().and([IndexKey::Job(job)]));
     while let Some(read) = batches.next().await {
         let batch = read.map_err(|e| history_problem(&e))?.batch;

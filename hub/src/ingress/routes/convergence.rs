@@ -7,7 +7,7 @@ use crate::storage::history::{IndexKey, Search};
 use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::convergence::{Convergence, Estimate};
-use forge_event::{AttemptNumber, Class, Event, EventIndex, JobId, ShardIndex};
+use forge_event::{AttemptNumber, Class, Event, EventIndex, JobId, ShardIndex, UserId};
 use forge_projections::adapter::Accumulator;
 use forge_projections::jobs::Job;
 use futures::StreamExt;
@@ -27,7 +27,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?.with_job(&id)?;
     let read = |known: (JobId, &Job), upto| (known.0, known.1.clone(), EventIndex(upto));
     let (job, known, upto) = view.find(|w| request.job(w, &id).map(|known| read(known, w.head.events)))?;
-    let data = estimates(&request.rest, job, &known, upto).await?;
+    let data = estimates(&request.rest, request.user, job, &known, upto).await?;
     let body = Convergence { data, as_of_index: upto.0 };
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &body), upto)))
 }
@@ -51,7 +51,13 @@ struct Folded {
     estimates: Vec<Estimate>,
 }
 
-async fn estimates(rest: &RestState, job: JobId, known: &Job, upto: EventIndex) -> Result<Vec<Estimate>, ApiError> {
+async fn estimates(
+    rest: &RestState,
+    user: Option<UserId>,
+    job: JobId,
+    known: &Job,
+    upto: EventIndex,
+) -> Result<Vec<Estimate>, ApiError> {
     let adapter = rest.hub.adapters().adapter(&known.submitted.kind, known.submitted.adapter_version);
     let (Some(adapter), [stage]) = (adapter.and_then(|adapter| adapter.reducer()), &known.stages[..]) else {
         return Ok(Vec::new());
@@ -68,7 +74,7 @@ async fn estimates(rest: &RestState, job: JobId, known: &Job, upto: EventIndex) 
         received: HashMap::new(),
         estimates: Vec::new(),
     };
-    let _permit = rest.permit_long_read(Some(known.submitted.project)).await;
+    let _permit = rest.permit_long_read(Some(known.submitted.project), user).await;
     let end = known.ended.unwrap_or(upto).0.min(job.0 + EVENTS_MAX);
     let folded = new(HashSet::new()).read(rest, job, end).await?;
     let folded = if folded.withdrawn.is_empty() { folded } else { new(folded.withdrawn).read(rest, job, end).await? };

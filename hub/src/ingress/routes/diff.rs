@@ -41,9 +41,9 @@ pub async fn show(request: ApiRequest) -> ApiResult {
         false => Some(request.project()?),
     };
     let view = request.view().await?.fixed();
-    let before = state_at(&request.rest.past, request.key_project, from).await?;
+    let before = state_at(&request.rest.past, request.key_project, request.user, from).await?;
     let after = match to {
-        Some(to) => state_at(&request.rest.past, request.key_project, to).await?,
+        Some(to) => state_at(&request.rest.past, request.key_project, request.user, to).await?,
         None => view.read(|world| std::sync::Arc::new(world.clone())),
     };
     if before.head.events > after.head.events {

@@ -91,7 +91,7 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     // Treat a provider's query as a long scan, which needs a permit. Its events can be spread thinly over every archive
     // segment, so the index may not let it skip any.
     let _permit = match filter.provider {
-        Some(_) => Some(request.rest.permit_long_read(request.tenant).await),
+        Some(_) => Some(request.rest.permit_long_read(request.tenant, request.user).await),
         None => None,
     };
     let (data, last) = match paging.descending {

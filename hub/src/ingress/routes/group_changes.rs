@@ -78,7 +78,7 @@ async fn changeable_members(request: &ApiRequest, id: &str) -> Result<Vec<Member
     let group: GroupId = id.parse().map_err(|_| not_found(id))?;
     // A stale state would miss jobs, whichever consistency the request asks for.
     request.barrier().await?;
-    let permit = request.rest.permit_long_read(Some(project)).await;
+    let permit = request.rest.permit_long_read(Some(project), request.user).await;
     let hub = request.hub().clone();
     let read = tokio::task::spawn_blocking(move || {
         let _permit = permit;

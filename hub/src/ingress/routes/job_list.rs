@@ -200,8 +200,11 @@ async fn respond<T: Serialize + Send + 'static>(
     query: impl FnOnce(&JobFilter, &View, &World, &Reader) -> io::Result<T> + Send + 'static,
 ) -> ApiResult {
     let view = request.view().await?.fixed();
-    let permit =
-        if filter.is_indexed() { None } else { Some(request.rest.permit_long_read(Some(filter.project)).await) };
+    let permit = if filter.is_indexed() {
+        None
+    } else {
+        Some(request.rest.permit_long_read(Some(filter.project), request.user).await)
+    };
     let retired = request.hub().retired().clone();
     let respond = tokio::task::spawn_blocking(move || {
         let _permit = permit;

@@ -75,7 +75,7 @@ impl Replay {
         };
         let world = match before {
             0 => World::default(),
-            last => Arc::unwrap_or_clone(state_at(&rest.past, project, Moment::Event(EventIndex(last))).await?),
+            last => Arc::unwrap_or_clone(state_at(&rest.past, project, None, Moment::Event(EventIndex(last))).await?),
         };
         let exporter = Exporter::new(from, end.index());
         Ok(Replay { world, exporter, hub: hub.clone(), batches: batches.boxed(), end })
@@ -136,7 +136,7 @@ fn chunks(
     futures::stream::unfold(Some((rest, replay, export)), |open| async move {
         let (rest, mut replay, export) = open?;
         // The permit is released between chunks, because the client may read slowly.
-        let _permit = rest.permit_long_read(None).await;
+        let _permit = rest.permit_long_read(None, None).await;
         let mut chunk = String::new();
         while chunk.len() < CHUNK_BYTES {
             match replay.next_batch().await {

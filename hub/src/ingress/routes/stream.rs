@@ -10,7 +10,7 @@ use crate::ingress::view::View;
 use crate::storage::history::{IndexKey, Search};
 use axum::response::sse::Event as Frame;
 use forge_api::event::{LogEntry, type_fits};
-use forge_event::{Event, EventBatch, EventIndex, Head, JobId, KeyId, ProjectId, ProviderId};
+use forge_event::{Event, EventBatch, EventIndex, Head, JobId, KeyId, ProjectId, ProviderId, UserId};
 use forge_log::{CommittedBatch, ReadBatch, ReadError};
 use forge_projections::World;
 use forge_projections::export::{self, EventPlace, Exported};
@@ -257,9 +257,10 @@ pub struct EventStream {
     /// While catching up: the batches left to read, and the index of their last event.
     history: Option<(BoxStream<'static, Result<ReadBatch, ReadError>>, EventIndex)>,
     /// The concurrency permits that are held while `history` is read.
-    reads: Option<[OwnedSemaphorePermit; 2]>,
+    reads: Option<Vec<OwnedSemaphorePermit>>,
     /// The key's tenant, whose concurrency limits apply.
     project: Option<ProjectId>,
+    user: Option<UserId>,
     live: Receiver<Arc<CommittedBatch>>,
     ready: VecDeque<Frame>,
     has_ended: bool,
@@ -294,6 +295,7 @@ impl EventStream {
             history: None,
             reads: None,
             project,
+            user: request.user,
             ready: VecDeque::from([Frame::default().retry(RETRY).comment("forge")]),
             has_ended: false,
             _permits: permits,
@@ -366,7 +368,7 @@ impl EventStream {
     async fn step(&mut self) {
         if let Some((history, end)) = &mut self.history {
             if self.reads.is_none() {
-                self.reads = Some(self.rest.concurrency.acquire_history_read(self.project).await);
+                self.reads = Some(self.rest.concurrency.acquire_history_read(self.project, self.user).await);
             }
             match history.next().await {
                 Some(Ok(read)) => self.take(&read.batch).await,
