@@ -13,6 +13,7 @@ from snakemake_interface_common.exceptions import WorkflowError
 from snakemake_interface_executor_plugins.executors.base import SubmittedJobInfo
 from snakemake_interface_executor_plugins.executors.real import RealExecutor
 from snakemake_interface_executor_plugins.settings import CommonSettings, ExecMode, ExecutorSettingsBase, SharedFSUsage
+from snakemake_interface_executor_plugins.utils import encode_target_jobs_cli_args
 
 #: Maximum number of jobs that run at once, since each takes a local thread and a process.
 JOBS_MAX = 512
@@ -91,6 +92,14 @@ class Executor(RealExecutor):
 
     def get_python_executable(self) -> str:
         return "python"
+
+    def get_job_args(self, job: Any, **kwargs: Any) -> str:
+        """Snakemake quotes the arguments that hold wildcards as Python does, which a shell cannot always parse."""
+        arguments = super().get_job_args(job, **kwargs)
+        targets = encode_target_jobs_cli_args(job.get_target_spec())
+        for text in [*targets, *self.workflow.dag.get_unneeded_temp_files(job)]:
+            arguments = arguments.replace(f" {text!r}", f" {shlex.quote(str(text))}")
+        return arguments
 
     def run_jobs(self, jobs: list[Any]) -> None:
         self._folder.refresh()

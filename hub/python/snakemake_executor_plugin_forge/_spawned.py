@@ -18,6 +18,7 @@ from snakemake import rules
 from snakemake.io import IOFile, is_flagged
 from snakemake.sourcecache import SourceCache
 from snakemake.workflow import Workflow
+from snakemake_interface_executor_plugins.utils import TargetSpec
 
 
 def main(jobs: dict[Any, dict[str, Any]], has_conda: bool) -> None:
@@ -27,6 +28,9 @@ def main(jobs: dict[Any, dict[str, Any]], has_conda: bool) -> None:
     sys.executable = own if has_conda and os.path.exists(own) else sys.executable
     for part in ("input", "output", "log", "params"):
         _override(part, jobs)
+    # Snakemake's own parser splits a wildcard at its commas, and strips its quotes.
+    targets = [TargetSpec(rule, job["wildcards"]) for (rule, *_), job in jobs.items()]
+    snakemake.cli.parse_target_jobs_cli_args = lambda _arguments: targets
     _read_snakefile_from(sys.argv.pop(1))
     _pin_snakefiles()
     snakemake.cli.main()

@@ -53,6 +53,7 @@ def program(jobs: list[Any], has_conda: bool, relocate: Callable[[str], str]) ->
             return "..."
 
     def describe(job: Any) -> Iterator[str]:
+        yield f"wildcards={dict(job.wildcards_dict)}"
         for part in ("input", "output", "log", "params"):
             values = getattr(job, part)
             sources = (source(value, f"a value in the `{part}:` of rule {job.name}") for value in values)

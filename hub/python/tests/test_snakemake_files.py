@@ -44,6 +44,19 @@ rule sum:
     container: "missing.tar"
     shell: "cat data/* > sum"
 """
+QUOTED = """
+rule all:
+    input: {name!r} + ".out"
+rule first:
+    output: temp("{{name}}.tmp")
+    group: "both"
+    run: Path(output[0]).write_text(wildcards.name)
+rule second:
+    input: "{{name}}.tmp"
+    output: "{{name}}.out"
+    group: "both"
+    run: Path(output[0]).write_text(Path(input[0]).read_text())
+"""
 GATED = """
 rule all:
     input: "finished.out", "running.out", "changed.out"
@@ -85,6 +98,13 @@ def test_directory_ends_up_as_after_a_local_run(lab):
     assert tree("remote") == tree("local")
     (backups,) = Path("remote/.snakemake/forge/replaced").iterdir()
     assert (backups / "remote/old").read_text() == "old"
+
+
+def test_wildcard_of_a_run_rule_can_have_quotes_and_commas(lab):
+    name = "O'Brien,\"5'\",3'"
+    write({"Snakefile": QUOTED.format(name=name)})
+    lab.sh(SNAKEMAKE)
+    assert Path(f"{name}.out").read_text() == name
 
 
 def test_file_that_is_left_out_or_written_twice_is_an_error(lab):
