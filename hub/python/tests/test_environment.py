@@ -8,6 +8,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
@@ -123,6 +124,21 @@ def test_used_distributions_are_pinned_with_their_dependencies(project: Path) ->
     pinned, unpinned = capture(["uses_top"], pin=True), capture(["uses_top"], pin=False)
     assert (own(pinned), pinned.packages) == (["uses_top.py"], ["base-lib==1.2", "top==2.5.1"])
     assert (own(unpinned), unpinned.packages) == (["uses_top.py"], [])
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("origin", [{}, {"direct_url.json": "{}"}], ids=["pinned", "shipped"])
+def test_upgrade_of_an_imported_package_causes_a_warning(project: Path, origin: dict[str, str]) -> None:
+    install(project, "stemmer", "2.0", **origin)
+    importlib.import_module("stemmer_module")
+    capture(["stemmer_module"], pin=True)
+    (project / "site-packages/stemmer-2.0.dist-info").rename(project / "removed")
+    install(project, "stemmer", "3.0", **origin)
+    # The file system's own clock is too coarse for so quick an upgrade.
+    for folder in ("site-packages", "site-packages/stemmer-3.0.dist-info"):
+        os.utime(project / folder, (time.time(), time.time()))
+    with pytest.warns(ForgeWarning, match=r"calls use stemmer 3\.0"):
+        capture(["stemmer_module"], pin=True)
 
 
 def test_distribution_from_a_path_is_shipped_instead_of_pinned(project: Path) -> None:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import contextlib
 import csv
 import functools
+import inspect
 import json
+import math
 import os
 import re
 import sys
+import time
 from importlib import metadata
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -24,6 +27,15 @@ _AGENT_PLATFORM = {"os_name": "posix", "platform_system": "Linux", "sys_platform
 _EXTRA = re.compile(r""";.*extra *== *['"]([^'"]+)""")
 #: Extras that include tools for a package's own developers.
 DEVELOPMENT_EXTRA = re.compile(r"all$|bench|build|complete$|dev|doc|example|full$|lint|maint|test|typ")
+
+#: When each top-level module was last imported. For those that precede `forge_hub`, this is an upper bound.
+_import_times = {name: time.time() for name in list(sys.modules) if "." not in name}
+
+
+def note_import(name: str) -> None:
+    """Record that a module is about to be imported or reloaded."""
+    if "." not in name:
+        _import_times[name] = time.time()
 
 
 def is_installed(path: str) -> bool:
@@ -57,6 +69,7 @@ class Distribution:
 
     def __init__(self, path: Path) -> None:
         self._found = metadata.Distribution.at(path)
+        self._path = path
         self._folder = path.name
         self.name = _normalize(path.stem.partition("-")[0])
 
@@ -115,6 +128,13 @@ class Distribution:
         if self._found.read_text("direct_url.json") is not None and not is_conda:
             return None
         return f"{self.name}=={self.version}" if self.version and not self._may_lack_wheel(is_conda) else None
+
+    def is_newer_than_import(self) -> bool:
+        """Return whether it was installed after this process had imported it, so that an older copy runs here."""
+        # A namespace package has no file, and other distributions share it.
+        loaded = [name for name in self.modules if inspect.getattr_static(sys.modules.get(name), "__file__", None)]
+        installed_at = self._path.stat().st_mtime
+        return any(_import_times.get(name, math.inf) < installed_at <= time.time() for name in loaded)
 
     def _may_lack_wheel(self, is_conda: bool) -> bool:
         """Return whether it is pure Python and may have been built from source. A wrong yes only costs an upload."""

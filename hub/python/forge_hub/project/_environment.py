@@ -22,7 +22,7 @@ from typing import Any
 
 import cloudpickle
 
-from ..errors import InvalidRequestError
+from ..errors import InvalidRequestError, warn
 from ..files._inputs import Inputs
 from ..files._private import InputFilter
 from . import _disk, _roots, _tree
@@ -337,6 +337,9 @@ class _Search:
         if (found, extra, pins) in self._required or found.name in ("forge-hub", *self._chosen):
             return
         self._required.add((found, extra, pins))
+        if not found.project and found.is_newer_than_import():
+            problem = f"calls use {found.name} {found.version}, which was installed after this process had imported it"
+            warn(f"{problem}, so their results may differ from those here; restart Python or the notebook's kernel")
         if not found.pin:
             self._ship_distribution(found)
         elif pins:

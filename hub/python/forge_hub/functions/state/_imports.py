@@ -20,7 +20,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from typing import Any
 
-from ...project import _disk
+from ...project import _disk, _distributions
 from .._replica import ABSENT, read_variable
 from . import _code
 from ._checksum import Checksum, checksum
@@ -307,6 +307,7 @@ class _Finder:
         for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
             spec = finder.find_spec(name, path, target) if hasattr(finder, "find_spec") else None
             if spec is not None:
+                _distributions.note_import(name)
                 if type(spec.loader) is SourceFileLoader and _code.is_own_file(name, spec.loader.path):
                     spec.loader = _Loader(name, spec.loader.path)
                 return spec
