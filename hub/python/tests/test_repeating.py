@@ -228,3 +228,38 @@ def test_retry_names_old_lambdas_in_shared_values(run):
         with warns(forge_hub.ForgeWarning, "a copy of `<lambda>`"):
             job.retry().wait()
     """)
+
+
+def test_values_of_an_earlier_session_have_the_classes_of_this_one(run):
+    definitions = """
+        State = enum.Enum("State", "GOOD BAD")
+        class Diverged(Exception):
+            pass
+        @dataclasses.dataclass
+        class Fit:
+            state: State
+            def score(self):
+                return 10
+        def fit(n):
+            if n:
+                raise Diverged
+            return Fit(State.GOOD)
+    """
+    job = run(f"""{definitions}
+        print(hub.map_async(fit, [0, 1]).wait().id)
+    """).strip()
+    read = f"value, error = hub.job('{job}').result(return_exceptions=True)"
+    run(f"""
+        {read}
+        {definitions}
+        {read}
+        assert value == fit(0) and isinstance(error, Diverged)
+        assert pickle.loads(pickle.dumps(value)) == value
+        assert Fit.score.__globals__ is globals()
+    """)
+    for edited in (definitions.replace("GOOD BAD", "BAD GOOD"), definitions.replace("10", "20")):
+        run(f"""{edited}
+        with warns(forge_hub.ForgeWarning, "another definition"):
+            {read}
+        assert (value.state.name, value.score()) == ("GOOD", 10)
+        """)

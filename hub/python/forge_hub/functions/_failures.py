@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..errors import CallError, WorkerError, hints
 from ..project import _environment
-from . import _pickling
+from . import _returned
 
 if TYPE_CHECKING:
     from ._values import PythonJob
@@ -42,7 +42,7 @@ def raised(
     with contextlib.suppress(Exception):
         # Re-raise a remote `SystemExit` or `KeyboardInterrupt` only where the job stands in for a process pool.
         passed_on = BaseException if job._is_pool else Exception
-        if pickled is not None and isinstance(original := _pickling.load(pickled), passed_on):
+        if pickled is not None and isinstance(original := _returned.load(job, pickled), passed_on):
             # A frozen dataclass refuses plain assignment.
             BaseException.__setattr__(original, "__cause__", error)
             notes = [*vars(original).get("__notes__", ()), _next_steps(job.id, item)]

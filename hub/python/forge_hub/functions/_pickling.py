@@ -1,4 +1,4 @@
-"""Pickles calls for `_remote`, and loads what they return.
+"""Pickles calls for `_remote`.
 
 A call is one pickle, as in a process pool, so it gets copies and they keep their identities. It refers to what is not
 copied: the user's code and variables, shared values, and the results of other jobs.
@@ -7,12 +7,10 @@ copied: the user's code and variables, shared values, and the results of other j
 from __future__ import annotations
 
 import functools
-import io
 import os
 import pathlib
 import pickle
 import pkgutil
-import re
 import sys
 import types
 import weakref
@@ -32,9 +30,8 @@ from .state import _code, _imports
 
 T = TypeVar("T")
 
-#: A pickle that contains none of these names needs no `_Unpickler`, which is slower to start.
-_SPECIAL_NAMES = re.compile(f"{_remote.FILL_CLASS}|PosixPath".encode())
-_sent_classes: weakref.WeakSet[type] = weakref.WeakSet()
+#: The classes that this process has pickled for calls.
+sent_classes: weakref.WeakSet[type] = weakref.WeakSet()
 #: On Windows, `os` gets its contents from modules that a worker lacks or must not use. This has their names, by ID.
 _PORTABLE_NAMES = {
     id(value): f"{module}:{name}"
@@ -214,7 +211,7 @@ class Pickler(RecordingPickler):
                 self._inputs.notice_in_project(obj.path)
             return _remote.located, (obj.path,)
         if issubclass(kind, type):
-            _sent_classes.add(obj)
+            sent_classes.add(obj)
             if _code.is_tracked_class(obj):
                 self.uses.classes[obj] = None
                 return self.reduce_own(obj)
@@ -266,35 +263,3 @@ class Pickler(RecordingPickler):
     def _note(self, function: types.FunctionType, module: str | None) -> None:
         self.record_imports(function)
         self.uses.functions[module, function.__code__] = None
-
-
-def load(pickled: bytes | memoryview) -> Any:
-    """Unpickle what a call returned or raised."""
-    if len(pickled) < SHARED_BYTES_MIN and not _SPECIAL_NAMES.search(pickled):
-        return pickle.loads(pickled)
-    return _Unpickler(io.BufferedReader(_View(pickled))).load()
-
-
-class _View(io.RawIOBase):
-    """A readable file over a buffer. Unlike `BytesIO`, it does not copy the buffer first."""
-
-    def __init__(self, data: bytes | memoryview) -> None:
-        self._rest = memoryview(data)
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        part, self._rest = self._rest[: len(buffer)], self._rest[len(buffer) :]
-        buffer[: len(part)] = part
-        return len(part)
-
-
-class _Unpickler(pickle.Unpickler):
-    """Leaves the caller's classes alone, whose methods cloudpickle would replace by copies with stale globals."""
-
-    def find_class(self, module: str, name: str) -> Any:
-        found = super().find_class(module, name)
-        if name == _remote.FILL_CLASS:
-            return lambda kind, state: kind if kind in _sent_classes else found(kind, state)
-        return pathlib.Path if found is pathlib.PosixPath and os.name == "nt" else found

@@ -19,7 +19,7 @@ from ..jobs._output import Output
 from ..jobs._tasks import TaskJob
 from ..transport import _waiting
 from ..transport._transport import Transport
-from . import _failures, _keywords, _pickling
+from . import _failures, _keywords, _returned
 from ._remote import DISCARDED, RAISED, RECORD, RETURNED
 
 if TYPE_CHECKING:
@@ -458,7 +458,7 @@ class Reader:
                 offset += RECORD.size + size
                 contents = records[offset - size : offset]
                 if status == RETURNED:
-                    value = _pickling.load(contents)
+                    value = _returned.load(self._job, contents)
                 elif status == RAISED:
                     type_name, message, traceback, pickled = pickle.loads(contents)
                     tracebacks.append(traceback)

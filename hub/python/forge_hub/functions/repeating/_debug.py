@@ -91,7 +91,7 @@ def _prepare(spec: StoredSpec, item: Any) -> Call:
 
 
 def _fill_unless_ours(kind: type, state: Any) -> None:
-    if kind not in _pickling._sent_classes:
+    if kind not in _pickling.sent_classes:
         _replica.fill_copied_class(kind, state)
 
 
