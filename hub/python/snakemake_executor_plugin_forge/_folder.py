@@ -58,8 +58,6 @@ class Folder:
         list_path.unlink(missing_ok=True)
         #: The outputs, logs and benchmarks of all jobs.
         self.products: set[str] = set()
-        #: The declared inputs of all jobs.
-        self.inputs: set[str] = set()
         #: The Snakefiles, configuration files and scripts.
         self.sources = _sources(workflow)
         #: The text of each Snakefile at the start of the run, which later edits do not affect.
@@ -73,7 +71,6 @@ class Folder:
             self._known_jobs.add(job)
             products = set(map(os.path.abspath, job.products()))
             self.products |= products
-            self.inputs.update(map(os.path.abspath, job.input))
             if self._dag.needrun(job):
                 self._changing |= products
 

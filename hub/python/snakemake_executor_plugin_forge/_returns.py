@@ -32,10 +32,6 @@ _SCRIPT_SUFFIXES = {".sh", ".bash", ".r", ".rmd", ".jl", ".rs", ".pl", ".ipynb",
 LOCK = threading.Lock()
 
 
-def is_program(path: str) -> bool:
-    return Path(path).suffix.lower() in _LOADED_SUFFIXES | _SCRIPT_SUFFIXES or os.access(path, os.X_OK)
-
-
 @dataclass
 class Changes:
     """What `task.sh` has reported, by absolute local path."""

@@ -21,10 +21,10 @@ from snakemake.shell import shell
 from snakemake_interface_common.exceptions import WorkflowError
 
 from . import _software
-from ._folder import Folder, describe, scripts, start_folder
+from ._folder import Folder, Selection, describe, scripts, start_folder
 from ._forge import Options, warn
 from ._layout import TOP, Layout, Volume
-from ._returns import CONFLICT, LOCK, PRODUCTS, Changes, Returns, is_program
+from ._returns import CONFLICT, LOCK, PRODUCTS, Changes, Returns
 from ._staging import Stage, links, stamp, stamps
 from ._values import program
 from ._variables import Variables
@@ -111,24 +111,33 @@ class Task:
         return True
 
     def _has_outdated_files(self) -> bool:
-        """Return whether a file has changed since it was sent, and name it. The job may have read any of them."""
-        code = self._code()
-        sent = self._read_record()["sent"]
-        current = dict(stamps(sent))
-        for path in sorted(sent.keys() - self._folder.products):
-            if current.get(path) == sent[path]:
-                continue
-            # The fingerprint has the sources and the inputs that concern this job. Correcting one sample's data must
-            # not cancel the jobs of all others.
-            is_declared = path in self._folder.sources or (path in self._folder.inputs and not is_program(path))
-            if os.path.basename(path) in code or not (is_declared or _is_log(path)):
+        """Return whether the job would now be sent other files, and name one. It may have read any of them."""
+        record = self._read_record()
+        for path in [*self._changed_files(record), *self._new_files(record)]:
+            if not _is_snakemake_log(path):
                 warn(f"{self.name} runs again, because `{os.path.relpath(path)}` has changed since it was submitted")
                 return True
         return False
 
+    def _changed_files(self, record: dict[str, Any]) -> list[str]:
+        """Return the sent files that have changed or are gone, except the products that Snakemake removes."""
+        sent = record["sent"]
+        current = dict(stamps(sent))
+        removed = (sent.keys() - current.keys()) & self._folder.products
+        return sorted(path for path in sent.keys() - removed - self._products if current.get(path) != sent[path])
+
+    def _new_files(self, record: dict[str, Any]) -> list[str]:
+        """Return the paths that have appeared in the workflow's folder, except the products of its jobs."""
+        selection = self._select(self._folder.products)
+        unsent = {*selection.files, *selection.excess} - record["sent"].keys()
+        excess = set(map(Path, record["excess"]))
+        return sorted(path for path in unsent if excess.isdisjoint([Path(path), *Path(path).parents]))
+
     def _fingerprint(self) -> str:
         """Return a digest of everything whose change would make Snakemake run a finished job again."""
         declared = {os.path.abspath(path) for path in self._job.input if not is_flagged(path, "sourcecache_entry")}
+        for value in self.options.inputs:
+            declared.update(map(os.path.abspath, glob.glob(value.partition("=")[0], recursive=True)))
         return _digest(
             [
                 self._code(),
@@ -153,14 +162,15 @@ class Task:
         self._remove_outputs()
         shutil.rmtree(self._record, ignore_errors=True)
         stage = Stage(self._record / "stage", self._layout)
-        sent, left_out = self._stage_files(stage)
+        selection = self._select(self._products)
+        sent, left_out = self._stage_files(stage, selection)
         if self.needs_snakemake:
             (stage.own / ".forge-main.py").write_text(self._program())
             snakefiles = {self._layout.place(path): text for path, text in self._folder.snakefiles.items()}
             (stage.own / ".forge-snakefiles.json").write_text(json.dumps(snakefiles))
         body = self._snakemake_body(spawn_command) if self.needs_snakemake else self._shell_body()
         (stage.own / ".forge-task.sh").write_text(self._script(body, sent))
-        record = {"fingerprint": self._fingerprint(), "sent": sent, "left_out": left_out}
+        record = {"fingerprint": self._fingerprint(), "sent": sent, "excess": selection.excess, "left_out": left_out}
         (self._record / "sent.json").write_text(json.dumps(record))
         return [
             *stage.options(),
@@ -183,20 +193,30 @@ class Task:
             finally:
                 member.rule.shadow_depth = shadow_depth
 
-    def _stage_files(self, stage: Stage) -> tuple[dict[str, str], str | None]:
-        """Return the stamps of the files that are sent, and a sentence about those that are not."""
+    def _named(self) -> set[str]:
+        """Return the inputs and the sources, which are sent whatever their size."""
         sources = {path for path in self._folder.sources - self._products if not self._layout.is_in_place(path)}
-        named = (self._inputs | sources) - {os.getcwd()}
-        given = [path for value in self.options.inputs for path in glob.glob(value.rpartition("=")[2])]
-        volumes = [volume.partition(":")[0] for volume in self.options.volumes]
-        skipped = {*filter(os.path.isdir, named), *self._products, *map(os.path.abspath, [*given, *volumes])}
-        selection = self._folder.select(self._members, lambda path: path in skipped or self._layout.is_in_place(path))
+        return (self._inputs | sources) - {os.getcwd()}
+
+    def _given(self) -> list[str]:
+        """Return the paths that the user's own `--input` options fill."""
+        return [os.path.abspath(path) for value in self.options.inputs for path in glob.glob(value.rpartition("=")[2])]
+
+    def _select(self, products: set[str]) -> Selection:
+        """Return what the job gets of the workflow's folder, without these products."""
+        volumes = [os.path.abspath(volume.partition(":")[0]) for volume in self.options.volumes]
+        skipped = {*filter(os.path.isdir, self._named()), *self._given(), *volumes}
+        return self._folder.select(
+            self._members, lambda path: path in products or path in skipped or self._layout.is_in_place(path)
+        )
+
+    def _stage_files(self, stage: Stage, selection: Selection) -> tuple[dict[str, str], str | None]:
+        """Return the stamps of the files that are sent, and a sentence about those that are not."""
+        named = self._named()
         # The folder's selection does not depend on a job's input files, so that jobs share its upload.
         left_out = {path: reason for path, reason in selection.left_out.items() if path not in named}
         self._folder.report(left_out)
-        stage.add_undeclared(
-            selection, self._folder, [*named, *self._products, *map(os.path.abspath, given), os.getcwd()]
-        )
+        stage.add_undeclared(selection, self._folder, [*named, *self._products, *self._given(), os.getcwd()])
         stage.add_declared(named - selection.files.keys())
         sent = dict(stamps(named)) | {path: stamp(status) for path, status in selection.files.items()}
         return sent, self._folder.explain(left_out) if left_out else None
@@ -314,10 +334,8 @@ class Task:
         return not ("shallow" in self._shadows and os.path.isdir(os.path.relpath(path).split("/")[0]))
 
 
-def _is_log(path: str) -> bool:
-    """Return whether a file is a log, such as Snakemake's redirected output, which changes in every run."""
-    if path.endswith(".log"):
-        return True
+def _is_snakemake_log(path: str) -> bool:
+    """Return whether a file is Snakemake's redirected output, which changes in every run."""
     try:
         if any(os.path.samestat(os.stat(path), os.fstat(stream)) for stream in (1, 2)):
             return True

@@ -59,11 +59,17 @@ rule second:
 """
 GATED = """
 rule all:
-    input: "finished.out", "running.out", "changed.out"
+    input: "finished.out", "running.out", "changed.out", "earlier"
+rule earlier:
+    output: directory("earlier")
+    localrule: True
+    shell: "mkdir earlier"
 rule wait:
     input: "{name}.in"
     output: "{name}.out"
-    shell: "until [ -e v/{wildcards.name} ]; do sleep 0.1; done; cat {input} *.txt > {output}"
+    log: "logs/{name}"
+    params: lambda wildcards: config.get(wildcards.name, "")
+    shell: "until [ -e v/{wildcards.name} ]; do sleep 0.1; done; cat {input} *.txt {params} > {output}"
 """
 
 
@@ -143,11 +149,14 @@ def test_dishonest_agent_reaches_neither_code_nor_private_files_nor_edits(tmp_pa
 
 
 def test_restarted_snakemake_attaches_to_the_jobs_that_are_up_to_date(volume_lab, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
     write({"Snakefile": GATED, "finished.in": "1", "running.in": "2", "changed.in": "3", "data.txt": ""})
-    write({"nohup.out": "Building DAG of jobs..."})
+    write({"nohup.out": "Building DAG of jobs...", "large": "1" * 1_000_001})
+    write({"../extra": "", "earlier/a": ""})
     gates = volume_lab.folder / "volume"
-    command = [*SNAKEMAKE.split(), "--jobs=3", "--nolock", "--forge-options=--volume v --memory 64MB"]
+    command = [*SNAKEMAKE.split(), "--jobs=3", "--nolock", "--forge-folder-mb=1"]
+    command.append(f"--forge-options=--input {tmp_path}/extra=extra --volume v --memory 64MB")
 
     def start():
         """Return a Snakemake once it has named its three jobs, and their IDs."""
@@ -158,21 +167,27 @@ def test_restarted_snakemake_attaches_to_the_jobs_that_are_up_to_date(volume_lab
         named = [next(lines) for _ in range(3)]
         return process, {re.search(r"wait (\w+)", line)[1]: re.search(r"j\d+", line)[0] for line in named}
 
-    process, outdated = start()
-    os.killpg(process.pid, signal.SIGKILL)
-    process.communicate()
-    write({"data.txt": "+"})
-    process, first = start()
-    assert not outdated.items() & first.items()
-    os.killpg(process.pid, signal.SIGKILL)
-    process.communicate()
-    write({gates / "finished": "", "changed.in": "new", "nohup.out": "Building DAG of jobs... again"})
+    def start_and_kill():
+        process, jobs = start()
+        os.killpg(process.pid, signal.SIGKILL)
+        process.communicate()
+        return jobs
+
+    first = start_and_kill()
+    for change in {"changed.in": "new"}, {"new.txt": "+"}, {"../extra": "!"}:
+        outdated = first
+        write(change)
+        first = start_and_kill()
+        assert not outdated.items() & first.items(), change
+    write({gates / "finished": "", "logs/running": "", "nohup.out": "Building DAG of jobs... again"})
+    write({"second.log": "Building DAG of jobs...", "earlier/b": ""})
+    command += ["--config", "changed=extra"]
     volume_lab.sh(f"forge job wait {first['finished']}")
     process, second = start()
     write({gates / "running": "", gates / "changed": ""})
     _, said = process.communicate()
     assert process.returncode == 0, said
-    assert volume_lab.sh("cat finished.out running.out changed.out") == "1+2+new+"
+    assert volume_lab.sh("cat finished.out running.out changed.out") == "1+2+new+!"
     assert {name for name in first if first[name] != second[name]} == {"changed"}
     assert json.loads(volume_lab.sh(f"forge job show {first['changed']} -o json"))["state"] == "cancelled"
 
