@@ -8,7 +8,6 @@ use crate::snapshot;
 use crate::types::Types;
 use forge_event::Version;
 use openraft::Raft;
-use openraft::async_runtime::WatchReceiver;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -78,13 +77,12 @@ impl Core {
         if self.progress.has_format_ended(&*self.machine) {
             return self.snapshot_and_mark().await.map(drop).map_err(io::Error::other);
         }
-        let is_alone = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let members: Vec<u64> = metrics.membership_config.membership().nodes().map(|(id, _)| *id).collect();
-            members == [self.node.0]
-        };
-        if !is_alone {
+        // Ask Raft itself, because its metrics list no members just after it has started.
+        let members = self.raft.with_raft_state(|state| {
+            Vec::from_iter(state.membership_state.effective().membership().nodes().map(|(id, _)| *id))
+        });
+        let members = members.await.map_err(|error| io::Error::other(error.to_string()))?;
+        if members != [self.node.0] {
             // The other members may append further batches, so no snapshot of this node is a handover point.
             return Ok(());
         }

@@ -125,10 +125,11 @@ pub(crate) fn newest_header(files: &Arc<dyn Files>) -> io::Result<Option<Snapsho
     Ok(None)
 }
 
-/// Marks the newest snapshot of a sole member as a handover point, if it covers the entries before `end`.
+/// Marks the newest snapshot of a sole member as a handover point. Fails unless it covers the entries before `end`.
 pub(crate) fn mark_if_complete(files: &Arc<dyn Files>, end: u64) -> io::Result<()> {
     let complete = newest_header(files)?.filter(|header| header.log_id.is_some_and(|id| id.index + 1 >= end));
-    complete.map_or(Ok(()), |header| Handover { head: header.head, version: header.version }.mark(&**files))
+    let header = complete.ok_or_else(|| io::Error::other("the log has entries after its newest snapshot"))?;
+    Handover { head: header.head, version: header.version }.mark(&**files)
 }
 
 /// Quarantines corrupt snapshots until the newest one is intact. `purged` is the last entry purged from the Raft log.
