@@ -13,13 +13,14 @@ use forge_adapters::faults::FileFault;
 use forge_adapters::number::Number;
 use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
-use hdf5_reader::{FilterRegistry, Hdf5File};
+use hdf5_reader::{Attribute, FilterRegistry, Hdf5File};
+use netcdf_reader::nc4::attributes::is_internal_attribute;
 use netcdf_reader::{
     BlockCacheStorage, Error, NcAttrValue, NcAttribute, NcFile, NcMetadataMode, NcOpenOptions, NcSliceInfo,
     NcSliceInfoElem, NcType, RangeRequestStorage,
 };
 use ruzstd::decoding::StreamingDecoder;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -96,7 +97,9 @@ struct Netcdf4 {
 
 impl Netcdf4 {
     fn open(input: &str) -> Result<Netcdf4, Error> {
-        let file = open(input)?;
+        let (file, is_lossy) = open(input)?;
+        // Lenient parsing drops the attributes that NetCDF has no type for, so those are looked up in the HDF5 file.
+        let hdf5 = if is_lossy { Some(Hdf5File::open(input)?) } else { None };
         let file_bytes = fs::metadata(input)?.len();
         let mut header = Header {
             dimensions: Vec::new(),
@@ -109,7 +112,12 @@ impl Netcdf4 {
         let mut groups = vec![(String::new(), file.root_group()?)];
         while let Some((prefix, group)) = groups.pop() {
             groups.extend(group.groups.iter().map(|group| (format!("{prefix}{}/", group.name), group)));
-            header.attributes.extend(attributes(&group.attributes, &prefix.replace('/', "_")));
+            let stored = hdf5.as_ref().and_then(|hdf5| hdf5.group(&prefix).ok()?.attributes().ok());
+            header.attributes.extend(attributes(
+                &group.attributes,
+                &stored.unwrap_or_default(),
+                &prefix.replace('/', "_"),
+            ));
             for variable in &group.variables {
                 let dimensions = variable.dimensions().iter().map(|found| {
                     *indices.entry((found.name.clone(), found.size)).or_insert_with(|| {
@@ -123,7 +131,9 @@ impl Netcdf4 {
                 let name = format!("{prefix}{}", variable.name);
                 let kind = kind(variable.dtype());
                 let dimensions = dimensions.collect();
-                let attributes = attributes(variable.attributes(), "");
+                let dataset = hdf5.as_ref().and_then(|hdf5| hdf5.dataset(&name).ok());
+                let stored = dataset.map(|dataset| dataset.attributes()).unwrap_or_default();
+                let attributes = attributes(variable.attributes(), &stored, "");
                 header.variables.push(Variable { name, dimensions, kind, begin: 0, attributes });
             }
         }
@@ -179,8 +189,9 @@ impl Dataset for Netcdf4 {
     }
 }
 
-/// Opens a file, falling back to lenient parsing for HDF5 files that are not strictly NetCDF-4.
-fn open(input: &str) -> Result<NcFile, Error> {
+/// Opens a file, falling back to lenient parsing for HDF5 files that are not strictly NetCDF-4. Also returns whether
+/// it has fallen back.
+fn open(input: &str) -> Result<(NcFile, bool), Error> {
     let open = |metadata_mode| -> Result<NcFile, Error> {
         let source = File::open(input)?;
         let ranges = RangeRequestStorage::new(source.metadata()?.len(), move |first, count| {
@@ -202,7 +213,10 @@ fn open(input: &str) -> Result<NcFile, Error> {
         file.root_group()?;
         Ok(file)
     };
-    open(NcMetadataMode::Strict).or_else(|error| open(NcMetadataMode::Lossy).map_err(|_| error))
+    match open(NcMetadataMode::Strict) {
+        Ok(file) => Ok((file, false)),
+        Err(error) => open(NcMetadataMode::Lossy).map(|file| (file, true)).map_err(|_| error),
+    }
 }
 
 /// Returns the library's filters plus Zstandard.
@@ -235,9 +249,21 @@ fn kind(dtype: &NcType) -> Option<Number> {
     })
 }
 
-/// Converts attributes, and puts `prefix` before their names.
-fn attributes(all: &[NcAttribute], prefix: &str) -> Vec<(String, AttributeValue)> {
-    all.iter().map(|found| (format!("{prefix}{}", found.name), attribute_value(&found.value))).collect()
+/// Converts attributes, and puts `prefix` before their names. One that is `stored` but was not `parsed` counts as
+/// user-defined, so that it is reported.
+fn attributes(parsed: &[NcAttribute], stored: &[Attribute], prefix: &str) -> Vec<(String, AttributeValue)> {
+    let mut all = Vec::new();
+    let mut names = BTreeSet::new();
+    for found in parsed {
+        names.insert(found.name.as_str());
+        all.push((format!("{prefix}{}", found.name), attribute_value(&found.value)));
+    }
+    for found in stored {
+        if !names.contains(found.name.as_str()) && !is_internal_attribute(&found.name) {
+            all.push((format!("{prefix}{}", found.name), AttributeValue::UserDefined));
+        }
+    }
+    all
 }
 
 /// Converts the value of an attribute.

@@ -138,3 +138,10 @@ fn a_large_variable_is_converted_in_pieces() {
     assert_eq!((stored.len(), first.len()), (3, 64 << 20));
     assert!(last == 1.5f64.to_le_bytes().repeat(1 << 20), "the last piece should be the ninth time step");
 }
+
+#[test]
+fn a_scale_factor_of_a_type_that_netcdf_lacks_is_rejected() {
+    let (code, detail) =
+        fault(&MemoryBlobs::default(), include_bytes!("data/half.nc"), "t").expect("the file is rejected");
+    assert_eq!(code, FailureCode::BadPacking, "{detail}");
+}

@@ -26,6 +26,12 @@ def paths(file):
         group = group["a"]
 
 
+def half(file):
+    """A scale factor in half precision, which NetCDF does not have."""
+    file["t"].attrs.create("scale_factor", 0.5, dtype="f2")
+
+
+write("half.nc", half)
 write("cycle.nc", cycle)
 write("paths.nc", paths)
 # 72 MiB of fill values, which is three slabs and two pieces.
