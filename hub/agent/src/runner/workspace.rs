@@ -18,12 +18,11 @@ use super::usage::ENTRY_BYTES;
 use forge_adapters::command::EntryKind;
 use forge_adapters::command::InputFile;
 use forge_kernels::host::{Host, Stop};
-use rustix::fs::{CWD, Mode, fchmod, mkdirat, renameat};
-use rustix::fs::{FileType, symlinkat};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, fchmod, mkdirat, openat, renameat, symlinkat, unlinkat};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
-use std::io::{self};
+use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
@@ -284,19 +283,23 @@ impl Workspace {
         }
     }
 
-    /// Writes a file into the home directory. Call it before any task has run.
+    /// Writes a file into the home directory, for the next task.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn add_setting(&self, path: &str, text: &str) -> io::Result<()> {
         let path = format!("{HOME}/{path}");
-        parents(&path)
+        let folder = parents(&path)
             .try_fold(self.base.try_clone()?, |parent, path| create_folder(&parent, last_name(path), true))?;
-        fs::write(self.path.join(&path), text)?;
+        // The file is always a new one, because another task with the same user may have put a link in its place.
+        let name = last_name(&path);
+        let _ = unlinkat(&folder, name, AtFlags::empty());
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let mut file = File::from(openat(&folder, name, flags, Mode::from_raw_mode(0o600))?);
         if is_root() {
-            chown(self.path.join(&path), Some(NOBODY), None)?;
+            fchown(&file, Some(NOBODY), None)?;
         }
-        fs::set_permissions(self.path.join(path), Permissions::from_mode(0o600))
+        file.write_all(text.as_bytes())
     }
 
     /// Makes the staged folders read-only, and returns the outermost read-only files and folders.

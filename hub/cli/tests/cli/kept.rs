@@ -119,5 +119,6 @@ fn git_accepts_a_repository_that_was_sent() {
         let created = git.args(["init", "--quiet", &home.path(folder)]).output().expect("Git is installed");
         assert!(created.status.success(), "{created:?}");
     }
-    forge(&home, "run --each n=1,2 --input .git --input nested/.git", "git status && git -C nested status").with(0);
+    let script = "git status && git -C nested status && git clone . $TMPDIR/a && git clone nested $TMPDIR/b";
+    forge(&home, "run --each n=1,2 --input .git --input nested/.git", script).with(0);
 }

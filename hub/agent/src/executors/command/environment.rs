@@ -3,6 +3,7 @@
 use crate::attempt::Identity;
 use crate::executors::environments::Installed;
 use crate::executors::gpus;
+use crate::machine::disk;
 use crate::runner::{self, Isolation, ProcessSpec, Workspace, readable};
 use forge_adapters::command::{InputFile, check_path};
 use forge_event::{FailureCode, Resources};
@@ -38,20 +39,37 @@ const INTERPRETER_BYTES_MAX: u64 = 256;
 /// Maximum number of repositories among a task's inputs that Git is told to trust.
 const REPOSITORIES_MAX: usize = 256;
 
-/// Returns the variables that make Git trust the repositories among a task's inputs. Under an agent that runs as root,
-/// read-only inputs belong to another user than the task, which Git rejects. Source: `safe.directory` in git-config(1).
-pub fn git_variables<'a>(inputs: impl Iterator<Item = &'a InputFile>, workspace: &Workspace) -> Vec<(String, String)> {
+/// Makes Git trust the repositories among a task's inputs, and returns the variables that the task needs for that. Under
+/// an agent that runs as root, read-only inputs belong to another user than the task, which Git rejects. Source:
+/// `safe.directory` in git-config(1).
+///
+/// The variables apply whatever the task's `HOME` is. Git clears them before it reads the source of a clone or a fetch,
+/// so the repositories are also listed in `~/.gitconfig`.
+pub fn trust_repositories<'a>(
+    inputs: impl Iterator<Item = &'a InputFile>,
+    workspace: &Workspace,
+) -> Result<Vec<(String, String)>, Stop> {
     let repositories =
         inputs.filter_map(|input| input.path().strip_suffix("/HEAD")).filter(|path| path.ends_with(".git"));
     let mut variables = BTreeMap::new();
+    let mut settings = String::new();
     for (index, repository) in repositories.take(REPOSITORIES_MAX).enumerate() {
         let [work, ..] = workspace.directories();
         let path = format!("{work}/{repository}");
         variables.insert(format!("GIT_CONFIG_KEY_{index}"), "safe.directory".to_owned());
         variables.insert(format!("GIT_CONFIG_VALUE_{index}"), path.trim_end_matches("/.git").to_owned());
         variables.insert("GIT_CONFIG_COUNT".to_owned(), (index + 1).to_string());
+        // Some versions of Git compare paths without normalising them, and `git clone .` uses the second spelling.
+        for spelling in [path, format!("{work}/./{repository}")] {
+            let escaped = spelling.replace('\\', "\\\\").replace('"', "\\\"");
+            settings.push_str(&format!("[safe]\ndirectory = \"{escaped}\"\n"));
+        }
     }
-    variables.into_iter().collect()
+    if !settings.is_empty() {
+        let written = workspace.add_setting(".gitconfig", &settings);
+        written.map_err(|error| disk::fault(FailureCode::ScratchUnwritable, "the scratch directory", &error))?;
+    }
+    Ok(variables.into_iter().collect())
 }
 
 /// Returns the variables that keep runtimes from sizing their heaps by the machine's memory. Their own flags take precedence.

@@ -230,7 +230,7 @@ impl Executor for Commands {
         stage_task(&invocation, &mut workspace, host)?;
 
         let mut variables =
-            environment::git_variables(program.shared_inputs().iter().chain(&invocation.inputs), &workspace);
+            environment::trust_repositories(program.shared_inputs().iter().chain(&invocation.inputs), &workspace)?;
         variables.extend_from_slice(&invocation.env);
         let mut process = sandboxes.program(
             &invocation.argv,
