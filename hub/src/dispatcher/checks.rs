@@ -35,7 +35,8 @@ pub async fn run(
         view.owner = Owner::Job(project, job);
         check(&meter.watch(&view))
     };
-    let checked = budget.run_for_job(Lane { project: Some(project), user: None, class: Class::Check }, id, work);
+    let user = hub.read(|world| world.tenants.user_of(world.jobs.unfinished(job)?.by.key));
+    let checked = budget.run_for_job(Lane { project: Some(project), user, class: Class::Check }, id, work);
     let outcome = tokio::select! { biased;
         outcome = checked => outcome,
         () = hub.eventually(|world| world.jobs.unfinished(job).is_none()) => {

@@ -49,7 +49,8 @@ pub async fn all(request: ApiRequest) -> ApiResult {
     let types = types(&request)?;
     let start = EventIndex(job.map_or(0, |j| j.0.saturating_sub(1)));
     let sees_spot_checks = request.may_see_agents();
-    respond(request, view, EventFilter { job, types, project, provider, subject, sees_spot_checks }, start).await
+    let filter = EventFilter { job, types, project, provider, subject, sees_spot_checks, user: request.user };
+    respond(request, view, filter, start).await
 }
 
 /// Returns `?type=` after checking that each of its patterns matches an event type.

@@ -111,8 +111,15 @@ async fn last_failure(
     upto: EventIndex,
 ) -> Result<Option<LastFailure>, ApiError> {
     let types = Some("attempt.logged".to_string());
-    let filter =
-        EventFilter { job: Some(job), types, project: None, provider: None, subject: None, sees_spot_checks: false };
+    let filter = EventFilter {
+        job: Some(job),
+        types,
+        project: None,
+        provider: None,
+        subject: None,
+        sees_spot_checks: false,
+        user: request.user,
+    };
     let (events, _) =
         stream::page_back(&request.rest, view, &filter, EventIndex(job.0 - 1), upto, FAILURES_MAX).await?;
     Ok(events.into_iter().find_map(|event| match event.data {

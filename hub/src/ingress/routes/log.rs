@@ -69,8 +69,14 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntr
     if from > to {
         return Ok(data);
     }
-    let replay =
-        Replay::new(&request.rest, request.key_project, EventIndex(from), ReplayEnd::Including(EventIndex(to))).await?;
+    let replay = Replay::new(
+        &request.rest,
+        request.key_project,
+        request.user,
+        EventIndex(from),
+        ReplayEnd::Including(EventIndex(to)),
+    )
+    .await?;
     let each = |events: Vec<Exported>, before: &Head, after: &Head| {
         for event in events {
             let entry = LogEntry::for_auditor(&event);
@@ -127,7 +133,9 @@ pub async fn export(request: ApiRequest) -> ApiResult {
             let parts = parts(request.hub(), from, to, requested.is_none() && from.0 > 1);
             ("application/octet-stream", parts.map_err(|error| history_problem(&error))?)
         }
-        Some("ndjson") => ("application/x-ndjson", replay::ndjson(&request.rest, request.key_project, from, to).await?),
+        Some("ndjson") => {
+            ("application/x-ndjson", replay::ndjson(&request.rest, request.key_project, request.user, from, to).await?)
+        }
         Some(_) => return Err(Problem::bad_parameter("format", "expected `forge` or `ndjson`").into()),
     };
     let mut response = response::with_type(StatusCode::OK, kind, body);

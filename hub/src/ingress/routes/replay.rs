@@ -9,7 +9,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use forge_api::event::LogEntry;
 use forge_api::{Code, Problem};
-use forge_event::{EventBatch, EventIndex, Head, ProjectId};
+use forge_event::{EventBatch, EventIndex, Head, ProjectId, UserId};
 use forge_log::{ReadBatch, ReadError};
 use forge_projections::World;
 use forge_projections::export::{Exported, Exporter};
@@ -63,6 +63,7 @@ impl Replay {
     pub async fn new(
         rest: &RestState,
         project: Option<ProjectId>,
+        user: Option<UserId>,
         from: EventIndex,
         end: ReplayEnd,
     ) -> Result<Replay, ApiError> {
@@ -75,7 +76,7 @@ impl Replay {
         };
         let world = match before {
             0 => World::default(),
-            last => Arc::unwrap_or_clone(state_at(&rest.past, project, None, Moment::Event(EventIndex(last))).await?),
+            last => Arc::unwrap_or_clone(state_at(&rest.past, project, user, Moment::Event(EventIndex(last))).await?),
         };
         let exporter = Exporter::new(from, end.index());
         Ok(Replay { world, exporter, hub: hub.clone(), batches: batches.boxed(), end })
@@ -119,12 +120,13 @@ impl Replay {
 pub async fn ndjson(
     rest: &RestState,
     project: Option<ProjectId>,
+    user: Option<UserId>,
     from: EventIndex,
     to: EventIndex,
 ) -> Result<Body, ApiError> {
     let full = |_| Problem::new(Code::Overloaded, "the node has reached its limit of concurrent exports; try again");
     let export = rest.exports.clone().try_acquire_owned().map_err(full)?;
-    let replay = Replay::new(rest, project, from, ReplayEnd::NotPast(to)).await?;
+    let replay = Replay::new(rest, project, user, from, ReplayEnd::NotPast(to)).await?;
     Ok(Body::from_stream(chunks(rest.clone(), replay, export)))
 }
 

@@ -228,6 +228,7 @@ impl<'r> History<'r> {
             provider: None,
             subject: None,
             sees_spot_checks: true,
+            user: request.user,
         };
         History { request, view, account: account.to_string(), filter, upto: Some(upto) }
     }

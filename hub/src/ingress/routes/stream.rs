@@ -50,6 +50,8 @@ pub struct EventFilter {
     pub subject: Option<String>,
     /// Whether the caller is allowed to see the spot checks of active jobs.
     pub sees_spot_checks: bool,
+    /// The caller, in whose queue any replay waits.
+    pub user: Option<UserId>,
 }
 
 impl EventFilter {
@@ -117,7 +119,7 @@ impl EventFilter {
         // the entries, and use the replayed events instead.
         let incomplete = shown.iter().filter(|e| e.name == "credit.voided").map(|e| e.place.index).min();
         if let Some(first) = incomplete {
-            let replay = Replay::new(rest, self.project, first, ReplayEnd::Including(batch.last())).await?;
+            let replay = Replay::new(rest, self.project, self.user, first, ReplayEnd::Including(batch.last())).await?;
             let each = |events: Vec<Exported>, _: &Head, _: &Head| {
                 for event in events {
                     if let Some(known) = shown.iter_mut().find(|e| e.place.index == event.place.index) {
