@@ -180,6 +180,8 @@ def test_result_of_a_built_in_kind_is_saved_without_the_program(hub: Client, mon
     monkeypatch.setenv("FORGE", "missing")
     folder = (job := hub.kinds.blas([[2.0]], [[3.0]])).save("product")
     assert numpy.load(folder / "C.npy") == 6 and "C" in json.loads((folder / f"{job.id}.json").read_text())
+    with pytest.warns(ForgeWarning, match=f"also has the results of {job.id};"):
+        hub.kinds.blas([[3.0]], [[2.0]]).save(folder)
 
 
 def test_environment_variable_that_calls_lack_is_named(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:

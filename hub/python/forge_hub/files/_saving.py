@@ -155,6 +155,10 @@ def save_result(transport: Transport, job_id: str, folder: Path) -> None:
         entries.append((collapse_rfc2231_value(name), {"type": "file", "digest": digest, "url": f"/v1/blobs/{digest}"}))
     entries.append((f"{job_id}.json", {"type": "file", "digest": _blobs.digest_of(document), "url": url}))
     save(transport, folder, entries)
+    for path in itertools.islice(folder.iterdir(), EXAMINED_MAX):
+        if re.fullmatch(r"j\d+\.json", path.name) and path.stem != job_id:
+            warn(f"`{folder}` also has the results of {path.stem}; to keep jobs apart, save to an empty folder")
+            return
 
 
 def _digests(value: Any) -> Iterator[str]:

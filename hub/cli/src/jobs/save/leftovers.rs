@@ -6,6 +6,7 @@
 use super::Save;
 use super::names::pattern_for_any_task;
 use crate::jobs::command_output;
+use crate::remote::bucket::Bucket;
 use crate::session::Session;
 use crate::terminal::output;
 use forge_adapters::command::Pattern;
@@ -13,6 +14,7 @@ use forge_api::job::Job;
 use forge_api::readable::counted;
 use forge_api::tree::InputTree;
 use forge_client::Request;
+use forge_event::JobId;
 use std::collections::{HashSet, VecDeque};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -98,15 +100,36 @@ pub async fn warn(session: &Session, job: &Job, save: &Save) {
     }
 }
 
+/// Warns if the destination has the result document of a job that is not among those `saved`. A built-in kind declares
+/// no outputs, but its files are always saved with that document.
+pub(super) async fn warn_of_other_jobs(save: &Save, saved: &HashSet<JobId>) {
+    let names: Vec<String> = match &save.bucket {
+        Some((bucket, _)) => object_names(bucket, save).await,
+        None => {
+            let entries = save.path.read_dir().into_iter().flatten().take(ENTRIES_MAX).flatten();
+            entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+        }
+    };
+    let jobs = names.iter().filter_map(|name| name.strip_suffix(".json")?.parse::<JobId>().ok());
+    if let Some(other) = jobs.filter(|job| !saved.contains(job)).min() {
+        let path = save.path.display();
+        output::warn(&format!("`{path}` also has the results of {other}; to keep jobs apart, save to an empty folder"));
+    }
+}
+
+async fn object_names(bucket: &Bucket, save: &Save) -> Vec<String> {
+    bucket.names(ENTRIES_MAX).await.unwrap_or_else(|error| {
+        output::warn(&format!("cannot check {} for files of earlier runs: {error}", save.path.display()));
+        Vec::new()
+    })
+}
+
 async fn find(job: &Job, save: &Save) -> Vec<PathBuf> {
     let patterns = save.declared.clone().unwrap_or_else(|| declared_by(job));
     let has_task_folders = save.tally().has_task_folders;
     let paths = OutputPaths { patterns, has_task_folders };
     let names = match &save.bucket {
-        Some((bucket, _)) => bucket.names(ENTRIES_MAX).await.unwrap_or_else(|error| {
-            output::warn(&format!("cannot check {} for files of earlier runs: {error}", save.path.display()));
-            Vec::new()
-        }),
+        Some((bucket, _)) => object_names(bucket, save).await,
         None if save.was_empty => Vec::new(),
         None => paths.list(&save.path),
     };
