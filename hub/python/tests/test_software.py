@@ -95,6 +95,18 @@ def wheel(name, version, requires="", platform="any"):
         archive.writestr(f"{metadata}/RECORD", "")
 
 
+@pytest.mark.needs("oci", "conda")
+def test_build_has_a_lower_priority_than_a_task(lab):
+    probe = "nice; cat /proc/self/oom_score_adj"
+    lock = package("probe", {"bin/.probe-post-link.sh": f"({probe}) > $PREFIX/priority".encode()})
+    printed = lab.sh(f"forge run --conda {lock} -- sh -c 'cat $CONDA_PREFIX/priority; {probe}'")
+    build_niceness, build_score, task_niceness, task_score = map(int, printed.split())
+    assert build_niceness == min(19, os.nice(0) + 16)
+    assert task_niceness == min(19, os.nice(0) + 10)
+    assert build_score == 1000
+    assert task_score < 1000 or Path("/proc/self/oom_score_adj").read_text() == "1000\n"
+
+
 @pytest.mark.needs("conda")
 def test_build_is_shown_and_blocks_no_other_job(lab):
     slow = package("slow", {"bin/.slow-post-link.sh": b"until [ -e $PREFIX/go ]; do sleep 0.1; done", "gate": b""})

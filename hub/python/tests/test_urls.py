@@ -2,6 +2,8 @@
 
 import json
 import random
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -50,3 +52,38 @@ def test_files_come_from_urls_and_go_to_a_bucket_without_their_credentials(lab, 
     # grep fails if the agent deletes a task's folder meanwhile. The sample sheet shows that the search works.
     search = f"cd {lab.folder}; grep -rl {SECRET} data agent cache {tmp_path}/samples.csv || true"
     assert lab.sh(search) == f"{tmp_path}/samples.csv\n"
+
+
+def test_failed_multipart_upload_is_aborted(lab):
+    aborted = []
+
+    class RejectsParts(BaseHTTPRequestHandler):
+        def answer(self, status, body=b""):
+            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(body)
+
+        def do_GET(self):
+            self.answer(200, b"<ListBucketResult/>")
+
+        def do_POST(self):
+            self.answer(200, b"<InitiateMultipartUploadResult><UploadId>7</UploadId></InitiateMultipartUploadResult>")
+
+        def do_PUT(self):
+            self.answer(403)
+
+        def do_DELETE(self):
+            aborted.append(self.path)
+            self.answer(204)
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), RejectsParts) as server:
+        threading.Thread(target=server.serve_forever).start()
+        forge = f"AWS_ENDPOINT_URL=http://127.0.0.1:{server.server_port} AWS_SKIP_SIGNATURE=true forge"
+        try:
+            # Two parts are sent at a time, so with three, the failure comes while the file is still being read.
+            said = lab.sh(f"{forge} run --stdout large --save s3://lab/out -- head -c {17 << 20} /dev/zero", 125)
+        finally:
+            server.shutdown()
+    assert "1 file could not be saved" in said
+    assert aborted == ["/lab/out/large?uploadId=7"]

@@ -285,6 +285,11 @@ fn volume_is_seen_only_on_request_and_written_only_if_both_sides_say_so() {
     let nested =
         format!("forge agent run --data agent --allow-project p {volumes} --volume a={}", shared.path("alias"));
     sh(&home, &nested).with(2).and_error("inside a writable one");
+    // A service would restart this agent through the link, which a task could replace.
+    let link = shared.path("out/forge");
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_forge"), &link).expect("create a link");
+    let linked = format!("{link} agent run --data agent --allow-project p {volumes}");
+    sh(&home, &linked).with(2).and_error(&format!("would let tasks change {link}"));
     if home.json(&["agent", "show", "node7"])["commands"]["unconfined"] == false {
         sh(&home, "forge run --volume out -- rm out/genome").with(1);
         sh(&home, &format!("forge run --volume out -- cat {}", shared.path("ref/genome"))).with(1);
