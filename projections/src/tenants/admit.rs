@@ -13,8 +13,8 @@ impl Tenants {
             return Err(Rejection::IdempotencyKeyReuse { first: prior.index });
         }
         let count = self.request_counts.get(&scope).copied().unwrap_or(0);
-        let user_count = self.user_of(by.key).and_then(|user| self.user_request_counts.get(&user).copied());
-        let has_room = count < IDEMPOTENCY_COUNT_MAX && user_count.unwrap_or(0) < USER_IDEMPOTENCY_COUNT_MAX;
+        let user_count = self.user_of(by.key).map_or(0, |user| self.idempotency_key_count(user));
+        let has_room = count < IDEMPOTENCY_COUNT_MAX && user_count < USER_IDEMPOTENCY_COUNT_MAX;
         ensure(has_room || self.expired_request(scope, now).is_some(), || Rejection::IdempotencyFull)
     }
 

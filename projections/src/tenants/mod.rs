@@ -111,6 +111,11 @@ impl Tenants {
         Some(&self.users.get(self.user_of(key)?)?.name)
     }
 
+    /// Returns how many idempotency keys count towards a user's limit, including expired ones that await eviction.
+    pub fn idempotency_key_count(&self, user: UserId) -> u64 {
+        self.user_request_counts.get(&user).copied().unwrap_or(0)
+    }
+
     /// Returns the users of all projects.
     pub fn users(&self) -> &Users {
         &self.users
