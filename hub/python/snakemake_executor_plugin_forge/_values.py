@@ -3,6 +3,7 @@
 import datetime
 import functools
 import logging
+import numbers
 import os
 import re
 import sys
@@ -18,7 +19,7 @@ from ._layout import TOP, VOLUME
 
 #: Minimum length of a variable's value that is treated as a secret. A shorter one would occur in file names by chance.
 SECRET_LENGTH_MIN = 8
-#: The most cells of an array or a table that are written into each job's program.
+#: Maximum number of cells in an array or a table that is written into each job's program.
 CELLS_MAX = 100_000
 
 
@@ -93,7 +94,9 @@ def _literal(value: Any, text: Callable[[str], str]) -> str:
     package = kind.__module__.partition(".")[0]
     if callable(value) or isinstance(value, ModuleType | logging.Logger) or package.startswith("snakemake"):
         raise _NotPortableError
-    if package in ("numpy", "pandas") and getattr(value, "size", 1) <= CELLS_MAX:
+    # The `size` of a grouped table is a method.
+    size = getattr(value, "size", 1) if package in ("numpy", "pandas") else None
+    if isinstance(size, numbers.Integral) and size <= CELLS_MAX:
         write = _numpy_literal if package == "numpy" else _pandas_literal
         return f"__import__({package!r}).{write(value, lambda part: _literal(part, text))}"
     raise _UnsupportedError

@@ -200,3 +200,12 @@ def test_workflow_on_a_volume_runs_in_place(volume_lab, monkeypatch):
     monkeypatch.chdir(folder)
     volume_lab.sh(f"umask 0; {SNAKEMAKE} --forge-options='--volume v:rw'")
     assert Path("out").read_text() == volume_lab.sh("stat -c %i data ../beside")
+
+
+def test_grouped_table_is_left_for_the_agent_to_compute():
+    from snakemake_executor_plugin_forge import _values
+
+    table = pytest.importorskip("pandas").DataFrame({"sample": ["a", "b"]})
+    assert eval(_values._literal(table, repr)).equals(table)
+    with pytest.raises(_values._UnsupportedError):
+        _values._literal(table.groupby("sample"), repr)
