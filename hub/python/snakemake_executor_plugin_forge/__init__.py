@@ -134,6 +134,11 @@ class Executor(RealExecutor):
             return None
         if task.resume(has_ended=bool(earlier.get("ended_at"))):
             self.logger.info(f"Attaching to {earlier['id']} ({task.name}), which an earlier run has submitted")
+            if task.options.volumes:
+                self.logger.warning(
+                    f"{earlier['id']} ({task.name}) may have read undeclared files on a volume, which are not checked "
+                    "for changes. If you have changed one since that run, use --forcerun"
+                )
             return earlier["id"]
         if not earlier.get("ended_at"):
             self.logger.info(f"Cancelling {earlier['id']} ({task.name}) of an earlier run, which is out of date")

@@ -163,7 +163,8 @@ def test_restarted_snakemake_attaches_to_the_jobs_that_are_up_to_date(volume_lab
         process = subprocess.Popen(
             command, env=volume_lab.variables, stderr=subprocess.PIPE, text=True, process_group=0
         )
-        lines = (line for line in process.stderr if line.startswith(("Submitted", "Attaching")))
+        # A job with a volume is never attached to without this warning.
+        lines = (line for line in process.stderr if line.startswith("Submitted") or "files on a volume" in line)
         named = [next(lines) for _ in range(3)]
         return process, {re.search(r"wait (\w+)", line)[1]: re.search(r"j\d+", line)[0] for line in named}
 
