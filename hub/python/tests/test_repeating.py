@@ -250,7 +250,8 @@ def test_values_of_an_earlier_session_have_the_classes_of_this_one(run):
     """).strip()
     read = f"value, error = hub.job('{job}').result(return_exceptions=True)"
     run(f"""
-        {read}
+        with warns(forge_hub.ForgeWarning, "has not defined"):
+            {read}
         {definitions}
         {read}
         assert value == fit(0) and isinstance(error, Diverged)
@@ -259,7 +260,20 @@ def test_values_of_an_earlier_session_have_the_classes_of_this_one(run):
     """)
     for edited in (definitions.replace("GOOD BAD", "BAD GOOD"), definitions.replace("10", "20")):
         run(f"""{edited}
-        with warns(forge_hub.ForgeWarning, "another definition"):
+        with warns(forge_hub.ForgeWarning, "differs from yours"):
             {read}
         assert (value.state.name, value.score()) == ("GOOD", 10)
         """)
+
+
+def test_earlier_sessions_job_as_an_argument_warns_of_its_classes(run):
+    job = run("""
+        class Fit: pass
+        print(hub.submit(Fit).wait().id)
+    """).strip()
+    run(f"""
+        class Fit: pass
+        for earlier in (hub.job("{job}"), hub.submit(Fit)):
+            job = hub.submit(lambda value: isinstance(value, Fit), earlier)
+            assert job.result() != ("own copy of the class `Fit`" in job.log(0, stream="stderr"))
+    """)

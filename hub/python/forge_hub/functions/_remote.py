@@ -85,7 +85,7 @@ def result_of(job: str, is_single: bool) -> Any:
         status, size = RECORD.unpack(header)
         contents = file.read(size)
         if status == RETURNED:
-            values.append(Loader().load_from(([contents], [])))
+            values.append(_ResultLoader().load_from(([contents], [])))
     return values[0] if is_single else values
 
 
@@ -205,6 +205,22 @@ class Loader(pickle.Unpickler):
         return located(name) if isinstance(name, str) else _replica.current.borrow(*name)
 
 
+class _ResultLoader(Loader):
+    """Loads a value of an earlier job, whose classes may be those of another session."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        return _fill_result_class if name == FILL_CLASS else super().find_class(module, name)
+
+
+def _fill_result_class(kind: type, state: Any) -> None:
+    """Fill in a copied class, and warn if the current call uses a different class of the same name."""
+    _replica.fill_copied_class(kind, state)
+    used = _replica.current.classes
+    if kind not in used and any((each.__module__, each.__name__) == (kind.__module__, kind.__name__) for each in used):
+        problem = f"a job that is passed as an argument has its own copy of the class `{kind.__name__}`"
+        _current.warn_once(f"{problem}, which `==` and `isinstance` do not match with yours; pass its `result()`")
+
+
 class PoolPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Leaves out the methods of the script's classes, and thus their globals, since only that script gets the value."""
 
@@ -281,6 +297,7 @@ class Function:
         self._named: Any = None
         #: How many modules had been imported when the client's logging settings were last applied.
         self._module_count = 0
+        self._warnings: set[str] = set()
         if not _context:
             _adopt_context(job.work)
         #: The worker's temporary home folder, until this job has been warned about the files in it.
@@ -322,6 +339,12 @@ class Function:
             _report_open_outputs(self.job.work)
         self._report_home()
         return value
+
+    def warn_once(self, message: str) -> None:
+        """Print a warning, unless this worker has already done so for this job."""
+        if message not in self._warnings:
+            self._warnings.add(message)
+            print(f"warning: {message}", file=sys.stderr)
 
     def _report_home(self) -> None:
         """Warn of files in the home folder. The agent reports only those in the working directory."""

@@ -31,12 +31,18 @@ _SPECIAL_NAMES = re.compile(f"{_remote.FILL_CLASS}|PosixPath".encode())
 def load(job: PythonJob[Any], pickled: bytes | memoryview) -> Any:
     """Unpickle what a call of `job` returned or raised."""
     if job._is_attached:
+        unpickler = _AttachedUnpickler(pickled)
+        effect = "its values keep the job's classes, which `==`, `isinstance` and `except` do not match with yours"
         try:
-            return _AttachedUnpickler(pickled).load()
+            value = unpickler.load()
         except _Redefined as name:
-            problem = f"job {job.id} has another definition of `{name}` than you have now"
-            effect = "its values keep the job's classes, which `==`, `isinstance` and `except` do not match with yours"
+            problem = f"job {job.id} has a definition of `{name}` that differs from yours"
             job._warn_once("redefined", f"{problem}, so {effect}")
+        else:
+            if unpickler.undefined:
+                problem = f"job {job.id} has a class `{min(unpickler.undefined)}` that your script has not defined"
+                job._warn_once("undefined", f"{problem}, so {effect}; define it before you attach to the job")
+            return value
     if len(pickled) < SHARED_BYTES_MIN and not _SPECIAL_NAMES.search(pickled):
         return pickle.loads(pickled)
     return _Unpickler(io.BufferedReader(_View(pickled))).load()
@@ -77,17 +83,19 @@ class _AttachedUnpickler(_Unpickler):
     def __init__(self, pickled: bytes | memoryview) -> None:
         super().__init__(io.BufferedReader(_View(pickled)))
         self._looked_up: set[type] = set()
+        #: The names of the earlier script's classes that this script lacks.
+        self.undefined: set[str] = set()
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
         if found is cloudpickle._make_skeleton_class or found is cloudpickle._make_skeleton_enum:
-            return functools.partial(_look_up_class, self._looked_up, found)
+            return functools.partial(_look_up_class, self._looked_up, self.undefined, found)
         if name == _remote.FILL_CLASS:
             return functools.partial(_fill_class, self._looked_up, found)
         return found
 
 
-def _look_up_class(looked_up: set[type], make: Callable[..., type], *arguments: Any) -> type:
+def _look_up_class(looked_up: set[type], undefined: set[str], make: Callable[..., type], *arguments: Any) -> type:
     """Return the script's class in place of the copy that `make` would return, if it has one of that name."""
     if make is cloudpickle._make_skeleton_enum:
         _bases, _name, name, members, module, tracking_id, _ = arguments
@@ -97,7 +105,10 @@ def _look_up_class(looked_up: set[type], make: Callable[..., type], *arguments: 
         members = {}
     own = vars(sys.modules[_code.SCRIPT]).get(name)
     is_sent = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracking_id) in sent_classes
-    if is_sent or module != _code.SCRIPT or not isinstance(own, type) or own.__module__ != module:
+    if is_sent or module != _code.SCRIPT:
+        return make(*arguments)
+    if not isinstance(own, type) or own.__module__ != module:
+        undefined.add(name)
         return make(*arguments)
     for member, value in members.items():
         # A member is pickled as its value, which may now belong to another member.
