@@ -100,6 +100,17 @@ def test_generator_that_an_import_seeds_causes_a_warning(session: Session) -> No
         assert "`noise.seeded` the same seed" in log and "fresh" not in log, log""")
 
 
+@pytest.mark.parametrize("library", ["random", "numpy.random"])
+def test_import_that_seeds_a_global_generator_causes_a_warning(session: Session, library: str) -> None:
+    session.run(f"""
+        for call, is_seeded in [("random()", False), ("seed(1)", True)]:
+            name = f"{library.replace(".", "_")}_{{is_seeded}}"
+            write(name + ".py", f"import {library} as library; library.{{call}}\\ndef draw(): return library.random()")
+            job = hub.submit(__import__(name).draw)
+            job.result()
+            assert ("seeds `{library}`" in job.log(0, stream="stderr")) == is_seeded, call""")
+
+
 def test_calls_follow_the_settings_of_libraries(session: Session) -> None:
     pytest.importorskip("pandas")
     pytest.importorskip("sklearn")

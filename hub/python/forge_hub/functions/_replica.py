@@ -14,6 +14,7 @@ import importlib.util
 import itertools
 import linecache
 import marshal
+import random
 import re
 import sys
 import types
@@ -259,7 +260,11 @@ class Replica:
                     restore.callback(self._assign, key, self._read(key))
                     self._assign(key, self._originals[key])
             for name in missing:
+                before = _seeded_generators()
                 importlib.import_module(name)
+                for library, _ in sorted(_seeded_generators() - before):
+                    problem = f"importing `{name}` seeds `{library}` on each worker"
+                    print(f"warning: {problem}, so {SEED_EACH_CALL}", file=sys.stderr)
 
     def _limit_classes(self) -> None:
         unused = [kind for key, kind in self._owners.items() if not key[0] and kind not in self.classes]
@@ -285,6 +290,21 @@ class Replica:
         """Give all variables their original values, after a call was repeated in the client's own process."""
         for key, original in self._originals.items():
             self._assign(key, original)
+
+
+def _seeded_generators() -> set[tuple[str, object]]:
+    """Return the module and the state of each global generator that shows signs of having been seeded."""
+    seeded: set[tuple[str, object]] = set()
+    *words, position = random.getstate()[1]
+    # Seeding leaves a Mersenne Twister at the end of its state, and the next draw moves it to the start.
+    if position == len(words):
+        seeded.add(("random", tuple(words)))
+    # `numpy.random.seed` discards the seed sequence that came from the operating system.
+    with contextlib.suppress(KeyError, AttributeError):
+        bits = sys.modules["numpy.random.mtrand"]._rand._bit_generator
+        if bits._seed_seq is None:
+            seeded.add(("numpy.random", bits.state["state"]["key"].tobytes()))
+    return seeded
 
 
 def _check_import(key: Key, value: Any, version: str) -> None:
