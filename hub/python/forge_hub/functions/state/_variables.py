@@ -147,7 +147,7 @@ class Variables:
         record = self.module(kind.__module__).record if _code.is_own(kind.__module__) else None
         if record and record.owners.get(path) is kind and record.is_reproducible(path):
             return Owner(kind, (kind.__module__, path), record)
-        pickler = _ValuePickler(self, None)
+        pickler = _ValuePickler(self, None, Spool())
         self._being_defined.add(kind)
         try:
             packed = pickler.pack([kind], f"the class `{path}`")
@@ -204,7 +204,7 @@ class Variables:
         lasting = Fingerprint(fingerprint.value, fingerprint).objects
         objects = [fingerprint.value, *(each for each in fingerprint.shareable if id(each) in lasting)]
         loans = self._loans(lasting, comparisons)
-        pickler = self._pickler(loans, fingerprint, comparisons.inputs)
+        pickler = self._pickler(loans, fingerprint, comparisons.inputs, Spool())
         started = time.thread_time()
         packed = pickler.pack(objects, f"the variable `{variable.label}`")
         comparisons.record(fingerprint, time.thread_time() - started)
@@ -252,23 +252,27 @@ class Variables:
             if not all(record.verify(path, comparisons) for record, path in filter(None, imported)):
                 return False
             lenders = {place for place, _ in copy.loans.values() if isinstance(place, _Copy)}
+            # Only the digest is needed, so arrays are hashed in place instead of being copied to disk.
+            pickler = self._pickler(copy.loans, copy.fingerprint, inputs, Spool(is_static=True))
             try:
-                packed = self._pickler(copy.loans, copy.fingerprint, inputs).pack(copy.objects, "a variable")
+                packed = pickler.pack(copy.objects, "a variable")
             except UnpicklableError:
                 return False
-            if packed.digest != copy.value.packed.digest or not all(
-                self._verify(each, comparisons) for each in lenders
-            ):
+            if packed.digest != copy.value.packed.digest:
+                return False
+            if not all(self._verify(each, comparisons) for each in lenders):
                 return False
         value = copy.objects[0]
         if not (type(value) is str and inputs.notice_in_project(value)):
             inputs.notice(value)
         return True
 
-    def _pickler(self, loans: dict[int, tuple[_Copy, int] | Key], fingerprint: Fingerprint, inputs: Inputs) -> Pickler:
+    def _pickler(
+        self, loans: dict[int, tuple[_Copy, int] | Key], fingerprint: Fingerprint, inputs: Inputs, spool: Spool
+    ) -> Pickler:
         if loans or _has_project_path(fingerprint):
-            return _BorrowingPickler(self, inputs, loans)
-        return _ValuePickler(self, inputs)
+            return _BorrowingPickler(self, inputs, spool, loans)
+        return _ValuePickler(self, inputs, spool)
 
 
 def _has_project_path(fingerprint: Fingerprint) -> bool:
@@ -300,8 +304,8 @@ def _version(*parts: object) -> str:
 class _ValuePickler(Pickler):
     """Pickles the user's functions by value, since their names may stand for others by the time it is loaded."""
 
-    def __init__(self, variables: Variables, inputs: Inputs | None) -> None:
-        super().__init__(Spool(), set(), inputs=inputs)
+    def __init__(self, variables: Variables, inputs: Inputs | None, spool: Spool) -> None:
+        super().__init__(spool, set(), inputs=inputs)
         self._variables = variables
 
     def reduce_own(self, obj: Any) -> Any:
@@ -324,8 +328,10 @@ class _ValuePickler(Pickler):
 class _BorrowingPickler(_ValuePickler):
     """A pickler that refers to objects in other pickles. It is separate because `persistent_id` slows pickling."""
 
-    def __init__(self, variables: Variables, inputs: Inputs, loans: dict[int, tuple[_Copy, int] | Key]) -> None:
-        super().__init__(variables, inputs)
+    def __init__(
+        self, variables: Variables, inputs: Inputs, spool: Spool, loans: dict[int, tuple[_Copy, int] | Key]
+    ) -> None:
+        super().__init__(variables, inputs, spool)
         self._loans = loans
 
     def persistent_id(self, obj: Any) -> Any:
