@@ -61,13 +61,13 @@ class Tracker:
     ----------
     tracks_script : bool
         False to copy the script's globals with each call, as loky does. Cached functions still keep their caches.
-    known_environ : set or None
-        The environment variables that calls are given, or that a warning has named. None if calls inherit all.
+    given_environ : set or None
+        The environment variables that calls are given. None if calls inherit all.
     """
 
     def __init__(self, imported: set[str], inputs: Inputs) -> None:
         self.tracks_script = True
-        self.known_environ: set[str] | None = None
+        self.given_environ: set[str] | None = None
         self.imported = imported
         self.inputs = inputs
         self.comparisons = Comparisons(inputs)
@@ -76,8 +76,8 @@ class Tracker:
         self._searches: dict[tuple[Any, ...], tuple[_Search, Snapshot]] = {}
         #: The variables that the initializer or a call assigns, and which workers thus can do without.
         self._assigned: set[_replica.Key] = set()
-        self._warned: set[str] = set()
-        self._warned_incomplete: set[str] = set()
+        #: The topic and the variable of each warning that has been issued.
+        self._warned: set[tuple[str, str]] = set()
 
     def snapshot(self, uses: Uses, may_have_changed: bool = True) -> Snapshot | None:
         """Return the state that some code needs, if any. Raises `UnpicklableError` for a variable of the script."""
@@ -105,11 +105,17 @@ class Tracker:
         self._searches[uses.key()] = (search, snapshot)
         return snapshot
 
+    def _warn_once(self, topic: str, label: str, message: str) -> None:
+        if (topic, label) not in self._warned:
+            # If a filter turns the warning into an error, the next call has to raise it too.
+            warn(message)
+            self._warned.add((topic, label))
+
     def _report_incomplete(self) -> None:
-        for label in sorted(self.comparisons.incomplete - self._warned_incomplete):
+        for label in sorted(self.comparisons.incomplete):
             problem = "is too large to compare for each call, so calls may miss changes that you make to it in place"
-            warn(f"`{label}` {problem}; assign a new object to change it, or share it with `hub.put`")
-            self._warned_incomplete.add(label)
+            fix = "assign a new object to change it, or share it with `hub.put`"
+            self._warn_once("incomplete", label, f"`{label}` {problem}; {fix}")
 
     def _report(self, search: _Search) -> None:
         self._assigned |= search.assigned
@@ -123,29 +129,29 @@ class Tracker:
                     variable.forget()
                     raise problem
                 problem = f"cannot be pickled ({problem.__cause__ or problem})"
-            if problem and variable.label not in self._warned:
-                self._warned.add(variable.label)
-                warn(f"`{variable.label}` {problem}; workers keep their own value, if they have one")
+            if problem:
+                effect = "workers keep their own value, if they have one"
+                self._warn_once("unsent", variable.label, f"`{variable.label}` {problem}; {effect}")
 
     def _report_environ(self, search: _Search) -> None:
         """Warn about the environment variables that calls lack. They are not sent unasked, since they may be secret."""
-        if self.known_environ is None:
+        if self.given_environ is None:
             return
-        for name in sorted(search.environ - self.known_environ):
-            self.known_environ.add(name)
+        for name in sorted(search.environ - self.given_environ):
+            problem = f"the environment variable `{name}` is set here, but calls will not get it"
             fix = "pass it with `hub.options(env=...)`, or with `secrets=` if it is a credential"
-            warn(f"the environment variable `{name}` is set here, but calls will not get it; {fix}")
+            self._warn_once("environ", name, f"{problem}; {fix}")
 
     def _report_unnamed(self, search: _Search) -> None:
         """Warn about the script's data that travels only because code computes names. It may be secret, or large."""
         unnamed = [each for each in search.found if each.owner.key == (SCRIPT, "") and each not in search.named]
         sent = [each for each in unnamed if each.copy and each.owner in search.listed]
         names = [each.name for each in sent if not (callable(each.read()) or type(each.read()) is types.ModuleType)]
-        if names and SCRIPT not in self._warned:
-            self._warned.add(SCRIPT)
+        if names:
             cause = "the code can compute names, as with `eval` or `globals()`"
             fix = "to avoid that, use `ast.literal_eval` or a dictionary"
-            warn(f"{cause}, so all variables of the script are sent, including {', '.join(names):.300}; {fix}")
+            effect = f"all variables of the script are sent, including {', '.join(names):.300}"
+            self._warn_once("unnamed", SCRIPT, f"{cause}, so {effect}; {fix}")
 
     def _pack(self, search: _Search) -> Snapshot:
         modules = sorted({owner.key[0] for owner in search.owners if owner.record})
