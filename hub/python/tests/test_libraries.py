@@ -157,4 +157,6 @@ def test_formula_sees_the_variables_that_it_names(session: Session) -> None:
         import inspect
         def last_term(formula): return inspect.currentframe().f_back.f_globals[formula.split()[-1]]
         for POWER in (1, 3):
-            check(lambda _: last_term("y ~ x ** POWER"))""")
+            check(lambda _: last_term("y ~ x ** POWER"))
+        for POWER in (4, 5):
+            check(lambda _: last_term("y~ x ** POWER"))""")

@@ -35,7 +35,7 @@ _CLASS_BOOKKEEPING = re.compile(
     r"|\w*(annotat|attrs|dataclass|proto|pydantic)\w*)__"
 )
 #: Matches a model formula, such as ``y ~ np.log(x)``, but not a path or ``takes ~5 s``.
-_FORMULA = re.compile(r"[\w)]~[\w(]|(^| )~ ")
+_FORMULA = re.compile(r"[\w)]~ ?[\w(]|(^| )~ ")
 _C_METHOD_TYPES = (types.BuiltinFunctionType, types.MethodDescriptorType, types.WrapperDescriptorType)
 
 
