@@ -94,7 +94,7 @@ class Executor(RealExecutor):
         return "python"
 
     def get_job_args(self, job: Any, **kwargs: Any) -> str:
-        """Snakemake quotes the arguments that hold wildcards as Python does, which a shell cannot always parse."""
+        """Return a job's arguments, with wildcards quoted for a shell. Snakemake quotes them as Python does."""
         arguments = super().get_job_args(job, **kwargs)
         targets = encode_target_jobs_cli_args(job.get_target_spec())
         for text in [*targets, *self.workflow.dag.get_unneeded_temp_files(job)]:

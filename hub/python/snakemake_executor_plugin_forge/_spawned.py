@@ -51,7 +51,7 @@ def _pin_snakefiles() -> None:
 
 
 def _read_snakefile_from(start: str) -> None:
-    """Have the paths that precede a `workdir:` lead from the folder `start`, as they did on the client."""
+    """Resolve the paths that precede a `workdir:` against the folder `start`, as the client did."""
     workdir = os.getcwd()
     original = Workflow.include
 

@@ -111,7 +111,7 @@ class Task:
         return True
 
     def _has_outdated_files(self) -> bool:
-        """Return whether the job would now be sent other files, and name one. It may have read any of them."""
+        """Return whether the job would now be sent different files, and if so, name one in a warning."""
         record = self._read_record()
         for path in [*self._changed_files(record), *self._new_files(record)]:
             if not _is_snakemake_log(path):

@@ -11,6 +11,7 @@ from ._replica import SEED_EACH_CALL, is_generator
 from .state import _code
 from .state._fingerprint import Fingerprint
 
+#: Maximum number of generators that are remembered, to notice a second call with the same one.
 REMEMBERED_MAX = 256
 #: The generators that the most recent calls got a copy of.
 _sent: collections.deque[Any] = collections.deque(maxlen=REMEMBERED_MAX)

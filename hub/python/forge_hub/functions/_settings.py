@@ -25,7 +25,7 @@ def describe(is_executor: bool) -> dict[str, Any]:
         "pandas": _pandas_options(),
         "sklearn": _sklearn_config(),
     }
-    # Mere imports change these two, which would keep replacing the workers that jobs share.
+    # Importing a library can change the recursion limit and the warning filters, which would replace shared workers.
     if is_executor:
         settings["recursion"] = sys.getrecursionlimit()
         settings["warnings"] = [

@@ -130,7 +130,7 @@ class Distribution:
         return f"{self.name}=={self.version}" if self.version and not self._may_lack_wheel(is_conda) else None
 
     def is_newer_than_import(self) -> bool:
-        """Return whether it was installed after this process had imported it, so that an older copy runs here."""
+        """Return whether the distribution was installed after this process had imported another version of it."""
         # A namespace package has no file, and other distributions share it.
         loaded = [name for name in self.modules if inspect.getattr_static(sys.modules.get(name), "__file__", None)]
         installed_at = self._path.stat().st_mtime

@@ -31,7 +31,7 @@ def checksum(value: Any) -> Checksum:
     except OverflowError:
         return Checksum(sink.hasher.digest(), is_complete=False)
     except (RuntimeError, pickle.PicklingError):
-        # The structure is too deep, or another thread is changing it. Where that ends the hash is not reproducible.
+        # The structure is too deep, or another thread is changing it. A partial hash would not be reproducible.
         return Checksum(b"", is_complete=False)
     return Checksum(sink.hasher.digest(), is_complete=True)
 

@@ -17,7 +17,7 @@ _WORKERS_OWN = re.compile(
 
 
 def read_by(code: types.CodeType) -> set[str]:
-    """Return the variables of this process that a function spells out, if it uses the environment."""
+    """Return the environment variables that are set here, and that code which uses `os.environ` names."""
     names = _code.names_in(code)
     if {"environ", "getenv"}.isdisjoint(names.globals | names.attributes):
         return set()

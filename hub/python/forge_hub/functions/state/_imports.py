@@ -107,7 +107,7 @@ class Import:
         return bool(edited) and not any(map(self.is_pristine, edited))
 
     def changed_paths(self, comparisons: Comparisons | None = None) -> set[str]:
-        """Return the variables that have been changed, added or deleted. Without `comparisons`, go by samples."""
+        """Return the variables that have been changed, added or deleted. Without `comparisons`, use samples."""
         paths = set(self.baselines)
         for path, owner in self.owners.items():
             paths.update(f"{path}.{name}" if path else name for name in _code.variable_names(owner))
