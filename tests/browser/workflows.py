@@ -112,7 +112,7 @@ def tasks_by_keyboard(page, hub):
     press(page, "Retry failed…")
     type_into(page, "Time limit", "500ms")
     page.keyboard.press("Enter")
-    expect(page.locator("#progress")).to_contain_text("28 of the results were kept")
+    expect(page.get_by_role("main")).to_contain_text("28 of the results were kept")
     expect(page.locator(".page-header .status")).to_have_text("Failed")
 
 
