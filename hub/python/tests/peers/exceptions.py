@@ -1,5 +1,7 @@
 """A pytest plugin that lists the peers' tests which must fail here, with the reasons."""
 
+import gc
+
 import pytest
 
 #: For each reason, the peers' tests, each with our own test of the public behaviour that it would have checked.
@@ -52,3 +54,9 @@ def pytest_collection_modifyitems(items):
         for reason, names in EXCEPTIONS.items():
             if {item.originalname, item.name, item.parent.name} & set(names):
                 item.add_marker(pytest.mark.xfail(reason=reason, strict=True))
+
+
+def pytest_collection_finish():
+    # CPython collects garbage 300 times after each test while the client refers to a finished thread. Sparing pytest's
+    # own objects saves most of the run's CPU time.
+    gc.freeze()
