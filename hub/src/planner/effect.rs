@@ -18,6 +18,7 @@ const ACCUMULATORS: MemoryCause = MemoryCause { pointer: "/shard_cells", fix: "u
 /// The services that are available to a running effect.
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
+    pub effect: EffectId,
     pub hub: &'a Hub,
     pub meter: &'a Meter,
     pub blobs: &'a dyn Blobs,
@@ -25,7 +26,7 @@ pub(super) struct Context<'a> {
     pub runtime: &'a Handle,
 }
 
-/// Runs an effect whose start has been committed and returns its outcome as a fact.
+/// Runs an effect whose start has been applied, and returns its outcome as a fact.
 pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_number: u8) -> Fact {
     let mut outcome = try_run(planner, project, effect, try_number).await;
     // The effect may have failed only because this node's records of finished jobs are damaged. The node is about to
@@ -60,7 +61,7 @@ async fn try_run(
     let work = move |meter: &Meter| {
         let view = View::new(&store, runtime.clone(), meter, project, Some(effect.job()));
         let blobs = meter.watch(&view);
-        let context = Context { hub: &hub, meter, blobs: &blobs, store: &store, runtime: &runtime };
+        let context = Context { effect, hub: &hub, meter, blobs: &blobs, store: &store, runtime: &runtime };
         match effect {
             EffectId::Plan { job, stage } => plan::run(context, job, stage, try_number),
             EffectId::Reduce { job } => reduce::run(context, job, try_number),
@@ -75,12 +76,14 @@ async fn try_run(
 /// Calls `call` with a job's adapter, finished stages and blobs. All stages are finished whenever a plan or reduction is
 /// due.
 pub(super) fn with_adapter<R>(
-    Context { hub, meter, blobs, .. }: Context<'_>,
+    Context { effect, hub, meter, blobs, .. }: Context<'_>,
     job: JobId,
     call: impl FnOnce(&dyn Adapter, &JobProgress<'_>, &dyn Blobs) -> Result<R, EffectFailure>,
 ) -> Result<R, EffectFailure> {
     let known = hub.read(|w| {
-        let state = w.jobs.get(job)?;
+        // A recall may have reopened a stage while the effect was queued. That ends the effect, so the leader rejects
+        // the failure that is returned here.
+        let state = w.jobs.get(job).filter(|state| state.running.is_some_and(|running| running.effect == effect))?;
         let stages = state
             .valid_stages()
             .filter(|_| !state.has_tasks())

@@ -60,14 +60,17 @@ async fn work(planner: Planner, start: Start) -> EffectId {
             return effect;
         }
     };
+    if hub.applied().wait_for(|applied| *applied >= started).await.is_err() {
+        return effect;
+    }
     // An effect becomes obsolete if, for example, its job is cancelled or a recall discards the stage that it reads.
     let is_obsolete = |world: &World| {
         let running = world.jobs.get(effect.job()).and_then(|job| job.running);
-        world.head.events >= started.0 && running.is_none_or(|running| running.started != started)
+        running.is_none_or(|running| running.started != started)
     };
     let outcome = tokio::select! { biased;
-    outcome = effect::run(&planner, project, effect, try_number) => outcome,
-    () = hub.eventually(is_obsolete) => return effect,
+        outcome = effect::run(&planner, project, effect, try_number) => outcome,
+        () = hub.eventually(is_obsolete) => return effect,
     };
     if let Err(error) = super::inputs::commit(hub, outcome).await {
         debug!(%effect, ?error, "failed to record effect outcome");
