@@ -3,11 +3,14 @@
 use forge_simulations::long_shards::LongShards;
 use forge_simulations::{Corpus, Options, cpu_count, plan_of, run_on_threads, run_seed};
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 const USAGE: &str = "simulate [--seeds N] [--first SEED] [--twice N] [--threads N] [--seed SEED [--trace FILE]] [--no-faults] [--plan] \
      [--until INVARIANT] [--long-shards [MINUTES]] [--hub-faults] [--upgrade] [--durability] [--churn] [--verbose]";
+
+/// The number of panics on any thread. The hub survives those of its tasks, so no invariant would notice them.
+static PANIC_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 struct Arguments {
     seeds: u64,
@@ -88,11 +91,21 @@ fn main() -> ExitCode {
         }
         return ExitCode::SUCCESS;
     }
+    count_panics();
     let started = Instant::now();
     let corpus = run_simulation(&arguments);
     print!("{corpus}");
     println!("wall seconds       {:.1} on {} threads", started.elapsed().as_secs_f64(), arguments.threads);
-    if corpus.failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let has_panicked = PANIC_COUNT.load(Ordering::Relaxed) > 0;
+    if corpus.failures.is_empty() && !has_panicked { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn count_panics() {
+    let print_panic = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        PANIC_COUNT.fetch_add(1, Ordering::Relaxed);
+        print_panic(panic);
+    }));
 }
 
 /// Runs all seeds, repeating the first `--twice` of them. Stops early if the `--until` invariant fails.
@@ -103,11 +116,15 @@ fn run_simulation(arguments: &Arguments) -> Corpus {
         if found.load(Ordering::Relaxed) {
             return None;
         }
+        let earlier_panic_count = PANIC_COUNT.load(Ordering::Relaxed);
         let run = || std::panic::catch_unwind(|| run_seed(seed, arguments.options));
         let Ok(report) = run() else {
             eprintln!("REPRODUCE seed={seed}: the simulator itself panicked");
             std::process::exit(3);
         };
+        if PANIC_COUNT.load(Ordering::Relaxed) > earlier_panic_count {
+            eprintln!("REPRODUCE seed={seed}: a thread panicked in this run, or in a concurrent one");
+        }
         if let Some(file) = &arguments.trace {
             std::fs::write(file, report.lines.join("\n")).unwrap_or_else(|e| eprintln!("{file}: {e}"));
         }
