@@ -181,7 +181,10 @@ fn a_kill_from_outside_is_not_blamed_on_the_task() {
     let marker = marker(1);
     for sandbox in &*SANDBOXES {
         let kill = &mut || {
-            sleepers(&marker).into_iter().for_each(|pid| kill_process(pid, Signal::KILL).expect("kill the task"));
+            for pid in sleepers(&marker) {
+                // The process may be dying of the previous call's signal.
+                let _ = kill_process(pid, Signal::KILL);
+            }
             Ok(())
         };
         let (code, detail) = failure(sandbox.run(script(&format!("exec sleep {marker}")), &scratch(), UNLIMITED, kill));
