@@ -13,6 +13,7 @@ fn long_shards_survive_leader_kills_and_disconnects() {
     assert_eq!(report.failures, vec![], "an invariant failed");
     let count = |fault| report.faults.get(fault).copied().unwrap_or(0);
     assert!(report.leader_changes >= 2 && count("agent offline") == 4, "too few faults: {report:?}");
-    assert!((4..=24).contains(&count("leases renewed")), "each agent should renew a few times: {report:?}");
+    // Two agents keep rejoining to change their offers, which extends their leases without a renewal.
+    assert!((2..=24).contains(&count("leases renewed")), "the others should renew a few times: {report:?}");
     assert!(report.succeeded > report.jobs / 2, "too few jobs succeeded: {report:?}");
 }

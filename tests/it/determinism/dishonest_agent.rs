@@ -7,7 +7,7 @@ use forge_agent::host::{Host, Stop};
 use forge_agent::{AgentConfig, Executor, Fleet, Registry};
 use forge_projections::adapter::Adapters;
 use forge_projections::replay::{Options, verify};
-use forge_tests::{Job, LocalCluster, is_full, until};
+use forge_tests::{Job, LocalCluster, until};
 use serde_json::{Value, json};
 
 /// Perturbs storms with the wrong seed, so the next stage samples its years from incorrect losses.
@@ -71,8 +71,6 @@ async fn results_of_every_kind_are_unaffected_by_a_dishonest_agent() {
         let changed: Value =
             events["data"].as_array().expect("a list").iter().map(|e| e["data"]["changed"].clone()).collect();
         let expected = match *name {
-            // With `FORGE_FULL=1`, the matrix product is large enough to have two stages, so it has a comparison too.
-            "gemm" if is_full() => json!([null]),
             "monte_carlo" | "gemm" => json!([]),
             "cat_model" => json!([0]),
             _ => json!([null]),
