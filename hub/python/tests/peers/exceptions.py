@@ -57,6 +57,6 @@ def pytest_collection_modifyitems(items):
 
 
 def pytest_collection_finish():
-    # CPython collects garbage 300 times after each test while the client refers to a finished thread. Sparing pytest's
-    # own objects saves most of the run's CPU time.
+    # CPython's teardown runs up to 300 garbage collections while it waits for thread objects to disappear. Freezing
+    # excludes pytest's own objects from them.
     gc.freeze()
