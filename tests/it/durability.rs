@@ -21,8 +21,22 @@ async fn status(client: &Client, what: &str, holds: impl Fn(&Value) -> bool) -> 
     until(what, async || Some(client.get("/v1/cluster").await.json()).filter(&holds)).await
 }
 
+/// Waits until the cluster tolerates a failure. Copying gigabytes takes minutes, so progress restarts the timeout.
 async fn tolerates_one(client: &Client) {
-    status(client, "a failure is tolerated", |cluster| cluster["quorum"]["failure_tolerance"] == 1).await;
+    let is_tolerant = |cluster: &Value| cluster["quorum"]["failure_tolerance"] == 1;
+    let missing = |cluster: &Value| -> u64 {
+        let members = cluster["members"].as_array().into_iter().flatten();
+        members.filter_map(|member| member["files"]["missing"].as_u64()).sum()
+    };
+    let mut fewest = u64::MAX;
+    loop {
+        let has_progressed = |cluster: &Value| is_tolerant(cluster) || (1..fewest).contains(&missing(cluster));
+        let cluster = status(client, "a failure is tolerated", has_progressed).await;
+        if is_tolerant(&cluster) {
+            return;
+        }
+        fewest = missing(&cluster);
+    }
 }
 
 fn command(script: &str, tasks: u64) -> Value {
