@@ -25,6 +25,8 @@ const SCRATCH_INTERVAL: Duration = Duration::from_millis(200);
 const QUIET_SCRATCH_INTERVAL: Duration = Duration::from_secs(3);
 /// How long the confined process may take to finish a report that it has begun to send.
 const REPORT_DEADLINE: Duration = Duration::from_secs(1);
+/// How long the processes that SIGTERM kills may delay the signal to the others, in total.
+const DYING_TIME_MAX: Duration = Duration::from_millis(500);
 const FIRST_INHERITED_FD: i32 = 3;
 const REAP_INTERVAL: Duration = Duration::from_micros(500);
 
@@ -160,17 +162,12 @@ impl Confined {
 
     /// Starts the task's grace period, or shortens it to `time_max`.
     fn terminate(&mut self, time_max: Duration, is_timeout: bool) {
+        let kill_at = Instant::now() + self.profile.limits.grace_period.min(time_max);
         // Slurm and systemd signal every process themselves, and some programs take a second SIGTERM as an order to
         // abort.
         if self.stopping.is_none() && !self.is_signalled.load(Ordering::Relaxed) {
-            for pid in usage::descendants() {
-                let _ = kill_process(pid, Signal::TERM);
-            }
-            if !cfg!(target_os = "linux") {
-                let _ = kill_process_group(getpid(), Signal::TERM);
-            }
+            terminate_descendants();
         }
-        let kill_at = Instant::now() + self.profile.limits.grace_period.min(time_max);
         let stopping = self.stopping.get_or_insert(Stopping { kill_at, is_timeout });
         stopping.kill_at = stopping.kill_at.min(kill_at);
     }
@@ -305,4 +302,29 @@ impl Confined {
             }
         }
     }
+}
+
+/// Sends SIGTERM to all descendants, parents first.
+///
+/// A process that the signal kills has to act on it before its children get theirs. A wrapper script would otherwise
+/// complete its `wait` on the way out, and take with it the exit code that announces a checkpoint.
+fn terminate_descendants() {
+    let deadline = Instant::now() + DYING_TIME_MAX;
+    for pid in usage::descendants() {
+        let _ = kill_process(pid, Signal::TERM);
+        while Instant::now() < deadline && has_fatal_signal_pending(pid) {
+            std::thread::sleep(REAP_INTERVAL);
+        }
+    }
+    if !cfg!(target_os = "linux") {
+        let _ = kill_process_group(getpid(), Signal::TERM);
+    }
+}
+
+/// Linux marks a process that a signal is about to kill with a pending SIGKILL. Source: `complete_signal` in
+/// `kernel/signal.c`.
+fn has_fatal_signal_pending(pid: Pid) -> bool {
+    let status = usage::read_proc(format!("/proc/{}/status", pid.as_raw_pid())).unwrap_or_default();
+    let pending = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigPnd:")?.trim(), 16).ok());
+    pending.is_some_and(|mask| mask & (1 << (Signal::KILL.as_raw() - 1)) != 0)
 }

@@ -48,8 +48,6 @@ fn checkpointing_program_outlives_its_agents() {
     // The program runs `steps` steps of one second on a series of short-lived agents. On a busy machine, an agent may
     // spend most of its lifetime starting, so each one lives `growth_s` longer than the one before.
     let (steps, lifetime_s, growth_s) = if forge_test_support::is_full() { (600, 60, 0) } else { (7, 8, 4) };
-    // A task that misses a checkpoint waits for a longer-lived agent, so agents that do not grow leave ample time for it.
-    let drain_timeout = if growth_s == 0 { "10s" } else { "2500ms" };
     let home = Home::new();
     let (_hub, start_agent) = fleet(&home);
     // The program counts in a subshell, which saves its count on SIGTERM. The outer shell dies at once, as a user's
@@ -64,7 +62,7 @@ fn checkpointing_program_outlives_its_agents() {
         let lifetime = format!("{}s", lifetime_s + growth_s * agent_count);
         agent_count += 1;
         assert!(agent_count < 30, "no progress: {}", column(&home, ""));
-        start_agent(&["--time-limit", &lifetime, "--drain-timeout", drain_timeout, "--exit-when-idle", "1s"])
+        start_agent(&["--time-limit", &lifetime, "--drain-timeout", "2500ms", "--exit-when-idle", "1s"])
             .child
             .wait()
             .expect("the agent exits");
@@ -79,6 +77,18 @@ fn checkpointing_program_outlives_its_agents() {
         .expect("an amount");
     println!("{steps} s of work took {:.1} s on {agent_count} agents", spent * 100.0);
     assert!(agent_count > 1, "the program was never interrupted");
+}
+
+#[test]
+fn checkpoint_is_kept_if_the_program_exits_before_its_wrapper_has_died() {
+    const TASKS: usize = 8;
+    let (home, _dev) = start(&[]);
+    // Both shells share one CPU, where the outer one has the lowest priority, and so acts on its signal last.
+    let script = "taskset -pc $(cut -d ' ' -f 39 /proc/self/stat) $$; \
+                  (trap ': > state; exit 85' TERM; renice 19 $$; sleep 600 & wait); exit $?";
+    forge(&home, &format!("run --each n=1..{TASKS} --time-limit 2s --checkpoint state"), script).with(3);
+    forge(&home, "job result last --checkpoints --save out", "").with(0);
+    assert_eq!(std::fs::read_dir(home.path("project/out")).expect("a folder").count(), TASKS);
 }
 
 #[test]
