@@ -114,7 +114,10 @@ async fn all_nodes_are_replaced_in_turn_while_jobs_run() {
         cluster.destroy_node(&old).await;
         cluster.leader().await;
         remove(&cluster.client(), &old).await;
-        cluster.add_node().await;
+        let token = cluster.client().post("/v1/cluster/members", json!({})).await.is(201).text("token");
+        let new = cluster.add_node_with(&token).await;
+        tolerates_one(&cluster.client()).await;
+        cluster.wait_for_voter(&new).await;
         // Run a job before replacing the next node. The agent has to be connected for that, and so learns the new
         // node's address before all the nodes that it knows are gone.
         Job::submit(&cluster.client(), command("touch out", 1)).await.finished(&cluster.client()).await;
