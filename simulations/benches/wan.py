@@ -64,6 +64,12 @@ class Host:
         self._tun = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
         fcntl.ioctl(self._tun, 0x400454CA, struct.pack("16sH22x", b"wan", 0x1001))
 
+    def enter(self):
+        """Moves the calling thread to this host."""
+        with open(self._namespace) as namespace:
+            if ctypes.CDLL(None).setns(namespace.fileno(), 0):
+                cannot("needs network namespaces")
+
     def new_address(self):
         _by_address.pop(self.ip and socket.inet_aton(self.ip), None)
         self.ip = f"10.78.0.{next(_numbers)}"
@@ -143,12 +149,12 @@ def within(seconds, condition, pause=0.2):
     return met
 
 
-def start_node(host, *flags, config="", env={}):
+def start_node(host, *flags, config="", env={}, binary=FORGE):
     done = host.forge("hub", "init", "--data", host.name, "--listen", f"{host.ip}:7400", *flags)
     done.ok or cannot(done.said)
     with open(f"{host.name}/node.toml", "a") as file:
         file.write(config)
-    host.process = host.start(host.name, FORGE, "hub", "start", "--no-create", "--data", host.name, "-o", "json", env=env)
+    host.process = host.start(host.name, binary, "hub", "start", "--no-create", "--data", host.name, "-o", "json", env=env)
     within(60, lambda: os.path.getsize(f"{host.name}.out")) or cannot(f"{host.name} does not start")
 
 
