@@ -24,6 +24,7 @@ import wan
 
 CONNECTIONS = 50
 REFUSALS_MAX = 100
+# The agent is too small for this job, so it stays queued.
 QUEUED_JOB = {"kind": "command", "allow_wait": True, "requirements": {"cpus": 64}, "spec": {"argv": ["true"]}}
 LONG_TASK = "echo started >> shared/starts; until [ -e shared/done ]; do sleep 0.2; done"
 
@@ -40,7 +41,7 @@ def forge(host, *arguments):
 
 
 def request_all(client, node, method, paths, body=None):
-    """Sends a request for each path, and returns the responses."""
+    """Sends a request for each path, and returns the responses in no particular order."""
 
     def send(share):
         tls = ssl.create_default_context(cafile=wan.ENV["FORGE_CA"])
@@ -69,6 +70,10 @@ def timed_write(client):
     return forge(client, "project", "credits", "counter", 1).seconds
 
 
+def releases(client):
+    return {member["version"] for member in client.json("cluster", "status")["members"]}
+
+
 def start_long_task(client, agent):
     Path("shared").mkdir()
     Path("shared").chmod(0o777)
@@ -93,6 +98,7 @@ def main(job_count=9000):
         node.rtt = 75
         node.up = 5
     before = [timed_write(client) for _ in range(10)]
+    old_releases = releases(client)
     install(NEXT)
     during = []
     with ThreadPoolExecutor() as thread:
@@ -100,6 +106,7 @@ def main(job_count=9000):
         while not upgrade.done():
             during.append(timed_write(client))
     upgrade_seconds = upgrade.result().seconds
+    assert releases(client).isdisjoint(old_releases), "a node still runs the old release"
 
     Path("shared/done").touch()
     assert task.wait(90) == 0, "the task has failed"
@@ -109,7 +116,9 @@ def main(job_count=9000):
     for node in nodes:
         node.rtt = 0
         node.up = None
-    request_all(client, nodes[0], "GET", [f"/v1/jobs/{job['id']}" for job in jobs])
+    jobs = request_all(client, nodes[0], "GET", [f"/v1/jobs/{job['id']}" for job in jobs])
+    states = {job["state"] for job in jobs}
+    assert states.isdisjoint({"succeeded", "failed", "cancelled"}), f"the queued jobs are now {states}"
     figures = {
         "jobs": job_count,
         "upgrade_s": round(upgrade_seconds, 1),
