@@ -6,7 +6,7 @@ use crate::{Violation, assert_none};
 use proc_macro2::{TokenStream, TokenTree};
 use serde_json::{Value, json};
 
-const OPENAPI: &str = "hub/openapi.json";
+const OPENAPI: &str = "hub/interfaces/openapi.json";
 /// Names that others have defined: BLAS operands, wind models, a codec, a character encoding and a field of `stat`.
 const FOREIGN: [&str; 12] =
     ["A", "B", "C", "transA", "transB", "H08", "H10", "H80", "ER11", "libvpx-vp9", "utf-8", "mtime_ns"];

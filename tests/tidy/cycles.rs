@@ -95,7 +95,7 @@ fn agent_modules_are_acyclic() {
 
 #[test]
 fn hub_modules_are_acyclic() {
-    assert_none(violations(&TREE.sources, "hub/src/"));
+    assert_none(violations(&TREE.sources, "hub/server/src/"));
 }
 
 /// The rules must not use the wording of messages. The test for cycles already stops them from importing it through

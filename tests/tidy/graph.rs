@@ -78,7 +78,7 @@ fn dependencies(name: &str, dev: bool) -> BTreeSet<String> {
 fn crates_have_no_forbidden_dependencies() {
     // (crate, directory, forbidden dependencies, whether the rule also applies to its tests)
     let rules: [(&str, &str, &[&str], bool); 6] = [
-        ("forge-hub", "hub", &["forge-kernels", "forge-agent", "forge-cli", "forge-simulations"], true),
+        ("forge-hub", "hub/server", &["forge-kernels", "forge-agent", "forge-cli", "forge-simulations"], true),
         (
             "forge-log",
             "log",
@@ -87,8 +87,18 @@ fn crates_have_no_forbidden_dependencies() {
         ),
         ("forge-network", "log/network", &["forge-log", "forge-protocol", "openraft", "redb"], true),
         ("forge-agent", "hub/agent", &["forge-hub", "forge-log", "forge-projections", "openraft", "redb"], false),
-        ("forge-client", "hub/client", &["forge-hub", "forge-agent", "forge-log", "forge-projections"], true),
-        ("forge-api", "hub/api", &["forge-hub", "forge-log", "forge-projections", "openraft", "tokio"], false),
+        (
+            "forge-client",
+            "hub/interfaces/client",
+            &["forge-hub", "forge-agent", "forge-log", "forge-projections"],
+            true,
+        ),
+        (
+            "forge-api",
+            "hub/interfaces/api",
+            &["forge-hub", "forge-log", "forge-projections", "openraft", "tokio"],
+            false,
+        ),
     ];
     let mut violations = Vec::new();
     for (name, dir, forbidden, dev) in rules {

@@ -39,7 +39,7 @@ fn every_crate_has_a_one_page_readme() {
         match TREE.file(&path).map(|file| file.text.split_whitespace().count()) {
             None => violations.push(Violation::of(&path, "is missing")),
             // These READMEs are references, for the event and file formats and for the agent protocol.
-            Some(_) if dir == "log/event" || dir == "hub/protocol" => {}
+            Some(_) if dir == "log/event" || dir == "hub/interfaces/protocol" => {}
             Some(words) if words > README_WORDS_MAX => {
                 violations.push(Violation::of(&path, format!("{words} words exceed the limit of {README_WORDS_MAX}")));
             }

@@ -12,7 +12,7 @@ pub const PURE: [(&str, &str); 6] = [
     ("projections/contract", "forge-contract"),
     ("projections", "forge-projections"),
     ("projections/adapters", "forge-adapters"),
-    ("hub/protocol", "forge-protocol"),
+    ("hub/interfaces/protocol", "forge-protocol"),
     ("hub/agent/kernels", "forge-kernels"),
 ];
 

@@ -5,7 +5,7 @@ use crate::tree::{Source, TREE, source};
 use crate::{Violation, assert_none};
 
 /// The only file in the hub that may read the system's time and randomness. The simulator substitutes its own.
-const CLOCK: &str = "hub/src/clock.rs";
+const CLOCK: &str = "hub/server/src/clock.rs";
 
 /// Reports every use of `word` outside tests.
 fn uses(sources: &[&Source], word: &str, what: &str) -> Vec<Violation> {
@@ -43,11 +43,11 @@ fn unbiased(source: &Source) -> Vec<Violation> {
 
 #[test]
 fn only_the_clock_reads_time_and_randomness() {
-    let others = |s: &&Source| TREE.crate_of(&s.path) == "hub" && s.path != CLOCK;
+    let others = |s: &&Source| TREE.crate_of(&s.path) == "hub/server" && s.path != CLOCK;
     let sources: Vec<&Source> = TREE.sources.iter().filter(others).collect();
     let mut violations = Vec::new();
     for word in ["SystemTime", "UNIX_EPOCH", "rand::", "getrandom", "OsRng", "jiff::Timestamp::now", "Zoned::now"] {
-        violations.extend(uses(&sources, word, "only hub/src/clock.rs may use it"));
+        violations.extend(uses(&sources, word, "only hub/server/src/clock.rs may use it"));
     }
     // The simulator controls Tokio's clock, but not the standard library's.
     for source in sources {
@@ -76,7 +76,7 @@ fn no_test_is_ignored() {
 #[test]
 fn rules_detect_violations() {
     let bad = source(
-        "hub/src/x.rs",
+        "hub/server/src/x.rs",
         "//! X\nuse std::time::{Duration, Instant};\nfn f() { tokio::select! { a = b => {} } Instant::now(); c.unwrap() }\n\
          #[cfg(test)]\nmod tests { fn g() { d.unwrap() } }\n",
     );
@@ -84,6 +84,6 @@ fn rules_detect_violations() {
     assert!(imports_std_instant(&bad.shipped));
     let found = uses(&[&bad], ".unwrap()", "");
     assert_eq!((found.len(), found[0].line), (1, 3));
-    let good = source("hub/src/y.rs", "use tokio::time::Instant; fn f() { select! { biased; a = b => {} } }");
+    let good = source("hub/server/src/y.rs", "use tokio::time::Instant; fn f() { select! { biased; a = b => {} } }");
     assert!(unbiased(&good).is_empty() && !imports_std_instant(&good.shipped));
 }

@@ -11,12 +11,12 @@ const NEUTRAL: [&str; 14] = [
     "log/event/src/",
     "projections/src/",
     "projections/adapters/src/",
-    "hub/api/src/",
-    "hub/src/budget/",
-    "hub/src/dispatcher/",
-    "hub/src/ingress/routes/",
-    "hub/src/planner/",
-    "hub/src/storage/blobs/",
+    "hub/interfaces/api/src/",
+    "hub/server/src/budget/",
+    "hub/server/src/dispatcher/",
+    "hub/server/src/ingress/routes/",
+    "hub/server/src/planner/",
+    "hub/server/src/storage/blobs/",
     "hub/agent/kernels/src/",
     "hub/agent/src/executors/",
     "hub/agent/src/runner/",
@@ -24,8 +24,8 @@ const NEUTRAL: [&str; 14] = [
     "hub/dashboard/src/pages/explanation.rs",
 ];
 /// This file may use CLI syntax, because its reference of problem codes is part of the manual.
-const MANUAL: &str = "hub/api/src/code.rs";
-const TABLE: &str = "hub/api/src/remedy.rs";
+const MANUAL: &str = "hub/interfaces/api/src/code.rs";
+const TABLE: &str = "hub/interfaces/api/src/remedy.rs";
 /// The macros of log lines and the constructors of findings, which only a machine's owner reads.
 const FOR_THE_OWNER: [&str; 6] = ["debug", "info", "warn", "error", "note", "warning"];
 /// The files that check the agent's own settings. No client sees their messages.
@@ -125,11 +125,11 @@ const BANNED_NAMES: [(&str, &str); 7] = [
 const BANNED_WORDS: [&str; 2] = ["slots", "cores"];
 /// The code and the pages that define what users see.
 const PUBLIC: [&str; 7] = [
-    "hub/api/src/",
+    "hub/interfaces/api/src/",
     "hub/cli/src/",
     "hub/dashboard/src/",
     "hub/docs/",
-    "hub/src/telemetry/",
+    "hub/server/src/telemetry/",
     "log/event/",
     "projections/contract/",
 ];

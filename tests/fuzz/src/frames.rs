@@ -49,7 +49,7 @@ pub fn event_batch(input: &Input<'_>) -> bool {
     true
 }
 
-const MESSAGE_FRAMES: &str = include_str!("../../../hub/protocol/tests/golden/frames.txt");
+const MESSAGE_FRAMES: &str = include_str!("../../../hub/interfaces/protocol/tests/golden/frames.txt");
 const EVENT_FRAMES: &str = include_str!("../../../log/event/tests/golden/frames.txt");
 
 /// Parses the lines `NAME HEX` that start with `prefix`.

@@ -1,6 +1,6 @@
 """Uploads and downloads that resume after an interruption and are verified against their BLAKE3 digest.
 
-Over a long link they use several connections, like those of the Rust client in `hub/client`.
+Over a long link they use several connections, like those of the Rust client in `hub/interfaces/client`.
 Every upload belongs to the jobs that use it, and is deleted with the last of them.
 """
 

@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn manual_lists_exactly_these_names() {
-        let page = include_str!("../../docs/reference/private-files.md");
+        let page = include_str!("../../../docs/reference/private-files.md");
         let listed = |label: &str| {
             let rows = page.lines().filter(|line| line.starts_with(label));
             Vec::from_iter(rows.flat_map(|row| row.split('`').skip(1).step_by(2)))

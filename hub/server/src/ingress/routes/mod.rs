@@ -65,7 +65,7 @@ use utoipa::{PartialSchema, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-/// The OpenAPI description. `hub/openapi.json` is its checked-in copy.
+/// The OpenAPI description. `hub/interfaces/openapi.json` is its checked-in copy.
 pub fn openapi() -> Value {
     docs::description(&routes().split_for_parts().1)
 }

@@ -58,8 +58,8 @@ fn sample(with_cluster: bool) -> String {
 /// Whether a metric is stable, which it is if the alert rules or the Grafana dashboard that operators copy use it.
 fn is_stable(name: &str) -> bool {
     let files = [
-        include_str!("../../../docs/guides/monitoring/alerts.yml"),
-        include_str!("../../../docs/guides/monitoring/grafana.json"),
+        include_str!("../../../../docs/guides/monitoring/alerts.yml"),
+        include_str!("../../../../docs/guides/monitoring/grafana.json"),
     ];
     let mut words = files.iter().flat_map(|text| text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_'));
     words.any(|word| matches!(word.strip_prefix(name), Some("" | "_bucket" | "_sum" | "_count")))
@@ -98,7 +98,7 @@ fn tables() -> String {
 
 #[test]
 fn metrics_reference_is_up_to_date() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/metrics.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/metrics.md");
     let known = std::fs::read_to_string(&path).expect("read reference");
     let (start, rest) = known.split_once("<!-- generated -->\n").expect("the reference has a generated section");
     let (_, end) = rest.split_once("<!-- end -->").expect("the generated section is closed");
@@ -117,7 +117,7 @@ fn stable_metrics_match_their_snapshot() {
         let (without_description, _) = row.rsplit_once(" | ").expect("a row has several cells");
         current.extend([without_description, " |\n"]);
     }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/stable-metrics.txt");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/stable-metrics.txt");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(path, &current).expect("write the snapshot");
     }

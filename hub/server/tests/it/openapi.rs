@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 #[test]
 fn checked_in_description_is_up_to_date() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../interfaces/openapi.json");
     let text = format!("{:#}\n", openapi());
     if std::env::var_os("UPDATE_OPENAPI").is_some() {
         std::fs::write(path, &text).expect("openapi.json is writable");
@@ -105,7 +105,7 @@ fn stable_part_matches_its_snapshot() {
     }
     lines.extend(forge_api::Code::ALL.iter().map(|code| format!("problem {}: {}\n", code.name(), code.status())));
     let current = String::from_iter(lines);
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/stable-rest.txt");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/stable-rest.txt");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(path, &current).expect("write the snapshot");
     }

@@ -66,7 +66,7 @@ fn python_package_has_the_current_remedies_for_calls() {
         let steps = of_cause(cause).into_iter().map(|step| json!({"change": step.change, "python": step.python}));
         (cause.name(), json!({"suggestions": Value::from_iter(steps)}))
     });
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/forge_hub/functions/_remedies.json");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../python/forge_hub/functions/_remedies.json");
     let current = format!("{}\n", Value::from_iter(rows));
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::write(path, &current).expect("the package is writable");

@@ -1,7 +1,7 @@
 //! Tests a node's core on an in-memory log, using commands only.
 
 #[allow(dead_code, reason = "the in-memory log is shared with other test crates")]
-#[path = "../../../log/tests/support/memory.rs"]
+#[path = "../../../../log/tests/support/memory.rs"]
 mod memory;
 mod rule_faults;
 mod upgrades;

@@ -1,6 +1,6 @@
 //! A bug in the rules is reported and contained, whether a request or a timer triggers it.
 
-#[path = "../../../../simulations/src/broken_kind.rs"]
+#[path = "../../../../../simulations/src/broken_kind.rs"]
 mod broken_kind;
 
 use super::*;
