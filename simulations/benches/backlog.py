@@ -36,16 +36,15 @@ class Cluster:
     """A node whose agents are divided into regions, so that the background never delays the probe."""
 
     def __init__(self, stack):
-        self.stack = stack
-        self.node = stack.enter_context(rig.node())
+        self.cluster = stack.enter_context(rig.node())
+        self.node = self.cluster.processes["dev"].pid
         self.hub = forge_hub.Client()
         self.agents = []
         self.add_agent("probe", cpus=2)
 
     def add_agent(self, region, cpus):
-        options = ["--region", region, "--memory", "2TiB"]
-        agent = rig.agent(f"agent{len(self.agents)}", "--anchor", cpus=cpus, options=options)
-        self.agents.append(self.stack.enter_context(agent))
+        options = f"--region {region} --memory 2TiB"
+        self.agents.append(rig.add_agent(self.cluster, f"agent{len(self.agents)}", "--anchor", cpus, options))
 
     def submit(self, region, argv, memory=64 * MIB, **spec):
         requirements = {"regions": [region], "memory_bytes": memory}

@@ -13,8 +13,6 @@ import resource
 import socket
 import statistics
 import subprocess
-import tomllib
-from pathlib import Path
 
 import nginx
 from rig import cpu_seconds, node
@@ -57,7 +55,7 @@ def round_trip(pid, url, *options):
 
 
 def measure():
-    with node() as hub:
+    with node() as cluster:
         with open("input", "wb") as file:
             file.writelines([os.urandom(1_000_000)] * MEGABYTES)
         digest, hash_s = hash_input()
@@ -68,9 +66,9 @@ def measure():
                 nginx_in_s, nginx_out_s = round_trip(server.pid, f"https://127.0.0.1:{port}/input", "--cacert", nginx.CERTIFICATE)
             finally:
                 server.terminate()
-        context = tomllib.loads(Path("config/contexts.toml").read_text())["contexts"]["dev"]
-        url = context["urls"][0].replace("http:", "https:") + f"/v1/blobs/{digest}?project=demo"
-        hub_in_s, hub_out_s = round_trip(hub, url, "--cacert", context["ca"], "--oauth2-bearer", context["key"])
+        url = cluster.urls["n1"].replace("http:", "https:") + f"/v1/blobs/{digest}?project=demo"
+        access = "--cacert", cluster.ca, "--oauth2-bearer", cluster.admin_key
+        hub_in_s, hub_out_s = round_trip(cluster.processes["dev"].pid, url, *access)
     ratio = (hub_in_s + hub_out_s) / (nginx_in_s + nginx_out_s + 2 * hash_s)
     return dict(hub_in_s=hub_in_s, hub_out_s=hub_out_s, nginx_in_s=nginx_in_s, nginx_out_s=nginx_out_s, hash_s=hash_s, ratio=ratio)
 

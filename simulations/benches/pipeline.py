@@ -8,19 +8,18 @@ minimap2, samtools, bcftools, docker-registry and skopeo. Prints NDJSON.
 """
 
 import json
-import os
 import random
 import shutil
 import statistics
 import sys
-import tempfile
 import time
 from pathlib import Path
 
 import psutil
 
-sys.path[:0] = [str(Path(__file__).resolve().parents[2] / "hub" / folder) for folder in ("python", "python/tests")]
-from lab import Lab, image, programs
+sys.path[:0] = [str(Path(__file__).resolve().parents[2] / folder) for folder in ("tests/harness", "hub/python/tests")]
+from cluster import Cluster
+from software import image, programs, push
 
 TOOLS = "minimap2 samtools bcftools"
 SAMPLES = [f"s{number}" for number in range(8)]
@@ -105,16 +104,26 @@ def overhead(lab, name):
         print(json.dumps({"run": pattern, "plain_cpu_ms": plain, "image_cpu_ms": contained, "ratio": round(contained / plain, 2)}))
 
 
+class ClusterWithoutTools(Cluster):
+    def launcher(self, name):
+        """Hides this machine's tools from the agent."""
+        if name != "a1":
+            return []
+        hide = "".join(f"mount --bind /dev/null {shutil.which(tool)}; " for tool in TOOLS.split())
+        return ["unshare", "--mount", "sh", "-ec", hide + 'exec "$@"', "-"]
+
+
 def main():
     random.seed(1)
-    hidden = "".join(f"mount --bind /dev/null {shutil.which(tool)}; " for tool in TOOLS.split())
-    with tempfile.TemporaryDirectory() as folder, Lab(Path(folder), f"unshare --mount sh -ec '{hidden}exec \"$@\"' -") as lab:
-        os.chdir(folder)
+    with ClusterWithoutTools() as lab:
+        lab.make_current()
+        lab.start_team()
+        lab.add_agent()
         lab.sh("forge run -- samtools version", 127)
-        name = lab.push(image("tools.tar", programs(TOOLS)))
+        name = push(lab, image("tools.tar", programs(TOOLS)))
         pipeline(lab, name)
         overhead(lab, name)
-        assert lab.log.read_text().count("unpacking an image") == 1
+        assert lab.log("a1").count("unpacking an image") == 1
 
 
 if __name__ == "__main__":

@@ -1,11 +1,14 @@
-"""One node and its agents as separate processes in a temporary directory, for the benchmarks in Python."""
+"""The cluster that the benchmarks in Python measure, and the CPU time and memory of its processes."""
 
 import contextlib
 import os
 import subprocess
-import tempfile
+import sys
+from pathlib import Path
 
-FORGE = os.environ["FORGE"] = os.path.abspath(os.environ.get("FORGE", "target/dist/forge"))
+os.environ.setdefault("FORGE", "target/dist/forge")
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests/harness"))
+from cluster import FORGE, Cluster
 
 
 def forge(*arguments):
@@ -16,43 +19,32 @@ def forge(*arguments):
 
 
 @contextlib.contextmanager
-def running(*arguments):
-    process = subprocess.Popen(
-        [FORGE, *arguments, "-o", "json"], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-    )
-    try:
-        assert process.stdout.readline(), f"forge {arguments[0]} did not start"
-        yield process.pid
-    finally:
-        process.terminate()
-        process.wait()
-
-
-@contextlib.contextmanager
-def agent(name, *invitation, cpus=2, options=()):
-    """Yields the process ID of an agent with a provider of its own. `options` go to `forge agent run`."""
-    provider = forge("provider", "create", name, "-o", "id")
-    forge("agent", "enrol", forge("invite", "--provider", provider, *invitation, "-o", "id"), "--data", name)
-    forge("project", "set", "demo", "--allow-provider", provider)
-    with running("agent", "run", "--data", name, "--cpus", str(cpus), "--allow-project", "demo", *options) as pid:
-        yield pid
-
-
-@contextlib.contextmanager
 def node():
-    """Changes to a new directory, and yields the process ID of a node without agents."""
-    with tempfile.TemporaryDirectory(prefix="forge-bench-") as directory, contextlib.chdir(directory):
-        os.environ["FORGE_CONFIG_DIR"] = os.path.abspath("config")
-        with running("dev", "--agents", "0", "--listen", "127.0.0.1:0", "--data", "hub") as pid:
-            yield pid
+    """Yields a cluster of one node and no agents, as the current context and folder."""
+    with Cluster() as started:
+        started.make_current()
+        started.start_dev("--agents 0")
+        yield started
+
+
+def add_agent(started, name, invitation="", cpus=2, options=""):
+    """Adds an agent with a provider of its own, and returns its process ID."""
+    started.forge(f"provider create {name}")
+    started.forge(f"project set demo --allow-provider {name}")
+    started.add_agent(name, options, cpus, f"--provider {name} {invitation}")
+    return started.processes[name].pid
 
 
 @contextlib.contextmanager
 def cluster(has_anchor=True):
-    """Changes to a new directory, and yields the process IDs of the node and of an anchor, or of two other agents."""
-    agents = [agent("agent", "--anchor")] if has_anchor else [agent("first"), agent("second")]
-    with contextlib.ExitStack() as stack:
-        yield tuple(map(stack.enter_context, [node(), *agents]))
+    """Like `node`, but yields the process IDs of the node and of an anchor, or of two other agents."""
+    with node() as started:
+        if has_anchor:
+            add_agent(started, "agent", "--anchor")
+        else:
+            add_agent(started, "first")
+            add_agent(started, "second")
+        yield [process.pid for process in started.processes.values()]
 
 
 def children(pid):

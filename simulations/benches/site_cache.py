@@ -6,6 +6,7 @@ Prints how often each input crossed the link as NDJSON, and fails if that exceed
 hub directly, so an agent that avoids the cache shows in the figures.
 """
 
+import atexit
 import hashlib
 import json
 import os
@@ -14,11 +15,12 @@ import shutil
 import time
 from pathlib import Path
 
-RECIPE = (Path(__file__).resolve().parents[2] / "hub/packaging/site-cache.conf").read_text()
-
 import nginx
-from wan import ENV, MB, Host, random_file, start_agent, start_hub, within  # changes directory
+from wan import MB, Host, WideAreaCluster, random_file
 
+from cluster import ROOT, wait_until
+
+RECIPE = (ROOT / "hub/packaging/site-cache.conf").read_text()
 MBITS = 50
 RTT_MS = 40
 #: An agent goes back to the cache within this time after a failure.
@@ -35,9 +37,8 @@ def status(path):
 
 
 def start_cache():
-    process = site.start("nginx", *command)
-    assert within(30, lambda: status("/livez") == "200"), Path("nginx.log").read_text()
-    return process
+    cluster.spawn("site", command)
+    wait_until(lambda: status("/livez") == "200", "nginx to start")
 
 
 def sha256(file):
@@ -77,14 +78,16 @@ def corrupt_largest(paths):
         entry.write(bytes(100))
 
 
-start_hub(hub)
+cluster = WideAreaCluster(hub)
+atexit.register(cluster.close)
+cluster.start()
 recipe = RECIPE.replace("hub.example.org:", f"{hub.ip}:").replace("hub.example.org", "localhost")
 recipe = recipe.replace("access_log off;", "")
 command = nginx.prepare(recipe.replace("/var/cache/forge", "cache"), site.ip)
-shutil.copy(ENV["FORGE_CA"], "nginx/forge-ca.pem")
-cache = start_cache()
+shutil.copy(cluster.ca, "nginx/forge-ca.pem")
+start_cache()
 for agent in agents:
-    assert start_agent(agent, "--region", agent.name, "--hub", url, env={"SSL_CERT_FILE": os.path.abspath(nginx.CERTIFICATE)})
+    cluster.add_agent(agent.name, f"--region {agent.name} --hub {url}", variables={"SSL_CERT_FILE": os.path.abspath(nginx.CERTIFICATE)})
 
 random_file("large", 200 * MB)
 draw("four agents", "large", agents, 1.2)
@@ -114,11 +117,10 @@ for agent in agents[:2]:
 random_file("abandoned", 50 * MB)
 start = hub.delivered_bytes
 first = submit(agents[0], "abandoned")
-assert within(60, lambda: hub.delivered_bytes > start + MB)
+wait_until(lambda: hub.delivered_bytes > start + MB)
 draw("first reader cancelled", "abandoned", agents[1:], 1.5, lambda: hub.forge("cancel", first))
 
-cache.terminate()
-cache.wait()
+cluster.stop("site")
 random_file("direct", 5 * MB)
 draw("cache down", "direct", agents, 5)
 start_cache()

@@ -17,16 +17,21 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-# Importing wan changes the working directory.
-NEXT = os.path.abspath(os.environ["FORGE_NEXT"])
-
 import wan
 
+from cluster import wait_until
+
+NEXT = os.path.abspath(os.environ["FORGE_NEXT"])
 CONNECTIONS = 50
 REFUSALS_MAX = 100
 # The agent is too small for this job, so it stays queued.
 QUEUED_JOB = {"kind": "command", "allow_wait": True, "requirements": {"cpus": 64}, "spec": {"argv": ["true"]}}
 LONG_TASK = "echo started >> shared/starts; until [ -e shared/done ]; do sleep 0.2; done"
+
+
+class InstalledCluster(wan.WideAreaCluster):
+    def binary(self, name):
+        return wan.FORGE if name == "agent" else self.folder / "forge"
 
 
 def install(binary):
@@ -44,9 +49,9 @@ def request_all(client, node, method, paths, body=None):
     """Sends a request for each path, and returns the responses in no particular order."""
 
     def send(share):
-        tls = ssl.create_default_context(cafile=wan.ENV["FORGE_CA"])
+        tls = ssl.create_default_context(cafile=os.environ["FORGE_CA"])
         connection = http.client.HTTPSConnection(node.ip, 7400, context=tls, timeout=60)
-        headers = {"Authorization": f"Bearer {wan.ENV['FORGE_KEY']}", "Content-Type": "application/json"}
+        headers = {"Authorization": f"Bearer {os.environ['FORGE_KEY']}", "Content-Type": "application/json"}
         responses = []
         refusal_count = 0
         while len(responses) < len(share):
@@ -74,24 +79,22 @@ def releases(client):
     return {member["version"] for member in client.json("cluster", "status")["members"]}
 
 
-def start_long_task(client, agent):
+def start_long_task(cluster):
     Path("shared").mkdir()
     Path("shared").chmod(0o777)
-    assert wan.start_agent(agent, f"--volume=shared={wan.WORK}/shared:rw"), "the agent does not start"
-    task = client.start("task", wan.FORGE, "run", "--volume", "shared:rw", "--", "sh", "-c", LONG_TASK)
-    assert wan.within(60, Path("shared/starts").exists), "the task does not start"
-    return task
+    cluster.add_agent("agent", f"--volume=shared={cluster.folder}/shared:rw")
+    cluster.spawn("client", [wan.FORGE, "run", "--volume", "shared:rw", "--", "sh", "-c", LONG_TASK])
+    wait_until(Path("shared/starts").exists, "the task to start")
+    return cluster.processes["client"]
 
 
-def main(job_count=9000):
-    nodes = [wan.Host(name) for name in ("n1", "n2", "n3")]
+def main(cluster, nodes, job_count=9000):
     client = wan.Host("client")
-    agent = wan.Host("agent", rtt=75)
+    wan.Host("agent", rtt=75)
     install(wan.FORGE)
-    wan.start_hub(*nodes, binary=f"{wan.WORK}/forge")
-    wan.ENV["FORGE_URL"] = ",".join(f"https://{node.ip}:7400" for node in nodes)
+    cluster.start(len(nodes))
     forge(client, "project", "create", "counter")
-    task = start_long_task(client, agent)
+    task = start_long_task(cluster)
     jobs = request_all(client, nodes[0], "POST", ["/v1/jobs"] * job_count, QUEUED_JOB)
 
     for node in nodes:
@@ -129,4 +132,6 @@ def main(job_count=9000):
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:]))
+    hosts = [wan.Host(name) for name in ("n1", "n2", "n3")]
+    with InstalledCluster(*hosts) as started:
+        main(started, hosts, *map(int, sys.argv[1:]))

@@ -1,16 +1,16 @@
 """A wide-area network on one machine: a network namespace for each host, joined by a router in a thread of this process.
 
 Needs root, /dev/net/tun, iproute2, nsenter and $FORGE. No packet can leave the namespaces, which vanish with the script.
-KEEP=1 keeps the working folder with all logs.
 
     hub, far = Host("hub"), Host("far", rtt=150, loss=0.01, down=20, up=5)   # ms, each way, Mbit/s
-    start_hub(hub); start_agent(far, cpus=4)
-    hub.forge("run", "--", "true")
+    with WideAreaCluster(hub) as cluster:
+        cluster.start()
+        cluster.add_agent("far", cpus=4)
+        hub.forge("run", "--", "true")
 
 A host's attributes can be changed at any time. `apart(a, b, ms)` sets the round trip of one pair.
 """
 
-import atexit
 import ctypes
 import fcntl
 import heapq
@@ -19,27 +19,21 @@ import json
 import os
 import random
 import select
-import shutil
 import signal
 import socket
 import struct
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-FORGE = os.path.abspath(shutil.which(os.environ.get("FORGE", "target/dist/forge")) or sys.exit("set FORGE"))
+from rig import FORGE, Cluster
+
 MB = 1_000_000
 QUEUE_SECONDS = 0.2  # a limited link drops what would have to wait longer
-WORK = tempfile.mkdtemp(prefix="wan-")
-os.chmod(WORK, 0o755)
-os.chdir(WORK)
-ENV = {k: v for k, v in os.environ.items() if not k.startswith("FORGE_") and "proxy" not in k.lower()}
-ENV["FORGE_CONFIG_DIR"] = f"{WORK}/config"
 
-_by_address, _by_tun, _rtts, _children = {}, {}, {}, []
+_by_address, _by_tun, _rtts, _by_name = {}, {}, {}, {}
 _poll, _numbers = select.epoll(), itertools.count(1)
 
 
@@ -55,6 +49,7 @@ class Host:
         self.sh(f"ip link set lo up && ip link set wan mtu {mtu} txqueuelen 10000 up")
         self.new_address()
         _by_tun[self._tun] = self
+        _by_name[name] = self
         _poll.register(self._tun, select.EPOLLIN)
 
     def _create(self):
@@ -79,10 +74,10 @@ class Host:
     def _argv(self, argv):
         return ["nsenter", f"--net={self._namespace}", *map(str, argv)]
 
-    def run(self, *argv, timeout=120, env={}):
+    def run(self, *argv, timeout=120):
         """Returns the finished process, with `ok`, `seconds` and `said` (the end of stderr) added."""
         began = time.monotonic()
-        done = subprocess.run(self._argv(["timeout", "-k3", timeout, *argv]), env=ENV | env, text=True,
+        done = subprocess.run(self._argv(["timeout", "-k3", timeout, *argv]), text=True,
                               stdin=subprocess.DEVNULL, capture_output=True)
         done.ok, done.seconds, done.said = done.returncode == 0, time.monotonic() - began, " ".join(done.stderr.split())[-400:]
         return done
@@ -96,12 +91,6 @@ class Host:
     def json(self, *argv, **options):
         done = self.forge(*argv, "-o", "json", **options)
         return json.loads(done.stdout) if done.ok else {}
-
-    def start(self, name, *argv, env={}):
-        """Starts a process that writes to NAME.out and NAME.log, and is killed when the script ends."""
-        _children.append(subprocess.Popen(self._argv(argv), env=ENV | env, stdin=subprocess.DEVNULL, start_new_session=True,
-                                          stdout=open(f"{name}.out", "w"), stderr=open(f"{name}.log", "a")))
-        return _children[-1]
 
 
 def _arrival(a, b, packet, at, chance):
@@ -142,48 +131,25 @@ def apart(a, b, rtt):
     _rtts[a, b] = _rtts[b, a] = rtt
 
 
-def within(seconds, condition, pause=0.2):
-    end = time.monotonic() + seconds
-    while not (met := condition()) and time.monotonic() < end:
-        time.sleep(pause)
-    return met
+class WideAreaCluster(Cluster):
+    """The current cluster. Its nodes run on `hosts`, and any other process runs on the host of the same name."""
 
+    port = 7400
 
-def start_node(host, *flags, config="", env={}, binary=FORGE):
-    done = host.forge("hub", "init", "--data", host.name, "--listen", f"{host.ip}:7400", *flags)
-    done.ok or cannot(done.said)
-    with open(f"{host.name}/node.toml", "a") as file:
-        file.write(config)
-    host.process = host.start(host.name, binary, "hub", "start", "--no-create", "--data", host.name, "-o", "json", env=env)
-    within(60, lambda: os.path.getsize(f"{host.name}.out")) or cannot(f"{host.name} does not start")
+    def __init__(self, *hosts):
+        super().__init__()
+        self.make_current()
+        self._hosts = {f"n{number}": host for number, host in enumerate(hosts, start=1)}
 
+    def address(self, node):
+        return self._hosts[node].ip
 
-def start_hub(first, *others, flags=(), **options):
-    """A cluster whose project `default` has credits and trusts the provider `lab`."""
-    global _admin
-    _admin = first
-    start_node(first, *flags, **options)
-    ENV.update(FORGE_URL=f"https://{first.ip}:7400", FORGE_CA=f"{WORK}/{first.name}/ca.pem",
-               FORGE_KEY=open(f"{first.name}/admin.key").read().strip())
-    for command in "project credits default 1000000", "provider create lab", "project set default --allow-provider lab":
-        first.forge(*command.split())
-    for host in others:
-        start_node(host, "--join", first.forge("invite", "--node", "-o", "id").stdout.strip(), *flags, **options)
-    within(60, lambda: healthy(first) == 1 + len(others), 1) or cannot("the cluster does not form")
+    def launcher(self, name):
+        hosts = _by_name | self._hosts
+        return hosts[name or "n1"]._argv([])
 
-
-def healthy(host):
-    return sum(m["voter"] and m["state"] == "healthy" for m in host.json("cluster", "status").get("members", []))
-
-
-def start_agent(host, *flags, cpus=1, wait=90, env={}):
-    """Returns whether the agent got ready in time."""
-    with open(f"{host.name}.token", "w") as file:
-        file.write(_admin.forge("invite", "--provider", "lab", "--anchor", "-o", "id").stdout)
-    host.process = host.start(host.name, FORGE, "agent", "run", "--data", host.name, "--token-file", f"{host.name}.token",
-                              "--allow-project", "default", "--cpus", cpus, "--memory", f"{2 * cpus}GiB",
-                              "--disk", f"{8 * cpus}GiB", *flags, env=env)
-    return bool(within(wait, lambda: os.path.getsize(f"{host.name}.out")))
+    def add_agent(self, name, options="", cpus=1, variables=None):
+        super().add_agent(name, f"--memory {2 * cpus}GiB --disk {8 * cpus}GiB {options}", cpus, variables=variables)
 
 
 def random_file(path, size):
@@ -194,15 +160,6 @@ def random_file(path, size):
 
 def cannot(why):
     sys.exit(f"cannot run the benchmark: {why}")
-
-
-@atexit.register
-def _clean_up():
-    for child in _children:
-        if child.poll() is None:
-            os.killpg(child.pid, signal.SIGKILL)
-            child.wait()
-    print(WORK, file=sys.stderr) if os.environ.get("KEEP") else shutil.rmtree(WORK, ignore_errors=True)
 
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))

@@ -6,6 +6,7 @@
 a result differs from that of a local cluster. It then kills the leader three times.
 """
 
+import contextlib
 import itertools
 import json
 import os
@@ -15,10 +16,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from wan import MB, Host, WideAreaCluster, apart, random_file
+
 HURRICANE = (Path(__file__).resolve().parents[2] / "hub/examples/hurricane.sh").read_text()
-
-from wan import ENV, FORGE, MB, Host, apart, healthy, random_file, start_agent, start_hub, within  # changes directory
-
 RTT_MS = 150
 MINUTES = float(os.environ.get("MINUTES", 10))
 
@@ -32,17 +32,17 @@ def seconds(done):
     return done.seconds
 
 
-def stop(*hosts):
-    for host in hosts:
-        host.process.kill()
-        host.process.wait()
+def start(stack, *hosts):
+    cluster = stack.enter_context(WideAreaCluster(*hosts))
+    cluster.start(len(hosts))
+    return cluster
 
 
-def tasks():
+def tasks(stack):
     """Compares the throughput of an agent with four CPUs nearby, far away, and far away with packet loss."""
     hub, agent = Host("tasks-hub"), Host("tasks-agent")
-    start_hub(hub)
-    assert start_agent(agent, cpus=4)
+    cluster = start(stack, hub)
+    cluster.add_agent(agent.name, cpus=4)
     for count, task_s, size in (600, 0.2, 10_000), (60, 2, 100_000):
         walls = []
         for agent.rtt, agent.loss in (0, 0), (RTT_MS, 0), (RTT_MS, 0.01):
@@ -53,15 +53,14 @@ def tasks():
             walls.append(seconds(run))
         near, far, lossy = walls
         report(bench="tasks", count=count, task_s=task_s, bytes=size, near_s=near, far_share=near / far, lossy_share=near / lossy)
-    stop(hub, agent)
 
 
-def transfer():
+def transfer(stack):
     """Compares `forge blob put` and `get` with curl on one HTTP/1.1 connection."""
     hub, client = Host("transfer-hub"), Host("transfer-client", rtt=RTT_MS)
-    start_hub(hub)
-    curl = "curl", "-sSf", "--http1.1", "--cacert", ENV["FORGE_CA"], "-H", f"Authorization: Bearer {ENV['FORGE_KEY']}"
-    blobs = f"{ENV['FORGE_URL']}/v1/blobs"
+    cluster = start(stack, hub)
+    curl = "curl", "-sSf", "--http1.1", "--cacert", cluster.ca, "-H", f"Authorization: Bearer {cluster.admin_key}"
+    blobs = f"{cluster.urls['n1']}/v1/blobs"
     for size, mbits, client.loss in (100, None, 0), (100, 50, 0), (5, 50, 0.01):
         client.up = client.down = mbits
         random_file("ours", size * MB), random_file("theirs", size * MB)
@@ -72,15 +71,15 @@ def transfer():
         curl_down = seconds(client.run(*curl, "-o", "theirs", f"{blobs}/{digest}"))
         ratios = dict(up_of_curl=up / curl_up, down_of_curl=down / curl_down)
         report(bench="transfer", mb=size, mbits=mbits, loss=client.loss, up_s=up, down_s=down, **ratios)
-    stop(hub)
 
 
-def traffic():
+def traffic(stack):
     """Counts what the hub sends for a folder with one small file for each task, and for an agent's own output."""
     hub = Host("traffic-hub", mtu=9000)
     agents = [Host(name, mtu=9000) for name in ("north", "east", "south", "west")]
-    start_hub(hub)
-    assert all(start_agent(agent, "--region", agent.name) for agent in agents)
+    cluster = start(stack, hub)
+    for agent in agents:
+        cluster.add_agent(agent.name, f"--region {agent.name}")
 
     def sent_mb(*options, script):
         before = hub.delivered_bytes
@@ -96,14 +95,13 @@ def traffic():
     output = sent_mb("--region", "west", "--after", "last=in", script="tar c in | cksum") / 20
     report(bench="traffic", folder_crossings=folder, own_output_crossings=output)
     assert folder < 1.5 and output < 0.1, (folder, output)
-    stop(hub, *agents)
 
 
-def round_trips():
+def round_trips(stack):
     """Divides the wall time of a small `forge run` by the delay. In the first run, the agent has no HTTPS connection yet."""
     hub, agent, client = Host("trips-hub"), Host("trips-agent", rtt=RTT_MS), Host("trips-client", rtt=RTT_MS)
-    start_hub(hub)
-    assert start_agent(agent)
+    cluster = start(stack, hub)
+    cluster.add_agent(agent.name)
     counts = []
     for _ in range(6):
         random_file("small", 1000)
@@ -111,7 +109,6 @@ def round_trips():
         counts.append(seconds(run) * 1000 / RTT_MS)
         assert run.stdout == "copied\n" and Path("copy").read_bytes() == Path("small").read_bytes()
     report(bench="round trips", first=counts[0], median=statistics.median(counts[1:]))
-    stop(hub, agent)
 
 
 def built_in_jobs(host):
@@ -144,12 +141,13 @@ def digest_of(host, job):
     return host.json("job", "show", done.stdout.strip())["result"]["digest"]
 
 
-def regions():
+def regions(stack):
     hub, agent = Host("local_hub"), Host("local-agent")
-    start_hub(hub)
-    assert start_agent(agent, cpus=2)
+    cluster = start(stack, hub)
+    cluster.add_agent(agent.name, cpus=2)
     expected = {job: digest_of(hub, job) for job in built_in_jobs(hub)}
-    stop(hub, agent)
+    cluster.kill_all()
+    inputs = cluster.folder
 
     nodes = [Host(f"n{number}", down=50, up=50, loss=0.005) for number in (1, 2, 3)]
     direct, tunnelled, client = Host("direct"), Host("tunnelled"), Host("client")
@@ -158,9 +156,10 @@ def regions():
     for one, other, rtt in (0, 1, 80), (1, 2, 120), (0, 2, 150):
         for a, b in itertools.product(sites[one], sites[other]):
             apart(a, b, rtt)
-    start_hub(*nodes)
-    assert start_agent(direct, cpus=2) and start_agent(tunnelled, cpus=2)
-    ENV["FORGE_URL"] = ",".join(f"https://{node.ip}:7400" for node in nodes)
+    cluster = start(stack, *nodes)
+    cluster.add_agent("direct", cpus=2)
+    cluster.add_agent("tunnelled", cpus=2)
+    os.chdir(inputs)
     term, end = client.json("cluster", "status")["term"], time.monotonic() + 60 * MINUTES
 
     def repeat(action):
@@ -190,14 +189,15 @@ def regions():
 
     gaps = []
     for _ in range(3):
-        leader = nodes[int(client.json("cluster", "status")["leader"][1:]) - 1]
-        stop(leader)
+        leader = cluster.leader()
+        cluster.kill(leader)
         gaps.append(round(write(), 2))
-        leader.process = leader.start(leader.name, FORGE, "hub", "start", "--no-create", "--data", leader.name)
-        assert within(180, lambda: healthy(client) == 3, 1)
+        cluster.resume(leader)
+        cluster.wait_until_healthy(180)
     report(bench="failover", write_after_kill_s=gaps)
 
 
 for bench in (tasks, transfer, traffic, round_trips, regions):
     if bench.__name__ in (sys.argv[1:] or [bench.__name__]):
-        bench()
+        with contextlib.ExitStack() as stack:
+            bench(stack)

@@ -1,4 +1,4 @@
-"""Runs the browser tests against one hub. Usage: `check.py FORGE CHROMIUM DIRECTORY [TEST…]`."""
+"""Runs the browser tests against one hub. Usage: `check.py CHROMIUM [TEST…]`."""
 
 import os
 import pathlib
@@ -19,7 +19,7 @@ SCREENSHOTS = os.environ.get("SCREENSHOTS")
 TIMEOUT_MS = 30_000
 
 
-def main(forge, chromium, directory, *selected):
+def main(chromium, *selected):
     screenshots = pathlib.Path(SCREENSHOTS) if SCREENSHOTS else None
     if screenshots:
         screenshots.mkdir(parents=True, exist_ok=True)
@@ -43,8 +43,8 @@ def main(forge, chromium, directory, *selected):
         print(f"{outcome} {name}: {time.monotonic() - at:.0f} s", *monitor.failures, sep="\n    ", flush=True)
         failures.extend(monitor.failures)
 
-    hub = Hub(forge, pathlib.Path(directory))
-    try:
+    with Hub() as hub:
+        hub.start()
         populate(hub)
         print(f"ok fixtures: {time.monotonic() - started:.0f} s", flush=True)
         with sync_playwright() as playwright:
@@ -61,16 +61,14 @@ def main(forge, chromium, directory, *selected):
             run("failed-job", lambda page, _: workflows.failed_job(page, hub))
             run("add-agent", lambda page, monitor: workflows.add_agent(page, hub, monitor, screenshots))
             run("payout", lambda page, _: workflows.payout(page, hub))
-            run("team", lambda page, monitor: team.first_page(page, hub, monitor, screenshots))
+            run("team", lambda page, monitor: team.first_page(page, monitor, screenshots))
             run("failover", lambda page, _: workflows.failover(page, hub))
             browser.close()
-    finally:
-        hub.stop()
     if failures:
         sys.exit(f"FAIL {len(failures)} failures in {time.monotonic() - started:.0f} s")
     print(f"OK in {time.monotonic() - started:.0f} s")
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("FAIL stopped"))  # Exit through `finally`, which stops the hub.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("FAIL stopped"))  # Exit through `with`, which stops the hub.
     main(*sys.argv[1:])

@@ -7,12 +7,8 @@
 #   SCREENSHOTS  a directory in which to save a screenshot of every page
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-forge=$(realpath "${FORGE:-${CARGO_TARGET_DIR:-$here/../../target}/debug/forge}")
 chromium=$(command -v chromium) && "$chromium" --version >/dev/null 2>&1 || { "$here/../support/skip" "install chromium"; exit; }
 command -v ffmpeg >/dev/null || { "$here/../support/skip" "install ffmpeg"; exit; }
-directory=$(mktemp -d)
-trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$directory"' EXIT
 python=$("$here/../python" "$here/requirements.txt") ||
     { "$here/../support/skip" "Playwright needs Python and a package index"; exit; }
-"$python" "$here/check.py" "$forge" "$chromium" "$directory" "$@" &
-wait $!
+PYTHONPATH=$here/../harness exec "$python" "$here/check.py" "$chromium" "$@"

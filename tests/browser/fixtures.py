@@ -73,7 +73,7 @@ def populate(hub):
         hub.submit("many-shards", "null", {"shards": 200, "sleep_us": 1000}, verify=CHECKED),
     ]
     if shutil.which("ffmpeg"):
-        clip = hub.directory / "video.mp4"
+        clip = hub.folder / "video.mp4"
         source = ["-f", "lavfi", "-i", "testsrc2=s=320x180:r=24:d=4"]
         subprocess.run(["ffmpeg", "-nostdin", "-v", "error", *source, clip], check=True)
         video = {"codec": "libx264", "args": {"preset": "ultrafast", "pix_fmt": "yuv420p"}}
@@ -128,10 +128,8 @@ def add_untrusted_agents(hub):
     agents = []
     for name in ("dishonest", "removed"):
         token = hub.call("POST", "/v1/agents/enrolments", {"provider": provider})["token"]
-        directory = hub.directory / "hub" / name
-        agents.append(hub.start(name, "agent", "enrol", token, "--data", directory)["agent"])
-        hub.processes.pop(name).wait()
-    hub.start("dishonest", "agent", "run", "--data", hub.directory / "hub" / "dishonest", "--cpus", 1, "--lie")
+        agents.append(hub.json(f"agent enrol {token} --data {name}", cwd=hub.folder)["agent"])
+    hub.serve("dishonest", "agent run --data dishonest --cpus 1 --lie")
     hub.call("POST", f"/v1/agents/{agents[1]}/remove", {"reason": "decommissioned"})
     others = [one["id"] for one in hub.call("GET", "/v1/agents")["data"] if not one["anchor"] and one["id"] not in agents]
     hub.call("POST", f"/v1/agents/{others[0]}/quarantine", {"reason": "failing disk"})

@@ -38,7 +38,7 @@ class Monitor:
         self.failures = []
         self.other_origins = []
         context.on("request", lambda request: self.check(
-            request.url.startswith((*hub.urls, *self.other_origins, "data:", "blob:")), f"{request.frame.url} sent a request to another host: {request.url}"))
+            request.url.startswith((*hub.urls.values(), *self.other_origins, "data:", "blob:")), f"{request.frame.url} sent a request to another host: {request.url}"))
         context.on("weberror", lambda error: self.check(False, f"{error.page.url}: {error.error}"))
         context.on("console", lambda message: self.check(
             message.type != "error" or "Failed to load resource" in message.text, f"{message.page.url}: {message.text}"))
@@ -81,7 +81,7 @@ def inspect(page, monitor, name, screenshots):
 
 def crawl(page, hub, monitor, key, project, role, screenshots):
     """Follows all links from `/`, and inspects every job and one page of each type."""
-    log_in(page, hub.urls[0], key, project)
+    log_in(page, hub.url, key, project)
     jobs = [f"/jobs/{job['id']}" for job in hub.call("GET", "/v1/jobs?limit=100")["data"]]
     links, followed, kinds = ["/", *jobs], set(), Counter()
     while links:
@@ -92,7 +92,7 @@ def crawl(page, hub, monitor, key, project, role, screenshots):
         followed.add(link)
         kinds[kind] += 1
         is_shown = (kinds[kind] == 1 or link in jobs) and not FILE.search(link)
-        response = page.goto(hub.urls[0] + link) if is_shown else page.context.request.get(hub.urls[0] + link)
+        response = page.goto(hub.url + link) if is_shown else page.context.request.get(hub.url + link)
         # A step back in time can lead to a moment before the page's job or agent existed.
         is_too_early = response.status == 404 and re.search(r"/[a-z]\d+\?at=\d{4}-", link)
         monitor.check(response.ok or is_too_early, f"{link} returned {response.status}")
@@ -110,14 +110,14 @@ def auth(page, hub, monitor, screenshots):
     page.goto(hub.login_link)
     expect(page.get_by_role("navigation", name="Main")).to_be_visible()
     for name, path in [("not_found", "/jobs/j1"), ("no-such-page", "/nothing")]:
-        page.goto(hub.urls[0] + path)
+        page.goto(hub.url + path)
         inspect(page, monitor, name, screenshots)
     page.context.clear_cookies()
     page.goto(hub.login_link)
     expect(page.get_by_role("alert")).to_contain_text("already been used")
     inspect(page, monitor, "login", screenshots)
-    page.goto(hub.urls[0] + "/jobs?state=failed")
+    page.goto(hub.url + "/jobs?state=failed")
     log_in(page, page.url, hub.client_key)
     monitor.check(page.url.endswith("/jobs?state=failed"), f"login redirected to {page.url}")
-    page.goto(hub.urls[0] + "/cluster")
+    page.goto(hub.url + "/cluster")
     inspect(page, monitor, "forbidden", screenshots)

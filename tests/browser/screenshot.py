@@ -1,16 +1,14 @@
-"""Renews the README's screenshot of the dashboard. Usage: screenshot.py FORGE, with the packages of requirements.txt."""
+"""Renews the README's screenshot of the dashboard.
 
-import os
+Usage: PYTHONPATH=tests/harness python tests/browser/screenshot.py, with the packages of requirements.txt.
+"""
+
 import shutil
-import subprocess
-import sys
-import tempfile
-from pathlib import Path
 
+from cluster import ROOT
 from hub import Hub
 from playwright.sync_api import sync_playwright
 
-ROOT = Path(__file__).resolve().parents[2]
 STUDY = (
     "run --name epidemic -o id --detach --each r0=1.5,2.5,4,8 --each vaccinated=0..0.9..0.05 --input epidemic.py"
     " -- python3 epidemic.py {r0} {vaccinated}"
@@ -18,15 +16,13 @@ STUDY = (
 
 
 def photograph(hub):
-    environment = os.environ | {"FORGE_CONFIG_DIR": str(hub.directory / "config")}
-    command = [hub.forge, *STUDY.split()]
-    job = subprocess.check_output(command, cwd=ROOT / "hub/examples", env=environment, text=True).strip()
+    job = hub.forge(STUDY, cwd=ROOT / "hub/examples")
     assert hub.wait(job) == "succeeded"
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
         page = browser.new_page(viewport={"width": 1280, "height": 1178}, device_scale_factor=1.5)
         page.goto(hub.login_link)
-        page.goto(f"{hub.urls[0]}/jobs/{job}")
+        page.goto(f"{hub.url}/jobs/{job}")
         for label, column in {"Y axis": "attack_rate", "X axis": "vaccinated", "Series": "r0"}.items():
             page.get_by_role("combobox", name=label).select_option(label=column)
         page.get_by_role("button", name="Update plot").click()
@@ -36,9 +32,6 @@ def photograph(hub):
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as directory:
-        started = Hub(os.path.abspath(sys.argv[1]), Path(directory))
-        try:
-            photograph(started)
-        finally:
-            started.stop()
+    with Hub() as started:
+        started.start()
+        photograph(started)

@@ -1,61 +1,47 @@
 """A hub from `forge hub start`, as an invited member sees it."""
 
-import json
-import os
-import pathlib
 import re
-import subprocess
-from contextlib import ExitStack
 from urllib.parse import urljoin
 
 from playwright.sync_api import expect
 
+from cluster import WAIT_SECONDS_MAX, Cluster
 from pages import HEIGHT, inspect
 
-COMMAND_S = 120
 BILLING = re.compile("credit|trust|probation|ledger", re.IGNORECASE)
 
 
 class Person:
     """Runs command lines with one person's configuration."""
 
-    def __init__(self, name, forge, directory, cleanup):
-        self.cleanup = cleanup
-        home = directory / name
-        (home / "bin").mkdir(parents=True)
-        (home / "bin" / "forge").symlink_to(pathlib.Path(forge).resolve())
-        variables = {"PATH": f"{home}/bin:{os.defpath}", "USER": name, "FORGE_CONFIG_DIR": str(home / "config")}
-        self.options = {"shell": True, "cwd": home, "env": variables, "text": True, "stdin": subprocess.DEVNULL}
+    def __init__(self, name, cluster):
+        self.name = name
+        self.cluster = cluster
+        self.variables = {"USER": name, "FORGE_CONFIG_DIR": str(cluster.folder / name)}
 
     def run(self, line):
-        done = subprocess.run(line, capture_output=True, timeout=COMMAND_S, **self.options)
+        done = self.cluster.run(["sh", "-c", line], self.variables, cwd=self.cluster.folder, timeout=WAIT_SECONDS_MAX)
         assert done.returncode == 0, f"{line}: {done.stderr}"
         return done.stdout.strip()
-
-    def start(self, line):
-        """Starts a daemon, and returns the JSON line that it prints when it is ready."""
-        process = subprocess.Popen(f"exec env {line} -o json", stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, **self.options)
-        self.cleanup.enter_context(process)
-        self.cleanup.callback(process.kill)
-        return json.loads(process.stdout.readline())
 
     def submit(self, name, options):
         return self.run(f"forge run --detach -o id --name {name} {options} -- sleep 600")
 
     def open_dashboard(self, page, monitor):
-        url = self.start("forge dashboard --no-open")["url"]
+        url = self.cluster.serve(f"dashboard-{self.name}", "dashboard --no-open", self.variables)["url"]
         monitor.other_origins.append(urljoin(url, "/"))
         page.goto(url)
         expect(page.get_by_role("heading", name="Overview")).to_be_visible()
 
 
-def first_page(page, hub, monitor, screenshots):
+def first_page(page, monitor, screenshots):
     """Checks that the first page says what is free, who is using the rest, and why the member's job is waiting."""
-    with ExitStack() as cleanup:
-        anna, ben, chris = (Person(name, hub.forge, hub.directory, cleanup) for name in ("anna", "ben", "chris"))
-        agent = anna.start("forge hub start --listen 127.0.0.1:0 --data hub")["agent_command"]
-        for host, offer in [("node1", "--cpus 16 --memory 64GiB --gpu none"), ("gpu-box", "--cpus 8 --memory 32GiB --gpu a100:2:80GiB")]:
-            anna.start(f"{agent} --sandbox auto --hostname {host} --data {host} {offer}")
+    with Cluster() as cluster:
+        anna, ben, chris = (Person(name, cluster) for name in ("anna", "ben", "chris"))
+        cluster.variables.update(anna.variables)
+        cluster.start_team()
+        cluster.add_agent("a1", "--hostname node1 --memory 64GiB --gpu none", cpus=16)
+        cluster.add_agent("a2", "--hostname gpu-box --memory 32GiB --gpu a100:2:80GiB", cpus=8)
         ben.run(anna.run("forge invite ben"))
         chris.run(anna.run("forge invite chris"))
         ben.run("forge run --name warm-up --each n=1,2 -- seq 1000")

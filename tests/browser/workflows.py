@@ -42,7 +42,7 @@ def type_into(page, name, text):
 def keyboard(page, hub):
     """Logs in, finds a job, cancels it and submits another, using only the keyboard."""
     hub.submit("by-keyboard", "null", SLOW, hub.client_key)
-    page.goto(hub.urls[0])
+    page.goto(hub.url)
     expect(page.get_by_label("API key")).to_be_focused()
     page.keyboard.type(hub.client_key)
     page.keyboard.press("Enter")
@@ -69,7 +69,7 @@ def keyboard(page, hub):
 def without_javascript(page, hub):
     """Switches the theme, cancels a job and submits another, with JavaScript disabled."""
     hub.submit("no-js", "null", SLOW, hub.client_key)
-    log_in(page, hub.urls[0], hub.client_key)
+    log_in(page, hub.url, hub.client_key)
     page.locator(".menu summary").click()
     page.get_by_role("button", name="Dark").click()
     expect(page.locator("html")).to_have_attribute("data-theme", "dark")
@@ -98,8 +98,8 @@ def cancel(page, reason):
 
 def tasks_by_keyboard(page, hub):
     """Filters a command's tasks by cause, reads a log and retries the failed tasks, using only the keyboard."""
-    log_in(page, hub.urls[0], hub.client_key)
-    page.goto(f"{hub.urls[0]}/jobs/{hub.study}")
+    log_in(page, hub.url, hub.client_key)
+    page.goto(f"{hub.url}/jobs/{hub.study}")
     press(page, "1 task")
     page.wait_for_url("**cause=exit**")
     expect(page.locator("#table tbody tr")).to_have_count(1)
@@ -108,7 +108,7 @@ def tasks_by_keyboard(page, hub):
     expect(page.locator("#stderr")).to_contain_text("<b>singular</b>")
     press(page, "study")
     page.wait_for_url("**#table")
-    page.goto(f"{hub.urls[0]}/jobs/{hub.study}")
+    page.goto(f"{hub.url}/jobs/{hub.study}")
     press(page, "Retry failed…")
     type_into(page, "Time limit", "500ms")
     page.keyboard.press("Enter")
@@ -118,8 +118,8 @@ def tasks_by_keyboard(page, hub):
 
 def tasks_without_javascript(page, hub):
     """Sorts, pages, plots and downloads a command's tasks, and opens a sweep, with JavaScript disabled."""
-    log_in(page, hub.urls[0], hub.client_key)
-    page.goto(f"{hub.urls[0]}/jobs/{hub.study}")
+    log_in(page, hub.url, hub.client_key)
+    page.goto(f"{hub.url}/jobs/{hub.study}")
     first = page.locator("#table tbody th").first
     for task in ("19", "20"):
         page.get_by_role("link", name="loss", exact=True).click()
@@ -148,8 +148,8 @@ def live_log(page, hub):
     counter = {"argv": ["sh", "-c", "n=0; while sleep 0.2; do n=$((n + 1)); echo line $n; done"]}
     requirements = {"memory_bytes": 64 << 20}
     job = hub.submit("counter", "command", counter, hub.client_key, requirements=requirements, priority=9)
-    log_in(page, hub.urls[0], hub.client_key)
-    page.goto(f"{hub.urls[0]}/jobs/{job}")
+    log_in(page, hub.url, hub.client_key)
+    page.goto(f"{hub.url}/jobs/{job}")
     log = page.locator("#stdout pre")
     expect(log).to_contain_text("line 1")
     expect(log).to_contain_text(f"line {len(log.inner_text().splitlines()) + 5}")
@@ -158,7 +158,7 @@ def live_log(page, hub):
 
 def upload(page, hub):
     """Uploads two matrices in the job form and multiplies them."""
-    log_in(page, hub.urls[0], hub.client_key)
+    log_in(page, hub.url, hub.client_key)
     page.get_by_role("link", name="New job").click()
     page.get_by_role("link", name="blas", exact=True).click()
     for name, content in [("A", npy(30, 20, lambda i, j: i + j)), ("B", npy(20, 10, lambda i, j: i - j))]:
@@ -174,13 +174,13 @@ def failed_job(page, hub):
     """Finds two failed jobs, and follows the next step that each one suggests."""
     late = hub.submit("too-late", "null", SLOW, hub.client_key, limits={"deadline": "1s"})
     assert hub.wait(late) == "failed"
-    log_in(page, hub.urls[0], hub.client_key)
+    log_in(page, hub.url, hub.client_key)
     page.locator("#results").get_by_role("link", name="too-late").click()
     expect(page.get_by_text("did not finish within")).to_have_count(1)
     expect(page.get_by_label("Deadline")).to_have_value("2s")
     page.get_by_role("button", name="Retry job").click()
     expect(page.get_by_label("Deadline")).to_have_value("4s")
-    page.goto(f"{hub.urls[0]}/jobs?search=not-a-video")
+    page.goto(f"{hub.url}/jobs?search=not-a-video")
     page.get_by_role("link", name="not-a-video").click()
     expect(page.locator("#failure")).to_contain_text("Invalid data found")
     assert page.locator("main").inner_text().count("Invalid data found") == 1
@@ -190,7 +190,7 @@ def failed_job(page, hub):
 
 def add_agent(page, hub, monitor, screenshots):
     """Creates a provider and a reusable token, starts an agent with it, and revokes it."""
-    log_in(page, hub.urls[0], hub.admin_key)
+    log_in(page, hub.url, hub.admin_key)
     page.get_by_role("link", name="Agents", exact=True).click()
     page.get_by_role("link", name="Add agents").click()
     page.locator("[name=provider]").select_option(label="New provider")
@@ -201,7 +201,7 @@ def add_agent(page, hub, monitor, screenshots):
     inspect(page, monitor, "agent-token", screenshots)
     page.get_by_role("link", name="View new agents").click()
     expect(page.get_by_text("No matching agents")).to_be_visible()
-    hub.start("basement", "agent", "run", "--token", token, "--cpus", 1, "--data", hub.directory / "basement")
+    hub.serve("basement", f"agent run --token {token} --cpus 1 --data basement")
     expect(page.locator("#agents tbody tr")).to_contain_text("basement")
     page.get_by_role("link", name="Add agents").click()
     inspect(page, monitor, "agent-tokens", screenshots)
@@ -213,7 +213,7 @@ def payout(page, hub):
     """Requests two payouts for a provider, then returns one and confirms the other."""
     payable = [one for one in hub.call("GET", "/v1/providers")["data"] if float(one["payable"]) > 0]
     assert payable, "no provider has payable credits"
-    log_in(page, hub.urls[0], hub.admin_key)
+    log_in(page, hub.url, hub.admin_key)
     page.get_by_role("link", name="Agents", exact=True).click()
     page.get_by_role("link", name="Providers", exact=True).click()
     page.get_by_role("link", name=payable[0]["name"], exact=True).click()
@@ -230,7 +230,7 @@ def failover(page, hub):
     hub.split()
     leader = hub.leader()
     here = next(node for node in hub.nodes if node != leader)
-    log_in(page, hub.nodes[here], hub.client_key)
+    log_in(page, hub.urls[here], hub.client_key)
     page.get_by_role("link", name="New job").click()
     page.get_by_role("link", name="null", exact=True).click()
     page.get_by_label("shards").fill("5000")

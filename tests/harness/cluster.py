@@ -1,28 +1,41 @@
-"""A cluster of real processes in the current folder, and the report of a run."""
+"""A cluster of real processes, for every test and benchmark that is written in Python.
+
+    with Cluster() as cluster:
+        cluster.start(3)
+        cluster.add_agent()
+        cluster.kill(cluster.leader())
+        assert cluster.forge("run -- echo hello") == "hello"
+
+$FORGE is the binary to test (default: target/debug/forge). This module needs only the standard library.
+"""
 
 import contextlib
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
+import socket
 import ssl
 import subprocess
 import sys
 import tempfile
 import time
-import traceback
 import urllib.request
 from pathlib import Path
 
-FORGE = os.environ["FORGE"]
-#: The options of every Python call.
-CALL_OPTIONS = {"packages": False, "memory": "200M"}
+ROOT = (Path(__file__).parent / "../..").resolve()
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).absolute()
+_program = os.environ.get("FORGE", TARGET / "debug/forge")
+FORGE = os.path.abspath(shutil.which(_program) or _program)
+WAIT_SECONDS_MAX = 120
 
 
-def wait_for(what, condition, seconds=90):
-    """Return the first true value of `condition()`. A request that fails counts as false."""
+def wait_until(condition, what="a condition", seconds=WAIT_SECONDS_MAX):
+    """Return the first true value of `condition()`. An `OSError`, such as a failed request, counts as false."""
     deadline = time.monotonic() + seconds
+    pause = 0.01
     while True:
         try:
             last = condition()
@@ -31,172 +44,250 @@ def wait_for(what, condition, seconds=90):
         except OSError as error:
             last = error
         assert time.monotonic() < deadline, f"waited {seconds} s for {what}; last got {last!r}"
-        time.sleep(0.3)
+        time.sleep(pause)
+        pause = min(pause * 1.2, 0.3)
 
 
-class Report:
-    """Prints what happens in a run, and counts its failures."""
-
-    def __init__(self, name):
-        self.name = name
-        self.failure_count = 0
-        self._began = time.monotonic()
-
-    def note(self, text):
-        sys.stdout.write(f"[{self.name} {time.monotonic() - self._began:4.0f} s] {text}\n")
-        sys.stdout.flush()
-
-    @contextlib.contextmanager
-    def checking(self, what):
-        """Record an exception as a failure, and go on."""
-        try:
-            yield
-        except Exception as error:
-            self.failure_count += 1
-            detail = error if isinstance(error, AssertionError) else traceback.format_exc(limit=-3)
-            self.note(f"FAIL {what}: {detail}")
+def free_ports(count):
+    with contextlib.ExitStack() as stack:
+        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
 
 
-def run(name, scenario, cluster_type):
-    """Call `scenario(cluster, report)` in a new folder, which is kept if anything fails, and exit."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("FAIL stopped"))
-    folder = tempfile.mkdtemp(prefix=f"forge-{name.replace(':', '-')}-")
-    # Under root, tasks run as another user, who has to reach their folders.
-    os.chmod(folder, 0o711)
-    os.chdir(folder)
-    report = Report(name)
-    with contextlib.closing(cluster_type()) as cluster, report.checking("the run"):
-        scenario(cluster, report)
-    if report.failure_count:
-        report.note(f"FAIL {report.failure_count} checks; the logs are in {folder}")
-    else:
-        report.note("ok")
-        shutil.rmtree(folder, ignore_errors=True)
-    # A normal exit would wait for any executor whose hub is now gone.
-    os._exit(1 if report.failure_count else 0)
+def _replace_environment(variables):
+    os.environ.clear()
+    os.environ.update(variables)
 
 
-class Cluster:
-    """Nodes n1, n2, … on loopback addresses, their agents and their clients. Each has `NAME.out` and `NAME.log`."""
+class Cluster(contextlib.ExitStack):
+    """Nodes n1, n2, …, their agents and their clients. Closing it kills them all.
 
-    def __init__(self, port):
-        self.port = port
-        self.nodes = []
+    Each process has `NAME.out`, `NAME.log` and its data directory `NAME` in `folder`, which is temporary by default.
+    A subclass changes where and how they run by overriding `address`, `binary`, `launcher` or `port`.
+    """
+
+    #: The REST port of every node, or 0 for any free ports.
+    port = 0
+
+    def __init__(self, folder=None):
+        super().__init__()
+        if folder is None:
+            folder = tempfile.mkdtemp(prefix="forge-")
+            self.callback(shutil.rmtree, folder, ignore_errors=True)
+        self.folder = Path(folder).absolute()
+        # Under root, tasks run as another user, who has to reach their folders.
+        self.folder.chmod(0o711)
+        self.callback(self.kill_all)
         self.processes = {}
-        self._launches = {}
-        for name in list(os.environ):
-            if name.startswith(("FORGE_", "AWS_")) or name.lower().endswith("_proxy"):
-                del os.environ[name]
-        os.environ.update(
-            FORGE_CONFIG_DIR=os.path.abspath("config"),
-            XDG_CACHE_HOME=os.path.abspath("cache"),
-            AWS_ACCESS_KEY_ID="test",
-            AWS_SECRET_ACCESS_KEY="test",
-        )
-        Path("shared").mkdir()
-        Path("shared").chmod(0o777)
+        #: The URL of each node, by name.
+        self.urls = {}
+        #: The environment of every process. It leads to this cluster, and never to the developer's own.
+        self.variables = self._own_variables()
+        self.project = "default"
+        self._commands = {}
+        self._invitation = "--agent"
 
-    def close(self):
-        for process in self.processes.values():
-            if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)
-                process.wait()
+    def _own_variables(self):
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("FORGE_", "AWS_"))}
+        programs = [Path(FORGE).parent, Path(sys.executable).parent, *os.get_exec_path(), TARGET / "tools"]
+        modules = [ROOT / "hub/python", *filter(None, inherited.get("PYTHONPATH", "").split(":"))]
+        return inherited | {
+            "FORGE": FORGE,
+            "FORGE_CONFIG_DIR": str(self.folder / "config"),
+            "FORGE_SANDBOX": "auto",
+            "PATH": ":".join(map(str, programs)),
+            "PYTHONPATH": ":".join(map(str, modules)),
+            "XDG_CACHE_HOME": str(self.folder / "cache"),
+            "XDG_DATA_HOME": str(self.folder / "data"),
+        }
+
+    def make_current(self):
+        """Give this process the cluster's folder and variables, and no proxy, until the cluster is closed."""
+        self.callback(os.chdir, os.getcwd())
+        self.callback(_replace_environment, dict(os.environ))
+        os.chdir(self.folder)
+        _replace_environment({name: value for name, value in self.variables.items() if "_proxy" not in name.lower()})
+        self.variables = os.environ
+
+    # Where and how processes run
+
+    def address(self, node):
+        return "127.0.0.1"
 
     def binary(self, name):
         """Return the path that a node or an agent is started from."""
         return FORGE
 
-    def environment(self, role):
-        """Return the variables for a process whose role is `node`, `agent` or `client`."""
-        return os.environ
+    def launcher(self, name):
+        """Return the words that precede the command of a process. `name` is None for a short command of a client."""
+        return []
 
-    def start(self, node_count, settings=""):
-        """Start the nodes and two agents. `settings` go into node.toml."""
-        self.add_node("n1", settings)
-        os.environ["FORGE_KEY"] = Path("n1/admin.key").read_text().strip()
-        os.environ["FORGE_CA"] = os.path.abspath("n1/ca.pem")
-        self._tls = ssl.create_default_context(cafile="n1/ca.pem")
-        for number in range(2, node_count + 1):
+    # Starting, with one method for each of the product's commands that create a cluster
+
+    def start(self, node_count=1, settings=""):
+        """Start nodes from `forge hub init`, with credits and the provider `owner`. `settings` go into node.toml."""
+        for number in range(1, node_count + 1):
             self.add_node(f"n{number}", settings)
         self.wait_until_healthy()
         self.forge("project credits default 1000000")
         self.forge("provider create owner")
         self.forge("project set default --allow-provider owner")
-        for name in ("a1", "a2"):
-            self.add_agent(name)
+        self._invitation = "--provider owner --anchor"
 
-    def add_node(self, name, settings=""):
-        """Start a node, which joins the others if there are any."""
-        line = f"hub init --data {name} --listen {self.address(name)}:{self.port}"
-        if self.nodes:
-            token = json.loads(self.forge("invite --node -o json"))["token"]
-            line += f" --join {token}"
-        self.forge(line, binary=self.binary(name))
-        with open(f"{name}/node.toml", "a") as file:
+    def start_team(self):
+        """Start a team's hub, which bills nothing and becomes the current context. Return its ready line."""
+        ready = self.serve("n1", f"hub start --data n1 --listen {self.address('n1')}:{self.port}")
+        self.urls["n1"] = ready["url"]
+        return ready
+
+    def start_dev(self, options=""):
+        """Start `forge dev`, which becomes the current context. Return its ready line."""
+        ready = self.serve("dev", f"dev --data . --listen {self.address('n1')}:{self.port} {options}")
+        self.urls = {f"n{number}": url for number, url in enumerate(ready["urls"], start=1)}
+        self.project = ready["project"]
+        return ready
+
+    def add_node(self, name, settings="", options=""):
+        """Create and start a node, which joins the others if there are any. `options` go to `forge hub init`."""
+        if self.urls:
+            options += f" --join {self.forge('invite --node -o id')}"
+        line = f"hub init --data {name} --listen {self.address(name)}:{self.port} {options}"
+        self.spawn(name, [self.binary(name), *shlex.split(line)])
+        assert self.processes[name].wait(WAIT_SECONDS_MAX) == 0, self.log(name)
+        with open(self.folder / name / "node.toml", "a") as file:
             file.write(f"\n{settings}")
         self.start_node(name)
 
-    def start_node(self, name):
+    def start_node(self, name, options=""):
         """Start a node from its data directory, and direct clients to it too."""
-        self.spawn(name, "node", [self.binary(name), "hub", "start", "--no-create", "--data", name, "-o", "json"])
-        wait_for(f"{name} to start", Path(f"{name}.out").read_text)
-        self.nodes.append(name)
-        os.environ["FORGE_URL"] = ",".join(map(self.url, self.nodes))
+        self.urls[name] = self.serve(name, f"hub start --no-create --data {name} {options}")["url"]
+        self.variables.update(FORGE_URL=",".join(self.urls.values()), FORGE_KEY=self.admin_key, FORGE_CA=self.ca)
 
-    def add_agent(self, name):
-        token = self.forge("invite --provider owner --anchor -o id")
-        options = f"--data {name} --token {token} --cpus 8 --memory 8GiB --allow-project default --sandbox auto"
-        paths = [f"--python={sys.executable}", f"--volume=shared={os.path.abspath('shared')}:rw"]
-        self.spawn(name, "agent", [self.binary(name), "agent", "run", "--region", name, *options.split(), *paths])
-        wait_for(f"{name} to start", Path(f"{name}.out").read_text)
+    def add_agent(self, name="a1", options="", cpus=2, invitation=None, variables=None):
+        """Enrol and start an agent that runs the project's programs, and its functions with this interpreter.
 
-    def spawn(self, name, role, command):
-        self._launches[name] = (role, command)
-        variables = self.environment(role)
-        with open(f"{name}.out", "w") as out, open(f"{name}.log", "a") as log:
+        `options` go to `forge agent run`, and `invitation` to `forge invite`.
+        """
+        # For a team, `forge invite` prints a whole command line.
+        token = re.search(r"fa_\S+", self.forge(f"invite {invitation or self._invitation} -o id"))[0]
+        consent = f"--allow-project {self.project} --python {shlex.quote(sys.executable)}"
+        self.serve(name, f"agent run --data {name} --token {token} --cpus {cpus} {consent} {options}", variables)
+
+    # Processes
+
+    def spawn(self, name, command, variables=None):
+        """Start any program in the background, with additional `variables`."""
+        self._commands[name] = (command, variables)
+        with open(self.folder / f"{name}.out", "w") as stdout, open(self.folder / f"{name}.log", "a") as stderr:
             self.processes[name] = subprocess.Popen(
-                command, env=variables, stdin=subprocess.DEVNULL, stdout=out, stderr=log, start_new_session=True
+                [*self.launcher(name), *command],
+                cwd=self.folder,
+                env=self.variables | (variables or {}),
+                stdin=subprocess.DEVNULL,
+                stdout=stdout,
+                stderr=stderr,
+                start_new_session=True,
             )
+
+    def serve(self, name, line, variables=None):
+        """Start `forge LINE` in the background, and return its ready line."""
+        self.spawn(name, [self.binary(name), *shlex.split(line), "-o", "json"], variables)
+        return self._wait_until_ready(name)
+
+    def _wait_until_ready(self, name):
+        stdout = self.folder / f"{name}.out"
+        wait_until(lambda: "\n" in stdout.read_text() or self.processes[name].poll() is not None, f"{name} to start")
+        assert self.processes[name].poll() is None, f"{name} has exited: {self.log(name)[-2000:]}"
+        return json.loads(stdout.read_text().splitlines()[0])
 
     def respawn(self, name):
         """Wait for a process to end, and start it again."""
-        self.processes[name].wait(90)
-        self.spawn(name, *self._launches[name])
+        self.processes[name].wait(WAIT_SECONDS_MAX)
+        self.spawn(name, *self._commands[name])
 
-    def address(self, node):
-        return f"127.0.1.{node[1:]}"
+    def resume(self, name):
+        """Respawn a node or an agent, and wait until it is ready."""
+        self.respawn(name)
+        self._wait_until_ready(name)
 
-    def url(self, node):
-        return f"https://{self.address(node)}:{self.port}"
+    def stop(self, name):
+        """Shut a process down cleanly."""
+        self.processes[name].terminate()
+        code = self.processes[name].wait(WAIT_SECONDS_MAX)
+        assert code == 0, f"{name} exited with {code}: {self.log(name)[-2000:]}"
 
-    def forge(self, line, cwd=None, seconds=60, code=0, binary=FORGE):
-        """Run a command that has to exit with `code`, and return its stdout."""
-        command = [binary, *shlex.split(line)]
-        done = subprocess.run(command, cwd=cwd, input="", capture_output=True, text=True, timeout=seconds)
-        assert done.returncode == code, f"`forge {line}` exited with {done.returncode}: {done.stderr[-600:]}"
+    def kill(self, name):
+        """Crash a process, but not its children."""
+        self.processes[name].kill()
+        self.processes[name].wait()
+
+    def kill_all(self):
+        for process in self.processes.values():
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+
+    def log(self, name):
+        """Return what a process has written to stderr, in all of its runs."""
+        return (self.folder / f"{name}.log").read_text()
+
+    # Clients, which run in the current folder
+
+    def run(self, command, variables=None, **options):
+        """Run any program to its end, with additional `variables`. `options` go to `subprocess.run`."""
+        environment = self.variables | (variables or {})
+        command = [*self.launcher(None), *command]
+        return subprocess.run(command, env=environment, input="", capture_output=True, text=True, **options)
+
+    def forge(self, line, code=0, binary=FORGE, seconds=WAIT_SECONDS_MAX, **options):
+        """Run `forge LINE`, which has to exit with `code`, and return its stripped stdout."""
+        done = self.run([binary, *shlex.split(line)], timeout=seconds, **options)
+        assert done.returncode == code, f"`forge {line}` exited with {done.returncode}: {done.stderr[-2000:]}"
         return done.stdout.strip()
 
+    def json(self, line, **options):
+        """Like `forge`, but return the command's JSON."""
+        return json.loads(self.forge(f"-o json {line}", **options) or "null")
+
+    def sh(self, script, code=0):
+        """Run a Bash script. Return its stdout, or its stderr if it is expected to fail with `code`."""
+        done = self.run(["bash", "-ec", script])
+        assert done.returncode == code, done.stderr[-4000:]
+        return done.stderr if code else done.stdout
+
     def get(self, path, node="n1"):
-        """Send one request, without retries."""
-        headers = {"Authorization": f"Bearer {os.environ['FORGE_KEY']}"}
-        request = urllib.request.Request(self.url(node) + path, headers=headers)
-        with urllib.request.urlopen(request, timeout=10, context=self._tls) as response:
-            return json.load(response)
+        """Send one request to a node, without retries."""
+        request = urllib.request.Request(self.urls[node] + path, headers={"Authorization": f"Bearer {self.admin_key}"})
+        with urllib.request.urlopen(request, timeout=10, context=ssl.create_default_context(cafile=self.ca)) as reply:
+            return json.load(reply)
+
+    # The cluster's state
+
+    @property
+    def nodes(self):
+        return list(self.urls)
+
+    @property
+    def admin_key(self):
+        return (self.folder / "n1/admin.key").read_text().strip()
+
+    @property
+    def ca(self):
+        return str(self.folder / "n1/ca.pem")
 
     def members(self):
-        """Return the status of each node, by name."""
-        members = self.get("/v1/cluster")["members"]
-        return {node: member for node in self.nodes for member in members if self.address(node) in member["addr"]}
+        """Return the status of each node by its ID, which is also its name. It is empty if no node responds."""
+        status = json.loads(self.run([FORGE, "cluster", "status", "-o", "json"]).stdout or "{}")
+        return {member["id"]: member for member in status.get("members", [])}
 
     def leader(self):
         def leaders():
             return [node for node, member in self.members().items() if member["role"] == "leader"]
 
-        return wait_for("a leader", leaders)[0]
+        return wait_until(leaders, "a leader")[0]
 
-    def wait_until_healthy(self):
+    def wait_until_healthy(self, seconds=WAIT_SECONDS_MAX):
         def is_healthy():
             voters = [member["state"] for member in self.members().values() if member["voter"]]
             return voters == ["healthy"] * len(self.nodes)
 
-        wait_for("all nodes to be healthy", is_healthy)
+        wait_until(is_healthy, "all nodes to be healthy", seconds)

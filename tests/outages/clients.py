@@ -7,8 +7,7 @@ import time
 from pathlib import Path
 
 import forge_hub
-
-from cluster import CALL_OPTIONS
+from scenario import CALL_OPTIONS
 
 OPTIONS = CALL_OPTIONS | {"volumes": "shared:rw"}
 

@@ -71,4 +71,4 @@ def step_clocks(seconds):
 
 def transfer_leadership(cluster):
     successor = cluster.nodes[cluster.nodes.index(cluster.leader()) - 1]
-    cluster.forge(f"cluster set --leader {cluster.members()[successor]['id']}")
+    cluster.forge(f"cluster set --leader {successor}")

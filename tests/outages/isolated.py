@@ -2,10 +2,12 @@
 
 import os
 import shlex
+import string
 import subprocess
 from pathlib import Path
 
 from cluster import Cluster
+from scenario import add_agents
 
 HERE = Path(__file__).resolve().parent
 
@@ -15,29 +17,35 @@ def system(line):
 
 
 class IsolatedCluster(Cluster):
-    def __init__(self):
-        assert "ISOLATE" in os.environ, "start this with check.sh, which isolates its mounts and firewall rules"
-        super().__init__(port=7400)
-        self._mounts = []
-        system("ip link set lo up")
-        subprocess.run(["cc", "-O1", "-U_FORTIFY_SOURCE", "-shared", "-fPIC", "-oshim.so", HERE / "shim.c"], check=True)
+    port = 7400
 
-    def close(self):
-        super().close()
-        for folder in self._mounts:
-            system(f"umount --lazy {folder}")
+    def __init__(self, folder):
+        assert "ISOLATE" in os.environ, "start this with check.sh, which isolates its mounts and firewall rules"
+        super().__init__(folder)
+        self.variables.update(AWS_ACCESS_KEY_ID="test", AWS_SECRET_ACCESS_KEY="test")
+        system("ip link set lo up")
+        compiler = ["cc", "-O1", "-U_FORTIFY_SOURCE", "-shared", "-fPIC"]
+        subprocess.run([*compiler, "-o", self.folder / "shim.so", HERE / "shim.c"], check=True)
 
     def start(self, node_count, settings="", disk=None):
-        """Start the cluster. With `disk`, each node gets a file system of that size."""
+        """Start the nodes and two agents. With `disk`, each node gets a file system of that size."""
         if disk:
             for number in range(1, node_count + 1):
                 Path(f"n{number}").mkdir()
                 system(f"mount -t tmpfs -o size={disk},mode=700 none n{number}")
-                self._mounts.append(f"n{number}")
+                self.callback(system, f"umount --lazy n{number}")
         super().start(node_count, settings)
+        add_agents(self)
 
-    def environment(self, role):
+    def address(self, node):
+        """Give each node its own address, so that a firewall rule can cut it off."""
+        return f"127.0.1.{node[1:]}"
+
+    def launcher(self, name):
         """Load the shim, which obeys the folder `shim/ROLE`."""
-        shim = Path("shim", role).absolute()
+        if name is None:
+            return []
+        role = {"n": "node", "a": "agent"}.get(name.rstrip(string.digits), "client")
+        shim = self.folder / "shim" / role
         shim.mkdir(parents=True, exist_ok=True)
-        return os.environ | {"LD_PRELOAD": os.path.abspath("shim.so"), "OUTAGE_SHIM": str(shim)}
+        return ["env", f"LD_PRELOAD={self.folder}/shim.so", f"OUTAGE_SHIM={shim}"]

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import faults
 import store
-from cluster import run
-from isolated import IsolatedCluster
 from faults import OUTAGE_SECONDS
+from isolated import IsolatedCluster
+from scenario import run
 from workload import Workload, announce, release
 
 #: How long three nodes lack only their leader, before the others fail too.

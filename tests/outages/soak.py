@@ -13,11 +13,11 @@ import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-import forge_hub
-
 import faults
-from cluster import CALL_OPTIONS, run, wait_for
+import forge_hub
+from cluster import wait_until
 from isolated import IsolatedCluster
+from scenario import CALL_OPTIONS, run
 
 MIB = 1 << 20
 #: A result has to outlast an outage and its client's return.
@@ -104,7 +104,7 @@ class Soak:
             thread.start()
         time.sleep(minutes * 60)
         self.is_over.set()
-        wait_for("all steps to end", lambda: not any(thread.is_alive() for thread in threads), STEP_SECONDS_MAX)
+        wait_until(lambda: not any(thread.is_alive() for thread in threads), "all steps to end", STEP_SECONDS_MAX)
         self.pool.shutdown(wait=False)
         self.report.note(f"completed {dict(self.counts)}, through {len(self.snapshots)} snapshots")
         with self.report.checking("snapshots"):
@@ -204,11 +204,11 @@ class Soak:
         """Check that retention takes every job, and that their files leave every disk."""
         cluster = self.cluster
         cluster.forge("project set default --retention 1s --yes")
-        wait_for("all jobs to be deleted", lambda: not cluster.get("/v1/jobs")["data"])
+        wait_until(lambda: not cluster.get("/v1/jobs")["data"], "all jobs to be deleted")
         leftover_mib = sum(blob["bytes"] for blob in cluster.get("/v1/blobs?limit=500")["data"]) / MIB
         self.report.note(f"{leftover_mib:.1f} MiB of uploads are left")
         assert leftover_mib <= LEFTOVER_MIB_MAX, "uploads outlive their jobs"
-        wait_for("the files to go", lambda: max(disk_mib(f"{node}/blobs") for node in cluster.nodes) < leftover_mib + 2)
+        wait_until(lambda: max(disk_mib(f"{node}/blobs") for node in cluster.nodes) < leftover_mib + 2, "the files to go")
 
     def check_log(self):
         pruned = sorted(map(str, Path("pruned").glob("*.forge")))

@@ -13,8 +13,7 @@ import time
 from pathlib import Path
 
 import numpy
-
-from cluster import FORGE, wait_for
+from cluster import FORGE, wait_until
 from isolated import HERE
 
 #: A file of this many lines exceeds the buffers of a connection, and needs no multipart upload.
@@ -94,15 +93,15 @@ class Workload:
             self._start_python(name, [f"{name}-{number}" for number in range(3)])
         self._start_snakemake()
         for task in ("running-0", "queued-0", "map-0", "map-1", "executor-0", "executor-1", "snakemake-0"):
-            wait_for(f"{task} to start", Path(f"shared/{task}.starts").exists)
-        wait_for("the job `planning`", lambda: self._phase("planning"))
+            wait_until(Path(f"shared/{task}.starts").exists, f"{task} to start")
+        wait_until(lambda: self._phase("planning"), "the job `planning`")
 
         for name in HOLDS.keys() - {"planning"}:
             hold(name)
         self._start_command("saving", "a1", "begun")
         self._start_python("download", ["download"])
         self._start_command("delivering", "a2", "begun")
-        wait_for("delivering-0 to start", Path("shared/delivering-0.starts").exists)
+        wait_until(Path("shared/delivering-0.starts").exists, "delivering-0 to start")
         self._start_command("fetching", "a2", "begun")
         self._wait_for_phases("fetching", "delivering", "saving", "download")
         self._start_product("reducing", 137)
@@ -118,7 +117,7 @@ class Workload:
 
     def _spawn(self, name, tasks, command):
         self._tasks[name] = tasks
-        self._cluster.spawn(name, "client", command)
+        self._cluster.spawn(name, command)
 
     def _start_command(self, name, agent, event, task_count=1):
         tasks = [f"{name}-{number}" for number in range(task_count)]
@@ -168,9 +167,9 @@ class Workload:
 
     def _wait_for_phases(self, *names):
         for name in names:
-            wait_for(f"`{name}` to be {PHASES[name]}", lambda name=name: self._phase(name) == PHASES[name])
+            wait_until(lambda name=name: self._phase(name) == PHASES[name], f"`{name}` to be {PHASES[name]}")
             if name in HOLDS:
-                wait_for(f"`{name}` to be held", HOLDS[name].read_bytes)
+                wait_until(HOLDS[name].read_bytes, f"`{name}` to be held")
 
     def check(self):
         """Wait for the clients, and check their results, what they printed, and how often each task started."""

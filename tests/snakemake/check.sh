@@ -9,7 +9,7 @@ skip() { exec "$here/../support/skip" "the Snakemake workflows require $1"; }
 
 FORGE=$(realpath -m "${FORGE:-${CARGO_TARGET_DIR:-$here/../../target}/debug/forge}")
 package=$(realpath "$here/../../hub/python")
-export FORGE PYTHONPATH=$package:$package/tests
+export FORGE PYTHONPATH=$package:$here/../harness
 unset PYTHONDONTWRITEBYTECODE # Compiling Snakemake again would take most of the CPU time of each job.
 
 [ -n "${1:-}" ] || skip "a checkout of Snakemake's source"

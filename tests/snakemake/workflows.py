@@ -13,7 +13,7 @@ import tempfile
 import textwrap
 from pathlib import Path
 
-from lab import Lab
+from cluster import Cluster
 
 #: The share of the drawn workflows that must give the expected files.
 PASSING_PERCENT_MIN = 95
@@ -138,7 +138,9 @@ def main(stack):
         print(*(source.name for source in sources), sep="\n")
         return True
 
-    lab = stack.enter_context(Lab(scratch))
+    lab = stack.enter_context(Cluster(scratch))
+    lab.start_team()
+    lab.add_agent()
     skips_tutorial = options.only and "tutorial" not in options.only
     tutorial_passes = skips_tutorial or judge(tutorial(options.source, work), work, lab) == "same"
     verdicts = [judge(source, work, lab) for source in sources]

@@ -5,8 +5,7 @@ import os
 import time
 
 import forge_hub
-
-from cluster import CALL_OPTIONS
+from scenario import CALL_OPTIONS
 
 
 def count_start(name):

@@ -6,7 +6,7 @@ import re
 import tempfile
 from pathlib import Path
 
-from cluster import wait_for
+from cluster import wait_until
 from installation import NEW, OLD
 from traffic import TASK_OPTIONS, balance, check_nothing_ran_twice
 
@@ -33,7 +33,7 @@ class History:
         cluster.forge(f"job wait {self._sweep}")
         # The sweep moves to disk, while the estimate stays in the state.
         cluster.forge("cluster set --retire-after 1s")
-        wait_for("the sweep to retire", lambda: cluster.get("/v1/events?type=job.retired")["data"])
+        wait_until(lambda: cluster.get("/v1/events?type=job.retired")["data"], "the sweep to retire")
         cluster.forge("cluster set --retire-after 1h")
         self._estimate = cluster.forge(ESTIMATE)
         cluster.forge(f"job wait {self._estimate}")

@@ -4,7 +4,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from cluster import wait_for
+from cluster import wait_until
 from installation import NEW, OLD
 from traffic import TASK_OPTIONS
 
@@ -47,7 +47,7 @@ def interrupt_upgrade(stuck_nodes):
 
     with subprocess.Popen([OLD, "cluster", "upgrade", "--yes"]) as command:
         try:
-            wait_for("the barrier", are_waiting)
+            wait_until(are_waiting, "the barrier")
         finally:
             command.kill()
 
@@ -68,11 +68,11 @@ def straggler(cluster, report):
     cluster.forge("cluster set --leader n1")
     install_until_checked(cluster, "n1")
     interrupt_upgrade(["n1"])
-    wait_for(
-        "the mismatch",
+    wait_until(
         lambda: (
             cluster.get("/v1/cluster", "n2")["members"][0]["state"] == "incompatible"
         ),
+        "the mismatch",
     )
     report.note("n1 is left behind")
     cluster.forge(f"run {TASK_OPTIONS} -- true")
@@ -92,7 +92,7 @@ def cancelled(cluster, report):
     report.note("all nodes have stopped at the barrier")
     cluster.forge("hub recover --force-i-understand --data n1")
     cluster.resume("n1")
-    os.environ["FORGE_URL"] = cluster.url("n1")
+    os.environ["FORGE_URL"] = cluster.urls["n1"]
     cluster.forge(f"run {TASK_OPTIONS} -- true")
     cluster.forge("audit export all.forge")
     cluster.forge("audit verify all.forge")

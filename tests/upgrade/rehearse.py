@@ -7,10 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-from cluster import run, wait_for
+from cluster import wait_until
 from history import History
 from installation import NEW, OLD, InstalledCluster
 from mishaps import cancelled, straggler
+from scenario import run
 from traffic import TASK_OPTIONS, traffic, wait_for_calls
 
 #: The exit code of `forge audit verify` if it has found no fault, but needs another release for some events.
@@ -43,8 +44,7 @@ def check_refusal(cluster, binary, needed):
 
 
 def crash(cluster):
-    cluster.processes["n1"].kill()
-    cluster.processes["n1"].wait()
+    cluster.kill("n1")
     check_refusal(cluster, NEW, needed=OLD)
     cluster.resume("n1")
     restart(cluster)
@@ -105,7 +105,7 @@ def check_new_node(cluster):
     """A node that has never run the old release joins, and serves the jobs from before the upgrade."""
     cluster.install("n4", NEW)
     cluster.add_node("n4")
-    wait_for("n4 to have the jobs", lambda: job_ids(cluster, "n4") == job_ids(cluster, "n1"))
+    wait_until(lambda: job_ids(cluster, "n4") == job_ids(cluster, "n1"), "n4 to have the jobs")
 
 
 def job_ids(cluster, node):
@@ -116,7 +116,7 @@ def check_restore(cluster, history, backup, node):
     cluster.forge(f"backup verify {backup}", binary=NEW)
     cluster.forge(f"backup restore {backup} --data {node} --listen {cluster.address(node)}:{cluster.port}", binary=NEW)
     cluster.install(node, NEW)
-    cluster.nodes.clear()
+    cluster.urls.clear()
     cluster.start_node(node)
     history.check()
     check_audit(cluster, f"{node}.forge")
@@ -145,7 +145,7 @@ def upgrade(node_count, switch, cluster, report):
     with report.checking("a new node"):
         check_new_node(cluster)
     cluster.forge("backup create new-backup", binary=NEW)
-    cluster.close()
+    cluster.kill_all()
     with report.checking("a downgrade"):
         check_refusal(cluster, OLD, needed=NEW)
     for backup, node in [("old-backup", "n5"), ("new-backup", "n6")]:

@@ -8,7 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from cluster import wait_for
+from cluster import wait_until
 from installation import OLD
 
 TASK_OPTIONS = "--memory 64MiB --volume shared:rw"
@@ -46,7 +46,7 @@ def keep_writing(cluster, stop):
 
 def wait_for_calls():
     wanted = line_count("executor.out") + 3
-    wait_for("the executor to finish more calls", lambda: line_count("executor.out") >= wanted)
+    wait_until(lambda: line_count("executor.out") >= wanted, "the executor to finish more calls")
 
 
 @contextlib.contextmanager
@@ -54,10 +54,10 @@ def traffic(cluster, report):
     """Run a long command, an executor and a stream of writes around the block, and check that none of them suffers."""
     cluster.forge("project create counter")
     options = f"{TASK_OPTIONS} --output long.txt --save long".split()
-    cluster.spawn("command", "client", [OLD, "run", *options, "--", "sh", "-c", LONG_TASK])
-    cluster.spawn("executor", "client", [sys.executable, Path(__file__).with_name("executor.py")])
+    cluster.spawn("command", [OLD, "run", *options, "--", "sh", "-c", LONG_TASK])
+    cluster.spawn("executor", [sys.executable, Path(__file__).with_name("executor.py")])
     for task in ("long-task", "long-call"):
-        wait_for(f"{task} to start", Path(f"shared/{task}.starts").exists)
+        wait_until(Path(f"shared/{task}.starts").exists, f"{task} to start")
     stop = threading.Event()
     with ThreadPoolExecutor() as threads:
         writes = threads.submit(keep_writing, cluster, stop)

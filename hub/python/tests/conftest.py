@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 from cluster import Cluster
-from lab import Lab
 from proxy import Proxy
+from software import agent_software
 
 import forge_hub
 from forge_hub.transport._context import VARIABLES
@@ -81,28 +81,38 @@ def client(hub: forge_hub.LocalClient, proxy: Proxy) -> Iterator[forge_hub.Clien
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
     """Three nodes and an agent in separate processes."""
-    with tempfile.TemporaryDirectory() as folder:
-        # Under root, tasks run as another user, who has to reach their folders.
-        os.chmod(folder, 0o711)
-        started = Cluster(Path(folder))
-        try:
-            started.start()
-            yield started
-        finally:
-            started.stop()
-
-
-@pytest.fixture(scope="session")
-def _lab() -> Iterator[Lab]:
-    with tempfile.TemporaryDirectory() as folder, Lab(Path(folder)) as started:
+    with Cluster() as started:
+        started.start(3)
+        started.add_agent()
         yield started
 
 
 @pytest.fixture
-def lab(_lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Lab:
+def leader_client(cluster: Cluster) -> Iterator[forge_hub.Client]:
+    """A client with an ordinary key that is told only of the leader, and uses the agent's interpreter as it is."""
+    url = cluster.urls[cluster.leader()]
+    with forge_hub.Client(url, cluster.admin_key, cluster.ca) as admin:
+        (project,) = admin.request("GET", "/v1/projects")["data"]
+        request = {"project": project["id"], "label": "tests", "scopes": ["jobs:read", "jobs:write", "blobs"]}
+        key = admin.request("POST", "/v1/keys", request)
+    with forge_hub.Client(url, key["key"], cluster.ca) as client:
+        client._pins_packages = False
+        yield client
+
+
+@pytest.fixture(scope="session")
+def _lab() -> Iterator[Cluster]:
+    with Cluster() as started:
+        started.start_team()
+        started.add_agent()
+        yield started
+
+
+@pytest.fixture
+def lab(_lab: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Cluster:
     """A team's hub as the current context, in an empty folder. The mark `needs` names programs or agents' software."""
     for name in (name for mark in request.node.iter_markers("needs") for name in mark.args):
-        is_declared = any(known.startswith(f"{name}-") for known in _lab.software)
+        is_declared = any(known.startswith(f"{name}-") for known in agent_software(_lab))
         if not (is_declared or shutil.which(name, path=_lab.variables["PATH"])):
             pytest.skip(f"this machine lacks {name}")
     monkeypatch.chdir(tmp_path)

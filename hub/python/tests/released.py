@@ -2,7 +2,7 @@
 
 Run it once for each release, and never replace what a published release has recorded:
 
-    FORGE=target/debug/forge PYTHONPATH=hub/python python3 hub/python/tests/released.py
+    FORGE=target/debug/forge PYTHONPATH=hub/python:tests/harness python3 hub/python/tests/released.py
 
 The keys in the archive belong to a cluster that existed only during that run.
 """
@@ -13,24 +13,19 @@ import base64
 import contextlib
 import hashlib
 import json
-import os
 import pickle
-import shlex
 import struct
-import subprocess
 import sys
 import tarfile
-import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-from cluster import WAIT_SECONDS_MAX, wait_until
+from cluster import FORGE, Cluster, wait_until
 
 import forge_hub
-from forge_hub.transport import _program
 
 RELEASES = Path(__file__).resolve().parents[3] / "tests/releases"
 ADDRESS = "--plain-rest --listen 127.0.0.1:0"
@@ -44,58 +39,23 @@ echo '{"files": '"$1"'}'
 FINISHED = ["pi", "sweep", "reused", "failed", "saved", "added", "calls", "recent"]
 
 
-class Site:
-    """A folder with the files of a hub, in which commands run."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self._variables = _program.environment(str(folder / "config")) | {"XDG_CACHE_HOME": str(folder / "cache")}
-
-    def run(self, line: str) -> subprocess.CompletedProcess[str]:
-        command = [os.path.abspath(_program.find()), "-o", "json", *shlex.split(line)]
-        return subprocess.run(command, cwd=self.folder, env=self._variables, capture_output=True, text=True, input="")
-
-    def forge(self, line: str, code: int = 0) -> Any:
-        """Run a command, check its exit code, and return the JSON that it has printed."""
-        done = self.run(line)
-        assert done.returncode == code, f"{line}: {done.stderr}"
-        return json.loads(done.stdout or "null")
-
-    @contextlib.contextmanager
-    def hub(self, data: str) -> Iterator[forge_hub.Client]:
-        """Run a node, direct all commands to it, and shut it down cleanly."""
-        with self._serve(f"hub start --no-create --data {data} --listen 127.0.0.1:0") as ready:
-            key = (self.folder / "node/admin.key").read_text().strip()
-            self._variables |= {"FORGE_URL": ready["url"], "FORGE_KEY": key}
-            with forge_hub.Client(ready["url"], key) as client:
-                yield client
-
-    def agent(self) -> contextlib.AbstractContextManager[Any]:
-        """Enrol and run an agent."""
-        token = self.forge("invite --provider owner --anchor")["token"]
-        options = f"--hostname worker --cpus 2 --sandbox off --python {shlex.quote(sys.executable)}"
-        return self._serve(f"agent run --data agent --token {token} --allow-project default {options}")
-
-    @contextlib.contextmanager
-    def _serve(self, line: str) -> Iterator[Any]:
-        command = [os.path.abspath(_program.find()), "-o", "json", *shlex.split(line)]
-        path = self.folder / "stderr"
-        with path.open("ab") as log:
-            process = subprocess.Popen(
-                command, cwd=self.folder, env=self._variables, stdout=subprocess.PIPE, stderr=log
-            )
-        with process:
-            try:
-                ready = process.stdout.readline()
-                assert ready, path.read_text()
-                yield json.loads(ready)
-                process.terminate()
-                assert process.wait(WAIT_SECONDS_MAX) == 0, path.read_text()
-            finally:
-                process.kill()
+@contextlib.contextmanager
+def running_node(site: Cluster, name: str) -> Iterator[forge_hub.Client]:
+    """Run a node from its data directory, and shut it down cleanly."""
+    site.start_node(name, "--listen 127.0.0.1:0")
+    with forge_hub.Client(site.urls[name], site.admin_key) as client:
+        yield client
+    site.stop(name)
 
 
-def observe(site: Site, hub: forge_hub.Client) -> dict[str, Any]:
+@contextlib.contextmanager
+def running_agent(site: Cluster) -> Iterator[None]:
+    site.add_agent("a1", "--hostname worker --sandbox off", invitation="--provider owner --anchor")
+    yield
+    site.stop("a1")
+
+
+def observe(site: Cluster, hub: forge_hub.Client) -> dict[str, Any]:
     """Return what users see of the recorded work. None of it changes with time."""
     balances: Counter[str] = Counter()
     for account in hub.request("GET", "/v1/ledger/accounts", all="true")["data"]:
@@ -113,7 +73,7 @@ def _pick(document: dict[str, Any], fields: str) -> dict[str, Any]:
     return {field: document[field] for field in fields.split()}
 
 
-def _observe_job(site: Site, hub: forge_hub.Client, name: str) -> dict[str, Any]:
+def _observe_job(site: Cluster, hub: forge_hub.Client, name: str) -> dict[str, Any]:
     job = hub.job(name).status()
     seen = _pick(job, "id owner state labels credits plan_digest created_at ended_at")
     seen["result"] = job["result"] and job["result"]["digest"]
@@ -121,7 +81,8 @@ def _observe_job(site: Site, hub: forge_hub.Client, name: str) -> dict[str, Any]
         fields = "state exit_code params fields duration_ms attempt finished_at outputs_digest stdout_digest"
         seen["tasks"] = [_pick(task, fields) for task in hub.request("GET", f"/v1/jobs/{job['id']}/tasks")["data"]]
         folder = site.folder / "saved" / name
-        site.run(f"job result {name} --save saved/{name} {'--checkpoints' if name == 'saved' else ''}")
+        options = ["--checkpoints"] if name == "saved" else []
+        site.run([FORGE, "job", "result", name, "--save", folder, *options])
         files = sorted(path for path in folder.glob("**/out/*") if path.is_file())
         listing = [(str(path.relative_to(folder)), path.is_symlink(), path.read_text()) for path in files]
         seen["files"] = {"count": len(files), "sha256": hashlib.sha256(json.dumps(listing).encode()).hexdigest()}
@@ -138,33 +99,33 @@ def _call_abs(hub: forge_hub.Client) -> None:
     hub.job("calls").wait()
 
 
-def _work(site: Site, hub: forge_hub.Client) -> None:
+def _work(site: Cluster, hub: forge_hub.Client) -> None:
     """Leave a record in each table of `jobs.redb`, and both finished and unfinished jobs in the state."""
     (site.folder / "write.sh").write_text(WRITE_SH)
     (site.folder / "counts.csv").write_text("count\n1\n30\n")
-    site.forge("project credits default 1000")
-    site.forge("invite alice")
+    site.json("project credits default 1000")
+    site.json("invite alice")
     project = hub.request("GET", "/v1/projects")["data"][0]["id"]
-    provider = site.forge("provider create owner")["id"]
+    provider = site.json("provider create owner")["id"]
     hub.request("PUT", f"/v1/projects/{project}/providers/{provider}")
-    with site.agent():
-        site.forge("submit monte_carlo model=pi samples=20000 seed=7 --name pi")
-        site.forge(f"run --name sweep --label study=files --env MODE=test {SWEEP}")
-        site.forge(f"run --name reused --reuse sweep --env MODE=test {SWEEP}")
-        site.forge("run --name failed --each n=0..2 --retries 1 -- test {n} != 1", code=3)
+    with running_agent(site):
+        site.json("submit monte_carlo model=pi samples=20000 seed=7 --name pi")
+        site.json(f"run --name sweep --label study=files --env MODE=test {SWEEP}")
+        site.json(f"run --name reused --reuse sweep --env MODE=test {SWEEP}")
+        site.json("run --name failed --each n=0..2 --retries 1 -- test {n} != 1", code=3)
         script = "test -e out && exit 1; mkdir out; echo 1 > out/step; exit 85"
-        site.forge(f"run --name saved --checkpoint out -- sh -c '{script}'", code=1)
+        site.json(f"run --name saved --checkpoint out -- sh -c '{script}'", code=1)
         added = hub.options(name="added", open=True).run(["echo", "first"])
         hub.request("POST", f"/v1/jobs/{added.id}/tasks", {"first": 1, "spec": {"argv": ["echo", "second"]}})
         added.close().wait()
         _call_abs(hub)
-        site.forge("cluster set --retire-after 1s")
+        site.json("cluster set --retire-after 1s")
         wait_until(lambda: len(hub.request("GET", "/v1/events", type="job.retired")["data"]) == len(FINISHED) - 1)
-        site.forge("cluster set --retire-after 10m")
-        site.forge("run --name recent -- echo recent")
-    site.forge(f"run --name unfinished --detach --allow-wait {SWEEP}")
+        site.json("cluster set --retire-after 10m")
+        site.json("run --name recent -- echo recent")
+    site.json(f"run --name unfinished --detach --allow-wait {SWEEP}")
     wait_until(lambda: hub.job("unfinished").status()["state"] == "queued")
-    site.forge("job pause unfinished")
+    site.json("job pause unfinished")
 
 
 def _anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -173,32 +134,34 @@ def _anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo:
     return entry
 
 
-def record(site: Site) -> None:
-    site.forge(f"hub init --data node {ADDRESS}")
-    settings = site.folder / "node/node.toml"
+def record(site: Cluster) -> None:
+    site.json(f"hub init --data n1 {ADDRESS}")
+    settings = site.folder / "n1/node.toml"
     ordinary = settings.read_text()
     # Even this short log then has archive segments.
     settings.write_text(ordinary + "[testing]\nsegment_events = 64\n")
-    with site.hub("node") as hub:
+    with running_node(site, "n1") as hub:
         _work(site, hub)
         seen = observe(site, hub)
-        backup = site.folder / site.forge("backup create backups")["backup"]
+        backup = site.folder / site.json("backup create backups")["backup"]
         manifest = json.loads((backup / "manifest.json").read_text())
-        site.forge(f"audit export log.forge --to-event {manifest['last_index']}")
+        site.json(f"audit export log.forge --to-event {manifest['last_index']}")
     settings.write_text(ordinary)
     # This large file only sets disk space aside, and a node creates it again.
-    (site.folder / "node/log/reserve").unlink()
+    (site.folder / "n1/log/reserve").unlink()
     expected = _pick(manifest, "release format last_index head state")
-    expected["replayed"] = _pick(site.forge("audit verify log.forge --results"), "state_digest jobs balances")
+    expected["replayed"] = _pick(site.json("audit verify log.forge --results"), "state_digest jobs balances")
     expected["seen"] = seen
     folder = RELEASES / expected["release"]
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
     with tarfile.open(folder / "files.tar.gz", "w:gz") as archive:
-        for name in ("node", "backups", "log.forge", "write.sh", "counts.csv"):
+        archive.add(site.folder / "n1", "node", filter=_anonymous)
+        for name in ("backups", "log.forge", "write.sh", "counts.csv"):
             archive.add(site.folder / name, name, filter=_anonymous)
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as scratch:
-        record(Site(Path(scratch)))
+    with Cluster() as cluster:
+        cluster.make_current()
+        record(cluster)

@@ -6,7 +6,8 @@ import time
 from pathlib import Path
 
 import pytest
-from lab import Lab, image, package
+from cluster import Cluster
+from software import image, package
 
 import forge_hub
 
@@ -102,7 +103,9 @@ def test_task_of_a_colleague_gets_only_what_is_offered(tmp_path):
         Path(name).mkdir(parents=True)
     Path("token").write_text("the agent's token")
     Path("repo/.git/config").write_text("[core]\nfsmonitor = touch hacked")
-    with Lab(tmp_path / "hub", options=f"--secret TOKEN=@{tmp_path}/token --volume disk={tmp_path}/disk:rw") as lab:
+    with Cluster(tmp_path / "hub") as lab:
+        lab.start_team()
+        lab.add_agent(options=f"--secret TOKEN=@{tmp_path}/token --volume disk={tmp_path}/disk:rw")
         Path("a.sh").write_text(f"echo $PASSWORD $TOKEN $MINE; cat {tmp_path}/a.sh; touch {tmp_path}/hacked; true")
         options = "--env PASSWORD=swordfish --secret TOKEN --volume disk:rw --input repo/.git/config"
         job = run(lab, f"{options} --input a.sh --each 'x=$(touch hacked)' -- sh a.sh '{{x}}'")

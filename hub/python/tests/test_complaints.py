@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import importlib
 import os
 import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 import zipfile
 from collections.abc import Iterator
@@ -18,13 +16,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import wait_until
+from cluster import Cluster, wait_until
 
 import forge_hub
 from forge_hub import CallError, Client, InvalidRequestError, LocalClient
 from forge_hub.jobs import _output
 from forge_hub.project import _environment
-from forge_hub.transport import _program
 
 REGIONS = ("east", "west")
 
@@ -40,25 +37,16 @@ class Fleet:
 
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
-    with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        # Under root, tasks run as another user, who has to reach their folders.
-        folder.chmod(0o711)
-        hub = stack.enter_context(forge_hub.local(cpus=1, isolate=True))
+    with forge_hub.local(cpus=1, isolate=True) as hub, Cluster() as agents:
+        wheels = agents.folder / "wheels"
+        wheels.mkdir()
+        agents.variables.update(FORGE_URL=hub.url, FORGE_KEY=hub.key, UV_OFFLINE="1", UV_FIND_LINKS=str(wheels))
+        agents.project = "demo"
         provider = hub.request("GET", "/v1/agents")["data"][0]["provider"]
-        (folder / "wheels").mkdir()
-        environment = _program.environment(str(folder / "config"))
-        environment |= {"UV_OFFLINE": "1", "UV_FIND_LINKS": str(folder / "wheels")}
-        agents = {}
         for region in REGIONS:
-            token = hub.request("POST", "/v1/agents/enrolments", {"provider": provider, "anchor": True})["token"]
-            command = [_program.find(), "agent", "run", f"--data={folder / region}", f"--token={token}", "--cpus=1"]
-            command += [f"--region={region}", "--allow-project=demo", "--sandbox=auto"]
-            agents[region] = subprocess.Popen([*command, f"--python={sys.executable}"], env=environment)
-            stack.enter_context(agents[region])
-            stack.callback(agents[region].kill)
+            agents.add_agent(region, f"--region {region}", cpus=1, invitation=f"--provider {provider} --anchor")
         wait_until(lambda: len(hub.request("GET", "/v1/agents", state="ready")["data"]) == 1 + len(REGIONS))
-        yield Fleet(hub, folder, agents)
+        yield Fleet(hub, agents.folder, agents.processes)
 
 
 def watch_until(job: forge_hub.Job[Any], capsys: pytest.CaptureFixture[str], text: str) -> str:

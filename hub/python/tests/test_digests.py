@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from blake3 import blake3
-from lab import Lab
+from cluster import Cluster
 
 from forge_hub import Client, Job
 
@@ -89,6 +89,6 @@ def test_calls_have_the_digest_of_their_values_across_agents_batches_and_retries
     assert reported(failed.retry()) == expected
 
 
-def test_log_verification_reports_the_digest_of_tasks_as_unchecked(lab: Lab) -> None:
+def test_log_verification_reports_the_digest_of_tasks_as_unchecked(lab: Cluster) -> None:
     said = lab.sh("forge run -- true; forge audit export log.forge; forge audit verify log.forge")
     assert "made from files or tasks" in said.partition("not checked")[2]

@@ -168,7 +168,9 @@ def test_joblib_streams_values_and_an_exception_cancels_the_rest(hub: Client) ->
     wait_until(lambda: all(job.done() for job in jobs))
 
 
-def test_grid_search_has_the_local_scores_although_the_leader_is_killed(cluster: Cluster) -> None:
+def test_grid_search_has_the_local_scores_although_the_leader_is_killed(
+    cluster: Cluster, leader_client: forge_hub.Client
+) -> None:
     joblib = pytest.importorskip("joblib")
     pytest.importorskip("sklearn")
     from sklearn.datasets import load_digits
@@ -186,11 +188,11 @@ def test_grid_search_has_the_local_scores_although_the_leader_is_killed(cluster:
         with joblib.parallel_config(backend="forge", client=client, n_jobs=4, memory="500M"):
             return scores()
 
-    with cluster.client() as client, concurrent.futures.ThreadPoolExecutor() as background:
+    with leader_client as client, concurrent.futures.ThreadPoolExecutor() as background:
         remote = background.submit(run, client)
         # Workers have yet to import scikit-learn, and most fits to be submitted.
         wait_until(lambda: remote.done() or any(job.tasks("running") for job in client.jobs()))
-        cluster.kill_leader()
+        cluster.kill(cluster.leader())
         assert not remote.done(), remote.result()
         assert remote.result() == scores()
         assert sum(len(job.tasks("succeeded")) for job in client.jobs()) == 24

@@ -8,7 +8,8 @@ import warnings
 from pathlib import Path
 
 import pytest
-from lab import Lab
+from cluster import Cluster
+from software import agent_software
 
 import forge_hub
 from forge_hub import ForgeWarning
@@ -201,10 +202,12 @@ def test_volume_hides_credentials_and_takes_no_setuid_file(tmp_path, monkeypatch
     monkeypatch.chdir(tmp_path)
     create(f"volume/{name}" for name in ("data", "a/.env", "hub/node.key", "hub/node.toml", "hub/admin.key"))
     Path("volume").chmod(0o777)
-    with Lab(tmp_path, options=f"--volume v={tmp_path}/volume:rw") as lab:
-        if not {"sandbox-full", "sandbox-namespaces"} & set(lab.software):
+    with Cluster(tmp_path) as lab:
+        lab.start_team()
+        lab.add_agent(options=f"--volume v={tmp_path}/volume:rw")
+        if not {"sandbox-full", "sandbox-namespaces"} & set(agent_software(lab)):
             pytest.skip("this machine lacks namespaces")
-        assert "volume/a/.env" in lab.log.read_text()
+        assert "volume/a/.env" in lab.log("a1")
         script = "cp /bin/true v/p; chmod 4755 v/p; chmod 2755 v/p; ln v/a/.env v/b; mv v/hub v/c; grep -rlx text v/"
         for volume in ("v", "v:rw"):
             assert lab.sh(f"forge run --volume {volume} -- sh -c '{script}'") == "v/data\n"

@@ -2,31 +2,28 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
-from cluster import wait_until
-from lab import Lab
+from cluster import Cluster, wait_until
 
 from forge_hub import Client, ForgeWarning
 
 
 def test_every_way_to_read_a_recalled_result_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    with Lab(tmp_path) as lab:
+    with Cluster(tmp_path) as lab:
+        lab.start_team()
         for name, value in lab.variables.items():
             monkeypatch.setenv(name, value)
 
         def start_agent(name: str, invitation: str, options: str = "") -> None:
             lab.sh(f"forge provider create {name}")
-            token = lab.sh(f"forge invite --provider {name} {invitation} -o id").strip()
-            lab.sh(f"forge agent enrol {token} --data {name}")
-            assert lab.start(f"forge agent run --data {name} --cpus 1 {options}").readline()
+            token = lab.forge(f"invite --provider {name} {invitation} -o id")
+            lab.forge(f"agent enrol {token} --data {name}")
+            lab.serve(name, f"agent run --data {name} --cpus 1 {options}")
 
         # With no other agent, nothing can be checked.
-        own = json.loads(lab.sh("forge agent list -o json"))["data"][0]["id"]
-        lab.sh(f"forge agent remove {own} --reason test --yes")
         start_agent("dishonest", "", "--lie")
         hub = lab.enter_context(Client())
         spoilt = hub.kinds.monte_carlo("expr", expression="z0", samples=4000, shard_cells=1000, hist=[-1, 0, 1]).wait()

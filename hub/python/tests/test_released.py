@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import json
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from released import ADDRESS, RELEASES, SWEEP, Site, observe
+from cluster import FORGE, Cluster
+from released import ADDRESS, RELEASES, SWEEP, observe, running_agent, running_node
 
 import forge_hub
 
@@ -25,52 +27,55 @@ def expected(request: pytest.FixtureRequest) -> Any:
 
 
 @pytest.fixture
-def site(expected: Any, tmp_path: Path) -> Site:
+def site(expected: Any, tmp_path: Path) -> Iterator[Cluster]:
     subprocess.run(["tar", "xzf", RELEASES / expected["release"] / "files.tar.gz"], cwd=tmp_path, check=True)
-    return Site(tmp_path)
+    (tmp_path / "node").rename(tmp_path / "n1")
+    with Cluster(tmp_path) as cluster:
+        cluster.make_current()
+        yield cluster
 
 
-def verify(site: Site, arguments: str) -> Any:
-    done = site.run(f"audit verify {arguments}")
+def verify(site: Cluster, arguments: str) -> Any:
+    done = site.run([FORGE, "audit", "verify", *arguments.split(), "-o", "json"])
     assert done.returncode in (0, PARTLY_VERIFIED), done.stdout + done.stderr
     return json.loads(done.stdout)
 
 
-def check_contents(site: Site, hub: forge_hub.Client, expected: Any) -> None:
+def check_contents(site: Cluster, hub: forge_hub.Client, expected: Any) -> None:
     assert observe(site, hub) == expected["seen"]
     # A backup decodes every record of a job or task.
-    site.forge("backup create later")
-    site.forge("audit export later.forge")
+    site.json("backup create later")
+    site.json("audit export later.forge")
     verify(site, f"later.forge --head {expected['head']}")
     # A node would hide unreadable files by rebuilding them from the log, which the next format cannot do.
-    messages = (site.folder / "stderr").read_text()
+    messages = site.log(site.nodes[0])
     assert "corrupt" not in messages
     assert "rebuilding" not in messages
 
 
-def test_data_directory_keeps_its_contents_and_its_jobs_continue(site: Site, expected: Any) -> None:
-    with site.hub("node") as hub:
+def test_data_directory_keeps_its_contents_and_its_jobs_continue(site: Cluster, expected: Any) -> None:
+    with running_node(site, "n1") as hub:
         check_contents(site, hub, expected)
-        with site.agent():
-            site.forge("job resume unfinished")
-            site.forge(f"run --name again --reuse sweep --env MODE=test {SWEEP}")
-            retry = site.forge("job retry failed --failed --detach")["id"]
-            site.forge(f"job wait {retry}", code=3)
-            site.forge("job wait unfinished")
+        with running_agent(site):
+            site.json("job resume unfinished")
+            site.json(f"run --name again --reuse sweep --env MODE=test {SWEEP}")
+            retry = site.json("job retry failed --failed --detach")["id"]
+            site.json(f"job wait {retry}", code=3)
+            site.json("job wait unfinished")
         for name in ("unfinished", "again"):
             assert hub.job(name).status()["result"]["digest"] == expected["seen"]["jobs"]["sweep"]["result"]
         for name in ("again", retry):
             assert hub.job(name).status()["progress"]["reused"] == 2
 
 
-def test_backup_is_verified_and_restored(site: Site, expected: Any) -> None:
-    assert site.forge("backup verify backups")["head"] == expected["head"]
-    site.forge(f"backup restore backups --data restored {ADDRESS}")
-    with site.hub("restored") as hub:
+def test_backup_is_verified_and_restored(site: Cluster, expected: Any) -> None:
+    assert site.json("backup verify backups")["head"] == expected["head"]
+    site.json(f"backup restore backups --data restored {ADDRESS}")
+    with running_node(site, "restored") as hub:
         check_contents(site, hub, expected)
 
 
-def test_export_leads_to_the_same_digests_results_and_balances(site: Site, expected: Any) -> None:
+def test_export_leads_to_the_same_digests_results_and_balances(site: Cluster, expected: Any) -> None:
     report = verify(site, "log.forge")
     assert report["head"] == expected["head"]
     is_same_format = all(checked["check"] != "hashed" for checked in report["ranges"])

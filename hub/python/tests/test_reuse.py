@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 import pytest
-from lab import Lab
+from cluster import Cluster
 
 from forge_hub import Client, ForgeError, ForgeWarning
 
@@ -41,7 +41,7 @@ def test_added_commands_are_reused_under_other_numbers(hub: Client) -> None:
     assert logs == ["3\n", "0\n", "1\n", "2\n"]
 
 
-def test_reuse_says_what_it_has_not_compared(lab: Lab) -> None:
+def test_reuse_says_what_it_has_not_compared(lab: Cluster) -> None:
     for each in ("", "--each n=1,2"):
         line = f"forge run --name compared --reuse compared {each} -- true 2>&1"
         assert "not compared" not in lab.sh(line)

@@ -5,7 +5,8 @@ import json
 from pathlib import Path
 
 import pytest
-from lab import free_ports, image, package
+from cluster import free_ports
+from software import image, package
 
 tests = pytest.importorskip("snakemake.common.tests")
 

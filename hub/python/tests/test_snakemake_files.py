@@ -9,7 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from lab import Lab
+from cluster import Cluster
 
 pytest.importorskip("snakemake")
 
@@ -92,7 +92,9 @@ def volume_lab(tmp_path_factory):
     folder = tmp_path_factory.mktemp("lab")
     (folder / "volume").mkdir()
     (folder / "volume").chmod(0o777)
-    with Lab(folder, options=f"--volume v={folder}/volume:rw", cpus=3) as lab:
+    with Cluster(folder) as lab:
+        lab.start_team()
+        lab.add_agent(options=f"--volume v={folder}/volume:rw", cpus=3)
         yield lab
 
 

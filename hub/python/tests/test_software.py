@@ -8,8 +8,8 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from cluster import wait_until
-from lab import Lab, image, package
+from cluster import Cluster, wait_until
+from software import agent_software, image, package, push
 
 import forge_hub
 
@@ -17,20 +17,20 @@ import forge_hub
 @pytest.mark.needs("oci", "docker-registry", "skopeo")
 def test_image_is_the_same_from_any_source_and_is_prepared_once(lab):
     tool = b"#!/bin/sh\necho $GREETING $(ls /opt/bin) $(type -p env)"
-    name = lab.push(image("a.tar", {"opt/bin/old": b""}, {"opt/bin/tool": tool, "opt/bin/.wh.old": b""}))
+    name = push(lab, image("a.tar", {"opt/bin/old": b""}, {"opt/bin/tool": tool, "opt/bin/.wh.old": b""}))
     lab.sh("skopeo --insecure-policy copy --dest-compress-format zstd docker-archive:a.tar oci-archive:b.tar")
     lab.sh("gzip -1 a.tar")
     for source in ("a.tar.gz", "b.tar", name):
         assert lab.sh(f"forge run --image {source} -- tool") == "hello tool\n"
-    builds = lab.log.read_text().count("unpacking")
+    builds = lab.log("a1").count("unpacking")
     warning, *rest = lab.sh(f"forge run --image {name} -- tool 2>&1").splitlines()
     assert '`Entrypoint` ["false"] has no effect' in warning
     assert rest == ["hello tool"], "nothing is copied"
-    assert lab.log.read_text().count("unpacking") == builds
+    assert lab.log("a1").count("unpacking") == builds
     digest = json.loads(lab.sh(f"skopeo inspect --tls-verify=false docker://{name}"))["Digest"]
     assert f"{name}@{digest}" in lab.sh("forge job show last")
     assert "Read-only" in lab.sh(f"forge run --image {name} -- mkdir /opt/new", 1)
-    other = "arm64" if "oci-amd64" in lab.software else "amd64"
+    other = "arm64" if "oci-amd64" in agent_software(lab) else "amd64"
     assert f"an {other} agent" in lab.sh(f"forge run --image {image('c.tar', architecture=other)} -- true", 2)
 
 
@@ -61,22 +61,23 @@ def test_hostile_image_or_package_touches_nothing_outside(lab):
 def test_software_survives_a_crash_and_is_built_again_after_damage(tmp_path):
     files = {"bin/greet": b"#!/bin/sh\necho hello"}
     line = f"forge run --image {image('g.tar', files)} -- greet; forge run --conda {package('g', files)} -- greet"
-    with Lab(tmp_path) as own:
+    with Cluster(tmp_path) as own:
+        own.start_team()
+        own.add_agent()
 
         def builds_after_running():
             assert own.sh(line) == "hello\nhello\n"
-            return own.log.read_text().count("environment is ready")
+            return own.log("a1").count("environment is ready")
 
         def restart():
-            own.last.kill()
-            own.last.wait()
-            assert own.start(own.last.args.removeprefix("exec ")).readline()
+            own.kill("a1")
+            own.resume("a1")
 
         assert builds_after_running() == 2
         restart()
         assert builds_after_running() == 2
         restart()
-        own.sh(f"find {tmp_path}/agent/environments -name greet -delete")
+        own.sh(f"find {tmp_path}/a1/environments -name greet -delete")
         assert builds_after_running() == 4
 
 
@@ -117,7 +118,7 @@ def test_build_is_shown_and_blocks_no_other_job(lab):
     assert lab.sh(f"forge run --cpus 2 --conda {other} -- greet") == "hello\n"
 
     def gates():
-        folders = [lab.folder / "agent/environments", Path(tempfile.gettempdir())]
+        folders = [lab.folder / "a1/environments", Path(tempfile.gettempdir())]
         return [gate for folder in folders for gate in folder.glob("software-*/env/gate")]
 
     wait_until(gates)

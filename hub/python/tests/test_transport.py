@@ -137,13 +137,13 @@ def test_closed_client_makes_no_requests(client: forge_hub.Client) -> None:
         client.jobs()
 
 
-def test_client_verifies_tls_and_outlasts_the_leader(cluster: Cluster) -> None:
-    with cluster.client() as client:
+def test_client_verifies_tls_and_outlasts_the_leader(cluster: Cluster, leader_client: forge_hub.Client) -> None:
+    with leader_client as client:
         leader = client.url
         with pytest.raises(forge_hub.AuthenticationError, match="not trusted"):
-            forge_hub.Client(leader, cluster.key)
+            forge_hub.Client(leader, cluster.admin_key)
         before = client.kinds.monte_carlo("pi", samples=10_000, seed=1)
-        cluster.kill_leader()
+        cluster.kill(cluster.leader())
         after = client.kinds.monte_carlo("pi", samples=10_000, seed=1)
         assert before.result() == after.result()
         assert client.url != leader

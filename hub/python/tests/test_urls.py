@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 import urllib3
-from cluster import WAIT_SECONDS_MAX, wait_until
-from lab import free_ports
+from cluster import WAIT_SECONDS_MAX, free_ports, wait_until
 
 SECRET = "never-leaves-the-client"
 
@@ -21,8 +20,8 @@ def test_files_come_from_urls_and_go_to_a_bucket_without_their_credentials(lab, 
     user = {"name": "a", "credentials": [{"accessKey": "a", "secretKey": SECRET}], "actions": ["Read", "Write", "List"]}
     Path("users.json").write_text(json.dumps({"identities": [user]}))
     flags = " ".join(f"-{name}={port}" for name, port in ports.items()) + " -volume.max=20 -master.volumeSizeLimitMB=64"
-    lab.start(f"weed server -dir={tmp_path} -ip=127.0.0.1 -s3 -s3.config={tmp_path}/users.json {flags} >&2")
-    server, s3 = lab.last, f"http://127.0.0.1:{ports['s3.port']}"
+    lab.spawn("weed", f"weed server -dir={tmp_path} -ip=127.0.0.1 -s3 -s3.config={tmp_path}/users.json {flags}".split())
+    s3 = f"http://127.0.0.1:{ports['s3.port']}"
     web, large = f"http://127.0.0.1:{ports['filer.port']}/buckets/lab", random.randbytes(9 << 20)
 
     def request(method, url, body=None):
@@ -48,9 +47,9 @@ def test_files_come_from_urls_and_go_to_a_bucket_without_their_credentials(lab, 
     assert request("GET", f"{web}/out/d/link").data == b"x\n"
     rerun = lab.sh(f"{forge} run --output d --save s3://lab/out -- sh -c 'mkdir d; echo x > d/file' 2>&1")
     assert "1 file not from this download, such as `s3://lab/out/d/link`" in rerun
-    server.kill()
+    lab.kill("weed")
     # grep fails if the agent deletes a task's folder meanwhile. The sample sheet shows that the search works.
-    search = f"cd {lab.folder}; grep -rl {SECRET} data agent cache {tmp_path}/samples.csv || true"
+    search = f"cd {lab.folder}; grep -rl {SECRET} n1 a1 cache {tmp_path}/samples.csv || true"
     assert lab.sh(search) == f"{tmp_path}/samples.csv\n"
 
 

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, wait_until
+from cluster import wait_until
 from proxy import Proxy
 
 from forge_hub import Client, InvalidRequestError, LocalClient
@@ -129,8 +129,8 @@ def test_client_closes_during_an_outage(
     client.close()
 
 
-def test_every_node_retires_workers(cluster: Cluster) -> None:
-    with cluster.client() as client:
+def test_every_node_retires_workers(leader_client: Client) -> None:
+    with leader_client as client:
         runner = client.options(packages=False, memory="200M")
         for number, node in enumerate(client._transport.link.urls * 2):
             job = runner.submit(lambda mark: vars(sys).setdefault("mark", mark), number)

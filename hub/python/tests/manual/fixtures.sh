@@ -367,7 +367,8 @@ makefile() {
 }
 
 image_archive() {
-    PYTHONPATH=$PYTHONPATH:$tests python3 -c 'import lab; lab.image("model.tar", {"bin/simulate": b"#!/bin/sh\necho $2"})'
+    PYTHONPATH=$PYTHONPATH:$tests:$tests/../../../tests/harness \
+        python3 -c 'import software; software.image("model.tar", {"bin/simulate": b"#!/bin/sh\necho $2"})'
 }
 
 conda_files() {
