@@ -1,7 +1,6 @@
 //! Rules for the crate dependency graph.
 
 use crate::purity::PURE;
-use crate::source::words;
 use crate::tree::{TREE, root};
 use crate::{Violation, assert_none};
 use serde_json::Value;
@@ -139,13 +138,6 @@ fn openraft_is_only_used_by_the_log() {
     for file in TREE.files.iter().filter(|f| f.path.ends_with("/Cargo.toml") && outside(&f.path)) {
         for (at, line) in file.text.lines().enumerate().filter(|(_, l)| l.trim_start().starts_with("openraft")) {
             violations.push(Violation::at(&file.path, at + 1, format!("only log/ may depend on `{}`", line.trim())));
-        }
-    }
-    for source in TREE.sources.iter().filter(|s| outside(&s.path)) {
-        for name in ["openraft", "openraft_rt", "openraft_rt_tokio"] {
-            let found = words(&source.code, name);
-            violations
-                .extend(found.map(|(line, _)| Violation::at(&source.path, line, format!("`{name}` outside log/"))));
         }
     }
     assert_none(violations);

@@ -34,6 +34,7 @@ pub struct Clock {
 
 impl Clock {
     /// Returns the system's wall clock, which can jump in either direction.
+    #[expect(clippy::disallowed_methods, reason = "this is the one place that reads the system")]
     pub fn system() -> Clock {
         let now = || Timestamp(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64));
         Clock::supplied(Arc::new(now), Arc::new(|bytes| rand::Rng::fill_bytes(&mut rand::rng(), bytes)))

@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn hung_path_takes_one_thread_and_recovers() {
         let path = Path::new("/hung");
-        let (release, released) = std::sync::mpsc::channel::<()>();
+        let (release, released) = std::sync::mpsc::sync_channel::<()>(1);
         assert!(!answers_within(path, Duration::ZERO, move |_| _ = released.recv()));
         assert!(!answers_within(path, Duration::from_millis(20), |_| {}), "the first call is still pending");
         drop(release);

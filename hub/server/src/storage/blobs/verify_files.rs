@@ -120,7 +120,7 @@ mod tests {
     use std::path::PathBuf;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
-    use std::time::{Duration, SystemTime};
+    use std::time::Duration;
 
     /// Returns a clock that advances by 1 ms on every read.
     fn clock() -> Clock {
@@ -140,7 +140,8 @@ mod tests {
     fn write(dir: &BlobDir, digest: &Digest, bytes: &[u8]) {
         fs::write(dir.path(digest), bytes).expect("disk I/O");
         let file = fs::File::options().write(true).open(dir.path(digest)).expect("disk I/O");
-        file.set_modified(SystemTime::now() + Duration::from_secs(1)).expect("disk I/O");
+        let modified = file.metadata().and_then(|metadata| metadata.modified()).expect("disk I/O");
+        file.set_modified(modified + Duration::from_secs(1)).expect("disk I/O");
     }
 
     #[test]
