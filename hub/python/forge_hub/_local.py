@@ -68,7 +68,8 @@ class _Process:
                 start_new_session=True,
             )
         assert self._supervisor.stdin and self._supervisor.stdout
-        self._stdin, self._stdout = self._supervisor.stdin, self._supervisor.stdout
+        self._stdin = self._supervisor.stdin
+        self._stdout = self._supervisor.stdout
         _processes.add(self)
 
     def ready(self) -> dict[str, Any]:
@@ -163,7 +164,8 @@ class LocalClient(Client):
         # one.
         if options.get("memory") is not None or options.get("max_memory") is not None:
             return dict(options)
-        total_cpus, memory = self._capacity["cpus"], self._capacity["memory_bytes"]
+        total_cpus = self._capacity["cpus"]
+        memory = self._capacity["memory_bytes"]
         cpus = options.get("cpus") or 1
         if isinstance(cpus, str):  # A column of the table
             cpus = 1

@@ -143,7 +143,8 @@ def warn(message: str) -> None:
     if origin := warning_origin.get():
         warnings.warn_explicit(plain(message), ForgeWarning, *origin)
         return
-    level, frame = 1, sys._getframe()
+    level = 1
+    frame = sys._getframe()
     while frame.f_back and str(frame.f_globals.get("__package__")).partition(".")[0] in (__package__, "cloudpickle"):
         level, frame = level + 1, frame.f_back
     warnings.warn(plain(message), ForgeWarning, level)

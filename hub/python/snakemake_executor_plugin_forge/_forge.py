@@ -63,7 +63,7 @@ class Forge:
 
     def __init__(self, variables: dict[str, str]) -> None:
         self._program = _program.find()
-        self._variables = os.environ | variables | _program.PATIENT
+        self._variables = os.environ | variables | _program.WAIT_FOR_HUB
         self._lock = threading.Lock()
         #: Whether each running command submits a job.
         self._processes: dict[subprocess.Popen[bytes], bool] = {}

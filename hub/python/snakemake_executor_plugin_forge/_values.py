@@ -142,7 +142,8 @@ def _dtype(value: Any) -> str:
 
 def _globals_used(job: Any) -> dict[str, Any]:
     """Return the Snakefile's variables that a rule names, in its code, its format strings or its helper functions."""
-    known, used = job.rule.run_func.__globals__, {}
+    known = job.rule.run_func.__globals__
+    used = {}
     pending = [job.rule.run_func.__code__]
     while pending:
         code = pending.pop()

@@ -105,7 +105,8 @@ class Bar:
                 bar_format="{l_bar}{bar}| [{elapsed}<{remaining}{postfix}]" if self.unit == "%" else None,
                 dynamic_ncols=True,
             )
-        self._terminal.total, self._terminal.n = total or None, done
+        self._terminal.total = total or None
+        self._terminal.n = done
         self._terminal.set_postfix_str(note)
 
 

@@ -72,7 +72,8 @@ class Executor(concurrent.futures.Executor):
         _check_positive(chunksize=chunksize, buffersize=buffersize)
         if chunksize > 1 and self._pool.sender.inputs.selectors:
             raise ValueError("calls with their own input files need chunksize=1")
-        name, calls = name_of(fn), zip(*iterables, strict=False)
+        name = name_of(fn)
+        calls = zip(*iterables, strict=False)
         deadline = None if timeout is None else time.monotonic() + timeout
         if chunksize == 1:
             unsent: Iterator[Future[Any]] = (self.submit(fn, *args) for args in calls)

@@ -70,7 +70,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         return self._n_jobs
 
     def _open(self) -> None:
-        caller, options = self._caller(), self._options
+        caller = self._caller()
+        options = self._options
         self.terminate()
         self._workers = _pool.Pool(caller, self._n_jobs, options.get("initializer"), options.get("initargs", ()), True)
         self._workers.sender.reduce = _memmaps.share if caller._host else None
@@ -112,7 +113,8 @@ def _gather(futures: list[Future[list[Any]]]) -> Future[Any]:
     """Return a future for the concatenated values, or for the first exception."""
     batch: Future[Any] = Future()
     values: dict[int, list[Any]] = {}
-    count, first = len(futures), threading.Lock()
+    count = len(futures)
+    first = threading.Lock()
 
     def note(position: int, future: Future[list[Any]]) -> None:
         try:

@@ -132,12 +132,14 @@ class Pool:
     ) -> None:
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
-        self.caller, self._max_workers, self._is_for_joblib = caller, max_workers, is_for_joblib
+        self.caller = caller
+        self._max_workers = max_workers
+        self._is_for_joblib = is_for_joblib
         self.size, self._sized_at = max_workers or concurrency(caller), time.monotonic()
         #: Why no call can run any more.
         self.broken: BaseException | None = None
         self._aborted_at = 0.0
-        self.sender = Sender(caller, caller._transport.patient(self._check), os.urandom(16).hex())
+        self.sender = Sender(caller, caller._transport.waiting(self._check), os.urandom(16).hex())
         self._initializer = initializer and functools.partial(initializer, *initargs)
         self.sender.is_executor = not is_for_joblib
         self.sender.tracker.tracks_script = initializer is not None or not is_for_joblib
@@ -364,7 +366,8 @@ class Pool:
         if not self._blocked or time.monotonic() < self._unblocked_at + HORIZON_SECONDS:
             return
         with self._lock:
-            blocked, gone = list(self._blocked.values()), set()
+            blocked = list(self._blocked.values())
+            gone = set()
         for job in {job for call in blocked for job in call.unfinished_jobs()}:
             try:
                 job._status = self._look_up(job.id)._status

@@ -174,7 +174,8 @@ def _put(
                 return
 
     def send_part(node: str, part: int) -> None:
-        start, headers = size * part // PARTS, {"Forge-Part": str(part)}
+        start = size * part // PARTS
+        headers = {"Forge-Part": str(part)}
         length = size * (part + 1) // PARTS - start
         if (offset := ask(node, headers, length)) is not None:
             put(node, headers, offset, length - offset, body(start, offset, length))
@@ -265,7 +266,8 @@ def _get(transport: Transport, path: str, digest: str, file: BinaryIO) -> None:
 
 def _try_get(transport: Transport, path: str, file: BinaryIO) -> str:
     """Append what `file` lacks, and return the digest of all of it."""
-    hasher, size = blake3(), 0
+    hasher = blake3()
+    size = 0
     file.seek(0)
     while present := file.read(CHUNK_BYTES):
         hasher.update(present)
@@ -319,8 +321,10 @@ def _receive(transport: Transport, path: str, at: int, end: int, write: Callable
     def attempt(node: str) -> None:
         while at < min(end, size):
             check_wanted()
-            headers, direct = {"Range": f"bytes={at}-{end - 1}"}, transport.accepts_store()
-            own, accept = headers | {"Forge-Direct": str(int(direct))}, (307, 416) if direct else (416,)
+            headers = {"Range": f"bytes={at}-{end - 1}"}
+            direct = transport.accepts_store()
+            own = headers | {"Forge-Direct": str(int(direct))}
+            accept = (307, 416) if direct else (416,)
             response = transport.send(node, "GET", path, headers=own, stream=True, accept=accept)
             if response.status != 307:
                 return copy(response)

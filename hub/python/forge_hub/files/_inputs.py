@@ -180,7 +180,8 @@ class Inputs:
         if self._kept:
             return self._kept
         entries: list[dict[str, Any]] = []
-        small, size = {}, 0
+        small = {}
+        size = 0
         for path, source in self._shared.items():
             if source.is_dir():
                 entries.append({"path": path, "type": "folder"})
@@ -190,7 +191,8 @@ class Inputs:
                 small[path], size = source.read_bytes(), size + length
             if size > PACK_BYTES:
                 entries += upload_pack(transport, small, "inputs")
-                small, size = {}, 0
+                small = {}
+                size = 0
         entries += upload_pack(transport, small, "inputs")
         for entry in entries:
             if "digest" in entry:
@@ -208,8 +210,9 @@ class Inputs:
                 with source.open("rb") as file:
                     parts = [spool.add(chunk) for chunk in iter(functools.partial(file.read, PACK_BYTES), b"")]
                 files.append((path, 0o555 if source.stat().st_mode & 0o100 else 0o444, parts))
-        for value in (*args, *kwargs.values()) if self.warns else ():
-            self.notice(value, is_argument=True)
+        if self.warns:
+            for value in (*args, *kwargs.values()):
+                self.notice(value, is_argument=True)
         return files
 
     def relocate(self, path: Path) -> Path:

@@ -60,10 +60,11 @@ class InputFilter:
     def __init__(self, project: Path | None = None) -> None:
         #: The outermost folder whose `.gitignore` applies. A repository in the home folder usually ignores everything.
         self._repository = project
-        for folder in (project, *project.parents) if project else ():
-            if os.path.exists(folder / ".git") and str(folder) != os.path.expanduser("~"):
-                self._repository = folder
-                break
+        if project:
+            for folder in (project, *project.parents):
+                if os.path.exists(folder / ".git") and str(folder) != os.path.expanduser("~"):
+                    self._repository = folder
+                    break
         #: The repository's unversioned ignore file, which is weaker than any `.gitignore`.
         self.exclude_file = _exclude_file(self._repository) if self._repository else None
         #: The rules by folder and ignore file, strongest first, each with the depth of the folder that defines it.

@@ -133,7 +133,8 @@ def _download(transport: Transport, folder: Path, files: list[Entry]) -> None:
     """Save one file, or neighbours in a bundle."""
     contents: list[bytes | None] = [None]
     if len(files) > 1:
-        start, end = min(each["offset"] for each in files), max(each["offset"] + each["bytes"] for each in files)
+        start = min(each["offset"] for each in files)
+        end = max(each["offset"] + each["bytes"] for each in files)
         data = _blobs.read_range(transport, files[0]["bundle"], start, end)
         contents = [data[each["offset"] - start : each["offset"] - start + each["bytes"]] for each in files]
     for entry, known in zip(files, contents, strict=True):
@@ -146,7 +147,8 @@ def _download(transport: Transport, folder: Path, files: list[Entry]) -> None:
 
 def save_result(transport: Transport, job_id: str, folder: Path) -> None:
     """Save the result document of a built-in kind, and the files that it refers to."""
-    document, entries = transport.request("GET", url := f"/v1/jobs/{job_id}/result").data, []
+    document = transport.request("GET", url := f"/v1/jobs/{job_id}/result").data
+    entries = []
     for digest in set(_digests(json.loads(document))):
         header = Message()
         header["Content-Disposition"] = transport.request("HEAD", f"/v1/blobs/{digest}").headers["Content-Disposition"]

@@ -35,7 +35,9 @@ class File:
 
     def __init__(self) -> None:
         self._file = tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115
-        self._lock, self._size, self._has_moved = threading.Lock(), 0, False
+        self._lock = threading.Lock()
+        self._size = 0
+        self._has_moved = False
         weakref.finalize(self, self._file.close)
 
     def write(self, data: Buffer) -> None:
@@ -63,7 +65,11 @@ class Piece:
     __slots__ = ("__weakref__", "_file", "_offset", "_size", "digest", "uses")
 
     def __init__(self, file: File | memoryview, offset: int, size: int, digest: str) -> None:
-        self._file, self._offset, self._size, self.digest, self.uses = file, offset, size, digest, 0
+        self._file = file
+        self._offset = offset
+        self._size = size
+        self.digest = digest
+        self.uses = 0
 
     def __len__(self) -> int:
         return self._size
@@ -100,7 +106,8 @@ class Spool:
 
     def add_buffer(self, buffer: pickle.PickleBuffer) -> Part:
         """Like `add`, but an array that has been seen need not be hashed again."""
-        data, owner = buffer.raw(), memoryview(buffer).obj
+        data = buffer.raw()
+        owner = memoryview(buffer).obj
         if not (self._is_static and hasattr(owner, "__array_interface__")):
             return self.add(data)
         key = (owner.__array_interface__["data"][0], len(data))
@@ -119,7 +126,8 @@ class Spool:
         for base in self._bases:
             start, at, size = _common_stretch(base, data)
             if size >= max(SHARED_BYTES_MIN // 2, len(data) // 4):
-                before, after = self.add_similar(data[:at]), self.add_similar(data[at + size :])
+                before = self.add_similar(data[:at])
+                after = self.add_similar(data[at + size :])
                 return [*before, _use(base, start, start + size), *after]
         self._bases.append(piece := self._piece(data))
         return [_use(piece, 0, len(data))]
@@ -154,7 +162,8 @@ def _common_stretch(base: Piece, data: bytes) -> tuple[int, int, int]:
 
 
 def _longest(limit: int, is_equal: Callable[[int, int], bool]) -> int:
-    size, step = 0, SHARED_BYTES_MIN
+    size = 0
+    step = SHARED_BYTES_MIN
     while step:
         if size + step <= limit and is_equal(size, size + step):
             size += step
@@ -196,7 +205,9 @@ class Writer:
         """Return the pickle that has just been written, and its out-of-band buffers."""
         self._flush()
         taken = self._stream, self._buffers
-        self._stream, self._buffers, self._expects_string = [], [], False
+        self._stream = []
+        self._buffers = []
+        self._expects_string = False
         return taken
 
     def _flush(self) -> None:

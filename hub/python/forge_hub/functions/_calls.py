@@ -66,8 +66,10 @@ class Caller:
         if software and options.get("packages"):
             raise TypeError("`packages` cannot be added to an image or a conda environment; make them part of it")
         if software:
-            host, pins_packages = None, False
-        self._transport, self._host = transport, host
+            host = None
+            pins_packages = False
+        self._transport = transport
+        self._host = host
         self._options = {name: value for name, value in options.items() if value is not None}
         self._batch_size: int | None = self._options.pop("batch_size", None)
         self._logs = self._options.pop("logs", None) is not False
@@ -101,14 +103,16 @@ class Caller:
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> PythonJob[T]:
         """Start ``function(*args, **kwargs)``, like `Client.submit`."""
-        name, sender = name_of(function), Sender(self, self._transport)
+        name = name_of(function)
+        sender = Sender(self, self._transport)
         item = sender.pack(function, args, kwargs, "the function, a variable that it uses, or an argument")
         labels = {**self._options.get("labels", {}), **SINGLE_CALL_LABEL}
         return sender.start(name, [item], 1, labels=labels)
 
     def _map(self, function: Callable[..., T], iterables: Sequence[Iterable[Any]]) -> PythonJob[list[T]] | None:
         """Start a map, unless it has no items."""
-        name, sender = name_of(function), Sender(self, self._transport)
+        name = name_of(function)
+        sender = Sender(self, self._transport)
         items = sender.pack_map(function, iterables)
         batch_size = min(-(-len(items) // BATCHES_WANTED_MAX), BATCH_SIZE_MAX)
         return sender.start(name, items, batch_size) if items else None
@@ -128,7 +132,7 @@ class Caller:
         first = (job._status.get("request") or job.status()["request"])["spec"]
         caller = self._continuing(first)
         name = name_of(function)
-        sender = Sender(caller, self._transport.patient())
+        sender = Sender(caller, self._transport.waiting())
         sender.fields["packages"] = first.get("packages")
         if job._is_attached and first.get("modules"):
             sender.inputs.keep(job._transport, first["modules"])
@@ -154,7 +158,9 @@ class Sender:
     """
 
     def __init__(self, caller: Caller, transport: Transport, pool: str | None = None) -> None:
-        self._caller, self._transport, self.pool = caller, transport, pool
+        self._caller = caller
+        self._transport = transport
+        self.pool = pool
         self.fields: dict[str, Any] = {}
         self.workers = _workers.of_client(caller._transport)
         self.reduce: Callable[[Any], Any] | None = None
@@ -394,7 +400,8 @@ def _likely_shared(values: list[Any]) -> list[Any]:
 
     A pickle numbers its objects, so these have the same opcodes in several calls only if they come before what varies.
     """
-    long, others = [], []
+    long = []
+    others = []
     for value in itertools.islice(values, SEARCHED_MAX):  # Breadth first
         if type(value) not in _CONTAINERS:
             others += [] if _is_scalar(value) else [value]

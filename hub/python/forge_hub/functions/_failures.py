@@ -36,7 +36,9 @@ def raised(
 ) -> BaseException:
     traceback = _FRAME_WITHOUT_SOURCE.sub(_add_source, traceback)
     error = call_error(job, item, "exception", f"raised {type_name}: {message}\n\n{traceback.rstrip()}")
-    error.type_name, error.message, error.traceback = type_name, message, traceback
+    error.type_name = type_name
+    error.message = message
+    error.traceback = traceback
     error.fixes[:0] = [fix for text, fix in _EXCEPTION_FIXES.items() if re.search(text, f"{type_name}: {message}")]
     error.fixes[:0] = map(_environment.fix_for_missing, _MISSING_MODULE.findall(traceback)[-1:])
     with contextlib.suppress(Exception):
@@ -57,10 +59,8 @@ def call_error(
     fixes = hints(row or _REMEDIES.get(cause, {}))
     if not (job._is_single or job._is_pool) and job._known_count != 1:
         fixes.append(f'`hub.job("{job.id}").result(return_exceptions=True)` has the values of the other calls')
-    subject, kind = (
-        "the call" if job._is_single else f"call {item}",
-        WorkerError if cause in _WORKER_CAUSES else CallError,
-    )
+    subject = "the call" if job._is_single else f"call {item}"
+    kind = WorkerError if cause in _WORKER_CAUSES else CallError
     error = kind(f"{subject} of job {job.id} {what}", cause, fixes, job.id)
     error.item = item
     error.fixes.append(_next_steps(job.id, item))

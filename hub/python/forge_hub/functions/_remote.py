@@ -41,7 +41,9 @@ Envelope = tuple[list[Part], list[Part]]
 Call = tuple[Envelope, str | None]
 
 RECORD = struct.Struct("<BQ")
-RETURNED, RAISED, DISCARDED = 0, 1, 3
+RETURNED = 0
+RAISED = 1
+DISCARDED = 3
 #: The function of cloudpickle that fills in a class that was pickled by value.
 FILL_CLASS = "_class_setstate"
 _SHIPPED_MODULES = {"forge_hub.functions._remote": __name__, "forge_hub.functions._replica": _replica.__name__}
@@ -69,7 +71,8 @@ def shared(key: str) -> Any:
 
     def load() -> Any:
         loader = Loader()
-        value, array = loader.load_from(_current.settings["shared"][key]), sys.modules.get("numpy")
+        value = loader.load_from(_current.settings["shared"][key])
+        array = sys.modules.get("numpy")
         for each in loader.memo.copy().values():
             if array and isinstance(each, array.ndarray):
                 each.setflags(write=False)
@@ -80,7 +83,8 @@ def shared(key: str) -> Any:
 
 def result_of(job: str, is_single: bool) -> Any:
     """Return a copy of the result of an earlier job."""
-    file, values = _current.job.open(job), []
+    file = _current.job.open(job)
+    values = []
     while header := file.read(RECORD.size):
         status, size = RECORD.unpack(header)
         contents = file.read(size)
@@ -202,7 +206,7 @@ class Loader(pickle.Unpickler):
         return _replica.fill_copied_class if name == FILL_CLASS else found
 
     def persistent_load(self, name: Any) -> Any:
-        return located(name) if isinstance(name, str) else _replica.current.borrow(*name)
+        return located(name) if isinstance(name, str) else _replica.current.dereference(*name)
 
 
 class _ResultLoader(Loader):
@@ -246,7 +250,8 @@ def _adopt_context(work: str) -> None:
         import multiprocessing
 
         multiprocessing.current_process().authkey = bytes.fromhex(_context["authkey"])
-        sys.path[2:2], sys.argv = _context["path"], _context["argv"]
+        sys.path[2:2] = _context["path"]
+        sys.argv = _context["argv"]
         for name, value in _context["environ"].items():
             if value is None:
                 os.environ.pop(name, None)
@@ -292,7 +297,9 @@ class Function:
 
     def __init__(self, job: Any, settings: dict[str, Any]) -> None:
         global _current
-        _current, self.job, self.settings = self, job, settings
+        _current = self
+        self.job = job
+        self.settings = settings
         #: The function, if its pickle is just a name, so that loading it again would make no copy.
         self._named: Any = None
         #: How many modules had been imported when the client's logging settings were last applied.

@@ -117,12 +117,12 @@ def _sorted_keys(keys: Collection[Any]) -> list[Any]:
 
 
 class _Value:
-    """A loaded pickle: a variable's object, followed by the objects in it that other pickles can borrow."""
+    """A loaded pickle: a variable's object, followed by the objects in it to which other pickles can refer."""
 
     def __init__(self) -> None:
         self.objects: list[Any] = []
         self.size = 0
-        self.lenders: set[_Value] = set()
+        self.dependencies: set[_Value] = set()
 
 
 class Replica:
@@ -228,13 +228,13 @@ class Replica:
             self._values[version] = value
         return value
 
-    def borrow(self, place: str | OwnerKey, position: Any) -> Any:
+    def dereference(self, place: str | OwnerKey, position: Any) -> Any:
         """Return an object of another version, or of an imported variable, for the pickle that is being loaded."""
         if not isinstance(place, str):
             return self._original((place, position))
-        lender = self._value(place)
-        self._loading[-1].lenders.add(lender)
-        return lender.objects[position]
+        dependency = self._value(place)
+        self._loading[-1].dependencies.add(dependency)
+        return dependency.objects[position]
 
     def owner(self, key: OwnerKey) -> Any:
         """Return a module or a class."""
@@ -386,8 +386,9 @@ def fill_class(kind: type, state: Any) -> None:
         _empty.remove(kind)
         attributes, slots, members = state
         cloudpickle._class_setstate(kind, (attributes, slots))
-        for name, member in getattr(kind, "__members__", {}).items() if members else ():
-            vars(member).update(members[name])
+        if members:
+            for name, member in getattr(kind, "__members__", {}).items():
+                vars(member).update(members[name])
 
 
 def fill_copied_class(kind: type, state: Any) -> None:

@@ -36,7 +36,8 @@ class Shipper:
     """Uploads one job's data, and remembers what the hub has. If the job `is_open`, later calls may reuse pieces."""
 
     def __init__(self, transport: Transport, is_open: bool) -> None:
-        self._transport, self._is_open = transport, is_open
+        self._transport = transport
+        self._is_open = is_open
         #: The blob and the offset of each piece, by digest.
         self._places: dict[str, tuple[str, int]] = {}
 
@@ -74,7 +75,8 @@ class Shipper:
         }
         # `forge_remote.Function(job, arguments)`, which cannot be pickled from here. Protocol 3 has no frames.
         function = b"cforge_remote\nFunction\n(Pjob\n" + pickle.dumps(arguments, 3)[:-1] + b"tR."
-        pickles, index = File(), array.array("Q", [len(items), 0])
+        pickles = File()
+        index = array.array("Q", [len(items), 0])
         for kind, run in itertools.groupby(items, type):
             if kind is not Packed:
                 _write_scalars(run, pickles, index)
@@ -92,7 +94,10 @@ class Shipper:
         }
 
     def _place(self, pieces: Iterable[Piece]) -> dict[str, tuple[str, int]]:
-        places, blobs, alone, packed = {}, set[str](), [], []
+        places = {}
+        blobs = set[str]()
+        alone = []
+        packed = []
         for piece in sorted({piece.digest: piece for piece in pieces}.values(), key=len, reverse=True):
             known = self._places.get(piece.digest)
             if known and (known[0] in blobs or len(blobs) < OBJECTS_MAX):
@@ -105,7 +110,8 @@ class Shipper:
                 continue
             blobs.add(places[piece.digest][0])
         _blobs.in_parallel(lambda piece: _blobs.upload(self._transport, [piece], "argument", piece.digest), alone)
-        pack, offset = _blobs.upload(self._transport, packed, "arguments") if packed else "", 0
+        pack = _blobs.upload(self._transport, packed, "arguments") if packed else ""
+        offset = 0
         for piece in packed:
             places[piece.digest], offset = (pack, offset), offset + len(piece)
         if len(self._places) > PLACES_MAX:

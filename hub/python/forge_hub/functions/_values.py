@@ -33,7 +33,8 @@ SINGLE_CALL_LABEL = {"python-result": "value"}
 REFRESH_SECONDS = 0.5
 
 _FRAME = struct.Struct("<IIBBQ")
-_WITHOUT_VALUE, _CANCELLED = 2, 3
+_WITHOUT_VALUE = 2
+_CANCELLED = 3
 _LATEST_FAILURES = {"state": "failed", "sort": "finished", "order": "desc"}
 
 
@@ -124,10 +125,12 @@ class PythonJob(TaskJob[T]):
         with self._watch(timeout, progress) as watch:
             while not self._reader.has_ended:
                 self._advance(watch, watch.next_wait())
-        outcomes, job_error = [self._outcomes[item] for item in range(len(self._outcomes))], self._reader.job_error
-        for _, error, has_failed in () if return_exceptions else outcomes:
-            if has_failed and error is not job_error:
-                raise error.with_traceback(None)
+        outcomes = [self._outcomes[item] for item in range(len(self._outcomes))]
+        job_error = self._reader.job_error
+        if not return_exceptions:
+            for _, error, has_failed in outcomes:
+                if has_failed and error is not job_error:
+                    raise error.with_traceback(None)
         if job_error and not (return_exceptions and outcomes):
             raise job_error.with_traceback(None)
         values = [outcome.value for outcome in outcomes]
@@ -382,7 +385,8 @@ class Reader:
             outcomes += self._fail_the_rest(watch)
         if kept is not None:
             kept |= {outcome.item: outcome for outcome in outcomes}
-        self._page_token, self.has_ended = token, not token
+        self._page_token = token
+        self.has_ended = not token
         watch.bar.unit = "call"
         watch.bar.show(len(self._seen), job._known_count or job._status["progress"]["total"], self._describe())
         if job._output:
@@ -419,7 +423,10 @@ class Reader:
         return [Outcome(item, self.job_error, True) for item in range(count) if item not in self._seen]
 
     def _read_frames(self, page: memoryview, watch: Watch) -> list[Outcome]:
-        job, outcomes, printed, offset = self._job, [], [], 0
+        job = self._job
+        outcomes = []
+        printed = []
+        offset = 0
         without_value: set[int] = set()
         tracebacks: dict[int, list[str]] = {}
         while offset < len(page):
@@ -435,23 +442,27 @@ class Reader:
                 outcomes += self._read_records(range(task, task + count), records, tracebacks.setdefault(task, []))
             if has_printed:
                 printed.append(task)
-        for row in job._transport.items(f"{job._path}/tasks", _LATEST_FAILURES) if without_value else ():
-            if (item := row["task"]) in without_value:
-                without_value.remove(item)
-                outcomes.append(
-                    Outcome(
-                        item, _failures.call_error(self._job, item, row["cause"], f"failed: {row['detail']}", row), True
+        if without_value:
+            for row in job._transport.items(f"{job._path}/tasks", _LATEST_FAILURES):
+                if (item := row["task"]) in without_value:
+                    without_value.remove(item)
+                    outcomes.append(
+                        Outcome(
+                            item,
+                            _failures.call_error(self._job, item, row["cause"], f"failed: {row['detail']}", row),
+                            True,
+                        )
                     )
-                )
-            if not without_value:
-                break
+                if not without_value:
+                    break
         if printed and job._output:
             job._output.finish(printed, tracebacks)
         return outcomes
 
     def _read_records(self, items: range, records: memoryview, tracebacks: list[str]) -> list[Outcome]:
         """Return the outcomes of a frame's calls, and collect the tracebacks among them."""
-        outcomes, offset = [], 0
+        outcomes = []
+        offset = 0
         for item in items:
             try:
                 status, size = RECORD.unpack_from(records, offset)
@@ -470,7 +481,8 @@ class Reader:
                 value = _failures.call_error(
                     self._job, item, "unpickling", f"returned a value that cannot be unpickled: {cause!r}"
                 )
-                status, value.__cause__ = RAISED, cause
+                status = RAISED
+                value.__cause__ = cause
             outcomes.append(Outcome(item, value, status != RETURNED))
         if offset < len(records) and records[offset] == DISCARDED:
             paths = ", ".join(map(repr, json.loads(bytes(records[offset + RECORD.size :]))))

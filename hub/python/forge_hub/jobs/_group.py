@@ -24,7 +24,7 @@ class Group:
         found = _find(transport, group)
         self.id: str = found["id"]
         self.name: str = found["name"]
-        self._transport = transport.patient()
+        self._transport = transport.waiting()
         self._attach = attach
 
     def counts(self) -> dict[str, int]:

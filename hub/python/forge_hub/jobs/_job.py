@@ -42,7 +42,7 @@ class Job(Generic[T]):
     def __init__(self, transport: Transport, status: Mapping[str, Any]) -> None:
         self.id: str = status["id"]
         self.kind: str = status["kind"]
-        self._transport = transport.patient()
+        self._transport = transport.waiting()
         self._path = f"/v1/jobs/{self.id}"
         #: The REST representation that was seen last.
         self._status: dict[str, Any] = dict(status)

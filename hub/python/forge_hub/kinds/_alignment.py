@@ -130,8 +130,9 @@ def climate_pca(spec: Spec, dim: Hashable) -> Label | None:
         points = _labels.align(arguments, {name: (name, "p") if name in named else "p" for name in arguments})
         arguments |= {name: _labels.vector(arguments[name]) for name in arguments.keys() - named.keys()}
         label = _fields.eof_frames(points["p"], [points.get(name) for name in named])
-        for name in named if spec.get("detrend") else ():
-            _require_even_steps(name, points.get(name))
+        if spec.get("detrend"):
+            for name in named:
+                _require_even_steps(name, points.get(name))
     elif is_a(first, "xarray", "DataArray"):
         _fields.require_dim(first, dim)
         if "area" not in spec and spec.get("area_var") in members[0].coords:
@@ -181,7 +182,8 @@ def _on_grid(value: Any, name: str, field: Any, dim: Hashable) -> Any:
     for at, key in enumerate(value.dims):
         if key == dim or value.sizes[key] == 1:
             continue
-        own, wanted = value.indexes.get(key), field.indexes.get(key)
+        own = value.indexes.get(key)
+        wanted = field.indexes.get(key)
         # The hub recognizes coordinates under other names, with rounding errors, and in either longitude convention.
         is_for_hub = name != "lat" and all(each is None or each.dtype.kind in "fiu" for each in (own, wanted))
         if key not in grid and not is_for_hub:

@@ -191,7 +191,8 @@ def matmul(transport: Transport, a: Any, b: Any, fields: Mapping[str, Any]) -> B
     if ranks not in operations:
         fix = "multiply a matrix by a matrix or a vector, or two stacks of matrices"
         raise InvalidRequestError(f"cannot multiply a {ranks[0]}-D by a {ranks[1]}-D array", "invalid_request", [fix])
-    left, right = getattr(a, "shape", None), getattr(b, "shape", None)
+    left = getattr(a, "shape", None)
+    right = getattr(b, "shape", None)
     is_transposed = fields.get("transA") or fields.get("transB")
     if left and right and not is_transposed and left[-1] != right[-2:][0]:
         # Check the shapes here, because the hub would reject them only after the upload.

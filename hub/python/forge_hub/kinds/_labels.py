@@ -66,7 +66,8 @@ def positions(labels: Any, wanted: Any, name: str, reference: str) -> list[int] 
     """Return where each of the `wanted` labels is among `labels`, or None if they are in that order already."""
     if (hasattr(labels, "equals") and labels.equals(wanted)) or list(labels) == list(wanted):
         return None
-    found, known = {label: at for at, label in enumerate(labels)}, dict.fromkeys(wanted)
+    found = {label: at for at, label in enumerate(labels)}
+    known = dict.fromkeys(wanted)
     differences = {
         "missing": [label for label in known if label not in found],
         "unexpected": [label for label in found if label not in known],

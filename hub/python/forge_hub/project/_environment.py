@@ -231,7 +231,9 @@ class _Search:
                 self._visit_installed(*libraries.pop())
                 continue
             name = str(self._pending.pop()).partition(".")[0]
-            for location in _locations(name) if name not in seen else ():
+            if name in seen:
+                continue
+            for location in _locations(name):
                 if name == "forge_hub" and (self._pin or is_local(location)):
                     self._visit_client(location)
                 elif is_local(location):

@@ -25,7 +25,7 @@ _STATUS_BY_EXIT_CODE = {2: 400, 5: 404, 6: 403, 7: 409, 8: 503}
 #: The options whose keyword argument has another name.
 _KEYWORDS = {"input": "inputs", "output": "outputs", "label": "labels", "region": "regions"}
 #: With these variables, the program waits for the hub from its first request.
-PATIENT = {"FORGE_WAIT_FOR_HUB": "1"}
+WAIT_FOR_HUB = {"FORGE_WAIT_FOR_HUB": "1"}
 #: How often the stderr of a running program is read.
 POLL_SECONDS = 0.2
 
@@ -62,8 +62,8 @@ def run(transport: Transport, arguments: Sequence[str]) -> str:
     urls = ",".join(dict.fromkeys((transport.link.url, *transport.link.urls)))
     # Other users can read a process's arguments, but not its environment.
     access = {"FORGE_URL": urls, "FORGE_KEY": context.key or "", "FORGE_CA": context.ca or ""}
-    if transport.is_patient:
-        access |= PATIENT
+    if transport.waits_for_hub:
+        access |= WAIT_FOR_HUB
     process = _supervise(transport, [find(), *arguments], access)
     problem = {"detail": process.stderr.strip() or f"`forge` exited with code {process.returncode}"}
     for document in map(diagnostic, process.stderr.split("\n")):
@@ -126,8 +126,9 @@ def resolve(transport: Transport, option: str, given: list[str] | dict[str, Any]
             text = file.read()
     if text.startswith(b"{"):  # This works where the program does not.
         return json.loads(text)
-    is_solved = option == "conda" and b"@EXPLICIT" not in text
-    flags = [f"--{option}={part}" for part in [*given, *[f"python={python}"] * is_solved]]
+    flags = [f"--{option}={part}" for part in given]
+    if option == "conda" and b"@EXPLICIT" not in text:
+        flags.append(f"--conda=python={python}")
     return json.loads(run(transport, ["software", "resolve", "-o", "json", *flags]))
 
 

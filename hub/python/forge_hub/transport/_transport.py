@@ -1,7 +1,7 @@
 """HTTP requests that outlast leader changes and outages. Each retries across the nodes under one idempotency key.
 
 The rule: **a request that concerns an accepted job waits for the hub without limit, and any other gives up.** A
-submission that may have been accepted waits too. `Transport.retrying` enforces this, and a `Job` holds only a `patient`
+submission that may have been accepted waits too. `Transport.retrying` enforces this, and a `Job` holds only a `waiting`
 transport, so everything that is reached through a job follows the rule. `_waiting` has what ends a wait early.
 """
 
@@ -110,7 +110,7 @@ class Transport:
             raise InvalidRequestError(f"CA certificate {context.ca} not found")
         self.context = context
         self.link = Link(context.urls[0], context.urls)
-        self.is_patient = False
+        self.waits_for_hub = False
         self._check = check
         self._pools: dict[tuple[int, str], HTTPConnectionPool] = {}
         self._headers = {"User-Agent": "forge-hub-python", "Forge-Version": _version.header(), "Forge-Nodes": "?"}
@@ -120,7 +120,7 @@ class Transport:
     def __reduce__(self) -> NoReturn:
         raise TypeError("a client or a job cannot be pickled, because it holds the API key; pass `job.id` instead")
 
-    def patient(self, check: Callable[[], None] = lambda: None) -> Transport:
+    def waiting(self, check: Callable[[], None] = lambda: None) -> Transport:
         """Return a transport on the same connections that outlasts any outage, unless `check` raises."""
 
         def check_both() -> None:
@@ -129,7 +129,7 @@ class Transport:
 
         other = self.copy()
         other._check = check_both
-        other.is_patient = True
+        other.waits_for_hub = True
         return other
 
     def copy(self) -> Transport:
@@ -280,7 +280,7 @@ class Transport:
                     is_unknown = error.problem.get("outcome") != "not_applied"
                     stays = error.code in _SAME_NODE_CODES
                 except HTTPError as error:
-                    failure = _network_failure(node, error, self.is_patient)
+                    failure = _network_failure(node, error, self.waits_for_hub)
                     is_unknown = not isinstance(error, ConnectTimeoutError)
                     # An idle connection may just have been closed, and a partial upload exists only on this node.
                     stays = is_unknown and link.has_answered and (failure_count == 0 or progress() > reached)
@@ -301,7 +301,7 @@ class Transport:
                 if is_unknown:
                     unknown_since = min(unknown_since, began)
                 failure.outcome_unknown = unknown_since < math.inf
-                waits = self.is_patient or (is_submission and failure.outcome_unknown)
+                waits = self.waits_for_hub or (is_submission and failure.outcome_unknown)
                 if not waits and self._has_tried_enough(failure_count, failing_since):
                     raise failure
                 if not stays:
@@ -349,7 +349,8 @@ class Transport:
         pairs = {name: value for name, value in (query or {}).items() if value is not None}
         if wait > 0:
             pairs["wait"] = f"{max(1, round(wait * 1000))}ms"
-        pool, started = self._pool(node, self.context.ca), time.monotonic()
+        pool = self._pool(node, self.context.ca)
+        started = time.monotonic()
         silence = wait + SILENCE_SECONDS + stored_bytes / REPLICATED_BYTES_PER_SECOND_MIN
         # A proxy of plain HTTP needs the whole URL.
         base = node if pool.proxy and node.startswith("http:") else urlsplit(node).path
@@ -428,10 +429,10 @@ def _connect(node: str, ca: str | None) -> HTTPConnectionPool:
     return manager.connection_from_url(node)
 
 
-def _network_failure(node: str, error: HTTPError, is_patient: bool) -> UnavailableError:
+def _network_failure(node: str, error: HTTPError, waits_for_hub: bool) -> UnavailableError:
     cause = error.__cause__ or next((arg for arg in error.args if isinstance(arg, BaseException)), error)
     # A laptop can wake up behind a captive portal, which answers in the place of the hub.
-    if not is_patient and isinstance(error, SSLError) and isinstance(cause, ssl.SSLCertVerificationError):
+    if not waits_for_hub and isinstance(error, SSLError) and isinstance(cause, ssl.SSLCertVerificationError):
         fix = "pass the cluster's CA certificate as `ca=`, or set FORGE_CA"
         raise AuthenticationError(f"the certificate of {node} is not trusted: {cause}", "untrusted", [fix]) from None
     fix = "check the URL, or start a hub on this machine with `forge_hub.local()`"

@@ -21,7 +21,13 @@ from typing import Any
 
 __tracebackhide__ = True
 
-RETURNED, RAISED, NOTE, READ, READY, LAST, LEFTOVERS = 0, 1, 3, 4, 5, 6, 7
+RETURNED = 0
+RAISED = 1
+NOTE = 3
+READ = 4
+READY = 5
+LAST = 6
+LEFTOVERS = 7
 LATE = 8
 HEADER = struct.Struct("<BQ")
 LENGTH = struct.Struct("<q")
@@ -65,7 +71,10 @@ class Download(io.RawIOBase):
     """A range of the job's function, of its items, of one of its objects or of the values of an argument job."""
 
     def __init__(self, channel: Channel, name: str, start: int = 0, end: int = sys.maxsize) -> None:
-        self.channel, self.name, self.offset, self.end = channel, name, start, end
+        self.channel = channel
+        self.name = name
+        self.offset = start
+        self.end = end
         self.unread = memoryview(b"")
 
     def readable(self) -> bool:
@@ -99,8 +108,11 @@ class Job:
     """The current job. The function's pickle gets it through the persistent ID ``job``, to read the job's blobs."""
 
     def __init__(self, channel: Channel, work: str, batch: dict[str, Any]) -> None:
-        self.channel, self.work, self.scratch = channel, work, batch["scratch"]
-        self.memory_bytes, self.disk_bytes = batch["memory_bytes"], batch["disk_bytes"]
+        self.channel = channel
+        self.work = work
+        self.scratch = batch["scratch"]
+        self.memory_bytes = batch["memory_bytes"]
+        self.disk_bytes = batch["disk_bytes"]
         self.function: Any = None
         # Whether earlier calls may have caused the latest exception.
         self.suspects_leftovers = False
@@ -171,11 +183,13 @@ def describe(error: BaseException, job: Job) -> tuple[str, list[Any]]:
     name = kind.__qualname__
     if kind.__module__ not in ("builtins", "__main__"):
         name = f"{kind.__module__}.{name}"
-    message, pickled = "<exception str() failed>", None
+    message = "<exception str() failed>"
+    pickled = None
     with contextlib.suppress(BaseException):
         message = str.__str__(str(error))
     summary = f"{name}: {message}" if message else name
-    text, frames = summary + "\n", error.__traceback__
+    text = summary + "\n"
+    frames = error.__traceback__
     while frames is not None and "__tracebackhide__" in frames.tb_frame.f_globals:
         frames = frames.tb_next
     with contextlib.suppress(BaseException):
@@ -225,10 +239,11 @@ def finalize_script() -> None:
 
 def find_in_callers(name: str) -> Any:
     """Look up a global of the client's main module, under which `multiprocessing` pickles a notebook's functions."""
-    for top in () if name.startswith("__") else sys._current_frames().values():
-        for frame, _ in traceback.walk_stack(top):
-            if frame.f_globals.get("__name__") == "__main__" and name in frame.f_globals:
-                return frame.f_globals[name]
+    if not name.startswith("__"):
+        for top in sys._current_frames().values():
+            for frame, _ in traceback.walk_stack(top):
+                if frame.f_globals.get("__name__") == "__main__" and name in frame.f_globals:
+                    return frame.f_globals[name]
     raise AttributeError(f"module '__main__' has no attribute '{name}'")
 
 
@@ -249,7 +264,8 @@ def prepare_outputs(work: str, collected: list[str], folders: list[str]) -> None
 def run(job: Job, batch: dict[str, Any]) -> None:
     channel, offsets, pid = job.channel, batch["offsets"], os.getpid()
     os.environ.update(batch["variables"])
-    first, length = offsets[0], channel.length()
+    first = offsets[0]
+    length = channel.length()
     items = channel.reader.read(length) if length >= 0 else None
     cutoff = batch["cutoff"]
     size = 0
@@ -280,7 +296,8 @@ def run(job: Job, batch: dict[str, Any]) -> None:
 
 
 def main() -> None:
-    channel, work = Channel(), os.getcwd()
+    channel = Channel()
+    work = os.getcwd()
     faulthandler.enable()
     # The first handler runs last, after those of the client's code.
     atexit.register(finalize_script)

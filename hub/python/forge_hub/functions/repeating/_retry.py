@@ -161,12 +161,13 @@ class _Retry:
         stored = list(spec.own_files(item))
         # An input from outside the current folder has lost its original path, so it cannot be read again.
         is_read_again = self._sender.inputs.selectors and all(os.path.isfile(path) for path, *_ in stored)
-        for path, mode, parts in () if is_read_again else stored:
-            contents = list(parts)
-            self._check_unchanged(path, _blobs.digest_of(*contents))
-            files.append((path, mode, [self._sender._spool.add(part) for part in contents]))
-            # The calls name these files, which are not missing.
-            self._sender.inputs.warns = False
+        if not is_read_again:
+            for path, mode, parts in stored:
+                contents = list(parts)
+                self._check_unchanged(path, _blobs.digest_of(*contents))
+                files.append((path, mode, [self._sender._spool.add(part) for part in contents]))
+                # The calls name these files, which are not missing.
+                self._sender.inputs.warns = False
         seen = call.function.items[0][1:] if is_joblib_batch(call.function) else None
         return self._sender.pack(*call, f"call {task}", seen, files)
 

@@ -113,8 +113,9 @@ class StoredSpec:
 
     def own_files(self, item: Any) -> Iterator[tuple[str, int, Iterator[bytearray]]]:
         """Yield the path, the mode and the contents of each input file that only this call has."""
-        for path, mode, parts in () if type(item) is tuple else item[1]:
-            yield path, mode, map(self._read_part, parts)
+        if type(item) is not tuple:
+            for path, mode, parts in item[1]:
+                yield path, mode, map(self._read_part, parts)
 
     def _load_last(self, envelopes: Sequence[_remote.Envelope], substitutes: Substitutes) -> Any:
         loader = _Loader(substitutes)

@@ -433,15 +433,15 @@ class _Search:
         self._pending.append(uses)
         if variable.copy:
             self.values[variable.copy.value] = None
-            for lender in variable.copy.value.lenders:
-                self._add_value(lender)
+            for dependency in variable.copy.value.dependencies:
+                self._add_value(dependency)
 
     def _add_value(self, value: Value) -> None:
         if value not in self.values:
             self.values[value] = None
             self._pending.append(value.uses)
-            for lender in value.lenders:
-                self._add_value(lender)
+            for dependency in value.dependencies:
+                self._add_value(dependency)
 
 
 def _is_plumbing(script: Owner, name: str) -> bool:

@@ -41,7 +41,7 @@ class Value:
     uses: _code.Uses
     imported: set[str]
     #: The other values that hold objects to which this pickle refers.
-    lenders: list[Value]
+    dependencies: list[Value]
 
 
 @dataclass(eq=False)
@@ -50,10 +50,10 @@ class _Copy:
 
     value: Value
     fingerprint: Fingerprint
-    #: The variable's object, followed by the objects in it that can be borrowed.
+    #: The variable's object, followed by the objects in it to which other pickles can refer.
     objects: list[Any]
-    #: Where a worker finds each borrowed object, by ID: at an index of another copy, or in an imported variable.
-    loans: dict[int, tuple[_Copy, int] | Key]
+    #: Where a worker finds each shared object, by ID: at an index of another copy, or in an imported variable.
+    references: dict[int, tuple[_Copy, int] | Key]
     #: The label of the variable, for warnings.
     label: str
 
@@ -203,35 +203,37 @@ class Variables:
         # Walk the value again to drop temporary objects, which the first walk itself created.
         lasting = Fingerprint(fingerprint.value, fingerprint).objects
         objects = [fingerprint.value, *(each for each in fingerprint.shareable if id(each) in lasting)]
-        loans = self._loans(lasting, comparisons)
-        pickler = self._pickler(loans, fingerprint, comparisons.inputs, Spool())
+        references = self._references(lasting, comparisons)
+        pickler = self._pickler(references, fingerprint, comparisons.inputs, Spool())
         started = time.thread_time()
         packed = pickler.pack(objects, f"the variable `{variable.label}`")
         comparisons.record(fingerprint, time.thread_time() - started)
         variable.change_count += 1
         version = _version(variable.key, variable.change_count, packed.digest)
-        lenders = [place.value for place, _ in loans.values() if isinstance(place, _Copy)]
-        value = Value(version, packed, pickler.uses, pickler.imported, list(dict.fromkeys(lenders)))
-        return _Copy(value, fingerprint, objects, loans, variable.label)
+        dependencies = [place.value for place, _ in references.values() if isinstance(place, _Copy)]
+        value = Value(version, packed, pickler.uses, pickler.imported, list(dict.fromkeys(dependencies)))
+        return _Copy(value, fingerprint, objects, references, variable.label)
 
-    def _loans(self, objects: dict[int, Any], comparisons: Comparisons) -> dict[int, tuple[_Copy, int] | Key]:
-        loans: dict[int, tuple[_Copy, int] | Key] = {}
-        for other in self._all() if objects else ():
+    def _references(self, objects: dict[int, Any], comparisons: Comparisons) -> dict[int, tuple[_Copy, int] | Key]:
+        references: dict[int, tuple[_Copy, int] | Key] = {}
+        if not objects:
+            return references
+        for other in self._all():
             copy = other.copy
             if copy is None or objects.keys().isdisjoint(copy.fingerprint.objects.keys()):
                 continue
             common = {id(each): at for at, each in enumerate(copy.objects) if at and id(each) in objects}
             if common and other.is_unchanged() and self._verify(copy, comparisons):
-                loans |= {identity: copy.loans.get(identity, (copy, at)) for identity, at in common.items()}
+                references |= {identity: copy.references.get(identity, (copy, at)) for identity, at in common.items()}
         for identity in objects.keys() & self.epoch.origins.keys():
             record, path = self.epoch.origins[identity]
             if sys.modules.get(record.name) is record.module and record.verify(path, comparisons):
                 owner, _, name = path.rpartition(".")
-                loans[identity] = ((record.name, owner), name)
+                references[identity] = ((record.name, owner), name)
         if any(type(each).__module__ == "argparse" for each in objects.values()):
             # argparse compares `SUPPRESS` by identity, so it must not be copied.
-            loans[id(sys.modules["argparse"].SUPPRESS)] = (("argparse", ""), "SUPPRESS")
-        return loans
+            references[id(sys.modules["argparse"].SUPPRESS)] = (("argparse", ""), "SUPPRESS")
+        return references
 
     def verify(self, variable: Variable, comparisons: Comparisons) -> bool:
         """Return whether all of a variable is as in its pickle, or as its module's import has left it."""
@@ -248,19 +250,21 @@ class Variables:
         """Compare what a fingerprint leaves out: the rest of a large value, and where a job's inputs put its paths."""
         inputs = comparisons.inputs
         if copy.fingerprint.is_sampled or copy.fingerprint.has_paths:
-            imported = [self.epoch.origins.get(each) for each, (place, _) in copy.loans.items() if type(place) is tuple]
+            imported = [
+                self.epoch.origins.get(each) for each, (place, _) in copy.references.items() if type(place) is tuple
+            ]
             if not all(record.verify(path, comparisons) for record, path in filter(None, imported)):
                 return False
-            lenders = {place for place, _ in copy.loans.values() if isinstance(place, _Copy)}
+            dependencies = {place for place, _ in copy.references.values() if isinstance(place, _Copy)}
             # Only the digest is needed, so arrays are hashed in place instead of being copied to disk.
-            pickler = self._pickler(copy.loans, copy.fingerprint, inputs, Spool(is_static=True))
+            pickler = self._pickler(copy.references, copy.fingerprint, inputs, Spool(is_static=True))
             try:
                 packed = pickler.pack(copy.objects, "a variable")
             except UnpicklableError:
                 return False
             if packed.digest != copy.value.packed.digest:
                 return False
-            if not all(self._verify(each, comparisons) for each in lenders):
+            if not all(self._verify(each, comparisons) for each in dependencies):
                 return False
         value = copy.objects[0]
         if not (type(value) is str and inputs.notice_in_project(value)):
@@ -268,10 +272,10 @@ class Variables:
         return True
 
     def _pickler(
-        self, loans: dict[int, tuple[_Copy, int] | Key], fingerprint: Fingerprint, inputs: Inputs, spool: Spool
+        self, references: dict[int, tuple[_Copy, int] | Key], fingerprint: Fingerprint, inputs: Inputs, spool: Spool
     ) -> Pickler:
-        if loans or _has_project_path(fingerprint):
-            return _BorrowingPickler(self, inputs, spool, loans)
+        if references or _has_project_path(fingerprint):
+            return _ReferencingPickler(self, inputs, spool, references)
         return _ValuePickler(self, inputs, spool)
 
 
@@ -325,23 +329,23 @@ class _ValuePickler(Pickler):
         return _replica.make_class, (make, *arguments), state, None, None, _replica.fill_class
 
 
-class _BorrowingPickler(_ValuePickler):
+class _ReferencingPickler(_ValuePickler):
     """A pickler that refers to objects in other pickles. It is separate because `persistent_id` slows pickling."""
 
     def __init__(
-        self, variables: Variables, inputs: Inputs, spool: Spool, loans: dict[int, tuple[_Copy, int] | Key]
+        self, variables: Variables, inputs: Inputs, spool: Spool, references: dict[int, tuple[_Copy, int] | Key]
     ) -> None:
         super().__init__(variables, inputs, spool)
-        self._loans = loans
+        self._references = references
 
     def persistent_id(self, obj: Any) -> Any:
         if type(obj) is str and in_main_project(obj) is not None:
             if self._inputs:
                 self._inputs.notice_in_project(obj)
             return obj
-        if id(obj) not in self._loans:
+        if id(obj) not in self._references:
             return None
-        place, position = self._loans[id(obj)]
+        place, position = self._references[id(obj)]
         if isinstance(place, _Copy):
             return place.value.version, position
         module, path = place
