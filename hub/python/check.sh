@@ -7,6 +7,7 @@ FORGE=$(realpath "${FORGE:-${CARGO_TARGET_DIR:-$here/../../target}/debug/forge}"
 python=$("$here/../../tests/python" "$here/requirements-test.txt") ||
     { "$here/../../tests/support/skip" "the Python tests require Python and a package index"; exit; }
 export FORGE
+unset PYTHONDONTWRITEBYTECODE # The tests start hundreds of interpreters, and each would compile its imports again.
 cd "$here"
 
 worker=../agent/src/executors/python/worker.py
@@ -15,4 +16,5 @@ worker=../agent/src/executors/python/worker.py
 "$python" -m mypy
 "$python" -m mypy tests/typed_usage.py
 "$python" -m mypy "$worker"
-"$python" -m pytest -p no:cacheprovider --timeout 300 "$@"
+# Each worker has its own hubs, and takes whole files, whose tests share more fixtures.
+"$python" -m pytest -p no:cacheprovider --timeout 300 --numprocesses auto --maxprocesses 8 --dist loadfile "$@"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import sys
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -17,6 +18,11 @@ from software import agent_software
 
 import forge_hub
 from forge_hub.transport._context import VARIABLES
+
+
+def pytest_configure() -> None:
+    """Give a worker of pytest-xdist a main file, or the client would take it for a notebook in this folder."""
+    vars(sys.modules["__main__"]).setdefault("__file__", pytest.__file__)
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
