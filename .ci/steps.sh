@@ -1,10 +1,12 @@
-# Shared by `run` and `full`, which have to use the same settings to share a build.
-export CARGO_INCREMENTAL=0 CARGO_TERM_COLOR=never
+# Shared by `run` and `full`. Nothing here changes a Cargo profile, so both share their build with `cargo test`.
+export CARGO_TERM_COLOR=never
 unset RUSTFLAGS FORGE_FULL # RUSTFLAGS would override the flags in .cargo/config.toml
-# Debug info accounts for a tenth of the build time, and fewer codegen units mean less duplicated code generation.
-export CARGO_PROFILE_DEV_DEBUG=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=4
 # Many tests wait for a timeout, so run more of them than there are CPUs.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((2 * $(nproc)))}
+# Every agent runs each Python on the PATH when it starts, which takes a second through pyenv's shims.
+if [[ $(command -v python3) = *pyenv/shims/* ]]; then
+    PATH=${PATH//"$(dirname "$(command -v python3)")"/$(python3 -c 'import os, sys; print(os.path.dirname(sys.executable))')}
+fi
 
 # step MINUTES NAME COMMAND…: runs a command with a time limit, and prints how long it took.
 step() {
@@ -13,4 +15,11 @@ step() {
     echo "== $name"
     timeout --foreground "${limit}m" "$@" || { echo "FAIL $name after $((SECONDS - began)) s (limit $limit min)"; return 1; }
     echo "ok $name: $((SECONDS - began)) s"
+}
+
+# System packages are installed only in CI. Whatever is still missing is reported by the suite that needs it.
+install_tools() {
+    if [ "${CI:-}" = true ]; then
+        step 15 'tools' tests/install-tools || true
+    fi
 }

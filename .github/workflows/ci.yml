@@ -14,8 +14,13 @@ concurrency:
 
 jobs:
   check:
+    name: ${{ matrix.part }}
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [lint, rust, python, web]
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 60
     # With CI=true no test is skipped, so the checks need Debian's packages, root and namespaces.
     container:
       image: rust:1.95-bookworm
@@ -30,4 +35,13 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
       - run: apt-get update && apt-get install --yes procps python3-venv
       - run: rustup component add clippy rustfmt
-      - run: .ci/run
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.part }}
+      - uses: actions/cache@v4
+        with:
+          path: /var/cache/pip
+          key: pip-${{ matrix.part }}-${{ hashFiles('**/requirements*.txt', 'tests/install-tools') }}
+      - run: .ci/run ${{ matrix.part }}
+        env:
+          PIP_CACHE_DIR: /var/cache/pip

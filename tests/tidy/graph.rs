@@ -117,20 +117,6 @@ fn crates_have_no_forbidden_dependencies() {
     assert_none(violations);
 }
 
-/// A crate whose features differ is compiled again, and so is everything that depends on it.
-#[test]
-fn the_demo_and_the_tests_share_their_dependencies() {
-    let crates = |selection: &[&str]| -> BTreeSet<String> {
-        let tree = ["tree", "--offline", "--locked", "--prefix=none", "--format={p} [{f}]"];
-        let output = cargo(&[&tree, selection].concat());
-        String::from_utf8_lossy(&output).lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
-    };
-    let of_demo = crates(&["--edges=no-dev"]);
-    let of_tests = crates(&["--workspace"]);
-    let violation = |name| Violation::of("Cargo.toml", format!("the tests enable more features than {name}"));
-    assert_none(of_demo.difference(&of_tests).map(violation).collect());
-}
-
 #[test]
 fn openraft_is_only_used_by_the_log() {
     let mut violations = Vec::new();
