@@ -170,7 +170,9 @@ impl Api {
         if let Some(project) = &self.project {
             uri += &format!("&project={project}");
         }
-        if let Some(at) = self.at.as_ref().filter(|_| !self.is_same_as_now(path)) {
+        if let Some(at) = &self.at
+            && !self.is_same_as_now(path)
+        {
             uri += &format!("&at={}", form_urlencoded::byte_serialize(at.as_bytes()).collect::<String>());
         }
         let mut request = Request::new(body);

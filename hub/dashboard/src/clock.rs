@@ -75,10 +75,12 @@ impl Clock {
         let (Some(then), Some(now)) = (parsed, self.local(self.now)) else {
             return html! { (time) };
         };
-        let day = match () {
-            () if then.date() == now.date() => "",
-            () if then.year() == now.year() => "%-d %b ",
-            () => "%-d %b %Y ",
+        let day = if then.date() == now.date() {
+            ""
+        } else if then.year() == now.year() {
+            "%-d %b "
+        } else {
+            "%-d %b %Y "
         };
         html! {
             time datetime=(time) title=(then.strftime("%A %-d %B %Y, %H:%M:%S %Z")) {

@@ -104,6 +104,10 @@ impl Properties {
         self
     }
 
+    pub fn add_if(self, condition: bool, name: &str, value: impl Render) -> Properties {
+        if condition { self.add(name, value) } else { self }
+    }
+
     pub fn add_if_some(self, name: &str, value: Option<impl Render>) -> Properties {
         match value {
             Some(value) => self.add(name, value),

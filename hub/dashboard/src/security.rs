@@ -44,7 +44,10 @@ pub async fn protect(State(site): State<Arc<Site>>, request: Request, next: Next
     let fetch_site = request.headers().get(SEC_FETCH_SITE).cloned();
     let is_relayed = request.headers().contains_key(forge_api::key::DASHBOARD_HEADER);
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-    let path = request.uri().path_and_query().filter(|_| is_read).map_or("/", |path| path.as_str()).to_string();
+    let path = match request.uri().path_and_query() {
+        Some(path) if is_read => path.as_str().to_string(),
+        _ => "/".to_string(),
+    };
     let rejection = if !is_read && !is_same_origin(&request) {
         Some(Problem::new(Code::Forbidden, "cross-site form submissions are not allowed"))
     } else if request.uri().path().contains('%') {

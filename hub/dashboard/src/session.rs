@@ -116,7 +116,10 @@ impl FromRequestParts<Arc<Site>> for Session {
         let mut clock = Clock::new((node.now)(), zone);
         let mut past = None;
         // An exported log is always shown as a past state, by default at its last event.
-        let requested = time_travel::at_parameter(&parts.uri).or_else(|| node.is_export.then(|| index.to_string()));
+        let mut requested = time_travel::at_parameter(&parts.uri);
+        if requested.is_none() && node.is_export {
+            requested = Some(index.to_string());
+        }
         if let Some(requested) = requested {
             let mut at = clock.parse_at(&requested);
             api.at = Some(at.clone());
@@ -169,14 +172,13 @@ async fn select_project(
 ) -> Result<(Option<Project>, Vec<Project>), Problem> {
     let mut projects = api.get::<Page<Project>>("/v1/projects?limit=500").await?.data;
     // An operator can open any project's job, and its pages then show that project.
-    let job = job_of_page(uri.path()).filter(|_| projects.len() > 1);
-    let job: Option<Job> = match job {
-        Some(id) => api.get_if_allowed(format!("/v1/jobs/{id}")).await?,
-        None => None,
+    let job: Option<Job> = match job_of_page(uri.path()) {
+        Some(id) if projects.len() > 1 => api.get_if_allowed(format!("/v1/jobs/{id}")).await?,
+        _ => None,
     };
-    let of_group = project_of_group(uri);
-    let chosen = job.as_ref().map(|job| job.project.as_str()).or(of_group.as_deref());
-    let chosen = chosen.or(remembered);
+    let job_project = job.as_ref().map(|job| job.project.as_str());
+    let group_project = project_of_group(uri);
+    let chosen = job_project.or(group_project.as_deref()).or(remembered);
     let is_chosen = |project: &Project| Some(project.id.as_str()) == chosen;
     // The selected project may be beyond the first page of the list.
     if let Some(id) = chosen.and_then(|id| id.parse::<ProjectId>().ok())
@@ -195,7 +197,10 @@ fn job_of_page(path: &str) -> Option<JobId> {
 
 /// Returns the project that the URL of a group names. A group's ID is unique only within its project.
 fn project_of_group(uri: &Uri) -> Option<String> {
-    let query = uri.query().filter(|_| uri.path().starts_with("/groups/"))?;
+    if !uri.path().starts_with("/groups/") {
+        return None;
+    }
+    let query = uri.query()?;
     form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "project").map(|(_, id)| id.into_owned())
 }
 

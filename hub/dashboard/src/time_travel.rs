@@ -47,7 +47,7 @@ pub fn at_creation(path: &str) -> Option<String> {
     let id = parts.next()?;
     let index = id.get(1..).filter(|digits| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit()))?;
     let url = format!("/{collection}/{id}?at={index}");
-    (url != path).then_some(url)
+    if url == path { None } else { Some(url) }
 }
 
 impl PointInTime {

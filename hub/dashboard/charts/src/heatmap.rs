@@ -87,7 +87,9 @@ impl Panels {
         let mut notes = heatmaps.notes.clone();
         let mut warnings = Vec::new();
         if *is_masked {
-            notes.extend((nan_count > 0).then(|| "Masked points are grey".into()));
+            if nan_count > 0 {
+                notes.push("Masked points are grey".into());
+            }
         } else {
             let [min, max] = range.unwrap_or([f64::NAN; 2]).map(rounded);
             notes.push(format!("Values from {min} to {max}"));

@@ -65,7 +65,9 @@ impl Lines {
                 let at = (first + last) as f64 / 2.0;
                 let mean = bin.sum / (last - first + 1) as f64;
                 line.points.push([at, mean]);
-                line.band.extend((width > 1).then_some([at, bin.min, bin.max]));
+                if width > 1 {
+                    line.band.push([at, bin.min, bin.max]);
+                }
                 cells.push(rounded(mean));
             }
             table.rows.push(cells);
@@ -83,7 +85,9 @@ impl Lines {
             }
         };
         let mut notes = series.notes.clone();
-        notes.extend((width > 1).then(|| format!("Mean and range of every {} time steps", grouped(width))));
+        if width > 1 {
+            notes.push(format!("Mean and range of every {} time steps", grouped(width)));
+        }
         Ok(Lines { charts: lines.into_iter().enumerate().map(chart).collect(), table, notes })
     }
 

@@ -76,7 +76,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                         p class="muted" { "Since " (session.clock.minutes(&drain.since)) }
                     }
                 }
-                @if let Some(change) = agent.trust_level_change.as_ref().filter(|_| shows_trust_level) {
+                @if shows_trust_level && let Some(change) = &agent.trust_level_change {
                     section #trust-level {
                         h2 { "Last trust level change" }
                         p { (sentence(&change.text)) }
@@ -90,7 +90,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
             div {
                 (reservations(&agent))
                 @if may_inspect { (machine(&agent)) }
-                @if let Some(provider) = provider.as_ref().filter(|_| session.shows_credits()) {
+                @if session.shows_credits() && let Some(provider) = &provider {
                     @let name = link(&format!("/providers/{}", provider.id), &provider.name);
                     (providers::earnings(Properties::new().add("Name", name), provider).section("provider", "Provider"))
                 }

@@ -86,7 +86,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
         .add("Slow", link("/agents?slow=true", grouped(summary.slow)));
     let next_url = |token: &str| with_query("/agents", params.filters().into_iter().chain([("page", token)]));
     // The API has no count of the agents that match a filter.
-    let total = (!params.is_filtered()).then_some(summary.total);
+    let total = if params.is_filtered() { None } else { Some(summary.total) };
     let actions = html! {
         @if shows_providers { a class="btn" href="/providers" { "Providers" } }
         (enrolment::add_button(&session))
@@ -274,7 +274,6 @@ fn select(name: &str, selected: &str, options: &[(&str, Option<&u64>)]) -> Marku
 }
 
 fn row(session: &Session, agent: &Agent) -> Markup {
-    let change = agent.trust_level_change.as_ref().filter(|_| agent.trust_level != TrustLevel::Trusted);
     html! {
         tr #(agent.id) {
             th scope="row" {
@@ -293,7 +292,9 @@ fn row(session: &Session, agent: &Agent) -> Markup {
             @if session.shows_credits() {
                 td {
                     (status(agent.trust_level.name()))
-                    @if let Some(change) = change { small { "since " (session.clock.minutes(&change.since)) } }
+                    @if agent.trust_level != TrustLevel::Trusted && let Some(change) = &agent.trust_level_change {
+                        small { "since " (session.clock.minutes(&change.since)) }
+                    }
                 }
             }
             @for reserved in [agent.reserved_cpus(), agent.reserved_memory()] {

@@ -53,7 +53,10 @@ pub async fn show(session: Session) -> PageResult {
     };
     let actions = html! { @if is_admin { form method="post" action="/cluster/invite" { button { "Add node…" } } } };
     let has_actions = is_admin && cluster.members.len() > 1;
-    let columns: Vec<_> = COLUMNS.into_iter().chain(has_actions.then_some(("Actions", "num"))).collect();
+    let mut columns = COLUMNS.to_vec();
+    if has_actions {
+        columns.push(("Actions", "num"));
+    }
     let main = html! {
         (page_header("Cluster", Some(details), actions))
         (stats.stats())

@@ -19,7 +19,11 @@ pub async fn show(session: &Session, job: &Job) -> Result<Option<Markup>, Proble
     }
     let convergence = session.api.get_if_allowed::<Convergence>(format!("/v1/jobs/{}/convergence", job.id)).await?;
     let estimates = convergence.map_or_else(Vec::new, |convergence| convergence.data);
-    let Some(last) = estimates.last().filter(|_| estimates.len() >= POINTS_MIN) else { return Ok(None) };
+    if estimates.len() < POINTS_MIN {
+        return Ok(None);
+    }
+
+    let last = &estimates[estimates.len() - 1];
     let band = |one: &Estimate| [one.samples as f64, one.value - Z_95 * one.error, one.value + Z_95 * one.error];
     let series = Series {
         name: "Estimate, with 95% CI".into(),
@@ -35,7 +39,7 @@ pub async fn show(session: &Session, job: &Job) -> Result<Option<Markup>, Proble
         is_x_log: true,
         y_range: Some([last.value - reach, last.value + reach]),
         series: vec![series],
-        notes: Vec::from_iter(job.result.is_none().then_some(so_far)),
+        notes: if job.result.is_none() { vec![so_far] } else { Vec::new() },
         ..Chart::default()
     };
     let rows =

@@ -70,9 +70,8 @@ pub async fn changes(session: &Session, params: &Params) -> Result<Markup, Probl
 }
 
 fn row(session: &Session, change: &Change) -> Markup {
-    let format = |value: &str| match change.field.is_credits() {
-        true => credits(value),
-        false => value.parse().map_or_else(|_| value.into(), grouped),
+    let format = |value: &str| {
+        if change.field.is_credits() { credits(value) } else { value.parse().map_or_else(|_| value.into(), grouped) }
     };
     let signed = |difference: &str| match difference.strip_prefix('-') {
         Some(magnitude) => format!("−{}", format(magnitude)),

@@ -119,9 +119,10 @@ pub fn tree<'e>(entries: impl Iterator<Item = &'e FileEntry>, count: u64, url: i
 /// lists.
 pub async fn inputs(session: &Session, job: &Job) -> Markup {
     let is_manifest = |input: &InputFile| job.tasks().is_some() && matches!(&*input.field, "inputs" | "modules");
-    let listed: Option<InputTree> = match job.inputs.iter().any(is_manifest) {
-        true => session.api.get(format!("/v1/jobs/{}/inputs?first={LISTED_MAX}", job.id)).await.ok(),
-        false => None,
+    let listed: Option<InputTree> = if job.inputs.iter().any(is_manifest) {
+        session.api.get(format!("/v1/jobs/{}/inputs?first={LISTED_MAX}", job.id)).await.ok()
+    } else {
+        None
     };
     let inputs = Vec::from_iter(job.inputs.iter().filter(|input| listed.is_none() || !is_manifest(input)).cloned());
     let file_url = |path: &str| with_query(&format!("/jobs/{}/input", job.id), [("name", path)]);

@@ -178,9 +178,10 @@ fn plot(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Markup {
     let succeeded = || group.rows.iter().filter(|job| job.state == JobState::Succeeded && !job.recalled);
     let rows: Vec<Row> = succeeded().take(POINTS_MAX).map(|job| row(columns, job)).collect();
     let all = counted(succeeded().count() as u64, "succeeded job");
-    let description = match succeeded().count() > POINTS_MAX {
-        true => format!("The first {} of {all}.", grouped(POINTS_MAX as u64)),
-        false => format!("All {all}."),
+    let description = if succeeded().count() > POINTS_MAX {
+        format!("The first {} of {all}.", grouped(POINTS_MAX as u64))
+    } else {
+        format!("All {all}.")
     };
     Sample { noun: "job", columns: &columns.all, rows: &rows, description }.section(view)
 }
@@ -199,7 +200,7 @@ fn table(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Markup {
         rows: &rows[first..end],
         is_sortable: true,
         total: Some(rows.len() as u64),
-        next_page: (end < rows.len()).then(|| end.to_string()),
+        next_page: if end < rows.len() { Some(end.to_string()) } else { None },
     };
     let csv = with_query(&format!("{}/jobs.csv", view.path), [("project", &*view.project)]);
     let counts: Vec<(&str, u64)> = group.by_state.iter().map(|(state, count)| (state.name(), *count)).collect();

@@ -61,8 +61,12 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         Some(command) => (ResultView::default(), command.tasks(&session, &view).await),
         None => (ResultView::load(&session, &job).await?, html! {}),
     };
-    let error = job.error.as_ref().filter(|_| !command.as_ref().is_some_and(Command::explains_error));
-    let scheduling = explanation.as_ref().filter(|_| !is_final).map(explanation::section).unwrap_or_default();
+    let is_error_explained = command.as_ref().is_some_and(Command::explains_error);
+    let error = if is_error_explained { None } else { job.error.as_ref() };
+    let scheduling = match &explanation {
+        Some(explanation) if !is_final => explanation::section(explanation),
+        _ => html! {},
+    };
     // The reason why no task is running must not be hidden below their table.
     let is_stalled = job.tasks().is_some_and(|tasks| tasks.queued > 0 && tasks.running == 0);
     let main = html! {
@@ -252,7 +256,7 @@ fn parameters(job: &Job, request: &JobRequest, command: Option<&Command<'_>>) ->
     for fields in [json!(requirements), json!(request.limits), general] {
         rows = add_fields(rows, "", &fields, 0);
     }
-    rows.add_if_some("labels", (!job.labels.is_empty()).then(|| label_links(job)))
+    rows.add_if(!job.labels.is_empty(), "labels", label_links(job))
         .add_if_some("recheck of", job.recheck_of.as_ref().map(|id| link(&format!("/jobs/{id}"), id)))
         .add_if_some("retry of", job.labels.get(RETRY_OF).map(|id| link(&format!("/jobs/{id}"), id)))
         .section("parameters", if command.is_some() { "Settings" } else { "Parameters" })
@@ -271,44 +275,41 @@ fn add_fields(rows: Properties, prefix: &str, object: &Value, depth: u8) -> Prop
 }
 
 fn shard_resources(job: &Job, Resources { cpus, memory_bytes, gpus, disk_bytes }: Resources) -> Markup {
-    let size = |bytes: u64| (bytes > 0).then(|| binary_bytes(bytes));
     Properties::new()
         .add("CPUs", cpus)
-        .add_if_some("Memory", size(memory_bytes))
-        .add_if_some("GPUs", (gpus > 0.0).then_some(gpus))
-        .add_if_some("Disk space", size(disk_bytes))
+        .add_if(memory_bytes > 0, "Memory", binary_bytes(memory_bytes))
+        .add_if(gpus > 0.0, "GPUs", gpus)
+        .add_if(disk_bytes > 0, "Disk space", binary_bytes(disk_bytes))
         .section("resources", &format!("Resources per {}", unit_of(job)))
 }
 
 fn usage(session: &Session, job: &Job, request: &JobRequest) -> Markup {
     let limit = request.limit(JobLimit::MaxCredits);
     let is_final = job.state.is_final();
+    let spent_label = if is_final { "Credits spent" } else { "Credits spent so far" };
+    let reserved = if is_final { None } else { session.credits(&job.credits.escrow) };
     let rows = Properties::new()
-        .add_if_some(
-            if is_final { "Credits spent" } else { "Credits spent so far" },
-            session.credits(&job.credits.spent),
-        )
-        .add_if_some("Credits reserved", session.credits(&job.credits.escrow).filter(|_| !is_final))
+        .add_if_some(spent_label, session.credits(&job.credits.spent))
+        .add_if_some("Credits reserved", reserved)
         .add_if_some("Credit limit", limit.map(credits))
-        .add_if_some("Duration", is_final.then(|| duration(session, job)));
+        .add_if(is_final, "Duration", duration(session, job));
     html! { @if !rows.is_empty() { (rows.section("usage", "Usage")) } }
 }
 
 fn verification(job: &Job) -> Markup {
     let result = job.result.as_ref();
-    let non_zero = |count: u64| (count > 0).then(|| grouped(count));
+    let wrong_results = job.wrong_results.unwrap_or(0);
+    let is_unconfirmed = result.is_some_and(|result| result.unconfirmed);
+    let skipped_checks = result.map_or(0, |result| result.skipped_checks);
     let rows = Properties::new()
         .add("Completed shards", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.succeeded)))
         .add_if_some("Spot-checked", result.map(|result| grouped(result.verification.spot_checked)))
-        .add_if_some("Wrong results caught", job.wrong_results.and_then(non_zero))
-        .add_if_some(
-            "Unconfirmed",
-            result.filter(|result| result.unconfirmed).map(|_| "No anchor or second provider was available"),
-        )
-        .add_if_some("Skipped checks", result.and_then(|result| non_zero(result.skipped_checks)))
+        .add_if(wrong_results > 0, "Wrong results caught", grouped(wrong_results))
+        .add_if(is_unconfirmed, "Unconfirmed", "No anchor or second provider was available")
+        .add_if(skipped_checks > 0, "Skipped checks", grouped(skipped_checks))
         .add_if_some("Error rate (95% bound)", result.and_then(|result| error_bound(&result.error_bound)))
         .add_if_some("Providers", result.and_then(|result| result.providers))
-        .add_if_some("Failed attempts", non_zero(job.progress.failed_attempts));
+        .add_if(job.progress.failed_attempts > 0, "Failed attempts", grouped(job.progress.failed_attempts));
     html! {
         section #verification {
             h2 { "Verification" }

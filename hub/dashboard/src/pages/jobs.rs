@@ -187,7 +187,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
         (new_job_button(&session))
     };
     let main = html! {
-        (page_header("Jobs", (summary.total > 0).then_some(details), actions))
+        (page_header("Jobs", if summary.total > 0 { Some(details) } else { None }, actions))
         (search_form(&params, &owners))
         nav class="tabs" aria-label="States" {
             @for (name, state, total) in &tabs {
@@ -196,7 +196,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
                 }
             }
         }
-        @if let Some(older) = next_url.as_ref().filter(|_| jobs.data.is_empty()) {
+        @if jobs.data.is_empty() && let Some(older) = &next_url {
             (empty_state("No matching jobs so far", html! { p { (link(older, "Search older jobs")) } }))
         } @else if jobs.data.is_empty() && params.is_filtered() {
             (empty_state("No matching jobs", html! { p { (link("/jobs", "Clear filters")) } }))

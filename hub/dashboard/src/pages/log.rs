@@ -60,10 +60,8 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     let (events, warning) =
         session.api.get_with_warning::<page::Page<LogEntry>>(with_query("/v1/events", query)).await?;
     let next_url = |token: &str| with_query("/log", filters.into_iter().chain([("page", token)]));
-    let cluster: Option<Cluster> = match session.may(Permission::ObserveCluster) {
-        true => session.api.get_if_allowed("/v1/cluster").await?,
-        false => None,
-    };
+    let cluster: Option<Cluster> =
+        if session.may(Permission::ObserveCluster) { session.api.get_if_allowed("/v1/cluster").await? } else { None };
     let pruning: Option<Pruning> = match cluster {
         Some(_) => session.api.get_if_allowed("/v1/log/pruning").await?,
         None => None,

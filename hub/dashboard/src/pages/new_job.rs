@@ -400,8 +400,8 @@ fn estimate(plan: &Plan) -> Markup {
     let eta = plan.eta.as_ref().map(|eta| format!("{} to {}", rounded(&eta.p50), rounded(&eta.p95)));
     let is_metered = plan.credits.metered.is_some();
     let stats = Properties::new()
-        .add_if_some("Cost", (!plan.credits.unlimited).then(|| plan.credits.to_string()))
-        .add_if_some("ETA", (!is_metered).then(|| eta.unwrap_or(MISSING.into())))
+        .add_if(!plan.credits.unlimited, "Cost", plan.credits.to_string())
+        .add_if(!is_metered, "ETA", eta.unwrap_or(MISSING.into()))
         .add(if is_metered { "Tasks" } else { "Shards" }, grouped(plan.shards.count))
         .add(if is_metered { "Time limit" } else { "Time per shard" }, span(plan.shards.duration.p50_ms as u64))
         .add("Eligible agents", format!("{} ({} idle)", plan.capacity.matching_agents, plan.capacity.idle));

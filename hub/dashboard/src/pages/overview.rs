@@ -68,10 +68,8 @@ pub async fn show(session: Session) -> PageResult {
     let is_cluster_wide = cluster.is_some();
     let activity = if is_cluster_wide { "/v1/activity?all=true" } else { "/v1/activity" };
     let activity: Option<Activity> = api.get_if_allowed(activity).await?;
-    let agents: Option<AgentSummary> = match session.may(Permission::InspectAgents) {
-        true => api.get_if_allowed("/v1/agents/summary").await?,
-        false => None,
-    };
+    let agents: Option<AgentSummary> =
+        if session.may(Permission::InspectAgents) { api.get_if_allowed("/v1/agents/summary").await? } else { None };
 
     let mut issues = cluster.as_ref().map(cluster_issues).unwrap_or_default();
     issues.extend(agent_issues(&session, agents.as_ref()).await?);
@@ -203,7 +201,9 @@ fn job_table(session: &Session, jobs: &[JobRow<'_>], [summary, duration, time]: 
 
 fn cluster_issues(cluster: &Cluster) -> Vec<Issue> {
     let mut issues = Vec::new();
-    issues.extend(cluster.rules.problem().map(|detail| issue("error", "Internal error", detail, "/cluster#rules")));
+    if let Some(detail) = cluster.rules.problem() {
+        issues.push(issue("error", "Internal error", detail, "/cluster#rules"));
+    }
     if cluster.leader.is_none() {
         let detail = "Running shards continue, but new jobs are rejected until a majority of the nodes is reachable.";
         issues.push(issue("error", "No cluster leader", detail, "/cluster"));
@@ -225,15 +225,19 @@ fn cluster_issues(cluster: &Cluster) -> Vec<Issue> {
         let detail = format!("Node {} {what}. The cluster can tolerate {tolerated}.", member.id);
         issues.push(issue(severity, title, detail, "/cluster"));
     }
-    issues.extend(
-        cluster.warnings.iter().map(|warning| issue("warn", "Hub warning", format!("{warning}."), "/cluster#warnings")),
-    );
+    for warning in &cluster.warnings {
+        issues.push(issue("warn", "Hub warning", format!("{warning}."), "/cluster#warnings"));
+    }
     if let Some(damage) = &cluster.damage {
-        let ranges = counted(damage.events.len() as u64, "log range");
-        let detail = format!("Node {} cannot read {ranges}, and is looking for replicas.", cluster.node);
-        issues.extend((!damage.events.is_empty()).then(|| issue("error", "Damaged log", detail, "/cluster")));
-        let detail = format!("No node has an intact copy of {}.", counted(damage.blobs, "file"));
-        issues.extend((damage.blobs > 0).then(|| issue("error", "Lost files", detail, "/cluster#lost")));
+        if !damage.events.is_empty() {
+            let ranges = counted(damage.events.len() as u64, "log range");
+            let detail = format!("Node {} cannot read {ranges}, and is looking for replicas.", cluster.node);
+            issues.push(issue("error", "Damaged log", detail, "/cluster"));
+        }
+        if damage.blobs > 0 {
+            let detail = format!("No node has an intact copy of {}.", counted(damage.blobs, "file"));
+            issues.push(issue("error", "Lost files", detail, "/cluster#lost"));
+        }
     }
     issues
 }
@@ -271,14 +275,16 @@ fn throughput(activity: &Activity, is_cluster_wide: bool) -> Markup {
     // The last minute is still in progress.
     let minutes = &activity.data[..activity.data.len().saturating_sub(1)];
     let rates: Vec<f64> = minutes.iter().map(|minute| minute.shards as f64 / 60.0).collect();
-    let Some(current) = rates.last().filter(|_| rates.iter().any(|rate| *rate > 0.0)) else {
+    if !rates.iter().any(|rate| *rate > 0.0) {
         return html! {
             h2 { "Throughput" }
             p class="muted" { "No data. The chart appears within a minute after a shard completes." }
         };
-    };
+    }
+
+    let current = rates[rates.len() - 1];
     let scope = if is_cluster_wide { "all projects" } else { "this project" };
-    let caption = format!("{} shards per second in the last minute ({scope})", rounded_to(*current, 3));
+    let caption = format!("{} shards per second in the last minute ({scope})", rounded_to(current, 3));
     let row = |minute: &Minute| vec![minute.at.clone(), grouped(minute.shards), grouped(minute.jobs_succeeded)];
     let columns = vec!["Minute (UTC)", "Shards", "Succeeded jobs"];
     let rows = minutes.iter().map(row).collect();

@@ -38,7 +38,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query
     let path = format!("/jobs/{id}/shards");
     let query = [("state", &*params.state), ("limit", PAGE_SIZE), ("page_token", &params.page)];
     let shards: page::Page<Shard> = session.api.get(with_query(&format!("/v1{path}"), query)).await?;
-    let total = params.state.is_empty().then_some(job.progress.total);
+    let total = if params.state.is_empty() { Some(job.progress.total) } else { None };
     let next_url = |token: &str| with_query(&path, [("state", &*params.state), ("page", token)]);
     let details = html! {
         span { "Job " (link(&format!("/jobs/{id}"), name_of(&job))) }

@@ -155,12 +155,14 @@ pub fn waiting(session: &Session, usage: &ProjectUsage, rows_max: usize) -> Mark
 pub fn users(usage: &ProjectUsage, rows_max: Option<usize>) -> Markup {
     let is_full = rows_max.is_none();
     let shown = &usage.users[..usage.users.len().min(rows_max.unwrap_or(usize::MAX))];
-    let measures = Vec::from_iter(usage.measures().filter(|_| is_full));
+    let measures = if is_full { usage.measures().collect() } else { Vec::new() };
     let labels = Vec::from_iter(measures.iter().map(|measure| capitalize(measure.name())));
     let mut columns = vec![("User", ""), ("Jobs", "hide-sm")];
     columns.extend(labels.iter().map(|label| (label.as_str(), "num hide-md")));
     columns.push(("CPU-hours, 30 days", "num"));
-    columns.extend(is_full.then_some(("All time", "num hide-sm")));
+    if is_full {
+        columns.push(("All time", "num hide-sm"));
+    }
     columns.push(("Storage", "num"));
     let rows = shown.iter().map(|user| {
         let counts = [(user.running_jobs, "running"), (user.waiting_jobs, "waiting")];

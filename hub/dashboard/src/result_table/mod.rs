@@ -217,11 +217,12 @@ impl Table<'_> {
 
     /// Renders a heading that sorts by its column, or reverses the order if the table is already sorted by it.
     fn heading(&self, view: &View, key: &str, name: &str, class: &str) -> Markup {
-        let is_sorted = key == if view.sort.is_empty() { self.noun } else { view.sort.as_str() };
-        let direction = is_sorted.then_some(if view.is_descending() { "descending" } else { "ascending" });
-        let order = if direction == Some("ascending") { "desc" } else { "" };
+        let sort_key = if view.sort.is_empty() { self.noun } else { view.sort.as_str() };
+        let is_sorted = key == sort_key;
+        let direction = if view.is_descending() { "descending" } else { "ascending" };
+        let order = if is_sorted && !view.is_descending() { "desc" } else { "" };
         html! {
-            th scope="col" class=(class) aria-sort=[direction] {
+            th scope="col" class=(class) aria-sort=[is_sorted.then_some(direction)] {
                 @let name = if name.trim().is_empty() { "(unnamed)" } else { name };
                 @if self.is_sortable || key == self.noun {
                     (link(&view.url(&[("sort", key), ("order", order)]), name))

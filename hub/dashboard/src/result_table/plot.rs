@@ -46,7 +46,10 @@ struct Figure<'s> {
 impl<'s> Sample<'s> {
     /// Renders the plot with its controls, or nothing if there is no parameter, no numeric column or only one row.
     pub fn section(&self, view: &View) -> Markup {
-        let Some(axes) = self.axes(view).filter(|_| self.rows.len() > 1) else { return html! {} };
+        if self.rows.len() < 2 {
+            return html! {};
+        }
+        let Some(axes) = self.axes(view) else { return html! {} };
         let figure = self.figure(axes, &view.scale);
         let Figure { chart, names, notes } = &figure;
         html! {
@@ -111,7 +114,9 @@ impl<'s> Sample<'s> {
         let is_y_log = scale.contains('y');
         let mut names = series.map_or_else(|| vec![""], |at| self.values(at));
         let mut notes = Vec::new();
-        if let Some(at) = series.filter(|_| names.len() > Scatter::SERIES_MAX) {
+        if let Some(at) = series
+            && names.len() > Scatter::SERIES_MAX
+        {
             let label = &self.columns[at].label;
             notes.push(format!("Showing the first {} of {} values of {label}.", Scatter::SERIES_MAX, names.len()));
             names.truncate(Scatter::SERIES_MAX);
@@ -123,10 +128,11 @@ impl<'s> Sample<'s> {
             let name = series.map_or("", |at| cells[at].text.as_str());
             let Some(index) = names.iter().position(|known| *known == name) else { continue };
             let category = categories.iter().position(|known| *known == cells[x].text);
-            match category.map(|at| at as f64).or(cells[x].number).zip(cells[y].number) {
-                None => missing += 1,
-                Some((x, y)) if (is_x_log && x <= 0.0) || (is_y_log && y <= 0.0) => not_positive += 1,
-                Some((x, y)) => points[index].push([x, y]),
+            let x_value = category.map(|at| at as f64).or(cells[x].number);
+            match (x_value, cells[y].number) {
+                (Some(x), Some(y)) if (is_x_log && x <= 0.0) || (is_y_log && y <= 0.0) => not_positive += 1,
+                (Some(x), Some(y)) => points[index].push([x, y]),
+                _ => missing += 1,
             }
         }
         points.iter_mut().for_each(|points| points.sort_by(|a, b| a[0].total_cmp(&b[0])));

@@ -25,11 +25,12 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
     let may_retry = job.state.is_final() && session.may_change_job(job) && job.recheck_of.is_none();
     let mut items = Vec::new();
     for (cause, groups) in &causes {
-        let example =
-            groups[0].tasks.first().filter(|_| matches!(cause, Cause::Exit | Cause::Signal | Cause::Exception));
-        let excerpt = match example {
-            Some(task) => logs::end_of_stderr(session, &job.id, *task).await.map(|text| (task, text)),
-            None => None,
+        let is_program_error = matches!(cause, Cause::Exit | Cause::Signal | Cause::Exception);
+        let excerpt = match groups[0].tasks.first() {
+            Some(task) if is_program_error => {
+                logs::end_of_stderr(session, &job.id, *task).await.map(|text| (task, text))
+            }
+            _ => None,
         };
         items.push(html! {
             li id={ "cause-" (cause.name()) } {
@@ -42,9 +43,10 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
                         pre tabindex="0" title={ "The end of stderr of task " (task) } { (text) }
                     }
                 }
-                @match retry.button(*cause).filter(|_| may_retry) {
-                    Some(button) => (button),
-                    None => { p { @for step in &groups[0].suggestions { (sentence(&step.change)) " " } } }
+                @if may_retry && let Some(button) = retry.button(*cause) {
+                    (button)
+                } @else {
+                    p { @for step in &groups[0].suggestions { (sentence(&step.change)) " " } }
                 }
             }
         });

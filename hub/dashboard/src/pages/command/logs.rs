@@ -54,8 +54,11 @@ async fn tail(api: &Api, path: &str, stream: LogStream, bytes_max: u64) -> Resul
 /// Returns a chunk's bytes, after a line that marks those that were omitted before it.
 fn contents(chunk: &LogChunk) -> Result<Vec<u8>, Problem> {
     let data = chunk.bytes().ok_or_else(|| Problem::new(Code::Internal, "the API returned a malformed log"))?;
-    let marker = (chunk.omitted_bytes > 0).then(|| format!("\n[{} omitted]\n", counted(chunk.omitted_bytes, "byte")));
-    Ok([marker.unwrap_or_default().into_bytes(), data].concat())
+    if chunk.omitted_bytes == 0 {
+        return Ok(data);
+    }
+    let marker = format!("\n[{} omitted]\n", counted(chunk.omitted_bytes, "byte"));
+    Ok([marker.into_bytes(), data].concat())
 }
 
 /// Returns roughly what a terminal would show: no colors, and only the last state of a line that redraws itself.

@@ -11,7 +11,6 @@ use crate::components::{Properties, link, sentence};
 use crate::result_table::View;
 use crate::session::Session;
 use forge_adapters::command::{Axis, Spec, TaskOptions};
-use forge_adapters::fields::Field;
 use forge_adapters::python;
 use forge_api::dependency::JobDependency;
 use forge_api::job::{Job, TaskProgress};
@@ -41,11 +40,12 @@ pub struct Command<'j> {
 impl<'j> Command<'j> {
     /// Returns `None` if the job is of another kind.
     pub async fn load(session: &Session, job: &'j Job) -> Option<Command<'j>> {
-        let spec = job.request.as_ref().filter(|_| job.tasks().is_some())?.get("spec")?;
+        let job_counts = job.tasks()?;
+        let spec = job.request.as_ref()?.get("spec")?;
         let python = python::Spec::deserialize(spec).ok();
         let spec = python.as_ref().map(python::Spec::settings).or_else(|| Spec::deserialize(spec).ok())?;
         let summary: Result<TaskSummary, Problem> = session.api.get(format!("/v1/jobs/{}/tasks/summary", job.id)).await;
-        let counts = summary.as_ref().map_or(job.tasks()?, |summary| summary.counts);
+        let counts = summary.as_ref().map_or(job_counts, |summary| summary.counts);
         Some(Command { job, spec, python, counts, summary })
     }
 
@@ -76,15 +76,16 @@ impl<'j> Command<'j> {
                 }
             }
         };
+        let remaining_ms = if is_final { None } else { self.job.progress.remaining_ms };
         let stats = Properties::new()
             .add("Tasks", grouped(total))
             .add("Succeeded", filter("succeeded", "f-ok", succeeded))
             .add("Failed", filter("failed", "f-bad", failed))
-            .add_if_some("Running", (!is_final).then(|| filter("running", "f", running)))
-            .add_if_some("Queued", (!is_final).then(|| filter("queued", "f-rest", queued)))
-            .add_if_some("Cancelled", (cancelled > 0).then(|| filter("cancelled", "f-rest", cancelled)))
+            .add_if(!is_final, "Running", filter("running", "f", running))
+            .add_if(!is_final, "Queued", filter("queued", "f-rest", queued))
+            .add_if(cancelled > 0, "Cancelled", filter("cancelled", "f-rest", cancelled))
             .add(if is_final { "Duration" } else { "Elapsed" }, elapsed)
-            .add_if_some("ETA", self.job.progress.remaining_ms.filter(|_| !is_final).map(about));
+            .add_if_some("ETA", remaining_ms.map(about));
         let mut stretches = Vec::new();
         let mut end = 0.0;
         for (name, class, count) in
@@ -92,12 +93,9 @@ impl<'j> Command<'j> {
         {
             let start = end;
             end += count as f64 / total.max(1) as f64;
-            stretches.extend((count > 0).then(|| Stretch {
-                name: format!("{} {name}", grouped(count)),
-                class,
-                start,
-                end,
-            }));
+            if count > 0 {
+                stretches.push(Stretch { name: format!("{} {name}", grouped(count)), class, start, end });
+            }
         }
         html! {
             @if let Some(resumed) = &self.job.resumed {
@@ -141,7 +139,8 @@ impl<'j> Command<'j> {
 
     /// Renders the header's button that runs the unsuccessful tasks again, if there are any.
     pub fn retry_menu(&self) -> Option<Markup> {
-        (self.counts.failed + self.counts.cancelled > 0).then(|| self.retry().menu(self.counts))
+        let has_unsuccessful = self.counts.failed + self.counts.cancelled > 0;
+        has_unsuccessful.then(|| self.retry().menu(self.counts))
     }
 
     fn retry(&self) -> retry::Retry<'j> {
@@ -183,25 +182,28 @@ impl<'j> Command<'j> {
     pub fn add_settings(&self, rows: Properties) -> Properties {
         let spec = &self.spec;
         let lines = |lines: Vec<String>| {
+            if lines.is_empty() {
+                return None;
+            }
             let text = shown(&lines.join("\n"));
-            (!lines.is_empty()).then(|| html! { @for line in text.lines() { code { (line) } br; } })
+            Some(html! { @for line in text.lines() { code { (line) } br; } })
         };
         let packages = self.python.as_ref().and_then(|python| lines(python.packages.clone()?));
         let options = json!(spec.options);
-        let add_option = |rows: Properties, field: &Field| {
-            let value = Some(&options[field.name]).filter(|value| !value.is_null());
-            rows.add_if_some(field.name, value.map(|value| readable::field(field, value.get("name").unwrap_or(value))))
-        };
-        TaskOptions::fields()
-            .iter()
-            .fold(rows.add_if_some("packages", packages), add_option)
-            .add_if_some("outputs", lines(spec.outputs.clone()))
+        let mut rows = rows.add_if_some("packages", packages);
+        for field in TaskOptions::fields().iter() {
+            let value = &options[field.name];
+            if !value.is_null() {
+                rows = rows.add(field.name, readable::field(field, value.get("name").unwrap_or(value)));
+            }
+        }
+        rows.add_if_some("outputs", lines(spec.outputs.clone()))
             .add_if_some("optional_outputs", lines(spec.optional_outputs.clone()))
             .add_if_some("checkpoint", lines(spec.checkpoint.clone()))
             .add_if_some("stdout", spec.stdout.as_deref())
             .add_if_some("env", lines(spec.env.iter().map(|(name, value)| format!("{name}={value}")).collect()))
-            .add_if_some("speculate", self.python.is_none().then(|| readable::value(&spec.speculate.into())))
-            .add_if_some("unnumbered", spec.unnumbered.then(|| readable::value(&true.into())))
+            .add_if(self.python.is_none(), "speculate", readable::value(&spec.speculate.into()))
+            .add_if(spec.unnumbered, "unnumbered", readable::value(&true.into()))
             .add("seed", spec.seed)
     }
 }
@@ -231,10 +233,12 @@ fn command_line(argv: &[String]) -> String {
     let word = |word: &String| {
         let without_braces = word.replace(['{', '}'], "_");
         let is_plain = shell_word(&without_braces) == without_braces && !word.contains(',') && !word.contains("..");
-        match is_plain {
-            true => word.clone(),
-            false if word.contains('\'') && !word.contains(['"', '$', '`', '\\', '!']) => format!("\"{word}\""),
-            false => shell_word(word).into_owned(),
+        if is_plain {
+            word.clone()
+        } else if word.contains('\'') && !word.contains(['"', '$', '`', '\\', '!']) {
+            format!("\"{word}\"")
+        } else {
+            shell_word(word).into_owned()
         }
     };
     argv.iter().map(word).collect::<Vec<_>>().join(" ")

@@ -53,7 +53,7 @@ impl<'j> Retry<'j> {
         ];
         let limits = current.map(|(cause, current)| {
             let is_exceeded = failures.iter().any(|group| group.cause == cause);
-            let raised = RaisedLimit::against(cause, job, spec).filter(|_| is_exceeded);
+            let raised = if is_exceeded { RaisedLimit::against(cause, job, spec) } else { None };
             let raised_to = match raised {
                 Some(MemoryBytes(bytes)) => Some(format!("{} of memory", binary_bytes(bytes))),
                 Some(DiskBytes(bytes)) => Some(format!("{} of disk space", binary_bytes(bytes))),
@@ -95,14 +95,15 @@ impl<'j> Retry<'j> {
     /// It raises the other exceeded limits too, because a retry runs all failed tasks.
     pub fn button(&self, cause: Cause) -> Option<Markup> {
         let raised = || self.limits.iter().filter(|limit| limit.raised_to.is_some());
+        if !raised().any(|limit| limit.cause == cause) {
+            return None;
+        }
         let words: Vec<&str> = raised().filter_map(|limit| limit.raised_to.as_deref()).collect();
-        raised().any(|limit| limit.cause == cause).then(|| {
-            html! {
-                form method="post" action=(self.action()) {
-                    input type="hidden" name="failed_only" value="true";
-                    @for limit in raised() { input type="hidden" name=(limit.name) value=(limit.value); }
-                    button { "Retry failed with " (words.join(" and ")) }
-                }
+        Some(html! {
+            form method="post" action=(self.action()) {
+                input type="hidden" name="failed_only" value="true";
+                @for limit in raised() { input type="hidden" name=(limit.name) value=(limit.value); }
+                button { "Retry failed with " (words.join(" and ")) }
             }
         })
     }

@@ -60,7 +60,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
     let neighbours = html! {
         @for (name, other) in [("Previous task", number.checked_sub(1)), ("Next task", next)] {
             // A recheck has only a sample of the task numbers, so it gets no links to neighbours, which may not exist.
-            @if let Some(other) = other.filter(|_| job.recheck_of.is_none()) {
+            @if job.recheck_of.is_none() && let Some(other) = other {
                 a class="btn" href={ "/jobs/" (id) "/tasks/" (other) } { (name) }
             }
         }

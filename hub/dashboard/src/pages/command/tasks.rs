@@ -66,7 +66,8 @@ impl<'s> Listing<'s> {
         let total = match filter(view).map(|(_, value)| value) {
             ["", ""] => Some(tasks.total),
             [state, ""] => counts.iter().find(|(name, _)| *name == state).map(|(_, count)| *count),
-            _ => self.summary.complete.then(|| failures.map(|group| group.count).sum()),
+            _ if self.summary.complete => Some(failures.map(|group| group.count).sum()),
+            _ => None,
         };
         let rows: Vec<Row> = page.data.iter().map(|task| self.row(task)).collect();
         let table = Table {
@@ -131,10 +132,12 @@ impl<'s> Listing<'s> {
         let rows = timeout(PLOT_TIMEOUT, load).await.map_err(timed_out)??;
         let count = rows.len() as u64;
         let all = counted(succeeded, "succeeded task");
-        let description = match is_random {
-            _ if count == succeeded => format!("All {all}."),
-            true => format!("A random sample of {} of the {all}. The CSV file has all of them.", grouped(count)),
-            false => format!("The first {} of the {all} to finish. The CSV file has all of them.", grouped(count)),
+        let description = if count == succeeded {
+            format!("All {all}.")
+        } else if is_random {
+            format!("A random sample of {} of the {all}. The CSV file has all of them.", grouped(count))
+        } else {
+            format!("The first {} of the {all} to finish. The CSV file has all of them.", grouped(count))
         };
         Ok(Sample { noun: "task", columns: &self.columns.all, rows: &rows, description }.section(view))
     }
