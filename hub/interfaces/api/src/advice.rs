@@ -33,23 +33,25 @@ pub fn memory(peak_bytes: u64, reserved_bytes: u64) -> Option<Suggestion> {
     let needed = peak_bytes.checked_add(peak_bytes / 4)?.max(MEMORY_BYTES_MIN);
     let enough = needed.checked_next_multiple_of(1 << (needed.ilog2() - 1))?;
     let is_wasteful = enough <= reserved_bytes / 2 && reserved_bytes - enough >= SAVED_BYTES_MIN;
-    (is_wasteful || is_tight(peak_bytes, reserved_bytes)).then(|| {
-        let [peak, reserved, next] = [peak_bytes, reserved_bytes, enough].map(binary_bytes);
-        let change = format!("memory peaked at {peak} ({reserved} requested), so reserve {next} next time");
-        suggestion(change, format!("--memory {}", size(enough)), format!("memory='{}'", size(enough)))
-    })
+    if !is_wasteful && !is_tight(peak_bytes, reserved_bytes) {
+        return None;
+    }
+    let [peak, reserved, next] = [peak_bytes, reserved_bytes, enough].map(binary_bytes);
+    let change = format!("memory peaked at {peak} ({reserved} requested), so reserve {next} next time");
+    Some(suggestion(change, format!("--memory {}", size(enough)), format!("memory='{}'", size(enough))))
 }
 
 /// Suggests reserving the mean number of busy CPUs, if that is at most 50% or at least 150% of the reservation.
 pub fn cpus(used_permille: u64, reserved: u32) -> Option<Suggestion> {
     let reserved = u64::from(reserved);
     let enough = used_permille.saturating_sub(CPU_SLACK_PERMILLE).div_ceil(1000).max(1);
-    (enough <= reserved / 2 || used_permille >= reserved * 1500).then(|| {
-        let used = used_permille as f64 / 1000.0;
-        let change =
-            format!("the busiest task averaged {used:.1} CPUs ({reserved} requested), so reserve {enough} next time");
-        suggestion(change, format!("--cpus {enough}"), format!("cpus={enough}"))
-    })
+    if enough > reserved / 2 && used_permille < reserved * 1500 {
+        return None;
+    }
+    let used = used_permille as f64 / 1000.0;
+    let change =
+        format!("the busiest task averaged {used:.1} CPUs ({reserved} requested), so reserve {enough} next time");
+    Some(suggestion(change, format!("--cpus {enough}"), format!("cpus={enough}")))
 }
 
 /// Suggests twice the longest duration, if the limit was tight or far higher. It is never lowered below an hour.
@@ -57,12 +59,13 @@ pub fn time(longest: DurationMs, limit: DurationMs) -> Option<Suggestion> {
     let needed_ms = longest.0.saturating_mul(2).clamp(1, TIME_LIMIT_MAX.0);
     let is_tight = is_tight(longest.0, limit.0) && limit < TIME_LIMIT_MAX;
     let enough_ms = needed_ms.next_multiple_of(if is_tight && needed_ms < HOUR_MS { MINUTE_MS } else { HOUR_MS });
-    (is_tight || enough_ms * TIME_EXCESS_FACTOR <= limit.0).then(|| {
-        let [longest, limit, next] = [longest.0, limit.0, enough_ms].map(span);
-        let value = duration::show(DurationMs(enough_ms));
-        let change = format!("the longest task took {longest} ({limit} requested), so allow {next} next time");
-        suggestion(change, format!("--time-limit {value}"), format!("time_limit='{value}'"))
-    })
+    if !is_tight && enough_ms * TIME_EXCESS_FACTOR > limit.0 {
+        return None;
+    }
+    let [longest, limit, next] = [longest.0, limit.0, enough_ms].map(span);
+    let value = duration::show(DurationMs(enough_ms));
+    let change = format!("the longest task took {longest} ({limit} requested), so allow {next} next time");
+    Some(suggestion(change, format!("--time-limit {value}"), format!("time_limit='{value}'")))
 }
 
 #[cfg(test)]

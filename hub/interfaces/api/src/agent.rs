@@ -198,18 +198,23 @@ impl Agent {
     /// Lists the projects whose commands the agent runs, and on what terms.
     pub fn accepted_commands(&self) -> String {
         let AllowedCommands { projects, network, unconfined, secrets, volumes } = &self.commands;
-        let has_secrets = !secrets.is_empty();
-        let secrets = format!("; secrets {}", secrets.join(", "));
-        let has_volumes = !volumes.is_empty();
-        let volumes = format!("; volumes {}", volumes.join(", "));
-        let terms = [
-            (network, "; network allowed"),
-            (unconfined, "; unconfined"),
-            (&has_secrets, &secrets),
-            (&has_volumes, &volumes),
-        ];
-        let terms: String = terms.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect();
-        if projects.is_empty() { "none".into() } else { projects.join(", ") + &terms }
+        if projects.is_empty() {
+            return "none".into();
+        }
+        let mut text = projects.join(", ");
+        if *network {
+            text += "; network allowed";
+        }
+        if *unconfined {
+            text += "; unconfined";
+        }
+        if !secrets.is_empty() {
+            text += &format!("; secrets {}", secrets.join(", "));
+        }
+        if !volumes.is_empty() {
+            text += &format!("; volumes {}", volumes.join(", "));
+        }
+        text
     }
 
     /// Lists the kinds of job that the agent accepts.

@@ -20,9 +20,12 @@ pub fn value(text: &str) -> Value {
 
 fn number(text: &str) -> Option<Value> {
     // JSON would reject `.2`, and read `1e8` as a float.
-    let is_ours = text.contains(['e', 'E']) || text.trim_start_matches('-').starts_with('.');
-    let number: f64 =
-        text.parse().ok().filter(|_| is_ours && text.bytes().all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b)))?;
+    let differs_from_json = text.contains(['e', 'E']) || text.trim_start_matches('-').starts_with('.');
+    let is_numeric = text.bytes().all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b));
+    if !differs_from_json || !is_numeric {
+        return None;
+    }
+    let number: f64 = text.parse().ok()?;
     // Integers below 2^53 are exactly representable as floats.
     if number.fract() == 0.0 && (0.0..9_007_199_254_740_992.0).contains(&number) {
         return Some(Value::from(number as u64));

@@ -23,8 +23,10 @@ pub fn trace_and_span(traceparent: &str) -> Option<(&str, &str)> {
     let mut parts = traceparent.split('-');
     let [version, trace, span, flags] = [(); 4].map(|()| parts.next().unwrap_or_default());
     let lengths = [version, trace, span, flags].map(str::len);
-    let fits = lengths == [2, 32, 16, 2] && version == "00" && parts.next().is_none();
-    (fits && is_id(trace) && is_id(span) && is_hex(flags)).then_some((trace, span))
+    if lengths != [2, 32, 16, 2] || version != "00" || parts.next().is_some() {
+        return None;
+    }
+    if is_id(trace) && is_id(span) && is_hex(flags) { Some((trace, span)) } else { None }
 }
 
 /// A merge patch of the settings of a job.
@@ -108,15 +110,22 @@ pub fn read(body: &Value, job: &JobSubmitted) -> Result<Vec<JobChange>, Vec<Fiel
     let limits = new.limits.unwrap_or_default();
     let priority = new.priority.unwrap_or(PRIORITY_DEFAULT);
 
-    let mut changes = Vec::from_iter((new.name != job.name).then_some(JobChange::Name(new.name)));
+    let mut changes = Vec::new();
+    if new.name != job.name {
+        changes.push(JobChange::Name(new.name));
+    }
     let removed = job.labels.iter().filter(|(name, _)| !labels.contains_key(name));
     changes.extend(removed.map(|(name, _)| JobChange::Label(name.clone(), None)));
     let set = labels.into_iter().filter(|label| !job.labels.contains(label));
     changes.extend(set.map(|(name, value)| JobChange::Label(name, Some(value))));
-    changes.extend((priority != job.priority).then_some(JobChange::Priority(priority)));
+    if priority != job.priority {
+        changes.push(JobChange::Priority(priority));
+    }
     for limit in JobLimit::ALL {
         let amount = limits.get(&limit).and_then(|value| amount(limit, value));
-        changes.extend((amount != job.limits.get(limit)).then_some(JobChange::Limit(limit, amount)));
+        if amount != job.limits.get(limit) {
+            changes.push(JobChange::Limit(limit, amount));
+        }
     }
     changes.extend(time_limit.map(JobChange::TimeLimit));
     changes.sort_by(|a, b| a.order().cmp(&b.order()));
@@ -183,7 +192,8 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
     }
     // A retry that ended before its plan has no results, so those of the job that it retried still apply.
     let retried = job.after.iter().find(|after| after.reuse == Some(Reuse::Succeeded)).map(|after| after.job);
-    let reused = if succeeded > Some(0) { Some(id) } else { retried }.filter(|_| is_failed_only);
+    let job_with_results = if succeeded > Some(0) { Some(id) } else { retried };
+    let reused = if is_failed_only { job_with_results } else { None };
     if reused.is_some() {
         // The original job already holds the results that it reused, so drop the dependencies that served only for
         // reuse.

@@ -34,10 +34,13 @@ pub struct Resumption {
 impl Resumption {
     /// Creates the response, with a warning if the last checkpoints of `undelivered` tasks did not arrive.
     pub fn new(job: JobId, tasks: u32, undelivered: u32) -> Resumption {
-        let warning = (undelivered > 0).then(|| {
+        let mut warning = None;
+        if undelivered > 0 {
             let tasks = counted(undelivered.into(), "task");
-            format!("the last checkpoint of {tasks} of {job} did not arrive, so the work that it had saved is repeated")
-        });
+            warning = Some(format!(
+                "the last checkpoint of {tasks} of {job} did not arrive, so the work that it had saved is repeated"
+            ));
+        }
         Resumption { job: job.to_string(), tasks, undelivered, warning }
     }
 }

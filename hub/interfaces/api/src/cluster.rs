@@ -116,11 +116,13 @@ impl MemberFiles {
 
     /// Describes what needs an operator's attention, as a phrase to follow the node's name: `needs 3 files that …`.
     pub fn problem(&self) -> Option<String> {
-        let blocked = || format!("needs {} that no reachable node has", counted(self.blocked, "file"));
-        self.error
-            .as_ref()
-            .map(|error| format!("cannot store or read files: {error}"))
-            .or((self.blocked > 0).then(blocked))
+        if let Some(error) = &self.error {
+            Some(format!("cannot store or read files: {error}"))
+        } else if self.blocked > 0 {
+            Some(format!("needs {} that no reachable node has", counted(self.blocked, "file")))
+        } else {
+            None
+        }
     }
 }
 

@@ -36,9 +36,10 @@ pub fn line(cells: impl IntoIterator<Item = impl AsRef<str>>) -> String {
 fn cell(text: &str) -> String {
     let is_formula = text.starts_with(['=', '+', '-', '@', '\t', '\r']) && text.parse::<f64>().is_err();
     let guard = if is_formula { "'" } else { "" };
-    match text.contains([',', '"', '\n', '\r']) || !guard.is_empty() {
-        true => format!("\"{guard}{}\"", text.replace('"', "\"\"")),
-        false => text.into(),
+    if text.contains([',', '"', '\n', '\r']) || !guard.is_empty() {
+        format!("\"{guard}{}\"", text.replace('"', "\"\""))
+    } else {
+        text.into()
     }
 }
 

@@ -45,9 +45,10 @@ fn folder() -> Type {
 impl DependencyRequest {
     /// Converts a validated request for a job of `adapter`'s kind. The hub has yet to look up the dependency.
     pub(crate) fn into_dependency(self, adapter: &dyn Adapter) -> Dependency {
-        let folder = self
-            .folder
-            .or_else(|| adapter.tasks().is_some_and(|tasks| tasks.accepts_files()).then(|| self.job.clone()));
+        let mut folder = self.folder;
+        if folder.is_none() && adapter.tasks().is_some_and(|tasks| tasks.accepts_files()) {
+            folder = Some(self.job.clone());
+        }
         let reuse = if self.assume_unchanged == Some(true) { Reuse::AssumedUnchanged } else { Reuse::Unchanged };
         Dependency {
             job: valid(&self.job),
@@ -55,20 +56,22 @@ impl DependencyRequest {
             accepts_failure: self.accepts_failure == Some(true),
             resumes: false,
             is_met: false,
-            reuse: (self.reuse == Some(true)).then_some(reuse),
+            reuse: if self.reuse == Some(true) { Some(reuse) } else { None },
         }
     }
 }
 
 impl From<&Dependency> for DependencyRequest {
     fn from(dependency: &Dependency) -> DependencyRequest {
+        // Flags that are not set are omitted.
+        let flag = |is_set: bool| if is_set { Some(true) } else { None };
         let folder = Some(dependency.folder.clone().unwrap_or_default());
         DependencyRequest {
             job: dependency.job.to_string(),
             folder,
-            accepts_failure: dependency.accepts_failure.then_some(true),
-            reuse: is_compared(dependency).then_some(true),
-            assume_unchanged: (dependency.reuse == Some(Reuse::AssumedUnchanged)).then_some(true),
+            accepts_failure: flag(dependency.accepts_failure),
+            reuse: flag(is_compared(dependency)),
+            assume_unchanged: flag(dependency.reuse == Some(Reuse::AssumedUnchanged)),
         }
     }
 }
@@ -123,8 +126,11 @@ fn is_compared(dependency: &Dependency) -> bool {
 
 /// Returns the options of a job's commands, if they are compared with those of this dependency.
 fn compared_options(dependency: &Dependency, job: &JobSubmitted) -> Option<TaskOptions> {
-    let spec = is_compared(dependency).then_some(&job.spec)?;
-    serde_json::from_slice::<Spec>(spec).ok().map(|spec| spec.options)
+    if !is_compared(dependency) {
+        return None;
+    }
+    let spec: Spec = serde_json::from_slice(&job.spec).ok()?;
+    Some(spec.options)
 }
 
 /// Rejects the reuse of results that depend on a volume or the network, unless these are assumed unchanged.

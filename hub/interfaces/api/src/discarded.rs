@@ -35,9 +35,12 @@ pub struct DiscardedSummary {
 impl DiscardedFiles {
     /// Returns `None` if nothing was discarded. The names are safe to print.
     pub fn of(discarded: &Discarded) -> Option<DiscardedFiles> {
+        if discarded.is_empty() {
+            return None;
+        }
         let printable = |name: &String| name.replace(|c| text::is_control(c) || c == '`', "?");
         let names = discarded.names.iter().map(printable).collect();
-        (!discarded.is_empty()).then_some(DiscardedFiles { names, unnamed_count: discarded.unnamed_count })
+        Some(DiscardedFiles { names, unnamed_count: discarded.unnamed_count })
     }
 
     /// Formats the files as `` `a.csv`, `plots/` and 3 more``.

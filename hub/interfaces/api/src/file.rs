@@ -85,10 +85,14 @@ pub fn sanitize(name: &str) -> Option<String> {
     let is_unsafe = |c: char| c.is_control() || text::is_control(c) || "<>:\"|?*".contains(c);
     let name = name.rsplit(['/', '\\']).next()?.replace(is_unsafe, "_");
     let name = name.trim_start_matches(['.', '-', ' ']).trim_end_matches(['.', ' ']);
+    if name.is_empty() {
+        return None;
+    }
+
     let prefix = if is_windows_device(name) { "_" } else { "" };
     let (stem, extension) = split_extension(name);
     let stem = &stem[..stem.floor_char_boundary(NAME_BYTES_MAX - prefix.len() - extension.len())];
-    (!name.is_empty()).then(|| format!("{prefix}{stem}{extension}"))
+    Some(format!("{prefix}{stem}{extension}"))
 }
 
 fn is_windows_device(name: &str) -> bool {

@@ -237,7 +237,9 @@ impl Group {
         let mut results = BTreeSet::new();
         let mut spent = Credits(0);
         for (job, numbers) in jobs {
-            if let Some(Membership { id, name, .. }) = job.group.as_ref().filter(|_| group.rows.is_empty()) {
+            if group.rows.is_empty()
+                && let Some(Membership { id, name, .. }) = &job.group
+            {
                 group.id = id.clone();
                 group.name = name.clone();
                 group.owner = job.owner.clone();
@@ -247,9 +249,13 @@ impl Group {
             let size = job.labels.get(SIZE_LABEL).and_then(|size| size.parse().ok());
             group.size = group.size.max(size.unwrap_or(0));
             spent.0 += job.credits.spent.parse().map_or(0, |credits: Credits| credits.0);
-            let names = numbers.iter().map(|(name, _)| name);
-            group.results.extend(names.filter(|name| results.insert(String::clone(name))).cloned());
+            for (name, _) in &numbers {
+                if results.insert(name.clone()) {
+                    group.results.push(name.clone());
+                }
+            }
 
+            // A retry takes over the row of the job that it retries.
             let retried = job.labels.get(crate::change::RETRY_OF).and_then(|earlier| row_of.get(earlier).copied());
             let at = retried.unwrap_or(group.rows.len());
             row_of.insert(job.id.clone(), at);
@@ -293,7 +299,9 @@ mod tests {
         let mut job = Job::at_submission(JobId(id), &JobSubmitted { labels, ..JobSubmitted::default() }, Timestamp(0));
         job.state = state;
         job.credits.spent = "0.500000".into();
-        job.ended_at = state.is_final().then(|| Timestamp(1500).to_string());
+        if state.is_final() {
+            job.ended_at = Some(Timestamp(1500).to_string());
+        }
         (job, numbers.iter().map(|(name, value)| (name.to_string(), *value)).collect())
     }
 

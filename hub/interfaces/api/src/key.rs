@@ -58,14 +58,17 @@ pub fn compose(label: &str, id: KeyId, secret: &[u8; SECRET_BYTES]) -> String {
 /// # Errors
 /// If the key is malformed. Does not check that the key exists.
 pub fn parse(text: &str) -> Result<ApiKey, &'static str> {
-    let rest = text.strip_prefix("fk_").filter(|_| text.is_ascii()).ok_or(FORM)?;
-    let mut parts = rest.rsplitn(3, '_');
-    let tail = parts.next();
-    let id = parts.next();
-    let label = parts.next();
-    let tail = tail.filter(|t| t.len() == SECRET_DIGITS + CHECK_DIGITS).ok_or(FORM)?;
-    let id: KeyId = id.and_then(|i| i.parse().ok()).ok_or(FORM)?;
-    label.filter(|l| !l.is_empty()).ok_or(FORM)?;
+    if !text.is_ascii() {
+        return Err(FORM);
+    }
+    let rest = text.strip_prefix("fk_").ok_or(FORM)?;
+    let (rest, tail) = rest.rsplit_once('_').ok_or(FORM)?;
+    let (label, id) = rest.rsplit_once('_').ok_or(FORM)?;
+    let id: KeyId = id.parse().map_err(|_| FORM)?;
+    if label.is_empty() || tail.len() != SECRET_DIGITS + CHECK_DIGITS {
+        return Err(FORM);
+    }
+
     let (body, sum) = text.split_at(text.len() - CHECK_DIGITS);
     if check(body) != sum {
         return Err(CHECKSUM);
@@ -108,7 +111,7 @@ fn multiply_add(number: &mut [u8; SECRET_BYTES], digit: u8) -> Option<()> {
         *byte = value as u8;
         carry = value >> 8;
     }
-    (carry == 0).then_some(())
+    if carry == 0 { Some(()) } else { None }
 }
 
 #[cfg(test)]

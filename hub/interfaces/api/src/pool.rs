@@ -168,7 +168,7 @@ fn sorted<T: Ord>(items: impl IntoIterator<Item = T>) -> Vec<T> {
 /// Makes an engine's message safe to store and display. Returns `None` if it is blank.
 fn one_line(message: &str) -> Option<String> {
     let line = text::clean(&Vec::from_iter(message.split_whitespace()).join(" "), PoolPolled::TEXT_BYTES_MAX);
-    (!line.is_empty()).then_some(line)
+    if line.is_empty() { None } else { Some(line) }
 }
 
 /// The hub's response to a pool's poll: which machines to start and to cancel.

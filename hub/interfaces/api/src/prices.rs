@@ -100,5 +100,8 @@ pub fn read(
         has_changed |= rate.of(HOUR_SECONDS.into()) != amount;
         *rate = Rate { num: amount as u64 / STEP, den: HOUR_SECONDS / STEP };
     }
-    Ok(has_changed.then(|| PricesChanged { version: current.version + 1, prices, ..*current }))
+    if !has_changed {
+        return Ok(None);
+    }
+    Ok(Some(PricesChanged { version: current.version + 1, prices, ..*current }))
 }

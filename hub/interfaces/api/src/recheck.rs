@@ -26,11 +26,16 @@ request! {
 
 /// Returns the means by which tasks could change something outside their folders.
 pub fn side_effects(options: &TaskOptions, may_be_unconfined: bool) -> Vec<String> {
-    let mut means = Vec::from_iter(options.network.then(|| "the network".to_owned()));
+    let mut means = Vec::new();
+    if options.network {
+        means.push("the network".to_owned());
+    }
     let writable = options.volumes.iter().filter_map(|volume| volume.strip_suffix(WRITABLE));
     means.extend(writable.map(|name| format!("the writable volume `{name}`")));
     means.extend(options.secrets.iter().map(|name| format!("the secret `{name}`")));
-    means.extend(may_be_unconfined.then(|| "an agent without a sandbox".to_owned()));
+    if may_be_unconfined {
+        means.push("an agent without a sandbox".to_owned());
+    }
     means
 }
 

@@ -104,7 +104,7 @@ impl Suggestion {
 impl RaisedLimit {
     /// Returns twice the limit that a task with this `cause` has exceeded, if there is one and it can be raised.
     pub fn against(cause: Cause, job: &Job, spec: &Spec) -> Option<RaisedLimit> {
-        let doubled = |value: u64| (value > 0).then(|| value.saturating_mul(2));
+        let doubled = |value: u64| if value > 0 { Some(value.saturating_mul(2)) } else { None };
         let (memory, disk) = job.shard_resources.map_or((0, 0), |task| (task.memory_bytes, task.disk_bytes));
         match cause {
             Cause::OutOfMemory if spec.memory_from.is_some() => None,
@@ -147,9 +147,12 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
             row!("check another sample", "forge job recheck {original}", "hub.job('{original}').recheck()"),
         ];
     }
-    let retry_with = |change, limits| match job.has_added_tasks {
-        true => row!("{change}; tasks were added to this job, so that takes a new one"),
-        false => Suggestion::retry(change, &id.to_string(), job.has_succeeded_tasks, limits),
+    let retry_with = |change, limits| {
+        if job.has_added_tasks {
+            row!("{change}; tasks were added to this job, so that takes a new one")
+        } else {
+            Suggestion::retry(change, &id.to_string(), job.has_succeeded_tasks, limits)
+        }
     };
     let retry = |change| retry_with(change, Vec::new());
     match failure {

@@ -259,7 +259,7 @@ pub fn enrolment(body: &Value, now: Timestamp, token_digest: Digest) -> Validate
     const SINGLE_USE_TTL: DurationMs = DurationMs(900_000);
     const REUSABLE_TTL: DurationMs = DurationMs(7 * 86_400_000);
     let EnrolmentRequest { provider, name, reusable, max_uses, ttl, anchor } = Request::read(body)?;
-    let uses_max = max_uses.or((!filled(reusable)).then_some(1));
+    let uses_max = if filled(reusable) { max_uses } else { max_uses.or(Some(1)) };
     let ttl = match ttl.as_deref() {
         Some(formats::NEVER) => None,
         Some(ttl) => Some(valid_duration(ttl)),

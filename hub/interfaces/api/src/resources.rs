@@ -35,10 +35,16 @@ impl From<forge_event::Resources> for Resources {
 impl fmt::Display for Resources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts = vec![counted(self.cpus.into(), "CPU")];
-        parts.extend((self.memory_bytes > 0).then(|| binary_bytes(self.memory_bytes) + " of memory"));
-        let noun = if self.gpus == 1.0 { "GPU" } else { "GPUs" };
-        parts.extend((self.gpus > 0.0).then(|| format!("{} {noun}", self.gpus)));
-        parts.extend((self.disk_bytes > 0).then(|| binary_bytes(self.disk_bytes) + " of disk space"));
+        if self.memory_bytes > 0 {
+            parts.push(binary_bytes(self.memory_bytes) + " of memory");
+        }
+        if self.gpus > 0.0 {
+            let noun = if self.gpus == 1.0 { "GPU" } else { "GPUs" };
+            parts.push(format!("{} {noun}", self.gpus));
+        }
+        if self.disk_bytes > 0 {
+            parts.push(binary_bytes(self.disk_bytes) + " of disk space");
+        }
         f.write_str(&parts.join(", "))
     }
 }
@@ -57,7 +63,7 @@ impl Reserved {
             Reserved::Count(reserved, capacity) => (reserved, capacity),
             Reserved::Bytes(reserved, capacity) => (reserved as f64, capacity as f64),
         };
-        (capacity > 0.0).then(|| reserved / capacity)
+        if capacity > 0.0 { Some(reserved / capacity) } else { None }
     }
 }
 

@@ -16,7 +16,7 @@ pub struct AttemptProgress {
 impl AttemptProgress {
     /// Clamps an agent's claim, because only a result completes a shard. Returns `None` if it claims no progress.
     pub fn claimed(permille: u16, elapsed_ms: u64) -> Option<AttemptProgress> {
-        (permille > 0).then_some(AttemptProgress { permille: permille.min(999), elapsed_ms })
+        if permille > 0 { Some(AttemptProgress { permille: permille.min(999), elapsed_ms }) } else { None }
     }
 
     /// Returns the progress, from 0 to 1000.

@@ -186,7 +186,8 @@ impl Table<Task> {
         table.add(status("task", Some("TASK")), |task| Cell::of(task.task));
         add_own(&mut table, ColumnSource::Params, Role::Parameter);
         table.add(status("state", Some("STATE")), |task| Some(Cell::State(task.state.name())));
-        table.add(status("cause", (summary.counts.failed > 0).then_some("CAUSE")), cause);
+        let cause_heading = if summary.counts.failed > 0 { Some("CAUSE") } else { None };
+        table.add(status("cause", cause_heading), cause);
         table.add(status("exit_code", None), |task| Cell::of(task.exit_code));
         table.add(status("signal", None), |task| Cell::of(task.signal));
         add_own(&mut table, ColumnSource::Fields, Role::Result);
@@ -208,9 +209,8 @@ impl Table<Task> {
         table.add(status("attempt", Some("ATTEMPT")).wide(), |task| Cell::of(task.attempt));
         table.add(status("outputs", Some("OUTPUTS")), outputs);
         table.add(status("detail", Some("DETAIL")).wide(), |task| Cell::of(task.detail.clone()));
-        table.add(status("phase", (summary.counts.running > 0).then_some("PHASE")), |task| {
-            Cell::of(task.phase.map(|phase| phase.name()))
-        });
+        let phase_heading = if summary.counts.running > 0 { Some("PHASE") } else { None };
+        table.add(status("phase", phase_heading), |task| Cell::of(task.phase.map(|phase| phase.name())));
         table.with_distinct_names()
     }
 }
@@ -233,7 +233,9 @@ fn cause(task: &Task) -> Option<Cell> {
 fn outputs(task: &Task) -> Option<Cell> {
     let count = crate::readable::counted(task.output_count.into(), "file");
     let mut paths: Vec<&str> = task.outputs.iter().map(|output| &*output.saved_path).collect();
-    paths.extend((paths.len() < task.output_count as usize).then_some(&*count));
+    if paths.len() < task.output_count as usize {
+        paths.push(&count);
+    }
     match paths.split_first()? {
         (only, []) => Cell::of(*only),
         (first, rest) => Some(Cell::Worded(paths.join(";"), format!("{first} and {} more", rest.len()))),
@@ -273,8 +275,11 @@ impl Table<GroupRow> {
         let elapsed = measurement("elapsed_ms", "ELAPSED", "Duration", "s").wide();
         table.add(elapsed, |row| row.elapsed_ms.map(Cell::DurationMs));
         let has_errors = group.rows.iter().any(|row| row.recalled || row.state == JobState::Failed);
-        table.add(status("error", has_errors.then_some("ERROR")), |row| {
-            Cell::of(row.error.as_ref().map(|error| error.code.to_string()).or(row.recalled.then(|| "recalled".into())))
+        let error_heading = if has_errors { Some("ERROR") } else { None };
+        table.add(status("error", error_heading), |row| match &row.error {
+            Some(error) => Cell::of(error.code.to_string()),
+            None if row.recalled => Cell::of("recalled"),
+            None => None,
         });
         table.with_distinct_names()
     }

@@ -56,8 +56,12 @@ impl AgentUsage {
     /// Lists who is using the agent, and whether it is unavailable.
     pub fn used_by(&self) -> String {
         let mut parts = self.users.clone();
-        parts.extend(self.has_other_work.then(|| "other work".into()));
-        parts.extend((!self.available).then(|| "takes no new tasks".into()));
+        if self.has_other_work {
+            parts.push("other work".into());
+        }
+        if !self.available {
+            parts.push("takes no new tasks".into());
+        }
         parts.join(", ")
     }
 }
@@ -111,7 +115,7 @@ pub struct WaitingJobs {
 impl WaitingJobs {
     /// Counts the jobs besides the oldest, if there are any: `and 2 more jobs`.
     pub fn others(&self) -> Option<String> {
-        (self.job_count > 1).then(|| format!("and {}", counted(self.job_count - 1, "more job")))
+        if self.job_count > 1 { Some(format!("and {}", counted(self.job_count - 1, "more job"))) } else { None }
     }
 }
 
@@ -153,7 +157,7 @@ impl Measure {
 
     /// Formats a part of a whole, such as `3 of 8`. Returns `None` if the whole has none of this resource.
     pub fn show_part(self, part: Resources, whole: Resources) -> Option<String> {
-        (self.of(whole) > 0.0).then(|| format!("{} of {}", self.show(part), self.show(whole)))
+        if self.of(whole) > 0.0 { Some(format!("{} of {}", self.show(part), self.show(whole))) } else { None }
     }
 }
 

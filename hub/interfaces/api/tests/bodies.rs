@@ -59,7 +59,7 @@ struct OneAdapter;
 
 impl Adapters for OneAdapter {
     fn newest(&self, kind: &str) -> Option<&dyn Adapter> {
-        (kind == "null").then_some(&NullAdapter as &dyn Adapter)
+        if kind == "null" { Some(&NullAdapter) } else { None }
     }
     fn adapter(&self, kind: &str, _: u16) -> Option<&dyn Adapter> {
         self.newest(kind)

@@ -158,12 +158,15 @@ impl Client {
     pub(crate) fn choose_node(&self) -> Shared<BoxFuture<'static, ()>> {
         let Config { nodes, prefers_nearest, timeouts, .. } = &self.config;
         let search = || {
-            let candidates = nodes.iter().enumerate().filter(|_| *prefers_nearest && nodes.len() > 1);
-            let checks = FuturesUnordered::from_iter(candidates.map(|(at, node)| {
+            let candidates = if *prefers_nearest && nodes.len() > 1 { &nodes[..] } else { &[] };
+            let checks = FuturesUnordered::from_iter(candidates.iter().enumerate().map(|(at, node)| {
                 let is_ready = self.is_up(node, "/readyz", timeouts.unreachable);
-                tokio::time::sleep(NEARER_BY * at as u32)
-                    .then(|()| is_ready)
-                    .map(move |is_ready| is_ready.then_some(at))
+                // Earlier nodes get a head start, so a later one wins only if it is clearly nearer.
+                let delay = tokio::time::sleep(NEARER_BY * at as u32);
+                async move {
+                    delay.await;
+                    if is_ready.await { Some(at) } else { None }
+                }
             }));
             let current = self.current.clone();
             let adopt =
@@ -176,12 +179,14 @@ impl Client {
     pub(crate) fn request_on(&self, http: &reqwest::Client, node: &str, method: Method, path: &str) -> RequestBuilder {
         // The `at` parameter asks for the state at an earlier point in the log. Blobs are immutable, so it is left out
         // for them.
-        let at = self.config.at.clone().filter(|_| !path.starts_with("/v1/blobs/"));
+        let at = if path.starts_with("/v1/blobs/") { None } else { self.config.at.clone() };
         let url = request::path(&self.config.url(node, path), &[("project", self.project.get().cloned()), ("at", at)]);
-        // A key that cannot be a header is left out, so that the hub reports it as missing.
-        let key = self.config.key.iter().filter(|key| !key.contains(char::is_control));
         let request = http.request(method, url).header(VERSION_HEADER, compatibility::header(Version::CURRENT));
-        key.fold(request, RequestBuilder::bearer_auth)
+        match &self.config.key {
+            // A key that cannot be a header is left out, so that the hub reports it as missing.
+            Some(key) if !key.contains(char::is_control) => request.bearer_auth(key),
+            _ => request,
+        }
     }
 
     /// Sends a request, failing over between nodes until one returns a definitive response or time runs out.
@@ -205,7 +210,9 @@ impl Client {
                 None => {}
             }
             failed.is_outcome_unknown &= request.method != Method::GET;
-            failed.idempotency_key = (needs_key && failed.is_outcome_unknown).then(|| self.idempotency_key.clone());
+            if needs_key && failed.is_outcome_unknown {
+                failed.idempotency_key = Some(self.idempotency_key.clone());
+            }
             Err(Error::Unavailable(failed.into()))
         })
     }

@@ -34,9 +34,9 @@ pub struct Config {
 impl Config {
     /// Returns the URL to request for a path on a node.
     pub(crate) fn url(&self, node: &str, path: &str) -> String {
-        match node.strip_prefix("http://").filter(|_| self.ca_pem.is_some()) {
-            Some(address) => format!("https://{address}{path}"),
-            None => format!("{node}{path}"),
+        match node.strip_prefix("http://") {
+            Some(address) if self.ca_pem.is_some() => format!("https://{address}{path}"),
+            _ => format!("{node}{path}"),
         }
     }
 }

@@ -160,9 +160,9 @@ impl Piece {
         }
         let is_direct = link.accepts_store();
         let response = transfer.ask(request.header(DIRECT_HEADER, u16::from(is_direct))).await?;
-        let Some(url) = header(&response, "location").filter(|_| is_direct && response.status().is_redirection())
-        else {
-            return self.read(transfer, response, sink).await;
+        let url = match header(&response, "location") {
+            Some(url) if is_direct && response.status().is_redirection() => url,
+            _ => return self.read(transfer, response, sink).await,
         };
         let stored =
             async { timeout(STALL_TIMEOUT, link.store()?.get(url).header("range", range).send()).await.ok()?.ok() };
@@ -194,12 +194,13 @@ impl Piece {
         self.cut_off(size.unwrap_or(WHOLE.end));
         let mut since = Instant::now();
         // Reading to the end lets the connection be used again.
-        while let Some(chunk) = chunks.try_next().await?.filter(|_| self.rest.start < self.until) {
+        while let Some(chunk) = chunks.try_next().await?
+            && self.rest.start < self.until
+        {
             if self.is_measured {
-                transfer
-                    .client
-                    .link
-                    .record_download(chunk.len() as u64, std::mem::replace(&mut since, Instant::now())..since);
+                let now = Instant::now();
+                transfer.client.link.record_download(chunk.len() as u64, since..now);
+                since = now;
             }
             let skipped = skip.min(chunk.len() as u64);
             let count = (chunk.len() as u64 - skipped).min(self.until - self.rest.start);

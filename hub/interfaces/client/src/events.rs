@@ -82,7 +82,7 @@ fn frame(block: &[u8]) -> Option<Frame> {
             _ => {}
         }
     }
-    (!frame.data.is_empty() || !frame.event.is_empty()).then_some(frame)
+    if frame.data.is_empty() && frame.event.is_empty() { None } else { Some(frame) }
 }
 
 impl Client {

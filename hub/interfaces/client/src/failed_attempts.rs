@@ -52,22 +52,24 @@ impl FailedAttempts {
         let missing = self.no_response.len().saturating_sub(pending);
         // The remaining nodes cannot form a quorum, even if they have not reported that yet.
         let no_majority = missing < nodes && missing * 2 > nodes;
-        let missing = (missing > 0).then(|| format!("{missing} of {nodes} nodes unreachable"));
-        let problem = match &self.problem {
-            Some(problem) if problem.code != Code::NoLeader => Some(problem.detail.clone()),
-            Some(_) => Some("no leader".to_owned()),
-            None => no_majority.then(|| "no leader".to_owned()),
-        };
-        match (problem, missing) {
-            (Some(problem), Some(missing)) => Some(format!("{problem}: {missing}")),
-            (problem, missing) => problem.or(missing),
+        let mut parts = Vec::new();
+        match &self.problem {
+            Some(problem) if problem.code != Code::NoLeader => parts.push(problem.detail.clone()),
+            None if !no_majority => {}
+            _ => parts.push("no leader".to_owned()),
         }
+        if missing > 0 {
+            parts.push(format!("{missing} of {nodes} nodes unreachable"));
+        }
+        if parts.is_empty() { None } else { Some(parts.join(": ")) }
     }
 
     /// Returns a node whose URL or certificate is wrong, unless another has responded.
     pub fn misconfiguration(&self) -> Option<(&str, Misconfiguration)> {
-        let wrong = self.no_response.iter().find_map(|(url, cause)| Some((&**url, Misconfiguration::of(cause)?)));
-        wrong.filter(|_| self.problem.is_none())
+        if self.problem.is_some() {
+            return None;
+        }
+        self.no_response.iter().find_map(|(url, cause)| Some((&**url, Misconfiguration::of(cause)?)))
     }
 
     /// Returns whether a node has reported that there is no leader, or most are down and the rest timed out.

@@ -91,8 +91,10 @@ fn for_hub(config: &Config, builder: fn() -> ClientBuilder) -> Result<reqwest::C
         && config.nodes.iter().any(|url| url.starts_with("https:"));
 
     // Building the client can fail on a machine without root certificates. In that case, trust only the configured CA.
-    let http = needs_system_roots.then(|| builder().tls_certs_merge(ca.clone()).build().ok()).flatten();
-    http.map_or_else(|| builder().tls_certs_only(ca.clone()).build(), Ok).map_err(invalid_ca)
+    if needs_system_roots && let Ok(http) = builder().tls_certs_merge(ca.clone()).build() {
+        return Ok(http);
+    }
+    builder().tls_certs_only(ca).build().map_err(invalid_ca)
 }
 
 impl Link {

@@ -66,9 +66,10 @@ impl Client {
         // Make the first poll return at once, so that the client knows the hub to be reachable and waits through later
         // outages.
         let wait = if self.patience() == crate::Patience::OnceAccepted { Duration::ZERO } else { wait };
-        let path = match wait.is_zero() {
-            true => format!("/v1/jobs/{id}"),
-            false => format!("/v1/jobs/{id}?until=terminal&wait={}ms", wait.as_millis()),
+        let path = if wait.is_zero() {
+            format!("/v1/jobs/{id}")
+        } else {
+            format!("/v1/jobs/{id}?until=terminal&wait={}ms", wait.as_millis())
         };
         self.json(Request { wait, ..Request::get(path) }).await
     }

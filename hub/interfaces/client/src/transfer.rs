@@ -129,10 +129,9 @@ impl<'a> Transfer<'a> {
             Error::Unavailable(_) | Error::ConnectionLost(_) => (true, false),
             _ => (false, false),
         };
-        let patience = match must_wait || (self.has_progressed && !matches!(error, Error::Problem(_))) {
-            true => OUTAGE_MAX,
-            false => self.client.config.timeouts.unreachable,
-        };
+        let was_interrupted = self.has_progressed && !matches!(error, Error::Problem(_));
+        let retry_timeout =
+            if must_wait || was_interrupted { OUTAGE_MAX } else { self.client.config.timeouts.unreachable };
         let current = &self.client.current;
         let node_count = self.client.config.nodes.len();
         let error = match (self.problem.take(), error) {
@@ -146,7 +145,7 @@ impl<'a> Transfer<'a> {
         let (since, count) = self.failures.get_or_insert((Instant::now(), 0));
         *count += 1;
         let may_be_crowded = *count < self.client.config.transfer_attempts_min && since.elapsed() < OUTAGE_MAX;
-        let is_exhausted = since.elapsed() >= patience && *count >= node_count && !may_be_crowded;
+        let is_exhausted = since.elapsed() >= retry_timeout && *count >= node_count && !may_be_crowded;
         if !is_transient || (!self.wait.goes_on(&error) && is_exhausted) {
             return Err(error);
         }
@@ -156,8 +155,10 @@ impl<'a> Transfer<'a> {
             let next = (self.node + 1) % node_count;
             // Move the client on to the next node. If another transfer has already moved it, follow that choice
             // instead, since it may have found a node that works.
-            self.node =
-                current.compare_exchange(self.node, next, Ordering::Relaxed, Ordering::Relaxed).err().unwrap_or(next);
+            self.node = match current.compare_exchange(self.node, next, Ordering::Relaxed, Ordering::Relaxed) {
+                Ok(_) => next,
+                Err(chosen) => chosen,
+            };
         }
         sleep(pause).await;
         Ok(())

@@ -205,11 +205,13 @@ impl AgentSession {
         // may then grant the same lease IDs for different work, so the agent keeps none of its old leases.
         let is_recovered = welcome.incarnation != self.incarnation;
         let mut live = Vec::new();
-        for (lease, state) in welcome.leases.iter().filter(|_| !is_recovered) {
-            match state {
-                LeaseState::Live => live.push(*lease),
-                LeaseState::Recorded { position, .. } => self.record(*lease, *position)?,
-                LeaseState::Ended(_) => {}
+        if !is_recovered {
+            for (lease, state) in &welcome.leases {
+                match state {
+                    LeaseState::Live => live.push(*lease),
+                    LeaseState::Recorded { position, .. } => self.record(*lease, *position)?,
+                    LeaseState::Ended(_) => {}
+                }
             }
         }
         live.sort_unstable();
@@ -232,8 +234,12 @@ impl AgentSession {
         }
         self.incarnation = welcome.incarnation;
         // Job IDs from before a recovery cannot be compared with those after it, so forget which job was the newest.
-        self.newest_job = if is_recovered { JobId(0) } else { self.newest_job };
-        self.epoch = self.epoch.and(Some(welcome.epoch));
+        if is_recovered {
+            self.newest_job = JobId(0);
+        }
+        if self.epoch.is_some() {
+            self.epoch = Some(welcome.epoch);
+        }
         self.early.clear();
         self.crashed.clear();
         self.had_session = true;
@@ -241,7 +247,7 @@ impl AgentSession {
         self.signed_upto = welcome.signed.min(self.position);
         // If results from an earlier session are still unsigned, schedule a signature. Their jobs are unknown here, so
         // use job 0. The agent holds no lease of that job, and therefore signs early, as it does for a finished job.
-        self.unsigned = (self.signed_upto < self.position).then_some((now, JobId(0)));
+        self.unsigned = if self.signed_upto < self.position { Some((now, JobId(0))) } else { None };
         Ok(stopped)
     }
 

@@ -104,11 +104,14 @@ pub fn aligned(range: &Range<u64>, bytes: u64) -> Range<u64> {
 /// Returns the chaining values of both subtrees. The left one's block count is the largest power of two below the
 /// total.
 fn children(hashes: &[BlockHash]) -> Option<(BlockHash, BlockHash)> {
+    if hashes.len() < 2 {
+        return None;
+    }
     let subtree = |hashes: &[BlockHash]| match children(hashes) {
         Some((left, right)) => merge_subtrees_non_root(&left, &right, Mode::Hash),
         None => hashes[0],
     };
-    let (left, right) = (hashes.len() > 1).then(|| hashes.split_at(hashes.len().next_power_of_two() / 2))?;
+    let (left, right) = hashes.split_at(hashes.len().next_power_of_two() / 2);
     Some((subtree(left), subtree(right)))
 }
 

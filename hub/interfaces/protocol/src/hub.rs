@@ -142,9 +142,8 @@ impl HubSession {
         }
         self.as_of = as_of;
         let live: BTreeSet<LeaseId> = live.into_iter().collect();
-        let gone =
-            |(lease, phase): (&LeaseId, &Phase)| (*phase == Phase::Open && !live.contains(lease)).then_some(*lease);
-        let gone: Vec<LeaseId> = self.attempts.iter().filter_map(gone).collect();
+        let open = self.attempts.iter().filter(|(_, phase)| **phase == Phase::Open).map(|(lease, _)| *lease);
+        let gone: Vec<LeaseId> = open.filter(|lease| !live.contains(lease)).collect();
         for lease in gone {
             self.cancel(lease, CancelReason::Ended);
         }
@@ -248,7 +247,7 @@ impl HubSession {
     /// When to call [`HubSession::poll_submission`] next, unless another event arrives first.
     pub fn retry_time(&self) -> Option<Now> {
         let waits = !self.deliveries.is_empty() || !self.others.is_empty() || self.signature.is_some();
-        (waits && !self.closed && self.retry_at > Now(0)).then_some(self.retry_at)
+        if waits && !self.closed && self.retry_at > Now(0) { Some(self.retry_at) } else { None }
     }
 
     /// Whether the session has no live leases and no pending work.
